@@ -47,8 +47,8 @@ def served(kind: str) -> Iterator[tuple[dict[str, Any], Any]]:
             folder = stack.enter_context(tempfile.TemporaryDirectory())
             entry = _sqlite(Path(folder) / "benchmark.sqlite3")
         else:
-            program = system_packages.server_program(kind)
-            running = servers.running([program], True, **_counting(program))
+            program = system_packages.ensure_server(kind)
+            running = servers.run_servers([program], True, **_counting(program))
             (server,) = stack.enter_context(running)
             entry = server_entry(kind, server.url)
             create(kind, entry)

@@ -258,7 +258,7 @@ def _wrong(locks):
         for job in Job.objects.exclude(status=Status.SUCCEEDED)
     ]
     for key in LIMITS:
-        if held := slots.holders(Job.objects.all(), key):
+        if held := slots.get_holder_ids(Job.objects.all(), key):
             found.append(f"A slot of {key!r} is held by {held}.")
     return found + [
         f"The tasks found one too many: {line}."

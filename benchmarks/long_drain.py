@@ -45,10 +45,10 @@ def measure(entry, options) -> int:
     from benchmarks.speed import state
     from benchmarks.speed.measures import RUNJOBS
     from benchmarks.speed.workers import workers
-    from django_leasequeue.db import usual_storage_statements
+    from django_leasequeue.db import reset_storage_parameters_sql
 
     if options.full_pages:
-        for statement in usual_storage_statements(connection, state.JOBS):
+        for statement in reset_storage_parameters_sql(connection, state.JOBS):
             state.fetch(statement)
     fill(options.n)
     state.analyze(state.JOBS)

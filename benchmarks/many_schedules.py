@@ -82,9 +82,9 @@ def _measure(options):
     copy_schedule(rows.put("paused", "noop", yearly), options.changed - 1)
     rows.filter(name__startswith="paused").pause()
     idle = Scheduler("default")
-    idle.turn()
+    idle.run_once()
     with _timed("a look that finds nothing due"):
-        idle.turn()
+        idle.run_once()
     with _timed("one `put()`"):
         rows.put("one", "noop", yearly)
 
@@ -100,7 +100,10 @@ def _measure(options):
         rows.filter(paused_at__isnull=False).resume()
     tell_lateness("meanwhile a schedule of each second is late by at most", "second")
 
-    rules = [yearly.called(f"declared:{number}") for number in range(options.changed)]
+    rules = [
+        yearly.with_default_name(f"declared:{number}")
+        for number in range(options.changed)
+    ]
     registry.register(replace(registry.get("noop"), schedule=rules))
     with ticking(), _timed(f"a worker first stores {options.changed:,} declared ones"):
         _wait_for(rows.filter(name=rules[-1].name).exists)

@@ -39,11 +39,11 @@ def _measure(jobs):
     for queue in "abcdefghij":
         fill(jobs // 20, queue=queue, status="succeeded", finished_at=now)
         fill(jobs // 20, queue=queue)
-        run_counts.Report(
+        run_counts.RunCountReport(
             "default", {(queue, f"{queue}{n}"): stats for n in range(10)}
         ).send()
     analyze("default")
-    times = repeat(lambda: prometheus.exposition("default"), number=1, repeat=9)
+    times = repeat(lambda: prometheus.render_metrics("default"), number=1, repeat=9)
     print(f"median {median(times):.3f} s, from {min(times):.3f} to {max(times):.3f} s")
 
 

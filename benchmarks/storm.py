@@ -17,9 +17,9 @@ from django.db.models import Count
 from django.db.models.functions import Coalesce
 
 from django_leasequeue import Dedup, clock, db
-from django_leasequeue.jobs.dedup_pass import DedupPass
+from django_leasequeue.jobs.dedup_pass import DedupAttempt
 from django_leasequeue.jobs.queues import QueueSelection
-from django_leasequeue.jobs.settle import Verdict
+from django_leasequeue.jobs.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import FINAL
@@ -140,9 +140,9 @@ def work(told, stop, added, report, options):
 
 def settled(job):
     (done,) = Job.objects.settle([(job, Succeeded("3"))])
-    if done.verdict is Verdict.LOST:
+    if done.verdict is SettleStatus.LOST:
         raise AssertionError(f"Job {job.id} was lost: {done.why}")
-    return done.verdict is Verdict.WRITTEN
+    return done.verdict is SettleStatus.WRITTEN
 
 
 def watch(told, stop, added, report, options):
@@ -190,12 +190,12 @@ def kind_of(sql):
 @contextmanager
 def broken_order():
     """Let a dispatch lock its owner through the dedup index, as it must not."""
-    run = DedupPass.run
+    run = DedupAttempt.run
 
     def run_with_locking_read(dedup_pass):
         dedup_pass.use_locking_read = dedup_pass.in_caller_transaction = True
         with transaction.atomic():
             return run(dedup_pass)
 
-    with mock.patch.object(DedupPass, "run", run_with_locking_read):
+    with mock.patch.object(DedupAttempt, "run", run_with_locking_read):
         yield

@@ -185,14 +185,14 @@ class Ear:
 
         # A wrapper of its own: the default one is this process's for statements.
         self._connection = connections["direct"]
-        self._line = db.Listener("direct", "leasequeue_job", 3600)
+        self._line = db.NotifyListener("direct", "leasequeue_job", 3600)
         if always:
-            self._line.wait()
+            self._line.start_waiting()
 
     def heard(self) -> int:
         """Return how many have come since the last call."""
-        self._line.check()
-        return self._line.hear()
+        self._line.ping()
+        return self._line.drain_notifications()
 
     def close(self) -> None:
         """Listen no more."""

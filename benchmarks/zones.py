@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import pairwise, takewhile
 from zoneinfo import ZoneInfo, available_timezones
 
-from django_leasequeue.schedules.cron import CronLine
+from django_leasequeue.schedules.cron import CronTicks
 
 START, END = datetime(2020, 1, 1, tzinfo=UTC), datetime(2036, 1, 1, tzinfo=UTC)
 MINUTE, HOUR, DAY = timedelta(minutes=1), timedelta(hours=1), timedelta(days=1)
@@ -77,7 +77,7 @@ def _shown(instant, zone):
 
 def said(line, name, start, end):
     """Return the ticks that `recurrence` tells after `start`, up to `end`."""
-    ticks = CronLine(line, name).after(start)
+    ticks = CronTicks(line, name).after(start)
     return list(takewhile(lambda tick: tick <= end, ticks))
 
 

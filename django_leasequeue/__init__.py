@@ -1,4 +1,4 @@
-"""A job queue in the database that a Django project already has."""
+"""A job queue that stores its jobs in a Django project's existing database."""
 
 from django_leasequeue.concurrency import Concurrency, Rate
 from django_leasequeue.dedup import Dedup

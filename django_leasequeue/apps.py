@@ -1,4 +1,4 @@
-"""Set the app up as Django starts."""
+"""The Django app configuration."""
 
 import contextlib
 from typing import Any
@@ -10,7 +10,11 @@ from django.utils.translation import gettext_lazy as _
 
 
 class LeaseQueueConfig(AppConfig):
-    """Registers the checks. It imports no tasks: workers, checks and the admin do when needed."""
+    """The app's configuration, which registers the system checks.
+
+    Task modules aren't imported at startup. Workers, system checks and the admin import
+    them when needed.
+    """
 
     name = "django_leasequeue"
     label = "leasequeue"
@@ -24,18 +28,19 @@ class LeaseQueueConfig(AppConfig):
         _exclude_from_orm_caches(self.label)
 
     def ready(self) -> None:
-        """Register the system checks, and note which databases the settings name."""
-        # Not at the top: it imports the models, which are not ready before this.
+        """Register the system checks and record the configured database names."""
+        # These modules import models, so they can't be imported before the app registry is ready.
         from django_leasequeue import worker
         from django_leasequeue.checks import databases, other_apps, tasks  # noqa: F401
-        from django_leasequeue.db.transactions import remember_names
+        from django_leasequeue.db.transactions import record_database_names
         from django_leasequeue.jobs import dispatch
 
-        dispatch.run_now = worker.run_at_once
-        remember_names()
-        if django.VERSION >= (6, 0) and _is_in_tasks():
-            # Django checks its backends once something has imported it, and workers look
-            # for its tasks.
+        dispatch.immediate_runner = worker.run_immediately
+        record_database_names()
+        if django.VERSION >= (6, 0) and _is_task_backend_configured():
+            # Import the django.tasks backend now. Django only checks task backends
+            # after django.tasks has been imported, and workers need it to discover
+            # those tasks.
             import django_leasequeue.backend  # noqa: F401
 
 
@@ -45,21 +50,22 @@ def _exclude_from_orm_caches(label: str) -> None:
     No invalidation could keep the queue's queries fresh: their results depend on the database's
     clock. django-cacheops would also miss every update() and raw statement.
     """
-    project: Any = settings
+    project_settings: Any = settings
     if apps.is_installed("cachalot"):
         excluded = getattr(settings, "CACHALOT_UNCACHABLE_APPS", None) or ()
         if label not in excluded:
-            project.CACHALOT_UNCACHABLE_APPS = [*excluded, label]
+            project_settings.CACHALOT_UNCACHABLE_APPS = [*excluded, label]
     if apps.is_installed("cacheops"):
-        # A worker also reads Django's table of migrations, which a profile for "*.*" would cache.
+        # Workers also read Django's migrations table, which a "*.*" profile would cache.
         profiles = dict.fromkeys([f"{label}.*", "migrations.*"])
         # The project's own entries take precedence. See checks/other_apps.py.
-        project.CACHEOPS = profiles | getattr(settings, "CACHEOPS", {})
+        project_settings.CACHEOPS = profiles | getattr(settings, "CACHEOPS", {})
 
 
-def _is_in_tasks() -> bool:
-    """Whether TASKS names a backend of this package."""
-    with contextlib.suppress(AttributeError):  # Django tells what is no dict
+def _is_task_backend_configured() -> bool:
+    """Return whether the TASKS setting uses a backend from this package."""
+    # Django itself reports a TASKS setting that isn't a dict of dicts.
+    with contextlib.suppress(AttributeError):
         paths = [str(entry.get("BACKEND")) for entry in settings.TASKS.values()]
         return any(path.startswith("django_leasequeue.") for path in paths)
     return False

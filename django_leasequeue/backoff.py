@@ -1,4 +1,4 @@
-"""How long a job waits before its next attempt."""
+"""Backoff strategies, which compute the delay before a failed job's next attempt."""
 
 import inspect
 import math
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
-from django_leasequeue.clock import LONGEST, Duration, seconds
+from django_leasequeue.clock import MAX_DURATION_SECONDS, Duration, seconds
 from django_leasequeue.exceptions import LeaseQueueError
 
 
@@ -27,19 +27,22 @@ class Exponential:
     jitter: float = 0.25
 
     def __post_init__(self) -> None:
-        seconds(self.base, what="base", minimum=0.001)  # no factor makes 0 grow
+        seconds(self.base, label="base", minimum=0.001)  # A base of 0 would never grow.
         _check_range(self.base, self.max)
         _check_number(self.factor, "factor", 1, math.inf)
         _check_number(self.jitter, "jitter", 0, 1)
 
     def __call__(self, attempt: int) -> float:
-        """Return the wait after this attempt (1 is the first) in seconds."""
-        base, longest = seconds(self.base, what="base"), seconds(self.max, what="max")
+        """Return the delay in seconds after the given attempt (numbered from 1)."""
+        base, max_delay = (
+            seconds(self.base, label="base"),
+            seconds(self.max, label="max"),
+        )
         try:
             wait = base * float(self.factor) ** (attempt - 1)
         except OverflowError:
-            wait = longest
-        return _shortened(min(wait, longest), self.jitter)
+            wait = max_delay
+        return _apply_jitter(min(wait, max_delay), self.jitter)
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,19 +61,22 @@ class Linear:
     def __post_init__(self) -> None:
         _check_range(self.base, self.max)
         if self.step is not None:
-            seconds(self.step, what="step")
+            seconds(self.step, label="step")
         _check_number(self.jitter, "jitter", 0, 1)
 
     def __call__(self, attempt: int) -> float:
-        """Return the wait after this attempt (1 is the first) in seconds."""
-        base, longest = seconds(self.base, what="base"), seconds(self.max, what="max")
-        step = base if self.step is None else seconds(self.step, what="step")
-        return _shortened(min(base + step * (attempt - 1), longest), self.jitter)
+        """Return the delay in seconds after the given attempt (numbered from 1)."""
+        base, max_delay = (
+            seconds(self.base, label="base"),
+            seconds(self.max, label="max"),
+        )
+        step = base if self.step is None else seconds(self.step, label="step")
+        return _apply_jitter(min(base + step * (attempt - 1), max_delay), self.jitter)
 
 
 @dataclass(frozen=True, slots=True)
 class Fixed:
-    """Wait `delay` (seconds or a timedelta) after each attempt; 0 runs again at once.
+    """Wait `delay` (seconds or a timedelta) after each attempt. 0 retries immediately.
 
     `jitter`: as in Exponential, but off by default.
     """
@@ -79,15 +85,16 @@ class Fixed:
     jitter: float = 0
 
     def __post_init__(self) -> None:
-        seconds(self.delay, what="delay")
+        seconds(self.delay, label="delay")
         _check_number(self.jitter, "jitter", 0, 1)
 
     def __call__(self, attempt: int) -> float:
-        """Return the wait in seconds, the same after each attempt."""
-        return _shortened(seconds(self.delay, what="delay"), self.jitter)
+        """Return the delay in seconds, which is the same for every attempt."""
+        return _apply_jitter(seconds(self.delay, label="delay"), self.jitter)
 
 
-# A callable gets the number of the attempt that has failed (1 is the first).
+# A custom backoff is a callable that takes the number of the failed attempt (starting
+# at 1) and returns the delay.
 Backoff = Exponential | Linear | Fixed | Callable[[int], Duration]
 
 
@@ -97,17 +104,18 @@ class BrokenBackoff(LeaseQueueError):
     def __init__(self, backoff: Any, attempt: Any, why: str) -> None:
         self.backoff, self.attempt, self.why = backoff, attempt, why
         super().__init__(
-            f"The backoff {_name(backoff)} returned no valid delay after attempt {attempt}: "
-            f"{why}"
+            f"The backoff {_get_backoff_name(backoff)} returned no valid delay "
+            f"after attempt {attempt}: {why}"
         )
 
 
 def delay_after(backoff: Backoff, attempt: int) -> timedelta:
-    """Return how long to wait after this attempt (1 is the first) before the next.
+    """Return the delay between the given attempt (numbered from 1) and the next one.
 
-    Never above the backoff's `max`; a callable's wait is cut to `durations.LONGEST`.
-    Raise ValueError if `attempt` is below 1, BrokenBackoff if a callable raises or
-    returns anything but seconds >= 0 or a timedelta >= 0.
+    The delay never exceeds the backoff's `max`. The result of a custom callable is
+    capped at clock.MAX_DURATION_SECONDS. Raise ValueError if `attempt` is less than 1.
+    Raise BrokenBackoff if the callable raises or doesn't return a non-negative number
+    or timedelta.
     """
     if attempt < 1:
         raise ValueError(
@@ -120,48 +128,51 @@ def delay_after(backoff: Backoff, attempt: int) -> timedelta:
             backoff, attempt, f"it raised {type(error).__name__}."
         ) from error
     if inspect.iscoroutine(wait):
-        wait.close()  # else Python warns that it was never awaited
+        wait.close()  # Avoid the "never awaited" warning.
     if type(wait) is int:
-        wait = min(wait, int(LONGEST))
+        wait = min(wait, int(MAX_DURATION_SECONDS))
     elif type(wait) is float and math.isfinite(wait):
-        wait = min(wait, LONGEST)
+        wait = min(wait, MAX_DURATION_SECONDS)
     elif isinstance(wait, timedelta):
-        wait = min(wait, timedelta(seconds=LONGEST))
+        wait = min(wait, timedelta(seconds=MAX_DURATION_SECONDS))
     try:
         raw: Any = wait
-        return timedelta(seconds=seconds(raw, what="the wait"))
+        return timedelta(seconds=seconds(raw, label="the wait"))
     except (TypeError, ValueError) as error:
         raise BrokenBackoff(backoff, attempt, str(error)) from error
 
 
-def problem_with(backoff: object) -> str | None:
-    """Return why this can't serve as a backoff, as a sentence's end; None if it can."""
+def get_backoff_error(backoff: object) -> str | None:
+    """Return an error message if the object isn't a valid backoff, otherwise None.
+
+    The message has no subject; the caller prefixes the name of the option.
+    """
     if isinstance(backoff, type):
         return f"is the class {backoff.__name__}, not an instance: call it"
     if not callable(backoff):
-        kind = type(backoff).__name__
-        return f"must be Exponential, Linear, Fixed or a callable, not {kind}"
+        type_name = type(backoff).__name__
+        return f"must be Exponential, Linear, Fixed or a callable, not {type_name}"
     if inspect.iscoroutinefunction(backoff):
         return "must be a synchronous function, not an async one"
     return None
 
 
-def _shortened(wait: float, jitter: float) -> float:
+def _apply_jitter(wait: float, jitter: float) -> float:
     return wait * (1 - jitter * random.random())
 
 
-def _check_range(base: Duration, longest: Duration) -> None:
-    if seconds(longest, what="max") < seconds(base, what="base"):
-        raise ValueError(f"max ({longest}) must not be below base ({base}).")
+def _check_range(base: Duration, max_delay: Duration) -> None:
+    if seconds(max_delay, label="max") < seconds(base, label="base"):
+        raise ValueError(f"max ({max_delay}) must not be below base ({base}).")
 
 
-def _check_number(value: float, what: str, lowest: float, highest: float) -> None:
+def _check_number(value: float, label: str, minimum: float, maximum: float) -> None:
     if isinstance(value, bool) or not isinstance(value, int | float):
-        raise TypeError(f"{what} must be a number, not {type(value).__name__}.")
-    if not lowest <= value <= highest or value == math.inf:
-        upper = "" if highest == math.inf else f" and at most {highest}"
-        raise ValueError(f"{what} must be at least {lowest}{upper}, not {value}.")
+        raise TypeError(f"{label} must be a number, not {type(value).__name__}.")
+    if not minimum <= value <= maximum or value == math.inf:
+        upper = "" if maximum == math.inf else f" and at most {maximum}"
+        raise ValueError(f"{label} must be at least {minimum}{upper}, not {value}.")
 
 
-def _name(backoff: object) -> str:
+def _get_backoff_name(backoff: object) -> str:
     return getattr(backoff, "__qualname__", type(backoff).__qualname__)

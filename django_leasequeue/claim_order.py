@@ -12,18 +12,19 @@ from django.db.models import Q
 
 _Time = TypeVar("_Time")
 
-# Arguments for order_by(), within one lane and within one queue. The indexes of Job end in them.
+# Arguments for order_by() that give the claim order within a lane (one queue and
+# priority) and within a whole queue. The indexes on Job end with the same columns.
 LANE_ORDER = ("run_at", "id")
 CLAIM_ORDER = ("-priority", *LANE_ORDER)
 LANE_ORDER_SQL = ", ".join(LANE_ORDER)
 
 
 def claim_sort_key(priority: int, run_at: _Time, pk: int = 0) -> tuple[int, _Time, int]:
-    """Return a key that sorts jobs as CLAIM_ORDER does. `run_at` may have any sortable form."""
+    """Return a sort key equivalent to CLAIM_ORDER. `run_at` can be of any sortable type."""
     return -priority, run_at, pk
 
 
 def earlier_in_lane(run_at: datetime, pk: int) -> Q:
-    """Return the condition for the jobs that LANE_ORDER puts before the given one."""
-    # The first condition is redundant, but lets the database read a range of the index.
+    """Return a Q object for the jobs that sort before (run_at, pk) in LANE_ORDER."""
+    # The first condition is redundant, but it lets the database use an index range scan.
     return Q(run_at__lte=run_at) & (Q(run_at__lt=run_at) | Q(run_at=run_at, pk__lt=pk))

@@ -6,74 +6,79 @@ from datetime import datetime, timedelta
 from enum import Enum
 from typing import Final, TypeAlias
 
-# --- The clock for all waiting: it never steps, and it runs on while the machine sleeps
+# --- The monotonic clock, which keeps running while the machine is suspended
 
-# A lease runs out while a laptop sleeps, but time.monotonic() stops then on Linux and macOS.
-# CLOCK_BOOTTIME keeps running on Linux. macOS lacks that clock, and its CLOCK_MONOTONIC_RAW keeps
-# running. On Windows, time.monotonic() itself keeps running.
+# Leases expire while a laptop is suspended, but time.monotonic() stops during suspend
+# on Linux and macOS. Use a clock that keeps running: CLOCK_BOOTTIME on Linux, or
+# CLOCK_MONOTONIC_RAW on macOS, which has no CLOCK_BOOTTIME. On Windows,
+# time.monotonic() keeps running.
 _CLOCK_ID = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC_RAW", None))
 
 
 def now() -> float:
-    """Return seconds since an arbitrary start; only differences mean anything."""
+    """Return the monotonic time in seconds. Only differences between values are meaningful."""
     if _CLOCK_ID is None:
         return time.monotonic()
     return time.clock_gettime(_CLOCK_ID)
 
 
-# --- Durations as people give them: seconds as a number, or a timedelta
+# --- Durations, which users pass as a number of seconds or as a timedelta
 
 Duration = int | float | timedelta
-# A century: no job waits longer on purpose, and "now" plus this is a date that Python
-# (to the year 9999) and every database can hold.
-LONGEST = timedelta(days=36_525).total_seconds()
-_YEAR = LONGEST / 100
+# Durations are limited to a century. No job is meant to wait longer, and adding a
+# century to the current time gives a date that Python (up to the year 9999) and every
+# database support.
+MAX_DURATION_SECONDS = timedelta(days=36_525).total_seconds()
+_YEAR_SECONDS = MAX_DURATION_SECONDS / 100
 
 
-def seconds(value: Duration, *, what: str, minimum: float = 0) -> float:
-    """Return a duration as float seconds.
+def seconds(value: Duration, *, label: str, minimum: float = 0) -> float:
+    """Validate a duration and convert it to a float number of seconds.
 
-    `what` names the value in messages ("delay", "LEASEQUEUE['LEASE']"). Raise TypeError
-    if it is neither a number nor a timedelta, ValueError if it is not finite, below
-    `minimum` seconds or above `LONGEST`.
+    `label` names the value in error messages, such as "delay" or "LEASEQUEUE['LEASE']".
+    Raise TypeError if the value is neither a number nor a timedelta. Raise ValueError
+    if it isn't finite, is less than `minimum` or exceeds MAX_DURATION_SECONDS.
     """
     if isinstance(value, timedelta):
         value = value.total_seconds()
-    # True would pass for one second; it is a mistake.
+    # bool is a subclass of int, so True would otherwise be accepted as one second.
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise TypeError(
-            f"{what} must be seconds (a number) or a timedelta, "
+            f"{label} must be seconds (a number) or a timedelta, "
             f"not {type(value).__name__}."
         )
-    # Compared before it becomes a float: an int of 400 digits would overflow.
+    # Check the range before converting to float, because a huge int would overflow.
     if isinstance(value, float) and not math.isfinite(value):
-        raise ValueError(f"{what} must be a finite number of seconds, not {value}.")
+        raise ValueError(f"{label} must be a finite number of seconds, not {value}.")
     if value < minimum:
         raise ValueError(
-            f"{what} must be at least {minimum:g} seconds, "
-            f"not {max(value, -LONGEST):.6g}."
+            f"{label} must be at least {minimum:g} seconds, "
+            f"not {max(value, -MAX_DURATION_SECONDS):.6g}."
         )
-    if value > LONGEST:
-        raise ValueError(f"{what} must be at most {LONGEST:,.0f} seconds (a century).")
+    if value > MAX_DURATION_SECONDS:
+        raise ValueError(
+            f"{label} must be at most {MAX_DURATION_SECONDS:,.0f} seconds (a century)."
+        )
     return float(value)
 
 
-def delay_seconds(value: Duration, *, what: str) -> float:
-    """Return seconds() of a time from now. Raise ValueError for what looks like a timestamp."""
-    delay = seconds(value, what=what)
-    if not isinstance(value, timedelta) and abs(delay - time.time()) < _YEAR:
+def delay_seconds(value: Duration, *, label: str) -> float:
+    """Convert a delay to seconds. Raise ValueError if it looks like a Unix timestamp."""
+    delay = seconds(value, label=label)
+    if not isinstance(value, timedelta) and abs(delay - time.time()) < _YEAR_SECONDS:
         raise ValueError(
-            f"{what} is {value}, which could be a Unix timestamp or {delay / _YEAR:.0f} years "
-            "from now. Subtract time.time() from a timestamp, or pass a timedelta."
+            f"{label} is {value}, which could be a Unix timestamp or "
+            f"{delay / _YEAR_SECONDS:.0f} years from now. "
+            "Subtract time.time() from a timestamp, or pass a timedelta."
         )
     return delay
 
 
-# --- The options `timeout` and `expires`
+# --- The `timeout` and `expires` options
 
 
 class Inherit(Enum):
-    """The default of options for which None means "off"."""
+    """Sentinel for "use the default", for options where None means "disabled"."""
 
     INHERIT = "inherit"
 
@@ -82,16 +87,16 @@ class Inherit(Enum):
 
 
 INHERIT: Final = Inherit.INHERIT
-# What a dispatch takes as `timeout` and as `expires`.
+# The types accepted by the `timeout` and `expires` options of a dispatch.
 Timeout: TypeAlias = Duration | Inherit | None
 Expires: TypeAlias = Duration | datetime | Inherit | None
 
 
 def check_time_limit(option: str, value: Duration | None) -> float | None:
-    """Return a limit of time in seconds, or None; raise unless it is a positive duration."""
+    """Validate an optional positive duration, and return it in seconds (or None)."""
     if value is None:
         return None
-    limit = seconds(value, what=option)
+    limit = seconds(value, label=option)
     if limit == 0:
         raise ValueError(
             f"{option} must be more than 0 seconds; use None for no limit."

@@ -1,4 +1,4 @@
-"""Dedup ids: the rules by which one job has an id at a time, and whether a job still holds it."""
+"""Deduplication: the Dedup options, and the rules for when a job holds its dedup id."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from django_leasequeue.validation import check_flag, check_text
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# Characters of a dedup id.
-MAX_LENGTH = 510
-# The boolean options of a Dedup.
-FLAGS = ("extend", "replace", "postpone", "rerun")
+# Maximum length of a dedup id, in characters.
+MAX_DEDUP_ID_LENGTH = 510
+# The names of Dedup's boolean options.
+DEDUP_FLAGS = ("extend", "replace", "postpone", "rerun")
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,8 +56,8 @@ class Dedup:
     rerun: bool = False
 
     def __post_init__(self) -> None:
-        check_text("dedup id", self.id, MAX_LENGTH)
-        for name in FLAGS:
+        check_text("dedup id", self.id, MAX_DEDUP_ID_LENGTH)
+        for name in DEDUP_FLAGS:
             check_flag(name, getattr(self, name))
         if self.window is not None and not self.window:
             raise ValueError(f"ttl must be more than 0, not {self.ttl}.")
@@ -77,21 +77,21 @@ class Dedup:
 
     @property
     def window(self) -> timedelta | None:
-        """How long the job holds the id regardless of its status; None without a window."""
+        """`ttl` as a timedelta: how long the job holds the id whatever its status, or None."""
         if self.ttl is None:
             return None
-        return timedelta(seconds=seconds(self.ttl, what="ttl"))
+        return timedelta(seconds=seconds(self.ttl, label="ttl"))
 
     @property
     def hold(self) -> str:
-        """Until when the job holds the id, besides the window: "finished", "removed", or ""."""
+        """The effective value of `until`: "finished", "removed", or "" if only `ttl` applies."""
         if self.until is not None:
             return self.until
         return "" if self.ttl is not None else "finished"
 
 
 class DispatchOutcome(StrEnum):
-    """What a dispatch did: the `outcome` of the Dispatch that it returns."""
+    """The result of a dispatch, available as `Dispatch.outcome`."""
 
     ADDED = "added"
     SKIPPED = "skipped"
@@ -100,35 +100,41 @@ class DispatchOutcome(StrEnum):
     RERUN = "rerun"
 
 
-def as_dedup(wanted: str | Dedup | None) -> Dedup | None:
-    """Return a dedup id, given as text or as Dedup, as Dedup."""
-    if wanted is None or isinstance(wanted, Dedup):
-        return wanted
-    return Dedup(wanted)
+def as_dedup(value: str | Dedup | None) -> Dedup | None:
+    """Convert a dedup id string to a Dedup. Return a Dedup or None unchanged."""
+    if value is None or isinstance(value, Dedup):
+        return value
+    return Dedup(value)
 
 
-def with_window(rows: models.QuerySet[Job]) -> models.QuerySet[Job]:
-    """Return jobs with `in_window`: whether their dedup window lasts; and `has_expired`."""
+def annotate_dedup_state(rows: models.QuerySet[Job]) -> models.QuerySet[Job]:
+    """Annotate jobs with `in_window` (the dedup window is still open) and `has_expired`."""
     return rows.annotate(
-        in_window=Q(dedup_until__gt=db.DatabaseNow()), has_expired=expired()
+        in_window=Q(dedup_until__gt=db.DatabaseNow()), has_expired=expired_condition()
     )
 
 
-def expired() -> Q:
-    """Return the condition that a job has expired, whether it is cancelled yet or not."""
+def expired_condition() -> Q:
+    """Return a Q object for jobs that expired before starting, even if not yet cancelled."""
     end = Coalesce("finished_at", db.DatabaseNow(), output_field=models.DateTimeField())
     return Q(started_at__isnull=True, expires_at__isnull=False, expires_at__lte=end)
 
 
 def has_expired(job: Job, now: datetime) -> bool:
-    """Return expired() for an instance. `now`: the database's time."""
+    """Return whether the job expired before starting. `now` is the database's time.
+
+    This is the Python equivalent of expired_condition().
+    """
     if job.expires_at is None or job.started_at is not None:
         return False
     return job.expires_at <= (job.finished_at or now)
 
 
-def holds(holder: Any) -> bool:
-    """Whether the job whose row has an id still holds it; `holder` comes from `with_window`."""
+def holds_dedup_id(holder: Any) -> bool:
+    """Return whether the job still holds the dedup id that is stored in its row.
+
+    `holder` must have the annotations added by annotate_dedup_state().
+    """
     if holder.has_expired:
         return False
     if holder.in_window or holder.dedup_hold == "removed":
@@ -136,14 +142,15 @@ def holds(holder: Any) -> bool:
     return holder.dedup_hold == "finished" and holder.status not in FINAL
 
 
-def released() -> dict[str, Any]:
-    """Return the columns that take its dedup id from a job that holds it no longer.
+def release_dedup_id_values() -> dict[str, Any]:
+    """Return the update() arguments that move `dedup_id` to `released_dedup_id`.
 
-    In this order, since MySQL assigns from left to right, and would copy the null otherwise.
+    The order matters: MySQL evaluates assignments from left to right, so it would
+    otherwise copy the NULL.
     """
     return {"released_dedup_id": F("dedup_id"), "dedup_id": None}
 
 
-def regained() -> dict[str, Any]:
-    """Return the columns that give a job its dedup id back."""
+def restore_dedup_id_values() -> dict[str, Any]:
+    """Return the update() arguments that move `released_dedup_id` back to `dedup_id`."""
     return {"dedup_id": F("released_dedup_id"), "released_dedup_id": None}

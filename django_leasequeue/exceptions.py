@@ -4,24 +4,30 @@ from typing import Any
 
 
 class LeaseQueueError(Exception):
-    """Base of every error of this package."""
+    """Base class of all exceptions raised by this package."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # By default, pickle and copy would call __init__ with the message instead of the facts.
+        # By default, pickle and copy would call __init__() with the formatted message
+        # instead of the original arguments.
         return _rebuilt, (type(self), self.args, vars(self))
 
 
 def _rebuilt(
-    kind: type[BaseException], args: tuple[Any, ...], facts: dict[str, Any]
+    error_class: type[BaseException], args: tuple[Any, ...], attributes: dict[str, Any]
 ) -> BaseException:
-    error = kind.__new__(kind, *args)
-    error.args = args  # which an OSError, such as TimeoutError, leaves to its __init__
-    vars(error).update(facts)
+    """Recreate a pickled or copied exception without calling its __init__()."""
+    error = error_class.__new__(error_class, *args)
+    # OSError subclasses such as TimeoutError only set `args` in __init__().
+    error.args = args
+    vars(error).update(attributes)
     return error
 
 
 class UnknownTask(LeaseQueueError, LookupError):
-    """No task of this name is registered in this process. `close`: a similar name."""
+    """No task with this name is registered in this process.
+
+    `close` is the most similar registered name, or None.
+    """
 
     def __init__(self, name: str, close: str | None = None) -> None:
         self.name, self.close = name, close
@@ -38,7 +44,7 @@ class UnknownTask(LeaseQueueError, LookupError):
 
 
 class UndiscoverableTask(LeaseQueueError):
-    """The task lives in a module that workers do not import."""
+    """The task is defined in a module that workers don't import."""
 
     def __init__(self, name: str, module: Any) -> None:
         self.name, self.module = name, module
@@ -65,7 +71,10 @@ class DedupConflict(LeaseQueueError):
 
 
 class DispatchConflict(LeaseQueueError):
-    """Other transactions kept the dispatch from taking its dedup id or finding the holder."""
+    """Concurrent transactions prevented a dispatch from resolving its dedup id.
+
+    The dispatch could neither acquire the id nor find the job that holds it.
+    """
 
     def __init__(self, dedup_id: str, queue: str, why: str) -> None:
         self.dedup_id, self.queue, self.why = dedup_id, queue, why
@@ -85,7 +94,10 @@ class JobNotRunnable(LeaseQueueError):
 
 
 class RetryRefused(LeaseQueueError):
-    """The job can't be retried by hand now. `holder_id`: the job that has its dedup id."""
+    """The job can't be retried manually right now.
+
+    `holder_id` is the id of another job that holds its dedup id, if that is the reason.
+    """
 
     def __init__(self, job_id: int, why: str, holder_id: Any = None) -> None:
         self.job_id, self.why, self.holder_id = job_id, why, holder_id
@@ -99,7 +111,8 @@ class NoResult(LeaseQueueError):
 class JobFailed(NoResult):
     """The awaited job has failed permanently. The attributes describe its latest error.
 
-    `exception_class`: its dotted name. `reason`: its message. `traceback`: as text.
+    `exception_class` is the dotted name of the exception, `reason` is its message, and
+    `traceback` is the formatted traceback.
     """
 
     def __init__(
@@ -107,8 +120,8 @@ class JobFailed(NoResult):
     ) -> None:
         self.job_id, self.exception_class = job_id, exception_class
         self.reason, self.traceback = reason, traceback
-        what = f"{exception_class}: {reason}" if exception_class else reason
-        super().__init__(f"Job {job_id} has failed: {what}")
+        description = f"{exception_class}: {reason}" if exception_class else reason
+        super().__init__(f"Job {job_id} has failed: {description}")
 
 
 class JobWasCancelled(NoResult):
@@ -126,18 +139,23 @@ class JobWasCancelled(NoResult):
 
 
 class JobGone(NoResult):
-    """The row of the awaited job was removed, and its result with it.
+    """The awaited job's row was deleted, so its result is no longer available.
 
-    For a removed job of a followed `group`, `job_id` is None.
+    If the deleted job belonged to a `group` that the caller follows, `job_id` is None.
     """
 
     def __init__(self, job_id: int | None, group: str | None = None) -> None:
         self.job_id, self.group = job_id, group
-        what = f"Job {job_id} does not exist: it was removed, or its dispatch was rolled back."
+        description = (
+            f"Job {job_id} does not exist: it was removed, "
+            "or its dispatch was rolled back."
+        )
         if group is not None:
-            what = f"A job of the group {group!r} no longer exists: it was removed."
+            description = (
+                f"A job of the group {group!r} no longer exists: it was removed."
+            )
         super().__init__(
-            f"{what} If RETENTION is 0, a job and its result are removed as soon as the job "
+            f"{description} If RETENTION is 0, a job and its result are removed as soon as the job "
             "finishes."
         )
 
@@ -181,10 +199,10 @@ class WaitInTransaction(LeaseQueueError):
 
 
 class JobRunAborted(LeaseQueueError):
-    """Raised inside a task by `context.check()`: this run no longer counts.
+    """Raised inside a task by `context.check()` when the job's lease has been lost.
 
-    The lease was lost, so another worker may run the job already, and this run's outcome is
-    discarded. Stop without further side effects.
+    Another worker may already be running the job, and this run's outcome will be
+    discarded. The task should stop without further side effects.
     """
 
     def __init__(self, job_id: int, why: str) -> None:
@@ -206,12 +224,14 @@ class JobCancelled(LeaseQueueError):
 
 
 class JobTimeout(LeaseQueueError):
-    """Raised inside a task, at any line, once its run has taken longer than its `timeout`.
+    """Raised inside a task, at any line, when the run exceeds its `timeout`.
 
-    Clean up and let it propagate: the run counts as timed out, whatever the task does after
-    that, and a task that keeps running gets it again. `timeout`: seconds, None in the task itself.
-    `killed_after`: the seconds after which the run's process was killed because the task kept
-    running; None if it was not.
+    Clean up and let it propagate. The run counts as timed out whatever the task does
+    afterwards, and the exception is raised again if the task keeps running.
+
+    `timeout` is the limit in seconds; it is None on the exception that the task itself
+    catches. `killed_after` is the number of seconds after which the process was killed
+    because the task didn't stop, or None if it wasn't killed.
     """
 
     def __init__(self, timeout: float | None = None, killed_after: Any = None) -> None:
@@ -225,10 +245,10 @@ class JobTimeout(LeaseQueueError):
 
 
 class StepRefused(LeaseQueueError):
-    """Raised by `context.step()` for a step that can't be recorded here, before it runs.
+    """Raised by `context.step()`, before the step runs, if it can't be recorded.
 
-    This happens if this run has used the name already, if the task is atomic or a transaction
-    is open, or if the process is a fork of the worker's.
+    This happens if the run has already used the step's name, if the task is atomic or a
+    transaction is open, or if the current process was forked from the worker.
     """
 
     def __init__(self, job_id: int, name: str, why: str) -> None:
@@ -237,9 +257,10 @@ class StepRefused(LeaseQueueError):
 
 
 class UnsupportedResult(LeaseQueueError, TypeError):
-    """Recorded on a job whose task, one of django.tasks, returned a value that is not JSON.
+    """Recorded on a job whose django.tasks task returned a value that isn't JSON-serializable.
 
-    The job is not run again, even if attempts are left: it would return the same.
+    The job isn't retried even if attempts remain, because it would return the same
+    value.
     """
 
     def __init__(self, why: str) -> None:
@@ -248,7 +269,7 @@ class UnsupportedResult(LeaseQueueError, TypeError):
 
 
 class WorkersLost(LeaseQueueError):
-    """Recorded on a job whose workers died or vanished too often while running it."""
+    """Recorded on a job whose workers crashed or disappeared too many times while running it."""
 
 
 class TransactionLeftOpen(LeaseQueueError):
@@ -256,10 +277,10 @@ class TransactionLeftOpen(LeaseQueueError):
 
 
 class Retry(LeaseQueueError):
-    """Raise it in a task to run the job again later; counts as an attempt.
+    """Raise this in a task to retry the job later. The run counts as an attempt.
 
-    `delay`: seconds or a timedelta; None takes the task's backoff. `reason` is kept in the
-    job's errors. Once the attempts are used up, the job fails.
+    `delay` is in seconds or a timedelta; None uses the task's backoff. `reason` is
+    stored in the job's errors. The job fails when it has no attempts left.
     """
 
     def __init__(self, delay: Any = None, reason: str = "") -> None:
@@ -268,7 +289,7 @@ class Retry(LeaseQueueError):
 
 
 class Discard(LeaseQueueError):
-    """Raise it in a task to fail the job now, even if attempts are left."""
+    """Raise this in a task to fail the job permanently, even if attempts remain."""
 
     def __init__(self, reason: str = "") -> None:
         self.reason = reason
@@ -276,9 +297,10 @@ class Discard(LeaseQueueError):
 
 
 class Cancel(LeaseQueueError):
-    """Raise it in a task or a step to cancel the job: it ends now, and that is no failure.
+    """Raise this in a task or a step to cancel the job. This doesn't count as a failure.
 
-    It is not run again, even if attempts are left. `reason` is kept in the job's timeline.
+    The job isn't retried, even if attempts remain. `reason` is shown in the job's
+    timeline.
     """
 
     def __init__(self, reason: str = "") -> None:
@@ -287,9 +309,9 @@ class Cancel(LeaseQueueError):
 
 
 class Snooze(LeaseQueueError):
-    """Raise it in a task to run the job later; counts no attempt.
+    """Raise this in a task to postpone the job. The run doesn't count as an attempt.
 
-    `delay`: seconds or a timedelta.
+    `delay` is in seconds or a timedelta.
     """
 
     def __init__(self, delay: Any) -> None:

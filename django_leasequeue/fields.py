@@ -1,4 +1,4 @@
-"""Define the types of columns, which store and return the same on every database."""
+"""Model fields that store and return values identically on all supported databases."""
 
 import json
 import sys
@@ -19,7 +19,7 @@ from django_leasequeue.private_api.querysets import is_compiling_subquery
 
 
 class ExactCharField(models.CharField):
-    """Text that is equal only if every character is: case, accents and trailing spaces count."""
+    """A CharField compared exactly: case, accents and trailing spaces are significant."""
 
     def db_parameters(self, connection: BaseDatabaseWrapper) -> dict[str, str | None]:
         parameters = super().db_parameters(connection)
@@ -28,17 +28,18 @@ class ExactCharField(models.CharField):
 
 
 class UTCDateTimeField(models.DateTimeField):
-    """An instant, stored as UTC whatever USE_TZ, TIME_ZONE and the connection's zone say.
+    """A DateTimeField stored in UTC, regardless of the time zone settings.
 
-    Read as an aware datetime in UTC. Takes aware datetimes; a naive one is read in TIME_ZONE
-    where USE_TZ is off and refused where it is on, since it could mean any of several instants.
+    USE_TZ, TIME_ZONE and the connection's time zone don't affect the stored value, and
+    values are returned as aware datetimes in UTC. A naive datetime is interpreted in
+    TIME_ZONE if USE_TZ is False, and rejected as ambiguous if USE_TZ is True.
     """
 
     def to_python(self, value: Any) -> Any:
         if isinstance(value, datetime):
-            return _in_utc(value)
+            return _to_utc(value)
         value = super().to_python(value)
-        return None if value is None else _in_utc(value)
+        return None if value is None else _to_utc(value)
 
     def get_prep_value(self, value: Any) -> Any:
         value = models.Field.get_prep_value(self, value)
@@ -47,7 +48,7 @@ class UTCDateTimeField(models.DateTimeField):
         try:
             return self.to_python(value)
         except OverflowError:
-            # datetime.min or .max in a zone in which UTC has no such year: take UTC's own end.
+            # Converting a value near datetime.min or datetime.max to UTC overflowed, so clamp it.
             if super().to_python(value).year == MINYEAR:
                 return datetime.min.replace(tzinfo=UTC)
             return datetime.max.replace(tzinfo=UTC)
@@ -58,15 +59,17 @@ class UTCDateTimeField(models.DateTimeField):
         if not prepared:
             value = self.get_prep_value(value)
         if isinstance(value, datetime):
-            return db.stored_time(value, connection)
+            return db.adapt_datetime(value, connection)
         return value
 
     def select_format(
         self, compiler: SQLCompiler, sql: str, params: Any
     ) -> tuple[str, Any]:
-        if is_compiling_subquery(compiler):  # whose values are compared, not read
+        # The values of a subquery are compared in SQL and not returned, so they need no
+        # conversion.
+        if is_compiling_subquery(compiler):
             return sql, params
-        return db.readable_time(sql, params, compiler.connection)
+        return db.clamp_datetime_sql(sql, params, compiler.connection)
 
     def from_db_value(
         self,
@@ -74,10 +77,10 @@ class UTCDateTimeField(models.DateTimeField):
         expression: Expression,
         connection: BaseDatabaseWrapper,
     ) -> datetime | None:
-        return None if value is None else db.loaded_time(value, connection, UTC)
+        return None if value is None else db.normalize_to_utc(value, connection, UTC)
 
 
-def _in_utc(value: datetime) -> datetime:
+def _to_utc(value: datetime) -> datetime:
     if timezone.is_naive(value):
         if settings.USE_TZ:
             raise ValueError(
@@ -89,59 +92,60 @@ def _in_utc(value: datetime) -> datetime:
 
 
 class TokenField(models.UUIDField):
-    """A UUID that also goes into the columns that MariaDB had for UUIDs before it had a type.
+    """A UUIDField that also works with CHAR(32) columns on MariaDB.
 
-    Such tables come from an older server, or from MySQL.
+    MariaDB now has a native UUID type, but tables created on an older server or on
+    MySQL still use CHAR(32).
     """
 
     def get_db_prep_value(
         self, value: Any, connection: BaseDatabaseWrapper, prepared: bool = False
     ) -> Any:
         value = super().get_db_prep_value(value, connection, prepared)
-        # 32 digits: MariaDB's own type takes them as well as the CHAR(32) that it had before.
+        # Send 32 hex digits, which both MariaDB's UUID type and a CHAR(32) column accept.
         is_mysql = connection.vendor == "mysql"
         return value.hex if is_mysql and isinstance(value, UUID) else value
 
     def deconstruct(self) -> tuple[str, str, Sequence[Any], dict[str, Any]]:
-        # To migrations it is Django's own: its columns are no others.
+        # Migrations see a plain UUIDField, because the column definition is the same.
         name, _, args, kwargs = super().deconstruct()
         return name, "django.db.models.UUIDField", args, kwargs
 
 
-#: The database's present time as a column of what is read: an aware datetime in UTC.
+#: An expression that selects the database's current time as an aware datetime in UTC.
 NOW = models.ExpressionWrapper(db.DatabaseNow(), UTCDateTimeField())
 
 
 class BrokenJSON(str):
-    """The text of a JSON column that is no JSON, as another program may have written it."""
+    """The raw text of a JSON column that holds invalid JSON, e.g. from another program."""
 
 
-def _refuse(name: str) -> None:
+def _reject_json_constant(name: str) -> None:
     raise ValueError(f"{name} is not valid JSON.")
 
 
-# Python's own would take NaN and Infinity, which get_prep_value then could not write back.
-_DECODER = json.JSONDecoder(parse_constant=_refuse)
+# The default decoder accepts NaN and Infinity, which get_prep_value() couldn't write back.
+_DECODER = json.JSONDecoder(parse_constant=_reject_json_constant)
 
 
 def read_json(text: str) -> Any:
-    """Return the value of a JSON column's text; BrokenJSON if the text is no JSON."""
+    """Decode the text of a JSON column. Return it as BrokenJSON if it is invalid."""
     try:
         return _DECODER.decode(text)
-    except (ValueError, RecursionError):  # no JSON, or nested beyond what is read
+    except (ValueError, RecursionError):  # The JSON is invalid or too deeply nested.
         return BrokenJSON(text)
 
 
-_XML = "django.core.serializers.xml_serializer"
+_XML_SERIALIZER_MODULE = "django.core.serializers.xml_serializer"
 
 
 class JSONTextField(models.TextField):
-    """A JSON value kept as ASCII text, so that it reads back exactly as it was written.
+    """A JSON value stored as ASCII text, so that it is read back exactly as written.
 
-    JSON columns would not do: jsonb reads 1e22 back as an integer, MySQL turns integers
-    beyond 64 bits into floats, and both reorder keys. A text that is no JSON is read as
-    BrokenJSON, and written back as it was, so that its row can still be listed, shown and
-    given up.
+    Native JSON columns change values: jsonb returns 1e22 as an integer, MySQL turns
+    integers beyond 64 bits into floats, and both reorder keys. Invalid JSON is loaded
+    as BrokenJSON and written back unchanged, so that such a job can still be listed,
+    displayed and marked as failed.
     """
 
     # Read by the mypy plugin of django-stubs, which would otherwise treat the values as str.
@@ -161,22 +165,23 @@ class JSONTextField(models.TextField):
         return None if value is None else read_json(value)
 
     def to_python(self, value: Any) -> Any:
-        return read_json(value) if _asked_for_xml() else value
+        return read_json(value) if _is_called_by_xml_serializer() else value
 
     def value_to_string(self, obj: models.Model) -> Any:
-        # For dumpdata, whose formats hold any JSON value, but XML. loaddata hands the same to
-        # to_python().
+        # dumpdata calls this method, and loaddata passes the result to to_python().
+        # Every format except XML can represent JSON values directly.
         value = self.value_from_object(obj)
-        if _asked_for_xml():
+        if _is_called_by_xml_serializer():
             return self.get_prep_value(value)
-        # Of no class that YAML does not know.
+        # The YAML serializer can't represent subclasses of str.
         return str(value) if isinstance(value, BrokenJSON) else value
 
 
-def _asked_for_xml() -> bool:
-    """Whether the caller's caller is Django's XML serializer.
+def _is_called_by_xml_serializer() -> bool:
+    """Return whether the calling method was called by Django's XML serializer.
 
-    It writes and reads texts alone, but for Django's own JSONField, which it knows by a name
-    that would also make JSON columns.
+    That serializer only reads and writes strings. It makes an exception for fields
+    whose internal type is "JSONField", but reporting that type would also create a
+    native JSON column.
     """
-    return sys._getframe(2).f_globals.get("__name__") == _XML
+    return sys._getframe(2).f_globals.get("__name__") == _XML_SERIALIZER_MODULE

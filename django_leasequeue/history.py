@@ -1,6 +1,7 @@
-"""The timeline of a job: the events recorded in its row and steps, in chronological order.
+"""Build a job's timeline: the events recorded in its row and steps, in chronological order.
 
-A row does not keep every detail. Where something is missing, an event says so.
+The row doesn't store every detail. Where information is missing, the timeline includes
+an event that points this out.
 """
 
 from __future__ import annotations
@@ -22,37 +23,43 @@ from django_leasequeue.conf import conf
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import events
 from django_leasequeue.jobs.causes import (
-    cancelled_after,
+    describe_predecessor_failure,
     first_line,
-    in_short,
     last_error,
+    summarize_error,
 )
 from django_leasequeue.states import Status
 from django_leasequeue.storable_text import clean_text
 from django_leasequeue.tasks.redaction import Redaction
-from django_leasequeue.time_formats import local_time, span, with_isoformat
+from django_leasequeue.time_formats import (
+    format_duration,
+    format_local_time,
+    serialize_datetimes,
+)
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job, Step
 
-    class TimedJob(Job):
-        """For type checkers: a job annotated with the database's time at the read."""
+    class JobWithReadTime(Job):
+        """For type checkers: a Job annotated with the database's time when it was read."""
 
         read_at: datetime
 
-    class StepWithHead(Step):
-        """For type checkers: a step annotated with the beginning of its result."""
+    class StepWithResultPrefix(Step):
+        """For type checkers: a Step annotated with `head`, the first characters of its result."""
 
         head: str | None
 
 
-# How many steps are read, the newest, and how many characters of each result.
-MOST_STEPS = 100
-LONGEST_RESULT = 1_000
-# A job without a delay may still be due some microseconds after it was made.
-_AT_ONCE = timedelta(milliseconds=100)
-# What the supervisor stores of a process that the kernel has killed.
-_KILLED = "killed by SIGKILL"
+# The timeline shows at most this many of the newest steps, and this many characters of
+# each step's result.
+MAX_STEPS = 100
+MAX_RESULT_LENGTH = 1_000
+# Even without a delay, `run_at` can be slightly later than `created_at`. A difference
+# below this threshold isn't shown as a delay.
+_MIN_VISIBLE_DELAY = timedelta(milliseconds=100)
+# The cause of death that the supervisor records when the kernel kills a worker process.
+_SIGKILL_CAUSE = "killed by SIGKILL"
 
 
 class Kind(StrEnum):
@@ -85,17 +92,25 @@ class Kind(StrEnum):
     LEASE_ENDS = "lease_ends"
 
 
-# The order of events that have the same time; kinds that are not named come in between.
-_FIRST = (Kind.DISPATCHED, Kind.SUPPRESSED, Kind.DUE, Kind.UNBLOCKED, Kind.CLAIMED)
-_LAST = (Kind.SUCCEEDED, Kind.FAILED, Kind.CANCELLED, Kind.LEASE_ENDS)
+# Events with the same timestamp are sorted in this order. Kinds that aren't listed go
+# between the two groups.
+_KINDS_SORTED_FIRST = (
+    Kind.DISPATCHED,
+    Kind.SUPPRESSED,
+    Kind.DUE,
+    Kind.UNBLOCKED,
+    Kind.CLAIMED,
+)
+_KINDS_SORTED_LAST = (Kind.SUCCEEDED, Kind.FAILED, Kind.CANCELLED, Kind.LEASE_ENDS)
 
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """One thing that happened to a job. `at`: an aware datetime, None if the time is not kept.
+    """An event in a job's timeline.
 
-    `words`: a sentence. `detail`: longer text, such as a traceback. `data`: the facts by name;
-    times are aware datetimes.
+    `at` is an aware datetime, or None if the time wasn't recorded. `words` is a
+    one-sentence description, and `detail` is longer text such as a traceback. `data`
+    holds the event's values by name, with times as aware datetimes.
     """
 
     at: datetime | None
@@ -114,193 +129,238 @@ class Event:
             "kind": self.kind.value,
             "words": self.words,
             "detail": self.detail,
-            "data": with_isoformat(self.data),
+            "data": serialize_datetimes(self.data),
         }
 
 
-def read(rows: QuerySet[Job], pk: int) -> list[Event]:
-    """Return the timeline of the job of this id, empty if it has no row. Two statements."""
+def load_timeline(rows: QuerySet[Job], pk: int) -> list[Event]:
+    """Load a job and return its timeline, or [] if it doesn't exist. Runs two queries."""
     job = rows.filter(pk=pk).annotate(read_at=NOW).order_by().first()
-    return [] if job is None else timeline(cast("TimedJob", job), steps_of(job))
+    return (
+        []
+        if job is None
+        else build_timeline(cast("JobWithReadTime", job), load_recent_steps(job))
+    )
 
 
-def steps_of(job: Job) -> list[StepWithHead]:
-    """Return the newest steps of all rounds of a job, one more than are shown.
+def load_recent_steps(job: Job) -> list[StepWithResultPrefix]:
+    """Return the job's newest steps from all rounds, newest first.
 
-    Instances, newest first, with the beginning of the result's JSON as `head`, so that a long
-    result is neither read nor parsed as a whole. Costs a statement if the job was ever claimed.
+    Up to MAX_STEPS + 1 steps are returned, so that the caller can detect that there are
+    more. Each is annotated with `head`, the start of its result's JSON, which avoids
+    loading and parsing large results. No query is run if the job was never claimed.
     """
     if not job.claims:
         return []
-    head = Left(F("result"), LONGEST_RESULT + 1, output_field=TextField())
+    head = Left(F("result"), MAX_RESULT_LENGTH + 1, output_field=TextField())
     steps = job.steps.using(job._state.db).annotate(head=head).defer("result")
-    return cast("list[StepWithHead]", list(steps.order_by("-id")[: MOST_STEPS + 1]))
+    return cast(
+        "list[StepWithResultPrefix]", list(steps.order_by("-id")[: MAX_STEPS + 1])
+    )
 
 
-def result_of(step: StepWithHead, redaction: Redaction | None = None) -> str:
-    """Return the beginning of a step's result as text, without what its task hides."""
+def format_step_result(
+    step: StepWithResultPrefix, redaction: Redaction | None = None
+) -> str:
+    """Return the start of a step's result as text, with the task's hidden values redacted."""
     head = json.dumps(None) if step.head is None else step.head
     if redaction is not None:
-        head = redaction.head_of_result(head, len(head) <= LONGEST_RESULT)
-    return clean_text(head, LONGEST_RESULT)
+        head = redaction.redact_result_json(head, len(head) <= MAX_RESULT_LENGTH)
+    return clean_text(head, MAX_RESULT_LENGTH)
 
 
-def timeline(
-    job: TimedJob,
-    found: list[StepWithHead],
-    result: Callable[[StepWithHead], str] = result_of,
+def build_timeline(
+    job: JobWithReadTime,
+    step_rows: list[StepWithResultPrefix],
+    format_result: Callable[[StepWithResultPrefix], str] = format_step_result,
 ) -> list[Event]:
-    """Return the events of a job, the earliest first; future ones come last.
+    """Return a job's past and future events in chronological order, without running queries.
 
-    `job`: an instance with all columns, and the database's time as `read_at`. `found`: what
-    steps_of() returned. `result`: returns what is shown of a step's result. Sends no statement.
+    `job` must have all fields loaded and be annotated with the database's time as
+    `read_at`. `step_rows` is the result of load_recent_steps(). `format_result` returns
+    the text to show for a step's result.
     """
     now = job.read_at
-    timed: list[tuple[datetime, int, Event]] = []
-    for part in (
-        begun(job, now),
-        by_hand(job),
-        claims(job, now),
-        failures(job),
-        steps(job, found, result),
-        progress(job),
-        ended(job),
+    sortable_events: list[tuple[datetime, int, Event]] = []
+    for event_group in (
+        _dispatch_events(job, now),
+        _stored_events(job),
+        _claim_events(job, now),
+        _failure_events(job),
+        _step_events(job, step_rows, format_result),
+        _progress_events(job),
+        _final_status_events(job),
     ):
-        before = job.created_at
-        for event in part:
-            before = event.at or _guess(job, event.kind, before, now)
-            timed.append((before, _rank(event.kind), event))
-    # The sort is stable: events with the same key stay in their order.
-    return [event for *_, event in sorted(timed, key=lambda one: one[:2])]
+        previous_time = job.created_at
+        for event in event_group:
+            previous_time = event.at or _estimate_event_time(
+                job, event.kind, previous_time, now
+            )
+            sortable_events.append((previous_time, _get_sort_rank(event.kind), event))
+    # The sort is stable, so events with equal keys keep their order.
+    return [event for *_, event in sorted(sortable_events, key=lambda item: item[:2])]
 
 
-def _guess(job: Job, kind: Kind, before: datetime, now: datetime) -> datetime:
-    """Return a time by which to sort an event without one: `before`, if no better is known."""
+def _estimate_event_time(
+    job: Job, kind: Kind, previous_time: datetime, now: datetime
+) -> datetime:
+    """Return the time to sort by for an event that has no timestamp.
+
+    Fall back to `previous_time`, the time of the preceding event.
+    """
     if kind == Kind.MORE_CLAIMS:
-        return job.last_attempted_at or before
+        return job.last_attempted_at or previous_time
     if kind == Kind.PROGRESS:
         return job.finished_at or now
-    return before
+    return previous_time
 
 
-def _rank(kind: Kind) -> int:
+def _get_sort_rank(kind: Kind) -> int:
+    """Return the sort position of an event kind among events with the same timestamp."""
     if kind == Kind.MORE_CLAIMS:
-        return _FIRST.index(Kind.CLAIMED) - 1
-    if kind in _FIRST:
-        return _FIRST.index(kind)
-    return len(_FIRST) + (1 + _LAST.index(kind) if kind in _LAST else 0)
+        return _KINDS_SORTED_FIRST.index(Kind.CLAIMED) - 1
+    if kind in _KINDS_SORTED_FIRST:
+        return _KINDS_SORTED_FIRST.index(kind)
+    return len(_KINDS_SORTED_FIRST) + (
+        1 + _KINDS_SORTED_LAST.index(kind) if kind in _KINDS_SORTED_LAST else 0
+    )
 
 
-# How a job came to be, and when it was due
+# --- Dispatch, due time and expiry
 
 
-def begun(job: Job, now: datetime) -> Iterator[Event]:
-    """Yield the dispatch, later ones that made no job because of it, and when it was due."""
-    yield _dispatched(job)
+def _dispatch_events(job: Job, now: datetime) -> Iterator[Event]:
+    """Yield events for the dispatch, suppressed duplicates, the due time and the expiry."""
+    yield _dispatched_event(job)
     if job.suppressed:
-        sentence = ngettext(
+        message_template = ngettext(
             "%(count)d later dispatch had the same dedup id and created no new job.",
             "%(count)d later dispatches had the same dedup id and created no new job; this was "
             "the last.",
             job.suppressed,
         )
         data = {"count": job.suppressed}
-        yield Event(job.last_suppressed_at, Kind.SUPPRESSED, sentence % data, data=data)
+        yield Event(
+            job.last_suppressed_at, Kind.SUPPRESSED, message_template % data, data=data
+        )
     if job.rerun:
-        sentence = _("Another run was requested. It begins when this one ends.")
-        yield Event(job.last_suppressed_at, Kind.RERUN_ASKED, sentence)
-    yield from _due(job, now)
+        message_template = _("Another run was requested. It begins when this one ends.")
+        yield Event(job.last_suppressed_at, Kind.RERUN_ASKED, message_template)
+    yield from _due_events(job, now)
     if job.status == Status.PENDING and job.expires_at and job.started_at is None:
         if job.expires_at <= now:
-            yield _expired(max(job.expires_at, job.created_at))
+            yield _expired_event(max(job.expires_at, job.created_at))
         else:
-            sentence = _("Expires, unless it has started.")
-            yield Event(job.expires_at, Kind.EXPIRES, sentence)
+            message_template = _("Expires, unless it has started.")
+            yield Event(job.expires_at, Kind.EXPIRES, message_template)
 
 
-def _expired(at: datetime | None) -> Event:
+def _expired_event(at: datetime | None) -> Event:
     return Event(at, Kind.EXPIRED, _("Expired before it started."))
 
 
-def _dispatched(job: Job) -> Event:
+def _dispatched_event(job: Job) -> Event:
     by, schedule, tick = job.dispatched_by, job.schedule, job.tick
-    data = {"by": by, "job": origins.job_of(by), "schedule": schedule, "tick": tick}
-    words = {"by": by, "schedule": schedule, "tick": tick and local_time(tick)}
+    data = {
+        "by": by,
+        "job": origins.parse_job_origin(by),
+        "schedule": schedule,
+        "tick": tick,
+    }
+    params = {"by": by, "schedule": schedule, "tick": tick and format_local_time(tick)}
     if schedule is None:
-        sentence = _("Dispatched by %(by)s.") if by else _("Dispatched.")
+        message_template = _("Dispatched by %(by)s.") if by else _("Dispatched.")
     elif tick is not None:
-        sentence = _(
+        message_template = _(
             "Dispatched by the schedule “%(schedule)s”, for its tick at %(tick)s."
         )
     else:
-        sentence = _("Dispatched from the schedule “%(schedule)s” as an extra run.")
+        message_template = _(
+            "Dispatched from the schedule “%(schedule)s” as an extra run."
+        )
         if by:
-            sentence = _(
+            message_template = _(
                 "Dispatched from the schedule “%(schedule)s” as an extra run, by %(by)s."
             )
     return Event(
-        job.created_at, Kind.DISPATCHED, sentence % words, data=_known_of(data)
+        job.created_at,
+        Kind.DISPATCHED,
+        message_template % params,
+        data=_without_none_values(data),
     )
 
 
-def _due(job: Job, now: datetime) -> Iterator[Event]:
+def _due_events(job: Job, now: datetime) -> Iterator[Event]:
     if job.expires_at and job.started_at is None and job.expires_at <= job.run_at:
-        return  # it expires before its time comes
+        return  # The job expires before it becomes due.
     if job.run_at > now and job.status == Status.PENDING:
-        sentence = _("Next run is due.") if job.claims else _("Becomes due.")
-        yield Event(job.run_at, Kind.DUE, sentence)
+        message_template = _("Next run is due.") if job.claims else _("Becomes due.")
+        yield Event(job.run_at, Kind.DUE, message_template)
     elif (
-        job.run_at > job.created_at + _AT_ONCE
+        job.run_at > job.created_at + _MIN_VISIBLE_DELAY
         and (job.run_at <= job.started_at if job.started_at else not job.claims)
-        and not any(one["kind"] == events.MADE_DUE for one in events.read(job.events))
+        and not any(
+            entry["kind"] == events.MADE_DUE
+            for entry in events.parse_events(job.events)
+        )
     ):
-        # A retry or a snooze would have moved run_at past the first claim: this is the first time.
+        # A retry or snooze would have moved `run_at` past the first claim, so this is
+        # the original due time.
         yield Event(job.run_at, Kind.DUE, _("Became due."))
 
 
-# What people or its own task did to a job, and its being given back
+# --- Entries of the `events` column: manual actions, cancellations and releases
 
 
-def by_hand(job: Job) -> Iterator[Event]:
-    """Yield what people or its own task did to it, and when it was given back, from its events.
+def _stored_events(job: Job) -> Iterator[Event]:
+    """Yield the events stored in `job.events`, such as manual actions and releases.
 
-    Entries of kinds that only a newer release knows are left out.
+    Entries of unknown kinds, written by a newer release, are skipped.
     """
-    asked = False
-    for entry in events.read(job.events):
-        kind, at = entry["kind"], instant(entry.get("at"))
+    has_cancel_request = False
+    for entry in events.parse_events(job.events):
+        kind, at = entry["kind"], parse_aware_datetime(entry.get("at"))
         data = {name: entry[name] for name in entry if name not in ("kind", "at")}
-        asked = asked or kind == events.CANCEL_REQUESTED
+        has_cancel_request = has_cancel_request or kind == events.CANCEL_REQUESTED
         if kind == events.RELEASED:
-            yield Event(at, Kind.RELEASED, _released(data), data=data)
+            yield Event(at, Kind.RELEASED, _describe_release(data), data=data)
         elif kind == events.EXPIRED:
-            yield _expired(at)
+            yield _expired_event(at)
         elif kind == events.RESULT_NOT_STORED:
-            sentence = _("Its result could not be stored.")
-            yield Event(at, Kind(kind), sentence, str(data.get("reason", "")), data)
+            message_template = _("Its result could not be stored.")
+            yield Event(
+                at, Kind(kind), message_template, str(data.get("reason", "")), data
+            )
         elif kind == events.UNBLOCKED:
             yield Event(
                 at, Kind.UNBLOCKED, _("The jobs that it follows have finished.")
             )
         elif kind == events.CANCELLED and data.keys() & {"predecessor", "group"}:
-            yield Event(at, Kind.CANCELLED, cancelled_after(data), data=data)
-        elif kind in _words():
-            plain, with_name = _words()[kind]
-            words = {"by": data.get("by"), "was": _former(job, data.get("was"))}
-            sentence = (with_name if data.get("by") else plain) % words
+            yield Event(
+                at, Kind.CANCELLED, describe_predecessor_failure(data), data=data
+            )
+        elif kind in _get_message_templates():
+            plain, with_name = _get_message_templates()[kind]
+            params = {
+                "by": data.get("by"),
+                "was": _format_previous_values(job, data.get("was")),
+            }
+            message_template = (with_name if data.get("by") else plain) % params
             detail = ""
             if kind == events.SUPERSEDED and "job" in data:
-                sentence = _("Superseded by job %(job)s.") % {"job": data["job"]}
+                message_template = _("Superseded by job %(job)s.") % {
+                    "job": data["job"]
+                }
             elif isinstance(reason := data.get("reason"), str):
-                sentence, detail = _cancelled_by_task(reason)
-            yield Event(at, Kind(kind), sentence, detail, data)
-    if job.cancel_requested_at is not None and not asked:
+                message_template, detail = _describe_cancel_by_task(reason)
+            yield Event(at, Kind(kind), message_template, detail, data)
+    if job.cancel_requested_at is not None and not has_cancel_request:
         at = job.cancel_requested_at
         yield Event(at, Kind.CANCEL_REQUESTED, _("Cancel requested."))
 
 
-def _words() -> dict[str, tuple[str, str]]:
-    """Return two sentences for each kind: without and with the name of who did it."""
+def _get_message_templates() -> dict[str, tuple[str, str]]:
+    """Return two message templates per event kind: without and with the actor's name."""
     return {
         events.CANCELLED: (_("Cancelled."), _("Cancelled by %(by)s.")),
         events.CANCEL_REQUESTED: (
@@ -328,269 +388,320 @@ def _words() -> dict[str, tuple[str, str]]:
     }
 
 
-def _cancelled_by_task(reason: str) -> tuple[str, str]:
-    """Return the sentence, and the whole reason if it has only a part of that."""
+def _describe_cancel_by_task(reason: str) -> tuple[str, str]:
+    """Return (message, detail) for a job that its own task cancelled.
+
+    The detail is the full reason if the message only contains part of it, otherwise "".
+    """
     if not reason:
         return _("Cancelled by its own task."), ""
-    words = {"reason": first_line(reason)}
-    detail = "" if words["reason"] == reason else reason
-    return _("Cancelled by its own task: %(reason)s") % words, detail
+    params = {"reason": first_line(reason)}
+    detail = "" if params["reason"] == reason else reason
+    return _("Cancelled by its own task: %(reason)s") % params, detail
 
 
-def _former(job: Job, was: object) -> str:
-    """Return what a job was before a change, by the names of the columns for people."""
-    values = was if isinstance(was, dict) else {}
+def _format_previous_values(job: Job, previous_values: object) -> str:
+    """Format the values that a job had before a change, using the fields' verbose names."""
+    values = previous_values if isinstance(previous_values, dict) else {}
     names = {field.name: field.verbose_name for field in job._meta.concrete_fields}
     return ", ".join(
-        f"{names.get(name, name)} {_shown(value)}" for name, value in values.items()
+        f"{names.get(name, name)} {_format_value(value)}"
+        for name, value in values.items()
     )
 
 
-def _shown(value: object) -> str:
-    at = instant(value)
+def _format_value(value: object) -> str:
+    at = parse_aware_datetime(value)
     if at is not None:
-        return local_time(at)
+        return format_local_time(at)
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
-def _released(data: dict[str, Any]) -> str:
-    words = {"worker": data.get("worker"), "by": data.get("by")}
+def _describe_release(data: dict[str, Any]) -> str:
+    params = {"worker": data.get("worker"), "by": data.get("by")}
     match data.get("why"):
         case events.WORKER_STOPS:
-            sentence = _("Released by %(worker)s, which was stopped.")
+            message_template = _("Released by %(worker)s, which was stopped.")
         case events.NEIGHBOUR_TIMEOUT:
-            sentence = _(
+            message_template = _(
                 "Released: %(worker)s was killed because another of its jobs did not stop at its "
                 "time limit."
             )
         case events.WORKER_STALLED:
-            sentence = _("Released: %(worker)s had stalled and was replaced.")
+            message_template = _("Released: %(worker)s had stalled and was replaced.")
         case events.LEASE_LOST:
-            sentence = _("Released by %(worker)s, which could not confirm its lease.")
-        case events.BY_HAND if data.get("by"):
-            sentence = _("Released from its worker by %(by)s.")
-        case events.BY_HAND:
-            sentence = _("Released from its worker manually.")
+            message_template = _(
+                "Released by %(worker)s, which could not confirm its lease."
+            )
+        case events.MANUAL if data.get("by"):
+            message_template = _("Released from its worker by %(by)s.")
+        case events.MANUAL:
+            message_template = _("Released from its worker manually.")
         case _:
-            sentence = _("Released.")
-    return sentence % words
+            message_template = _("Released.")
+    return message_template % params
 
 
-# Claims and the lease
+# --- Claims and the lease
 
 
-class _Claim(NamedTuple):
-    """What is known of one claim."""
+class _RecordedClaim(NamedTuple):
+    """The worker and attempt number of a claim. Each is None if it wasn't recorded."""
 
     worker: str | None
     attempt: int | None
 
 
-def claims(job: Job, now: datetime) -> Iterator[Event]:
-    """Yield each claim that is known, how many others there were, and the lease."""
-    known = _known(job)
-    for at, claim in known.items():
-        words = {"worker": claim.worker, "attempt": claim.attempt}
-        sentence = _("Claimed by %(worker)s.") if claim.worker else _("Claimed.")
+def _claim_events(job: Job, now: datetime) -> Iterator[Event]:
+    """Yield events for the recorded claims, the number of other claims, and the lease."""
+    claims_by_time = _get_recorded_claims(job)
+    for at, claim in claims_by_time.items():
+        params = {"worker": claim.worker, "attempt": claim.attempt}
+        message_template = (
+            _("Claimed by %(worker)s.") if claim.worker else _("Claimed.")
+        )
         if claim.worker and claim.attempt:
-            sentence = _("Claimed by %(worker)s, for attempt %(attempt)s.")
-        yield Event(at, Kind.CLAIMED, sentence % words, data=_known_of(words))
-    others = job.claims - len(known)
-    if others > 0:
-        sentence = ngettext(
+            message_template = _("Claimed by %(worker)s, for attempt %(attempt)s.")
+        yield Event(
+            at,
+            Kind.CLAIMED,
+            message_template % params,
+            data=_without_none_values(params),
+        )
+    unrecorded_count = job.claims - len(claims_by_time)
+    if unrecorded_count > 0:
+        message_template = ngettext(
             "In between it was claimed %(count)d more time. The time was not recorded.",
             "In between it was claimed %(count)d more times. The times were not recorded.",
-            others,
+            unrecorded_count,
         )
-        data: dict[str, Any] = {"count": others}
+        data: dict[str, Any] = {"count": unrecorded_count}
         workers = sorted(set(job.worker_ids.split("\n")) - {""})
         data["workers"] = workers
-        yield Event(None, Kind.MORE_CLAIMS, sentence % data, ", ".join(workers), data)
+        yield Event(
+            None, Kind.MORE_CLAIMS, message_template % data, ", ".join(workers), data
+        )
     if job.status == Status.RUNNING and job.processing_until is not None:
-        yield _lease(job, job.processing_until, now)
+        yield _lease_event(job, job.processing_until, now)
 
 
-def _known(job: Job) -> dict[datetime, _Claim]:
-    """Return by time the claims of which the row tells: the first, the last, and failed ones."""
-    found: dict[datetime, _Claim] = {}
+def _get_recorded_claims(job: Job) -> dict[datetime, _RecordedClaim]:
+    """Return the claims that can be reconstructed from the job's row, keyed by time.
+
+    These are the first claim, the latest one, and those mentioned in `errors` or
+    `events`.
+    """
+    claims_by_time: dict[datetime, _RecordedClaim] = {}
     if job.started_at is not None:
         names = job.worker_ids.split("\n")[:-1]
         first = names[0] if len(names) == job.claims else None
-        found[job.started_at] = _Claim(first, None)
+        claims_by_time[job.started_at] = _RecordedClaim(first, None)
     errors = job.errors if isinstance(job.errors, list) else []
     failed = [entry for entry in errors if isinstance(entry, dict)]
-    for entry in [*failed, *events.read(job.events)]:
-        at = instant(entry.get("started_at"))
+    for entry in [*failed, *events.parse_events(job.events)]:
+        at = parse_aware_datetime(entry.get("started_at"))
         if at is not None:
             worker, attempt = entry.get("worker"), entry.get("attempt")
-            found[at] = _Claim(
+            claims_by_time[at] = _RecordedClaim(
                 worker if isinstance(worker, str) else None,
                 attempt if isinstance(attempt, int) else None,
             )
     last = job.last_attempted_at
     if last is not None:
-        attempt = found[last].attempt if last in found else None
+        attempt = claims_by_time[last].attempt if last in claims_by_time else None
         if attempt is None and job.status in (Status.RUNNING, Status.SUCCEEDED):
             attempt = job.attempts + (job.status == Status.RUNNING)
-        found[last] = _Claim(job.worker or None, attempt)
-    return found
+        claims_by_time[last] = _RecordedClaim(job.worker or None, attempt)
+    return claims_by_time
 
 
-def _known_of(words: dict[str, Any]) -> dict[str, Any]:
-    return {name: value for name, value in words.items() if value is not None}
+def _without_none_values(values: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in values.items() if value is not None}
 
 
-def _lease(job: Job, until: datetime, now: datetime) -> Event:
+def _lease_event(job: Job, until: datetime, now: datetime) -> Event:
     since = job.last_attempted_at
-    held = (until - since).total_seconds() if since else 0.0
-    renewed = held > conf.lease(job.queue) + 1
+    held_seconds = (until - since).total_seconds() if since else 0.0
+    renewed = held_seconds > conf.lease(job.queue) + 1
     data = {"worker": job.worker, "until": until, "renewed": renewed}
-    words = {"worker": job.worker, "until": local_time(until), "held": span(held)}
+    params = {
+        "worker": job.worker,
+        "until": format_local_time(until),
+        "held": format_duration(held_seconds),
+    }
     if until <= now:
-        sentence = _("The lease of %(worker)s expired without a renewal.")
+        message_template = _("The lease of %(worker)s expired without a renewal.")
     elif renewed:
-        sentence = _("The lease of %(worker)s expires, unless it is renewed again.")
+        message_template = _(
+            "The lease of %(worker)s expires, unless it is renewed again."
+        )
     else:
-        sentence = _("The lease of %(worker)s expires, unless it is renewed.")
-    return Event(until, Kind.LEASE_ENDS, sentence % words, data=data)
+        message_template = _("The lease of %(worker)s expires, unless it is renewed.")
+    return Event(until, Kind.LEASE_ENDS, message_template % params, data=data)
 
 
-# Failed attempts and lost workers
+# --- Failed attempts and lost workers
 
 
-def failures(job: Job) -> Iterator[Event]:
-    """Yield failed attempts, with their tracebacks, and workers that were lost."""
-    found = job.errors if isinstance(job.errors, list) else [job.errors]
-    for entry in found:
+def _failure_events(job: Job) -> Iterator[Event]:
+    """Yield an event for each failed attempt (with its traceback) and each lost worker."""
+    entries = job.errors if isinstance(job.errors, list) else [job.errors]
+    for entry in entries:
         if not isinstance(entry, dict):
             yield Event(None, Kind.ATTEMPT_FAILED, _("An error occurred."), str(entry))
         elif isinstance(how := entry.get("death"), str):
-            yield _lost(entry, how)
+            yield _worker_lost_event(entry, how)
         else:
-            yield _failed(entry)
+            yield _attempt_failed_event(entry)
 
 
-def _lost(entry: dict[str, Any], how: str) -> Event:
-    words = {"worker": entry.get("worker"), "how": how}
-    sentence = _("Its worker %(worker)s was lost: %(how)s.")
-    if how == _KILLED:
-        sentence = _(
+def _worker_lost_event(entry: dict[str, Any], cause: str) -> Event:
+    params = {"worker": entry.get("worker"), "how": cause}
+    message_template = _("Its worker %(worker)s was lost: %(how)s.")
+    if cause == _SIGKILL_CAUSE:
+        message_template = _(
             "Its worker %(worker)s was lost: %(how)s. The system may have run out of memory."
         )
-    data = {**_facts(entry), "how": how}
+    data = {**_get_error_data(entry), "how": cause}
     return Event(
-        instant(entry.get("at")), Kind.WORKER_LOST, sentence % words, data=data
+        parse_aware_datetime(entry.get("at")),
+        Kind.WORKER_LOST,
+        message_template % params,
+        data=data,
     )
 
 
-def _failed(entry: dict[str, Any]) -> Event:
-    error = in_short(last_error([entry]))
-    words = {"attempt": entry.get("attempt"), "error": error}
-    sentence = _("Attempt %(attempt)s failed: %(error)s")
+def _attempt_failed_event(entry: dict[str, Any]) -> Event:
+    error = summarize_error(last_error([entry]))
+    params = {"attempt": entry.get("attempt"), "error": error}
+    message_template = _("Attempt %(attempt)s failed: %(error)s")
     times = entry.get("times")
     if isinstance(times, int) and times > 1:
-        words["times"] = times
-        sentence = _("Released %(times)s times in a row: %(error)s")
+        params["times"] = times
+        message_template = _("Released %(times)s times in a row: %(error)s")
     detail, message = entry.get("traceback") or "", entry.get("message")
     if not detail and isinstance(message, str) and message not in error:
-        detail = message  # of several lines
-    data = _facts(entry)
+        # The summary doesn't contain the whole message, e.g. because it has several lines.
+        detail = message
+    data = _get_error_data(entry)
     data["exception_class"] = last_error([entry])["exception_class"]
-    at = instant(entry.get("at"))
-    return Event(at, Kind.ATTEMPT_FAILED, sentence % words, str(detail), data)
+    at = parse_aware_datetime(entry.get("at"))
+    return Event(at, Kind.ATTEMPT_FAILED, message_template % params, str(detail), data)
 
 
-def _facts(entry: dict[str, Any]) -> dict[str, Any]:
+def _get_error_data(entry: dict[str, Any]) -> dict[str, Any]:
     names = ("attempt", "worker", "times")
     return {name: entry[name] for name in names if entry.get(name) is not None}
 
 
-# Steps, progress and the end
+# --- Steps, progress and final status
 
 
-def steps(
-    job: Job, found: list[StepWithHead], result: Callable[[StepWithHead], str]
+def _step_events(
+    job: Job,
+    step_rows: list[StepWithResultPrefix],
+    format_result: Callable[[StepWithResultPrefix], str],
 ) -> Iterator[Event]:
-    """Yield the newest steps of the job, and whether there are earlier ones."""
-    if len(found) > MOST_STEPS:
+    """Yield events for the job's newest steps, and a marker if older ones are omitted."""
+    if len(step_rows) > MAX_STEPS:
         yield Event(None, Kind.MORE_STEPS, _("Earlier steps are not shown."))
-    for step in reversed(found[:MOST_STEPS]):
+    for step in reversed(step_rows[:MAX_STEPS]):
         names = ("name", "round", "attempt", "worker", "seconds")
         data = {name: getattr(step, name) for name in names}
-        sentence = _("Step “%(name)s” completed in %(seconds)s seconds.")
+        message_template = _("Step “%(name)s” completed in %(seconds)s seconds.")
         if step.round != job.round:
-            sentence = _(
+            message_template = _(
                 "Step “%(name)s” of round %(round)s completed in %(seconds)s seconds."
             )
-        words = {**data, "seconds": f"{step.seconds:.3g}"}
-        yield Event(step.recorded_at, Kind.STEP, sentence % words, result(step), data)
+        params = {**data, "seconds": f"{step.seconds:.3g}"}
+        yield Event(
+            step.recorded_at,
+            Kind.STEP,
+            message_template % params,
+            format_result(step),
+            data,
+        )
 
 
-def progress(job: Job) -> Iterator[Event]:
-    """Yield its latest progress, whose time is not kept."""
-    said = job.progress
-    if said is None:
+def _progress_events(job: Job) -> Iterator[Event]:
+    """Yield the job's latest progress report as an event without a timestamp."""
+    report = job.progress
+    if report is None:
         return
-    if not isinstance(said, dict):
-        yield Event(None, Kind.PROGRESS, _("Progress:"), str(said))
+    if not isinstance(report, dict):
+        yield Event(None, Kind.PROGRESS, _("Progress:"), str(report))
         return
-    words = {name: said.get(name) for name in ("done", "total", "text")}
-    sentence = _("Progress: %(done)s of %(total)s.")
-    if words["total"] is None:
-        sentence = _("Progress: %(done)s.")
+    params = {name: report.get(name) for name in ("done", "total", "text")}
+    message_template = _("Progress: %(done)s of %(total)s.")
+    if params["total"] is None:
+        message_template = _("Progress: %(done)s.")
     yield Event(
-        None, Kind.PROGRESS, sentence % words, str(words["text"] or ""), dict(words)
+        None,
+        Kind.PROGRESS,
+        message_template % params,
+        str(params["text"] or ""),
+        dict(params),
     )
 
 
-def run_time(job: Job) -> timedelta | None:
-    """Return how long the last run of a finished job took; None if it never ran."""
+def get_run_duration(job: Job) -> timedelta | None:
+    """Return the duration of a finished job's last run, or None if it never ran."""
     claimed_at = job.last_attempted_at
     if claimed_at is None:
         return None
     if job.run_started_at is not None and job.run_started_at >= claimed_at:
         return timedelta(seconds=job.run_seconds or 0)
-    # Workers of release 0.1.0 store no run time, nor does a worker that dies.
+    # No run time was stored, because the worker died or was running release 0.1.0.
     return None if job.finished_at is None else job.finished_at - claimed_at
 
 
-def fine_span(seconds: float) -> str:
-    """Return a rounded span; in milliseconds below a second, which most runs take."""
+def format_run_duration(seconds: float) -> str:
+    """Format a duration for display, in milliseconds if it is less than a second."""
     seconds = max(seconds, 0)
-    return span(seconds) if seconds >= 1 else _("%(n)d ms") % {"n": seconds * 1000}
+    return (
+        format_duration(seconds)
+        if seconds >= 1
+        else _("%(n)d ms") % {"n": seconds * 1000}
+    )
 
 
-def ended(job: Job) -> Iterator[Event]:
-    """Yield the end of a job that has ended, unless its events have that already."""
+def _final_status_events(job: Job) -> Iterator[Event]:
+    """Yield the event for a finished job's final status, unless `job.events` already has it."""
     if job.finished_at is None:
         return
-    ran = run_time(job)
-    words = {
-        "span": "" if ran is None else fine_span(ran.total_seconds()),
+    duration = get_run_duration(job)
+    params = {
+        "span": ""
+        if duration is None
+        else format_run_duration(duration.total_seconds()),
         "attempts": job.attempts,
         "max": job.max_attempts,
     }
     data = {"attempts": job.attempts, "max_attempts": job.max_attempts}
     if job.status == Status.SUCCEEDED:
-        sentence = _("Succeeded after %(span)s.")
-        yield Event(job.finished_at, Kind.SUCCEEDED, sentence % words, data=data)
+        message_template = _("Succeeded after %(span)s.")
+        yield Event(
+            job.finished_at, Kind.SUCCEEDED, message_template % params, data=data
+        )
     elif job.status == Status.FAILED:
-        sentence = _("Failed permanently after %(attempts)s of %(max)s attempts.")
-        yield Event(job.finished_at, Kind.FAILED, sentence % words, data=data)
+        message_template = _(
+            "Failed permanently after %(attempts)s of %(max)s attempts."
+        )
+        yield Event(job.finished_at, Kind.FAILED, message_template % params, data=data)
     elif job.status == Status.CANCELLED and not _has_cancel_event(job):
         yield Event(job.finished_at, Kind.CANCELLED, _("Cancelled."), data=data)
 
 
 def _has_cancel_event(job: Job) -> bool:
-    entries = events.read(job.events)
+    entries = events.parse_events(job.events)
     return bool(entries) and entries[-1]["kind"] in (
         events.CANCELLED,
         events.SUPERSEDED,
     )
 
 
-def instant(text: Any) -> datetime | None:
-    """Return the time in an entry as a datetime; None if it is no time with a zone."""
+def parse_aware_datetime(text: Any) -> datetime | None:
+    """Parse an ISO 8601 string. Return None if it is invalid or has no UTC offset."""
     try:
         at = datetime.fromisoformat(text)
     except (TypeError, ValueError):

@@ -8,13 +8,13 @@ from typing import Any
 from django.utils.module_loading import import_string
 
 from django_leasequeue import user_code
-from django_leasequeue.user_code import without_exit
+from django_leasequeue.user_code import exit_as_import_error
 
-#: A callback: a function of one argument, the EndedRun, plain or `async def`; or its dotted path.
+#: A callback is a sync or async function that takes an EndedRun, or its dotted path.
 Callback = Callable[["EndedRun"], Any] | str
 
-# The options of a task that name callbacks, called once an outcome is stored.
-CALLBACKS = ("on_success", "on_failure", "on_retry")
+# The task options that specify callbacks. Workers call them after storing a run's outcome.
+CALLBACK_OPTIONS = ("on_success", "on_failure", "on_retry")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,62 +24,65 @@ class EndedRun:
     job_id: int
     task: str
     queue: str
-    #: Arguments and meta as they were dispatched; None if the row holds no JSON there. If the run
-    #: was killed with its process, and the job has begun another round since, arguments are
-    #: None too.
+    #: The arguments and meta as dispatched, or None if the column holds invalid JSON.
+    #: The arguments are also None if the run's process was killed and the job has since
+    #: started another round.
     args: list[Any] | None
     kwargs: dict[str, Any] | None
     meta: dict[str, Any] | None
-    #: The number of the run, from 1.
+    #: The attempt number of this run, starting at 1.
     attempt: int
     worker: str
-    #: What the task returned, as it is stored; None if it was not stored.
+    #: The task's return value as stored, or None if it wasn't stored.
     result: Any = None
-    #: If the run failed: exception_class, message, traceback, attempt, at and worker, as in
-    #: `job.errors`; else None.
+    #: For a failed run, its entry in `job.errors`, with the keys exception_class,
+    #: message, traceback, attempt, at and worker. Otherwise None.
     error: dict[str, Any] | None = None
-    #: When the job runs again, counted from the end of this run; None if it does not.
+    #: The delay between the end of this run and the next attempt, or None if there is no retry.
     retry_in: timedelta | None = None
 
 
-def check_callback(what: str, callback: Any) -> None:
-    """Raise TypeError, naming the option `what`, unless the value can be a callback."""
+def check_callback(label: str, callback: Any) -> None:
+    """Raise TypeError if the value isn't a valid callback. `label` names the option."""
     if callback is None:
         return
     if isinstance(callback, str):
         if not is_dotted_path(callback):
             raise TypeError(
-                f"{what} must be a function or its dotted path, such as 'shop.hooks.notify'; "
+                f"{label} must be a function or its dotted path, such as 'shop.hooks.notify'; "
                 f"{callback!r} is neither."
             )
         return
     if not callable(callback):
-        kind = type(callback).__name__
-        raise TypeError(f"{what} must be a function or its dotted path, not {kind}.")
+        type_name = type(callback).__name__
+        raise TypeError(
+            f"{label} must be a function or its dotted path, not {type_name}."
+        )
     try:
-        user_code.read(callback).bind(None)
+        user_code.get_signature(callback).bind(None)
     except ValueError:
-        pass  # some functions that are written in C have no signature
+        pass  # Some functions implemented in C have no signature.
     except TypeError as error:
         raise TypeError(
-            f"{what} is called with one argument, the EndedRun. {callback!r} does not accept "
+            f"{label} is called with one argument, the EndedRun. {callback!r} does not accept "
             f"that: {error}."
         ) from None
 
 
 def is_dotted_path(text: str) -> bool:
-    """Whether the text has the form of a dotted path to something in a module."""
+    """Return whether the string is a dotted path such as "module.name"."""
     parts = text.split(".")
     return len(parts) > 1 and all(part.isidentifier() for part in parts)
 
 
-def load(path: str) -> Callable[..., Any]:
-    """Return the callable at a dotted path.
+def import_callable(path: str) -> Callable[..., Any]:
+    """Import and return the callable at a dotted path.
 
-    Raises what its import raises, such as ImportError, or TypeError if it can't be called.
+    Exceptions from the import, such as ImportError, propagate. Raise TypeError if the
+    object isn't callable.
     """
-    with without_exit(path.rpartition(".")[0]):
-        found = import_string(path)
-    if not callable(found):
-        raise TypeError(f"{path!r} is a {type(found).__name__}, not a function.")
-    return found
+    with exit_as_import_error(path.rpartition(".")[0]):
+        imported = import_string(path)
+    if not callable(imported):
+        raise TypeError(f"{path!r} is a {type(imported).__name__}, not a function.")
+    return imported

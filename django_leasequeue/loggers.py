@@ -1,7 +1,7 @@
-"""Loggers that accept any name in `extra`, and whose lines another thread can write.
+"""Loggers that accept any key in `extra` and can defer their output to another thread.
 
-While a worker runs, its own threads pass their lines to the log thread: see worker/output.py.
-Everywhere else a line is written at once, as by any logger.
+While a worker runs, its internal threads queue their log calls for the log thread; see
+worker/output.py. All other threads log immediately, as with a standard logger.
 """
 
 import asyncio
@@ -13,7 +13,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-#: Queues a line for the log thread. Set only while a worker runs in this process.
+#: The function that queues a LogLine for the log thread. It is None unless a worker is
+#: running in this process.
 enqueue: "Callable[[LogLine], None] | None" = None
 
 
@@ -26,12 +27,12 @@ _thread = _ThreadState()
 
 @contextmanager
 def worker_thread() -> Iterator[None]:
-    """Return a block for the worker's own work, which must not wait for log handlers."""
-    before, _thread.is_worker = _thread.is_worker, True
+    """Mark the enclosed code as worker-internal, so that it never blocks on log handlers."""
+    previous, _thread.is_worker = _thread.is_worker, True
     try:
         yield
     finally:
-        _thread.is_worker = before
+        _thread.is_worker = previous
 
 
 def in_worker_thread() -> bool:
@@ -40,9 +41,10 @@ def in_worker_thread() -> bool:
 
 
 class LogLine:
-    """The arguments, time and thread of a logging call.
+    """A captured logging call, with its arguments, time and thread.
 
-    It isn't a LogRecord yet, because creating one calls the project's record factory.
+    Creating the LogRecord is deferred, because that calls the project's log record
+    factory.
     """
 
     def __init__(
@@ -60,12 +62,12 @@ class LogLine:
             exc_info = type(exc_info), exc_info, exc_info.__traceback__
         elif exc_info and not isinstance(exc_info, tuple):
             exc_info = sys.exc_info()
-        path, number, function, stack = caller
+        path, line_number, function, stack = caller
         self._arguments = (
             logger.name,
             level,
             path,
-            number,
+            line_number,
             msg,
             args,
             exc_info or None,
@@ -75,25 +77,27 @@ class LogLine:
         self._task_name = _current_task_name()
 
     def write(self) -> None:
-        """Pass the line through the project's record factory, filters and handlers."""
-        make, arguments = self.logger.makeRecord, self._arguments
+        """Create the LogRecord and pass it to the logger's filters and handlers."""
+        make_record, arguments = self.logger.makeRecord, self._arguments
         try:
-            record = make(*arguments, self._function, self._extra, self._stack)
+            record = make_record(*arguments, self._function, self._extra, self._stack)
         except KeyError:
-            # The record factory has set a name of `extra`. The documented value replaces it.
-            record = make(*arguments, self._function, None, self._stack)
+            # The record factory has already set an attribute that is also in `extra`.
+            # Overwrite it with the documented value from `extra`.
+            record = make_record(*arguments, self._function, None, self._stack)
             vars(record).update(self._extra)
         if self._thread is not threading.current_thread():
             self._restore_origin(record)
         self.logger.handle(record)
 
     def plain_record(self) -> logging.LogRecord:
-        """Return a record of the line without calling the project's record factory."""
+        """Return a LogRecord for this call, bypassing the project's record factory."""
         record = logging.LogRecord(*self._arguments, self._function, self._stack)
         self._restore_origin(record)
         return record
 
     def _restore_origin(self, record: logging.LogRecord) -> None:
+        """Set the record's time, thread and asyncio task to those of the original call."""
         created = self._time_ns / 1e9
         record.relativeCreated -= (record.created - created) * 1000
         record.created, record.msecs = created, float(self._time_ns // 10**6 % 1000)
@@ -111,7 +115,7 @@ def _current_task_name() -> str | None:
 
 
 class PackageLogger(logging.LoggerAdapter[logging.Logger]):
-    """The logger `name`. Use it wherever a line has `extra` or a worker may log."""
+    """A logger adapter for code that passes `extra` or that may run in a worker."""
 
     def __init__(self, name: str) -> None:
         super().__init__(logging.getLogger(name))
@@ -133,7 +137,7 @@ class PackageLogger(logging.LoggerAdapter[logging.Logger]):
             self.write(LogLine(self.logger, level, msg, args, exc_info, extra, caller))
 
     def write(self, line: LogLine) -> None:
-        """Queue the line in a thread of the worker; otherwise write it at once."""
+        """Queue the line if called from a worker-internal thread, or else write it immediately."""
         if (put := enqueue) is not None and _thread.is_worker:
             put(line)
         else:

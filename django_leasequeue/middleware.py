@@ -1,4 +1,4 @@
-"""An optional middleware for Django's MIDDLEWARE: jobs record the request that dispatched them."""
+"""Optional Django middleware that records in each job which request dispatched it."""
 
 from typing import Any
 
@@ -28,18 +28,18 @@ class DispatchedByMiddleware:
         """See Django's documentation of middleware."""
         if self.is_async:
             return self._acall(request)
-        with origins.dispatched_by(lambda: of_request(request)):
+        with origins.dispatched_by(lambda: _describe_request(request)):
             return self.get_response(request)
 
     async def _acall(self, request: Any) -> Any:
-        with origins.dispatched_by(lambda: of_request(request)):
+        with origins.dispatched_by(lambda: _describe_request(request)):
             return await self.get_response(request)
 
 
-def of_request(request: Any) -> str:
-    """Return a request as an origin, such as "ann: POST /orders/7/"."""
-    where = f"{request.method} {request.path}"
+def _describe_request(request: Any) -> str:
+    """Describe a request for `job.dispatched_by`, such as "ann: POST /orders/7/"."""
+    method_and_path = f"{request.method} {request.path}"
     user = get_loaded_user(request)
     if user is None or not user.is_authenticated:
-        return where
-    return f"{user.get_username()}: {where}"
+        return method_and_path
+    return f"{user.get_username()}: {method_and_path}"

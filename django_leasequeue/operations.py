@@ -1,4 +1,4 @@
-"""Operations for migrations of the job table."""
+"""Migration operations for the job table."""
 
 from array import array
 from typing import Any
@@ -10,108 +10,109 @@ from django.db.models.functions import RowNumber
 
 from django_leasequeue import db
 
-# Rows in one update, which is to be short.
-ROWS = 500
+# Rows per UPDATE statement, kept small so that each statement finishes quickly.
+_BATCH_SIZE = 500
 
 
-class _OfJobs(Operation):
-    """Base of these operations. What they do is not in Django's state of the models.
+class _JobTableOperation(Operation):
+    """Base class for operations on the job table that don't change Django's model state.
 
-    `model`: the job model, as "app_label.name".
+    `model` is the job model, as "app_label.name".
     """
 
     reversible = True
-    _name: str
+    _name_fragment: str
 
     def __init__(self, model: str = "leasequeue.job") -> None:
         self.model = model
 
     @property
     def migration_name_fragment(self) -> str:
-        """Return what makemigrations calls a migration of this operation."""
-        return self._name
+        """Return the name that makemigrations uses for a migration with this operation."""
+        return self._name_fragment
 
     def state_forwards(self, app_label: str, state: Any) -> None:
-        """Do nothing: the columns stay as they are."""
+        """Do nothing, because the model's fields don't change."""
 
 
-class LatestKeepsDedupId(_OfJobs):
-    """Let the latest job of each dedup id keep it, so that the unique constraint can be made.
+class LatestKeepsDedupId(_JobTableOperation):
+    """Remove duplicate dedup ids, so that the unique constraint can be added.
 
-    Where several jobs of one queue have one id, all but the one with the largest primary key
-    lose the id, which moves to `released_dedup_id`. Nothing else changes and no row is
-    removed, so that they are run as they would have been. Put it before the AddConstraint:
+    If several jobs in a queue have the same dedup id, the one with the highest primary
+    key keeps it. For the others, the id moves to `released_dedup_id`. Nothing else
+    changes and no rows are deleted, so all jobs still run. Put this operation before
+    the AddConstraint::
 
         class Migration(migrations.Migration):
-            atomic = False  # each 500 rows are stored on their own
+            atomic = False  # each batch of 500 rows is committed separately
             operations = [
                 LatestKeepsDedupId(),
                 migrations.AddConstraint("job", models.UniqueConstraint(...)),
             ]
 
-    It may be interrupted and run again, and run twice. A dispatch by code that does not know
-    the constraint may add another job of an id meanwhile: then AddConstraint fails, and the
-    migration is run again. It reads the table once, in the database, and keeps 8 bytes for
-    each id that is lost.
+    The operation is idempotent and safe to interrupt. If older code dispatches another
+    duplicate in the meantime, AddConstraint fails; run the migration again. The
+    operation scans the table once in the database, and uses 8 bytes of memory per
+    released id.
 
-    `model`: the job model, as "app_label.name". Reversing the migration does not restore the
-    ids.
+    `model` is the job model, as "app_label.name". Reversing the migration doesn't
+    restore the ids.
     """
 
     reduces_to_sql = False
-    _name = "latest_keeps_dedup_id"
+    _name_fragment = "latest_keeps_dedup_id"
 
     def database_forwards(
         self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any
     ) -> None:
-        """Take the dedup ids from all jobs but the latest of each."""
+        """Release each dedup id from all jobs except the latest one that has it."""
         model = from_state.apps.get_model(self.model)
         alias = schema_editor.connection.alias
         if not self.allow_migrate_model(alias, model):
             return
         rows = model._base_manager.using(alias).filter(dedup_id__isnull=False)
-        # Compared as the constraint will compare: the column may still have another collation.
-        place = Window(
+        # Compare values exactly, as the constraint will. The columns may still have a
+        # different collation at this point.
+        row_number = Window(
             RowNumber(),
-            partition_by=[db.Exactly("queue"), db.Exactly("dedup_id")],
+            partition_by=[db.ExactText("queue"), db.ExactText("dedup_id")],
             order_by=F("pk").desc(),
         )
-        earlier = rows.annotate(place=place).filter(place__gt=1).order_by("pk")
-        found = array("q", earlier.values_list("pk", flat=True))
-        for start in range(0, len(found), ROWS):
-            # In this order: MySQL assigns from left to right and would copy the null.
-            db.with_ids(rows, found[start : start + ROWS]).update(
+        duplicates = rows.annotate(place=row_number).filter(place__gt=1).order_by("pk")
+        duplicate_ids = array("q", duplicates.values_list("pk", flat=True))
+        for start in range(0, len(duplicate_ids), _BATCH_SIZE):
+            # The order matters: MySQL evaluates assignments from left to right, so it
+            # would otherwise copy the NULL.
+            db.with_ids(rows, duplicate_ids[start : start + _BATCH_SIZE]).update(
                 released_dedup_id=F("dedup_id"), dedup_id=None
             )
 
     def database_backwards(
         self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any
     ) -> None:
-        """Do nothing: without the constraint the ids may stay where they are."""
+        """Do nothing. The released dedup ids don't need to be restored."""
 
     def describe(self) -> str:
         return f"Keep each dedup id only on the latest {self.model} that has it"
 
 
-class _Statements(_OfJobs):
-    """Base of operations that run a few statements, or none where the database needs none."""
+class _SQLOperation(_JobTableOperation):
+    """Base class for operations that run database-specific SQL, which may be empty."""
 
     reduces_to_sql = True
-    # (connection, table) -> the statements, and those that undo them
-    _doing: Any
-    _undoing: Any
+    # Functions that take (connection, table) and return the SQL statements to run.
+    _forwards_sql: Any
+    _backwards_sql: Any
 
     def database_forwards(
         self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any
     ) -> None:
-        """Run the statements."""
-        self._run(schema_editor, from_state, type(self)._doing)
+        self._run(schema_editor, from_state, type(self)._forwards_sql)
 
     def database_backwards(
         self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any
     ) -> None:
-        """Undo what they did."""
-        self._run(schema_editor, from_state, type(self)._undoing)
+        self._run(schema_editor, from_state, type(self)._backwards_sql)
 
     def _run(self, schema_editor: Any, state: Any, statements: Any) -> None:
         model = state.apps.get_model(self.model)
@@ -121,59 +122,70 @@ class _Statements(_OfJobs):
                 schema_editor.execute(statement)
 
 
-class NotifyWorkers(_Statements):
-    """Have PostgreSQL tell workers of new jobs, by triggers; on other databases do nothing.
+class NotifyWorkers(_SQLOperation):
+    """Create the PostgreSQL triggers that notify workers of new jobs.
 
-    The triggers name the columns `status`, `run_at` and `blocked`. So a later migration that
-    alters the type of one, or drops it, has to remove them before and make them again after it:
+    This does nothing on other databases. The triggers refer to the columns `status`,
+    `run_at` and `blocked`, so a later migration that drops one of them or changes its
+    type must remove the triggers first and recreate them afterwards::
 
         operations = [ForgetWorkers(), migrations.AlterField(...), NotifyWorkers()]
 
-    It may be run twice. `model`: the job model, as "app_label.name".
+    The operation is idempotent. `model` is the job model, as "app_label.name".
     """
 
-    _doing, _undoing = db.notify_statements, db.no_notify_statements
-    _name = "notify_workers"
+    _forwards_sql, _backwards_sql = (
+        db.create_notify_triggers_sql,
+        db.drop_notify_triggers_sql,
+    )
+    _name_fragment = "notify_workers"
 
     def describe(self) -> str:
         return f"Create the PostgreSQL NOTIFY trigger on {self.model}"
 
 
 class ForgetWorkers(NotifyWorkers):
-    """The opposite of NotifyWorkers: remove the triggers."""
+    """Drop the triggers that NotifyWorkers creates."""
 
-    _doing, _undoing = db.no_notify_statements, db.notify_statements
-    _name = "forget_workers"
+    _forwards_sql, _backwards_sql = (
+        db.drop_notify_triggers_sql,
+        db.create_notify_triggers_sql,
+    )
+    _name_fragment = "forget_workers"
 
     def describe(self) -> str:
         return f"Drop the PostgreSQL NOTIFY trigger on {self.model}"
 
 
-class LeaveRoom(_Statements):
-    """Have PostgreSQL leave room in each page for the new row versions of claims and settles.
+class LeaveRoom(_SQLOperation):
+    """Lower the job table's fillfactor on PostgreSQL, and do nothing on other databases.
 
-    On other databases it does nothing. Existing rows stay as they are, and no query has to wait
-    for it. If your project has set its own fillfactor, set it again afterwards. It may be run
-    twice. `model`: the job model, as "app_label.name".
+    This leaves free space in each page for the new row versions that workers write.
+    Existing rows aren't rewritten, and no queries are blocked. If your project has set
+    its own fillfactor, set it again afterwards. The operation is idempotent. `model` is
+    the job model, as "app_label.name".
     """
 
-    _doing, _undoing = db.storage_statements, db.usual_storage_statements
-    _name = "leave_room"
+    _forwards_sql, _backwards_sql = (
+        db.set_storage_parameters_sql,
+        db.reset_storage_parameters_sql,
+    )
+    _name_fragment = "leave_room"
 
     def describe(self) -> str:
         return f"Lower the PostgreSQL fillfactor of {self.model}"
 
 
 class AddPartialIndex(AddIndex):
-    """Add an index on databases that have partial ones, and none on MySQL and MariaDB.
+    """Add an index only on databases that support partial indexes (not MySQL or MariaDB).
 
-    In a migration with `atomic = False`, PostgreSQL builds it while jobs are written.
+    In a migration with `atomic = False`, PostgreSQL builds the index without blocking
+    writes.
     """
 
     def database_forwards(
         self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any
     ) -> None:
-        """Make the index."""
         model = to_state.apps.get_model(app_label, self.model_name)
         if self.allow_migrate_model(schema_editor.connection.alias, model):
             db.add_partial_index(schema_editor, model, self.index)
@@ -181,7 +193,6 @@ class AddPartialIndex(AddIndex):
     def database_backwards(
         self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any
     ) -> None:
-        """Drop the index."""
         model = from_state.apps.get_model(app_label, self.model_name)
         if self.allow_migrate_model(schema_editor.connection.alias, model):
             db.drop_partial_index(schema_editor, self.index)

@@ -17,74 +17,80 @@ if TYPE_CHECKING:
     pass
 
 
-LONGEST_ORIGIN = 255
-# Text, or a function that returns it, called only when there is something to write.
+MAX_ORIGIN_LENGTH = 255
+# An origin is a string, or a function that returns one. The function is only called
+# when the origin needs to be stored.
 Origin = str | Callable[[], str]
-# Commands that are no origin: they run requests, jobs or tests, which may have their own.
-_SERVERS = {"runserver", "runserver_plus", "testserver", "runjobs", "test"}
+# These management commands aren't recorded as origins, because they run requests, jobs
+# or tests, which may have origins of their own.
+_IGNORED_COMMANDS = {"runserver", "runserver_plus", "testserver", "runjobs", "test"}
 
-_current: ContextVar[Origin | None] = ContextVar("leasequeue_origin", default=None)
+_origin_var: ContextVar[Origin | None] = ContextVar("leasequeue_origin", default=None)
 
 
 @contextmanager
 def dispatched_by(origin: Origin) -> Iterator[None]:
-    """Record `origin` in the jobs that are dispatched in this block: `job.dispatched_by`.
+    """Set `job.dispatched_by` to `origin` for all jobs dispatched in this block.
 
-    `origin`: a short text, cut to 255 characters, or a function that returns one and is called
-    by each dispatch. If blocks are nested, the innermost wins. The block also covers what it
-    awaits and what it hands to `sync_to_async`, but not threads that it starts.
+    `origin` is a short string, truncated to 255 characters, or a function that returns
+    one and is called for each dispatch. If blocks are nested, the innermost wins. The
+    block also covers coroutines that it awaits and functions that it passes to
+    `sync_to_async`, but not threads that it starts.
     """
-    before = enter(origin)
+    previous = set_origin(origin)
     try:
         yield
     finally:
-        leave(before)
+        restore_origin(previous)
 
 
-def enter(origin: Origin) -> Origin | None:
-    """Begin a block of dispatched_by() at less cost; return the argument for leave()."""
-    before = _current.get()
-    _current.set(origin)
-    return before
+def set_origin(origin: Origin) -> Origin | None:
+    """Set the current origin, and return the previous one for restore_origin().
+
+    This is a faster alternative to the dispatched_by() context manager.
+    """
+    previous = _origin_var.get()
+    _origin_var.set(origin)
+    return previous
 
 
-def leave(before: Origin | None) -> None:
-    """End a block that enter() began."""
-    # Not by the ContextVar's token: a coroutine may end in another context.
-    _current.set(before)
+def restore_origin(previous: Origin | None) -> None:
+    """Restore the origin that set_origin() returned."""
+    # ContextVar.reset() isn't used, because a coroutine may finish in a different context.
+    _origin_var.set(previous)
 
 
 def current_origin() -> str | None:
-    """Return the origin of what is dispatched here, as it is stored; None if it is unknown."""
-    origin = _current.get()
+    """Return the current origin as a storable string, or None if it is unknown."""
+    origin = _origin_var.get()
     if origin is None:
-        return _COMMAND
+        return _COMMAND_ORIGIN
     text = origin if isinstance(origin, str) else origin()
-    return clean_text(text, LONGEST_ORIGIN) or None
+    return clean_text(text, MAX_ORIGIN_LENGTH) or None
 
 
-def of_job(pk: int) -> str:
-    """Return the origin of what this job dispatches."""
+def format_job_origin(pk: int) -> str:
+    """Return the origin string for dispatches made by the job with this id."""
     return f"job {pk}"
 
 
-def job_of(origin: str | None) -> int | None:
-    """Return the id of the job that this origin names; None if it names none."""
+def parse_job_origin(origin: str | None) -> int | None:
+    """Return the job id from an origin such as "job 41", or None for other origins."""
     word, _, number = (origin or "").partition(" ")
     is_id = word == "job" and number.isascii() and number.isdecimal()
     return int(number) if is_id and len(number) < 20 else None
 
 
-def command_of(argv: Sequence[str]) -> str | None:
-    """Return the management command that these arguments call, as an origin; None if none."""
-    if len(argv) < 2 or not argv[1].isidentifier() or argv[1] in _SERVERS:
+def get_command_origin(argv: Sequence[str]) -> str | None:
+    """Return an origin such as "manage.py shell" if `argv` runs a management command."""
+    if len(argv) < 2 or not argv[1].isidentifier() or argv[1] in _IGNORED_COMMANDS:
         return None
     program = Path(argv[0])
     if program.name == "__main__.py":  # python -m django
         program = program.parent
     if program.stem not in ("manage", "django-admin", "django"):
         return None
-    return clean_text(f"manage.py {argv[1]}", LONGEST_ORIGIN)
+    return clean_text(f"manage.py {argv[1]}", MAX_ORIGIN_LENGTH)
 
 
-_COMMAND = command_of(getattr(sys, "argv", ()))
+_COMMAND_ORIGIN = get_command_origin(getattr(sys, "argv", ()))

@@ -1,4 +1,4 @@
-"""The outcomes of a run: values that say how it ended. `jobs.settle` stores them."""
+"""Value objects that describe how a run ended. `jobs.settle` stores them in the job's row."""
 
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -7,9 +7,10 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True)
 class Succeeded:
-    """The task returned.
+    """The task returned normally.
 
-    `result`: JSON text of its return value. None if that can't be stored; `problem` then says why.
+    `result` is the return value as a JSON string. If the value can't be stored,
+    `result` is None and `problem` gives the reason.
     """
 
     result: str | None = None
@@ -18,20 +19,20 @@ class Succeeded:
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """The job has failed permanently. `error`: an entry for the job's list of errors."""
+    """The job has failed permanently. `error` is the entry to append to `job.errors`."""
 
     error: dict[str, Any]
-    # False where no run took place: the job was given up before its task was called.
+    # Whether this counts as an attempt. False if the job failed before its task was called.
     counted: bool = True
-    # For the log. None where another process ended the job.
+    # The exception, for logging. None if another process ended the job.
     exception: BaseException | None = field(default=None, compare=False, repr=False)
 
 
 @dataclass(frozen=True, slots=True)
 class RetryLater:
-    """The run failed and the job goes back to pending, due after `delay`.
+    """The run failed, and the job becomes pending again, due after `delay`.
 
-    `counted`: whether this run is one of the job's attempts.
+    `counted` is whether this run counts as one of the job's attempts.
     """
 
     delay: timedelta
@@ -71,8 +72,9 @@ class Released:
 
 
 Outcome = Succeeded | Failed | RetryLater | Snoozed | Cancelled | Released
-# What metrics and traces call the outcomes. None stands for one that was refused.
-NAMES: dict[type, str] = {
+# The name of each outcome in metrics and traces. None represents an outcome that was
+# refused because the lease was lost.
+OUTCOME_NAMES: dict[type, str] = {
     Succeeded: "succeeded",
     Failed: "failed",
     RetryLater: "retried",

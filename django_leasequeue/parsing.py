@@ -1,6 +1,7 @@
-"""Parse the times, durations and JSON that people type into commands and the admin.
+"""Parse the times, durations and JSON that users enter in commands and in the admin.
 
-Each parser raises ValueError for invalid text, and its subclass Ambiguous for two readings.
+Each parser raises ValueError for invalid input, or its subclass AmbiguousInput if the
+input has two plausible meanings.
 """
 
 import json
@@ -14,13 +15,13 @@ from django.utils import timezone
 from django_leasequeue.clock import seconds
 
 
-class Ambiguous(ValueError):
-    """A text has two readings, and the message names both."""
+class AmbiguousInput(ValueError):
+    """The input has two plausible meanings. The error message lists both."""
 
 
 # --- Durations
 
-_UNITS = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
+_SECONDS_PER_UNIT = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 _NUMBER = r"[0-9]+(?:\.[0-9]+)?"
 _DURATION = re.compile(rf"({_NUMBER})([smhdwM]?)")
 
@@ -34,11 +35,11 @@ def parse_duration(text: str) -> float:
         )
     number, unit = match.groups()
     if unit == "M":
-        raise Ambiguous(
+        raise AmbiguousInput(
             f"{text!r} could mean minutes or months; write {number}m for minutes, or "
             f"{float(number) * 30:g}d for months of 30 days."
         )
-    return seconds(float(number) * _UNITS[unit], what="the duration")
+    return seconds(float(number) * _SECONDS_PER_UNIT[unit], label="the duration")
 
 
 def is_duration(text: str) -> bool:
@@ -46,56 +47,61 @@ def is_duration(text: str) -> bool:
     return _DURATION.fullmatch(text.strip()) is not None
 
 
-# --- Numbers that may not be meant as seconds
+# --- Numbers that look like something other than seconds, such as a date
 
 _YEAR = "(19[7-9][0-9]|20[0-9][0-9])"
 _MONTH, _DAY = "(0[1-9]|1[0-2])", "(0[1-9]|[12][0-9]|3[01])"
 _SHORT_MONTH, _SHORT_DAY = f"([1-9]|{_MONTH})", f"([1-9]|{_DAY})"
-_CLOCK = "([01][0-9]|2[0-3])[0-5][0-9]"
-_LOOKALIKES = {
+_HOUR_AND_MINUTE = "([01][0-9]|2[0-3])[0-5][0-9]"
+_AMBIGUOUS_NUMBER_PATTERNS = {
     "a year": [_YEAR],
     "a date": [
         rf"{_SHORT_DAY}\.{_SHORT_MONTH}",
         rf"{_SHORT_MONTH}\.{_SHORT_DAY}",
         rf"{_SHORT_MONTH}\.{_YEAR}",
         rf"{_YEAR}\.{_SHORT_MONTH}",
-        rf"{_YEAR}{_MONTH}{_DAY}(\.?{_CLOCK}([0-5][0-9])?)?",
+        rf"{_YEAR}{_MONTH}{_DAY}(\.?{_HOUR_AND_MINUTE}([0-5][0-9])?)?",
         f"({_DAY}{_MONTH}|{_MONTH}{_DAY}){_YEAR}",
     ],
     "a time of day": [r"([1-9]|[01][0-9]|2[0-4])\.[0-5][0-9]"],
     "a Unix timestamp": [r"[1-9][0-9]{9,}(\.[0-9]+)?"],
     "a number with a thousands separator": [r"[1-9][0-9]{0,2}\.[0-9]{3}"],
 }
-# Ordinary numbers of seconds match these by chance, so they apply only where a time is valid too.
-_SHORT_LOOKALIKES = {
+# Ordinary numbers of seconds can match these patterns by coincidence, so they only
+# apply to options that also accept a time.
+_SHORT_TIME_PATTERNS = {
     "a date": [
         f"({_DAY}{_MONTH}|{_MONTH}{_DAY})([0-9][0-9])?",
         f"[0-9][0-9]{_MONTH}{_DAY}",
         f"{_YEAR}{_MONTH}",
     ],
-    "a time of day": [_CLOCK],
+    "a time of day": [_HOUR_AND_MINUTE],
 }
 
 
-def other_reading(text: str, *, may_be_time: bool = False) -> str | None:
-    """Return what a bare number could be besides seconds, such as "a date"; otherwise None.
+def get_alternative_meaning(text: str, *, may_be_time: bool = False) -> str | None:
+    """Return what a bare number may mean other than seconds, such as "a date", or None.
 
-    `may_be_time`: whether the option also accepts a time. Then "2412", "1830" and "2000" count
-    too. Other round numbers, such as "1800", are always seconds.
+    `may_be_time` is whether the option also accepts a time. If so, "2412", "1830" and
+    "2000" are ambiguous too. Other round numbers, such as "1800", always mean seconds.
     """
     text = text.strip()
-    if _is_round(text) and not (may_be_time and re.fullmatch(_YEAR, text)):
+    if _is_round_number(text) and not (may_be_time and re.fullmatch(_YEAR, text)):
         return None
-    tables = [_LOOKALIKES, _SHORT_LOOKALIKES] if may_be_time else [_LOOKALIKES]
+    tables = (
+        [_AMBIGUOUS_NUMBER_PATTERNS, _SHORT_TIME_PATTERNS]
+        if may_be_time
+        else [_AMBIGUOUS_NUMBER_PATTERNS]
+    )
     for table in tables:
-        for reading, patterns in table.items():
+        for meaning, patterns in table.items():
             if any(re.fullmatch(pattern, text) for pattern in patterns):
-                return reading
+                return meaning
     return None
 
 
-def _is_round(text: str) -> bool:
-    """Return whether a number is a multiple of 100 or, if shorter than a full date, of 60."""
+def _is_round_number(text: str) -> bool:
+    """Return whether a number is a multiple of 100, or a multiple of 60 with under 8 digits."""
     if not re.fullmatch("[1-9][0-9]{0,7}", text):
         return False
     return int(text) % 100 == 0 or (len(text) < 8 and int(text) % 60 == 0)
@@ -104,9 +110,10 @@ def _is_round(text: str) -> bool:
 # --- Times
 
 _DATE = r"(?:\d{4}-\d\d-\d\d|\d{8}|\d{4}-?W\d\d(?:-?\d)?)"
-# fromisoformat() alone accepts too much. It reads a fraction of an hour or a minute as one of a
-# second, and any character after the date, even a digit or "+", as the separator.
-_ISO = re.compile(
+# fromisoformat() alone is too lenient. It treats a fraction of an hour or minute as a
+# fraction of a second, and accepts any character after the date as the separator, even
+# a digit or "+".
+_ISO_DATETIME = re.compile(
     rf"{_DATE}(?:[T _-](?P<time>\d\d(?::?\d\d(?::?\d\d(?:[.,]\d+)?)?)?)"
     r"(?: ?(?:Z|[+-]\d\d(?::?[0-5]\d){0,2}))?)?",
     re.ASCII | re.IGNORECASE,
@@ -116,20 +123,20 @@ _SLASHED_DATE = re.compile(r"(\d\d?)/(\d\d?)/(\d{4}|\d\d)\b", re.ASCII)
 
 
 def parse_time(text: str) -> datetime:
-    """Return an ISO 8601 time as an aware datetime, by default in the current time zone.
+    """Parse an ISO 8601 time into an aware datetime, by default in the current time zone.
 
-    A date alone stands for the start of that day.
+    A date without a time means the start of that day.
     """
     stripped = text.strip()
     if dotted := _DOTTED_TIME.match(stripped):
         date, hour, digits = dotted.groups()
         clock = f"{hour:0>2}:{digits}"
-        raise Ambiguous(
+        raise AmbiguousInput(
             f"{text!r} could mean {clock} or {hour}.{digits} hours after midnight; write "
             f"{date}{clock}."
         )
     check_day_and_month(stripped)
-    match = _ISO.fullmatch(stripped)
+    match = _ISO_DATETIME.fullmatch(stripped)
     try:
         value = datetime.fromisoformat(stripped.upper()) if match else None
     except ValueError:
@@ -153,7 +160,7 @@ def check_day_and_month(text: str) -> None:
     first, second, year = int(match[1]), int(match[2]), match[3]
     if first != second and 1 <= first <= 12 and 1 <= second <= 12:
         year = year if len(year) == 4 else f"20{year}"
-        raise Ambiguous(
+        raise AmbiguousInput(
             f"{text!r} could mean {year}-{first:02}-{second:02} or "
             f"{year}-{second:02}-{first:02}; write one of these."
         )
@@ -166,7 +173,7 @@ def check_local_time(value: datetime) -> None:
     if first.utcoffset() == second.utcoffset():
         return
     is_repeated = first.astimezone(UTC) < second.astimezone(UTC)
-    raise Ambiguous(
+    raise AmbiguousInput(
         f"{value} {'occurs twice' if is_repeated else 'does not exist'} in {zone}, because the "
         f"clocks change; write {first.isoformat()} or {second.isoformat()}."
     )
@@ -176,20 +183,20 @@ def check_local_time(value: datetime) -> None:
 
 
 def parse_json(text: str) -> Any:
-    """Return the value of a JSON document in which no object repeats a key."""
+    """Parse a JSON document. Raise AmbiguousInput if an object has a duplicate key."""
     try:
-        return json.loads(text, object_pairs_hook=_without_duplicates)
-    except Ambiguous:
+        return json.loads(text, object_pairs_hook=_reject_duplicate_keys)
+    except AmbiguousInput:
         raise
     except (ValueError, RecursionError) as error:
         raise ValueError(f"{text!r} is not valid JSON: {error}.") from None
 
 
-def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     for key, count in Counter(key for key, _ in pairs).items():
         if count > 1:
             values = (json.dumps(value) for name, value in pairs if name == key)
-            raise Ambiguous(
+            raise AmbiguousInput(
                 f"The key {json.dumps(key)} is repeated, with {' and '.join(values)}; keep one."
             )
     return dict(pairs)

@@ -1,9 +1,9 @@
-"""Fixtures for pytest-django; pytest finds them by itself once the package is installed.
+"""Fixtures for pytest-django, which pytest loads automatically if this package is installed.
 
-pytest imports this module in every project, before Django is set up if ever, so it imports
-nothing until a test asks for one. What the fixtures give has its type here under a name that
-a test can annotate: `run_jobs: RunJobs`, `capture_jobs: CaptureJobs`; that of `jobs_clock`
-is `testing.clock.Clock`.
+pytest imports this module in every project, possibly before or without Django's setup,
+so the package is only imported when a test requests a fixture. Tests can annotate the
+fixtures as `run_jobs: RunJobs`, `capture_jobs: CaptureJobs` and `jobs_clock:
+testing.clock.Clock`.
 """
 
 from collections.abc import Iterable, Iterator
@@ -15,12 +15,12 @@ import pytest
 if TYPE_CHECKING:
     from django_leasequeue.clock import Duration
     from django_leasequeue.testing import Ran
-    from django_leasequeue.testing.assertions import Captured
+    from django_leasequeue.testing.assertions import CapturedJobs
     from django_leasequeue.testing.clock import Clock
 
 
 class RunJobs(Protocol):
-    """The function `testing.run_jobs`."""
+    """The type of the `run_jobs` fixture: the signature of `testing.run_jobs`."""
 
     def __call__(
         self,
@@ -36,16 +36,16 @@ class RunJobs(Protocol):
 
 
 class CaptureJobs(Protocol):
-    """The context manager `testing.capture_jobs`."""
+    """The type of the `capture_jobs` fixture: the signature of `testing.capture_jobs`."""
 
     def __call__(
         self, *, on_commit: bool = True, using: str | None = None
-    ) -> "AbstractContextManager[Captured]": ...
+    ) -> "AbstractContextManager[CapturedJobs]": ...
 
 
 @pytest.fixture
 def run_jobs(db: None) -> RunJobs:
-    """The function `testing.run_jobs`."""
+    """Provide the function `testing.run_jobs`, with database access enabled."""
     from django_leasequeue import testing
 
     return testing.run_jobs
@@ -53,7 +53,7 @@ def run_jobs(db: None) -> RunJobs:
 
 @pytest.fixture
 def capture_jobs(db: None) -> CaptureJobs:
-    """The context manager `testing.capture_jobs`."""
+    """Provide the context manager `testing.capture_jobs`, with database access enabled."""
     from django_leasequeue import testing
 
     return testing.capture_jobs
@@ -61,7 +61,7 @@ def capture_jobs(db: None) -> CaptureJobs:
 
 @pytest.fixture
 def jobs_clock(db: None) -> "Iterator[Clock]":
-    """The clock of `testing.moving_clock`, for the whole test."""
+    """Run the whole test inside `testing.moving_clock()`, and provide its clock."""
     from django_leasequeue import testing
 
     with testing.moving_clock() as clock:

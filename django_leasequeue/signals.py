@@ -1,23 +1,27 @@
-"""Signals of a job's life. Receivers can't change an outcome. See docs/hooks.md."""
+"""Signals for job and worker events. Receivers can't change an outcome. See docs/hooks.md."""
 
 from django.dispatch import Signal
 
-# Each is sent robustly: an error in a receiver is logged and stops nothing else.
-# sender: Job; kwargs: claimed (Claimed). Sent in the thread that is about to run the job, of
-# an `async def` task in a thread of its own.
+# Except for before_schedule, signals are sent with send_robust(): an exception in a
+# receiver is logged and has no other effect.
+#
+# sender: Job; kwargs: claimed (ClaimedJob). Sent in the thread that is about to run the
+# job, or in a separate thread for an `async def` task.
 job_started = Signal()
-# sender: Job; kwargs: claimed (Claimed), outcome (an `outcomes` value), once it is stored.
-# Sent in a thread beside the jobs, by the process that ran the job; if that was killed at the
-# job's timeout, by another of the same supervisor.
+# sender: Job; kwargs: claimed (ClaimedJob), outcome (a value from `outcomes`). Sent
+# after the outcome is stored, in a background thread of the process that ran the job.
+# If that process was killed because the job timed out, another child of the same
+# supervisor sends it.
 job_settled = Signal()
-# sender: Job; kwargs: jobs (a list of the new jobs), dispatched_by, using. Sent once for a dispatch
-# or a batch, in the caller's thread, after the commit.
+# sender: Job; kwargs: jobs (a list of the new jobs), dispatched_by, using. Sent once
+# per dispatch or batch, in the caller's thread, after the commit.
 job_dispatched = Signal()
 # sender: Worker; kwargs: worker (its name), using. Sent in each process that runs jobs, before its
 # first claim and after its last outcome.
 worker_started = Signal()
 worker_stopped = Signal()
-# sender: Schedule; kwargs: schedule, tick (firing.ScheduledTick). Sent before a tick becomes a
-# job, once, in the transaction that makes it: see docs/schedules.md. Not robustly: an error
-# keeps the tick from becoming a job, until it raises no more.
+# sender: Schedule; kwargs: schedule, tick (firing.ScheduledTick). Sent once before a
+# job is created for a tick (a scheduled time), in the same transaction; see
+# docs/schedules.md. It is sent with send(): if a receiver raises, no job is created and
+# the tick is retried.
 before_schedule = Signal()

@@ -1,4 +1,4 @@
-"""The statuses of a job, and the changes between them that exist."""
+"""Job statuses, the reasons why a job can be blocked, and the valid status transitions."""
 
 from enum import IntEnum
 
@@ -7,47 +7,50 @@ from django.utils.translation import gettext_lazy as _
 
 
 class Status(models.TextChoices):
-    """What a job is doing now; the value is what the status column holds."""
+    """The status of a job, as stored in the `status` column."""
 
-    # It waits for its time, for a worker, or for its next attempt.
+    # The job is waiting for its due time, for a worker, or for its next attempt.
     PENDING = "pending", _("Pending")
-    # A worker has it on a lease, which may be past.
+    # A worker has claimed the job. Its lease may have expired since.
     RUNNING = "running", _("Running")
-    # Ended well; its result is kept.
+    # The task returned normally, and its result is stored.
     SUCCEEDED = "succeeded", _("Succeeded")
-    # Ended badly, with no attempt left.
+    # The job failed permanently and won't be retried automatically.
     FAILED = "failed", _("Failed")
-    # Ended by a cancel.
+    # The job was cancelled before it could finish.
     CANCELLED = "cancelled", _("Cancelled")
 
 
 class Blocked(IntEnum):
-    """The values of the column `blocked`: what a pending job waits for, apart from its time.
+    """The values of `Job.blocked`: what a pending job waits for besides its due time.
 
-    A limited job (one with a rate or several concurrency keys) has values of its own for "not
-    blocked" and "awaits a group". They hide it from workers of release 0.1.0, which would ignore
-    its limits: these claim any job with NO, and change AWAITS_GROUP to NO.
+    A limited job (one with a rate limit or several concurrency keys) uses separate
+    values for "not blocked" and "awaits a group". This hides it from workers of release
+    0.1.0, which would ignore its limits: they claim any job with NO, and change
+    AWAITS_GROUP to NO.
     """
 
     # The job is not blocked.
     NO = 0
-    # It waits for a free slot of its concurrency key.
+    # The job is waiting for a free slot of its concurrency key.
     AWAITS_SLOT = 1
-    # It waits for the end of the group that its `after_group` names.
+    # The job is waiting for the group in its `after_group` option to finish.
     AWAITS_GROUP = 2
-    # It waits for the jobs that its `after` names.
+    # The job is waiting for the jobs in its `after` option to finish.
     AWAITS_JOBS = 3
-    # A limited job is not blocked. It has this value instead of NO in every status.
+    # The job is not blocked, but has a rate limit or several concurrency keys. Such
+    # jobs use this value instead of NO in every status.
     NO_BUT_LIMITED = 4
-    # A limited job waits for its turn in the waiting line of one of its limits.
+    # The job is waiting for its turn in the waiting line of a rate limit or concurrency key.
     AWAITS_TURN = 5
-    # A limited job waits for the end of a group.
+    # Like AWAITS_GROUP, for a job that has a rate limit or several concurrency keys.
     LIMITED_AWAITS_GROUP = 6
 
 
 NOT_BLOCKED = (Blocked.NO, Blocked.NO_BUT_LIMITED)
 GROUP_WAITS = (Blocked.AWAITS_GROUP, Blocked.LIMITED_AWAITS_GROUP)
-# The job waits for no group and no predecessor, so at most for a concurrency or rate limit.
+# With these values, a job isn't waiting for a group or for other jobs. It may still be
+# waiting for a concurrency or rate limit.
 NO_DEPENDENCY_WAIT = (
     Blocked.NO,
     Blocked.AWAITS_SLOT,
@@ -57,35 +60,36 @@ NO_DEPENDENCY_WAIT = (
 
 
 def sql_list(values: tuple[Blocked, ...]) -> str:
-    """Return values of `blocked` as the contents of an IN list in SQL."""
+    """Format Blocked values as a comma-separated list for an SQL IN clause."""
     return ", ".join(map(str, values))
 
 
 FINAL = frozenset({Status.SUCCEEDED, Status.FAILED, Status.CANCELLED})
 
-# Each change with the statuses it starts from and those in which it may leave a job.
-# tests/database/test_every_edge.py tries every change in every status.
+# Maps each operation to (statuses that it applies to, statuses that it can result in).
+# tests/database/test_every_edge.py tries every operation in every status.
 TRANSITIONS = {
-    # Leases that are past first make their jobs pending, or cancelled if that was asked for.
+    # A claim first makes jobs with expired leases pending again, or cancels them if
+    # cancellation was requested.
     "claim": (
         {Status.PENDING, Status.RUNNING},
         {Status.PENDING, Status.RUNNING, Status.CANCELLED},
     ),
     "cancel": ({Status.PENDING, Status.RUNNING}, {Status.RUNNING, Status.CANCELLED}),
-    # By hand. After a failed attempt it is settle that makes the job pending for the next one.
+    # This is a manual retry. The automatic retry after a failed attempt is part of "settle".
     "retry": (FINAL, {Status.PENDING}),
-    # Only the time of a delayed job changes.
+    # run_now() only changes the due time of a delayed job.
     "run_now": ({Status.PENDING}, {Status.PENDING}),
-    # What it is: its priority, queue, time, attempts and arguments.
+    # change() edits a job's priority, queue, due time, maximum attempts or arguments.
     "change": ({Status.PENDING}, {Status.PENDING}),
     "progress": ({Status.RUNNING}, {Status.RUNNING}),
     "step": ({Status.RUNNING}, {Status.RUNNING}),
     "renew": ({Status.RUNNING}, {Status.RUNNING}),
     "settle": ({Status.RUNNING}, {Status.PENDING, *FINAL}),
     "release": ({Status.RUNNING}, {Status.PENDING, Status.CANCELLED}),
-    # The same for a person, of any worker's jobs.
+    # Like "release", but requested by a user and applicable to any worker's jobs.
     "force_release": ({Status.RUNNING}, {Status.PENDING, Status.CANCELLED}),
-    # These remove the row: by the rules of retention, and because a person wants it.
+    # These two delete the row: "prune" by the retention rules, and "remove" on a user's request.
     "prune": (FINAL, set()),
     "remove": ({Status.PENDING, *FINAL}, set()),
 }

@@ -3,13 +3,13 @@
 import json
 import re
 
-# PostgreSQL stores no NUL in text, and UTF-8 has no form for half of a surrogate pair.
+# PostgreSQL can't store NUL in text columns, and UTF-8 can't encode lone surrogates.
 _UNSTORABLE = re.compile("[\0\ud800-\udfff]")
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
 
-def breaks_databases(text: str) -> str | None:
-    """Return what a database would refuse in the text, such as "a NUL character"; else None."""
+def find_unstorable_character(text: str) -> str | None:
+    """Describe a character that databases can't store ("a NUL character"), or return None."""
     if "\0" in text:
         return "a NUL character"
     if not text.isascii() and _SURROGATE.search(text):
@@ -20,29 +20,34 @@ def breaks_databases(text: str) -> str | None:
 def clean_text(text: str, max_chars: int, max_bytes: int | None = None) -> str:
     """Return the text as a plain str that every database can store.
 
-    Characters that some database refuses become the replacement character. Text of more than
-    `max_chars` characters, or of more than `max_bytes` bytes as ASCII JSON, keeps its beginning
-    and its end, around a mark that says how many characters were cut.
+    Unstorable characters are replaced with U+FFFD. If the text exceeds `max_chars`
+    characters, or `max_bytes` bytes when encoded as ASCII JSON, its middle is replaced
+    with a marker that gives the number of removed characters.
     """
-    text = str.__str__(text)  # a subclass may have its own idea of len() and slices
-    short = _cut(text, max_chars)
-    while max_bytes is not None and short and len(json.dumps(short)) > max_bytes:
+    # Convert to a plain str, because a subclass may override len() and slicing.
+    text = str.__str__(text)
+    truncated = _truncate_and_sanitize(text, max_chars)
+    while (
+        max_bytes is not None and truncated and len(json.dumps(truncated)) > max_bytes
+    ):
         max_chars = max_chars * 3 // 4
-        short = _cut(text, max_chars)
-    return short
+        truncated = _truncate_and_sanitize(text, max_chars)
+    return truncated
 
 
-def _cut(text: str, max_chars: int) -> str:
+def _truncate_and_sanitize(text: str, max_chars: int) -> str:
     if len(text) > max_chars:
-        room = max_chars - len(_mark(len(text)))
-        if room < 2:
+        kept_length = max_chars - len(_truncation_marker(len(text)))
+        if kept_length < 2:
             text = text[:max_chars]
         else:
-            head = room // 2
-            tail = room - head
-            text = text[:head] + _mark(len(text) - room) + text[-tail:]
+            head = kept_length // 2
+            tail = kept_length - head
+            text = (
+                text[:head] + _truncation_marker(len(text) - kept_length) + text[-tail:]
+            )
     return _UNSTORABLE.sub("\ufffd", text)
 
 
-def _mark(count: int) -> str:
+def _truncation_marker(count: int) -> str:
     return f"… ({count:,} characters cut) …"

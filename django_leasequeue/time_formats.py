@@ -10,40 +10,44 @@ from django.utils.translation import ngettext
 _MINUTE, _HOUR, _DAY = 60, 3600, 86400
 
 
-def local_time(value: datetime) -> str:
-    """Return an instant in the current time zone, to the second.
+def format_local_time(value: datetime) -> str:
+    """Format a datetime in the current time zone, with a precision of seconds.
 
-    Not by Django's own formats: without USE_TZ they would show UTC as if it were local.
+    Django's date formatting isn't used, because with USE_TZ = False it would display
+    UTC as if it were local time.
     """
     try:
         value = timezone.localtime(value)
-    except OverflowError:  # next to the ends of the calendar
+    # The value is too close to datetime.min or datetime.max to convert.
+    except OverflowError:
         return value.isoformat(sep=" ")
     return value.strftime("%Y-%m-%d %H:%M:%S %Z")
 
 
-def with_isoformat(values: dict[str, Any]) -> dict[str, Any]:
-    """Return the values by their names, the instants among them as ISO 8601."""
+def serialize_datetimes(values: dict[str, Any]) -> dict[str, Any]:
+    """Return a copy of the dict with its datetimes converted to ISO 8601 strings."""
     return {
         name: value.isoformat() if isinstance(value, datetime) else value
         for name, value in values.items()
     }
 
 
-def span(seconds: float) -> str:
-    """Return a rounded span: "89 seconds", "3 minutes", "1 h 29 min", "2 d 5 h"."""
-    whole = max(0, int(seconds))
-    if whole < 2 * _MINUTE and whole != _MINUTE:
-        return ngettext("%(n)d second", "%(n)d seconds", whole) % {"n": whole}
-    hours, minutes = divmod((whole + _MINUTE // 2) // _MINUTE, 60)
+def format_duration(seconds: float) -> str:
+    """Format a duration with rounding: "89 seconds", "3 minutes", "1 h 29 min", "2 d 5 h"."""
+    whole_seconds = max(0, int(seconds))
+    if whole_seconds < 2 * _MINUTE and whole_seconds != _MINUTE:
+        return ngettext("%(n)d second", "%(n)d seconds", whole_seconds) % {
+            "n": whole_seconds
+        }
+    hours, minutes = divmod((whole_seconds + _MINUTE // 2) // _MINUTE, 60)
     if not hours:
         return ngettext("%(n)d minute", "%(n)d minutes", minutes) % {"n": minutes}
     if hours < 48 and minutes:
         return _("%(hours)d h %(minutes)d min") % {"hours": hours, "minutes": minutes}
     if hours < 48:
         return ngettext("%(n)d hour", "%(n)d hours", hours) % {"n": hours}
-    days, hours = divmod((whole + _HOUR // 2) // _HOUR, 24)
+    days, hours = divmod((whole_seconds + _HOUR // 2) // _HOUR, 24)
     if days < 10 and hours:
         return _("%(days)d d %(hours)d h") % {"days": days, "hours": hours}
-    days = (whole + _DAY // 2) // _DAY
+    days = (whole_seconds + _DAY // 2) // _DAY
     return ngettext("%(n)d day", "%(n)d days", days) % {"n": days}

@@ -1,4 +1,4 @@
-"""The URLs of health and metrics: `path("queue/", include("django_leasequeue.urls"))`."""
+"""URLs of the health and metrics views: `path("queue/", include("django_leasequeue.urls"))`."""
 
 from django.urls import path
 

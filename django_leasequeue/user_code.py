@@ -1,4 +1,4 @@
-"""The project's own code: where it is imported from, and the signatures of its functions."""
+"""Helpers for inspecting user code: function signatures and the import in progress."""
 
 import inspect
 import sys
@@ -11,71 +11,80 @@ from django.apps import apps
 from django.apps.registry import Apps
 
 if sys.version_info >= (3, 14):
-    # Here annotations are evaluated when they are first read, and may name what is imported for
-    # type checkers only. Read as text, they need no import.
+    # Python 3.14 evaluates annotations on first access, which fails for names imported
+    # only under TYPE_CHECKING. Reading the annotations as strings avoids that.
     from annotationlib import Format
 
-    def read(function: Callable[..., Any]) -> inspect.Signature:
-        """Return the signature of a function; raises what `inspect.signature()` raises."""
+    def get_signature(function: Callable[..., Any]) -> inspect.Signature:
+        """Return `inspect.signature(function)` without evaluating the annotations."""
         return inspect.signature(function, annotation_format=Format.STRING)
 
-    def shown(signature: inspect.Signature) -> str:
-        """Return the signature as its function's source has it."""
+    def format_signature(signature: inspect.Signature) -> str:
+        """Format a signature as it appears in the function's source code."""
         return signature.format(quote_annotation_strings=False)
 
 else:
-    read = inspect.signature
-    shown = str
+    get_signature = inspect.signature
+    format_signature = str
 
 
-def positional(signature: inspect.Signature) -> list[str]:
-    """Return the names of the parameters that can be given by position, in order."""
+def get_positional_names(signature: inspect.Signature) -> list[str]:
+    """Return the names of the parameters that can be passed positionally, in order."""
     kinds = inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD
-    return [one.name for one in signature.parameters.values() if one.kind in kinds]
+    return [
+        parameter.name
+        for parameter in signature.parameters.values()
+        if parameter.kind in kinds
+    ]
 
 
-class Place(NamedTuple):
-    """Where a function became a task, by which a clash of two names differs from a reload.
+class DefinitionSite(NamedTuple):
+    """Where a task was defined. Used to distinguish a duplicate task name from a reload.
 
-    `once`: an object that exists for one import or setup, compared by `is`. It is the code
-    object of a module, which each import and each reload makes anew, or the apps that Django is
-    setting up. None if a function made the task later on.
+    `import_marker` identifies one import or one django.setup() call, and is compared
+    with `is`. It is either the module's code object, which each import or reload
+    creates again, or the app configs that Django is loading. It is None if the task was
+    created later by a function call.
     """
 
-    once: object = None
-    #: The module that is imported there, and the line in it.
+    import_marker: object = None
+    #: The module being imported, and the line that it is executing.
     module: str | None = None
     line: int | None = None
 
 
-def here() -> Place:
-    """Return the place of the innermost import or setup of Django that is in progress."""
+def get_definition_site() -> DefinitionSite:
+    """Return the DefinitionSite of the innermost import or django.setup() in progress."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
-        code, names = frame.f_code, frame.f_globals
+        code, frame_globals = frame.f_code, frame.f_globals
         if code is Apps.populate.__code__:
-            return Place(apps.app_configs)
-        # The main program has such a frame as long as it runs, but its names differ.
+            return DefinitionSite(apps.app_configs)
+        # Skip the main program, which also has a "<module>" frame for as long as it
+        # runs. Its __name__ differs from the name in its __spec__.
         if code.co_name == "<module>":
-            name = names.get("__name__")
-            if name == getattr(names.get("__spec__"), "name", None):
-                return Place(code, name, frame.f_lineno)
+            name = frame_globals.get("__name__")
+            if name == getattr(frame_globals.get("__spec__"), "name", None):
+                return DefinitionSite(code, name, frame.f_lineno)
         frame = frame.f_back
-    return Place()
+    return DefinitionSite()
 
 
-def in_setup() -> bool:
-    """Whether Django is being set up, which every process of a project does in the same way."""
+def is_django_setup_running() -> bool:
+    """Return whether django.setup() is running.
+
+    Every process of a project runs the same setup, and so imports the same modules in it.
+    """
     return apps.loading and not apps.ready
 
 
 class StoppedBySignal(SystemExit):
-    """Raised by the handler of a signal to end the process, also while a module is imported."""
+    """Raised by a signal handler to exit the process, even while a module is being imported."""
 
 
 @contextmanager
-def without_exit(module: str) -> Iterator[None]:
-    """Raise ImportError if the module that is imported in this block calls sys.exit()."""
+def exit_as_import_error(module: str) -> Iterator[None]:
+    """Convert a sys.exit() call by the module imported in this block into an ImportError."""
     try:
         yield
     except StoppedBySignal:

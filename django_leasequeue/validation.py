@@ -8,46 +8,55 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     pass
 
-# Characters of a queue's name.
-LONGEST_QUEUE = 100
-# The largest that a PositiveIntegerField holds on every database.
-LARGEST = 2_147_483_647
+# Maximum length of a queue name, in characters.
+MAX_QUEUE_NAME_LENGTH = 100
+# The largest value that a PositiveIntegerField can store on every database.
+MAX_INTEGER = 2_147_483_647
 
 
-def check_whole(
-    what: str, value: Any, least: int = 1, most: int = LARGEST, bounds: str = ""
+def check_integer(
+    label: str,
+    value: Any,
+    minimum: int = 1,
+    maximum: int = MAX_INTEGER,
+    range_description: str = "",
 ) -> None:
-    """Raise TypeError or ValueError unless the value is a whole number within these bounds.
+    """Raise TypeError or ValueError unless the value is an int within the given range.
 
-    `bounds`: how the error tells them both; otherwise it names the one that is passed.
+    `range_description` describes the valid range in the error message. Without it, the
+    message names the bound that was violated.
     """
     if isinstance(value, bool) or not isinstance(value, int):
-        raise TypeError(f"{what} must be an int, not {type(value).__name__}.")
-    if bounds and not least <= value <= most:
-        raise ValueError(f"{what} must be {bounds}.")
-    if value < least:
-        raise ValueError(f"{what} must be at least {least}, not {value}.")
-    if value > most:
-        raise ValueError(f"{what} must be at most {most:,}.")
+        raise TypeError(f"{label} must be an int, not {type(value).__name__}.")
+    if range_description and not minimum <= value <= maximum:
+        raise ValueError(f"{label} must be {range_description}.")
+    if value < minimum:
+        raise ValueError(f"{label} must be at least {minimum}, not {value}.")
+    if value > maximum:
+        raise ValueError(f"{label} must be at most {maximum:,}.")
 
 
-def check_flag(what: str, value: Any) -> None:
-    """Raise TypeError unless the value is a bool, 0, 1 or None. The string "False" is true."""
+def check_flag(label: str, value: Any) -> None:
+    """Raise TypeError unless the value is a bool, 0, 1 or None.
+
+    This catches strings such as "False", which would count as true.
+    """
     if value not in (True, False, None):
-        raise TypeError(f"{what} must be True or False, not {value!r}.")
+        raise TypeError(f"{label} must be True or False, not {value!r}.")
 
 
-def as_names(names: str | Iterable[str]) -> tuple[str, ...]:
+def as_name_tuple(names: str | Iterable[str]) -> tuple[str, ...]:
     """Return one name or several as a tuple, without splitting a string into its letters."""
     return (names,) if isinstance(names, str) else tuple(names)
 
 
-def check_queue(name: str) -> str:
-    """Return the name of a queue if every interface and `--queues` can use it; raise otherwise.
+def check_queue_name(name: str) -> str:
+    """Validate and return a queue name, which must also be usable with `--queues`.
 
-    Raises what check_text() raises, and ValueError for `*`, a comma, and white space at an end.
+    In addition to the errors of check_text(), raise ValueError if the name is "*",
+    contains a comma, or has leading or trailing whitespace.
     """
-    check_text("name of a queue", name, LONGEST_QUEUE)
+    check_text("name of a queue", name, MAX_QUEUE_NAME_LENGTH)
     if name == "*":
         raise ValueError(
             "'*' is not a valid queue name: workers read it as all queues."
@@ -60,27 +69,27 @@ def check_queue(name: str) -> str:
     return name
 
 
-def check_text(what: str, value: Any, longest: int) -> str:
-    """Return `value` if every database can store and compare it as it is.
+def check_text(label: str, value: Any, max_length: int) -> str:
+    """Validate and return a string that every database must store and compare exactly.
 
-    Raises TypeError unless it is a str, ValueError if it is empty, longer than `longest`
-    characters, or holds a NUL or half of a surrogate pair.
+    Raise TypeError if the value isn't a str. Raise ValueError if it is empty, exceeds
+    `max_length` characters, or contains a NUL or a lone surrogate.
     """
     if not isinstance(value, str):
-        raise TypeError(f"The {what} must be a str, not {type(value).__name__}.")
+        raise TypeError(f"The {label} must be a str, not {type(value).__name__}.")
     if not value:
-        raise ValueError(f"The {what} must not be empty.")
-    if len(value) > longest:
+        raise ValueError(f"The {label} must not be empty.")
+    if len(value) > max_length:
         raise ValueError(
-            f"The {what} has {len(value)} characters; at most {longest} are allowed. Shorten "
+            f"The {label} has {len(value)} characters; at most {max_length} are allowed. Shorten "
             "it, for example with a hash."
         )
     if "\x00" in value:
         raise ValueError(
-            f"The {what} {value!r} contains a NUL, which PostgreSQL can't store."
+            f"The {label} {value!r} contains a NUL, which PostgreSQL can't store."
         )
     if any("\ud800" <= character <= "\udfff" for character in value):
         raise ValueError(
-            f"The {what} {value!r} contains an unpaired surrogate, which is not valid Unicode."
+            f"The {label} {value!r} contains an unpaired surrogate, which is not valid Unicode."
         )
     return value

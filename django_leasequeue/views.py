@@ -1,7 +1,7 @@
 """Views that serve health and metrics to monitoring systems. See docs/monitoring.md.
 
-Only for users who may see jobs in the admin, and for requests with the token set in the
-project's URLconf.
+Access requires either the permission to view jobs or the token set in the project's
+URLconf.
 """
 
 import hmac
@@ -24,16 +24,17 @@ from django_leasequeue.monitoring import Limits, health, overview
 
 logger = logging.getLogger("django_leasequeue.views")
 
-# Characters that a token has at least: those of 96 random bits.
-SHORTEST_TOKEN = 16
+# 16 base64 characters hold 96 random bits.
+MIN_TOKEN_LENGTH = 16
 
 
-# A probe has no use for a login page, so requests without permission are refused instead.
+# Monitoring probes can't use a login page, so unauthorized requests get a 403 instead
+# of a redirect.
 @method_decorator([login_not_required, never_cache], name="dispatch")
 class MonitoringView(View):
-    """A view for users who may see jobs.
+    """Base class for monitoring views, restricted to users with permission to view jobs.
 
-    `as_view(token=...)` also admits requests with `Authorization: Bearer TOKEN`.
+    `as_view(token=...)` also allows requests with `Authorization: Bearer TOKEN`.
     `as_view(database=...)` sets the database alias; by default the routers choose it.
     """
 
@@ -43,10 +44,11 @@ class MonitoringView(View):
 
     @classmethod
     def as_view(cls, **initkwargs: Any) -> Any:
-        """See View. Raises ImproperlyConfigured for an unusable token or option."""
+        """Return the view function. Raise ImproperlyConfigured for an invalid token or option."""
         cls._check_options(initkwargs)
         view = super().as_view(**initkwargs)
-        # With ATOMIC_REQUESTS, an outage would raise before the view could answer with 503.
+        # With ATOMIC_REQUESTS, a database outage would raise before the view could
+        # respond with 503.
         for alias in connections:
             view = transaction.non_atomic_requests(using=alias)(view)
         return view
@@ -56,10 +58,10 @@ class MonitoringView(View):
         """Check the arguments of as_view(), and convert `window` to seconds."""
         token = initkwargs.get("token", cls.token)
         if token is not None and (
-            not isinstance(token, str) or len(token.strip()) < SHORTEST_TOKEN
+            not isinstance(token, str) or len(token.strip()) < MIN_TOKEN_LENGTH
         ):
             raise ImproperlyConfigured(
-                f"The token of {cls.__name__} must be a string of at least {SHORTEST_TOKEN} "
+                f"The token of {cls.__name__} must be a string of at least {MIN_TOKEN_LENGTH} "
                 "characters, for example from secrets.token_urlsafe(). Pass None to disable "
                 "token access."
             )
@@ -79,56 +81,57 @@ class MonitoringView(View):
             )
         if "window" in initkwargs:
             try:
-                initkwargs["window"] = seconds(initkwargs["window"], what="window")
+                initkwargs["window"] = seconds(initkwargs["window"], label="window")
             except (TypeError, ValueError) as error:
                 raise ImproperlyConfigured(f"{cls.__name__}: {error}") from None
 
     def dispatch(self, request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
         try:
-            is_allowed = self._has_token(request) or _may_see_jobs(request)
+            is_allowed = self._has_token(request) or _can_view_jobs(request)
         except Error:
             logger.exception("The user's session or permissions could not be read.")
-            return _unknown()
+            return _unavailable_response()
         if not is_allowed:
             return JsonResponse({"status": "refused"}, status=HTTPStatus.FORBIDDEN)
         return super().dispatch(request, *args, **kwargs)
 
     def get(self, request: HttpRequest) -> HttpResponse:
-        """Answer, with status 503 if the database can't be asked."""
+        """Return the view's response, or a 503 response if the database can't be queried."""
         database = self.database or router.db_for_write(Job)
         try:
             return self._respond(request, database)
         except Error:
             logger.exception("The database %r could not be queried.", database)
-            return _unknown()
+            return _unavailable_response()
 
     def _respond(self, request: HttpRequest, database: str) -> HttpResponse:
-        answer, status = self.answer(database)
-        return JsonResponse(answer, status=status)
+        data, status = self.answer(database)
+        return JsonResponse(data, status=status)
 
     def answer(self, database: str) -> tuple[dict[str, Any], HTTPStatus]:
         """Return the response's data and HTTP status."""
         raise NotImplementedError
 
     def _has_token(self, request: HttpRequest) -> bool:
-        # A secret from a file often ends in a newline, and servers strip headers.
+        # Strip the token: a secret read from a file often ends in a newline, and
+        # servers strip whitespace from headers.
         expected = (self.token or "").strip()
-        kind, _, token = request.headers.get("Authorization", "").partition(" ")
-        if not expected or kind.lower() != "bearer":
+        scheme, _, token = request.headers.get("Authorization", "").partition(" ")
+        if not expected or scheme.lower() != "bearer":
             return False
-        given = token.strip(" \t").encode()
+        received = token.strip(" \t").encode()
         # Servers decode headers as Latin-1, but most clients send UTF-8.
         spellings = (expected, expected.encode().decode("latin-1"))
         return any(
-            hmac.compare_digest(given, spelling.encode()) for spelling in spellings
+            hmac.compare_digest(received, spelling.encode()) for spelling in spellings
         )
 
 
-def _unknown() -> JsonResponse:
+def _unavailable_response() -> JsonResponse:
     return JsonResponse({"status": "unknown"}, status=HTTPStatus.SERVICE_UNAVAILABLE)
 
 
-def _may_see_jobs(request: HttpRequest) -> bool:
+def _can_view_jobs(request: HttpRequest) -> bool:
     user = getattr(request, "user", None)
     return user is not None and user.has_perm("leasequeue.view_job")
 
@@ -139,9 +142,9 @@ class HealthView(MonitoringView):
     limits = Limits()
 
     def answer(self, database: str) -> tuple[dict[str, Any], HTTPStatus]:
-        found = health(database, self.limits)
-        bad = HTTPStatus.SERVICE_UNAVAILABLE
-        return found.as_dict(), HTTPStatus.OK if found.is_well else bad
+        result = health(database, self.limits)
+        error_status = HTTPStatus.SERVICE_UNAVAILABLE
+        return result.as_dict(), HTTPStatus.OK if result.is_well else error_status
 
 
 class MetricsView(MonitoringView):
@@ -156,7 +159,7 @@ class MetricsView(MonitoringView):
         return overview(database, self.window).as_dict(), HTTPStatus.OK
 
     def _respond(self, request: HttpRequest, database: str) -> HttpResponse:
-        if not _is_scrape(request):
+        if not _wants_prometheus_format(request):
             return super()._respond(request, database)
         if find_spec("prometheus_client") is None:
             text = 'For this format, install "django-leasequeue[prometheus]".'
@@ -164,13 +167,15 @@ class MetricsView(MonitoringView):
             return HttpResponse(text, "text/plain", status=HTTPStatus.NOT_ACCEPTABLE)
         from django_leasequeue.monitoring import prometheus
 
-        return HttpResponse(prometheus.exposition(database), prometheus.CONTENT_TYPE)
+        return HttpResponse(
+            prometheus.render_metrics(database), prometheus.CONTENT_TYPE
+        )
 
 
-def _is_scrape(request: HttpRequest) -> bool:
-    # Many clients that want JSON accept text/plain too, but name no version of it.
+def _wants_prometheus_format(request: HttpRequest) -> bool:
+    # Many JSON clients also accept text/plain, but only Prometheus adds a version parameter to it.
     accepted = request.headers.get("Accept", "").replace(" ", "")
     formats = ("application/openmetrics-text", "text/plain;version=")
     return request.GET.get("format") == "prometheus" or any(
-        one in accepted for one in formats
+        media_type in accepted for media_type in formats
     )

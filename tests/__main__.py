@@ -25,13 +25,18 @@ from example_project import bootstrap
 from example_project.bootstrap import CannotInstall
 from tests.support.databases import servers
 from tests.support.databases.server_programs import (
-    NAMES,
-    OVERRIDES,
+    DISPLAY_NAMES,
+    PATH_VARIABLES,
     ServerMissing,
-    kind_of,
+    server_kind,
 )
 from tests.support.runner import matrix, suite_runs, system_packages
-from tests.support.runner.matrix import DATABASES, NEWEST_SERVERS, OLDER_SERVERS, PAIRS
+from tests.support.runner.matrix import (
+    DATABASES,
+    DJANGO_BY_PYTHON,
+    NEWEST_SERVERS,
+    OLDER_SERVERS,
+)
 
 MYSQL_FAMILY = {"mariadb", "mysql"}
 PROGRESS_INTERVAL_SECONDS = 25
@@ -43,7 +48,7 @@ CHECKS = {
 # Checks that run only with --matrix. "docs" builds the documentation and fails on broken links.
 MATRIX_CHECKS = {
     "pyright": ["-m", "pyright"],
-    "docs": ["-m", "sphinx", "-q", "-W", "docs", str(suite_runs.RESULTS / "site")],
+    "docs": ["-m", "sphinx", "-q", "-W", "docs", str(suite_runs.RESULTS_DIR / "site")],
 }
 # Import everything that the tests import, to fill the bytecode cache. Otherwise each of
 # the first test runs, which start concurrently, would compile the same modules.
@@ -88,8 +93,8 @@ class Session:
         exit code.
         """
         started = time.monotonic()
-        shutil.rmtree(suite_runs.RESULTS, ignore_errors=True)
-        suite_runs.RESULTS.mkdir(parents=True)
+        shutil.rmtree(suite_runs.RESULTS_DIR, ignore_errors=True)
+        suite_runs.RESULTS_DIR.mkdir(parents=True)
         with self.progress_reporting(started):
             self.find_pythons()
             extras = self.prepare_drivers()
@@ -134,10 +139,12 @@ class Session:
             thread.join()
 
     def find_pythons(self):
-        versions = self.options.python or sorted(PAIRS, key=version_tuple, reverse=True)
+        versions = self.options.python or sorted(
+            DJANGO_BY_PYTHON, key=version_tuple, reverse=True
+        )
         for series in versions:
             # Install a missing Python version only for the full matrix.
-            interpreter = system_packages.interpreter(
+            interpreter = system_packages.find_interpreter(
                 series,
                 install=not self.options.no_install,
                 required=self.options.matrix,
@@ -151,7 +158,7 @@ class Session:
         if not self.interpreters:
             # Fall back to the current interpreter: testing an unsupported version is
             # better than running no tests.
-            this = system_packages.this_interpreter()
+            this = system_packages.current_interpreter()
             self.interpreters[this.series] = this
 
     def start_servers(self, stack):
@@ -162,7 +169,7 @@ class Session:
         programs = self.find_servers()
         with ThreadPoolExecutor(1) as executor:
             tools = executor.submit(self.find_tools, programs)
-            running = stack.enter_context(servers.running(programs.values()))
+            running = stack.enter_context(servers.run_servers(programs.values()))
             tools.result()
         return dict(zip(programs, running, strict=True))
 
@@ -174,13 +181,13 @@ class Session:
                 continue
             install = not self.options.no_install
             try:
-                programs[name] = system_packages.server_program(name, install=install)
+                programs[name] = system_packages.ensure_server(name, install=install)
             except ServerMissing as missing:
                 self.options.db.remove(name)
-                variable = OVERRIDES[kind_of(name)]
+                variable = PATH_VARIABLES[server_kind(name)]
                 self.record_missing(
                     f"{str(missing).strip()}\nTo use a server program of your own, set "
-                    f"{variable} to its path and pass --db {kind_of(name)}."
+                    f"{variable} to its path and pass --db {server_kind(name)}."
                 )
         return programs
 
@@ -189,7 +196,7 @@ class Session:
         install = not self.options.no_install
         if self.options.matrix and "mariadb-10.11" in programs:
             try:
-                system_packages.galera(install=install)
+                system_packages.ensure_galera(install=install)
                 self.has_galera = True
             except ServerMissing as missing:
                 # This isn't a failure even with --require-all, because not every
@@ -197,12 +204,12 @@ class Session:
                 self.skip_messages.append(f"MariaDB in a cluster: {missing}")
         if self.options.matrix:
             try:
-                system_packages.promtool(install=install)
+                system_packages.ensure_promtool(install=install)
             except ServerMissing as missing:
                 self.record_missing(f"The alert rules: {missing}")
-        if "postgres" in map(kind_of, programs):
+        if "postgres" in map(server_kind, programs):
             try:
-                system_packages.pooler(install=install)
+                system_packages.ensure_pgbouncer(install=install)
             except ServerMissing as missing:
                 self.record_missing(f"PostgreSQL behind a pooler: {missing}")
         if (
@@ -211,7 +218,7 @@ class Session:
             and not self.options.chosen
         ):
             try:
-                system_packages.browser(install=install)
+                system_packages.ensure_browser(install=install)
             except ServerMissing as missing:
                 self.record_missing(f"The admin in a browser: {missing}")
 
@@ -226,7 +233,9 @@ class Session:
         extras to install.
         """
         extras = {"dev"}
-        in_family = [name for name in self.options.db if kind_of(name) in MYSQL_FAMILY]
+        in_family = [
+            name for name in self.options.db if server_kind(name) in MYSQL_FAMILY
+        ]
         if in_family:
             try:
                 for python in self.interpreters.values():
@@ -281,11 +290,11 @@ class Session:
                     parts = {"chosen": []}
                 elif self.options.matrix:
                     place = {"is_newest": is_newest, "is_oldest": series == oldest}
-                    parts = matrix.whole(database, **place)
+                    parts = matrix.full_matrix_parts(database, **place)
                 else:
-                    parts = matrix.usual(database)
+                    parts = matrix.default_parts(database)
                 for part, tests in parts.items():
-                    if part in matrix.WITH_CHECKS and not self.options.checks:
+                    if part in matrix.CHECKS_ONLY_PARTS and not self.options.checks:
                         self.skip_messages.append(
                             f"{series} {part}: runs with --checks"
                         )
@@ -295,7 +304,7 @@ class Session:
                         run.environment.update(servers.environment([running[database]]))
                     add(part, run, is_low_priority=not is_newest)
         if self.options.matrix and not self.options.chosen:
-            for kind in dict.fromkeys(map(kind_of, self.options.db)):
+            for kind in dict.fromkeys(map(server_kind, self.options.db)):
                 command = [self.newest_python, *CHAOS_BENCHMARK, "--db", kind]
                 add("others", suite_runs.Run(f"chaos {kind}", command, is_pytest=False))
             if self.has_galera:
@@ -320,7 +329,7 @@ class Session:
             suite_runs.Run(
                 name,
                 [self.newest_python, *arguments],
-                matrix.FOR_SPEED,
+                matrix.SPEEDUP_ENV,
                 is_pytest=False,
             )
             for name, arguments in checks.items()
@@ -330,18 +339,18 @@ class Session:
         """Return the Run for one part of the tests on one Python version and database."""
         name = f"{series} {django_for(series)} {database} {part}"
         variables = {
-            **matrix.FOR_SPEED,
-            "LEASEQUEUE_TEST_DB": kind_of(database),
+            **matrix.SPEEDUP_ENV,
+            "LEASEQUEUE_TEST_DB": server_kind(database),
             "COVERAGE_FILE": str(
-                suite_runs.RESULTS / f".coverage.{name.replace(' ', '-')}"
+                suite_runs.RESULTS_DIR / f".coverage.{name.replace(' ', '-')}"
             ),
         }
         if self.options.matrix:
-            variables |= matrix.FOR_DEPTH
+            variables |= matrix.FULL_MATRIX_ENV
         command = [self.venv_pythons[series], "-X", "dev", "-m"]
         if self.options.coverage:
             command += ["coverage", "run", "-m"]
-        cache = suite_runs.RESULTS / f"cache-{name.replace(' ', '-')}"
+        cache = suite_runs.RESULTS_DIR / f"cache-{name.replace(' ', '-')}"
         command += ["pytest", "-o", f"cache_dir={cache}", "--durations=20"]
         if self.skips_slow:
             command += ["-m", "not slow"]
@@ -356,7 +365,7 @@ class Session:
     def report_coverage(self):
         if not self.options.coverage:
             return
-        environment = {"COVERAGE_FILE": str(suite_runs.RESULTS / ".coverage")}
+        environment = {"COVERAGE_FILE": str(suite_runs.RESULTS_DIR / ".coverage")}
         for name, arguments in {"combine": ["combine"], "coverage": ["report"]}.items():
             command = [self.newest_python, "-m", "coverage", *arguments]
             run = suite_runs.Run(name, command, environment, is_pytest=False)
@@ -385,17 +394,19 @@ class Session:
             word: sum(
                 run.counts.get(word, 0) for run in [*self.runs, *self.preliminary_runs]
             )
-            for word in suite_runs.WORDS
+            for word in suite_runs.RESULT_CATEGORIES
         }
         total["errors"] += len(self.failures)
-        summary = f"{suite_runs.in_words(total) or 'no tests ran'} in {seconds:.2f}s"
+        summary = (
+            f"{suite_runs.format_counts(total) or 'no tests ran'} in {seconds:.2f}s"
+        )
         print(f" {summary} ".center(80, "="), flush=True)
         has_passed = all(run.passed for run in [*self.runs, *self.preliminary_runs])
         return 0 if has_passed and not self.failures else 1
 
 
 def django_for(series):
-    return PAIRS.get(series, list(PAIRS.values())[-1])
+    return DJANGO_BY_PYTHON.get(series, list(DJANGO_BY_PYTHON.values())[-1])
 
 
 def version_tuple(series):
@@ -425,7 +436,7 @@ def parse(arguments):
     )
     add = parser.add_argument
     all_databases = ["sqlite", *NEWEST_SERVERS, *OLDER_SERVERS]
-    valid_names = list(dict.fromkeys([*DATABASES, *NAMES, *all_databases]))
+    valid_names = list(dict.fromkeys([*DATABASES, *DISPLAY_NAMES, *all_databases]))
     add(
         "--db",
         type=comma_separated,
@@ -435,7 +446,7 @@ def parse(arguments):
         "--python",
         type=comma_separated,
         default=[],
-        help=f"of {', '.join(PAIRS)} (default: the newest installed)",
+        help=f"of {', '.join(DJANGO_BY_PYTHON)} (default: the newest installed)",
     )
     add("--matrix", action="store_true", help="every Python, Django and server")
     add("--checks", action="store_true", help="also lint, types, package and browser")

@@ -39,4 +39,6 @@ def set_grace_period(seconds):
     if seconds is not None:
         from django_leasequeue.worker.supervisor import killed_runs, supervisor
 
-        supervisor.GRACE = killed_runs.GRACE = float(seconds)
+        supervisor.EXIT_GRACE_SECONDS = killed_runs.TIMEOUT_GRACE_SECONDS = float(
+            seconds
+        )

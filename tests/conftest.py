@@ -85,7 +85,7 @@ def pytest_unconfigure():
 def reset_session_timeouts():
     """Remove the session timeouts that worker code may have set on the test thread's connection."""
     yield
-    statement_timeout.lift_time_limit("default")
+    statement_timeout.remove_statement_timeout("default")
 
 
 @pytest.fixture
@@ -101,7 +101,7 @@ def worker_process(tmp_path):
 
     def start(*arguments, command="runjobs", settings=None, env=None):
         log = tmp_path / f"process-{len(started)}.log"
-        env = {token_guard.VARIABLE: "1", **(env or {})}
+        env = {token_guard.ENABLE_VARIABLE: "1", **(env or {})}
         process = WorkerProcess([command, *map(str, arguments)], log, settings, env)
         started.append(process)
         return process
@@ -111,7 +111,7 @@ def worker_process(tmp_path):
         process.stop()
     for process in started:
         print(f"--- process {process.pid} printed:\n{process.output}")
-        assert token_guard.ALARM not in process.output
+        assert token_guard.VIOLATION_MESSAGE not in process.output
 
 
 @pytest.fixture

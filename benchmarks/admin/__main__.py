@@ -98,7 +98,7 @@ def _open(client, url: str) -> None:
 
 
 def _cost(look: Callable[[], Any], turns: int) -> Cost:
-    from tests.support.query_plans import watched
+    from tests.support.query_plans import capture_query_plans
 
     look()
     times = []
@@ -106,12 +106,12 @@ def _cost(look: Callable[[], Any], turns: int) -> Cost:
         began = time.perf_counter()
         look()
         times.append((time.perf_counter() - began) * 1000)
-    with watched("default") as seen:
+    with capture_query_plans("default") as seen:
         look()
     return Cost(
         [statement.sql for statement in seen],
-        sum(statement.touched for statement in seen),
-        any(statement.scans for statement in seen),
+        sum(statement.rows_read for statement in seen),
+        any(statement.has_full_scan for statement in seen),
         statistics.median(times),
     )
 

@@ -109,7 +109,7 @@ class Killer:
 
     def swallow(self, worker):
         """Let nothing through to or from a worker, for some seconds; neither side is told."""
-        worker.proxy.swallow()
+        worker.proxy.drop_traffic()
         self._later(self._dice.uniform(0.5, FROZEN), worker.proxy.forward)
         return True
 
@@ -117,7 +117,7 @@ class Killer:
         """SIGKILL to the database server, and start it again."""
         self._server.crash()
         time.sleep(self._dice.uniform(0, 2))
-        self._server.revive()
+        self._server.restart_after_crash()
         return True
 
     def lock_rows(self, worker):

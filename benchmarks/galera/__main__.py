@@ -56,8 +56,8 @@ def main(arguments=None):
     options = parser.parse_args(arguments)
     servers.stop_on_signals()
     try:
-        system_packages.server_program("mariadb")
-        galera = system_packages.galera()
+        system_packages.ensure_server("mariadb")
+        galera = system_packages.ensure_galera()
     except ServerMissing as missing:
         sys.exit(str(missing))
     with (

@@ -56,7 +56,7 @@ class ClusterKiller(Killer):
 
     def _kill(self, node):
         node.crash()
-        node.revive()
+        node.restart_after_crash()
 
     def _isolate(self, node):
         node.isolate(True)

@@ -126,7 +126,7 @@ def main(path, seed, locks):
 
     from django_leasequeue import clock, db
     from django_leasequeue.exceptions import DispatchConflict
-    from django_leasequeue.jobs.dispatch import TIME_LIMIT
+    from django_leasequeue.jobs.dispatch import DISPATCH_TIMEOUT_SECONDS
 
     dispatcher = Dispatcher(seed, locks)
     out = os.open(path, os.O_CREAT | os.O_WRONLY | os.O_APPEND)
@@ -141,7 +141,7 @@ def main(path, seed, locks):
             refused = isinstance(error, DispatchConflict) or db.is_transient(
                 error, connection
             )
-            if lost or (refused and clock.now() - began > TIME_LIMIT):
+            if lost or (refused and clock.now() - began > DISPATCH_TIMEOUT_SECONDS):
                 dispatcher.away += 1
             else:
                 dispatcher.errors[f"{type(error).__name__}: {told}"] += 1

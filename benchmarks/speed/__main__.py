@@ -13,7 +13,7 @@ from pathlib import Path
 
 from benchmarks.database import KINDS, database, environment
 from benchmarks.options import parser_of
-from tests.support.databases.server_programs import NAMES, ServerMissing
+from tests.support.databases.server_programs import DISPLAY_NAMES, ServerMissing
 from tests.support.databases.servers import ServerFailed, stop_on_signals
 
 
@@ -51,7 +51,7 @@ def measure(entry, options) -> None:
             results[name].append(done)
             words = f"{turn + 1}/{options.turns} {name}: {done.value:,.1f} {done.unit}"
             print(words, file=sys.stderr, flush=True)
-    title = f"{NAMES.get(options.db, 'SQLite')} {server_version()}"
+    title = f"{DISPLAY_NAMES.get(options.db, 'SQLite')} {server_version()}"
     print(f"{title}, {options.n} jobs, {options.turns} turns\n\n{table(results)}")
     if options.json:
         options.json.write_text(as_json(title, results))

@@ -14,7 +14,7 @@ from benchmarks.speed.workers import workers
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.states import Status
-from tests.support.query_plans import watched
+from tests.support.query_plans import capture_query_plans
 
 # Claims of each form, of which the quickest counts: what else the machine does only adds.
 CLAIMS = 11
@@ -85,9 +85,9 @@ def first_jobs(
         selection = QueueSelection.parse(queues, exclude)
         costs[f"ms {name}"] = min(_claim(selection, claimed) for _ in range(CLAIMS))
         # Which the machine's other work does not change.
-        with watched("default") as seen:
+        with capture_query_plans("default") as seen:
             _claim(selection, claimed)
-        costs[f"looks {name}"] = float(sum(one.touched for one in seen))
+        costs[f"looks {name}"] = float(sum(one.rows_read for one in seen))
     told = [f"--queues={backlog.queues}"]
     told += [f"--exclude={backlog.exclude}"] * bool(backlog.exclude)
     with workers([*options, *told], entry) as running:

@@ -38,7 +38,7 @@ def main(arguments=None):
 def _run(options, env):
     from benchmarks.ticking import schedule
     from django_leasequeue.models import Job, Schedule
-    from django_leasequeue.schedules.firing import read
+    from django_leasequeue.schedules.firing import with_read_time
 
     schedule.create("noop", [1])
     began = clock.now()
@@ -48,7 +48,7 @@ def _run(options, env):
         starting = clock.now() - began
         schedulers.run(options.seconds, 2.0 if options.kill else None)
         # Those that still start have to make what has passed.
-        over = read(Schedule.objects.all()).get().read_at
+        over = with_read_time(Schedule.objects.all()).get().read_at
         while Schedule.objects.filter(next_tick__lte=over).exists():
             time.sleep(0.1)
     finally:

@@ -1,4 +1,4 @@
-"""The queue in Django's admin: what there is, and what people may do to it."""
+"""Django admin pages for viewing and managing jobs, queues, schedules and workers."""
 
 from django.contrib import admin
 

@@ -1,7 +1,7 @@
-"""Describe the six actions on jobs in the admin's words: what each would do, and has done.
+"""Labels and messages of the six admin actions on jobs.
 
-`jobs.actions` says what they share with the command. `job_actions` asks for confirmation and
-carries them out.
+`jobs.actions` defines the parts that are shared with `manage.py jobs`.
+`admin.job_actions` asks for confirmation and runs the actions.
 """
 
 from collections.abc import Callable, Mapping
@@ -17,67 +17,77 @@ from django_leasequeue.admin.change_form import ChangeForm
 from django_leasequeue.jobs import actions
 from django_leasequeue.states import FINAL, Status
 
-# What has happened to which jobs: ids by the keys of `JobAction.answers`. With each id that of
-# another job, if that is the reason.
-Changed = dict[str, dict[int, int | None]]
+# The ids of the jobs that an action processed, grouped by outcome (a key of
+# `JobAction.result_messages`). Each id maps to the id of the job it conflicted with, or
+# to None.
+JobIdsByOutcome = dict[str, dict[int, int | None]]
 
 
 @dataclass(frozen=True)
 class JobAction:
-    """One thing that can be done to jobs.
+    """An admin action on jobs, with the messages shown before and after it runs.
 
-    `name`: in the address and the permission. `selected`: its label in the list of actions.
-    `effects`: what would become of a job of each status. `answers`: the message about jobs to
-    which one thing happened, by the field of the result that holds them.
+    - `name` is used in the action's URL and in the name of its permission method.
+    - `menu_label` is its label in the change list's action menu.
+    - `effects` describes, for each status, what the action would do to a job.
+    - `result_messages` maps each field of the action's result to the message shown for
+      the jobs in that field.
     """
 
     name: str
     action: actions.Action
-    selected: Any
+    menu_label: Any
     title: Any
     effects: Mapping[str, Any]
-    answers: Mapping[str, Any]
-    # Whether a job of a legal status would be changed, as its row was read.
-    fits: Callable[[Any], bool] = lambda job: True
-    # Whether it is for the run that the user has seen, not for a later one: then the method also
-    # takes the `claims` of these runs, by the ids of their jobs.
-    of_this_run: bool = False
-    # What asks for more than a yes: its method takes what that has as `wanted`.
+    result_messages: Mapping[str, Any]
+    # An extra test, besides the status, of whether the action applies to a job.
+    applies_to: Callable[[Any], bool] = lambda job: True
+    # True if the action applies only to the run that the user saw, not to a later run
+    # of the job. The queryset method then also receives `claims`, the claim count by
+    # job id.
+    targets_displayed_run: bool = False
+    # The form for an action that needs input. Its `changes` are passed to the queryset method.
     form: type[ChangeForm] | None = None
-    # How it is logged: as a change, or as a job that is gone.
-    flag: int = CHANGE
+    # The `action_flag` of the admin's LogEntry: CHANGE or DELETION.
+    log_flag: int = CHANGE
 
     @property
     def label(self) -> str:
-        """Its name in the user's language."""
+        """The translated name of the action."""
         return gettext(self.action.label)
 
-    def do(self, jobs: Any, **options: Any) -> Changed:
-        """Do it to the jobs of a queryset, and return what has happened to any."""
+    def apply(self, jobs: Any, **options: Any) -> JobIdsByOutcome:
+        """Apply the action to a queryset of jobs and return the job ids by outcome."""
         result = getattr(jobs, self.action.method)(**options)
         return {
-            kind: ids if isinstance(ids, dict) else dict.fromkeys(ids)
-            for kind, ids in result._asdict().items()
+            outcome: ids if isinstance(ids, dict) else dict.fromkeys(ids)
+            for outcome, ids in result._asdict().items()
             if ids
         }
 
-    def log(self, kind: str) -> str:
-        """Return what is logged of jobs to which this happened; "" if they were not changed."""
-        return self.action.told[kind].log if kind in self.action.told else ""
+    def get_log_message(self, outcome: str) -> str:
+        """Return the admin log message for an outcome, or "" if it leaves jobs unchanged."""
+        return (
+            self.action.reports[outcome].log_message
+            if outcome in self.action.reports
+            else ""
+        )
 
 
 def _is_delayed(job: JobRow) -> bool:
     return job.run_at > job.read_at
 
 
-def _has_no_window(job: JobRow) -> bool:
-    is_over = job.dedup_until is None or job.dedup_until <= job.read_at
-    return job.dedup_id is None or is_over
+def _has_no_open_dedup_window(job: JobRow) -> bool:
+    window_is_closed = job.dedup_until is None or job.dedup_until <= job.read_at
+    return job.dedup_id is None or window_is_closed
 
 
-_ENDED: dict[str, Any] = dict.fromkeys(FINAL, _("not changed: already finished"))
-# Answers of every action; some say more of jobs that are locked.
-_OTHERS = {
+_FINISHED_EFFECTS: dict[str, Any] = dict.fromkeys(
+    FINAL, _("not changed: already finished")
+)
+# Result messages shared by all actions. Some actions override "busy" with more detail.
+_COMMON_MESSAGES = {
     "busy": ngettext_lazy(
         "%(count)d job was not changed, since another transaction has locked it; try again: "
         "%(jobs)s.",
@@ -107,7 +117,7 @@ _OTHERS = {
 CANCEL = JobAction(
     name="cancel",
     action=actions.CANCEL,
-    selected=_("Cancel the selected jobs"),
+    menu_label=_("Cancel the selected jobs"),
     title=_("Cancel jobs?"),
     effects={
         Status.PENDING: _("will be cancelled immediately"),
@@ -115,9 +125,9 @@ CANCEL = JobAction(
             "will be asked to stop; a task that does not check for cancellation runs to "
             "completion"
         ),
-        **_ENDED,
+        **_FINISHED_EFFECTS,
     },
-    answers={
+    result_messages={
         "cancelled": ngettext_lazy(
             "%(count)d job was cancelled.", "%(count)d jobs were cancelled.", "count"
         ),
@@ -131,20 +141,20 @@ CANCEL = JobAction(
             "%(count)d jobs were not changed, since they had already finished: %(jobs)s.",
             "count",
         ),
-        **_OTHERS,
+        **_COMMON_MESSAGES,
     },
 )
 RETRY = JobAction(
     name="retry",
     action=actions.RETRY,
-    selected=_("Run the selected jobs again"),
+    menu_label=_("Run the selected jobs again"),
     title=_("Run jobs again?"),
     effects={
         Status.PENDING: _("not changed: pending"),
         Status.RUNNING: _("not changed: running"),
         **dict.fromkeys(FINAL, _("will run again, with its attempts reset")),
     },
-    answers={
+    result_messages={
         "retried": ngettext_lazy(
             "%(count)d job will run again.",
             "%(count)d jobs will run again.",
@@ -162,7 +172,7 @@ RETRY = JobAction(
             "%(count)d jobs were not changed, since they are pending or running: %(jobs)s.",
             "count",
         ),
-        **_OTHERS,
+        **_COMMON_MESSAGES,
         "busy": ngettext_lazy(
             "%(count)d job was not changed, since another transaction has locked it or its dedup "
             "id; try again: %(jobs)s.",
@@ -175,14 +185,14 @@ RETRY = JobAction(
 RUN = JobAction(
     name="run",
     action=actions.RUN_NOW,
-    selected=_("Run the selected delayed jobs now"),
+    menu_label=_("Run the selected delayed jobs now"),
     title=_("Run delayed jobs now?"),
     effects={
         Status.PENDING: _("will become due now, if it is delayed"),
         Status.RUNNING: _("not changed: running"),
-        **_ENDED,
+        **_FINISHED_EFFECTS,
     },
-    answers={
+    result_messages={
         "made_due": ngettext_lazy(
             "%(count)d job is due now.", "%(count)d jobs are due now.", "count"
         ),
@@ -196,24 +206,24 @@ RUN = JobAction(
             "%(count)d jobs were not changed, since they are running or finished: %(jobs)s.",
             "count",
         ),
-        **_OTHERS,
+        **_COMMON_MESSAGES,
     },
-    fits=_is_delayed,
+    applies_to=_is_delayed,
 )
 CHANGE_JOBS = JobAction(
-    # "change" is the address of a job's page.
+    # The name can't be "change", since Django uses that in the URL of a job's page.
     name="modify",
     action=actions.CHANGE,
-    selected=_("Change the selected pending jobs"),
+    menu_label=_("Change the selected pending jobs"),
     title=_("Change jobs?"),
     effects={
         Status.PENDING: _(
             "will get the values that you enter below, and keep its other values"
         ),
         Status.RUNNING: _("not changed: running"),
-        **_ENDED,
+        **_FINISHED_EFFECTS,
     },
-    answers={
+    result_messages={
         "changed": ngettext_lazy(
             "%(count)d job was changed.", "%(count)d jobs were changed.", "count"
         ),
@@ -229,16 +239,16 @@ CHANGE_JOBS = JobAction(
             "queue: %(jobs)s.",
             "count",
         ),
-        "not_waiting": RUN.answers["not_waiting"],
-        **_OTHERS,
-        "busy": RETRY.answers["busy"],
+        "not_waiting": RUN.result_messages["not_waiting"],
+        **_COMMON_MESSAGES,
+        "busy": RETRY.result_messages["busy"],
     },
     form=ChangeForm,
 )
 RELEASE = JobAction(
     name="release",
     action=actions.RELEASE,
-    selected=_("Release the selected jobs from their workers"),
+    menu_label=_("Release the selected jobs from their workers"),
     title=_("Release jobs from their workers?"),
     effects={
         Status.PENDING: _("not changed: pending"),
@@ -246,9 +256,9 @@ RELEASE = JobAction(
             "will be released from its worker and requeued, or cancelled if that was requested. "
             "Until the worker notices, the job may run twice at the same time"
         ),
-        **_ENDED,
+        **_FINISHED_EFFECTS,
     },
-    answers={
+    result_messages={
         "released": ngettext_lazy(
             "%(count)d job was released from its worker and requeued.",
             "%(count)d jobs were released from their workers and requeued.",
@@ -269,14 +279,14 @@ RELEASE = JobAction(
             "%(count)d jobs were not changed, since workers have claimed them again: %(jobs)s.",
             "count",
         ),
-        **_OTHERS,
+        **_COMMON_MESSAGES,
     },
-    of_this_run=True,
+    targets_displayed_run=True,
 )
 REMOVE = JobAction(
     name="remove",
     action=actions.DELETE,
-    selected=_("Delete the selected jobs"),
+    menu_label=_("Delete the selected jobs"),
     title=_("Delete jobs?"),
     effects={
         Status.PENDING: _("will be deleted without running"),
@@ -285,7 +295,7 @@ REMOVE = JobAction(
             FINAL, _("will be deleted, unless its dedup window is still open")
         ),
     },
-    answers={
+    result_messages={
         "removed": ngettext_lazy(
             "%(count)d job was deleted.", "%(count)d jobs were deleted.", "count"
         ),
@@ -299,7 +309,7 @@ REMOVE = JobAction(
             "%(count)d jobs were not deleted, since their dedup windows are still open: %(jobs)s.",
             "count",
         ),
-        **_OTHERS,
+        **_COMMON_MESSAGES,
         "busy": ngettext_lazy(
             "%(count)d job was not deleted, since it is locked, or is still referenced by "
             "followers or other models; try again: %(jobs)s.",
@@ -308,6 +318,6 @@ REMOVE = JobAction(
             "count",
         ),
     },
-    fits=_has_no_window,
-    flag=DELETION,
+    applies_to=_has_no_open_dedup_window,
+    log_flag=DELETION,
 )

@@ -1,6 +1,7 @@
-"""Give all pages of this app their base: lists that stay quick, of rows that nothing edits.
+"""Base classes and helpers shared by the app's admin pages.
 
-The list of jobs counts only its newest rows, so its cost does not grow with the table.
+Rows are read-only by default. The job list counts only a limited number of rows, so its
+cost does not grow with the table.
 """
 
 import logging
@@ -25,35 +26,35 @@ from django_leasequeue.fields import NOW
 from django_leasequeue.jobs.obstacles import Obstacle
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 
-# Rows of the list of jobs: a hundred pages, the last of which is still read in milliseconds.
-MOST = 10_000
-# Whether Django marks up breadcrumbs as a list: see this app's template of them.
-HAS_LIST_OF_CRUMBS = django.VERSION >= (6, 1)
+# Maximum rows in the job list. That is 100 pages, and the last still loads in milliseconds.
+MAX_LISTED_JOBS = 10_000
+# Django 6.1 and later render breadcrumbs as an <ol>. breadcrumbs.html follows suit.
+BREADCRUMBS_USE_LIST_MARKUP = django.VERSION >= (6, 1)
 logger = logging.getLogger("django_leasequeue.admin")
 
 
-class NewestPaginator(Paginator):  # type: ignore[type-arg]
-    """Pages over the first rows of a list; how many there are beyond is not counted."""
+class CappedPaginator(Paginator):  # type: ignore[type-arg]
+    """A paginator that counts and pages through at most MAX_LISTED_JOBS rows."""
 
     @cached_property
     def count(self) -> int:
-        """How many rows there are, at most MOST."""
-        return min(self._counted, MOST)
+        """The number of rows, capped at MAX_LISTED_JOBS."""
+        return min(self._capped_count, MAX_LISTED_JOBS)
 
     @property
-    def is_cut(self) -> bool:
-        """Whether there are rows that no page shows."""
-        return self._counted > MOST
+    def is_truncated(self) -> bool:
+        """True if there are more rows than the pages can show."""
+        return self._capped_count > MAX_LISTED_JOBS
 
     @cached_property
-    def _counted(self) -> int:
-        # By key: reading the table in its physical order would pass all deleted rows.
+    def _capped_count(self) -> int:
+        # Order by primary key, since a sequential scan would have to skip all deleted rows.
         rows = cast(QuerySet[Any], self.object_list).order_by("-pk").values("pk")
-        return rows[: MOST + 1].count()
+        return rows[: MAX_LISTED_JOBS + 1].count()
 
 
-class NarrowList(ChangeList):
-    """A list that fetches only the columns it shows."""
+class ListedFieldsChangeList(ChangeList):
+    """A ChangeList that fetches only the columns in the ModelAdmin's `listed_fields`."""
 
     model_admin: "ReadOnlyAdmin"  # pyright: ignore[reportIncompatibleVariableOverride]
 
@@ -64,8 +65,8 @@ class NarrowList(ChangeList):
         return rows.only(*self.model_admin.listed_fields)
 
 
-class ThemedActionForm(ActionForm):
-    """Django's form of actions, with what django-unfold needs to show its button."""
+class UnfoldActionForm(ActionForm):
+    """Django's ActionForm, plus the attribute that django-unfold needs to show its button."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -73,33 +74,33 @@ class ThemedActionForm(ActionForm):
 
 
 class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
-    """Rows that only the queue itself writes: shown, and nothing else."""
+    """A ModelAdmin for rows that can be viewed, but not added, changed or deleted."""
 
-    # The columns that the list needs.
+    # The columns that the change list loads. All others are deferred.
     listed_fields: tuple[str, ...] = ()
-    # Columns that no address may filter by: users could guess what they may not see.
+    # Columns that URL parameters may not filter on, as that would leak hidden values.
     hidden: Collection[str] = ()
-    # It counts all rows, as many as an action on all of them changes.
+    # Count all rows by default, so that "select all" shows how many rows an action will change.
     paginator = Paginator
-    # Both would count the whole table.
+    # The full result count and the facet counts would both scan the whole table.
     show_full_result_count = False
     show_facets = admin.ShowFacets.NEVER
     actions: Any = None
-    action_form = ThemedActionForm
+    action_form = UnfoldActionForm
 
     class Media:
         css = {"all": ["leasequeue/admin.css"]}
 
     def has_add_permission(self, request: HttpRequest) -> bool:
-        """Return False: a dispatch makes jobs, and a worker makes its own row."""
+        """Return False: jobs are created by dispatching them, and workers register themselves."""
         return False
 
     def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Return False: a change by hand would not respect the lease."""
+        """Return False: editing a row in a form would bypass the job's lease."""
         return False
 
     def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Return False; JobAdmin deletes jobs by an action of its own."""
+        """Return False: JobAdmin deletes jobs with its own "remove" action instead."""
         return False
 
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:
@@ -110,32 +111,33 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         return not is_hidden and super().lookup_allowed(lookup, value, request)
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
-        """Return the rows with `read_at`, the database's time at which each was read.
+        """Return the rows, annotated with the database's current time as `read_at`.
 
-        From the database where they are written: a replica may be late, and what the user does is
-        meant for what the page shows.
+        Read from the primary database. A replica may lag, and users decide on actions
+        based on what the page shows.
         """
         rows = super().get_queryset(request).annotate(read_at=NOW)
         return rows.using(router.db_for_write(self.model))
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
-        return NarrowList
+        return ListedFieldsChangeList
 
     def get_changelist_instance(self, request: HttpRequest) -> ChangeList:
-        """Return the list with its rows read.
+        """Return the ChangeList with its results already fetched.
 
-        If the database or its driver refuses, such as for a filter in the address whose value makes
-        no sense to it, or a missing table, the user gets Django's page about that.
+        A database or driver error, such as from an out-of-range filter value in the URL
+        or a missing table, is logged and raised as IncorrectLookupParameters, so that
+        Django shows its own error page.
         """
         try:
-            changes = super().get_changelist_instance(request)
-            len(changes.result_list)
+            changelist = super().get_changelist_instance(request)
+            len(changelist.result_list)
         except (DatabaseError, OverflowError) as error:
             logger.exception(
                 "Could not load the list of %s.", self.opts.verbose_name_plural
             )
             raise IncorrectLookupParameters from error
-        return changes
+        return changelist
 
     def change_each(
         self,
@@ -145,61 +147,67 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         logged: str,
         told: Any,
     ) -> None:
-        """Change each row, log those that have changed, and tell the user how many."""
+        """Call `change` on each row, log the changed rows, and show the user their number.
+
+        `change` returns whether it changed the row. `logged` is the admin log message,
+        and `told` is the message for the user, with a %(count)d placeholder.
+        """
         changed = [row for row in rows if change(row)]
         for row in changed:
             self.log_change(request, row, logged)
         self.message_user(request, told % {"count": len(changed)})
 
 
-class Links:
-    """Addresses in the site that shows the page; "" of what the user can't open there."""
+class AdminUrls:
+    """Builds URLs within an admin site. A URL is "" if the user may not view its model."""
 
     def __init__(self, site: admin.AdminSite, request: HttpRequest) -> None:
-        self._name = site.name
-        self._may = {
+        self._site_name = site.name
+        self._viewable_models = {
             model
             for model in (Job, Queue, Schedule, Worker)
             if site.is_registered(model)
             and site.get_model_admin(model).has_view_permission(request)
         }
 
-    def list(self, model: type[Model], **query: Any) -> str:
-        """The list of a model."""
-        if model not in self._may:
+    def changelist_url(self, model: type[Model], **query: Any) -> str:
+        """Return the URL of a model's change list, filtered by `query`."""
+        if model not in self._viewable_models:
             return ""
-        url = reverse(f"{self._name}:leasequeue_{model._meta.model_name}_changelist")
+        url = reverse(
+            f"{self._site_name}:leasequeue_{model._meta.model_name}_changelist"
+        )
         return f"{url}?{urlencode(query)}" if query else url
 
-    def page(self, model: type[Model], pk: Any) -> str:
-        """The page of a row."""
-        if model not in self._may:
+    def change_url(self, model: type[Model], pk: Any) -> str:
+        """Return the URL of an object's change page."""
+        if model not in self._viewable_models:
             return ""
-        name = f"{self._name}:leasequeue_{model._meta.model_name}_change"
+        name = f"{self._site_name}:leasequeue_{model._meta.model_name}_change"
         return reverse(name, args=[quote(pk)])
 
 
-def of_admin(request: HttpRequest) -> str:
-    """Return the origin that is stored in rows which this user changes."""
+def get_admin_origin(request: HttpRequest) -> str:
+    """Return the "admin: <username>" string that records who made a change."""
     return f"admin: {request.user.get_username()}"
 
 
-def may(request: HttpRequest, permission: str) -> bool:
-    """Whether this user has a permission, written as in "leasequeue.cancel_job"."""
-    user: Any = request.user  # of the project's own model
+def user_has_perm(request: HttpRequest, permission: str) -> bool:
+    """Return whether the user has a permission, such as "leasequeue.cancel_job"."""
+    user: Any = request.user  # The project may use a custom user model.
     return user.has_perm(permission)
 
 
 if TYPE_CHECKING:
-    from django_leasequeue.history import StepWithHead, TimedJob
+    from django_leasequeue.history import JobWithReadTime, StepWithResultPrefix
     from django_leasequeue.tasks.redaction import Redaction
 
-    class JobRow(TimedJob):
-        """For type checkers: a job with what the admin's queryset, `display` and its page add."""
+    class JobRow(JobWithReadTime):
+        """A Job with the attributes that the admin adds to it. For type checking only."""
 
-        may_be_seen: bool
+        can_view_data: bool
         redaction: Redaction | None
-        newest_steps: list[StepWithHead]
+        newest_steps: list[StepWithResultPrefix]
         last_error: str
         worker_is_live: bool
         obstacles: list[Obstacle]

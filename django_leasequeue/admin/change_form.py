@@ -1,4 +1,4 @@
-"""Ask in the admin what pending jobs are to be, and check it as a dispatch would."""
+"""The admin form for changing pending jobs. It validates values as a dispatch does."""
 
 from collections.abc import Callable, Mapping
 from datetime import datetime
@@ -12,18 +12,20 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue.admin.base import JobRow
-from django_leasequeue.admin.display import without_directions
-from django_leasequeue.jobs.change import refusal
+from django_leasequeue.admin.display import escape_bidi_controls
+from django_leasequeue.jobs.change import get_change_error
 from django_leasequeue.models import Job
-from django_leasequeue.parsing import Ambiguous, parse_json, parse_time
+from django_leasequeue.parsing import AmbiguousInput, parse_json, parse_time
 
-_DATA = ("args", "kwargs")
+_ARGUMENT_FIELDS = ("args", "kwargs")
 
 
-def _options(name: str) -> dict[str, Any]:
-    """Return the options of the field of a column: what it held is sent along with it.
+def _field_kwargs(name: str) -> dict[str, Any]:
+    """Return the keyword arguments for the form field of a Job column.
 
-    So a value that the user has left alone is known as such, whatever the job has by then.
+    With `show_hidden_initial`, the form posts back the value it displayed. An untouched
+    field is therefore recognized as unchanged even if the job has changed in the
+    meantime.
     """
     column: Any = Job._meta.get_field(name)
     label = capfirst(column.verbose_name)
@@ -31,54 +33,57 @@ def _options(name: str) -> dict[str, Any]:
 
 
 class JSONField(forms.JSONField):
-    """A JSON value with no character that turns its direction, or nothing in place of "null"."""
+    """A JSON field that escapes bidirectional control characters and shows None as empty."""
 
     def prepare_value(self, value: Any) -> Any:
-        return "" if value is None else without_directions(super().prepare_value(value))
+        return (
+            "" if value is None else escape_bidi_controls(super().prepare_value(value))
+        )
 
     def to_python(self, value: Any) -> Any:
-        """See forms.JSONField. Refuse a repeated key, of which it would keep the last value."""
+        """Parse the JSON, rejecting duplicate keys. Django would silently keep the last value."""
         parsed = super().to_python(value)
         if parsed and isinstance(value, str) and not self.disabled:
-            _parsed(self, parse_json, value)
+            _parse_or_reject(self, parse_json, value)
         return parsed
 
 
 class ISODateTimeField(forms.DateTimeField):
-    """A time in ISO 8601, as the browser's datetime-local input sends it."""
+    """A field for an ISO 8601 datetime, as sent by a datetime-local input."""
 
     def to_python(self, value: Any) -> Any:
         if isinstance(value, str) and value.strip():
-            return _parsed(self, parse_time, value)
+            return _parse_or_reject(self, parse_time, value)
         return super().to_python(value if isinstance(value, datetime) else None)
 
 
-def _parsed(field: forms.Field, parse: Callable[[str], Any], text: str) -> Any:
+def _parse_or_reject(field: forms.Field, parse: Callable[[str], Any], text: str) -> Any:
+    """Return parse(text), converting a ValueError into a ValidationError for the field."""
     try:
         return parse(text)
-    except Ambiguous as error:
+    except AmbiguousInput as error:
         raise ValidationError(str(error), code="ambiguous") from None
     except ValueError:
         raise ValidationError(field.error_messages["invalid"], code="invalid") from None
 
 
 class ChangeForm(forms.Form):
-    """What the chosen jobs are to be. Only what the user has changed of it is wanted."""
+    """New values for the selected jobs. Only the fields that the user edits are applied."""
 
-    priority = forms.IntegerField(**_options("priority"))
-    queue = forms.CharField(**_options("queue"))
+    priority = forms.IntegerField(**_field_kwargs("priority"))
+    queue = forms.CharField(**_field_kwargs("queue"))
     run_at = ISODateTimeField(
-        **_options("run_at"),
+        **_field_kwargs("run_at"),
         widget=forms.DateTimeInput({"type": "datetime-local"}),
     )
-    max_attempts = forms.IntegerField(**_options("max_attempts"))
+    max_attempts = forms.IntegerField(**_field_kwargs("max_attempts"))
     args = JSONField(
-        **_options("args"),
+        **_field_kwargs("args"),
         help_text=_(
             "These and the keyword arguments replace all arguments of the job."
         ),
     )
-    kwargs = JSONField(**_options("kwargs"))
+    kwargs = JSONField(**_field_kwargs("kwargs"))
 
     def __init__(
         self,
@@ -87,38 +92,48 @@ class ChangeForm(forms.Form):
         ids: list[int],
         *,
         job: JobRow | None,
-        may_see: bool,
+        can_view_data: bool,
     ) -> None:
-        """`ids`: of `jobs`. `job`: if it is a single one, as the user may see it.
+        """Set up the form for the jobs in the queryset `jobs` that have the given `ids`.
 
-        `may_see`: whether the user sees arguments; else these can't be changed.
+        If a single job is being changed, `job` supplies the initial values, with hidden
+        data already replaced. Unless `can_view_data` is true, the form has no fields
+        for the arguments.
         """
-        shown = ["priority", "queue", "max_attempts"]
-        if may_see and job is not None and job.redaction is None:
-            shown += _DATA
-        initial = {} if job is None else {name: getattr(job, name) for name in shown}
+        prefilled_fields = ["priority", "queue", "max_attempts"]
+        if can_view_data and job is not None and job.redaction is None:
+            prefilled_fields += _ARGUMENT_FIELDS
+        initial = (
+            {}
+            if job is None
+            else {name: getattr(job, name) for name in prefilled_fields}
+        )
         super().__init__(data, initial=initial)
         zone = timezone.get_current_timezone_name()
         self.fields["run_at"].help_text = _("Time zone: %(zone)s") % {"zone": zone}
-        if not may_see:
-            for name in _DATA:
+        if not can_view_data:
+            for name in _ARGUMENT_FIELDS:
                 del self.fields[name]
         self._jobs, self._ids = jobs, ids
 
     @property
-    def wanted(self) -> dict[str, Any]:
-        """What is to change, as Job.objects.change() takes it."""
+    def changes(self) -> dict[str, Any]:
+        """The edited values, as keyword arguments for Job.objects.change()."""
         changed = set(self.changed_data)
-        if changed.intersection(_DATA):
-            changed.update(_DATA)
-        found = {name: self.cleaned_data.get(name) for name in changed}
-        return {name: value for name, value in found.items() if value not in (None, "")}
+        if changed.intersection(_ARGUMENT_FIELDS):
+            changed.update(_ARGUMENT_FIELDS)
+        values = {name: self.cleaned_data.get(name) for name in changed}
+        return {
+            name: value for name, value in values.items() if value not in (None, "")
+        }
 
     def clean(self) -> dict[str, Any]:
-        """Refuse what the jobs can't be, with the messages of a dispatch."""
+        """Reject invalid values, with the same error messages as a dispatch."""
         if not self.errors:
-            if not self.wanted:
+            if not self.changes:
                 raise ValidationError(_("Enter at least one value to change."))
-            if (why := refusal(self._jobs, self._ids, **self.wanted)) is not None:
-                raise ValidationError(why)
+            if (
+                error_message := get_change_error(self._jobs, self._ids, **self.changes)
+            ) is not None:
+                raise ValidationError(error_message)
         return self.cleaned_data

@@ -1,6 +1,7 @@
-"""Compute the dashboard's charts of dispatched and ended jobs, which a template draws as SVG.
+"""Compute the dashboard's charts of dispatched and finished jobs.
 
-They need no script and have no colours of their own.
+A template draws the charts as SVG. They need no JavaScript, and get their colours from
+CSS.
 """
 
 from collections.abc import Callable, Iterator
@@ -15,64 +16,75 @@ from django.utils.html import escape
 from django.utils.safestring import mark_safe
 from django.utils.translation import gettext as _
 
-from django_leasequeue.admin.display import EMPTY, link, number
+from django_leasequeue.admin.display import EMPTY, format_count, link
 from django_leasequeue.monitoring import Bar
 
-# In the SVG's own units, about a pixel each; it grows and shrinks with the page.
+# Chart size in SVG user units, each about one pixel. The chart scales with the page.
 WIDTH, HEIGHT = 420, 190
-LEFT, RIGHT = 42, 8
-# The two panels, of what succeeded and of what failed: top and height.
+LEFT_MARGIN, RIGHT_MARGIN = 42, 8
+# The name, top and height of a chart's two panels: succeeded jobs and failed jobs.
 PANELS = (("succeeded", 20, 86), ("failed", 126, 40))
-# The least height of a bar, so that a single job is seen beside thousands.
-LEAST = 1.5
-_ENDINGS = ("succeeded", "failed", "cancelled")
+# Minimum height of a bar, so that a single job stays visible next to thousands.
+MIN_BAR_HEIGHT = 1.5
+_FINAL_STATUSES = ("succeeded", "failed", "cancelled")
 
 
 @dataclass(frozen=True, slots=True)
-class Kind:
-    """A chart: its name in the page, its title, and which bars have their time below them."""
+class ChartSpec:
+    """A chart's name (used in HTML ids), its title, and which bars get a time label."""
 
     name: str
     title: Any
     has_label: Callable[[datetime], bool]
 
 
-def chart(
-    kind: Kind, bars: list[Bar], jobs_url: str = "", until: datetime | None = None
+def build_chart(
+    spec: ChartSpec, bars: list[Bar], jobs_url: str = "", until: datetime | None = None
 ) -> dict[str, Any]:
-    """Return what the template draws: numbers as texts, so that no language changes them.
+    """Return the template context for one chart.
 
-    `jobs_url`: the list of jobs, to which the numbers lead. `until`: when the count ends, which
-    may be within the last bar.
+    Coordinates are formatted as strings so that the template doesn't localize them.
+    `jobs_url` is the URL of the job list, which the counts link to. `until` is the time
+    up to which jobs were counted, and may fall within the last bar.
     """
-    length = bars[1].start - bars[0].start
-    ends = [min(bar.start + length, until or bar.start + length) for bar in bars]
-    step = (WIDTH - LEFT - RIGHT) / len(bars)
+    bar_duration = bars[1].start - bars[0].start
+    ends = [
+        min(bar.start + bar_duration, until or bar.start + bar_duration) for bar in bars
+    ]
+    bar_width = (WIDTH - LEFT_MARGIN - RIGHT_MARGIN) / len(bars)
     times = [timezone.localtime(bar.start) for bar in bars]
     return {
-        "name": kind.name,
-        "title": kind.title,
-        "summary": _summary(bars),
-        "caption": _summary(bars, partial(_linked, jobs_url, bars[0].start, ends[-1])),
+        "name": spec.name,
+        "title": spec.title,
+        "summary": _summarize_totals(bars),
+        "caption": _summarize_totals(
+            bars, partial(_count_link, jobs_url, bars[0].start, ends[-1])
+        ),
         "width": WIDTH,
         "height": HEIGHT,
-        "left": LEFT,
-        "right": WIDTH - RIGHT,
-        "panels": [_panel(*panel, bars, step) for panel in PANELS],
+        "left": LEFT_MARGIN,
+        "right": WIDTH - RIGHT_MARGIN,
+        "panels": [_build_panel(*panel, bars, bar_width) for panel in PANELS],
         "labels": [
-            {"x": _text(LEFT + n * step), "text": f"{at:%H:%M}"}
+            {
+                "x": _format_coord(LEFT_MARGIN + n * bar_width),
+                "text": f"{at:%H:%M}",
+            }
             for n, at in enumerate(times)
-            if kind.has_label(at)
+            if spec.has_label(at)
         ],
         "gaps": [
-            {"x": _text(LEFT + first * step), "width": _text(count * step)}
-            for first, count in _gaps(bars)
+            {
+                "x": _format_coord(LEFT_MARGIN + first * bar_width),
+                "width": _format_coord(count * bar_width),
+            }
+            for first, count in _find_gaps(bars)
         ],
         "columns": [
             {
-                "x": _text(LEFT + n * step),
-                "width": _text(step),
-                "text": f"{at:%H:%M}: {_told(bar)}",
+                "x": _format_coord(LEFT_MARGIN + n * bar_width),
+                "width": _format_coord(bar_width),
+                "text": f"{at:%H:%M}: {_bar_tooltip(bar)}",
             }
             for n, (at, bar) in enumerate(zip(times, bars, strict=True))
         ],
@@ -80,8 +92,8 @@ def chart(
             {
                 "time": f"{at:%Y-%m-%d %H:%M}",
                 "numbers": [
-                    _linked(jobs_url, bar.start, end, name, getattr(bar, name))
-                    for name in ("dispatched", *_ENDINGS)
+                    _count_link(jobs_url, bar.start, end, name, getattr(bar, name))
+                    for name in ("dispatched", *_FINAL_STATUSES)
                 ],
             }
             for at, bar, end in reversed([*zip(times, bars, ends, strict=True)])
@@ -90,27 +102,30 @@ def chart(
     }
 
 
-def _linked(
+def _count_link(
     jobs_url: str, start: datetime, end: datetime, name: str, count: int | None
 ) -> str:
-    """Return the number of jobs that arrived or ended in a period, as a link to them."""
+    """Format the count of jobs dispatched or finished in a period as a link to those jobs."""
     if not count or not jobs_url:
-        return EMPTY if count is None else number(count)
+        return EMPTY if count is None else format_count(count)
     since, until = start.isoformat(), end.isoformat()
     query = (
         {"created_at__gte": since, "created_at__lt": until}
         if name == "dispatched"
         else {"status__exact": name, "ended_since": since, "ended_until": until}
     )
-    return link(f"{jobs_url}?{urlencode(query)}", number(count))
+    return link(f"{jobs_url}?{urlencode(query)}", format_count(count))
 
 
-def _panel(
-    name: str, top: int, height: int, bars: list[Bar], step: float
+def _build_panel(
+    name: str, top: int, height: int, bars: list[Bar], bar_width: float
 ) -> dict[str, Any]:
-    # Arrivals share the scale of what succeeded, so that one sees whether the workers keep up.
-    arrivals = [bar.dispatched for bar in bars] if name == "succeeded" else []
-    most = nice(max([*(getattr(bar, name) for bar in bars), *filter(None, arrivals)]))
+    """Return the template context for one panel of a chart."""
+    # Plot dispatched jobs on the same scale as succeeded ones, to show whether workers keep up.
+    dispatched = [bar.dispatched for bar in bars] if name == "succeeded" else []
+    axis_max = round_up_axis_max(
+        max([*(getattr(bar, name) for bar in bars), *filter(None, dispatched)])
+    )
     labels = {"succeeded": _("Succeeded"), "failed": _("Failed")}
     return {
         "name": name,
@@ -118,30 +133,36 @@ def _panel(
         "top": top,
         "height": height,
         "bottom": top + height,
-        "most": short(most),
+        "axis_max": abbreviate_number(axis_max),
         "line": "".join(
-            f"{'L' if n and arrivals[n - 1] is not None else 'M'}{_text(LEFT + n * step)} "
-            f"{_text(top + height - height * count / most)}h{_text(step)}"
-            for n, count in enumerate(arrivals)
+            f"{'L' if n and dispatched[n - 1] is not None else 'M'}"
+            f"{_format_coord(LEFT_MARGIN + n * bar_width)} "
+            f"{_format_coord(top + height - height * count / axis_max)}h{_format_coord(bar_width)}"
+            for n, count in enumerate(dispatched)
             if count is not None
         ),
         "path": "".join(
-            _bar(LEFT + n * step, step, top + height, height * count / most)
+            _bar_path(
+                LEFT_MARGIN + n * bar_width,
+                bar_width,
+                top + height,
+                height * count / axis_max,
+            )
             for n, count in enumerate(getattr(bar, name) for bar in bars)
             if count
         ),
     }
 
 
-def _bar(x: float, step: float, bottom: int, height: float) -> str:
-    """Return a bar as a part of a path: from its foot up, over, down and back."""
-    width = _text(step * 0.8)
-    high = _text(max(LEAST, height))
-    return f"M{_text(x + step * 0.1)} {bottom}v-{high}h{width}v{high}z"
+def _bar_path(x: float, bar_width: float, bottom: int, height: float) -> str:
+    """Return the SVG path commands that draw one bar."""
+    width = _format_coord(bar_width * 0.8)
+    bar_height = _format_coord(max(MIN_BAR_HEIGHT, height))
+    return f"M{_format_coord(x + bar_width * 0.1)} {bottom}v-{bar_height}h{width}v{bar_height}z"
 
 
-def nice(count: int) -> int:
-    """Return the least number of 1, 2, 3, 4, 5, 6, 8, 10, 20, … that is not below `count`."""
+def round_up_axis_max(count: int) -> int:
+    """Round `count` up to the next of 1, 2, 3, 4, 5, 6, 8, 10, 20, 30 and so on."""
     power = 1
     while True:
         for digit in (1, 2, 3, 4, 5, 6, 8):
@@ -150,16 +171,16 @@ def nice(count: int) -> int:
         power *= 10
 
 
-def short(count: int) -> str:
-    """Return a nice number in few characters."""
+def abbreviate_number(count: int) -> str:
+    """Abbreviate a round number for an axis label, such as 2000 to "2k"."""
     for size, letter in ((10**9, "G"), (10**6, "M"), (10**3, "k")):
         if count >= size:
             return f"{count // size}{letter}"
     return str(count)
 
 
-def _gaps(bars: list[Bar]) -> Iterator[tuple[int, int]]:
-    """Yield where bars begin that no worker has counted, and how many they are."""
+def _find_gaps(bars: list[Bar]) -> Iterator[tuple[int, int]]:
+    """Yield (first index, length) for each run of consecutive bars that have no data."""
     first = None
     for n, bar in enumerate([*bars, None]):
         if bar is not None and not bar.counted:
@@ -169,33 +190,46 @@ def _gaps(bars: list[Bar]) -> Iterator[tuple[int, int]]:
             first = None
 
 
-def _summary(bars: list[Bar], show: Callable[[str, int], str] | None = None) -> str:
-    """Return the sums in a sentence. `show`: makes HTML of how many jobs ended in one way."""
+def _summarize_totals(
+    bars: list[Bar], render_count: Callable[[str, int], str] | None = None
+) -> str:
+    """Return a sentence with the totals of the bars.
+
+    If given, `render_count(status, count)` returns the HTML for each total.
+    """
     if not any(bar.counted for bar in bars):
         return _("No data yet. Workers count jobs once a minute.")
-    sums = {name: sum(getattr(bar, name) for bar in bars) for name in _ENDINGS}
-    ended = _("%(succeeded)s succeeded, %(failed)s failed, %(cancelled)s cancelled.")
-    if show is None:
-        return _arrived(bars) + ended % {name: number(n) for name, n in sums.items()}
-    links = {name: show(name, count) for name, count in sums.items()}
-    return mark_safe(escape(_arrived(bars)) + escape(ended) % links)
+    sums = {name: sum(getattr(bar, name) for bar in bars) for name in _FINAL_STATUSES}
+    template = _("%(succeeded)s succeeded, %(failed)s failed, %(cancelled)s cancelled.")
+    if render_count is None:
+        return _dispatched_prefix(bars) + template % {
+            name: format_count(n) for name, n in sums.items()
+        }
+    links = {name: render_count(name, count) for name, count in sums.items()}
+    return mark_safe(escape(_dispatched_prefix(bars)) + escape(template) % links)
 
 
-def _arrived(bars: list[Bar]) -> str:
-    """Return the beginning of a sentence that says how many jobs arrived, if that is known."""
+def _dispatched_prefix(bars: list[Bar]) -> str:
+    """Return "N dispatched; " to start a sentence with, or "" if the number is unknown."""
     counts = [bar.dispatched for bar in bars if bar.counted]
     if all(count is None for count in counts):
         return ""
-    total = number(sum(filter(None, counts)), None in counts)
+    total = format_count(sum(filter(None, counts)), None in counts)
     return _("%(count)s dispatched") % {"count": total} + "; "
 
 
-def _told(bar: Bar) -> str:
+def _bar_tooltip(bar: Bar) -> str:
     if not bar.counted:
         return _("no data")
-    words = {"succeeded": number(bar.succeeded), "failed": number(bar.failed)}
-    return _arrived([bar]) + _("%(succeeded)s succeeded, %(failed)s failed") % words
+    counts = {
+        "succeeded": format_count(bar.succeeded),
+        "failed": format_count(bar.failed),
+    }
+    return (
+        _dispatched_prefix([bar])
+        + _("%(succeeded)s succeeded, %(failed)s failed") % counts
+    )
 
 
-def _text(number: float) -> str:
+def _format_coord(number: float) -> str:
     return f"{number:.1f}"

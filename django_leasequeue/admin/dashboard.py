@@ -1,7 +1,7 @@
-"""Show on one page of the admin how all queues, workers and schedules are.
+"""The admin dashboard: one page with the state of all queues, workers and schedules.
 
-The open page asks for its changing region every few seconds. `monitoring.overview` reads the
-figures, of which the functions below make the page's tables.
+An open page fetches its dynamic region again every few seconds. `monitoring.overview`
+queries the statistics, and the functions here turn them into template context.
 """
 
 import logging
@@ -24,10 +24,15 @@ from django.utils.translation import gettext_lazy
 
 from django_leasequeue import db
 from django_leasequeue.admin import display
-from django_leasequeue.admin.base import HAS_LIST_OF_CRUMBS, Links, ReadOnlyAdmin, may
-from django_leasequeue.admin.charts import Kind, chart
-from django_leasequeue.admin.queues import ask_for_reason
-from django_leasequeue.admin.workers import STATES
+from django_leasequeue.admin.base import (
+    BREADCRUMBS_USE_LIST_MARKUP,
+    AdminUrls,
+    ReadOnlyAdmin,
+    user_has_perm,
+)
+from django_leasequeue.admin.charts import ChartSpec, build_chart
+from django_leasequeue.admin.queues import render_pause_reason_page
+from django_leasequeue.admin.workers import WORKER_STATE_LABELS
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 from django_leasequeue.monitoring import (
     MOST_COUNTED,
@@ -43,61 +48,74 @@ from django_leasequeue.monitoring import (
     WorkerFigures,
     overview,
 )
-from django_leasequeue.monitoring.run_counts import OTHER, RunStats, task_times
+from django_leasequeue.monitoring.run_counts import (
+    OTHER_LABEL,
+    RunStats,
+    read_task_stats,
+)
 from django_leasequeue.schedules.cron import CRON
 from django_leasequeue.states import NOT_BLOCKED, Status
-from django_leasequeue.time_formats import local_time, span
+from django_leasequeue.time_formats import format_duration, format_local_time
 
 logger = logging.getLogger("django_leasequeue.admin")
-# Seconds between two refreshes of an open page.
-EVERY = 5
-# Seconds for which failures are counted, as the page's words have it.
-WINDOW = 3600.0
-# The page's name among the site's addresses.
-NAME = "leasequeue_dashboard"
+# Seconds between automatic refreshes of the dashboard.
+REFRESH_SECONDS = 5
+# Period in which failures are counted. The labels on the page call it "the last hour".
+FAILURE_WINDOW_SECONDS = 3600.0
+URL_NAME = "leasequeue_dashboard"
 
 
 class DashboardAdmin(ReadOnlyAdmin):
-    """Adds the dashboard to the admin of jobs, so that each admin site with jobs has it."""
+    """Adds the dashboard view to JobAdmin, so any admin site that registers Job has it."""
 
     def get_urls(self) -> list[URLPattern]:
         page = self.admin_site.admin_view(self.dashboard)
         return [
-            path("dashboard/", page, name=NAME),
-            # The name by which the start page links to DashboardEntry.
-            path("dashboard/", page, name=f"{NAME}_changelist"),
+            path("dashboard/", page, name=URL_NAME),
+            # The admin index reverses this name to link to DashboardEntry.
+            path("dashboard/", page, name=f"{URL_NAME}_changelist"),
             *super().get_urls(),
         ]
 
     def dashboard(self, request: HttpRequest) -> HttpResponse:
-        """Show the page, or with `?region` only what changes. A POST pauses or resumes a queue."""
+        """Render the dashboard, or only its dynamic region if the URL has `?region`.
+
+        A POST request pauses or resumes a queue.
+        """
         if not self.has_view_permission(request):
             raise PermissionDenied
         if request.method == "POST":
-            if "ask" in request.POST and may(request, "leasequeue.pause_queue"):
+            if "ask" in request.POST and user_has_perm(
+                request, "leasequeue.pause_queue"
+            ):
                 name = request.POST.get("queue", "")
                 fields = [("verb", "pause"), ("queue", name)]
-                return ask_for_reason(self, request, [name], fields)
+                return render_pause_reason_page(self, request, [name], fields)
             self._pause_or_resume(request)
-            return HttpResponseRedirect(reverse(f"{self.admin_site.name}:{NAME}"))
+            return HttpResponseRedirect(reverse(f"{self.admin_site.name}:{URL_NAME}"))
         request.current_app = self.admin_site.name
         is_region = "region" in request.GET
-        context: dict[str, Any] = {"url": reverse(f"{self.admin_site.name}:{NAME}")}
+        context: dict[str, Any] = {"url": reverse(f"{self.admin_site.name}:{URL_NAME}")}
         if not is_region:
             context |= {
                 **self.admin_site.each_context(request),
                 "title": _("Dashboard"),
                 "opts": self.opts,
-                "every": EVERY,
-                "has_list_of_crumbs": HAS_LIST_OF_CRUMBS,
+                "refresh_seconds": REFRESH_SECONDS,
+                "breadcrumbs_use_list_markup": BREADCRUMBS_USE_LIST_MARKUP,
             }
         status = HTTPStatus.OK
         try:
             using = router.db_for_write(Job)
-            found, now = overview(using, WINDOW), db.database_now(using)
-            links = Links(self.admin_site, request)
-            context |= rows_of(found, now, links) | _tasks(*task_times(using), links)
-            context["may_pause"] = may(request, "leasequeue.pause_queue")
+            snapshot, now = (
+                overview(using, FAILURE_WINDOW_SECONDS),
+                db.database_now(using),
+            )
+            urls = AdminUrls(self.admin_site, request)
+            context |= get_overview_context(
+                snapshot, now, urls
+            ) | _task_timings_context(*read_task_stats(using), urls)
+            context["may_pause"] = user_has_perm(request, "leasequeue.pause_queue")
         except Error:
             logger.exception("Could not load the dashboard.")
             status = HTTPStatus.SERVICE_UNAVAILABLE
@@ -106,7 +124,7 @@ class DashboardAdmin(ReadOnlyAdmin):
         return TemplateResponse(request, template, context, status=status)
 
     def _pause_or_resume(self, request: HttpRequest) -> None:
-        if not may(request, "leasequeue.pause_queue"):
+        if not user_has_perm(request, "leasequeue.pause_queue"):
             raise PermissionDenied
         pause = partial(Queue.objects.pause, reason=request.POST.get("reason", ""))
         verbs: dict[str, tuple[Callable[..., bool], str, str]] = {
@@ -115,12 +133,12 @@ class DashboardAdmin(ReadOnlyAdmin):
         }
         name = request.POST.get("queue", "")
         try:
-            verb, logged, message = verbs[request.POST.get("verb", "")]
+            verb, log_message, message = verbs[request.POST.get("verb", "")]
             changed = verb(name, by=request.user.get_username())
         except (KeyError, ValueError) as error:
             raise BadRequest("Invalid queue name or action.") from error
         if changed:
-            self.log_change(request, Queue(name=name), logged)
+            self.log_change(request, Queue(name=name), log_message)
             self.message_user(request, message % {"name": name}, messages.SUCCESS)
         else:
             text = _("“%(name)s” was already in that state; nothing was changed.")
@@ -128,91 +146,112 @@ class DashboardAdmin(ReadOnlyAdmin):
 
 
 class DashboardEntry(ReadOnlyAdmin):
-    """Lists the dashboard on the admin's start page and in its sidebar. It has no pages."""
+    """A placeholder admin that lists the dashboard in the admin index and sidebar."""
 
     def get_urls(self) -> list[URLPattern]:
         return []
 
     def has_view_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Whether the site has the dashboard, and the user may open it."""
+        """Return whether this admin site has the dashboard and the user may view it."""
         site = self.admin_site
         jobs = site.get_model_admin(Job) if site.is_registered(Job) else None
         return isinstance(jobs, DashboardAdmin) and jobs.has_view_permission(request)
 
 
-# --- The tables of the page, made of the figures
+# --- Template context for the dashboard's tables
 
-# Rows that the page shows of each; of more it says how many there are.
-MOST_WORKERS = 50
-MOST_SCHEDULES = 30
-MOST_FAILING = 20
-MOST_TASKS = 30
-# Jobs that are shown of one worker.
-MOST_JOBS = 5
-HOUR = Kind(
+# Maximum rows shown in each table. Further rows are summarized as "and N more".
+MAX_WORKERS = 50
+MAX_SCHEDULES = 30
+MAX_FAILING = 20
+MAX_TASKS = 30
+# Maximum number of running jobs shown for each worker.
+MAX_JOBS = 5
+HOUR_CHART = ChartSpec(
     "hour", gettext_lazy("Last hour, per minute"), lambda at: at.minute % 15 == 0
 )
-DAY = Kind(
+DAY_CHART = ChartSpec(
     "day",
     gettext_lazy("Last day, per 15 minutes"),
     lambda at: at.minute == 0 and at.hour % 4 == 0,
 )
 
 
-def rows_of(found: Overview, now: datetime, links: Links) -> dict[str, Any]:
-    """Return the template's context."""
-    figures = found.figures
-    runs = defaultdict(list)
-    for job in found.running:
-        runs[job.worker].append(job)
-    workers = _workers(figures.workers, runs, links)
-    last = {(one.queue, one.task): one for one in found.last_failures}
-    failing = figures.failures[:MOST_FAILING]
+def get_overview_context(
+    snapshot: Overview, now: datetime, urls: AdminUrls
+) -> dict[str, Any]:
+    """Return the template context for the dashboard's tiles, charts and tables."""
+    figures = snapshot.figures
+    jobs_by_worker = defaultdict(list)
+    for job in snapshot.running:
+        jobs_by_worker[job.worker].append(job)
+    workers = _worker_rows(figures.workers, jobs_by_worker, urls)
+    last_failures = {(item.queue, item.task): item for item in snapshot.last_failures}
+    failing = figures.failures[:MAX_FAILING]
     since = now - timedelta(seconds=figures.window)
     failed_url = partial(
-        links.list, Job, status__exact=Status.FAILED, ended_since=since.isoformat()
+        urls.changelist_url,
+        Job,
+        status__exact=Status.FAILED,
+        ended_since=since.isoformat(),
     )
     return {
         "lists": [
-            {"label": model._meta.verbose_name_plural, "url": links.list(model)}
+            {
+                "label": model._meta.verbose_name_plural,
+                "url": urls.changelist_url(model),
+            }
             for model in (Job, Queue, Worker, Schedule)
-            if links.list(model)
+            if urls.changelist_url(model)
         ],
-        "found": figures,
-        "queues_url": links.list(Queue),
-        "workers_url": links.list(Worker),
-        "schedules_url": links.list(Schedule),
+        "figures": figures,
+        "queues_url": urls.changelist_url(Queue),
+        "workers_url": urls.changelist_url(Worker),
+        "schedules_url": urls.changelist_url(Schedule),
         "failed_url": failed_url(),
-        "problems": [_notice(one, links) for one in found.health.problems],
-        "warnings": [_notice(one, links) for one in found.health.warnings],
-        "now": local_time(now),
+        "problems": [_problem_context(item, urls) for item in snapshot.health.problems],
+        "warnings": [_problem_context(item, urls) for item in snapshot.health.warnings],
+        "now": format_local_time(now),
         "zone": timezone.get_current_timezone_name(),
-        "tiles": _tiles(found, links, failed_url()),
+        "tiles": _summary_tiles(snapshot, urls, failed_url()),
         "charts": [
-            chart(HOUR, found.history.hour, links.list(Job), found.history.until),
-            chart(DAY, found.history.day, links.list(Job), found.history.until),
+            build_chart(
+                HOUR_CHART,
+                snapshot.history.hour,
+                urls.changelist_url(Job),
+                snapshot.history.until,
+            ),
+            build_chart(
+                DAY_CHART,
+                snapshot.history.day,
+                urls.changelist_url(Job),
+                snapshot.history.until,
+            ),
         ],
-        "counted_until": found.history.until and local_time(found.history.until),
-        "queues": [_queue(one, links) for one in figures.queues],
+        "counted_until": snapshot.history.until
+        and format_local_time(snapshot.history.until),
+        "queues": [_queue_row(item, urls) for item in figures.queues],
         "more_queues": figures.more_queues,
-        "workers": workers[:MOST_WORKERS],
-        "more_workers": max(0, len(workers) - MOST_WORKERS) + figures.more_workers,
-        "more_running": MOST_RUNNING if found.more_running else None,
+        "workers": workers[:MAX_WORKERS],
+        "more_workers": max(0, len(workers) - MAX_WORKERS) + figures.more_workers,
+        "more_running": MOST_RUNNING if snapshot.more_running else None,
         "failing": [
-            _failing(one, last.get((one.queue, one.task)), links, failed_url)
-            for one in failing
+            _failure_row(
+                item, last_failures.get((item.queue, item.task)), urls, failed_url
+            )
+            for item in failing
         ],
         "more_failing": len(figures.failures) - len(failing),
         "schedules": [
-            _schedule(one, links) for one in found.schedules[:MOST_SCHEDULES]
+            _schedule_row(item, urls) for item in snapshot.schedules[:MAX_SCHEDULES]
         ],
-        "more_schedules": max(0, len(found.schedules) - MOST_SCHEDULES)
-        + found.more_schedules,
+        "more_schedules": max(0, len(snapshot.schedules) - MAX_SCHEDULES)
+        + snapshot.more_schedules,
     }
 
 
-def _notice(problem: Problem, links: Links) -> dict[str, str]:
-    """Return a problem or a warning, with the address of the jobs that it is about."""
+def _problem_context(problem: Problem, urls: AdminUrls) -> dict[str, str]:
+    """Return the message of a problem or warning, and a URL that lists the affected jobs."""
     filters = {
         "age": {"state": "ready"},
         "workers": {"state": "ready"},
@@ -221,211 +260,257 @@ def _notice(problem: Problem, links: Links) -> dict[str, str]:
         "paused": {"status__exact": Status.PENDING.value},
         "stranded": {"status__exact": Status.RUNNING.value},
     }.get(problem.kind)
-    about = {
+    subject_filters = {
         key: problem.data[key] for key in problem.data.keys() & {"queue", "worker"}
     }
-    url = links.list(Job, **about, **filters) if filters and about else ""
+    url = (
+        urls.changelist_url(Job, **subject_filters, **filters)
+        if filters and subject_filters
+        else ""
+    )
     return {"sentence": problem.sentence, "url": url}
 
 
-def _tiles(found: Overview, links: Links, failed_url: str) -> list[dict[str, Any]]:
-    figures = found.figures
+def _summary_tiles(
+    snapshot: Overview, urls: AdminUrls, failed_url: str
+) -> list[dict[str, Any]]:
+    """Return the headline numbers shown at the top of the dashboard."""
+    figures = snapshot.figures
     live = sum(worker.is_live for worker in figures.workers)
     ages = figures.oldest_ready.values()
     ready = {"state": "ready"}
-    if any(one.paused for one in (*figures.queues, *figures.held_back)):
-        # The tile does not count due jobs of paused queues.
-        ready["queue__in"] = ",".join(one.name for one in figures.queues if one.ready)
+    if any(queue.paused for queue in (*figures.queues, *figures.held_back)):
+        # The "Ready" tile excludes paused queues, so its link must exclude them too.
+        ready["queue__in"] = ",".join(
+            queue.name for queue in figures.queues if queue.ready
+        )
     return [
         {
             "label": _("Ready"),
-            "value": _sum(figures, "ready"),
-            "url": links.list(Job, **ready) if ages else "",
+            "value": _format_total(figures, "ready"),
+            "url": urls.changelist_url(Job, **ready) if ages else "",
         },
         {
             "label": _("Oldest ready"),
-            "value": span(max(ages)) if ages else display.EMPTY,
+            "value": format_duration(max(ages)) if ages else display.EMPTY,
         },
         {
             "label": _("Blocked"),
-            "value": _sum(figures, "blocked"),
-            "url": links.list(Job, state="blocked"),
+            "value": _format_total(figures, "blocked"),
+            "url": urls.changelist_url(Job, state="blocked"),
         },
         {
             "label": _("Running"),
-            "value": _sum(figures, "running"),
-            "url": links.list(Job, status__exact=Status.RUNNING),
+            "value": _format_total(figures, "running"),
+            "url": urls.changelist_url(Job, status__exact=Status.RUNNING),
         },
         {
             "label": _("Live workers"),
             "value": live,
-            "url": links.list(Worker, state="live"),
+            "url": urls.changelist_url(Worker, state="live"),
             "bad": not live and bool(ages),
         },
         {
             "label": _("Failed in the last hour"),
-            "value": display.number(figures.failed, figures.failed_more),
+            "value": display.format_count(figures.failed, figures.failed_more),
             "bad": bool(figures.failed),
             "url": failed_url,
         },
     ]
 
 
-def _queue(one: QueueFigures, links: Links) -> dict[str, Any]:
-    query = {"queue": one.name}
+def _queue_row(queue: QueueFigures, urls: AdminUrls) -> dict[str, Any]:
+    query = {"queue": queue.name}
     return {
-        "name": one.name,
-        "url": links.list(Job, **query),
-        "paused": one.paused,
-        "pause": _pause(one),
-        "ready": display.EMPTY if one.ready is None else _counted(one, "ready"),
-        "oldest": display.EMPTY if one.oldest_ready is None else span(one.oldest_ready),
-        "waiting": _counted(one, "waiting"),
-        "waiting_url": links.list(
+        "name": queue.name,
+        "url": urls.changelist_url(Job, **query),
+        "paused": queue.paused,
+        "pause": _describe_pause(queue),
+        "ready": display.EMPTY
+        if queue.ready is None
+        else _format_queue_count(queue, "ready"),
+        "oldest": display.EMPTY
+        if queue.oldest_ready is None
+        else format_duration(queue.oldest_ready),
+        "waiting": _format_queue_count(queue, "waiting"),
+        "waiting_url": urls.changelist_url(
             Job,
             **query,
             status__exact=Status.PENDING,
             blocked__in=",".join(map(str, NOT_BLOCKED)),
         ),
-        "ready_url": "" if one.paused else links.list(Job, **query, state="ready"),
-        "blocked_url": links.list(Job, **query, state="blocked"),
-        "workers_url": links.list(Worker, state="live", takes=one.name),
-        "blocked": _counted(one, "blocked"),
-        "running": _counted(one, "running"),
-        "running_url": links.list(Job, **query, status__exact=Status.RUNNING.value),
-        "workers": one.workers,
-        "unattended": bool(one.ready) and not one.workers,
+        "ready_url": ""
+        if queue.paused
+        else urls.changelist_url(Job, **query, state="ready"),
+        "blocked_url": urls.changelist_url(Job, **query, state="blocked"),
+        "workers_url": urls.changelist_url(Worker, state="live", takes=queue.name),
+        "blocked": _format_queue_count(queue, "blocked"),
+        "running": _format_queue_count(queue, "running"),
+        "running_url": urls.changelist_url(
+            Job, **query, status__exact=Status.RUNNING.value
+        ),
+        "workers": queue.workers,
+        "unattended": bool(queue.ready) and not queue.workers,
     }
 
 
-def _pause(one: QueueFigures) -> str:
-    if one.paused_at is None:
+def _describe_pause(queue: QueueFigures) -> str:
+    """Describe who paused a queue, when and why. Return "" if it is not paused."""
+    if queue.paused_at is None:
         return ""
-    words = {"by": one.paused_by, "at": local_time(one.paused_at)}
-    text = _("by %(by)s, %(at)s") if one.paused_by else _("since %(at)s")
-    return f"{text % words}: {one.reason}" if one.reason else text % words
+    params = {"by": queue.paused_by, "at": format_local_time(queue.paused_at)}
+    text = _("by %(by)s, %(at)s") if queue.paused_by else _("since %(at)s")
+    return f"{text % params}: {queue.reason}" if queue.reason else text % params
 
 
-def _workers(
-    workers: list[WorkerFigures], runs: dict[str, list[RunningJob]], links: Links
+def _worker_rows(
+    workers: list[WorkerFigures],
+    jobs_by_worker: dict[str, list[RunningJob]],
+    urls: AdminUrls,
 ) -> list[dict[str, Any]]:
-    """Return the workers, first those that are silent or gone: people have to look after them."""
-    known = {worker.name for worker in workers}
+    """Return the rows of the worker table, with workers that are not live first."""
+    worker_names = {worker.name for worker in workers}
     gone = [
         {
             "name": name,
             "state": "gone",
             "label": _("no longer listed"),
-            **_jobs(jobs, links),
+            **_running_jobs_context(jobs, urls),
         }
-        for name, jobs in sorted(runs.items())
-        if name not in known
+        for name, jobs in sorted(jobs_by_worker.items())
+        if name not in worker_names
     ]
     listed = [
         {
             "name": worker.name,
-            "url": links.page(Worker, worker.pk),
+            "url": urls.change_url(Worker, worker.pk),
             "state": worker.state,
-            "label": STATES[worker.state],
-            "seen": _("%(span)s ago") % {"span": span(worker.unseen)},
-            "queues": display.names(worker.queues),
-            **_jobs(runs.get(worker.name, []), links),
+            "label": WORKER_STATE_LABELS[worker.state],
+            "seen": _("%(span)s ago") % {"span": format_duration(worker.unseen)},
+            "queues": display.format_names(worker.queues),
+            **_running_jobs_context(jobs_by_worker.get(worker.name, []), urls),
         }
         for worker in workers
     ]
-    return gone + sorted(listed, key=lambda one: one["state"] == "live")
+    return gone + sorted(listed, key=lambda row: row["state"] == "live")
 
 
-def _jobs(jobs: list[RunningJob], links: Links) -> dict[str, Any]:
+def _running_jobs_context(jobs: list[RunningJob], urls: AdminUrls) -> dict[str, Any]:
     return {
         "jobs": [
             {
-                "pk": str(job.job),  # else in the language's groups of digits
-                "task": display.short(job.task),
-                "url": links.page(Job, job.job),
-                "since": span(job.seconds),
+                # A string, so that the template adds no thousands separators.
+                "pk": str(job.job),
+                "task": display.truncate_name(job.task),
+                "url": urls.change_url(Job, job.job),
+                "since": format_duration(job.seconds),
                 "lease_past": job.lease_past,
             }
-            for job in jobs[:MOST_JOBS]
+            for job in jobs[:MAX_JOBS]
         ],
-        "more": max(0, len(jobs) - MOST_JOBS),
+        "more": max(0, len(jobs) - MAX_JOBS),
         "jobs_url": jobs
-        and links.list(Job, status__exact=Status.RUNNING, worker=jobs[0].worker),
+        and urls.changelist_url(
+            Job, status__exact=Status.RUNNING, worker=jobs[0].worker
+        ),
     }
 
 
-def _failing(
-    one: Failures,
+def _failure_row(
+    failures: Failures,
     last: LastFailure | None,
-    links: Links,
+    urls: AdminUrls,
     failed_url: Callable[..., str],
 ) -> dict[str, Any]:
     return {
-        "queue": one.queue,
-        "task": display.short(one.task),
-        "key": f"{one.queue} {one.task}",
-        "count": display.number(one.count, one.more),
-        "url": failed_url(queue=one.queue, task=one.task),
+        "queue": failures.queue,
+        "task": display.truncate_name(failures.task),
+        "key": f"{failures.queue} {failures.task}",
+        "count": display.format_count(failures.count, failures.more),
+        "url": failed_url(queue=failures.queue, task=failures.task),
         "last": last
         and {
             "pk": str(last.job),
-            "url": links.page(Job, last.job),
-            "ago": _("%(span)s ago") % {"span": span(last.ago)},
+            "url": urls.change_url(Job, last.job),
+            "ago": _("%(span)s ago") % {"span": format_duration(last.ago)},
             "error": last.exception_class,
         },
     }
 
 
-def _tasks(
-    hour: dict[str, RunStats], day: dict[str, RunStats], links: Links
+def _task_timings_context(
+    hour: dict[str, RunStats], day: dict[str, RunStats], urls: AdminUrls
 ) -> dict[str, Any]:
-    """Return the times of tasks, first of those that kept the workers busy longest."""
+    """Return the context for the table of task timings, sorted by total run time, descending."""
     names = sorted(day, key=lambda name: (-day[name].run.sum, name))
     tasks = [
         {
             "key": name,
-            "name": display.short(name),
-            "url": "" if name == OTHER else links.list(Job, task=name),
-            "hour": _times(hour.get(name, RunStats())),
-            "day": _times(day[name]),
+            "name": display.truncate_name(name),
+            "url": "" if name == OTHER_LABEL else urls.changelist_url(Job, task=name),
+            "hour": _format_percentiles(hour.get(name, RunStats())),
+            "day": _format_percentiles(day[name]),
         }
-        for name in names[:MOST_TASKS]
+        for name in names[:MAX_TASKS]
     ]
     return {"tasks": tasks, "more_tasks": len(names) - len(tasks)}
 
 
-def _times(stats: RunStats) -> dict[str, str]:
-    """Return median and 95th percentile of the wait and of the run."""
+def _format_percentiles(stats: RunStats) -> dict[str, str]:
+    """Format the median and 95th percentile of the wait time and of the run time."""
     return {
-        name: " / ".join(display.estimate(times.quantile(part)) for part in (0.5, 0.95))
+        name: " / ".join(
+            display.format_estimated_duration(times.quantile(part))
+            for part in (0.5, 0.95)
+        )
         for name, times in (("wait", stats.wait), ("run", stats.run))
     }
 
 
-def _schedule(one: ScheduleFigures, links: Links) -> dict[str, Any]:
-    in_other_tz = one.kind == CRON and one.tz != timezone.get_current_timezone_name()
+def _schedule_row(schedule: ScheduleFigures, urls: AdminUrls) -> dict[str, Any]:
+    in_other_tz = (
+        schedule.kind == CRON and schedule.tz != timezone.get_current_timezone_name()
+    )
     return {
-        "name": one.name,
-        "url": links.page(Schedule, one.pk),
-        "expression": display.expression(one.kind, one.expression),
-        "zone": one.tz if in_other_tz else "",
-        "state": one.state,
-        "label": display.state_of_schedule(one.state),
-        "paused_by": one.paused_by,
-        "next": display.EMPTY if one.next_tick is None else local_time(one.next_tick),
-        "late": span(one.late) if one.is_bad and one.late else "",
-        "last": display.EMPTY if one.last_tick is None else local_time(one.last_tick),
-        "last_job": "" if one.last_job is None else str(one.last_job),
-        "last_job_url": "" if one.last_job is None else links.page(Job, one.last_job),
-        "problem": one.problem,
+        "name": schedule.name,
+        "url": urls.change_url(Schedule, schedule.pk),
+        "expression": display.format_schedule_expression(
+            schedule.kind, schedule.expression
+        ),
+        "zone": schedule.tz if in_other_tz else "",
+        "state": schedule.state,
+        "label": display.schedule_state_label(schedule.state),
+        "paused_by": schedule.paused_by,
+        "next": display.EMPTY
+        if schedule.next_tick is None
+        else format_local_time(schedule.next_tick),
+        "late": format_duration(schedule.late)
+        if schedule.is_bad and schedule.late
+        else "",
+        "last": display.EMPTY
+        if schedule.last_tick is None
+        else format_local_time(schedule.last_tick),
+        "last_job": "" if schedule.last_job is None else str(schedule.last_job),
+        "last_job_url": ""
+        if schedule.last_job is None
+        else urls.change_url(Job, schedule.last_job),
+        "problem": schedule.problem,
     }
 
 
-def _sum(figures: Figures, name: str) -> str:
-    total = sum(min(getattr(one, name) or 0, MOST_COUNTED) for one in figures.queues)
-    more = figures.more_queues > 0 or any(name in one.more for one in figures.queues)
-    return display.number(total, more)
+def _format_total(figures: Figures, name: str) -> str:
+    """Format the total of one job count, such as "ready", over all queues."""
+    total = sum(
+        min(getattr(queue, name) or 0, MOST_COUNTED) for queue in figures.queues
+    )
+    more = figures.more_queues > 0 or any(
+        name in queue.more for queue in figures.queues
+    )
+    return display.format_count(total, more)
 
 
-def _counted(one: QueueFigures, name: str) -> str:
-    return display.number(min(getattr(one, name), MOST_COUNTED), name in one.more)
+def _format_queue_count(queue: QueueFigures, name: str) -> str:
+    """Format one of a queue's job counts, as "N or more" if counting stopped at the limit."""
+    return display.format_count(
+        min(getattr(queue, name), MOST_COUNTED), name in queue.more
+    )

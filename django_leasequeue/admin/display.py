@@ -17,61 +17,68 @@ from django_leasequeue.fields import BrokenJSON
 from django_leasequeue.schedules.cron import EVERY
 from django_leasequeue.states import Status
 from django_leasequeue.storable_text import clean_text
-from django_leasequeue.time_formats import local_time, span
+from django_leasequeue.time_formats import format_duration, format_local_time
 
-# Characters of a JSON value on a page. All that a dispatch takes by default is a mebibyte;
-# a browser shows a tenth of it without trouble.
-LONGEST_JSON = 100_000
-# Characters of a name in a row of a list.
-LONGEST_NAME = 60
+# Maximum characters of a JSON value shown on a page. A dispatch accepts up to 1 MiB by
+# default, and browsers render a tenth of that comfortably.
+MAX_JSON_LENGTH = 100_000
+# Maximum characters of a name shown in a change list cell.
+MAX_NAME_LENGTH = 60
 EMPTY = "-"
-_DIRECTIONS = re.compile(r"[\u202a-\u202e\u2066-\u2069]")
-_BREAKS = re.compile(r"([.:/_])(?=\w)")
+_BIDI_CONTROLS_RE = re.compile(r"[\u202a-\u202e\u2066-\u2069]")
+_BREAK_POINTS_RE = re.compile(r"([.:/_])(?=\w)")
 
 
-def column(model: type[Model], name: str, show: Callable[[Any], Any]) -> Any:
-    """Return a model field as the admin takes it, shown by `show` unless it is null."""
+def display_field(
+    model: type[Model], name: str, formatter: Callable[[Any], Any]
+) -> Any:
+    """Return an admin display function for a model field.
 
-    def shown(row: Model) -> Any:
+    The function returns `formatter(value)`, or a dash if the value is None.
+    """
+
+    def render(row: Model) -> Any:
         value = getattr(row, name)
-        return EMPTY if value is None else show(value)
+        return EMPTY if value is None else formatter(value)
 
-    return of_row(model, name, shown)
+    return display_from_row(model, name, render)
 
 
-def columns(
-    model: type[Model], show: Callable[[Any], Any], *names: str
+def display_fields(
+    model: type[Model], formatter: Callable[[Any], Any], *names: str
 ) -> tuple[Any, ...]:
-    """Return several model fields as column() does."""
-    return tuple(column(model, name, show) for name in names)
+    """Return a display_field() function for each of the named model fields."""
+    return tuple(display_field(model, name, formatter) for name in names)
 
 
-def of_row(model: type[Model], name: str, show: Callable[[Any], Any]) -> Any:
-    """Return a model field as the admin takes it, shown by what `show` makes of the whole row."""
+def display_from_row(
+    model: type[Model], name: str, formatter: Callable[[Any], Any]
+) -> Any:
+    """Return an admin display function, labelled like a field, that calls `formatter(row)`."""
     field: Any = model._meta.get_field(name)
 
     @admin.display(description=field.verbose_name)
-    def shown(row: Model) -> Any:
-        return show(row)
+    def render(row: Model) -> Any:
+        return formatter(row)
 
-    shown.__name__ = name  # the admin's class of the page's line
-    return shown
+    render.__name__ = name  # The admin derives the field's CSS class from __name__.
+    return render
 
 
-def group(title: Any, *lines: Any) -> Any:
-    """Return a fieldset of the admin; fields in one tuple share a line."""
+def fieldset(title: Any, *lines: Any) -> Any:
+    """Return an entry for ModelAdmin.fieldsets. Fields in one tuple share a line."""
     return title, {"fields": lines}
 
 
-def without_empty(
+def omit_empty_fields(
     row: Any,
     fieldsets: Iterable[tuple[Any, Any]],
     optional: Mapping[str, Iterable[str]],
 ) -> Iterator[tuple[Any, dict[str, Any]]]:
-    """Yield the fieldsets without the optional fields in which the row has nothing.
+    """Yield the fieldsets without the optional fields that are empty for this row.
 
-    `optional`: by field, columns one of which has to differ from its default for the field to be
-    shown. A group that is left without fields is left out.
+    `optional` maps a field name to columns. The field is shown only if one of those
+    columns differs from its default. A fieldset with no remaining fields is omitted.
     """
 
     def is_shown(field: Any) -> bool:
@@ -90,111 +97,116 @@ def without_empty(
             yield title, {**options, "fields": tuple(filter(None, lines))}
 
 
-def badge(status: str, label: Any = None) -> str:
-    """Return a status as a coloured word, also one that this release does not know."""
-    known = status in Status.values
+def status_badge(status: str, label: Any = None) -> str:
+    """Render a job status as a coloured badge. Unknown statuses are supported too."""
+    is_known = status in Status.values
     return format_html(
         '<span class="leasequeue-status leasequeue-{}">{}</span>',
-        status if known else "unknown",
-        label or (Status(status).label if known else status),
+        status if is_known else "unknown",
+        label or (Status(status).label if is_known else status),
     )
 
 
 def link(url: str, text: Any) -> str:
-    """Return a link."""
     return format_html('<a href="{}">{}</a>', url, text)
 
 
-def short(text: str) -> str:
-    """Return a text of a list's column, cut if it is long; the whole is its title.
+def truncate_name(text: str) -> str:
+    """Render a name for a list cell, truncating a long one and adding it as a tooltip.
 
-    It breaks after the dots and underscores of a task and the colons of a dedup id, if it must.
+    The browser may wrap the name after dots, colons, slashes and underscores, as found
+    in task names and dedup ids.
     """
-    if len(text) <= LONGEST_NAME:
-        return _breaking(text)
-    cut = _breaking(f"{text[:LONGEST_NAME]}…")
-    return format_html('<span title="{}">{}</span>', text, cut)
+    if len(text) <= MAX_NAME_LENGTH:
+        return _add_break_points(text)
+    truncated = _add_break_points(f"{text[:MAX_NAME_LENGTH]}…")
+    return format_html('<span title="{}">{}</span>', text, truncated)
 
 
-def _breaking(text: str) -> str:
-    # An escaped text has none of these characters of its own.
-    return mark_safe(_BREAKS.sub(r"\1<wbr>", escape(visible(text))))
+def _add_break_points(text: str) -> str:
+    # HTML entities contain none of the break characters, so <wbr> can't land inside one.
+    return mark_safe(
+        _BREAK_POINTS_RE.sub(r"\1<wbr>", escape(truncate_and_escape(text)))
+    )
 
 
-def number(count: int, more: bool = False) -> str:
-    """Return a number in groups of digits. `more`: whether there may be more."""
+def format_count(count: int, is_lower_bound: bool = False) -> str:
+    """Format a count with thousands separators, as "N or more" if `is_lower_bound` is true."""
     text = number_format(count, force_grouping=True)
-    return _("%(number)s or more") % {"number": text} if more else text
+    return _("%(number)s or more") % {"number": text} if is_lower_bound else text
 
 
-def names(value: Any) -> str:
-    """Return a list of texts on one line, anything else as JSON."""
+def format_names(value: Any) -> str:
+    """Format a list of strings as a comma-separated line, and any other value as JSON."""
     if isinstance(value, list) and all(isinstance(name, str) for name in value):
-        return visible(", ".join(value))
-    return json_text(value)
+        return truncate_and_escape(", ".join(value))
+    return format_json(value)
 
 
-def expression(kind: str, text: str) -> str:
-    """Return when a schedule fires: its cron line, or its interval."""
+def format_schedule_expression(kind: str, text: str) -> str:
+    """Format a schedule's cron expression or interval for display."""
     return _("every %(seconds)s s") % {"seconds": text} if kind == EVERY else text
 
 
-def state_of_schedule(state: str) -> Any:
-    """Return the word for a `Schedule.state`."""
-    words = {
+def schedule_state_label(state: str) -> Any:
+    """Return the translated label for a value of `Schedule.state`."""
+    labels = {
         "active": _("active"),
         "paused": _("paused"),
         "disabled": _("disabled"),
         "broken": _("broken"),
         "ended": _("ended"),
     }
-    return words[state]
+    return labels[state]
 
 
-def age(since: datetime, now: datetime) -> str:
-    """Return how long ago `since` is; the instant is its title."""
+def render_age(since: datetime, now: datetime) -> str:
+    """Render the time elapsed from `since` to `now`, with the exact time as a tooltip."""
     return format_html(
         '<time datetime="{}" title="{}">{}</time>',
         since.isoformat(),
-        local_time(since),
-        span((now - since).total_seconds()),
+        format_local_time(since),
+        format_duration((now - since).total_seconds()),
     )
 
 
-def estimate(seconds: float | None) -> str:
-    """Return an estimated duration; one below two minutes to two digits: "38 ms", "1.5 s"."""
+def format_estimated_duration(seconds: float | None) -> str:
+    """Format an estimated duration, such as "38 ms" or "1.5 s".
+
+    Durations under two minutes are rounded to two significant digits.
+    """
     if seconds is None:
         return EMPTY
     if seconds >= 120:
-        return span(seconds)
+        return format_duration(seconds)
     seconds = float(f"{seconds:.2g}")
     if seconds < 1:
         return _("%(number)s ms") % {"number": round(seconds * 1000)}
     return _("%(number)s s") % {"number": number_format(f"{seconds:g}")}
 
 
-def pretty(value: Any) -> str:
-    """Return a JSON value over several lines, what is no JSON as it stands in the row."""
+def render_json(value: Any) -> str:
+    """Render a value as indented JSON in a <pre>. Invalid JSON is shown as it is stored."""
     if isinstance(value, BrokenJSON):
         return format_html(
             '<p class="leasequeue-broken">{}</p><pre>{}</pre>',
             _("This is not valid JSON:"),
-            visible(value),
+            truncate_and_escape(value),
         )
-    return format_html("<pre>{}</pre>", json_text(value))
+    return format_html("<pre>{}</pre>", format_json(value))
 
 
-def json_text(value: Any) -> str:
-    """Return a JSON value as text for people, with its characters as they are."""
-    return visible(json.dumps(value, indent=2, ensure_ascii=False))
+def format_json(value: Any) -> str:
+    """Return a value as indented JSON, without escaping non-ASCII characters."""
+    return truncate_and_escape(json.dumps(value, indent=2, ensure_ascii=False))
 
 
-def visible(text: str, longest: int = LONGEST_JSON) -> str:
-    """Return a text cut to a length, with the characters that turn its direction written out."""
-    # A row may hold escapes such as "\ud800", which no page can be encoded with.
-    return without_directions(clean_text(text, longest))
+def truncate_and_escape(text: str, max_length: int = MAX_JSON_LENGTH) -> str:
+    """Truncate a string and escape its bidirectional control characters (but not HTML)."""
+    # Stored JSON may contain lone surrogates such as "\ud800", which can't be encoded as UTF-8.
+    return escape_bidi_controls(clean_text(text, max_length))
 
 
-def without_directions(text: str) -> str:
-    """Return a text with the characters that turn its direction as escapes, valid in JSON too."""
-    return _DIRECTIONS.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+def escape_bidi_controls(text: str) -> str:
+    """Replace bidirectional control characters with escapes that are also valid in JSON."""
+    return _BIDI_CONTROLS_RE.sub(lambda match: f"\\u{ord(match[0]):04x}", text)

@@ -1,4 +1,4 @@
-"""Show on a page of the admin how far a group of jobs is."""
+"""The admin page that shows the progress of a group of jobs."""
 
 from typing import Any
 from urllib.parse import urlencode
@@ -12,21 +12,25 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from django_leasequeue.admin import display
-from django_leasequeue.admin.base import HAS_LIST_OF_CRUMBS, ReadOnlyAdmin
+from django_leasequeue.admin.base import BREADCRUMBS_USE_LIST_MARKUP, ReadOnlyAdmin
 from django_leasequeue.models import Job
-from django_leasequeue.time_formats import local_time
+from django_leasequeue.time_formats import format_local_time
 from django_leasequeue.workflows import groups
 
 
 class GroupPageAdmin(ReadOnlyAdmin):
-    """Adds the page of a group to the admin of jobs."""
+    """Adds the group progress view to JobAdmin."""
 
     def get_urls(self) -> list[URLPattern]:
         page = self.admin_site.admin_view(self.group_page)
         return [path("group/", page, name="leasequeue_group"), *super().get_urls()]
 
     def group_page(self, request: HttpRequest) -> HttpResponse:
-        """Show the group that `?label=` names. A label may be any text, so it is no path."""
+        """Render the progress of the group given by `?label=`.
+
+        The label is a query parameter, not a part of the path, because it may contain
+        any character.
+        """
         if not self.has_view_permission(request):
             raise PermissionDenied
         label = request.GET.get("label", "")
@@ -35,24 +39,26 @@ class GroupPageAdmin(ReadOnlyAdmin):
         except ValueError as error:
             raise BadRequest("Invalid group label.") from error
         site = request.current_app = self.admin_site.name
-        jobs = reverse(f"{site}:leasequeue_job_changelist")
+        jobs_url = reverse(f"{site}:leasequeue_job_changelist")
         context: dict[str, Any] = {
             **self.admin_site.each_context(request),
             "title": _("Group “%(label)s”") % {"label": label},
             "opts": self.opts,
-            "has_list_of_crumbs": HAS_LIST_OF_CRUMBS,
-            "crumbs": [{"url": jobs, "label": capfirst(self.opts.verbose_name_plural)}],
+            "breadcrumbs_use_list_markup": BREADCRUMBS_USE_LIST_MARKUP,
+            "crumbs": [
+                {"url": jobs_url, "label": capfirst(self.opts.verbose_name_plural)}
+            ],
             "group": group,
-            "began": group.first_dispatch and local_time(group.first_dispatch),
-            "last_end": group.last_end and local_time(group.last_end),
-            "all": f"{jobs}?{urlencode({'group': label})}",
+            "began": group.first_dispatch and format_local_time(group.first_dispatch),
+            "last_end": group.last_end and format_local_time(group.last_end),
+            "jobs_url": f"{jobs_url}?{urlencode({'group': label})}",
             "counts": [
-                (display.badge(status), status, count)
+                (display.status_badge(status), status, count)
                 for status, count in group.counts.items()
             ],
             "followers_title": _followers_title(len(group.followers)),
             "followers": [
-                (str(pk), task, display.badge(status))
+                (str(pk), task, display.status_badge(status))
                 for pk, task, status in group.followers
             ],
         }
@@ -61,6 +67,6 @@ class GroupPageAdmin(ReadOnlyAdmin):
 
 def _followers_title(count: int) -> str:
     title = capfirst(_("followed by"))
-    if count < groups.MOST_FOLLOWERS:
+    if count < groups.MAX_SUMMARY_FOLLOWERS:
         return title
     return _("%(title)s (the first %(count)d)") % {"title": title, "count": count}

@@ -1,43 +1,58 @@
 """Hide the data of jobs and schedules that an admin user may not see.
 
-hide_data() is applied to a job before any part of the job is rendered.
+hide_job_data() is applied to a job before any part of the job is rendered.
 """
 
 from typing import Any
 
 from django_leasequeue.admin.base import JobRow
 from django_leasequeue.jobs import events
-from django_leasequeue.jobs.causes import Cause, Kind, first_line, in_short
+from django_leasequeue.jobs.causes import Cause, CauseKind, first_line, summarize_error
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.redaction import HIDDEN, arguments
+from django_leasequeue.tasks.redaction import HIDDEN, get_arguments_by_name
 
-# What a job was given and returned; the baggage of a trace may be private too. Errors, events and
-# progress are hidden in part.
-DATA = ("args", "kwargs", "next_args", "next_kwargs", "meta", "result", "trace_context")
-_SAYING = ("message", "traceback")
-# Columns that no filter in the address of a list may name: by it, a user who may not see them could
-# guess what they hold.
-OF_JOB = (*DATA, "errors", "events", "progress")
-OF_SCHEDULE = ("args", "kwargs", "options")
+# Job fields that are hidden completely. They include trace_context, since trace baggage
+# may be private too. Errors, events and progress are only partly hidden.
+PRIVATE_FIELDS = (
+    "args",
+    "kwargs",
+    "next_args",
+    "next_kwargs",
+    "meta",
+    "result",
+    "trace_context",
+)
+_PRIVATE_ERROR_KEYS = ("message", "traceback")
+# Fields that URL parameters may not filter on, as that would leak hidden values.
+HIDDEN_JOB_FIELDS = (*PRIVATE_FIELDS, "errors", "events", "progress")
+HIDDEN_SCHEDULE_FIELDS = ("args", "kwargs", "options")
 
 
-def hide_data(job: JobRow, may_see: bool) -> None:
-    """Replace in the instance what the user may not see. `may_see`: whether they see arguments.
+def hide_job_data(job: JobRow, can_view_data: bool) -> None:
+    """Replace the values that the user may not see on a job instance.
 
-    To be called before anything is shown, so that every part of the page shows the same. The
-    instance is never stored.
+    Without `can_view_data`, all arguments, results and error messages are hidden. With
+    it, only the values that the task redacts are. Call this before rendering anything,
+    so that the whole page is consistent. The instance must not be saved afterwards.
     """
-    job.may_be_seen = may_see
-    if may_see:
-        job.redaction = registry.redaction(job.task)
+    job.can_view_data = can_view_data
+    if can_view_data:
+        job.redaction = registry.get_redaction(job.task)
         if job.redaction is not None:
-            _set(job, job.redaction.shown({name: getattr(job, name) for name in DATA}))
+            _set_attributes(
+                job,
+                job.redaction.redact_columns(
+                    {name: getattr(job, name) for name in PRIVATE_FIELDS}
+                ),
+            )
         return
-    _set(job, {name: HIDDEN for name in DATA if getattr(job, name) is not None})
-    # A text may quote an argument.
-    job.errors = _without_texts(job.errors)
-    job.events = events.without_data(job.events, HIDDEN)
+    _set_attributes(
+        job, {name: HIDDEN for name in PRIVATE_FIELDS if getattr(job, name) is not None}
+    )
+    # Error messages, events and progress text may quote an argument, so hide them too.
+    job.errors = _hide_error_messages(job.errors)
+    job.events = events.redact_events(job.events, HIDDEN)
     if isinstance(job.progress, dict):
         hidden = {"text": HIDDEN} if job.progress.get("text") else {}
         job.progress = {**job.progress, **hidden}
@@ -45,58 +60,62 @@ def hide_data(job: JobRow, may_see: bool) -> None:
         job.progress = HIDDEN
 
 
-def draw_schedule(schedule: Schedule, may_see: bool) -> None:
-    """Replace in a schedule what a user who can't change it may not see. See hide_data()."""
-    if not may_see:
-        _set(schedule, dict.fromkeys(OF_SCHEDULE, HIDDEN))
+def hide_schedule_data(schedule: Schedule, can_view_data: bool) -> None:
+    """Replace the values that the user may not see on a schedule shown read-only."""
+    if not can_view_data:
+        _set_attributes(schedule, dict.fromkeys(HIDDEN_SCHEDULE_FIELDS, HIDDEN))
         return
-    names = ("args", "kwargs")
-    redaction = registry.redaction(schedule.task)
+    argument_fields = ("args", "kwargs")
+    redaction = registry.get_redaction(schedule.task)
     if redaction is not None:
-        _set(
-            schedule, redaction.shown({name: getattr(schedule, name) for name in names})
+        _set_attributes(
+            schedule,
+            redaction.redact_columns(
+                {name: getattr(schedule, name) for name in argument_fields}
+            ),
         )
 
 
-def named(job: Job) -> dict[str, Any] | None:
-    """Return the arguments of an instance by the names of parameters, None if they don't fit."""
-    return arguments(registry.signature(job.task), job.args, job.kwargs)
+def get_named_arguments(job: Job) -> dict[str, Any] | None:
+    """Return the job's arguments by parameter name, or None if they don't fit the task."""
+    return get_arguments_by_name(registry.get_signature(job.task), job.args, job.kwargs)
 
 
-def head_of_result(job: JobRow, head: str, is_whole: bool) -> str:
-    """Return the beginning of the JSON of a step's result, as far as the user may see it."""
-    if not job.may_be_seen:
+def redact_result_prefix(job: JobRow, prefix: str, is_complete: bool) -> str:
+    """Hide or redact `prefix`, the start of a step result's JSON, as the user's access requires."""
+    if not job.can_view_data:
         return HIDDEN
     if job.redaction is None:
-        return head
-    return job.redaction.head_of_result(head, is_whole)
+        return prefix
+    return job.redaction.redact_result_json(prefix, is_complete)
 
 
-def sentence(job: JobRow, cause: Cause) -> str:
-    """Return why a job does not run, without the words of its task if they are hidden."""
-    if job.may_be_seen:
+def redact_cause_message(job: JobRow, cause: Cause) -> str:
+    """Return the message of a cause from why(), hiding any quoted text the user may not see."""
+    if job.can_view_data:
         return cause.sentence
-    if cause.kind is Kind.CANCELLED and cause.data.get("reason"):
-        # The reason may be a word that the sentence has before.
+    if cause.kind is CauseKind.CANCELLED and cause.data.get("reason"):
+        # Replace only the last occurrence, since the same words may appear earlier in the message.
         before, _, after = cause.sentence.rpartition(first_line(cause.data["reason"]))
         return f"{before}{HIDDEN}{after}"
     if not cause.data.get("message"):
         return cause.sentence
     hidden = {**cause.data, "message": HIDDEN}
-    return cause.sentence.replace(in_short(cause.data), in_short(hidden))
+    return cause.sentence.replace(summarize_error(cause.data), summarize_error(hidden))
 
 
-def _set(row: Job | Schedule, values: dict[str, Any]) -> None:
+def _set_attributes(row: Job | Schedule, values: dict[str, Any]) -> None:
     for name, value in values.items():
         setattr(row, name, value)
 
 
-def _without_texts(errors: Any) -> Any:
+def _hide_error_messages(errors: Any) -> Any:
+    """Return a job's errors with their messages and tracebacks hidden."""
     if not isinstance(errors, list):
         return HIDDEN
     return [
         {
-            name: HIDDEN if value and name in _SAYING else value
+            name: HIDDEN if value and name in _PRIVATE_ERROR_KEYS else value
             for name, value in error.items()
         }
         if isinstance(error, dict)

@@ -1,7 +1,8 @@
-"""Let people act on jobs, from the list and from a job's page: ask, do it, log it, tell.
+"""Views for the admin actions on jobs, offered in the change list and on a job's page.
 
-`actions` says what each of the actions does. The page that asks holds the ids of the jobs in its
-form, and the action changes exactly these.
+Each action asks for confirmation, changes the jobs, logs the changes and reports the
+result. The confirmation form contains the job ids, so only the confirmed jobs are
+changed. `action_descriptions` defines the individual actions.
 """
 
 import logging
@@ -37,18 +38,18 @@ from django_leasequeue.admin.action_descriptions import (
     REMOVE,
     RETRY,
     RUN,
-    Changed,
     JobAction,
+    JobIdsByOutcome,
 )
 from django_leasequeue.admin.base import (
-    HAS_LIST_OF_CRUMBS,
+    BREADCRUMBS_USE_LIST_MARKUP,
     JobRow,
     ReadOnlyAdmin,
-    may,
-    of_admin,
+    get_admin_origin,
+    user_has_perm,
 )
 from django_leasequeue.admin.change_form import ChangeForm
-from django_leasequeue.admin.job_search import LARGEST_ID
+from django_leasequeue.admin.job_search import MAX_JOB_ID
 from django_leasequeue.jobs import retry
 from django_leasequeue.jobs.batching import batches
 from django_leasequeue.models import Job
@@ -57,125 +58,138 @@ from django_leasequeue.states import Status
 from django_leasequeue.workflows import followers
 
 logger = logging.getLogger("django_leasequeue.admin")
-# Jobs that one action changes, as many as the list has; it can be done again.
-MOST = 10_000
-# Ids that are named in one message, and tasks in one confirmation.
-NAMED = 20
+# Maximum number of jobs that one action changes. It equals the size limit of the job list.
+MAX_JOBS_PER_ACTION = 10_000
+# Maximum job ids listed in a message, and (task, queue) pairs on the confirmation page.
+MAX_LISTED_ITEMS = 20
 
 
-def _action_of_list(
-    verb: JobAction,
-) -> Callable[["ActingAdmin", HttpRequest, QuerySet[Job]], HttpResponse | None]:
-    """Return the method by which the list offers this to users who may do it."""
+def _make_changelist_action(
+    job_action: JobAction,
+) -> Callable[["JobActionsAdmin", HttpRequest, QuerySet[Job]], HttpResponse | None]:
+    """Return a ModelAdmin action method that runs `job_action` from the change list."""
 
-    @admin.action(description=verb.selected, permissions=[verb.name])
-    def act(
-        self: "ActingAdmin", request: HttpRequest, queryset: QuerySet[Job]
+    @admin.action(description=job_action.menu_label, permissions=[job_action.name])
+    def run_action(
+        self: "JobActionsAdmin", request: HttpRequest, queryset: QuerySet[Job]
     ) -> HttpResponse | None:
-        return self._from_list(request, queryset, verb)
+        return self._changelist_action(request, queryset, job_action)
 
-    return act
-
-
-def _permission(name: str) -> Callable[["ActingAdmin", HttpRequest], bool]:
-    """Return the method that tells whether a user may do this to the jobs that they may see."""
-    return lambda self, request: may(request, f"leasequeue.{name}")
+    return run_action
 
 
-class ActingAdmin(ReadOnlyAdmin):
-    """The actions on jobs, each of which asks for confirmation first."""
+def _make_permission_check(
+    name: str,
+) -> Callable[["JobActionsAdmin", HttpRequest], bool]:
+    """Return a ModelAdmin method that checks the permission `leasequeue.<name>`."""
+    return lambda self, request: user_has_perm(request, f"leasequeue.{name}")
+
+
+class JobActionsAdmin(ReadOnlyAdmin):
+    """Adds the job actions to JobAdmin. Each one asks for confirmation first."""
 
     verbs = (CANCEL, RETRY, RUN, CHANGE_JOBS, RELEASE, REMOVE)
     actions = tuple(verb.name for verb in verbs)
 
-    # --- Who may
+    # --- Permissions
 
-    has_cancel_permission = _permission("cancel_job")
-    has_retry_permission = _permission("retry_job")
-    has_run_permission = _permission("run_job")
-    has_modify_permission = _permission("modify_job")
-    has_release_permission = _permission("release_job")
+    has_cancel_permission = _make_permission_check("cancel_job")
+    has_retry_permission = _make_permission_check("retry_job")
+    has_run_permission = _make_permission_check("run_job")
+    has_modify_permission = _make_permission_check("modify_job")
+    has_release_permission = _make_permission_check("release_job")
 
     def has_remove_permission(self, request: HttpRequest) -> bool:
-        """Whether the user may delete the jobs that they may see.
+        """Return whether the user may delete jobs with the "remove" action.
 
-        That is Django's own permission, but has_delete_permission() is False: Django's own way to
-        delete would not ask whether a job runs.
+        This checks Django's standard delete permission. has_delete_permission() stays
+        False, because Django's own delete view would also delete running jobs.
         """
-        return may(request, "leasequeue.delete_job")
+        return user_has_perm(request, "leasequeue.delete_job")
 
-    def _may(self, request: HttpRequest, verb: JobAction) -> bool:
-        return getattr(self, f"has_{verb.name}_permission")(request)
+    def _has_action_permission(
+        self, request: HttpRequest, job_action: JobAction
+    ) -> bool:
+        return getattr(self, f"has_{job_action.name}_permission")(request)
 
-    # --- From the list
+    # --- Actions in the change list
 
-    cancel = _action_of_list(CANCEL)
-    retry = _action_of_list(RETRY)
-    run = _action_of_list(RUN)
-    modify = _action_of_list(CHANGE_JOBS)
-    release = _action_of_list(RELEASE)
-    remove = _action_of_list(REMOVE)
+    cancel = _make_changelist_action(CANCEL)
+    retry = _make_changelist_action(RETRY)
+    run = _make_changelist_action(RUN)
+    modify = _make_changelist_action(CHANGE_JOBS)
+    release = _make_changelist_action(RELEASE)
+    remove = _make_changelist_action(REMOVE)
 
     def delete_queryset(self, request: HttpRequest, queryset: QuerySet[Job]) -> None:
-        """Remove jobs but none that runs, should a subclass allow Django's own action."""
+        """Delete the jobs, except running ones. Used if a subclass enables Django's deletion."""
         jobs: Any = queryset
         jobs.remove()
 
     def delete_model(self, request: HttpRequest, obj: Job) -> None:
-        """See delete_queryset()."""
+        """Delete the job unless it is running. Used if a subclass enables Django's deletion."""
         Job.objects.using(obj._state.db).filter(pk=obj.pk).remove()
 
-    def _from_list(
-        self, request: HttpRequest, queryset: QuerySet[Job], verb: JobAction
+    def _changelist_action(
+        self, request: HttpRequest, queryset: QuerySet[Job], job_action: JobAction
     ) -> HttpResponse | None:
-        """Ask, with the ids in the form; act on exactly these once the form comes back."""
+        """Show the confirmation page, or run the action on the job ids that the page posts back."""
         form = None
         if "jobs" in request.POST:
-            ids = parse_ids(request.POST["jobs"], MOST)
-            form = self._form(request, verb, ids, request.POST)
-            if self._is_complete(request, form):
-                # The list's filters without its search, which may end elsewhere this time.
-                matching, _ids = getattr(queryset, "found", (None, None))
-                self._act(request, verb, ids, form, matching)
+            ids = parse_ids(request.POST["jobs"], MAX_JOBS_PER_ACTION)
+            form = self._get_action_form(request, job_action, ids, request.POST)
+            if self._validate_action_form(request, form):
+                # Apply the list's filters again, but not its search. A search is
+                # time-limited and may stop at a different job this time.
+                matching, _ids = getattr(queryset, "rows_and_ids", (None, None))
+                self._run_action(request, job_action, ids, form, matching)
                 return None
             queryset = self.get_queryset(request).filter(pk__in=ids)
         elif request.GET.get(SEARCH_VAR) and request.POST.get("select_across") != "1":
-            # A search ends by the clock: done again, it may stop short of the ticked jobs.
-            ticked = request.POST.getlist(ACTION_CHECKBOX_NAME)
-            queryset = self.get_queryset(request).filter(pk__in=ticked)
-        listing = getattr(queryset, "listing", None)
+            # Look up the selected jobs directly. A search is time-limited, so repeating
+            # it might stop before it reaches them.
+            selected_ids = request.POST.getlist(ACTION_CHECKBOX_NAME)
+            queryset = self.get_queryset(request).filter(pk__in=selected_ids)
+        changelist = getattr(queryset, "changelist", None)
         columns = ("pk", "status", "claims", "task", "queue")
-        rows = list(queryset.values_list(*columns, named=True)[: MOST + 1])
-        found: dict[int, Any] = {row.pk: row for row in rows[:MOST]}
-        return self._ask(
+        rows = list(
+            queryset.values_list(*columns, named=True)[: MAX_JOBS_PER_ACTION + 1]
+        )
+        jobs_by_id: dict[int, Any] = {row.pk: row for row in rows[:MAX_JOBS_PER_ACTION]}
+        return self._render_confirmation(
             request,
-            verb,
-            found,
-            form=form or self._form(request, verb, [*found]),
-            more=len(rows) > MOST or bool(listing and listing.is_cut),
-            is_partial=bool(listing and listing.further),
-            back=request.get_full_path(),
-            hidden={
-                "action": verb.name,
+            job_action,
+            jobs_by_id,
+            form=form or self._get_action_form(request, job_action, [*jobs_by_id]),
+            is_truncated=len(rows) > MAX_JOBS_PER_ACTION
+            or bool(changelist and changelist.is_truncated),
+            is_partial=bool(changelist and changelist.continue_url),
+            back_url=request.get_full_path(),
+            hidden_fields={
+                "action": job_action.name,
                 "select_across": "1",
-                ACTION_CHECKBOX_NAME: str(next(iter(found), "")),
-                "jobs": ",".join(map(str, found)),
-                **_of_runs(verb, {pk: row.claims for pk, row in found.items()}),
+                ACTION_CHECKBOX_NAME: str(next(iter(jobs_by_id), "")),
+                "jobs": ",".join(map(str, jobs_by_id)),
+                **_claims_field(
+                    job_action, {pk: row.claims for pk, row in jobs_by_id.items()}
+                ),
             },
         )
 
-    # --- From a job's page
+    # --- Actions on a job's page
 
     def get_urls(self) -> list[URLPattern]:
-        own = [
+        action_urls = [
             path(
-                f"<int:pk>/{verb.name}/",
-                self.admin_site.admin_view(partial(self._of_one, verb=verb)),
-                name=_address(verb),
+                f"<int:pk>/{job_action.name}/",
+                self.admin_site.admin_view(
+                    partial(self._single_job_action_view, job_action=job_action)
+                ),
+                name=_action_url_name(job_action),
             )
-            for verb in self.verbs
+            for job_action in self.verbs
         ]
-        return own + super().get_urls()
+        return action_urls + super().get_urls()
 
     def render_change_form(
         self,
@@ -186,130 +200,148 @@ class ActingAdmin(ReadOnlyAdmin):
         form_url: str = "",
         obj: JobRow | None = None,
     ) -> HttpResponse:
-        """See ModelAdmin. Offers the verbs that are legal for the job."""
-        context["verbs"] = [
+        """Render the job's page, with a button for each action that the user can apply to it."""
+        context["job_actions"] = [
             {
-                "label": verb.label,
+                "label": job_action.label,
                 "url": reverse(
-                    f"{self.admin_site.name}:{_address(verb)}", args=[obj.pk]
+                    f"{self.admin_site.name}:{_action_url_name(job_action)}",
+                    args=[obj.pk],
                 ),
             }
-            for verb in self.verbs
+            for job_action in self.verbs
             if obj is not None
-            and obj.status in verb.action.legal
-            and verb.fits(obj)
-            and self._may(request, verb)
+            and obj.status in job_action.action.allowed_statuses
+            and job_action.applies_to(obj)
+            and self._has_action_permission(request, job_action)
         ]
         return super().render_change_form(request, context, add, change, form_url, obj)
 
-    def _of_one(self, request: HttpRequest, pk: int, verb: JobAction) -> HttpResponse:
+    def _single_job_action_view(
+        self, request: HttpRequest, pk: int, job_action: JobAction
+    ) -> HttpResponse:
+        """Confirm (GET) or run (POST) an action on a single job."""
         job = self.get_object(request, str(pk))
-        if not (self.has_view_permission(request, job) and self._may(request, verb)):
+        if not (
+            self.has_view_permission(request, job)
+            and self._has_action_permission(request, job_action)
+        ):
             raise PermissionDenied
         site = self.admin_site.name
         if job is None:
-            self._tell(request, verb, {"gone": {pk: None}})
+            self._report_results(request, job_action, {"gone": {pk: None}})
             return HttpResponseRedirect(reverse(f"{site}:leasequeue_job_changelist"))
-        back = reverse(f"{site}:leasequeue_job_change", args=[pk])
+        back_url = reverse(f"{site}:leasequeue_job_change", args=[pk])
         data = request.POST if request.method == "POST" else None
-        form = self._form(request, verb, [pk], data, job)
-        if data is None or not self._is_complete(request, form):
-            return self._ask(
+        form = self._get_action_form(request, job_action, [pk], data, job)
+        if data is None or not self._validate_action_form(request, form):
+            return self._render_confirmation(
                 request,
-                verb,
+                job_action,
                 {pk: job},
                 form=form,
-                back=back,
+                back_url=back_url,
                 subtitle=job,
-                hidden=_of_runs(verb, {pk: job.claims}),
+                hidden_fields=_claims_field(job_action, {pk: job.claims}),
             )
-        if pk in self._act(request, verb, [pk], form).get("removed", ()):
-            back = reverse(f"{site}:leasequeue_job_changelist")
-        return HttpResponseRedirect(back)
+        if pk in self._run_action(request, job_action, [pk], form).get("removed", ()):
+            back_url = reverse(f"{site}:leasequeue_job_changelist")
+        return HttpResponseRedirect(back_url)
 
-    # --- To ask, to do, to tell
+    # --- Confirming, running and reporting an action
 
-    def _form(
+    def _get_action_form(
         self,
         request: HttpRequest,
-        verb: JobAction,
+        job_action: JobAction,
         ids: list[int],
         data: QueryDict | None = None,
         job: JobRow | None = None,
     ) -> ChangeForm | None:
-        """Return the form of a verb that has one. `data`: what was sent. `job`: a single one."""
-        if verb.form is None:
-            return None
-        may_see = may(request, "leasequeue.view_job_arguments")
-        jobs = self.get_queryset(request)
-        return verb.form(data, jobs, ids, job=job, may_see=may_see)
+        """Return the action's input form, or None if it needs no input.
 
-    def _is_complete(self, request: HttpRequest, form: ChangeForm | None) -> bool:
-        """Whether there is nothing more to ask; else tell the user that there is."""
+        `data` is the POST data, if any. `job` is given when the action applies to a
+        single job.
+        """
+        if job_action.form is None:
+            return None
+        can_view_data = user_has_perm(request, "leasequeue.view_job_arguments")
+        jobs = self.get_queryset(request)
+        return job_action.form(data, jobs, ids, job=job, can_view_data=can_view_data)
+
+    def _validate_action_form(
+        self, request: HttpRequest, form: ChangeForm | None
+    ) -> bool:
+        """Return True if there is no form or it is valid. Otherwise show an error message."""
         if form is None or form.is_valid():
             return True
         text = _("Nothing was changed: see below.")
         self.message_user(request, text, messages.ERROR)
         return False
 
-    def _ask(
+    def _render_confirmation(
         self,
         request: HttpRequest,
-        verb: JobAction,
-        found: dict[int, Any],
+        job_action: JobAction,
+        jobs_by_id: dict[int, Any],
         *,
         form: ChangeForm | None,
-        back: str,
-        more: bool = False,
+        back_url: str,
+        is_truncated: bool = False,
         is_partial: bool = False,
         subtitle: Job | None = None,
-        hidden: dict[str, Any] | None = None,
+        hidden_fields: dict[str, Any] | None = None,
     ) -> TemplateResponse:
-        """Return the page that says what would be done to the jobs, `found` by id.
+        """Render the confirmation page, which shows what the action would do to the jobs.
 
-        `more`: whether more jobs match. `is_partial`: whether more may.
+        `is_truncated` means that more jobs match than were included. `is_partial` means
+        that not all jobs were searched, so more may match.
         """
-        numbers = Counter(job.status for job in found.values())
-        kinds = Counter(
+        status_counts = Counter(job.status for job in jobs_by_id.values())
+        task_counts = Counter(
             (job.task, job.queue)
-            for job in found.values()
-            if job.status in verb.action.legal
+            for job in jobs_by_id.values()
+            if job.status in job_action.action.allowed_statuses
         ).most_common()
-        order = [*(value for value in Status.values if value in numbers)]
-        order += sorted(numbers.keys() - set(order))
+        order = [*(value for value in Status.values if value in status_counts)]
+        order += sorted(status_counts.keys() - set(order))
         unknown = _("not changed: its status is from a newer release")
         context = {
             **self.admin_site.each_context(request),
-            "title": verb.title,
+            "title": job_action.title,
             "subtitle": subtitle,
             "opts": self.opts,
-            "crumbs": self._crumbs(subtitle),
-            "has_list_of_crumbs": HAS_LIST_OF_CRUMBS,
-            "label": verb.label,
+            "crumbs": self._get_breadcrumbs(subtitle),
+            "breadcrumbs_use_list_markup": BREADCRUMBS_USE_LIST_MARKUP,
+            "label": job_action.label,
             "rows": [
                 {
-                    "status": display.badge(status),
-                    "count": numbers[status],
-                    "fate": verb.effects.get(status, unknown),
+                    "status": display.status_badge(status),
+                    "count": status_counts[status],
+                    "effect": job_action.effects.get(status, unknown),
                 }
                 for status in order
             ],
-            "changeable": sum(numbers[status] for status in verb.action.legal),
+            "changeable_count": sum(
+                status_counts[status] for status in job_action.action.allowed_statuses
+            ),
             "form": form,
-            "most": len(found) if more else None,
+            "truncated_count": len(jobs_by_id) if is_truncated else None,
             "is_partial": is_partial,
-            "kinds": [
-                (display.short(task), display.short(queue), count)
-                for (task, queue), count in kinds[:NAMED]
+            "task_counts": [
+                (display.truncate_name(task), display.truncate_name(queue), count)
+                for (task, queue), count in task_counts[:MAX_LISTED_ITEMS]
             ],
-            "of_other_kinds": sum(count for _kind, count in kinds[NAMED:]),
-            "hidden": (hidden or {}).items(),
-            "back": back,
+            "other_tasks_count": sum(
+                count for _pair, count in task_counts[MAX_LISTED_ITEMS:]
+            ),
+            "hidden_fields": (hidden_fields or {}).items(),
+            "back_url": back_url,
         }
         request.current_app = self.admin_site.name
         return TemplateResponse(request, "admin/leasequeue/job/confirm.html", context)
 
-    def _crumbs(self, job: Job | None) -> Iterator[dict[str, Any]]:
+    def _get_breadcrumbs(self, job: Job | None) -> Iterator[dict[str, Any]]:
         site = self.admin_site.name
         label = capfirst(self.opts.verbose_name_plural)
         yield {"url": reverse(f"{site}:leasequeue_job_changelist"), "label": label}
@@ -317,126 +349,154 @@ class ActingAdmin(ReadOnlyAdmin):
             url = reverse(f"{site}:leasequeue_job_change", args=[job.pk])
             yield {"url": url, "label": str(job)}
 
-    def _act(
+    def _run_action(
         self,
         request: HttpRequest,
-        verb: JobAction,
+        job_action: JobAction,
         ids: list[int],
         form: ChangeForm | None,
         matching: QuerySet[Job] | None = None,
-    ) -> Changed:
-        """Act on the jobs, log each that has changed, tell the user, and return what happened.
+    ) -> JobIdsByOutcome:
+        """Run the action, log each changed job, report to the user, and return the ids by outcome.
 
-        `matching`: the filtered list. Jobs that have left it since the question are skipped.
+        `matching` is the filtered queryset of the change list. Jobs that no longer
+        match it when the user confirms are skipped.
         """
-        total: Changed = {}
+        results: JobIdsByOutcome = {}
         alias = router.db_for_write(Job)
-        options = {} if form is None else form.wanted
-        if verb.of_this_run:
-            options["claims"] = claims(request.POST.get("runs", ""))
+        options = {} if form is None else form.changes
+        if job_action.targets_displayed_run:
+            options["claims"] = parse_claims(request.POST.get("runs", ""))
         table = Job.objects.using(alias)
-        parts = retry.parts_of(table, ids) if verb is RETRY else list(batches(ids))
-        for number, some in enumerate(parts):
+        id_batches = (
+            retry.split_for_retry(table, ids)
+            if job_action is RETRY
+            else list(batches(ids))
+        )
+        for index, batch in enumerate(id_batches):
             rows = self.get_queryset(request).using(alias).order_by()
-            jobs = {job.pk: job for job in rows.filter(pk__in=some).only("task")}
+            jobs = {job.pk: job for job in rows.filter(pk__in=batch).only("task")}
             chosen = table.filter(pk__in=[*jobs])
             if matching is not None:
-                still = matching.using(alias).order_by().filter(pk__in=some)
-                chosen = chosen.filter(pk__in=still.values("pk"))
+                still_matching = matching.using(alias).order_by().filter(pk__in=batch)
+                chosen = chosen.filter(pk__in=still_matching.values("pk"))
             try:
-                with dispatched_by(of_admin(request)):
-                    part = verb.do(chosen, **options)
+                with dispatched_by(get_admin_origin(request)):
+                    batch_results = job_action.apply(chosen, **options)
             except DatabaseError:
                 if connections[alias].in_atomic_block:
                     raise
-                logger.exception("Not all jobs could be changed (%s).", verb.name)
-                total["refused"] = dict.fromkeys(chain(*parts[number:]))
+                logger.exception("Not all jobs could be changed (%s).", job_action.name)
+                results["refused"] = dict.fromkeys(chain(*id_batches[index:]))
                 break
-            part["unmatched"] = dict.fromkeys(set(jobs).difference(*part.values()))
-            part.setdefault("gone", {}).update(dict.fromkeys(set(some) - jobs.keys()))
-            for kind, of_kind in part.items():
-                total.setdefault(kind, {}).update(of_kind)
-                changed = [jobs[pk] for pk in of_kind if pk in jobs]
-                if changed and (text := verb.log(kind)):
-                    user: Any = request.user  # the site lets no others in
+            batch_results["unmatched"] = dict.fromkeys(
+                set(jobs).difference(*batch_results.values())
+            )
+            batch_results.setdefault("gone", {}).update(
+                dict.fromkeys(set(batch) - jobs.keys())
+            )
+            for outcome, outcome_ids in batch_results.items():
+                results.setdefault(outcome, {}).update(outcome_ids)
+                changed = [jobs[pk] for pk in outcome_ids if pk in jobs]
+                if changed and (text := job_action.get_log_message(outcome)):
+                    # The admin site admits only authenticated users.
+                    user: Any = request.user
                     LogEntry.objects.log_actions(
-                        user.pk, changed, verb.flag, change_message=text
+                        user.pk, changed, job_action.log_flag, change_message=text
                     )
-        self._tell(request, verb, total)
-        if "retried" in total and "refused" not in total:
-            stopped = followers.stopped_after_retry(table, total["retried"])
-            self._report_stopped(request, stopped)
-        return total
+        self._report_results(request, job_action, results)
+        if "retried" in results and "refused" not in results:
+            stopped = followers.get_cancelled_after_retry(table, results["retried"])
+            self._report_cancelled_followers(request, stopped)
+        return results
 
-    def _report_stopped(self, request: HttpRequest, stopped: followers.Stopped) -> None:
-        """Name the followers that a retry has not resumed."""
-        again = _(
+    def _report_cancelled_followers(
+        self, request: HttpRequest, stopped: followers.CancelledFollowers
+    ) -> None:
+        """Warn about the followers (dependent jobs) that are still cancelled after a retry."""
+        cancelled_again_message = _(
             "Cancelled again, since a job that they follow did not succeed: %(jobs)s."
         )
-        left = _(
+        left_cancelled_message = _(
             "These followers stay cancelled unless you run them again too: %(jobs)s."
         )
         for text, ids in (
-            (again, stopped.cancelled_again),
-            (left, stopped.left_cancelled),
+            (cancelled_again_message, stopped.cancelled_again),
+            (left_cancelled_message, stopped.left_cancelled),
         ):
             if ids:
-                jobs = ", ".join(map(str, ids[:NAMED])) + (" …" if ids[NAMED:] else "")
+                jobs = ", ".join(map(str, ids[:MAX_LISTED_ITEMS])) + (
+                    " …" if ids[MAX_LISTED_ITEMS:] else ""
+                )
                 self.message_user(request, text % {"jobs": jobs}, messages.WARNING)
 
-    def _tell(self, request: HttpRequest, verb: JobAction, total: Changed) -> None:
-        for kind, answer in verb.answers.items():
-            if ids := total.get(kind):
-                text = answer % {"count": len(ids), "jobs": _named(ids)}
-                level = messages.SUCCESS if verb.log(kind) else messages.WARNING
+    def _report_results(
+        self, request: HttpRequest, job_action: JobAction, results: JobIdsByOutcome
+    ) -> None:
+        """Show the user one message for each outcome of the action."""
+        for outcome, template in job_action.result_messages.items():
+            if ids := results.get(outcome):
+                text = template % {"count": len(ids), "jobs": _format_job_ids(ids)}
+                level = (
+                    messages.SUCCESS
+                    if job_action.get_log_message(outcome)
+                    else messages.WARNING
+                )
                 self.message_user(request, text, level)
 
 
-def _address(verb: JobAction) -> str:
-    return f"leasequeue_job_{verb.name}"
+def _action_url_name(job_action: JobAction) -> str:
+    return f"leasequeue_job_{job_action.name}"
 
 
-def _of_runs(verb: JobAction, claims: dict[int, int]) -> dict[str, str]:
-    """Return the field of the form that names the runs which the user sees, for claims()."""
-    if not verb.of_this_run:
+def _claims_field(job_action: JobAction, claims: dict[int, int]) -> dict[str, str]:
+    """Return the hidden form field that records which run of each job the user saw.
+
+    parse_claims() reads the field back.
+    """
+    if not job_action.targets_displayed_run:
         return {}
     return {"runs": ",".join(f"{pk}:{number}" for pk, number in claims.items())}
 
 
-def _named(ids: dict[int, int | None]) -> str:
-    some = [
+def _format_job_ids(ids: dict[int, int | None]) -> str:
+    """Format job ids for a message, each with the job it conflicted with, if any."""
+    labels = [
         str(pk)
         if ids[pk] is None
         else _("%(job)s (job %(other)s has it)") % {"job": pk, "other": ids[pk]}
-        for pk in sorted(ids)[:NAMED]
+        for pk in sorted(ids)[:MAX_LISTED_ITEMS]
     ]
-    text = ", ".join(some)
-    if len(ids) <= NAMED:
+    text = ", ".join(labels)
+    if len(ids) <= MAX_LISTED_ITEMS:
         return text
     return _("%(jobs)s and %(count)d more") % {
         "jobs": text,
-        "count": len(ids) - NAMED,
+        "count": len(ids) - MAX_LISTED_ITEMS,
     }
 
 
-# --- What the form sends back: the ids of jobs, and which of their runs the user has seen
+# --- Parsing the hidden fields of the confirmation form
 
 
-def parse_ids(text: str, most: int) -> list[int]:
-    """Return the ids of jobs, sorted. Raise BadRequest for a text that has none, or too many."""
+def parse_ids(text: str, limit: int) -> list[int]:
+    """Parse comma-separated job ids into a sorted list.
+
+    Raise BadRequest if an id is invalid, or if there are none or more than `limit`.
+    """
     try:
-        found = sorted({int(part) for part in text.split(",")})
+        ids = sorted({int(part) for part in text.split(",")})
     except ValueError as error:
         raise BadRequest("Invalid job ids.") from error
-    if not 0 < found[0] <= found[-1] <= LARGEST_ID:
+    if not 0 < ids[0] <= ids[-1] <= MAX_JOB_ID:
         raise BadRequest("Invalid job ids.")
-    if len(found) > most:
-        raise BadRequest(f"More than {most} jobs.")
-    return found
+    if len(ids) > limit:
+        raise BadRequest(f"More than {limit} jobs.")
+    return ids
 
 
-def claims(text: str) -> dict[int, int]:
-    """Return the claims of the runs that the user has seen, by job id. Raise BadRequest."""
+def parse_claims(text: str) -> dict[int, int]:
+    """Parse "id:claims,..." into claim counts by job id. Raise BadRequest if it is invalid."""
     try:
         pairs = [part.split(":") for part in text.split(",") if part]
         return {int(pk): int(number) for pk, number in pairs}

@@ -11,35 +11,35 @@ from django.http import HttpRequest
 from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
-from django_leasequeue.admin.job_range import instant, queues
+from django_leasequeue.admin.job_range import get_queue_names, parse_url_datetime
 from django_leasequeue.jobs.obstacles import (
-    State,
+    PendingState,
     in_state,
 )
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.tasks import registry
-from django_leasequeue.time_formats import local_time
+from django_leasequeue.time_formats import format_local_time
 
-# Names that a filter offers.
-MOST_NAMES = 200
+# Maximum number of choices that a filter lists.
+MAX_CHOICES = 200
 
 
 class ExactFilter(admin.SimpleListFilter):
-    """Jobs with just this value in a column; also one that is not offered."""
+    """A filter for an exact column value, which need not be among the listed choices."""
 
     parameter_name: Any
 
-    def names(self, jobs: QuerySet[Job]) -> list[str]:
-        """Return the values to offer."""
+    def get_choice_values(self, jobs: QuerySet[Job]) -> list[str]:
+        """Return the values to list as choices."""
         return []
 
     def lookups(
         self, request: HttpRequest, model_admin: "admin.ModelAdmin[Any]"
     ) -> list[tuple[str, str]]:
-        names = self.names(model_admin.get_queryset(request))[:MOST_NAMES]
-        if len(names) == MOST_NAMES:
-            cut = _("%(title)s (the first %(count)d)")
-            self.title = cut % {"title": self.title, "count": MOST_NAMES}
+        names = self.get_choice_values(model_admin.get_queryset(request))[:MAX_CHOICES]
+        if len(names) == MAX_CHOICES:
+            template = _("%(title)s (the first %(count)d)")
+            self.title = template % {"title": self.title, "count": MAX_CHOICES}
         value = self.value()
         if value is not None and value not in names:
             names.append(value)
@@ -55,100 +55,104 @@ class ExactFilter(admin.SimpleListFilter):
 
 
 class QueueFilter(ExactFilter):
-    """The queues that have jobs, read from the index."""
+    """Filter by queue. The choices are the queues that have jobs, read from an index."""
 
     title = _("queue")
     parameter_name = "queue"
 
-    def names(self, jobs: QuerySet[Job]) -> list[str]:
-        return queues(jobs)
+    def get_choice_values(self, jobs: QuerySet[Job]) -> list[str]:
+        return get_queue_names(jobs)
 
 
 class TaskFilter(ExactFilter):
-    """The tasks that this process knows: to ask the jobs would be to read them all."""
+    """Filter by task. The choices come from the registry, to avoid scanning the job table."""
 
     title = _("task")
     parameter_name = "task"
 
-    def names(self, jobs: QuerySet[Job]) -> list[str]:
-        # A web process need not have imported all tasks, and may not be able to.
+    def get_choice_values(self, jobs: QuerySet[Job]) -> list[str]:
+        # A web process may not have imported all task modules yet, and importing them may fail.
         with contextlib.suppress(Exception):
             registry.autodiscover()
         return registry.names()
 
 
 class ScheduleFilter(ExactFilter):
-    """The schedules that there are."""
+    """Filter by the schedule that dispatched the job."""
 
     title = _("schedule")
     parameter_name = "schedule"
 
-    def names(self, jobs: QuerySet[Job]) -> list[str]:
+    def get_choice_values(self, jobs: QuerySet[Job]) -> list[str]:
         names = Schedule.objects.using(jobs.db).order_by("name")
-        return list(names.values_list("name", flat=True)[:MOST_NAMES])
+        return list(names.values_list("name", flat=True)[:MAX_CHOICES])
 
 
 class GroupFilter(ExactFilter):
-    """A group, by a link from one of its jobs: there is no list of groups to offer."""
+    """Filter by group. It lists no choices, and is reached by a link on a job's page."""
 
     title = _("group")
     parameter_name = "group"
 
 
 class WorkerFilter(ExactFilter):
-    """A worker, by a link from its page or from the dashboard."""
+    """Filter by worker. It lists no choices; the worker page and the dashboard link to it."""
 
     title = _("worker")
     parameter_name = "worker"
 
 
-class StateFilter(admin.SimpleListFilter):
-    """Pending jobs by what they wait for."""
+class PendingStateFilter(admin.SimpleListFilter):
+    """Filter pending jobs by their state, such as ready or blocked."""
 
     title = _("state of pending jobs")
     parameter_name = "state"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
-        return list(State.choices)
+        return list(PendingState.choices)
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         state = self.value()
         if state is None:
             return queryset
-        if state not in State.values:
+        if state not in PendingState.values:
             raise IncorrectLookupParameters(f"{state!r} is not a valid state.")
         return queryset.filter(in_state(state))
 
 
-class EndedFilter(admin.SimpleListFilter):
-    """Jobs that ended on one side of an instant."""
+class FinishedAtFilter(admin.SimpleListFilter):
+    """Base class for filters that compare `finished_at` with a datetime from the URL."""
 
     lookup: str
 
-    def offered(self) -> dict[str, Any]:
-        """Return the labels of the instants to offer, by their ISO form."""
+    def get_presets(self) -> dict[str, Any]:
+        """Return the preset choices, as a mapping of ISO 8601 datetime to label."""
         return {}
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
-        offered = self.offered()
+        presets = self.get_presets()
         if value := self.value():
-            offered.setdefault(value, local_time(instant(value)))
-        return list(offered.items())
+            presets.setdefault(value, format_local_time(parse_url_datetime(value)))
+        return list(presets.items())
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         value = self.value()
-        return queryset.filter(**{self.lookup: instant(value)}) if value else queryset
+        return (
+            queryset.filter(**{self.lookup: parse_url_datetime(value)})
+            if value
+            else queryset
+        )
 
 
-class EndedSinceFilter(EndedFilter):
-    """Jobs that ended at an instant or later."""
+class FinishedSinceFilter(FinishedAtFilter):
+    """Filter for jobs that finished at or after a given time."""
 
     title = _("finished since")
     parameter_name = "ended_since"
     lookup = "finished_at__gte"
 
-    def offered(self) -> dict[str, Any]:
-        # This process's clock will do: the instant is only offered, and stands in the address.
+    def get_presets(self) -> dict[str, Any]:
+        # The local clock is accurate enough here: these times are only presets for the URL.
         now = datetime.now(UTC).replace(second=0, microsecond=0)
         instants = {
             now - timedelta(hours=1): _("An hour ago"),
@@ -159,8 +163,8 @@ class EndedSinceFilter(EndedFilter):
         return {at.isoformat(): label for at, label in instants.items()}
 
 
-class EndedUntilFilter(EndedFilter):
-    """Jobs that ended before an instant."""
+class FinishedBeforeFilter(FinishedAtFilter):
+    """Filter for jobs that finished before a given time."""
 
     title = _("finished before")
     parameter_name = "ended_until"

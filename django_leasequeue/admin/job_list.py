@@ -1,7 +1,8 @@
-"""Show the list of jobs, quick whatever it is filtered by: it looks at a part of the table.
+"""The ChangeList for jobs, which stays fast by searching only a part of the table.
 
-What people filter and search for is found by an index where there is one, else among the jobs next
-to where the list begins. The list says how far it has looked, and links to one that goes on there.
+Filters and searches use an index where one exists. Otherwise they scan a limited number
+of rows from the list's starting id. The page reports how far it searched, and links to
+a list that continues from there.
 """
 
 import math
@@ -19,28 +20,28 @@ from django.utils import timezone
 from django.utils.translation import gettext as _
 
 from django_leasequeue.admin import base, job_page, job_periods, job_range, job_search
-from django_leasequeue.admin.base import NarrowList, NewestPaginator
-from django_leasequeue.admin.job_range import Range, SearchedRange, Wanted
+from django_leasequeue.admin.base import CappedPaginator, ListedFieldsChangeList
+from django_leasequeue.admin.job_range import IdRange, IndexFilters, SearchedRange
 from django_leasequeue.jobs.obstacles import (
-    State,
+    PendingState,
 )
 from django_leasequeue.jobs.search import Search
 from django_leasequeue.models import Job
 from django_leasequeue.private_api.querysets import get_ordering
 from django_leasequeue.states import Status
 
-# Parameters of the list's address: when the jobs were dispatched; the id at which the list begins;
-# that a search looks for parts of names although there are whole ones.
-DISPATCHED, FROM, PARTS = "dispatched", "from", "parts"
-ENDED = ("ended_since", "ended_until")
-# The fields of Wanted, by the parameters that filter by them.
-_WANTED = dict(zip(Wanted._fields, Wanted._fields, strict=True)) | {
-    "status__exact": "status"
-}
+# Query parameters of the list: the period in which jobs were dispatched, the id to
+# start at, and a flag that forces a substring search even if there are exact matches.
+DISPATCHED_VAR, START_ID_VAR, SUBSTRING_VAR = "dispatched", "from", "parts"
+FINISHED_VARS = ("ended_since", "ended_until")
+# Maps each query parameter to the field of IndexFilters that it sets.
+_INDEX_FILTER_FIELDS = dict(
+    zip(IndexFilters._fields, IndexFilters._fields, strict=True)
+) | {"status__exact": "status"}
 
 
-class FoundPaginator(NewestPaginator):
-    """Pages over rows whose ids are known, in order: each is read by its own ids."""
+class IdListPaginator(CappedPaginator):
+    """A paginator over a known, ordered list of ids. Each page queries only its own ids."""
 
     def __init__(
         self,
@@ -59,60 +60,63 @@ class FoundPaginator(NewestPaginator):
         return Page(self._rows.filter(pk__in=ids), number, self)
 
     @cached_property
-    def _counted(self) -> int:
+    def _capped_count(self) -> int:
         return len(self._ids)
 
 
-class JobList(NarrowList):
-    """One page of the list, with the notes that say how far it has looked."""
+class JobChangeList(ListedFieldsChangeList):
+    """One page of the job list, with notes on how much of the table was searched."""
 
     model_admin: Any
-    # How far it has looked; None if it begins with the newest job and leaves none out.
-    reach: SearchedRange | None = None
-    # Whether a search has left out arguments, which the user may not see.
+    # The part of the table that was searched, or None if the list is unfiltered.
+    searched_range: SearchedRange | None = None
+    # True if the search skipped job arguments because the user may not view them.
     skips_arguments = False
-    # The ids found; None where the table itself is the list.
-    found: list[int] | None = None
-    # Whether there are more than it has; and whether whole names were found by the search.
-    is_cut = False
-    is_whole = False
+    # The ids of the matching jobs, or None if the list is unfiltered.
+    matching_ids: list[int] | None = None
+    # Whether more jobs match than are listed, and whether the search found exact matches.
+    is_truncated = False
+    has_exact_matches = False
     period: job_periods.Period | None = None
-    # The id at which it begins; 0 is the first of all.
-    begin = 0
-    where = Range()
+    # The job id at which the list starts, or 0 to start from the beginning.
+    start_id = 0
+    id_range = IdRange()
 
     def get_filters_params(
         self, params: dict[str, Any] | None = None
     ) -> dict[str, Any]:
-        found = super().get_filters_params(params)
-        found.pop(DISPATCHED, None)
-        return found
+        filter_params = super().get_filters_params(params)
+        filter_params.pop(DISPATCHED_VAR, None)
+        return filter_params
 
     def get_query_string(
         self,
         new_params: dict[str, Any] | None = None,
         remove: Iterable[str] | None = None,
     ) -> str:
-        """See ChangeList. Other pages begin where this one does, other lists do not."""
+        """Keep the starting id and search mode in pagination links, but drop them from others."""
         if new_params and new_params.keys() <= {PAGE_VAR, ALL_VAR}:
-            new_params = {**self.own, **new_params}
+            new_params = {**self.position_params, **new_params}
         return super().get_query_string(new_params, remove)
 
     def get_queryset(
         self, request: HttpRequest, exclude_parameters: list[str | None] | None = None
     ) -> QuerySet[Any]:
-        self.own = {
-            key: request.GET[key] for key in (FROM, PARTS) if key in request.GET
+        self.position_params = {
+            key: request.GET[key]
+            for key in (START_ID_VAR, SUBSTRING_VAR)
+            if key in request.GET
         }
-        for key in self.own:
-            # Not among the parameters, which new searches and other filters keep.
+        for key in self.position_params:
+            # Django would carry these parameters over to new searches and filters.
             self.params.pop(key, None)
             self.filter_params.pop(key, None)
-        for key in ENDED:
-            # The form sends its empty fields, too.
+        for key in FINISHED_VARS:
+            # The "finished between" form also submits its empty fields.
             if self.params.get(key) == "":
                 del self.params[key], self.filter_params[key]
-        text, self.query = self.query, ""  # which is searched for below
+        # Bypass Django's own search. _find_ids() searches for the term instead.
+        search_term, self.query = self.query, ""
         try:
             rows = super().get_queryset(request, exclude_parameters)
         except job_range.InvalidTime as error:
@@ -120,179 +124,220 @@ class JobList(NarrowList):
             self.model_admin.message_user(request, str(error), messages.ERROR)
             raise
         finally:
-            self.query = text
-        self.where = Range(oldest_first=get_ordering(rows)[:1] in (("id",), ("pk",)))
-        self._begin(self.own.get(FROM, "0"))
-        rows = self._in_period(rows)
-        if not (text.strip() or self.period or self.get_filters_params()):
-            return self.where.of(rows)
-        ids = self._ids(request, rows, text)
-        self.is_cut = len(ids) > base.MOST
-        self.found = ids[: base.MOST]
-        found = rows.filter(pk__in=self.found)
-        # For the paginator: a page's own ids are enough, and beside all that were found they
-        # make PostgreSQL read a whole queue.
-        found.found = rows, self.found  # type: ignore[attr-defined]
-        # For an action on all of them, which says what it leaves out.
-        found.listing = self  # type: ignore[attr-defined]
-        return found
+            self.query = search_term
+        self.id_range = IdRange(
+            oldest_first=get_ordering(rows)[:1] in (("id",), ("pk",))
+        )
+        self._parse_position(self.position_params.get(START_ID_VAR, "0"))
+        rows = self._filter_by_period(rows)
+        if not (search_term.strip() or self.period or self.get_filters_params()):
+            return self.id_range.filter_jobs(rows)
+        ids = self._find_ids(request, rows, search_term)
+        self.is_truncated = len(ids) > base.MAX_LISTED_JOBS
+        self.matching_ids = ids[: base.MAX_LISTED_JOBS]
+        matching = rows.filter(pk__in=self.matching_ids)
+        # Give the paginator the queryset without the filter on all matching ids. A page
+        # needs only its own ids, and combining both filters makes PostgreSQL read a
+        # whole queue.
+        matching.rows_and_ids = rows, self.matching_ids  # type: ignore[attr-defined]
+        # The confirmation page of a "select all" action uses this to warn about omitted jobs.
+        matching.changelist = self  # type: ignore[attr-defined]
+        return matching
 
-    def _ids(self, request: HttpRequest, rows: QuerySet[Job], text: str) -> list[int]:
-        if text.strip() and PARTS not in self.own:
-            self.reach = job_search.whole(rows, text, self.where)
-            if ids := self.reach.ids(rows, base.MOST):
-                self.is_whole = True
+    def _find_ids(
+        self, request: HttpRequest, rows: QuerySet[Job], search_term: str
+    ) -> list[int]:
+        """Return the ids of the jobs that match the filters and the search, in list order."""
+        if search_term.strip() and SUBSTRING_VAR not in self.position_params:
+            self.searched_range = job_search.search_exact(
+                rows, search_term, self.id_range
+            )
+            if ids := self.searched_range.find_ids(rows, base.MAX_LISTED_JOBS):
+                self.has_exact_matches = True
                 return ids
         jobs = Job._base_manager.using(rows.db).order_by()
-        wanted = self._wanted()
-        # Whether the index can answer for all that the list is filtered by.
-        filters = len(wanted) - wanted.count(None)
-        has_no_other = not (text.strip() or self.period)
-        has_no_other = has_no_other and filters == len(self.get_filters_params())
-        self.reach = job_range.reach(jobs, wanted, self.where, has_no_other)
-        if not text.strip():
-            return self.reach.ids(rows, base.MOST)
-        may_see = self.model_admin.has_see_arguments_permission(request)
-        self.skips_arguments = not may_see
-        self.reach = job_search.parts(
-            rows, Search(text, in_arguments=may_see), self.reach
+        index_filters = self._get_index_filters()
+        # Work out whether an index covers all of the list's filters.
+        filter_count = len(index_filters) - index_filters.count(None)
+        has_no_other_filters = not (search_term.strip() or self.period)
+        has_no_other_filters = has_no_other_filters and filter_count == len(
+            self.get_filters_params()
         )
-        return self.where.sorted(self.reach.sure)
+        self.searched_range = job_range.plan_search(
+            jobs, index_filters, self.id_range, has_no_other_filters
+        )
+        if not search_term.strip():
+            return self.searched_range.find_ids(rows, base.MAX_LISTED_JOBS)
+        can_view_data = self.model_admin.has_see_arguments_permission(request)
+        self.skips_arguments = not can_view_data
+        self.searched_range = job_search.search_substring(
+            rows, Search(search_term, in_arguments=can_view_data), self.searched_range
+        )
+        return self.id_range.filter_and_sort(self.searched_range.matched_ids)
 
     def get_results(self, request: HttpRequest) -> None:
-        if self.query and self.found:
-            # A search ends by the clock, so it may find fewer pages than it did a moment ago.
-            pages = math.ceil(len(self.found) / self.list_per_page)
+        if self.query and self.matching_ids:
+            # A search is time-limited, so it may find fewer pages than it did in the last request.
+            pages = math.ceil(len(self.matching_ids) / self.list_per_page)
             self.page_num = min(self.page_num, pages)
         super().get_results(request)
-        if self.found is None:
-            self.is_cut = self.paginator.is_cut
-        may_see = self.model_admin.has_see_arguments_permission(request)
-        job_page.read_details(self.result_list, may_see)
+        if self.matching_ids is None:
+            self.is_truncated = self.paginator.is_truncated
+        can_view_data = self.model_admin.has_see_arguments_permission(request)
+        job_page.prefetch_details(self.result_list, can_view_data)
 
-    # --- Where it looks
+    # --- Choosing the range of ids to search
 
-    def _begin(self, text: str) -> None:
+    def _parse_position(self, text: str) -> None:
+        """Parse the starting id and the dispatch period, and narrow `id_range` to that id."""
         try:
-            self.begin = int(text)
-            if not 0 <= self.begin <= job_search.LARGEST_ID:
+            self.start_id = int(text)
+            if not 0 <= self.start_id <= job_search.MAX_JOB_ID:
                 raise ValueError
-            if DISPATCHED in self.params:
-                self.period = job_periods.Period.parse(self.params[DISPATCHED])
+            if DISPATCHED_VAR in self.params:
+                self.period = job_periods.Period.parse(self.params[DISPATCHED_VAR])
         except ValueError as error:
             raise IncorrectLookupParameters from error
-        if self.begin and self.where.oldest_first:
-            self.where = self.where.within(low=self.begin)
-        elif self.begin:
-            self.where = self.where.within(high=self.begin + 1)
+        if self.start_id and self.id_range.oldest_first:
+            self.id_range = self.id_range.intersect(low=self.start_id)
+        elif self.start_id:
+            self.id_range = self.id_range.intersect(high=self.start_id + 1)
 
-    def _in_period(self, rows: QuerySet[Job]) -> QuerySet[Job]:
+    def _filter_by_period(self, rows: QuerySet[Job]) -> QuerySet[Job]:
+        """Filter by the dispatch period, if there is one, and narrow `id_range` to match."""
         if self.period is None:
             return rows
         jobs = Job._base_manager.using(rows.db)
-        self.where = self.where.within(*job_periods.range_of(jobs, self.period))
+        self.id_range = self.id_range.intersect(
+            *job_periods.get_id_range(jobs, self.period)
+        )
         start, end = self.period.bounds()
         return rows.filter(created_at__gte=start, created_at__lt=end)
 
-    def _wanted(self) -> Wanted:
+    def _get_index_filters(self) -> IndexFilters:
+        """Return the active filters that an index can help with."""
         filters = {
             name: self.filter_params[key][0]
-            for key, name in _WANTED.items()
+            for key, name in _INDEX_FILTER_FIELDS.items()
             if len(self.filter_params.get(key, ())) == 1
         }
         if filters.get("status") not in Status.values:
             filters.pop("status", None)
-        return Wanted(**filters)
+        return IndexFilters(**filters)
 
-    # --- What the page says beside the jobs
+    # --- Template context
 
     @property
     def notes(self) -> list[str]:
-        """How far it has looked, if that is not all."""
-        found = []
-        if self.is_cut and self.where.oldest_first:
+        """Notices for the user if the list is truncated or the search was incomplete."""
+        notes = []
+        if self.is_truncated and self.id_range.oldest_first:
             text = _("Only the oldest %(count)d jobs are listed.")
-            found.append(text % {"count": self.result_count})
-        elif self.is_cut:
+            notes.append(text % {"count": self.result_count})
+        elif self.is_truncated:
             text = _("Only the newest %(count)d jobs are listed.")
-            found.append(text % {"count": self.result_count})
-        if self.reach is not None and self.reach.last is not None and not self.is_cut:
-            looked = {"count": f"{self.reach.looked:,}", "last": self.reach.last}
-            if self.where.oldest_first:
+            notes.append(text % {"count": self.result_count})
+        if (
+            self.searched_range is not None
+            and self.searched_range.last_id is not None
+            and not self.is_truncated
+        ):
+            params = {
+                "count": f"{self.searched_range.searched_count:,}",
+                "last": self.searched_range.last_id,
+            }
+            if self.id_range.oldest_first:
                 text = _("Searched %(count)s jobs, up to job %(last)d.")
             else:
                 text = _("Searched %(count)s jobs, down to job %(last)d.")
-            found.append(text % looked)
-            found.append(_("More jobs may match."))
+            notes.append(text % params)
+            notes.append(_("More jobs may match."))
         if self.skips_arguments:
-            found.append(
+            notes.append(
                 _(
                     "Arguments were not searched: you don't have permission to view them."
                 )
             )
-        return found
+        return notes
 
     @property
-    def further(self) -> str | None:
-        """The address of a list that begins where this one ends; None if nothing is beyond."""
-        last = self._last()
+    def continue_url(self) -> str | None:
+        """The URL that continues the list after its last job, or None if nothing is left."""
+        last = self._get_last_covered_id()
         if last is None:
             return None
-        step = 1 if self.where.oldest_first else -1
-        parts = {PARTS: ""} if PARTS in self.own else {}
-        return self.get_query_string({FROM: last + step, **parts})
+        step = 1 if self.id_range.oldest_first else -1
+        mode = {SUBSTRING_VAR: ""} if SUBSTRING_VAR in self.position_params else {}
+        return self.get_query_string({START_ID_VAR: last + step, **mode})
 
     @property
-    def look_for_parts(self) -> str | None:
-        """The address that searches for parts of names, too, where whole ones were found."""
-        return self.get_query_string({PARTS: ""}) if self.is_whole else None
+    def substring_search_url(self) -> str | None:
+        """The URL that repeats the search by substring, or None if it had no exact matches."""
+        return (
+            self.get_query_string({SUBSTRING_VAR: ""})
+            if self.has_exact_matches
+            else None
+        )
 
     @property
-    def first(self) -> str | None:
-        """The address of the list that begins with the first; None if this is it."""
-        return self.get_query_string() if self.begin else None
+    def start_url(self) -> str | None:
+        """The URL of the start of the list, or None if the list already starts there."""
+        return self.get_query_string() if self.start_id else None
 
-    def _last(self) -> int | None:
-        if self.found is None:
-            if not self.is_cut:
+    def _get_last_covered_id(self) -> int | None:
+        """Return the id of the last job covered by this list, or None if none are left after it."""
+        if self.matching_ids is None:
+            if not self.is_truncated:
                 return None
             return self.queryset.values_list("pk", flat=True)[
                 self.result_count - 1 : self.result_count
             ].first()
-        ends = self.found[-1:] if self.is_cut else []
-        if self.reach is not None and self.reach.last is not None:
-            ends.append(self.reach.last)
-        # The nearer end, so that going on skips no job.
-        return self.where.sorted(ends)[0] if ends else None
+        ends = self.matching_ids[-1:] if self.is_truncated else []
+        if self.searched_range is not None and self.searched_range.last_id is not None:
+            ends.append(self.searched_range.last_id)
+        # Continue from whichever id comes first in the list's order, so that no job is skipped.
+        return self.id_range.filter_and_sort(ends)[0] if ends else None
 
     @property
     def shortcuts(self) -> Iterator[dict[str, Any]]:
-        """Links to the most needed filters, which stand above the list."""
-        for choice in (Status.FAILED, Status.RUNNING, *State):
-            key = "state" if isinstance(choice, State) else "status__exact"
-            others = ["state", "status", *(() if choice is Status.FAILED else ENDED)]
+        """Links to the most common filters, shown above the list."""
+        for choice in (Status.FAILED, Status.RUNNING, *PendingState):
+            key = "state" if isinstance(choice, PendingState) else "status__exact"
+            params_to_remove = [
+                "state",
+                "status",
+                *(() if choice is Status.FAILED else FINISHED_VARS),
+            ]
             yield {
                 "label": choice.label,
-                "link": self.get_query_string({key: choice.value}, others),
-                "is_chosen": self.params.get(key) == choice,
+                "link": self.get_query_string({key: choice.value}, params_to_remove),
+                "is_selected": self.params.get(key) == choice,
             }
 
     @property
-    def ended_form(self) -> dict[str, Any]:
-        """The values of the form for when jobs ended, and the parameters that it keeps."""
+    def finished_form(self) -> dict[str, Any]:
+        """Context for the "finished between" form: its values and the parameters it preserves."""
         times = {
-            key: job_range.instant(self.params[key]).strftime("%Y-%m-%dT%H:%M")
-            for key in ENDED
+            key: job_range.parse_url_datetime(self.params[key]).strftime(
+                "%Y-%m-%dT%H:%M"
+            )
+            for key in FINISHED_VARS
             if key in self.params
         }
-        kept = [
-            pair for pair in self.params.items() if pair[0] not in (*ENDED, "state")
+        preserved_params = [
+            pair
+            for pair in self.params.items()
+            if pair[0] not in (*FINISHED_VARS, "state")
         ]
-        return {**times, "kept": kept, "zone": timezone.get_current_timezone_name()}
+        return {
+            **times,
+            "preserved_params": preserved_params,
+            "zone": timezone.get_current_timezone_name(),
+        }
 
     @cached_property
     def hierarchy(self) -> dict[str, Any]:
-        """What Django's template of the date hierarchy shows."""
+        """Context for the date hierarchy, in the format of Django's date_hierarchy tag."""
         jobs = Job._base_manager.using(self.queryset.db)
         times = [
             time
@@ -303,25 +348,28 @@ class JobList(NarrowList):
             return {"show": False}
         zone = timezone.get_current_timezone()
         first, *_rest, last = sorted(
-            one.astimezone(zone).replace(tzinfo=None) for one in times
+            value.astimezone(zone).replace(tzinfo=None) for value in times
         )
-        longer, parts = job_periods.choices(self.period, first, last)
+        parent, subperiods = job_periods.get_hierarchy_choices(self.period, first, last)
         back = None
         if self.period is not None:
             back = {
-                "link": self._to(longer),
-                "title": longer.title if longer else _("All dates"),
+                "link": self._get_period_url(parent),
+                "title": parent.title if parent else _("All dates"),
             }
-        found = [{"title": one.title, "link": self._to(one)} for one in parts]
-        if self.period is not None and not found:
-            found = [{"title": self.period.title}]
+        choices = [
+            {"title": value.title, "link": self._get_period_url(value)}
+            for value in subperiods
+        ]
+        if self.period is not None and not choices:
+            choices = [{"title": self.period.title}]
         return {
             "show": True,
             "back": back,
-            "choices": found,
+            "choices": choices,
             "field_name": cast(Any, Job._meta.get_field("created_at")).verbose_name,
         }
 
-    def _to(self, period: job_periods.Period | None) -> str:
-        new = {DISPATCHED: None if period is None else str(period)}
-        return self.get_query_string(new)
+    def _get_period_url(self, period: job_periods.Period | None) -> str:
+        new_params = {DISPATCHED_VAR: None if period is None else str(period)}
+        return self.get_query_string(new_params)

@@ -1,6 +1,7 @@
-"""Make the parts of a job's page in the admin, each as HTML.
+"""Render the parts of a job's admin page and change list row as HTML.
 
-They are given the job as the user may see it: `display.hide_data` has gone over it before.
+On a job's page, `hidden_data.hide_job_data()` has already replaced the values that the
+user may not see.
 """
 
 import contextlib
@@ -23,46 +24,46 @@ from django.utils.translation import gettext_lazy
 from django_leasequeue import history, origins
 from django_leasequeue.admin import display, hidden_data
 from django_leasequeue.admin.base import JobRow
-from django_leasequeue.admin.display import EMPTY, json_text, pretty
-from django_leasequeue.admin.hidden_data import sentence
+from django_leasequeue.admin.display import EMPTY, format_json, render_json
+from django_leasequeue.admin.hidden_data import redact_cause_message
 from django_leasequeue.concurrency import slots
-from django_leasequeue.dedup import has_expired, holds, with_window
-from django_leasequeue.history import LONGEST_RESULT, run_time
-from django_leasequeue.jobs.causes import in_short, last_error
+from django_leasequeue.dedup import annotate_dedup_state, has_expired, holds_dedup_id
+from django_leasequeue.history import MAX_RESULT_LENGTH, get_run_duration
+from django_leasequeue.jobs.causes import last_error, summarize_error
 from django_leasequeue.jobs.obstacles import (
     Obstacle,
-    State,
+    PendingState,
     get_obstacles,
     get_state,
     ready_since,
 )
 from django_leasequeue.models import GroupWait, Job, Queue, Step, Worker
 from django_leasequeue.states import FINAL, Status
-from django_leasequeue.time_formats import local_time
+from django_leasequeue.time_formats import format_local_time
 from django_leasequeue.workflows import dependencies
 
-# What the template has a place for; anything else is shown as JSON, since other programs may have
-# written the errors.
-KNOWN = (
+# Keys of an error entry that get special formatting. Any other keys are shown as JSON,
+# since another program may have written the entry.
+KNOWN_ERROR_KEYS = (
     *("exception_class", "message", "traceback", "attempt", "at", "worker", "times"),
-    # These the timeline shows.
+    # These keys are shown in the timeline instead.
     *("started_at", "death"),
 )
-# Characters of a text among the errors, more than `tasks.errors.describe_error` keeps.
-LONGEST_TEXT = 50_000
-# Characters of a sentence of the timeline, which may quote a task.
-LONGEST_WORDS = 1_000
-# Characters of a traceback in the timeline; the errors show the whole of it.
-LONGEST_DETAIL = 5_000
-# Steps on a page, the newest.
-MOST = history.MOST_STEPS
-# Of related jobs: how many of a group are counted, the newest, and how many of each kind are named.
-COUNTED, NAMED = 1_000, 10
-# A job with none of these columns has no related ones.
-COLUMNS = ("dispatched_by", "group", "schedule", "concurrency_key")
-# The value of "at", "started_at" or "run_at" in the JSON of an event.
-_STORED_TIME = re.compile(r'(?<=["_]at":")[-\d]+T[-+:.\d]+(?=")')
-_WAITING_FOR = {
+# Maximum characters shown of one value in an error entry. This is more than a worker stores.
+MAX_ERROR_TEXT_LENGTH = 50_000
+# Maximum characters of an event description or error summary, which may quote task output.
+MAX_SUMMARY_LENGTH = 1_000
+# Maximum characters of a traceback in the timeline. The errors section shows it in full.
+MAX_EVENT_DETAIL_LENGTH = 5_000
+# Maximum number of steps shown on a job's page. The newest are shown.
+MAX_SHOWN_STEPS = history.MAX_STEPS
+# Maximum related jobs that are counted (the newest of a group), and linked per relation.
+MAX_COUNTED_JOBS, MAX_LINKED_JOBS = 1_000, 10
+# The "related jobs" field is shown if one of these columns is set or the job has dependencies.
+RELATION_COLUMNS = ("dispatched_by", "group", "schedule", "concurrency_key")
+# Matches the value of "at", "started_at" or "run_at" in the JSON of an event.
+_EVENT_TIME_RE = re.compile(r'(?<=["_]at":")[-\d]+T[-+:.\d]+(?=")')
+_WAITING_MESSAGES = {
     Obstacle.SLOT: gettext_lazy("waiting for a slot, due for %(span)s"),
     Obstacle.LIMIT: gettext_lazy("waiting for a limit, due for %(span)s"),
     Obstacle.GROUP: gettext_lazy("waiting for a group, due for %(span)s"),
@@ -71,15 +72,18 @@ _WAITING_FOR = {
 }
 
 
-def state(job: JobRow) -> str:
-    """Return the job's status as a badge; that of a pending job names its state."""
+def render_status(job: JobRow) -> str:
+    """Render the job's status badge. A pending job is labelled with its state instead."""
     if pending_state := get_state(job, job.read_at):
-        return display.badge(job.status, pending_state.label)
-    return display.badge(job.status)
+        return display.status_badge(job.status, pending_state.label)
+    return display.status_badge(job.status)
 
 
-def read_details(jobs: QuerySet[JobRow], may_see: bool) -> None:
-    """Read what details() shows of one page of jobs. `may_see`: the messages of errors."""
+def prefetch_details(jobs: QuerySet[JobRow], can_view_data: bool) -> None:
+    """Load the data that render_details() needs, in bulk for one page of jobs.
+
+    Error messages are left out unless `can_view_data` is true.
+    """
     failed = {
         job.pk: job for job in jobs if job.status == Status.FAILED or _is_retrying(job)
     }
@@ -87,7 +91,9 @@ def read_details(jobs: QuerySet[JobRow], may_see: bool) -> None:
     errors = dict(rows.values_list("pk", "errors"))
     for pk, job in failed.items():
         error = last_error(errors.get(pk))
-        job.last_error = in_short(error if may_see else {**error, "message": ""})
+        job.last_error = summarize_error(
+            error if can_view_data else {**error, "message": ""}
+        )
     running = [job for job in jobs if job.status == Status.RUNNING]
     workers = Worker.objects.using(jobs.db).filter(
         name__in={job.worker for job in running}
@@ -95,24 +101,26 @@ def read_details(jobs: QuerySet[JobRow], may_see: bool) -> None:
     live = set(workers.live().values_list("name", flat=True))
     for job in running:
         job.worker_is_live = job.worker in live
-    waiting_in = {job.queue for job in jobs if job.status == Status.PENDING}
-    queues = Queue.objects.using(jobs.db).filter(name__in=waiting_in)
+    pending_queues = {job.queue for job in jobs if job.status == Status.PENDING}
+    queues = Queue.objects.using(jobs.db).filter(name__in=pending_queues)
     paused = set(queues.paused().values_list("name", flat=True))
     for job in jobs:
         job.obstacles = get_obstacles(job, job.read_at, paused)
 
 
 def _is_retrying(job: JobRow) -> bool:
-    return get_state(job, job.read_at) is State.RETRYING
+    return get_state(job, job.read_at) is PendingState.RETRYING
 
 
-def details(job: JobRow) -> str:
-    """Return for the list a job's last error, its worker, or the key or pause that holds it."""
+def render_details(job: JobRow) -> str:
+    """Render the "details" cell of the job list: the last error, the worker, or what blocks it."""
     lines = []
     if job.status == Status.FAILED and job.finished_at is not None:
-        lines.append(("failed", display.visible(job.last_error, LONGEST_WORDS)))
         lines.append(
-            ("detail", _("failed %(at)s") % {"at": local_time(job.finished_at)})
+            ("failed", display.truncate_and_escape(job.last_error, MAX_SUMMARY_LENGTH))
+        )
+        lines.append(
+            ("detail", _("failed %(at)s") % {"at": format_local_time(job.finished_at)})
         )
     elif job.status == Status.RUNNING:
         if job.worker_is_live:
@@ -122,23 +130,25 @@ def details(job: JobRow) -> str:
         if job.cancel_requested_at is not None:
             lines.append(("cancelled", _("cancel requested")))
     elif _is_retrying(job):
-        lines.append(("failed", display.visible(job.last_error, LONGEST_WORDS)))
+        lines.append(
+            ("failed", display.truncate_and_escape(job.last_error, MAX_SUMMARY_LENGTH))
+        )
     elif Obstacle.SLOT in job.obstacles:
-        key = display.short(job.concurrency_key or EMPTY)
+        key = display.truncate_name(job.concurrency_key or EMPTY)
         lines.append(("detail", format_html("{} {}", _("concurrency key"), key)))
     if Obstacle.QUEUE_PAUSED in job.obstacles:
         lines.append(("cancelled", _("queue is paused")))
     return format_html_join("", '<div class="leasequeue-{}">{}</div>', lines)
 
 
-def jobs_alike(job: Job, column: str, site: str) -> str:
-    """Return the job's task or queue as a link to all jobs that have it."""
+def link_to_similar_jobs(job: Job, column: str, site: str) -> str:
+    """Render the job's task or queue as a link to all jobs with the same value."""
     value = getattr(job, column)
-    return _list(site, "job", value, **{column: value})
+    return _changelist_link(site, "job", value, **{column: value})
 
 
 def worker_link(job: Job, site: str) -> str:
-    """Return the job's worker, as a link while the site has a page of it."""
+    """Render the job's worker name, as a link if the worker still has an admin page."""
     if not job.worker:
         return EMPTY
     workers = Worker.objects.using(job._state.db).filter(name=job.worker)
@@ -149,185 +159,231 @@ def worker_link(job: Job, site: str) -> str:
     return job.worker
 
 
-def timing(job: JobRow) -> Any:
-    """Return how long the job waits, runs or ran; the title says since or until when.
+def render_timing(job: JobRow) -> Any:
+    """Render how long the job has waited or run, by the database's clock.
 
-    By the database's clock.
+    The tooltip shows the exact time at which the job is due, started, finished or
+    expired.
     """
     now = job.read_at
     if job.expires_at is not None and has_expired(job, now):
-        return _time_span(job.expires_at, _("expired"), local_time(job.expires_at))
+        return _time_element(
+            job.expires_at, _("expired"), format_local_time(job.expires_at)
+        )
     if job.status == Status.PENDING:
-        return _waiting(job, now)
-    began = job.last_attempted_at
-    if job.status == Status.RUNNING and began is not None:
-        text = _("running for %(span)s") % {"span": _between(began, now)}
-        return _time_span(began, text, _("since %(at)s") % {"at": local_time(began)})
+        return _render_wait_time(job, now)
+    started = job.last_attempted_at
+    if job.status == Status.RUNNING and started is not None:
+        text = _("running for %(span)s") % {"span": _format_interval(started, now)}
+        return _time_element(
+            started, text, _("since %(at)s") % {"at": format_local_time(started)}
+        )
     ended = job.finished_at
     if ended is None:
         return EMPTY
-    title = _("finished %(at)s") % {"at": local_time(ended)}
-    took = run_time(job)
-    if took is None:
-        return _time_span(ended, _("never ran"), title)
-    return _time_span(
-        ended, _("took %(span)s") % {"span": _between(ended - took, ended)}, title
+    title = _("finished %(at)s") % {"at": format_local_time(ended)}
+    duration = get_run_duration(job)
+    if duration is None:
+        return _time_element(ended, _("never ran"), title)
+    return _time_element(
+        ended,
+        _("took %(span)s") % {"span": _format_interval(ended - duration, ended)},
+        title,
     )
 
 
-def _waiting(job: JobRow, now: datetime) -> Any:
+def _render_wait_time(job: JobRow, now: datetime) -> Any:
     due = job.run_at
-    title = _("due %(at)s") % {"at": local_time(due)}
+    title = _("due %(at)s") % {"at": format_local_time(due)}
     obstacles = get_obstacles(job, now)
     if Obstacle.NOT_DUE in obstacles:
-        text = _("due in %(span)s") % {"span": _between(now, due)}
+        text = _("due in %(span)s") % {"span": _format_interval(now, due)}
     elif obstacles:
-        text = _WAITING_FOR[obstacles[0]] % {"span": _between(due, now)}
+        text = _WAITING_MESSAGES[obstacles[0]] % {"span": _format_interval(due, now)}
     else:
-        text = _("waiting for %(span)s") % {"span": _between(ready_since(job), now)}
-    return _time_span(due, text, title)
+        text = _("waiting for %(span)s") % {
+            "span": _format_interval(ready_since(job), now)
+        }
+    return _time_element(due, text, title)
 
 
-def _between(start: datetime, end: datetime) -> str:
-    return history.fine_span((end - start).total_seconds())
+def _format_interval(start: datetime, end: datetime) -> str:
+    return history.format_run_duration((end - start).total_seconds())
 
 
-def _time_span(at: datetime, text: str, title: str) -> Any:
+def _time_element(at: datetime, text: str, title: str) -> Any:
     return format_html(
         '<time datetime="{}" title="{}">{}</time>', at.isoformat(), title, text
     )
 
 
-def causes(job: JobRow) -> str:
-    """Return the causes for which the job is not running, what holds it back now first."""
-    found = Job.objects.using(job._state.db).why(job.pk)
+def render_causes(job: JobRow) -> str:
+    """Render the reasons why the job is not running, with the current blocker first."""
+    reasons = Job.objects.using(job._state.db).why(job.pk)
     lines = format_html_join(
-        "", "<li>{}</li>", ((display.visible(sentence(job, cause)),) for cause in found)
+        "",
+        "<li>{}</li>",
+        (
+            (display.truncate_and_escape(redact_cause_message(job, cause)),)
+            for cause in reasons
+        ),
     )
     return format_html('<ul class="leasequeue-why">{}</ul>', lines)
 
 
-def related_jobs(job: Job, site: str) -> str:
-    """Return links to the jobs, schedules and groups that the job has to do with.
+def render_related_jobs(job: Job, site: str) -> str:
+    """Render links to the jobs, schedule and groups that are related to this job.
 
-    `site`: the admin's name. Each kind costs a small query.
+    `site` is the name of the admin site. Each kind of relation costs a small query.
     """
-    found = [*_parent(job, site), *_schedule(job, site), *_group(job, site)]
-    found += _dependencies(job, site)
-    found += _of_its_key(job, site)
-    if not found:
+    relations = [
+        *_parent_links(job, site),
+        *_schedule_links(job, site),
+        *_group_links(job, site),
+    ]
+    relations += _dependency_links(job, site)
+    relations += _concurrency_key_links(job, site)
+    if not relations:
         return EMPTY
-    lines = format_html_join("", "<li>{}: {}</li>", found)
+    lines = format_html_join("", "<li>{}: {}</li>", relations)
     return format_html('<ul class="leasequeue-neighbours">{}</ul>', lines)
 
 
-def _parent(job: Job, site: str) -> Iterator[tuple[str, Any]]:
-    parent = origins.job_of(job.dispatched_by)
+def _parent_links(job: Job, site: str) -> Iterator[tuple[str, Any]]:
+    parent = origins.parse_job_origin(job.dispatched_by)
     if parent is not None:
-        yield _("dispatched by"), _jobs([parent], site)
+        yield _("dispatched by"), _job_links([parent], site)
     elif job.dispatched_by:
         yield _("dispatched by"), job.dispatched_by
 
 
-def _schedule(job: Job, site: str) -> Iterator[tuple[str, Any]]:
+def _schedule_links(job: Job, site: str) -> Iterator[tuple[str, Any]]:
     if job.schedule is None:
         return
-    yield _("schedule"), _list(site, "schedule", job.schedule, name=job.schedule)
+    yield (
+        _("schedule"),
+        _changelist_link(site, "schedule", job.schedule, name=job.schedule),
+    )
     if job.tick is None:
         return
     others = Job.objects.using(job._state.db).filter(schedule=job.schedule)
     earlier = others.filter(tick__lt=job.tick).order_by("-tick")
     later = others.filter(tick__gt=job.tick).order_by("tick")
-    for words, of_tick in ((_("previous tick"), earlier), (_("following tick"), later)):
-        for pk, tick in of_tick.values_list("pk", "tick")[:1]:
+    for label, adjacent_jobs in (
+        (_("previous tick"), earlier),
+        (_("following tick"), later),
+    ):
+        for pk, tick in adjacent_jobs.values_list("pk", "tick")[:1]:
             assert tick is not None
-            yield words, format_html("{}, {}", _jobs([pk], site), local_time(tick))
+            yield (
+                label,
+                format_html("{}, {}", _job_links([pk], site), format_local_time(tick)),
+            )
 
 
-def _group(job: Job, site: str) -> Iterator[tuple[str, Any]]:
+def _group_links(job: Job, site: str) -> Iterator[tuple[str, Any]]:
     if not job.group:
         return
     rows = Job.objects.using(job._state.db).filter(group=job.group).order_by("-pk")
-    statuses = list(rows.values_list("status", flat=True)[: COUNTED + 1])
-    numbers = Counter(statuses[:COUNTED])
+    statuses = list(rows.values_list("status", flat=True)[: MAX_COUNTED_JOBS + 1])
+    status_counts = Counter(statuses[:MAX_COUNTED_JOBS])
     counts = ", ".join(
-        f"{status.label} {numbers[status]}" for status in Status if numbers[status]
+        f"{status.label} {status_counts[status]}"
+        for status in Status
+        if status_counts[status]
     )
-    if len(statuses) > COUNTED:
+    if len(statuses) > MAX_COUNTED_JOBS:
         counts = _("of the newest %(count)d: %(counts)s") % {
-            "count": COUNTED,
+            "count": MAX_COUNTED_JOBS,
             "counts": counts,
         }
-    group = _list(site, "job", job.group, group=job.group)
-    page = _group_page(site, job.group, _("progress"))
+    group = _changelist_link(site, "job", job.group, group=job.group)
+    page = _group_page_link(site, job.group, _("progress"))
     yield _("group"), format_html("{} ({}) · {}", group, counts, page)
     waits = GroupWait.objects.using(job._state.db).filter(group=job.group)
-    waiting = list(waits.order_by("job").values_list("job", flat=True)[: NAMED + 1])
+    waiting = list(
+        waits.order_by("job").values_list("job", flat=True)[: MAX_LINKED_JOBS + 1]
+    )
     if waiting:
-        yield _("waiting for this group"), _jobs(waiting, site)
+        yield _("waiting for this group"), _job_links(waiting, site)
 
 
-def _group_page(site: str, label: str, text: str) -> str:
+def _group_page_link(site: str, label: str, text: str) -> str:
     url = reverse(f"{site}:leasequeue_group")
     return display.link(f"{url}?{urlencode({'label': label})}", text)
 
 
-def _dependencies(job: Job, site: str) -> Iterator[tuple[str, Any]]:
+def _dependency_links(job: Job, site: str) -> Iterator[tuple[str, Any]]:
     if not getattr(job, "has_dependencies", False):
         return
     rows = Job.objects.using(job._state.db)
-    named = dependencies.named_by(rows, job.pk, COUNTED)
-    if ids := [one for one in named if isinstance(one, int)]:
-        yield _("follows"), _jobs(ids, site)
-    labels = [one for one in named if isinstance(one, str)]
-    for label in labels[:NAMED]:
-        yield _("follows the group"), _group_page(site, label, label)
-    if len(labels) > NAMED:
+    predecessors = dependencies.get_predecessor_refs(rows, job.pk, MAX_COUNTED_JOBS)
+    if ids := [
+        predecessor for predecessor in predecessors if isinstance(predecessor, int)
+    ]:
+        yield _("follows"), _job_links(ids, site)
+    labels = [
+        predecessor for predecessor in predecessors if isinstance(predecessor, str)
+    ]
+    for label in labels[:MAX_LINKED_JOBS]:
+        yield _("follows the group"), _group_page_link(site, label, label)
+    if len(labels) > MAX_LINKED_JOBS:
         yield _("follows the group"), "…"
-    if followers := dependencies.followers_of(rows, job.pk, None, NAMED + 1):
-        yield _("followed by"), _jobs(followers, site)
+    if followers := dependencies.get_follower_ids(
+        rows, job.pk, None, MAX_LINKED_JOBS + 1
+    ):
+        yield _("followed by"), _job_links(followers, site)
 
 
-def _of_its_key(job: Job, site: str) -> Iterator[tuple[str, Any]]:
+def _concurrency_key_links(job: Job, site: str) -> Iterator[tuple[str, Any]]:
     if job.concurrency_key is None:
         return
     rows = Job.objects.using(job._state.db).order_by()
-    others = [pk for pk in slots.holders(rows, job.concurrency_key) if pk != job.pk]
+    others = [
+        pk for pk in slots.get_holder_ids(rows, job.concurrency_key) if pk != job.pk
+    ]
     if others:
-        yield _("running with the same concurrency key"), _jobs(others, site)
+        yield _("running with the same concurrency key"), _job_links(others, site)
 
 
-def _jobs(ids: list[int], site: str) -> str:
+def _job_links(ids: list[int], site: str) -> str:
     links = format_html_join(
         ", ",
         '<a href="{}">{}</a>',
         (
             (reverse(f"{site}:leasequeue_job_change", args=[pk]), _("job %s") % pk)
-            for pk in ids[:NAMED]
+            for pk in ids[:MAX_LINKED_JOBS]
         ),
     )
-    return format_html("{} …", links) if len(ids) > NAMED else links
+    return format_html("{} …", links) if len(ids) > MAX_LINKED_JOBS else links
 
 
-def _list(site: str, model: str, text: str, **wanted: str) -> str:
+def _changelist_link(site: str, model: str, text: str, **filters: str) -> str:
     url = reverse(f"{site}:leasequeue_{model}_changelist")
     return format_html(
-        '<a href="{}?{}">{}</a>', url, urlencode(wanted), display.visible(text)
+        '<a href="{}?{}">{}</a>',
+        url,
+        urlencode(filters),
+        display.truncate_and_escape(text),
     )
 
 
 @admin.display(description=gettext_lazy("timeline"))
 def timeline(job: JobRow) -> str:
-    """Return everything that happened to the job, in the order of time."""
-    events = history.timeline(job, all_steps(job), partial(result_of, job))
+    """Render all events of the job in chronological order."""
+    events = history.build_timeline(
+        job, get_all_steps(job), partial(get_step_result_preview, job)
+    )
     rows = [
         {
-            "at": "" if event.at is None else local_time(event.at),
+            "at": "" if event.at is None else format_local_time(event.at),
             "iso": "" if event.at is None else event.at.isoformat(),
-            "is_coming": event.at is not None and event.at > job.read_at,
+            "is_future": event.at is not None and event.at > job.read_at,
             "kind": event.kind.value,
-            "words": display.visible(event.words, LONGEST_WORDS),
-            "detail": display.visible(event.detail, LONGEST_DETAIL),
+            "description": display.truncate_and_escape(event.words, MAX_SUMMARY_LENGTH),
+            "detail": display.truncate_and_escape(
+                event.detail, MAX_EVENT_DETAIL_LENGTH
+            ),
         }
         for event in events
     ]
@@ -336,86 +392,103 @@ def timeline(job: JobRow) -> str:
 
 @admin.display(description=gettext_lazy("steps"))
 def steps(job: JobRow) -> Any:
-    """Return the steps of the job's round as HTML, oldest first."""
-    found = steps_of(job)
-    if not found:
+    """Render the steps of the job's current round as a table, oldest first."""
+    round_steps = get_current_round_steps(job)
+    if not round_steps:
         return EMPTY
-    rows = [_row(job, step) for step in reversed(found[:MOST])]
-    context = {"steps": rows, "most": MOST if len(found) > MOST else None}
+    rows = [_step_row(job, step) for step in reversed(round_steps[:MAX_SHOWN_STEPS])]
+    context = {
+        "steps": rows,
+        "truncated_count": MAX_SHOWN_STEPS
+        if len(round_steps) > MAX_SHOWN_STEPS
+        else None,
+    }
     return render_to_string("admin/leasequeue/steps.html", context)
 
 
-def _row(job: JobRow, step: Any) -> dict[str, Any]:
+def _step_row(job: JobRow, step: Any) -> dict[str, Any]:
     return {
         "name": step.name,
-        "result": result_of(job, step),
+        "result": get_step_result_preview(job, step),
         "seconds": f"{step.seconds:.3g}",
-        "recorded_at": local_time(step.recorded_at),
+        "recorded_at": format_local_time(step.recorded_at),
         "attempt": step.attempt,
         "worker": step.worker,
     }
 
 
-def steps_of(job: JobRow) -> list[Step]:
-    """Return the newest steps of the job's round, one more than are shown."""
-    return [step for step in all_steps(job) if step.round == job.round]
+def get_current_round_steps(job: JobRow) -> list[Step]:
+    """Return the newest steps of the job's current round, at most one more than are shown."""
+    return [step for step in get_all_steps(job) if step.round == job.round]
 
 
-def all_steps(job: JobRow) -> list["history.StepWithHead"]:
-    """Return the newest steps of all rounds; read once, and only if the job was ever run."""
-    found = job.__dict__.get("newest_steps")
-    if found is None:
-        found = job.newest_steps = history.steps_of(job)
-    return found
+def get_all_steps(job: JobRow) -> list["history.StepWithResultPrefix"]:
+    """Return the job's newest steps from all rounds, cached on the instance.
+
+    No query is made for a job that has never run.
+    """
+    cached = job.__dict__.get("newest_steps")
+    if cached is None:
+        cached = job.newest_steps = history.load_recent_steps(job)
+    return cached
 
 
-def result_of(job: JobRow, step: Any) -> str:
-    """Return the beginning of a step's result, as far as the user may see it."""
+def get_step_result_preview(job: JobRow, step: Any) -> str:
+    """Return the start of a step's result, with anything the user may not see hidden."""
     if step.head is None:
         return ""
-    head = hidden_data.head_of_result(job, step.head, len(step.head) <= LONGEST_RESULT)
-    return display.visible(head, LONGEST_RESULT)
+    head = hidden_data.redact_result_prefix(
+        job, step.head, len(step.head) <= MAX_RESULT_LENGTH
+    )
+    return display.truncate_and_escape(head, MAX_RESULT_LENGTH)
 
 
-def show_events(events: str) -> str:
-    """Return the column of events as it stands, but with its times in the zone of the page."""
-    text = _STORED_TIME.sub(lambda found: _time(found[0]), events)
-    return format_html("<pre>{}</pre>", display.visible(text.strip()))
+def render_events(events: str) -> str:
+    """Render the raw `events` column, with its times converted to the current time zone."""
+    text = _EVENT_TIME_RE.sub(lambda match: _localize_iso_time(match[0]), events)
+    return format_html("<pre>{}</pre>", display.truncate_and_escape(text.strip()))
 
 
-def show_errors(errors: Any) -> str:
-    """Return the errors as HTML, newest first; anything else than a list of them as JSON."""
+def render_errors(errors: Any) -> str:
+    """Render a job's errors, newest first. A value that is not a list is shown as JSON."""
     if not isinstance(errors, list):
-        return pretty(errors)
+        return render_json(errors)
     if not errors:
         return EMPTY
-    entries = [_entry(error) for error in reversed(errors)]
+    entries = [_error_context(error) for error in reversed(errors)]
     return render_to_string("admin/leasequeue/errors.html", {"entries": entries})
 
 
-def _entry(error: Any) -> dict[str, Any]:
+def _error_context(error: Any) -> dict[str, Any]:
+    """Return the template context for one entry of a job's errors."""
     if not isinstance(error, dict):
-        return {"rest": json_text(error)}
-    known = {key: error[key] for key in KNOWN if error.get(key) is not None}
-    texts = {
-        key: display.visible(
-            value if isinstance(value, str) else json_text(value), LONGEST_TEXT
-        )
-        for key, value in known.items()
+        return {"extra": format_json(error)}
+    known_values = {
+        key: error[key] for key in KNOWN_ERROR_KEYS if error.get(key) is not None
     }
-    rest = {key: value for key, value in error.items() if key not in KNOWN}
+    texts = {
+        key: display.truncate_and_escape(
+            value if isinstance(value, str) else format_json(value),
+            MAX_ERROR_TEXT_LENGTH,
+        )
+        for key, value in known_values.items()
+    }
+    extra_values = {
+        key: value for key, value in error.items() if key not in KNOWN_ERROR_KEYS
+    }
     return {
         "heading": texts.get("exception_class", ""),
         "message": texts.get("message", ""),
-        "facts": " · ".join(_facts(texts)),
+        "metadata": " · ".join(_error_metadata(texts)),
         "traceback": texts.get("traceback", ""),
-        "rest": json_text(rest) if rest else "",
+        "extra": format_json(extra_values) if extra_values else "",
     }
 
 
-def _facts(texts: dict[str, str]) -> Iterator[str]:
+def _error_metadata(texts: dict[str, str]) -> Iterator[str]:
+    """Yield the time, attempt number, repeat count and worker of an error, where known."""
     if texts.get("at"):
-        yield _time(texts["at"])
+        yield _localize_iso_time(texts["at"])
     if "attempt" in texts:
         yield _("attempt %(number)s") % {"number": texts["attempt"]}
     if texts.get("times", "1") != "1":
@@ -424,45 +497,46 @@ def _facts(texts: dict[str, str]) -> Iterator[str]:
         yield texts["worker"]
 
 
-def _time(text: str) -> str:
+def _localize_iso_time(text: str) -> str:
     try:
-        return local_time(datetime.fromisoformat(text))
-    except ValueError:  # no time, or one without a zone
+        return format_local_time(datetime.fromisoformat(text))
+    except ValueError:  # Not a datetime, or a naive one.
         return text
 
 
-def holder(job: JobRow, site: str) -> str:
-    """Return who holds the dedup id that the job has or had, until when and how.
+def describe_dedup_holder(job: JobRow, site: str) -> str:
+    """Describe which job holds this job's current or former dedup id, and for how long.
 
-    `site`: the admin's name. Costs a statement only if the job has its id no more.
+    `site` is the name of the admin site. A query is needed only if the job has released
+    its id.
     """
     if job.dedup_id is not None:
-        return _rule(job) or _no_holder()
+        return _describe_dedup_hold(job) or _no_holder_message()
     if job.released_dedup_id is None:
         return EMPTY
     jobs = Job.objects.using(job._state.db).order_by()
-    mine = jobs.filter(queue=job.queue, dedup_id=job.released_dedup_id)
-    other = with_window(mine).first()
-    if other is None or not holds(other):
-        return _no_holder()
+    same_dedup_id = jobs.filter(queue=job.queue, dedup_id=job.released_dedup_id)
+    other = annotate_dedup_state(same_dedup_id).first()
+    if other is None or not holds_dedup_id(other):
+        return _no_holder_message()
     url = reverse(f"{site}:leasequeue_job_change", args=[other.pk])
     return format_html('<a href="{}">{}</a>', url, _("job %s") % other.pk)
 
 
-def _rule(job: JobRow) -> str:
-    """Return how long the job holds the id that it has, "" if it no longer holds it."""
+def _describe_dedup_hold(job: JobRow) -> str:
+    """Describe how long the job holds its dedup id. Return "" if the hold has ended."""
     if has_expired(job, job.read_at):
         return ""
     if job.dedup_hold == "removed":
         return _("this job, as long as its row exists")
-    is_awaited = job.dedup_hold == "finished" and job.status not in FINAL
+    held_until_finished = job.dedup_hold == "finished" and job.status not in FINAL
     if job.dedup_until is None or job.dedup_until <= job.read_at:
-        return _("this job, until it has finished") if is_awaited else ""
-    end = {"end": local_time(job.dedup_until)}
-    if is_awaited:
+        return _("this job, until it has finished") if held_until_finished else ""
+    end = {"end": format_local_time(job.dedup_until)}
+    if held_until_finished:
         return _("this job, until %(end)s and until it has finished") % end
     return _("this job, until %(end)s") % end
 
 
-def _no_holder() -> str:
+def _no_holder_message() -> str:
     return _("no job, so the next dispatch gets it")

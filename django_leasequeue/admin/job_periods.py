@@ -10,91 +10,103 @@ from django.utils.text import capfirst
 from django_leasequeue import db
 from django_leasequeue.models import Job
 
-# There is no index of the times. Ids rise with the time of the dispatch, so a period is a range of
-# ids, which a few looks find.
+# `created_at` has no index. However, ids increase with the dispatch time, so a period
+# corresponds to a range of ids, which can be found with a few primary key lookups.
 
-# Each with how it is written in an address.
-UNITS = {"year": "%Y", "month": "%Y-%m", "day": "%Y-%m-%d", "hour": "%Y-%m-%dT%H"}
-_NAMES = list(UNITS)
-# How long each may be, from whose start the next one is reached.
-_LONGEST = {
+# The strftime() format in which a period of each unit appears in the URL.
+UNIT_FORMATS = {
+    "year": "%Y",
+    "month": "%Y-%m",
+    "day": "%Y-%m-%d",
+    "hour": "%Y-%m-%dT%H",
+}
+_UNIT_NAMES = list(UNIT_FORMATS)
+# The maximum length of each unit. Adding it to a period's start lands in the next period.
+_MAX_UNIT_LENGTHS = {
     "year": timedelta(days=366),
     "month": timedelta(days=31),
     "day": timedelta(days=1),
     "hour": timedelta(hours=1),
 }
-# How far ids and times may be out of step: rows of one statement share its time, and
-# statements overlap.
-SLACK = timedelta(minutes=1)
-# Years that an address may name: away from the calendar's ends, by hours and more.
-EARLIEST, LATEST = 1970, 9999
+# How far id order and `created_at` order may disagree: rows inserted by one statement
+# share a timestamp, and concurrent statements overlap.
+ID_ORDER_TOLERANCE = timedelta(minutes=1)
+# The range of years accepted in the URL, chosen so that time zone conversion can't overflow.
+MIN_YEAR, MAX_YEAR = 1970, 9999
 
 
 @dataclass(frozen=True)
 class Period:
-    """A year, month, day or hour of the current time zone; `start` is naive."""
+    """A year, month, day or hour in the current time zone. `start` is a naive datetime."""
 
     start: datetime
     unit: str
 
     @classmethod
     def parse(cls, text: str) -> "Period":
-        """Return the period that an address names; raises ValueError."""
-        for unit, form in UNITS.items():
+        """Parse a period from the URL, such as "2049-07". Raise ValueError if it is invalid."""
+        for unit, pattern in UNIT_FORMATS.items():
             try:
-                period = cls(datetime.strptime(text, form), unit)  # noqa: DTZ007
+                period = cls(datetime.strptime(text, pattern), unit)  # noqa: DTZ007
             except ValueError:
                 continue
-            if str(period) == text and EARLIEST <= period.start.year < LATEST:
+            if str(period) == text and MIN_YEAR <= period.start.year < MAX_YEAR:
                 return period
         raise ValueError(f"{text!r} is not a valid period.")
 
     def __str__(self) -> str:
-        return self.start.strftime(UNITS[self.unit])
+        return self.start.strftime(UNIT_FORMATS[self.unit])
 
     @property
     def end(self) -> datetime:
-        """When the next one begins."""
-        return of(self.start + _LONGEST[self.unit], self.unit).start
+        """The start of the next period."""
+        return period_containing(
+            self.start + _MAX_UNIT_LENGTHS[self.unit], self.unit
+        ).start
 
     def bounds(self) -> tuple[datetime, datetime]:
-        """Return the instants between which it lies, in UTC."""
+        """Return the start and end of the period as aware datetimes in UTC."""
         zone = timezone.get_current_timezone()
         start, end = (
-            timezone.make_aware(one, zone).astimezone(UTC)
-            for one in (self.start, self.end)
+            timezone.make_aware(value, zone).astimezone(UTC)
+            for value in (self.start, self.end)
         )
         return start, end
 
     @property
     def title(self) -> str:
-        """The name of the period, as part of the longer one."""
+        """The period's label in the date hierarchy."""
         if self.unit == "hour":
             return formats.time_format(self.start.time(), "TIME_FORMAT")
         if self.unit == "year":
             return f"{self.start.year}"
-        form = "YEAR_MONTH_FORMAT" if self.unit == "month" else "MONTH_DAY_FORMAT"
-        return capfirst(formats.date_format(self.start, form))
+        format_name = (
+            "YEAR_MONTH_FORMAT" if self.unit == "month" else "MONTH_DAY_FORMAT"
+        )
+        return capfirst(formats.date_format(self.start, format_name))
 
     @property
-    def longer(self) -> "Period | None":
-        """The period that it is a part of."""
-        place = _NAMES.index(self.unit)
-        return of(self.start, _NAMES[place - 1]) if place else None
+    def parent(self) -> "Period | None":
+        """The enclosing period, such as the month of a day. None for a year."""
+        index = _UNIT_NAMES.index(self.unit)
+        return period_containing(self.start, _UNIT_NAMES[index - 1]) if index else None
 
-    def parts(self, first: datetime, last: datetime) -> list["Period"]:
-        """Return the next shorter ones in it between two local times; none of an hour."""
+    def subperiods(self, first: datetime, last: datetime) -> list["Period"]:
+        """Return the periods of the next smaller unit that overlap the range `first` to `last`.
+
+        An hour has no subperiods.
+        """
         if self.unit == "hour":
             return []
-        return _between(
+        return _periods_between(
             max(first, self.start),
             min(last, self.end - timedelta(microseconds=1)),
-            _NAMES[_NAMES.index(self.unit) + 1],
+            _UNIT_NAMES[_UNIT_NAMES.index(self.unit) + 1],
         )
 
 
-def of(instant: datetime, unit: str) -> Period:
-    """Return the period of this unit that a local time lies in."""
+def period_containing(instant: datetime, unit: str) -> Period:
+    """Return the year, month, day or hour that contains a naive local datetime."""
     start = instant.replace(minute=0, second=0, microsecond=0)
     if unit != "hour":
         start = start.replace(hour=0)
@@ -103,38 +115,39 @@ def of(instant: datetime, unit: str) -> Period:
     return Period(start.replace(month=1) if unit == "year" else start, unit)
 
 
-def choices(
+def get_hierarchy_choices(
     period: Period | None, first: datetime, last: datetime
 ) -> tuple[Period | None, list[Period]]:
-    """Return the period to go back to, and those to choose from; the last if there are none.
+    """Return the parent period and the subperiods to link to in the date hierarchy.
 
-    `first`, `last`: local times between which there are jobs. As in Django's own date hierarchy, a
-    period that all jobs have in common is passed over.
+    `first` and `last` are the local dispatch times of the oldest and newest job. If no
+    period is selected, levels that have only one choice are skipped, as in Django's own
+    date hierarchy, though never the hours.
     """
     if period is None:
-        found: list[Period] = []
-        for unit in _NAMES:
-            found = _between(first, last, unit)
-            if len(found) > 1:
+        periods: list[Period] = []
+        for unit in _UNIT_NAMES:
+            periods = _periods_between(first, last, unit)
+            if len(periods) > 1:
                 break
-        return None, found
-    return period.longer, period.parts(first, last)
+        return None, periods
+    return period.parent, period.subperiods(first, last)
 
 
-def _between(first: datetime, last: datetime, unit: str) -> list[Period]:
-    found = []
-    period = of(first, unit)
-    # The calendar's last year has no end. Only a row made by hand can be of it.
-    while period.start <= last and period.start.year < LATEST:
-        found.append(period)
+def _periods_between(first: datetime, last: datetime, unit: str) -> list[Period]:
+    periods = []
+    period = period_containing(first, unit)
+    # The end of the year 9999 would overflow. Only a manually inserted row can have that date.
+    while period.start <= last and period.start.year < MAX_YEAR:
+        periods.append(period)
         period = Period(period.end, unit)
-    return found
+    return periods
 
 
-def range_of(jobs: QuerySet[Job], period: Period) -> tuple[int, int]:
-    """Return ids (low, high): all jobs dispatched in the period are from `low` to below `high`."""
+def get_id_range(jobs: QuerySet[Job], period: Period) -> tuple[int, int]:
+    """Return (low, high) such that all jobs dispatched in the period have low <= id < high."""
     start, end = period.bounds()
-    (low, _), (_, high) = db.key_ranges(
-        jobs, "created_at", [start - SLACK, end + SLACK]
+    (low, _), (_, high) = db.find_pk_boundaries(
+        jobs, "created_at", [start - ID_ORDER_TOLERANCE, end + ID_ORDER_TOLERANCE]
     )
     return low, high

@@ -1,7 +1,7 @@
 """Decide which rows of the job table a filtered list reads.
 
-No list scans the whole table. It uses an index that leads to the matching jobs, or else searches
-only the rows next to its starting point: see reach().
+No list scans the whole table. It uses an index that leads to the matching jobs, or else
+searches only the rows next to its starting point: see plan_search().
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -15,9 +15,9 @@ from django.utils import timezone
 
 from django_leasequeue import db
 from django_leasequeue.admin import base
-from django_leasequeue.db.bounded_reads import distinct
+from django_leasequeue.db.bounded_reads import distinct_values
 from django_leasequeue.jobs.obstacles import (
-    State,
+    PendingState,
     in_state,
 )
 from django_leasequeue.models import GroupWait, Job
@@ -26,11 +26,11 @@ from django_leasequeue.states import FINAL, Blocked, Status
 
 
 class InvalidTime(IncorrectLookupParameters):
-    """A time in the URL can't be read. The message is for the user."""
+    """A time in the URL can't be parsed. The message is shown to the user."""
 
 
-def instant(text: str) -> datetime:
-    """Return the ISO instant of an address. Without an offset it is in the current time zone."""
+def parse_url_datetime(text: str) -> datetime:
+    """Parse an ISO 8601 datetime from the URL, assuming the current time zone if it is naive."""
     try:
         return timezone.localtime(parse_time(text).astimezone(UTC))
     except ValueError as error:
@@ -39,20 +39,20 @@ def instant(text: str) -> datetime:
         raise InvalidTime(f"{text!r} is not a valid time.") from error
 
 
-# Jobs that a list looks at where no index leads to those it wants: half a second on the
-# slowest of the databases, whatever the table holds.
-NEXT = 50_000
-# Entries of an index that are read for one list, of finished and of waiting jobs each.
-ENTRIES = 20_000
-# Pairs of queue and task whose finished jobs are found by the index; and queues that are
-# named in filters and searches.
-MOST_KINDS, MOST_QUEUES = 200, 200
-# What the rows of a queryset are made into.
-Item = TypeVar("Item")
+# Maximum rows scanned when no index covers the filters. This takes half a second on the
+# slowest supported database, regardless of the table's size.
+MAX_SCANNED_ROWS = 50_000
+# Maximum index entries read for one list, for finished and for pending jobs each.
+MAX_INDEX_ENTRIES = 20_000
+# Maximum (queue, task) pairs whose finished jobs are looked up by index, and maximum
+# queues used in filters and searches.
+MAX_QUEUE_TASK_PAIRS, MAX_QUEUES = 200, 200
+# The row type of a queryset: a model instance, or a value from values_list().
+RowT = TypeVar("RowT")
 
 
-class Wanted(NamedTuple):
-    """What a list is filtered by, of the columns that lead an index; None is any."""
+class IndexFilters(NamedTuple):
+    """The filters of a job list that an index can help with. None means no filter."""
 
     status: str | None = None
     queue: str | None = None
@@ -64,242 +64,308 @@ class Wanted(NamedTuple):
     ended_until: str | None = None
 
 
-class Range(NamedTuple):
-    """Where in the table a list may look: ids from `low` to below `high`; None is no bound.
+class IdRange(NamedTuple):
+    """A range of job ids, `low` <= id < `high`, and the direction in which to search it.
 
-    `oldest_first`: whether it begins at `low`.
+    A bound of None means unbounded. With `oldest_first`, the search starts at `low`.
     """
 
     low: int | None = None
     high: int | None = None
     oldest_first: bool = False
 
-    def of(self, jobs: QuerySet[Job, Item]) -> QuerySet[Job, Item]:
-        """Return those of the jobs that are in the range."""
+    def filter_jobs(self, jobs: QuerySet[Job, RowT]) -> QuerySet[Job, RowT]:
+        """Filter a queryset to the jobs in this range."""
         if self.low is not None:
             jobs = jobs.filter(pk__gte=self.low)
         return jobs if self.high is None else jobs.filter(pk__lt=self.high)
 
-    def has(self, pk: int) -> bool:
-        """Whether a job is in it."""
+    def contains(self, pk: int) -> bool:
+        """Return whether a job id is in this range."""
         return (self.low or 0) <= pk and (self.high is None or pk < self.high)
 
-    def within(self, low: int | None = None, high: int | None = None) -> "Range":
-        """Return the part of the range that is within these bounds, too."""
-        lows = [one for one in (self.low, low) if one is not None]
-        highs = [one for one in (self.high, high) if one is not None]
+    def intersect(self, low: int | None = None, high: int | None = None) -> "IdRange":
+        """Return the intersection of this range with the given bounds."""
+        lows = [bound for bound in (self.low, low) if bound is not None]
+        highs = [bound for bound in (self.high, high) if bound is not None]
         return self._replace(low=max(lows, default=None), high=min(highs, default=None))
 
-    def sorted(self, ids: Iterable[int]) -> list[int]:
-        """Return those of the ids that are in the range, in the list's order."""
-        return sorted(filter(self.has, ids), reverse=not self.oldest_first)
+    def filter_and_sort(self, ids: Iterable[int]) -> list[int]:
+        """Return the ids that are in this range, sorted in the search direction."""
+        return sorted(filter(self.contains, ids), reverse=not self.oldest_first)
 
     @property
-    def order(self) -> str:
-        """The list's order."""
+    def ordering(self) -> str:
+        """The order_by() argument for the search direction."""
         return "pk" if self.oldest_first else "-pk"
 
 
 @dataclass(frozen=True)
 class SearchedRange:
-    """Which jobs a list has looked at: those that an index led to, and those next to its begin.
+    """The jobs that a list examines: those found by index, plus a range that is scanned.
 
-    `sure`: ids of jobs that belong to the list, as the index says. `indexed`: ids of others that
-    may, in the list's order. `near`: the range next to the list's begin, None if the index led to
-    all. `looked`: at how many jobs at most; `last`: the last of them, None if there are no more.
+    - `candidate_ids` came from an index and still have to be checked against the
+      filters. They are in list order.
+    - `matched_ids` are already known to match.
+    - `scan_range` is the range to scan from the start of the list, or None if no scan
+      is needed.
+    - `last_id` is the last job examined, or None if no jobs remain after it.
+    - `searched_count` is an upper bound on the number of jobs examined.
     """
 
-    where: Range
-    indexed: list[int]
-    sure: frozenset[int] = frozenset()
-    near: Range | None = None
-    last: int | None = None
-    looked: int = 0
+    id_range: IdRange
+    candidate_ids: list[int]
+    matched_ids: frozenset[int] = frozenset()
+    scan_range: IdRange | None = None
+    last_id: int | None = None
+    searched_count: int = 0
 
-    def ids(self, rows: QuerySet[Job], most: int) -> list[int]:
-        """Return the ids of those of `rows` that are among these jobs, in the list's order.
+    def find_ids(self, rows: QuerySet[Job], limit: int) -> list[int]:
+        """Return the ids of the examined jobs that are in the queryset `rows`, in list order.
 
-        Where there are more than `most`, one more.
+        At most `limit` + 1 ids are returned, so that the caller can detect truncation.
         """
-        found: set[int] = set()
-        ids = rows.order_by(self.where.order).values_list("pk", flat=True)
-        if self.near is not None:
-            found.update(self.near.of(db.force_index(ids))[: most + 1])
-        if len(found) <= most:
-            found.update(self.sure)
-            if self.indexed:
-                found.update(ids.filter(pk__in=self.indexed))
-        return self.where.sorted(found)[: most + 1]
+        matches: set[int] = set()
+        ids = rows.order_by(self.id_range.ordering).values_list("pk", flat=True)
+        if self.scan_range is not None:
+            matches.update(
+                self.scan_range.filter_jobs(db.force_index(ids))[: limit + 1]
+            )
+        if len(matches) <= limit:
+            matches.update(self.matched_ids)
+            if self.candidate_ids:
+                matches.update(ids.filter(pk__in=self.candidate_ids))
+        return self.id_range.filter_and_sort(matches)[: limit + 1]
 
 
-def reach(
-    jobs: QuerySet[Job], wanted: Wanted, where: Range, has_no_other: bool
+def plan_search(
+    jobs: QuerySet[Job],
+    filters: IndexFilters,
+    id_range: IdRange,
+    has_no_other_filters: bool,
 ) -> SearchedRange:
-    """Return how far a list looks that is filtered by `wanted`.
+    """Return the jobs that a list with the given filters has to examine.
 
-    `has_no_other`: whether it is filtered by nothing else, so that all jobs that the index leads to
-    belong to it.
+    Pass `has_no_other_filters` if the list has no filters besides `filters`. Exact
+    matches from an index then need no further check.
     """
-    parts = by_index(jobs, wanted, where)
-    sure, indexed = set[int](), set[int]()
-    for part in parts:
-        (sure if part.is_sure and has_no_other else indexed).update(part.ids)
-    ids = where.sorted(indexed)
-    if all(part.is_whole for part in parts):
-        return of_indexed(where, ids, base.MOST, frozenset(sure))
-    near, last = next_to(jobs, where, NEXT)
-    return SearchedRange(where, ids[: base.MOST], frozenset(sure), near, last, NEXT)
+    lookups = find_by_index(jobs, filters, id_range)
+    matched, candidates = set[int](), set[int]()
+    for lookup in lookups:
+        (matched if lookup.is_exact and has_no_other_filters else candidates).update(
+            lookup.ids
+        )
+    ids = id_range.filter_and_sort(candidates)
+    if all(lookup.is_complete for lookup in lookups):
+        return plan_search_of_ids(
+            id_range, ids, base.MAX_LISTED_JOBS, frozenset(matched)
+        )
+    scan_range, last = get_scan_range(jobs, id_range, MAX_SCANNED_ROWS)
+    return SearchedRange(
+        id_range,
+        ids[: base.MAX_LISTED_JOBS],
+        frozenset(matched),
+        scan_range,
+        last,
+        MAX_SCANNED_ROWS,
+    )
 
 
-def of_indexed(
-    where: Range, ids: list[int], count: int, sure: frozenset[int] = frozenset()
+def plan_search_of_ids(
+    id_range: IdRange,
+    ids: list[int],
+    count: int,
+    matched_ids: frozenset[int] = frozenset(),
 ) -> SearchedRange:
-    """Return how far a list looks that looks at the first `count` of these ids and no others."""
+    """Return a SearchedRange that covers only the first `count` of the given ids."""
     last = ids[count - 1] if len(ids) > count else None
-    return SearchedRange(where, ids[:count], sure, last=last, looked=count)
+    return SearchedRange(
+        id_range, ids[:count], matched_ids, last_id=last, searched_count=count
+    )
 
 
-def next_to(jobs: QuerySet[Job], where: Range, count: int) -> tuple[Range, int | None]:
-    """Return the first `count` jobs of a range, and the last of them; None if these are all."""
-    bounded = where.of(jobs).order_by(where.order).values_list("pk", flat=True)
+def get_scan_range(
+    jobs: QuerySet[Job], id_range: IdRange, count: int
+) -> tuple[IdRange, int | None]:
+    """Return the subrange that holds the first `count` jobs of a range, and its last id.
+
+    The id is None if the range has no further jobs.
+    """
+    bounded = (
+        id_range.filter_jobs(jobs)
+        .order_by(id_range.ordering)
+        .values_list("pk", flat=True)
+    )
     ends = list(db.force_index(bounded)[count - 1 : count + 1])
     if len(ends) < 2:
-        return where, None
+        return id_range, None
     last = ends[0]
-    if where.oldest_first:
-        return where.within(high=last + 1), last
-    return where.within(low=last), last
+    if id_range.oldest_first:
+        return id_range.intersect(high=last + 1), last
+    return id_range.intersect(low=last), last
 
 
-class Indexed(NamedTuple):
-    """The ids of jobs that an index led to.
+class IndexLookupResult(NamedTuple):
+    """The job ids found by one index lookup.
 
-    `is_sure`: whether all of them are wanted, or only may be; `is_whole`: whether these are all to
-    which the index leads.
+    `is_exact` is True if all of them match the filters, and False if they are only
+    candidates. `is_complete` is False if the index has more entries than were read.
     """
 
     ids: set[int]
-    is_sure: bool
-    is_whole: bool
+    is_exact: bool
+    is_complete: bool
 
 
-def by_index(jobs: QuerySet[Job], wanted: Wanted, where: Range) -> list[Indexed]:
-    """Return what the indexes lead to of the jobs that are wanted.
-
-    A fixed number of statements.
-    """
-    if wanted.group is not None:
-        # In the list's own order, so that the first are right whatever there is beyond.
-        [of_group] = db.first_keys(
-            where.of(jobs),
+def find_by_index(
+    jobs: QuerySet[Job], filters: IndexFilters, id_range: IdRange
+) -> list[IndexLookupResult]:
+    """Look up the jobs that may match the filters by index, with a fixed number of queries."""
+    if filters.group is not None:
+        # Read the index in list order, so that the first ids are right even if there are more.
+        [group_ids] = db.first_pks(
+            id_range.filter_jobs(jobs),
             "leasequeue_group",
-            [{"group": wanted.group}],
-            base.MOST + 1,
-            [where.order],
+            [{"group": filters.group}],
+            base.MAX_LISTED_JOBS + 1,
+            [id_range.ordering],
         )
-        return [Indexed({*of_group}, wanted == Wanted(group=wanted.group), True)]
-    if wanted.schedule is not None:
-        ticks = jobs.filter(schedule=wanted.schedule)
-        ticks = ticks.order_by("tick" if where.oldest_first else "-tick")
+        return [
+            IndexLookupResult(
+                {*group_ids}, filters == IndexFilters(group=filters.group), True
+            )
+        ]
+    if filters.schedule is not None:
+        ticks = jobs.filter(schedule=filters.schedule)
+        ticks = ticks.order_by("tick" if id_range.oldest_first else "-tick")
         ticks = db.force_index(ticks, "leasequeue_tick")
-        made = {*ticks.values_list("pk", flat=True)[: base.MOST + 1]}
-        is_sure = wanted == Wanted(schedule=wanted.schedule)
-        return [Indexed(made, is_sure, len(made) <= base.MOST)]
-    if wanted == Wanted():
-        return [Indexed(set(), False, False)]
-    return [*_by_status(jobs, wanted, where)]
+        job_ids = {*ticks.values_list("pk", flat=True)[: base.MAX_LISTED_JOBS + 1]}
+        is_exact = filters == IndexFilters(schedule=filters.schedule)
+        return [
+            IndexLookupResult(job_ids, is_exact, len(job_ids) <= base.MAX_LISTED_JOBS)
+        ]
+    if filters == IndexFilters():
+        return [IndexLookupResult(set(), False, False)]
+    return [*_find_by_status(jobs, filters, id_range)]
 
 
-def queues(jobs: QuerySet[Job]) -> list[str]:
-    """Return the names of the queues that have jobs of any status, at most MOST_QUEUES."""
-    return distinct(jobs.model._meta.db_table, "queue", MOST_QUEUES, jobs.db)
+def get_queue_names(jobs: QuerySet[Job]) -> list[str]:
+    """Return the names of up to MAX_QUEUES queues that have jobs of any status."""
+    return distinct_values(jobs.model._meta.db_table, "queue", MAX_QUEUES, jobs.db)
 
 
-def _by_status(jobs: QuerySet[Job], wanted: Wanted, where: Range) -> Iterator[Indexed]:
-    statuses = list(Status) if wanted.status is None else [wanted.status]
-    if wanted.state is not None:
-        statuses = [one for one in statuses if one == Status.PENDING]
-    if wanted.ended_since or wanted.ended_until:
-        statuses = [one for one in statuses if one in FINAL]
-    if wanted.ended_since:
-        jobs = jobs.filter(finished_at__gte=instant(wanted.ended_since))
-    if wanted.ended_until:
-        jobs = jobs.filter(finished_at__lt=instant(wanted.ended_until))
+def _find_by_status(
+    jobs: QuerySet[Job], filters: IndexFilters, id_range: IdRange
+) -> Iterator[IndexLookupResult]:
+    """Yield the results of the index lookups for each status that the filters allow."""
+    statuses = list(Status) if filters.status is None else [filters.status]
+    if filters.state is not None:
+        statuses = [status for status in statuses if status == Status.PENDING]
+    if filters.ended_since or filters.ended_until:
+        statuses = [status for status in statuses if status in FINAL]
+    if filters.ended_since:
+        jobs = jobs.filter(finished_at__gte=parse_url_datetime(filters.ended_since))
+    if filters.ended_until:
+        jobs = jobs.filter(finished_at__lt=parse_url_datetime(filters.ended_until))
     final = sorted(FINAL.intersection(statuses))
-    of_any = wanted.task is None and wanted.queue is None
+    is_exact = filters.task is None and filters.queue is None
     if final:
-        found, is_whole = finished(
-            jobs, final, wanted.queue, wanted.task, where.oldest_first
+        ids, is_complete = find_finished(
+            jobs, final, filters.queue, filters.task, id_range.oldest_first
         )
-        yield Indexed(found, True, is_whole)
+        yield IndexLookupResult(ids, True, is_complete)
     if Status.RUNNING in statuses:
-        found, is_whole = _through(jobs, "leasequeue_lease", [{}], base.MOST)
-        yield Indexed(found, of_any, is_whole)
+        ids, is_complete = _read_index(
+            jobs, "leasequeue_lease", [{}], base.MAX_LISTED_JOBS
+        )
+        yield IndexLookupResult(ids, is_exact, is_complete)
     if Status.PENDING in statuses:
-        yield from _pending(jobs, wanted)
+        yield from _find_pending(jobs, filters)
 
 
-def _pending(jobs: QuerySet[Job], wanted: Wanted) -> Iterator[Indexed]:
-    of_any_task = wanted.task is None
-    of_any = of_any_task and wanted.queue is None
-    of_state = jobs if wanted.state is None else jobs.filter(in_state(wanted.state))
-    limited = of_state.filter(
+def _find_pending(
+    jobs: QuerySet[Job], filters: IndexFilters
+) -> Iterator[IndexLookupResult]:
+    """Yield the results of the index lookups that together cover all pending jobs."""
+    has_no_task_filter = filters.task is None
+    is_exact = has_no_task_filter and filters.queue is None
+    jobs_in_state = (
+        jobs if filters.state is None else jobs.filter(in_state(filters.state))
+    )
+    limited = jobs_in_state.filter(
         status=Status.PENDING,
         limits__isnull=False,
         blocked__in=(Blocked.NO_BUT_LIMITED, Blocked.AWAITS_TURN),
     )
-    # MySQL has limited jobs in the claim index; the others have an index of them.
+    # On MySQL, jobs with limits are in the claim index. Other databases index them separately.
     limited = db.force_index(limited, "leasequeue_claim")
-    found = {*limited.values_list("pk", flat=True)[: base.MOST + 1]}
-    yield Indexed(found, of_any, len(found) <= base.MOST)
-    if wanted.state != State.BLOCKED:
-        names = queues(jobs) if wanted.queue is None else [wanted.queue]
-        lanes = [{"suspect": one, "queue": name} for name in names for one in (0, 1)]
-        found, is_whole = _through(of_state, "leasequeue_claim", lanes, ENTRIES)
-        yield Indexed(found, of_any_task, is_whole and len(names) < MOST_QUEUES)
-    if wanted.state in (None, State.BLOCKED):
-        found, is_whole = _through(jobs, "leasequeue_awaits_slot", [{}], base.MOST)
-        yield Indexed(found, of_any, is_whole)
+    ids = {*limited.values_list("pk", flat=True)[: base.MAX_LISTED_JOBS + 1]}
+    yield IndexLookupResult(ids, is_exact, len(ids) <= base.MAX_LISTED_JOBS)
+    if filters.state != PendingState.BLOCKED:
+        names = get_queue_names(jobs) if filters.queue is None else [filters.queue]
+        lanes = [
+            {"suspect": suspect, "queue": name} for name in names for suspect in (0, 1)
+        ]
+        ids, is_complete = _read_index(
+            jobs_in_state, "leasequeue_claim", lanes, MAX_INDEX_ENTRIES
+        )
+        yield IndexLookupResult(
+            ids, has_no_task_filter, is_complete and len(names) < MAX_QUEUES
+        )
+    if filters.state in (None, PendingState.BLOCKED):
+        ids, is_complete = _read_index(
+            jobs, "leasequeue_awaits_slot", [{}], base.MAX_LISTED_JOBS
+        )
+        yield IndexLookupResult(ids, is_exact, is_complete)
         waits = GroupWait.objects.using(jobs.db).order_by()
-        found = {*waits.values_list("job_id", flat=True)[: base.MOST + 1]}
-        yield Indexed(found, False, len(found) <= base.MOST)
+        ids = {*waits.values_list("job_id", flat=True)[: base.MAX_LISTED_JOBS + 1]}
+        yield IndexLookupResult(ids, False, len(ids) <= base.MAX_LISTED_JOBS)
 
 
-def finished(
+def find_finished(
     jobs: QuerySet[Job],
     statuses: Sequence[str],
     queue: str | None,
     task: str | None,
     oldest_first: bool = False,
 ) -> tuple[set[int], bool]:
-    """Return ids of jobs that ended with one of these statuses, and whether these are all.
+    """Return the ids of jobs with one of these final statuses, and whether that is all of them.
 
-    Of each queue and task, those that ended last.
+    For each queue and task, the most recently finished jobs are returned, or the
+    earliest with `oldest_first`.
     """
-    kinds = []
+    conditions = []
     table = jobs.model._meta.db_table
     for status in statuses:
-        pairs = db.finished_kinds(table, Status(status), MOST_KINDS + 1, jobs.db)
-        if len(pairs) > MOST_KINDS:
+        pairs = db.finished_queue_task_pairs(
+            table, Status(status), MAX_QUEUE_TASK_PAIRS + 1, jobs.db
+        )
+        if len(pairs) > MAX_QUEUE_TASK_PAIRS:
             return set(), False
-        kinds += [
-            {"status": status, "queue": its_queue, "task": its_task}
-            for its_queue, its_task in pairs
-            if queue in (None, its_queue) and task in (None, its_task)
+        conditions += [
+            {"status": status, "queue": pair_queue, "task": pair_task}
+            for pair_queue, pair_task in pairs
+            if queue in (None, pair_queue) and task in (None, pair_task)
         ]
     order = ["finished_at", "pk"] if oldest_first else ["-finished_at", "-pk"]
-    return _through(jobs, "leasequeue_finished", kinds, ENTRIES, order)
+    return _read_index(
+        jobs, "leasequeue_finished", conditions, MAX_INDEX_ENTRIES, order
+    )
 
 
-def _through(
+def _read_index(
     jobs: QuerySet[Job],
     index: str,
-    wheres: Sequence[dict[str, Any]],
-    entries: int,
+    conditions: Sequence[dict[str, Any]],
+    max_entries: int,
     order: Sequence[str] = (),
 ) -> tuple[set[int], bool]:
-    if not wheres:
+    """Read job ids from an index, and return them with whether none were left out.
+
+    The budget of `max_entries` is divided evenly among the `conditions`.
+    """
+    if not conditions:
         return set(), True
-    limit = max(entries // len(wheres), 1)
-    parts = db.first_keys(jobs, index, wheres, limit + 1, order)
+    limit = max(max_entries // len(conditions), 1)
+    parts = db.first_pks(jobs, index, conditions, limit + 1, order)
     return {pk for part in parts for pk in part}, max(map(len, parts)) <= limit

@@ -1,4 +1,4 @@
-"""Put the admin of jobs together: the list, a job's page, the actions and the dashboard."""
+"""JobAdmin, which combines the job list, the job page, the actions and the dashboard."""
 
 from functools import partial
 from typing import Any
@@ -14,44 +14,44 @@ from django.utils.translation import ngettext
 
 from django_leasequeue import db, time_formats
 from django_leasequeue.admin import display, hidden_data, job_page, job_search
-from django_leasequeue.admin.base import JobRow, NewestPaginator, may
+from django_leasequeue.admin.base import CappedPaginator, JobRow, user_has_perm
 from django_leasequeue.admin.dashboard import DashboardAdmin
-from django_leasequeue.admin.display import group
+from django_leasequeue.admin.display import fieldset
 from django_leasequeue.admin.group_page import GroupPageAdmin
-from django_leasequeue.admin.job_actions import ActingAdmin
+from django_leasequeue.admin.job_actions import JobActionsAdmin
 from django_leasequeue.admin.job_filters import (
-    EndedSinceFilter,
-    EndedUntilFilter,
+    FinishedBeforeFilter,
+    FinishedSinceFilter,
     GroupFilter,
+    PendingStateFilter,
     QueueFilter,
     ScheduleFilter,
-    StateFilter,
     TaskFilter,
     WorkerFilter,
 )
-from django_leasequeue.admin.job_list import FoundPaginator, JobList
+from django_leasequeue.admin.job_list import IdListPaginator, JobChangeList
 from django_leasequeue.admin.job_page import (
-    causes,
-    holder,
-    show_errors,
+    describe_dedup_holder,
+    get_current_round_steps,
+    render_causes,
+    render_errors,
+    render_timing,
     steps,
-    steps_of,
     timeline,
-    timing,
 )
 from django_leasequeue.models import Job
 from django_leasequeue.workflows import dependencies
 
-STATE = display.of_row(Job, "status", job_page.state)
-TASK = display.column(Job, "task", display.short)
-DEDUP = display.column(Job, "dedup_id", display.short)
-ERRORS = display.column(Job, "errors", show_errors)
-EVENTS = display.column(Job, "events", job_page.show_events)
-STEPS: Any = steps
-TIMELINE: Any = timeline
-_ID = ("dedup_id", "released_dedup_id")
+STATUS_FIELD = display.display_from_row(Job, "status", job_page.render_status)
+TASK_FIELD = display.display_field(Job, "task", display.truncate_name)
+DEDUP_ID_FIELD = display.display_field(Job, "dedup_id", display.truncate_name)
+ERRORS_FIELD = display.display_field(Job, "errors", render_errors)
+EVENTS_FIELD = display.display_field(Job, "events", job_page.render_events)
+STEPS_FIELD: Any = steps
+TIMELINE_FIELD: Any = timeline
+_DEDUP_ID_COLUMNS = ("dedup_id", "released_dedup_id")
 # Fields that are empty for most jobs. Each is shown if any of its columns is set.
-OPTIONAL = {
+OPTIONAL_FIELDS = {
     name: (name,)
     for name in (
         "next_args",
@@ -62,7 +62,7 @@ OPTIONAL = {
         "cancel_requested_at",
         "expires_at",
         "unblocked_at",
-        *_ID,
+        *_DEDUP_ID_COLUMNS,
         "dedup_hold",
         "dedup_ttl",
         "dedup_until",
@@ -77,47 +77,47 @@ OPTIONAL = {
         "tick",
     )
 } | {
-    "dedup_holder": _ID,
+    "dedup_holder": _DEDUP_ID_COLUMNS,
     "timeout": ("timeout",),
-    "suppressed": (*_ID, "suppressed"),
+    "suppressed": (*_DEDUP_ID_COLUMNS, "suppressed"),
     "awaited_group": ("blocked",),
     "dispatched_by": ("dispatched_by",),
-    "neighbours": job_page.COLUMNS,
+    "neighbours": job_page.RELATION_COLUMNS,
     "events": ("events",),
 }
 
 
-_times = partial(display.columns, Job, time_formats.local_time)
-_texts = partial(display.columns, Job, display.visible)
-_values = partial(display.columns, Job, display.pretty)
+_datetime_fields = partial(display.display_fields, Job, time_formats.format_local_time)
+_text_fields = partial(display.display_fields, Job, display.truncate_and_escape)
+_json_fields = partial(display.display_fields, Job, display.render_json)
 
 
-def arguments(job: JobRow) -> str:
-    """Return the arguments by name, or those by position if they don't fit the task."""
-    found = hidden_data.named(job)
-    return display.pretty(job.args if found is None else found)
+def render_arguments(job: JobRow) -> str:
+    """Render the job's arguments by name, or only `args` if they don't fit the task."""
+    named_arguments = hidden_data.get_named_arguments(job)
+    return display.render_json(job.args if named_arguments is None else named_arguments)
 
 
-def time_limit(job: JobRow) -> str:
-    """Return the time limit that the job's dispatch gave."""
+def format_timeout(job: JobRow) -> str:
+    """Format the timeout that the job was dispatched with."""
     return f"{job.timeout:g} s" if job.timeout else str(_("no limit"))
 
 
-ARGS = display.of_row(Job, "args", arguments)
-TIMEOUT = display.of_row(Job, "timeout", time_limit)
+ARGS_FIELD = display.display_from_row(Job, "args", render_arguments)
+TIMEOUT_FIELD = display.display_from_row(Job, "timeout", format_timeout)
 
 
-class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
-    """Jobs to look at, and to act on by the actions of ActingAdmin, never by Django's forms."""
+class JobAdmin(DashboardAdmin, GroupPageAdmin, JobActionsAdmin):
+    """The admin for jobs. Jobs are changed only through actions, never through a model form."""
 
     list_display = (
         "id",
-        STATE,
-        TASK,
+        STATUS_FIELD,
+        TASK_FIELD,
         "timing",
         "queue",
         "attempts_made",
-        DEDUP,
+        DEDUP_ID_FIELD,
         "age",
         "priority",
     )
@@ -144,23 +144,24 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
         "worker",
         "cancel_requested_at",
     )
-    list_display_links = ("id", TASK)
-    paginator = NewestPaginator
-    hidden = hidden_data.OF_JOB
+    list_display_links = ("id", TASK_FIELD)
+    paginator = CappedPaginator
+    hidden = hidden_data.HIDDEN_JOB_FIELDS
     list_filter = (
         "status",
-        StateFilter,
-        EndedSinceFilter,
-        EndedUntilFilter,
+        PendingStateFilter,
+        FinishedSinceFilter,
+        FinishedBeforeFilter,
         QueueFilter,
         TaskFilter,
         ScheduleFilter,
         GroupFilter,
         WorkerFilter,
     )
-    # By any other column the whole table would be sorted.
+    # Sorting by any other column would sort the whole table.
     sortable_by = ("id", "age")
-    search_fields = ("id",)  # for the box to be there; `search` decides what is found
+    # This only makes Django show the search box. `job_search` implements the search.
+    search_fields = ("id",)
     search_help_text = _(
         "Enter a job id, or text from a task name, group, dedup id or argument. To match one "
         "argument, write args.customer_id:42. Arguments are not searched if the task hides any, "
@@ -168,67 +169,72 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
     )
 
     fieldsets = (
-        group(
+        fieldset(
             None,
             "why",
             "task_link",
-            (STATE, "queue_link", "priority", *_texts("group")),
+            (STATUS_FIELD, "queue_link", "priority", *_text_fields("group")),
             "neighbours",
         ),
-        group(_("Timeline"), TIMELINE),
-        group(
+        fieldset(_("Timeline"), TIMELINE_FIELD),
+        fieldset(
             _("Times"),
-            ("dispatched_by", *_times("created_at", "run_at", "cancel_requested_at")),
-            _times("started_at", "last_attempted_at", "finished_at"),
-            (*_times("unblocked_at", "expires_at"), TIMEOUT),
-            (*_times("run_started_at"), "run_seconds"),
+            (
+                "dispatched_by",
+                *_datetime_fields("created_at", "run_at", "cancel_requested_at"),
+            ),
+            _datetime_fields("started_at", "last_attempted_at", "finished_at"),
+            (*_datetime_fields("unblocked_at", "expires_at"), TIMEOUT_FIELD),
+            (*_datetime_fields("run_started_at"), "run_seconds"),
         ),
-        group(
+        fieldset(
             _("Arguments"),
-            ARGS,
-            *_values("kwargs", "next_args", "next_kwargs", "meta", "trace_context"),
+            ARGS_FIELD,
+            *_json_fields(
+                "kwargs", "next_args", "next_kwargs", "meta", "trace_context"
+            ),
         ),
-        group(_("Outcome"), *_values("result", "progress"), ERRORS),
-        group(_("Steps"), STEPS),
-        group(
+        fieldset(_("Outcome"), *_json_fields("result", "progress"), ERRORS_FIELD),
+        fieldset(_("Steps"), STEPS_FIELD),
+        fieldset(
             _("Attempts"),
             ("attempts_made", "recoveries", "round", "claims"),
             ("lost_alone", "suspect"),
-            EVENTS,
+            EVENTS_FIELD,
         ),
-        group(
+        fieldset(
             _("Lease"),
-            ("worker_link", *_times("processing_until")),
+            ("worker_link", *_datetime_fields("processing_until")),
             "worker_ids",
         ),
-        group(
+        fieldset(
             _("Dedup"),
-            _texts(*_ID),
+            _text_fields(*_DEDUP_ID_COLUMNS),
             "dedup_holder",
-            ("dedup_hold", "dedup_ttl", *_times("dedup_until"), "rerun"),
-            ("suppressed", *_times("last_suppressed_at")),
+            ("dedup_hold", "dedup_ttl", *_datetime_fields("dedup_until"), "rerun"),
+            ("suppressed", *_datetime_fields("last_suppressed_at")),
         ),
-        group(
+        fieldset(
             _("Concurrency and schedule"),
             (
-                *_texts("concurrency_key"),
+                *_text_fields("concurrency_key"),
                 "concurrency_limit",
                 "superseded_by",
                 "blocked",
                 "awaited_group",
             ),
-            *_values("limits"),
-            ("schedule", *_times("tick")),
+            *_json_fields("limits"),
+            ("schedule", *_datetime_fields("tick")),
         ),
-        group(_("Lease tokens"), ("processing_token", "last_token", "nonce")),
+        fieldset(_("Lease tokens"), ("processing_token", "last_token", "nonce")),
     )
 
     def has_see_arguments_permission(self, request: HttpRequest) -> bool:
-        """Whether the user may see what jobs were given and have yielded."""
-        return may(request, "leasequeue.view_job_arguments")
+        """Return whether the user may view the arguments and results of jobs."""
+        return user_has_perm(request, "leasequeue.view_job_arguments")
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
-        """Return the jobs; for a job's page, with whether it follows or is followed."""
+        """Return the jobs. On a job's page, annotate them with `has_dependencies`."""
         rows = super().get_queryset(request)
         match = request.resolver_match
         if match is None or match.url_name != "leasequeue_job_change":
@@ -241,40 +247,40 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
     def get_object(
         self, request: HttpRequest, object_id: str, from_field: str | None = None
     ) -> JobRow | None:
-        """Return the job with what the user may see of it; None if there is none."""
+        """Return the job with the data that the user may not see hidden, or None if not found."""
         job = super().get_object(request, object_id, from_field)
         if job is not None:
-            hidden_data.hide_data(job, self.has_see_arguments_permission(request))
+            hidden_data.hide_job_data(job, self.has_see_arguments_permission(request))
         return job
 
     def get_fieldsets(self, request: HttpRequest, obj: JobRow | None = None) -> Any:
-        """Return the groups of fields, without those that are empty for this job."""
-        groups: Any = self.fieldsets
+        """Return the fieldsets, without the optional fields that are empty for this job."""
+        fieldsets: Any = self.fieldsets
         if obj is None:
-            return groups
-        optional = OPTIONAL
-        if hidden_data.named(obj) is not None:
-            # The page shows all arguments by name, in the field "args".
-            optional = {**OPTIONAL, "kwargs": ()}
+            return fieldsets
+        optional = OPTIONAL_FIELDS
+        if hidden_data.get_named_arguments(obj) is not None:
+            # Hide "kwargs", since the "args" field already shows all arguments by name.
+            optional = {**OPTIONAL_FIELDS, "kwargs": ()}
         if getattr(obj, "has_dependencies", False):
             optional = {**optional, "neighbours": ("id",)}
         return [
             (title, options)
-            for title, options in display.without_empty(obj, groups, optional)
-            if options["fields"] != ((STEPS,),) or steps_of(obj)
+            for title, options in display.omit_empty_fields(obj, fieldsets, optional)
+            if options["fields"] != ((STEPS_FIELD,),) or get_current_round_steps(obj)
         ]
 
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Job], search_term: str
     ) -> tuple[QuerySet[Job], bool]:
-        return job_search.anywhere(queryset, search_term), False
+        return job_search.search_queryset(queryset, search_term), False
 
     def get_changelist_instance(self, request: HttpRequest) -> ChangeList:
-        with db.indexes_only(self.get_queryset(request).db):
+        with db.force_index_scans(self.get_queryset(request).db):
             return super().get_changelist_instance(request)
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
-        return JobList
+        return JobChangeList
 
     def get_paginator(
         self,
@@ -284,62 +290,62 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, ActingAdmin):
         *args: Any,
         **kwargs: Any,
     ) -> "Paginator[Any]":
-        """See ModelAdmin. If the ids of the list are known, each page is read by its own ids."""
-        found = getattr(queryset, "found", None)
-        if found is not None:
-            return FoundPaginator(*found, per_page, *args, **kwargs)
+        """Return a paginator that fetches each page by id, if the matching ids are known."""
+        rows_and_ids = getattr(queryset, "rows_and_ids", None)
+        if rows_and_ids is not None:
+            return IdListPaginator(*rows_and_ids, per_page, *args, **kwargs)
         return super().get_paginator(request, queryset, per_page, *args, **kwargs)
 
     @admin.display(description=_("age"), ordering="-id")
     def age(self, job: JobRow) -> str:
-        """How long ago the job was dispatched, by the database's clock."""
-        return display.age(job.created_at, job.read_at)
+        """Show how long ago the job was dispatched, by the database's clock."""
+        return display.render_age(job.created_at, job.read_at)
 
     @admin.display(description=_("details"))
     def timing(self, job: JobRow) -> Any:
-        """How long it waits, runs or ran, or when it is due, by the database's clock."""
-        return format_html("{}{}", job_page.details(job), timing(job))
+        """Show the job's last error, worker or blocker, and how long it has waited or run."""
+        return format_html("{}{}", job_page.render_details(job), render_timing(job))
 
     @admin.display(description=_("task"))
     def task_link(self, job: JobRow) -> str:
-        """The task, as a link to its jobs."""
-        return job_page.jobs_alike(job, "task", self.admin_site.name)
+        """Show the task name as a link to all jobs of that task."""
+        return job_page.link_to_similar_jobs(job, "task", self.admin_site.name)
 
     @admin.display(description=_("queue"))
     def queue_link(self, job: JobRow) -> str:
-        """The queue, as a link to its jobs."""
-        return job_page.jobs_alike(job, "queue", self.admin_site.name)
+        """Show the queue name as a link to all jobs in that queue."""
+        return job_page.link_to_similar_jobs(job, "queue", self.admin_site.name)
 
     @admin.display(description=_("worker"))
     def worker_link(self, job: JobRow) -> str:
-        """The worker that claimed the job last, as a link to its page."""
+        """Show the worker that last claimed the job, as a link to its page."""
         return job_page.worker_link(job, self.admin_site.name)
 
     @admin.display(description=_("why"))
     def why(self, job: JobRow) -> str:
-        """Why the job is not running, or what it does instead."""
-        return causes(job)
+        """Explain why the job is not running, or what it is currently doing."""
+        return render_causes(job)
 
     @admin.display(description=_("related jobs"))
     def neighbours(self, job: JobRow) -> str:
-        """Jobs, schedules and groups that the job has to do with."""
-        return job_page.related_jobs(job, self.admin_site.name)
+        """Show links to the related jobs, schedule and groups."""
+        return job_page.render_related_jobs(job, self.admin_site.name)
 
     @admin.display(description=_("held by"))
     def dedup_holder(self, job: JobRow) -> str:
-        """Who holds the job's dedup id, until when and how."""
-        return holder(job, self.admin_site.name)
+        """Show which job holds this job's dedup id, and for how long."""
+        return describe_dedup_holder(job, self.admin_site.name)
 
     @admin.display(description=_("waiting for the group"))
     def awaited_group(self, job: JobRow) -> str:
-        """The group that has to be done before the job starts."""
+        """Show the group that must finish before the job can start."""
         return job.after_group or display.EMPTY
 
     @admin.display(description=_("attempts"))
     def attempts_made(self, job: JobRow) -> str:
-        """How many there were, of how many there may be, and how many workers it lost."""
-        made = f"{job.attempts} / {job.max_attempts}"
+        """Show the attempts used and allowed, and the number of recoveries from lost workers."""
+        attempts = f"{job.attempts} / {job.max_attempts}"
         if not job.recoveries:
-            return made
-        lost = ngettext("%(n)d recovery", "%(n)d recoveries", job.recoveries)
-        return f"{made}, {lost % {'n': job.recoveries}}"
+            return attempts
+        recoveries = ngettext("%(n)d recovery", "%(n)d recoveries", job.recoveries)
+        return f"{attempts}, {recoveries % {'n': job.recoveries}}"

@@ -20,29 +20,31 @@ from django.utils.translation import ngettext_lazy
 from django_leasequeue import time_formats
 from django_leasequeue.admin import display
 from django_leasequeue.admin.base import (
-    HAS_LIST_OF_CRUMBS,
-    MOST,
-    NarrowList,
+    BREADCRUMBS_USE_LIST_MARKUP,
+    MAX_LISTED_JOBS,
+    ListedFieldsChangeList,
     ReadOnlyAdmin,
-    may,
+    user_has_perm,
 )
-from django_leasequeue.admin.display import group
-from django_leasequeue.db.bounded_reads import distinct
+from django_leasequeue.admin.display import fieldset
+from django_leasequeue.db.bounded_reads import distinct_values
 from django_leasequeue.jobs.queues import declared_queues, unknown_queues
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.tasks import registry
-from django_leasequeue.validation import LONGEST_QUEUE, check_queue
+from django_leasequeue.validation import MAX_QUEUE_NAME_LENGTH, check_queue_name
 
-_times = partial(display.columns, Queue, time_formats.local_time)
+_datetime_fields = partial(
+    display.display_fields, Queue, time_formats.format_local_time
+)
 
 
 class PauseForm(forms.ModelForm):  # type: ignore[type-arg]
-    """Which queue to pause, and why."""
+    """A form for the name of a queue to pause, and the reason."""
 
-    # As it is typed: names compare exactly.
+    # Don't strip whitespace, since queue names are compared exactly.
     name = forms.CharField(
         label=_("Name"),
-        max_length=LONGEST_QUEUE,
+        max_length=MAX_QUEUE_NAME_LENGTH,
         strip=False,
         required=True,
         widget=forms.TextInput({"list": "leasequeue-queues"}),
@@ -53,24 +55,27 @@ class PauseForm(forms.ModelForm):  # type: ignore[type-arg]
         fields = ("name", "reason")
 
     def clean_name(self) -> str:
-        """Refuse what can't be a queue's name, with the message of `Queue.objects.pause`."""
+        """Reject an invalid queue name, with the same message as Queue.objects.pause()."""
         name = self.cleaned_data["name"]
         try:
-            return check_queue(name)
+            return check_queue_name(name)
         except ValueError as error:
             raise ValidationError(str(error)) from error
 
     def validate_unique(self) -> None:
-        """Nothing: a queue that has a row is paused like any other."""
+        """Skip the uniqueness check: a queue that already has a row can be paused too."""
 
 
-def ask_for_reason(
+def render_pause_reason_page(
     model_admin: ReadOnlyAdmin,
     request: HttpRequest,
     names: list[str],
     fields: list[tuple[str, str]],
 ) -> HttpResponse:
-    """Ask why these queues are to be paused. The page posts `fields` back, with `reason`."""
+    """Render a page that asks why the queues are being paused.
+
+    The page posts `reason` back to the same URL, with `fields` as hidden inputs.
+    """
     request.current_app = model_admin.admin_site.name
     context = {
         **model_admin.admin_site.each_context(request),
@@ -78,7 +83,7 @@ def ask_for_reason(
         if len(names) == 1
         else _("Pause the selected queues"),
         "opts": model_admin.opts,
-        "has_list_of_crumbs": HAS_LIST_OF_CRUMBS,
+        "breadcrumbs_use_list_markup": BREADCRUMBS_USE_LIST_MARKUP,
         "names": names,
         "hidden_fields": fields,
         "form": forms.modelform_factory(Queue, fields=["reason"])(),
@@ -86,27 +91,33 @@ def ask_for_reason(
     return TemplateResponse(request, "admin/leasequeue/queue/pause.html", context)
 
 
-def known_queues(rows: QuerySet[Queue], search: str = "") -> list[Queue]:
-    """Return the queues that a row, a job, a task or a setting names; paused ones first.
+def get_known_queues(rows: QuerySet[Queue], search: str = "") -> list[Queue]:
+    """Return all queues named by a Queue row, job, task or setting, paused ones first.
 
-    A queue that was never paused has no row, and is an unsaved instance here.
+    A queue that was never paused has no row, so it is returned as an unsaved instance.
     """
-    # A web process need not have imported all tasks, and may not be able to.
+    # A web process may not have imported all task modules yet, and importing them may fail.
     with contextlib.suppress(Exception):
         registry.autodiscover()
-    of_jobs = distinct(Job._meta.db_table, "queue", MOST + 1, rows.db)
-    known = {name: Queue(name=name) for name in declared_queues().union(of_jobs)}
-    known.update((row.name, row) for row in rows)
-    wanted = search.strip().casefold()
-    found = [queue for name, queue in known.items() if wanted in name.casefold()]
-    return sorted(found, key=lambda queue: (not queue.is_paused, queue.name))
+    names_from_jobs = distinct_values(
+        Job._meta.db_table, "queue", MAX_LISTED_JOBS + 1, rows.db
+    )
+    queues_by_name = {
+        name: Queue(name=name) for name in declared_queues().union(names_from_jobs)
+    }
+    queues_by_name.update((row.name, row) for row in rows)
+    term = search.strip().casefold()
+    matches = [
+        queue for name, queue in queues_by_name.items() if term in name.casefold()
+    ]
+    return sorted(matches, key=lambda queue: (not queue.is_paused, queue.name))
 
 
-class QueueList(NarrowList):
-    """The list of all known queues, with or without a row."""
+class QueueChangeList(ListedFieldsChangeList):
+    """A ChangeList of all known queues, including those without a database row."""
 
     def get_results(self, request: HttpRequest) -> None:
-        queues = known_queues(self.root_queryset, self.query)
+        queues = get_known_queues(self.root_queryset, self.query)
         self.paginator = Paginator(queues, self.list_per_page)
         self.result_list = self.paginator.get_page(self.page_num).object_list
         self.result_count = len(queues)
@@ -136,25 +147,25 @@ class QueueAdmin(ReadOnlyAdmin):
     actions = ("pause", "resume")
 
     fieldsets = (
-        group(None, ("name", "state")),
-        group(_("Paused"), (*_times("paused_at"), "paused_by"), "reason"),
-        group(_("Resumed"), (*_times("resumed_at"), "resumed_by")),
+        fieldset(None, ("name", "state")),
+        fieldset(_("Paused"), (*_datetime_fields("paused_at"), "paused_by"), "reason"),
+        fieldset(_("Resumed"), (*_datetime_fields("resumed_at"), "resumed_by")),
     )
 
-    # --- Who may
+    # --- Permissions
 
     def has_pause_permission(self, request: HttpRequest) -> bool:
-        """Whether the user may pause and resume."""
-        return may(request, "leasequeue.pause_queue")
+        """Return whether the user may pause and resume queues."""
+        return user_has_perm(request, "leasequeue.pause_queue")
 
     def has_add_permission(self, request: HttpRequest) -> bool:
-        """Whether the user may pause: to add a queue is to pause it."""
+        """Return whether the user may pause queues, since the "add" view pauses a queue."""
         return self.has_pause_permission(request)
 
     def has_view_permission(
         self, request: HttpRequest, obj: Queue | None = None
     ) -> bool:
-        """Whether the user may see queues; all who may pause them may."""
+        """Return whether the user may view queues. The pause permission implies it."""
         return super().has_view_permission(request, obj) or self.has_pause_permission(
             request
         )
@@ -162,63 +173,70 @@ class QueueAdmin(ReadOnlyAdmin):
     def has_delete_permission(
         self, request: HttpRequest, obj: Queue | None = None
     ) -> bool:
-        """False for a paused queue: to delete its row would resume it unnoticed."""
+        """Forbid deleting a paused queue, since removing its row would silently resume it."""
         if obj is None or obj.is_paused or obj._state.adding:
             return False
         return admin.ModelAdmin.has_delete_permission(self, request, obj)
 
     def delete_model(self, request: HttpRequest, obj: Queue) -> None:
-        """Remove the row, unless the queue was paused meanwhile."""
+        """Delete the row, unless the queue has been paused in the meantime."""
         rows = Queue.objects.using(obj._state.db)
         rows.filter(pk=obj.pk, paused_at__isnull=True).delete()
 
     def get_model_perms(self, request: HttpRequest) -> dict[str, bool]:
-        """Keep the link "Add" off the start page and the sidebar: it would pause a queue."""
+        """Hide the "Add" link in the admin index and sidebar, since that view pauses a queue."""
         return {**super().get_model_perms(request), "add": False}
 
-    # --- To look
+    # --- Display
 
-    def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[QueueList]:
-        return QueueList
+    def get_changelist(
+        self, request: HttpRequest, **kwargs: Any
+    ) -> type[QueueChangeList]:
+        return QueueChangeList
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> Any:
         """Show the list, with "Pause a queue" in place of "Add queue"."""
-        own = {
+        context = {
             "has_add_permission": False,
             "may_pause": self.has_pause_permission(request),
         }
-        return super().changelist_view(request, {**own, **(extra_context or {})})
+        return super().changelist_view(request, {**context, **(extra_context or {})})
 
     def get_object(
         self, request: HttpRequest, object_id: str, from_field: str | None = None
     ) -> Queue | None:
-        queues = known_queues(self.get_queryset(request))
+        queues = get_known_queues(self.get_queryset(request))
         return next((queue for queue in queues if queue.name == object_id), None)
 
     @admin.display(description=_("state"))
     def state(self, queue: Queue) -> Any:
-        """Whether it is paused."""
+        """Show whether the queue is paused or open."""
         return _("paused") if queue.is_paused else _("open")
 
     @admin.display(description=_("since"))
     def since(self, queue: Any) -> str:
-        """How long it has been in that state, by the database's clock."""
-        began = queue.paused_at or queue.resumed_at
-        return display.EMPTY if began is None else display.age(began, queue.read_at)
+        """Show how long ago the queue was last paused or resumed, by the database's clock."""
+        changed_at = queue.paused_at or queue.resumed_at
+        return (
+            display.EMPTY
+            if changed_at is None
+            else display.render_age(changed_at, queue.read_at)
+        )
 
-    # --- To pause and resume
+    # --- Actions
 
     @admin.action(description=_("Pause the selected queues"), permissions=["pause"])
     def pause(
         self, request: HttpRequest, queryset: QuerySet[Queue]
     ) -> HttpResponse | None:
-        """Ask for the reason, then pause each that is not paused."""
-        queues = self._selected(request)
+        """Ask for a reason, then pause the selected queues."""
+        queues = self._get_selected_queues(request)
         if "reason" not in request.POST:
             names = [queue.name for queue in queues]
-            # In one field, since Django limits their number. No name has a comma.
+            # Join the names into one field to stay within
+            # DATA_UPLOAD_MAX_NUMBER_FIELDS. Queue names can't contain commas.
             fields = [("action", "pause"), (ACTION_CHECKBOX_NAME, ",".join(names))]
-            return ask_for_reason(self, request, names, fields)
+            return render_pause_reason_page(self, request, names, fields)
         by, reason = request.user.get_username(), request.POST["reason"]
         self.change_each(
             request,
@@ -233,11 +251,11 @@ class QueueAdmin(ReadOnlyAdmin):
 
     @admin.action(description=_("Resume the selected queues"), permissions=["pause"])
     def resume(self, request: HttpRequest, queryset: QuerySet[Queue]) -> None:
-        """Resume each that is paused."""
+        """Resume the selected queues that are paused."""
         by = request.user.get_username()
         self.change_each(
             request,
-            self._selected(request),
+            self._get_selected_queues(request),
             lambda queue: Queue.objects.resume(queue.name, by=by),
             "Resumed.",
             ngettext_lazy(
@@ -245,9 +263,9 @@ class QueueAdmin(ReadOnlyAdmin):
             ),
         )
 
-    def _selected(self, request: HttpRequest) -> list[Queue]:
-        """Return the queues of an action. Django's own queryset lacks those without a row."""
-        queues = known_queues(
+    def _get_selected_queues(self, request: HttpRequest) -> list[Queue]:
+        """Return the queues selected for an action. Django's queryset omits those without a row."""
+        queues = get_known_queues(
             self.get_queryset(request), request.GET.get(SEARCH_VAR, "")
         )
         if request.POST.get("select_across") == "1":
@@ -255,16 +273,16 @@ class QueueAdmin(ReadOnlyAdmin):
         names = set(",".join(request.POST.getlist(ACTION_CHECKBOX_NAME)).split(","))
         return [queue for queue in queues if queue.name in names]
 
-    # --- The page "Pause a queue", which takes the place of Django's "Add"
+    # --- The "Pause a queue" page, which replaces Django's "add" view
 
     def render_change_form(
         self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any
     ) -> HttpResponse:
         if context["original"] is None:
-            queues = known_queues(self.get_queryset(request))
+            queues = get_known_queues(self.get_queryset(request))
             context |= {
                 "title": _("Pause a queue"),
-                "has_list_of_crumbs": HAS_LIST_OF_CRUMBS,
+                "breadcrumbs_use_list_markup": BREADCRUMBS_USE_LIST_MARKUP,
                 "form": context["adminform"].form,
                 "suggested": [queue.name for queue in queues if not queue.is_paused],
             }
@@ -272,7 +290,7 @@ class QueueAdmin(ReadOnlyAdmin):
 
     def get_fieldsets(self, request: HttpRequest, obj: Queue | None = None) -> Any:
         if obj is None:
-            return (group(None, "name", "reason"),)
+            return (fieldset(None, "name", "reason"),)
         return self.fieldsets
 
     def get_readonly_fields(
@@ -283,7 +301,7 @@ class QueueAdmin(ReadOnlyAdmin):
     def save_model(
         self, request: HttpRequest, obj: Queue, form: Any, change: bool
     ) -> None:
-        """Pause it, unless it is paused already, and say if its name may be misspelt."""
+        """Pause the queue instead of saving it, and warn if its name may be misspelt."""
         by = request.user.get_username()
         if Queue.objects.pause(obj.name, by=by, reason=obj.reason):
             self.log_change(request, obj, "Paused.")
@@ -299,17 +317,17 @@ class QueueAdmin(ReadOnlyAdmin):
             self.message_user(request, text % {"name": obj.name}, messages.WARNING)
 
     def log_addition(self, request: HttpRequest, obj: Queue, message: Any) -> Any:
-        """Nothing: see save_model()."""
+        """Do nothing, since save_model() has already logged the pause."""
 
     def response_add(
         self, request: HttpRequest, obj: Queue, post_url_continue: str | None = None
     ) -> HttpResponse:
-        """Go back to the list; what there is to say is said."""
+        """Redirect to the list without Django's "added" message; save_model() shows its own."""
         return self.response_post_save_add(request, obj)
 
 
 def _may_be_misspelt(name: str) -> bool:
-    # A web process need not have imported all tasks, and may not be able to.
+    # A web process may not have imported all task modules yet, and importing them may fail.
     with contextlib.suppress(Exception):
         registry.autodiscover()
         jobs = Job.objects.using(router.db_for_write(Queue))

@@ -1,4 +1,4 @@
-"""Check and store a schedule that is made or changed in the admin."""
+"""The admin form that validates and saves a new or edited schedule."""
 
 import contextlib
 import json
@@ -15,21 +15,21 @@ from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue.admin.change_form import JSONField
-from django_leasequeue.admin.display import without_directions
+from django_leasequeue.admin.display import escape_bidi_controls
 from django_leasequeue.db import database_now
 from django_leasequeue.exceptions import UndiscoverableTask, UnknownTask
 from django_leasequeue.models import Schedule
 from django_leasequeue.parsing import check_day_and_month, check_local_time
 from django_leasequeue.schedules import editing, firing
 from django_leasequeue.schedules.cron import CRON
-from django_leasequeue.schedules.declarations import digest_of
+from django_leasequeue.schedules.declarations import get_definition_digest
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.errors import message_of
-from django_leasequeue.tasks.recurrence import LONGEST_SCHEDULE, Recurrence
-from django_leasequeue.time_formats import local_time
+from django_leasequeue.tasks.errors import safe_str
+from django_leasequeue.tasks.recurrence import MAX_SCHEDULE_NAME_LENGTH, Recurrence
+from django_leasequeue.time_formats import format_local_time
 
-# The columns that the user decides, in the form's order.
-FIELDS = (
+# The editable fields of a schedule, in the order of the form.
+EDITABLE_FIELDS = (
     "name",
     "task",
     "kind",
@@ -46,15 +46,17 @@ FIELDS = (
     "limit",
     "enabled",
 )
-# Those of them that a Recurrence takes by the same names.
-_SHARED = ("name", "args", "kwargs", "missed", "cap", "overlap", "limit")
+# The fields that are passed to Recurrence under the same name.
+_RECURRENCE_FIELDS = ("name", "args", "kwargs", "missed", "cap", "overlap", "limit")
 
 
 class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
-    """A schedule, checked like one that the code declares."""
+    """A form that validates a schedule by the same rules as one declared in code."""
 
-    # As it is typed: names compare exactly.
-    name = forms.CharField(label=_("Name"), max_length=LONGEST_SCHEDULE, strip=False)
+    # Don't strip whitespace, since schedule names are compared exactly.
+    name = forms.CharField(
+        label=_("Name"), max_length=MAX_SCHEDULE_NAME_LENGTH, strip=False
+    )
     args = JSONField(label=_("Arguments"), required=False, initial=list)
     kwargs = JSONField(label=_("Keyword arguments"), required=False, initial=dict)
     options = JSONField(
@@ -67,8 +69,8 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
         ),
     )
 
-    # A digest of each value as the page showed it, by which the user's edits are told from
-    # changes that others have made since.
+    # A digest of each value as it was displayed. It distinguishes this user's edits
+    # from changes that others have made since the page was loaded.
     shown = forms.JSONField(label="", required=False, widget=forms.HiddenInput)
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -80,22 +82,24 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
                 self.fields["tz"].initial = settings.TIME_ZONE
         else:
             self.initial["shown"] = {
-                name: _digest(getattr(self.instance, name)) for name in FIELDS
+                name: _digest(getattr(self.instance, name)) for name in EDITABLE_FIELDS
             }
-        # Beside the cron line's own zone, a user could take these times to be in that one.
+        # Name the time zone, or users may assume that these times are in the cron
+        # expression's zone.
         note = _("Time zone: %(zone)s") % {"zone": timezone.get_current_timezone_name()}
         for name in filter(self.fields.__contains__, ("starts_at", "ends_at")):
             field = self.fields[name]
             field.help_text = f"{field.help_text} {note}"
             at = self.initial.get(name)
-            # Without USE_TZ Django shows a time as it stands, and reads it as local.
+            # With USE_TZ=False, Django displays a datetime unconverted but parses it as
+            # local time.
             if isinstance(at, datetime) and not settings.USE_TZ:
                 zone = timezone.get_default_timezone()
                 self.initial[name] = timezone.make_naive(at, zone)
 
     class Meta:
         model = Schedule
-        fields = FIELDS
+        fields = EDITABLE_FIELDS
         help_texts = {
             "expression": _(
                 "For a cron line: minute, hour, day of month, month and day of week, as in 30 2 * "
@@ -111,7 +115,10 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
         }
 
     def clean(self) -> dict[str, Any]:
-        """Refuse what could make no job, with the messages of `cron`, `every` and dispatch."""
+        """Reject a schedule that could not dispatch a job.
+
+        The error messages are those of cron(), every() and dispatch().
+        """
         data = super().clean() or self.cleaned_data
         for name, empty in (("args", []), ("kwargs", {}), ("options", {})):
             if name in data and data[name] is None:
@@ -128,30 +135,34 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
                 text = _("%(value)s does not exist in UTC.")
                 self.add_error(name, text % {"value": data[name]})
         if not self.errors and self.instance.pk is not None:
-            self._merge(data)
+            self._merge_concurrent_changes(data)
         if not self.errors:
             try:
-                self._check(data)
+                self._validate_schedule(data)
             except (TypeError, ValueError) as error:
-                raise ValidationError(message_of(error)) from error
+                raise ValidationError(safe_str(error)) from error
             except (UnknownTask, UndiscoverableTask) as error:
-                self.add_error("task", message_of(error))
+                self.add_error("task", safe_str(error))
         return data
 
     def _check_unambiguous(self, name: str, value: datetime) -> None:
-        """Raise ValueError for a time that Django has read in one of two possible ways."""
-        # In a locale whose own format has slashes, the calendar widget writes such dates.
+        """Raise ValueError if the entered date or time could be read in two ways."""
+        # Skip this in locales whose date format has slashes, as the calendar widget writes those.
         if "/" not in formats.get_format("DATE_INPUT_FORMATS")[0]:
             check_day_and_month(self.data.get(f"{self.add_prefix(name)}_0", ""))
-        if timezone.is_naive(value):  # with USE_TZ, Django checks this itself
+        if timezone.is_naive(value):  # With USE_TZ, Django checks this itself.
             check_local_time(value)
 
-    def _merge(self, data: dict[str, Any]) -> None:
-        """Take the stored value of each field that the user left alone; tell of conflicts."""
-        stored, sent = self.initial["shown"], data.get("shown")
-        shown = stored | (sent if isinstance(sent, dict) else {})
+    def _merge_concurrent_changes(self, data: dict[str, Any]) -> None:
+        """Merge the user's edits with changes that others have saved since the page was loaded.
+
+        Fields that the user didn't edit take the stored value. A field that both sides
+        changed gets an error, and submitting the form again overwrites it.
+        """
+        stored, submitted = self.initial["shown"], data.get("shown")
+        shown = stored | (submitted if isinstance(submitted, dict) else {})
         self.changed_data = []
-        for name in filter(self.fields.__contains__, FIELDS):
+        for name in filter(self.fields.__contains__, EDITABLE_FIELDS):
             value = getattr(self.instance, name)
             if _digest(data[name]) in (shown[name], stored[name]):
                 data[name] = value
@@ -162,16 +173,17 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
                     "This was changed to %(value)s after you opened the page. Save again to "
                     "replace that with your value."
                 )
-                self.add_error(name, text % {"value": _as_text(value)})
+                self.add_error(name, text % {"value": _format_value(value)})
                 shown[name] = stored[name]
-        resent: Any = copy(self.data)
-        resent[self.add_prefix("shown")] = json.dumps(shown)
-        self.data = resent
+        updated_data: Any = copy(self.data)
+        updated_data[self.add_prefix("shown")] = json.dumps(shown)
+        self.data = updated_data
 
-    def _check(self, data: dict[str, Any]) -> None:
+    def _validate_schedule(self, data: dict[str, Any]) -> None:
+        """Raise an exception if the schedule's timing, task, arguments or options are invalid."""
         if not isinstance(data["options"], dict):
             raise TypeError(_("Options must be a JSON object, as in {}."))
-        values = {name: data[name] for name in FIELDS if name in data}
+        values = {name: data[name] for name in EDITABLE_FIELDS if name in data}
         schedule: Any = Schedule(**values)
         Recurrence(
             kind=schedule.kind,
@@ -179,30 +191,31 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
             tz=schedule.tz if schedule.kind == CRON else None,
             starts=schedule.starts_at,
             ends=schedule.ends_at,
-            **{name: getattr(schedule, name) for name in _SHARED},
+            **{name: getattr(schedule, name) for name in _RECURRENCE_FIELDS},
         )
-        # A web process need not have imported all tasks.
+        # resolve() imports the task if this web process has not imported it yet.
         data["task"] = schedule.task = registry.resolve(schedule.task).name
-        firing.check(schedule)
+        firing.validate_schedule(schedule)
 
     def validate_unique(self) -> None:
-        """See ModelForm. Asked where schedules are written: a replica may be late."""
+        """Check that the name is unique on the primary database, since a replica may lag."""
         rows = Schedule.objects.using(router.db_for_write(Schedule))
         named = rows.filter(name=self.instance.name).exclude(pk=self.instance.pk)
         if "name" in self.cleaned_data and named.exists():
             error = self.instance.unique_error_message(Schedule, ("name",))
             self.add_error("name", error)
 
-    def store(self, schedule: Any) -> None:
-        """Store what the user has edited: workers and other users may write the rest meanwhile."""
+    def save_schedule(self, schedule: Any) -> None:
+        """Save only the edited fields, since workers and other users may be updating the others."""
         rows = Schedule.objects.using(router.db_for_write(Schedule))
-        values = {name: getattr(schedule, name) for name in FIELDS}
+        values = {name: getattr(schedule, name) for name in EDITABLE_FIELDS}
         if schedule.pk is None:
             new = editing.new_schedule(rows, values, database_now(rows.db))
             new.save(using=rows.db)
             schedule.pk = new.pk
         else:
-            # By the instance's values, which a project's save_model() may have set as well.
+            # Compare the instance, not the form data, since a subclass's save_model()
+            # may set values.
             stored = self.initial["shown"]
             edited = {
                 name: value
@@ -214,8 +227,9 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
 
 
 def _suggest_tasks(field: forms.Field) -> None:
-    """Let the browser suggest the names of tasks. The widget stays, since themes have their own."""
-    with contextlib.suppress(Exception):  # the system checks report a broken module
+    """Add a <datalist> of task names to a field, keeping its widget so that themes still work."""
+    # The system checks report broken task modules.
+    with contextlib.suppress(Exception):
         registry.autodiscover()
     options = format_html_join("", '<option value="{}">', zip(registry.names()))
     field.widget.attrs["list"] = "leasequeue-tasks"
@@ -226,11 +240,11 @@ def _suggest_tasks(field: forms.Field) -> None:
 
 def _digest(value: Any) -> str:
     if isinstance(value, datetime):
-        value = value.replace(microsecond=0)  # as the form shows it
-    return digest_of({"value": value})
+        value = value.replace(microsecond=0)  # The form doesn't show microseconds.
+    return get_definition_digest({"value": value})
 
 
-def _as_text(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if isinstance(value, datetime):
-        return local_time(value)
-    return without_directions(json.dumps(value, ensure_ascii=False))
+        return format_local_time(value)
+    return escape_bidi_controls(json.dumps(value, ensure_ascii=False))

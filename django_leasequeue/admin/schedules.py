@@ -1,6 +1,7 @@
-"""Show schedules in the admin, with their next ticks and last jobs; make and change them there.
+"""The admin for schedules, which shows their next ticks (run times) and recent jobs.
 
-Schedules that the code declares can only be paused, resumed and run there.
+Schedules can also be created and edited here. Those declared in code can only be
+paused, resumed and run.
 """
 
 from collections.abc import Sequence
@@ -22,9 +23,9 @@ from django.utils.translation import gettext_lazy, ngettext_lazy
 
 from django_leasequeue import time_formats
 from django_leasequeue.admin import display, hidden_data
-from django_leasequeue.admin.base import ReadOnlyAdmin, may, of_admin
-from django_leasequeue.admin.display import group
-from django_leasequeue.admin.schedule_form import FIELDS, ScheduleForm
+from django_leasequeue.admin.base import ReadOnlyAdmin, get_admin_origin, user_has_perm
+from django_leasequeue.admin.display import fieldset
+from django_leasequeue.admin.schedule_form import EDITABLE_FIELDS, ScheduleForm
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.models.schedule import ScheduleQuerySet
 from django_leasequeue.origins import dispatched_by
@@ -33,30 +34,33 @@ from django_leasequeue.schedules.declarations import is_declared
 from django_leasequeue.schedules.editing import CODE
 from django_leasequeue.schedules.listing import preview
 from django_leasequeue.schedules.warnings import schedule_warnings
-from django_leasequeue.tasks.errors import message_of
+from django_leasequeue.tasks.errors import safe_str
 
-# Firings and jobs that are shown.
-FIRINGS, JOBS = 20, 10
-_FORM = "D Y-m-d H:i:s T"
-
-
-_times = partial(display.columns, Schedule, time_formats.local_time)
+# How many upcoming ticks and recent jobs a schedule's page shows.
+SHOWN_TICK_COUNT, SHOWN_JOB_COUNT = 20, 10
+_TICK_FORMAT = "D Y-m-d H:i:s T"
 
 
-def _decided(
-    data: Sequence[Any], *window: Any, hidden: Sequence[str] = ()
+_datetime_fields = partial(
+    display.display_fields, Schedule, time_formats.format_local_time
+)
+
+
+def _config_fieldsets(
+    data_fields: Sequence[Any], *period_fields: Any, hidden: Sequence[str] = ()
 ) -> tuple[Any, ...]:
-    """Return the fieldsets of what a person decides.
+    """Return the fieldsets for a schedule's configuration.
 
-    `data`: the arguments and options. `window`: from when on and until when.
+    `data_fields` are the fields for the arguments and options, and `period_fields` are
+    those for the start and end times.
     """
     return (
-        group(None, "name", "task", ("kind", "expression", "tz")),
-        group(gettext_lazy("Jobs"), *data),
-        group(
+        fieldset(None, "name", "task", ("kind", "expression", "tz")),
+        fieldset(gettext_lazy("Jobs"), *data_fields),
+        fieldset(
             gettext_lazy("Rules"),
             ("missed", "cap", "overlap"),
-            window,
+            period_fields,
             ("limit", "enabled"),
             *hidden,
         ),
@@ -64,7 +68,7 @@ def _decided(
 
 
 class ScheduleAdmin(ReadOnlyAdmin):
-    """Schedules: those of the code can be paused and run, the others changed as well."""
+    """The admin for schedules. Those declared in code can be paused and run, but not edited."""
 
     list_display = (
         "name",
@@ -72,11 +76,11 @@ class ScheduleAdmin(ReadOnlyAdmin):
         "expression_text",
         "tz",
         "next_firing",
-        *_times("last_tick"),
+        *_datetime_fields("last_tick"),
         "last",
     )
     listed_fields = (
-        *FIELDS,
+        *EDITABLE_FIELDS,
         "origin",
         "paused_at",
         "created_at",
@@ -90,32 +94,34 @@ class ScheduleAdmin(ReadOnlyAdmin):
     list_display_links = ("name",)
     sortable_by = ("name",)
     search_fields = ("name", "task")
-    hidden = hidden_data.OF_SCHEDULE
+    hidden = hidden_data.HIDDEN_SCHEDULE_FIELDS
     form = ScheduleForm
     actions = ("pause", "resume", "run_now")
 
-    fieldsets = _decided(
-        hidden_data.OF_SCHEDULE, "starts_at", "ends_at", hidden=["shown"]
+    fieldsets = _config_fieldsets(
+        hidden_data.HIDDEN_SCHEDULE_FIELDS, "starts_at", "ends_at", hidden=["shown"]
     )
-    # Of one that the user can't change.
-    fixed = _decided(
-        display.columns(Schedule, display.pretty, *hidden_data.OF_SCHEDULE),
-        *_times("starts_at", "ends_at"),
+    # Read-only fieldsets for a schedule that the user can't change.
+    fixed = _config_fieldsets(
+        display.display_fields(
+            Schedule, display.render_json, *hidden_data.HIDDEN_SCHEDULE_FIELDS
+        ),
+        *_datetime_fields("starts_at", "ends_at"),
     )
     seen: Any = (
-        group(
+        fieldset(
             gettext_lazy("State"),
             ("state", "origin", "fired"),
-            ("next_firing", *_times("last_tick")),
-            (*_times("paused_at"), "paused_by"),
-            (*_times("skipped_tick"), "skipped_why"),
-            ("problem", *_times("problem_at")),
+            ("next_firing", *_datetime_fields("last_tick")),
+            (*_datetime_fields("paused_at"), "paused_by"),
+            (*_datetime_fields("skipped_tick"), "skipped_why"),
+            ("problem", *_datetime_fields("problem_at")),
         ),
-        group(gettext_lazy("Next ticks"), "next_firings"),
-        group(gettext_lazy("Recent jobs"), "last_jobs"),
+        fieldset(gettext_lazy("Next ticks"), "next_firings"),
+        fieldset(gettext_lazy("Recent jobs"), "last_jobs"),
     )
 
-    # --- Who may
+    # --- Permissions
 
     def has_add_permission(self, request: HttpRequest) -> bool:
         return admin.ModelAdmin.has_add_permission(self, request)
@@ -123,29 +129,35 @@ class ScheduleAdmin(ReadOnlyAdmin):
     def has_change_permission(
         self, request: HttpRequest, obj: Schedule | None = None
     ) -> bool:
-        """False for a schedule of the code, which would undo the change."""
-        is_ours = obj is None or obj.origin != CODE
-        return is_ours and admin.ModelAdmin.has_change_permission(self, request, obj)
+        """Forbid editing a schedule declared in code, since the next sync would undo the change."""
+        is_editable = obj is None or obj.origin != CODE
+        return is_editable and admin.ModelAdmin.has_change_permission(
+            self, request, obj
+        )
 
     def has_delete_permission(
         self, request: HttpRequest, obj: Schedule | None = None
     ) -> bool:
-        """False for a schedule that the code still declares: it would come back."""
-        is_ours = obj is None or not is_declared(obj)
-        return is_ours and admin.ModelAdmin.has_delete_permission(self, request, obj)
+        """Forbid deleting a schedule that is still declared in code, since it would be
+        recreated.
+        """
+        is_deletable = obj is None or not is_declared(obj)
+        return is_deletable and admin.ModelAdmin.has_delete_permission(
+            self, request, obj
+        )
 
     def has_pause_permission(self, request: HttpRequest) -> bool:
-        """Whether the user may pause and resume."""
-        return may(request, "leasequeue.pause_schedule")
+        """Return whether the user may pause and resume schedules."""
+        return user_has_perm(request, "leasequeue.pause_schedule")
 
     def has_run_permission(self, request: HttpRequest) -> bool:
-        """Whether the user may run schedules now."""
-        return may(request, "leasequeue.run_schedule")
+        """Return whether the user may run schedules manually."""
+        return user_has_perm(request, "leasequeue.run_schedule")
 
     def has_view_permission(
         self, request: HttpRequest, obj: Schedule | None = None
     ) -> bool:
-        """Whether the user may see schedules; all who may pause or run them may."""
+        """Return whether the user may view schedules. The pause and run permissions imply it."""
         return (
             super().has_view_permission(request, obj)
             or self.has_pause_permission(request)
@@ -155,37 +167,44 @@ class ScheduleAdmin(ReadOnlyAdmin):
     def get_deleted_objects(
         self, objs: Sequence[Schedule] | QuerySet[Schedule], request: HttpRequest
     ) -> tuple[list[str], dict[str, int], set[str], list[str]]:
-        """Say of the code's schedules why they can't be deleted: see has_delete_permission()."""
-        found = super().get_deleted_objects(objs, request)
-        to_delete, counts, lacking, protected = found
+        """Report schedules declared in code as protected, instead of as a missing permission."""
+        result = super().get_deleted_objects(objs, request)
+        to_delete, counts, perms_needed, protected = result
         may_delete = admin.ModelAdmin.has_delete_permission(self, request)
-        declared = [one for one in objs if not self.has_delete_permission(request, one)]
+        declared = [
+            schedule
+            for schedule in objs
+            if not self.has_delete_permission(request, schedule)
+        ]
         if may_delete and declared:
-            lacking = set(lacking) - {self.opts.verbose_name}
+            perms_needed = set(perms_needed) - {self.opts.verbose_name}
             text = gettext_lazy(
                 "“%(name)s” comes from the code and would be created again. Pause it instead"
             )
-            protected = [*protected, *(text % {"name": one.name} for one in declared)]
-        return to_delete, counts, lacking, protected
+            protected = [
+                *protected,
+                *(text % {"name": schedule.name} for schedule in declared),
+            ]
+        return to_delete, counts, perms_needed, protected
 
-    # --- To look
+    # --- Display
 
     def get_object(
         self, request: HttpRequest, object_id: str, from_field: str | None = None
     ) -> Any:
-        """Return the schedule; for users who can't change it, with what they may see."""
+        """Return the schedule. If the user can't change it, hide the data they may not see."""
         schedule = super().get_object(request, object_id, from_field)
         if schedule is not None and not self.has_change_permission(request, schedule):
-            may_see = may(request, "leasequeue.view_job_arguments")
-            hidden_data.draw_schedule(schedule, may_see)
+            can_view_data = user_has_perm(request, "leasequeue.view_job_arguments")
+            hidden_data.hide_schedule_data(schedule, can_view_data)
         return schedule
 
     def get_fieldsets(self, request: HttpRequest, obj: Schedule | None = None) -> Any:
         if obj is None:
             return self.fieldsets
         may_change = self.has_change_permission(request, obj)
-        decided: Any = self.fieldsets if may_change else self.fixed
-        return (*decided, *self.seen)
+        config_fieldsets: Any = self.fieldsets if may_change else self.fixed
+        return (*config_fieldsets, *self.seen)
 
     def get_readonly_fields(
         self, request: HttpRequest, obj: Schedule | None = None
@@ -196,27 +215,31 @@ class ScheduleAdmin(ReadOnlyAdmin):
 
     @admin.display(description=gettext_lazy("when"))
     def expression_text(self, schedule: Schedule) -> str:
-        """The cron line or the interval."""
-        return display.expression(schedule.kind, schedule.expression)
+        """Show the cron expression or the interval."""
+        return display.format_schedule_expression(schedule.kind, schedule.expression)
 
     @admin.display(description=gettext_lazy("state"))
     def state(self, schedule: Schedule) -> Any:
-        """One word, see Schedule.state."""
-        return display.state_of_schedule(schedule.state)
+        """Show the label for Schedule.state."""
+        return display.schedule_state_label(schedule.state)
 
-    # Capitalised, because the column "next tick" has another translation.
+    # Capitalised, because the model field's "next tick" is translated differently.
     @admin.display(description=gettext_lazy("Next tick"))
     def next_firing(self, schedule: "firing.TimedSchedule") -> str:
-        """The next tick, in the viewer's zone; or what keeps it from making jobs."""
+        """Show the next tick in the current time zone, or the error if the schedule is broken."""
         if schedule.state == "broken":
-            # The tick that it fails at is past.
+            # A broken schedule is stuck at a tick in the past, so that tick isn't worth showing.
             return Truncator(schedule.problem).chars(80)
-        coming = firing.next_tick(schedule, schedule.read_at)
-        return display.EMPTY if coming is None else time_formats.local_time(coming)
+        next_tick = firing.next_tick(schedule, schedule.read_at)
+        return (
+            display.EMPTY
+            if next_tick is None
+            else time_formats.format_local_time(next_tick)
+        )
 
     @admin.display(description=gettext_lazy("last job"))
     def last(self, schedule: Schedule) -> str:
-        """A link to it."""
+        """Show a link to the schedule's most recent job."""
         if schedule.last_job is None:
             return display.EMPTY
         site = self.admin_site.name
@@ -225,21 +248,21 @@ class ScheduleAdmin(ReadOnlyAdmin):
 
     @admin.display(description=gettext_lazy("Next ticks"))
     def next_firings(self, schedule: "firing.TimedSchedule") -> str:
-        """A table of the next ticks, in the schedule's zone and in that of the page."""
-        start = max(schedule.read_at, firing.counted_from(schedule))
+        """Render a table of the next ticks, in the schedule's time zone and the current one."""
+        start = max(schedule.read_at, firing.get_handled_until(schedule))
         try:
-            found = list(preview(schedule.ticks, schedule.tz, start, FIRINGS))
+            ticks = list(preview(schedule.ticks, schedule.tz, start, SHOWN_TICK_COUNT))
         except ValueError as error:
             return str(error)
-        if not found:
+        if not ticks:
             return _("There are no upcoming ticks.")
         firings = [
             {
-                "local": date_format(one.local, _FORM),
-                "here": time_formats.local_time(one.at),
-                "clock_changes": one.clock_changes,
+                "local": date_format(tick.local, _TICK_FORMAT),
+                "in_current_zone": time_formats.format_local_time(tick.at),
+                "clock_changes": tick.clock_changes,
             }
-            for one in found
+            for tick in ticks
         ]
         context = {
             "firings": firings,
@@ -251,47 +274,53 @@ class ScheduleAdmin(ReadOnlyAdmin):
 
     @admin.display(description=gettext_lazy("recent jobs"))
     def last_jobs(self, schedule: Schedule) -> str:
-        """A table of the last jobs, each a link."""
+        """Render a table of links to the schedule's recent jobs."""
         site = self.admin_site.name
         jobs = Job.objects.using(schedule._state.db)
-        mine = jobs.filter(schedule=schedule.name, tick__isnull=False).order_by("-tick")
-        found = list(mine.only("pk", "tick", "status")[:JOBS])
+        scheduled_jobs = jobs.filter(
+            schedule=schedule.name, tick__isnull=False
+        ).order_by("-tick")
+        recent_jobs = list(
+            scheduled_jobs.only("pk", "tick", "status")[:SHOWN_JOB_COUNT]
+        )
         if schedule.last_job is not None and schedule.last_job not in {
-            job.pk for job in found
+            job.pk for job in recent_jobs
         }:
-            found[:0] = jobs.filter(pk=schedule.last_job).only("pk", "tick", "status")
+            recent_jobs[:0] = jobs.filter(pk=schedule.last_job).only(
+                "pk", "tick", "status"
+            )
         rows = [
             {
                 "id": str(job.pk),
                 "url": reverse(f"{site}:leasequeue_job_change", args=[job.pk]),
                 "tick": _("manual")
                 if job.tick is None
-                else time_formats.local_time(job.tick),
-                "status": display.badge(job.status),
+                else time_formats.format_local_time(job.tick),
+                "status": display.status_badge(job.status),
             }
-            for job in found
+            for job in recent_jobs
         ]
         context = {
             "jobs": rows,
-            "all": reverse(f"{site}:leasequeue_job_changelist"),
+            "jobs_url": reverse(f"{site}:leasequeue_job_changelist"),
             "name": schedule.name,
         }
         return render_to_string("admin/leasequeue/schedule_jobs.html", context)
 
-    # --- To do
+    # --- Saving and actions
 
     def save_model(
         self, request: HttpRequest, obj: Schedule, form: Any, change: bool
     ) -> None:
-        """Store what was typed, and warn of probable mistakes."""
-        form.store(obj)
+        """Save the schedule, and warn about likely mistakes."""
+        form.save_schedule(obj)
         for warning in obj.warnings():
-            self._say(request, obj, warning, messages.WARNING)
+            self._message_about_schedule(request, obj, warning, messages.WARNING)
 
     def response_add(
         self, request: HttpRequest, obj: Schedule, post_url_continue: str | None = None
     ) -> HttpResponse:
-        """Show the new schedule, with its next ticks."""
+        """Redirect to the new schedule's page, which lists its next ticks."""
         text = gettext_lazy(
             "The schedule “%(name)s” was saved; its next ticks are listed below."
         )
@@ -304,12 +333,12 @@ class ScheduleAdmin(ReadOnlyAdmin):
         description=gettext_lazy("Pause the selected schedules"), permissions=["pause"]
     )
     def pause(self, request: HttpRequest, queryset: QuerySet[Schedule]) -> None:
-        """Pause each that is not paused."""
+        """Pause the selected schedules."""
         by = request.user.get_username()
         self.change_each(
             request,
             queryset,
-            lambda schedule: _rows(schedule).pause(by=by),
+            lambda schedule: _queryset_for(schedule).pause(by=by),
             "Paused.",
             ngettext_lazy(
                 "%(count)d schedule paused.", "%(count)d schedules paused.", "count"
@@ -320,11 +349,11 @@ class ScheduleAdmin(ReadOnlyAdmin):
         description=gettext_lazy("Resume the selected schedules"), permissions=["pause"]
     )
     def resume(self, request: HttpRequest, queryset: QuerySet[Schedule]) -> None:
-        """Resume each that is paused."""
+        """Resume the selected schedules."""
         self.change_each(
             request,
             queryset,
-            lambda schedule: _rows(schedule).resume(),
+            lambda schedule: _queryset_for(schedule).resume(),
             "Resumed.",
             ngettext_lazy(
                 "%(count)d schedule resumed.", "%(count)d schedules resumed.", "count"
@@ -335,32 +364,35 @@ class ScheduleAdmin(ReadOnlyAdmin):
         description=gettext_lazy("Run the selected schedules now"), permissions=["run"]
     )
     def run_now(self, request: HttpRequest, queryset: QuerySet[Schedule]) -> None:
-        """Make a job of each, and say which could not, and why."""
+        """Dispatch a job for each selected schedule, and report the outcome of each."""
         for schedule in queryset:
             try:
-                with dispatched_by(of_admin(request)):
-                    [(job, outcome)] = _rows(schedule).run_now(
+                with dispatched_by(get_admin_origin(request)):
+                    [(job, outcome)] = _queryset_for(schedule).run_now(
                         by=request.user.get_username()
                     )
-            # The others are run whatever is wrong with one.
+            # An error in one schedule must not prevent the others from running.
             except Exception as error:
-                self._say(request, schedule, message_of(error), messages.ERROR)
+                self._message_about_schedule(
+                    request, schedule, safe_str(error), messages.ERROR
+                )
                 continue
             if outcome == "added":
                 text = gettext_lazy("Job %(job)s was dispatched.") % {"job": job.pk}
-                self._say(request, schedule, text, messages.SUCCESS)
+                self._message_about_schedule(request, schedule, text, messages.SUCCESS)
                 self.log_change(request, schedule, f"Run now: job {job.pk}.")
             else:
                 text = gettext_lazy("Job %(job)s has not finished.") % {"job": job.pk}
-                self._say(request, schedule, text, messages.WARNING)
+                self._message_about_schedule(request, schedule, text, messages.WARNING)
 
-    def _say(
+    def _message_about_schedule(
         self, request: HttpRequest, schedule: Schedule, text: str, level: int
     ) -> None:
-        # In quotes, or the page would write a name with a capital.
+        # Quote the name, or the admin would capitalise its first letter.
         self.message_user(request, f"“{schedule.name}”: {text}", level)
 
 
-def _rows(schedule: Schedule) -> ScheduleQuerySet:
+def _queryset_for(schedule: Schedule) -> ScheduleQuerySet:
+    """Return a queryset of only this schedule, on the primary database."""
     alias = router.db_for_write(Schedule)
     return Schedule.objects.using(alias).filter(pk=schedule.pk)

@@ -11,34 +11,34 @@ from django.utils.translation import gettext_lazy as _
 from django_leasequeue import db, time_formats
 from django_leasequeue.admin import display
 from django_leasequeue.admin.base import (
-    Links,
+    AdminUrls,
     ReadOnlyAdmin,
 )
-from django_leasequeue.admin.display import group
+from django_leasequeue.admin.display import fieldset
 from django_leasequeue.admin.job_filters import ExactFilter
-from django_leasequeue.jobs.queues import accepts
+from django_leasequeue.jobs.queues import worker_serves_queue
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.models.worker import worker_state
 from django_leasequeue.states import Status
 
-# Running jobs that a worker's page lists.
-MOST_JOBS = 100
-QUEUES = display.column(Worker, "queues", display.names)
-STATES = {
+# Maximum number of running jobs listed on a worker's page.
+MAX_SHOWN_JOBS = 100
+QUEUES_FIELD = display.display_field(Worker, "queues", display.format_names)
+WORKER_STATE_LABELS = {
     "live": _("live"),
     "stalled": _("stalled"),
     "silent": _("dead or unreachable"),
 }
 
 
-class StateFilter(admin.SimpleListFilter):
-    """Workers that are live, stalled or silent."""
+class WorkerStateFilter(admin.SimpleListFilter):
+    """Filter workers by state: live, stalled or silent."""
 
     title = _("state")
     parameter_name = "state"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
-        return list(STATES.items())
+        return list(WORKER_STATE_LABELS.items())
 
     def queryset(self, request: HttpRequest, queryset: Any) -> Any:
         if self.value() is None:
@@ -48,8 +48,8 @@ class StateFilter(admin.SimpleListFilter):
         return queryset.live() if self.value() == "live" else queryset.silent()
 
 
-class TakesFilter(ExactFilter):
-    """Workers that take a queue, by a link from the dashboard."""
+class AcceptedQueueFilter(ExactFilter):
+    """Filter for the workers that accept jobs from a queue. The dashboard links to it."""
 
     title = _("queue")
     parameter_name = "takes"
@@ -59,15 +59,19 @@ class TakesFilter(ExactFilter):
         if queue is None:
             return queryset
         rows = queryset.values_list("pk", "queues", "exclude")
-        ids = [pk for pk, queues, exclude in rows if accepts(queues, exclude, queue)]
+        ids = [
+            pk
+            for pk, queues, exclude in rows
+            if worker_serves_queue(queues, exclude, queue)
+        ]
         return queryset.filter(pk__in=ids)
 
 
 class WorkerAdmin(ReadOnlyAdmin):
-    """Worker processes that were seen lately, or that ended without saying so."""
+    """The admin for workers that are running, or that exited without deregistering."""
 
-    list_display = ("name", "state", "last_seen", QUEUES, "host", "pid", "age")
-    list_filter = (StateFilter, TakesFilter)
+    list_display = ("name", "state", "last_seen", QUEUES_FIELD, "host", "pid", "age")
+    list_filter = (WorkerStateFilter, AcceptedQueueFilter)
     listed_fields = (
         "name",
         "host",
@@ -80,21 +84,21 @@ class WorkerAdmin(ReadOnlyAdmin):
     sortable_by = ("name",)
 
     fieldsets = (
-        group(None, "name", ("state", "host", "pid")),
-        group(
+        fieldset(None, "name", ("state", "host", "pid")),
+        fieldset(
             _("Times"),
-            display.columns(
+            display.display_fields(
                 Worker,
-                time_formats.local_time,
+                time_formats.format_local_time,
                 "started_at",
                 "last_seen_at",
                 "stalled_at",
             ),
         ),
-        group(
+        fieldset(
             _("Queues and tasks"),
-            *display.columns(
-                Worker, display.pretty, "queues", "exclude", "tasks", "versions"
+            *display.display_fields(
+                Worker, display.render_json, "queues", "exclude", "tasks", "versions"
             ),
         ),
     )
@@ -102,44 +106,48 @@ class WorkerAdmin(ReadOnlyAdmin):
     def render_change_form(
         self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any
     ) -> HttpResponse:
-        """Begin the page with the jobs that the worker runs, if the user may see jobs."""
-        worker, links = context["original"], Links(self.admin_site, request)
-        if url := links.list(Job, status__exact=Status.RUNNING, worker=worker.name):
+        """Add the worker's running jobs to its page, if the user may view jobs."""
+        worker, urls = context["original"], AdminUrls(self.admin_site, request)
+        if url := urls.changelist_url(
+            Job, status__exact=Status.RUNNING, worker=worker.name
+        ):
             rows = Job.objects.using(router.db_for_write(Job))
-            held = rows.filter(
+            running = rows.filter(
                 status=Status.RUNNING,
                 processing_until__isnull=False,
                 worker=worker.name,
             ).order_by("processing_until", "id")
-            held = db.force_index(held, "leasequeue_lease")
-            jobs = list(held.values_list("pk", "task", "queue", "last_attempted_at"))
+            running = db.force_index(running, "leasequeue_lease")
+            jobs = list(running.values_list("pk", "task", "queue", "last_attempted_at"))
             now = worker.read_at
             jobs.sort(key=lambda job: (job[3] or now, job[0]))
             context["jobs_url"] = url
-            context["more_jobs"] = len(jobs[MOST_JOBS:])
+            context["more_jobs"] = len(jobs[MAX_SHOWN_JOBS:])
             context["jobs"] = [
                 (
-                    display.link(links.page(Job, pk), pk),
-                    display.short(task),
+                    display.link(urls.change_url(Job, pk), pk),
+                    display.truncate_name(task),
                     queue,
-                    display.age(since or now, now),
+                    display.render_age(since or now, now),
                 )
-                for pk, task, queue, since in jobs[:MOST_JOBS]
+                for pk, task, queue, since in jobs[:MAX_SHOWN_JOBS]
             ]
         return super().render_change_form(request, context, *args, **kwargs)
 
     @admin.display(description=_("state"))
     def state(self, worker: Any) -> Any:
-        """Whether it is live, stalled, or was not seen for a minute."""
-        unseen = (worker.read_at - worker.last_seen_at).total_seconds()
-        return STATES[worker_state(worker.last_seen_at, worker.stalled_at, unseen)]
+        """Show whether the worker is live, stalled, or has sent no heartbeat for a minute."""
+        seconds_since_seen = (worker.read_at - worker.last_seen_at).total_seconds()
+        return WORKER_STATE_LABELS[
+            worker_state(worker.last_seen_at, worker.stalled_at, seconds_since_seen)
+        ]
 
     @admin.display(description=_("age"))
     def age(self, worker: Any) -> str:
-        """How long ago it was started, by the database's clock."""
-        return display.age(worker.started_at, worker.read_at)
+        """Show how long ago the worker started, by the database's clock."""
+        return display.render_age(worker.started_at, worker.read_at)
 
     @admin.display(description=_("last seen"))
     def last_seen(self, worker: Any) -> str:
-        """How long ago, by the database's clock."""
-        return display.age(worker.last_seen_at, worker.read_at)
+        """Show the time since the worker's last heartbeat, by the database's clock."""
+        return display.render_age(worker.last_seen_at, worker.read_at)

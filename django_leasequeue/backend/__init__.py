@@ -1,8 +1,9 @@
-"""The backend for Django's own task framework, `django.tasks`: see docs/backend.md.
+"""The backend for Django's task framework, `django.tasks`. See docs/backend.md.
 
     TASKS = {"default": {"BACKEND": "django_leasequeue.backend.LeaseQueueBackend"}}
 
-What is enqueued is a job like any other, in the same table, run by the same workers.
+An enqueued task becomes an ordinary job, stored in the same table and run by the same
+workers.
 """
 
 import django

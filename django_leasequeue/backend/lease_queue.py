@@ -1,6 +1,6 @@
-"""Connect `django.tasks` with this queue: enqueue dispatches a job, and a result is read from one.
+"""The django.tasks backend: enqueue() dispatches a job, and get_result() reads one.
 
-DjangoTaskAdapter is what workers call for jobs of Django's tasks: it sends their signals.
+Workers call DjangoTaskAdapter to send the django.tasks signals for these jobs.
 """
 
 import re
@@ -27,10 +27,10 @@ from django_leasequeue.backend.task import (
     BACKEND_OPTIONS,
     DISPATCH_ONLY_OPTIONS,
     LeaseTask,
-    difference,
-    keys_of_using,
-    of_backend,
-    options_of,
+    build_task_options,
+    check_backend,
+    find_conflicting_option,
+    get_overridden_limits,
 )
 from django_leasequeue.exceptions import (
     JobFailed,
@@ -43,22 +43,24 @@ from django_leasequeue.exceptions import (
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, Succeeded
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.options import Answers, TaskOptions
+from django_leasequeue.tasks.options import SignalResponses, TaskOptions
 from django_leasequeue.tasks.serialization import dump
-from django_leasequeue.user_code import here
+from django_leasequeue.user_code import get_definition_site
 from django_leasequeue.worker.error_redaction import add_task_frame
 
 if TYPE_CHECKING:
     from django_leasequeue.managers import JobQuerySet
 
 
-# The id of a result is the job's primary key.
-_ID = re.compile("[1-9][0-9]{0,18}", re.ASCII)
-_LARGEST_ID = 2**63 - 1
+# A result's id is the job's primary key, as a string.
+_RESULT_ID_RE = re.compile("[1-9][0-9]{0,18}", re.ASCII)
+_MAX_JOB_ID = 2**63 - 1
 
 
 class LeaseQueueBackend(BaseTaskBackend):
-    """Stores what is enqueued as jobs. OPTIONS: see docs/backend.md."""
+    """A django.tasks backend that stores enqueued tasks as jobs. See docs/backend.md
+    for OPTIONS.
+    """
 
     task_class = LeaseTask
     supports_defer = True
@@ -69,29 +71,29 @@ class LeaseQueueBackend(BaseTaskBackend):
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
         options: Any = self.options if type(self.options) is dict else {}
-        #: The alias of the jobs' database; None: as routed.
+        #: The alias of the database that stores the jobs. If None, the database routers decide.
         self.database: str | None = options.get("database")
-        #: Options of its tasks that these don't give themselves.
+        #: Default options for this backend's tasks, taken from OPTIONS.
         self.defaults = {
             name: options[name] for name in BACKEND_OPTIONS & options.keys()
         }
         self.params = params
 
     def validate_task(self, task: "Task[..., Any]") -> None:
-        """See BaseTaskBackend. A task that is valid is known to the workers from then on.
+        """Validate the task as BaseTaskBackend does, and register it so that workers can run it.
 
-        Raises InvalidTask also for options that can't be, and for those of runs that differ
-        from what the function has.
+        Also raises InvalidTask for invalid options, and for task-level options that
+        differ from those already registered for the same function.
         """
         super().validate_task(task)
         self.register(task)
 
     def register(self, task: "Task[..., Any]") -> None:
-        """Make the task's function known by its module path, unless it is already."""
-        known = _known(task)
-        if known is not None:
-            of_django = getattr(known.adapter, "task", task)
-            if name := difference(task, of_django):
+        """Register the task's function under its module path, unless it is already registered."""
+        registered = _get_registered_options(task)
+        if registered is not None:
+            registered_task = getattr(registered.adapter, "task", task)
+            if name := find_conflicting_option(task, registered_task):
                 raise InvalidTask(
                     f"{task.module_path} is already a task with a different {name}. A job "
                     "stores only the name of its function, so a function can have only one "
@@ -100,20 +102,23 @@ class LeaseQueueBackend(BaseTaskBackend):
             return
         try:
             adapter = DjangoTaskAdapter(type(self), task)
-            registry.register(options_of(task, self.defaults, adapter, here()))
+            registry.register(
+                build_task_options(task, self.defaults, adapter, get_definition_site())
+            )
         except (TypeError, ValueError) as error:
             raise InvalidTask(str(error)) from error
 
     def enqueue(
         self, task: "Task[..., Any]", args: Iterable[Any], kwargs: dict[str, Any]
     ) -> results.JobResult:
-        """Store a job, in the caller's transaction, and return its result.
+        """Store a job in the caller's transaction and return its result.
 
-        If another job holds the task's dedup id, the result is that job's. Raises InvalidTask, and
-        what `Job.objects.dispatch` raises for arguments and dedup ids.
+        If another job holds the task's dedup id, that job's result is returned. Raises
+        InvalidTask, or the errors that `Job.objects.dispatch` raises for invalid
+        arguments and dedup ids.
         """
         self.validate_task(task)
-        values, kwargs = _plain_arguments(task, list(args), kwargs)
+        values, kwargs = _normalize_arguments(task, list(args), kwargs)
         options: dict[str, Any] = {
             name: getattr(task, name, None) for name in DISPATCH_ONLY_OPTIONS
         }
@@ -123,10 +128,10 @@ class LeaseQueueBackend(BaseTaskBackend):
             attempts = self.defaults.get("max_attempts")
         dedup: Any = getattr(task, "dedup", None)
         if callable(dedup):
-            chosen: Any = dedup(*values, **kwargs)
-            dedup = chosen
+            dedup_result: Any = dedup(*values, **kwargs)
+            dedup = dedup_result
         try:
-            job, outcome = self._jobs().dispatch(
+            job, outcome = self._get_job_queryset().dispatch(
                 task.module_path,
                 values,
                 kwargs,
@@ -136,17 +141,17 @@ class LeaseQueueBackend(BaseTaskBackend):
                 max_attempts=attempts,
                 dedup=dedup,
                 **options,
-                **keys_of_using(task),
+                **get_overridden_limits(task),
             )
         except UndiscoverableTask as error:
             raise InvalidTask(str(error)) from error
         if outcome != "added":
-            return results.of_row(job, self.alias)
-        # With the setting IMMEDIATE it has been run by now.
+            return results.result_from_job(job, self.alias)
+        # With the IMMEDIATE setting, the job has already run at this point.
         result = (
-            results.of_row(job, self.alias)
+            results.result_from_job(job, self.alias)
             if job.claims or job.is_final
-            else results.of_new(job, task, self.alias)
+            else results.result_for_new_job(job, task, self.alias)
         )
         task_enqueued.send(type(self), task_result=result)
         return result
@@ -154,146 +159,154 @@ class LeaseQueueBackend(BaseTaskBackend):
     async def aenqueue(
         self, task: "Task[..., Any]", args: Iterable[Any], kwargs: dict[str, Any]
     ) -> results.JobResult:
-        """See enqueue()."""
+        """Asynchronous version of enqueue()."""
         return await sync_to_async(self.enqueue)(task, args, kwargs)
 
     def get_result(self, result_id: str) -> results.JobResult:
-        """Return the result of the job of this id, whether it was enqueued or dispatched.
+        """Return the result of the job with this id, whether it was enqueued or dispatched.
 
-        Raises TaskResultDoesNotExist for what is no job's id, and for a job whose task is not
-        known in this process.
+        Raises TaskResultDoesNotExist if there is no such job, or if the job's task is
+        unknown to this process.
         """
-        jobs = self._jobs()
-        key = _key(result_id)
+        jobs = self._get_job_queryset()
+        key = _parse_result_id(result_id)
         if key is None:
             raise TaskResultDoesNotExist(result_id)
         try:
-            return results.of_row(jobs.get(pk=key), self.alias)
+            return results.result_from_job(jobs.get(pk=key), self.alias)
         except jobs.model.DoesNotExist:
             raise TaskResultDoesNotExist(result_id) from None
         except UnknownTask as error:
             raise TaskResultDoesNotExist(f"{result_id}: {error}") from error
 
     def check(self, **kwargs: Any) -> list[CheckMessage]:
-        """Return what is wrong with this backend's entry in TASKS."""
-        return list(of_backend(self.alias, self.params))
+        """Run the system checks for this backend's entry in TASKS."""
+        return list(check_backend(self.alias, self.params))
 
-    def _jobs(self) -> "JobQuerySet":
-        """Return the jobs where they are written: a replica may be late."""
-        # A task may be made, and so this module imported, before the models can be.
+    def _get_job_queryset(self) -> "JobQuerySet":
+        """Return a Job queryset on the primary database, since a replica may lag behind."""
+        # Import lazily, since defining a task may import this module before models are loaded.
         from django_leasequeue.models import Job
 
         return Job.objects.using(self.database or router.db_for_write(Job))
 
 
-def _plain_arguments(
+def _normalize_arguments(
     task: "Task[..., Any]", args: list[Any], kwargs: dict[str, Any]
 ) -> tuple[list[Any], dict[str, Any]]:
-    """Return the arguments as they are stored. Errors say which value is wrong, and what to do."""
+    """Normalize the arguments for storage, or raise an error that names the invalid value."""
     try:
-        return plain(args), plain(kwargs)
+        return normalize_value(args), normalize_value(kwargs)
     except (TypeError, ValueError) as error:
-        kind = ValueError if isinstance(error, ValueError) else TypeError
-        names = registry.get(task.module_path).positional
-        for what, values in (("args", args), ("kwargs", kwargs)):
+        error_class = ValueError if isinstance(error, ValueError) else TypeError
+        names = registry.get(task.module_path).positional_names
+        for label, values in (("args", args), ("kwargs", kwargs)):
             try:
                 dump(
-                    plain_where_possible(values),
-                    what=what,
+                    normalize_where_possible(values),
+                    label=label,
                     max_bytes=sys.maxsize,
                     names=names,
                 )
             except (TypeError, ValueError) as problem:
-                raise kind(f"{task.module_path}: {problem}") from None
+                raise error_class(f"{task.module_path}: {problem}") from None
         raise
 
 
-def _known(task: "Task[..., Any]") -> TaskOptions | None:
+def _get_registered_options(task: "Task[..., Any]") -> TaskOptions | None:
     try:
-        known = registry.get(task.module_path)
+        registered = registry.get(task.module_path)
     except UnknownTask:
         return None
-    # Not that of a module before its reload.
-    return known if known.func is task.func else None
+    # Ignore a stale registration from before the module was reloaded.
+    return registered if registered.func is task.func else None
 
 
-def _key(result_id: Any) -> int | None:
-    """Return the primary key that the id of a result stands for, if it can be one."""
-    if not isinstance(result_id, str) or not _ID.fullmatch(result_id):
+def _parse_result_id(result_id: Any) -> int | None:
+    """Convert a result id to a primary key, or return None if it isn't a valid one."""
+    if not isinstance(result_id, str) or not _RESULT_ID_RE.fullmatch(result_id):
         return None
     key = int(result_id)
-    return key if key <= _LARGEST_ID else None
+    return key if key <= _MAX_JOB_ID else None
 
 
 def register_foreign_tasks(module: ModuleType) -> None:
-    """Register the tasks of a module that belong to another backend, for using(backend=...).
+    """Register a module's tasks that belong to other backends, to support using(backend=...).
 
-    Otherwise a worker would not know them, since their jobs come from other processes.
+    Workers wouldn't know these tasks otherwise, since using() is called in other
+    processes.
     """
-    # By type(), since isinstance() would make a lazy object load what it stands for.
-    found = [one for one in vars(module).values() if issubclass(type(one), Task)]
-    unknown = [task for task in found if _known(task) is None]
-    if not unknown:
+    # Use type(), because isinstance() would force lazy objects to be evaluated.
+    tasks = [value for value in vars(module).values() if issubclass(type(value), Task)]
+    unregistered = [task for task in tasks if _get_registered_options(task) is None]
+    if not unregistered:
         return
-    backend = _first_of_ours()
+    backend = _get_first_leasequeue_backend()
     if backend is None:
         return
-    for task in unknown:
+    for task in unregistered:
         backend.register(task)
 
 
-def _first_of_ours() -> LeaseQueueBackend | None:
+def _get_first_leasequeue_backend() -> LeaseQueueBackend | None:
     for alias in task_backends:
         try:
             backend = task_backends[alias]
         except InvalidTaskBackend:
-            continue  # code that uses it gets the error
+            continue  # Code that uses this backend will get the error.
         if isinstance(backend, LeaseQueueBackend):
             return backend
     return None
 
 
-# --- What workers call for jobs of Django's tasks, and values as Django stores them
+# Worker hooks for django.tasks tasks, and normalization of values as Django does it
 
 
 class DjangoTaskAdapter:
-    """See tasks.options.TaskAdapter. `sender`: the class of the backend that has the task."""
+    """The TaskAdapter for django.tasks tasks; see tasks/options.py.
+
+    `sender` is the class of the task's backend, which is used as the sender of signals.
+    """
 
     def __init__(self, sender: type[BaseTaskBackend], task: "Task[..., Any]") -> None:
         self.sender, self.task = sender, task
 
     def value_to_store(self, value: Any) -> Any:
-        """Return a result as Django's own backends store it: tuples become lists, bytes text."""
+        """Normalize a result as Django's own backends do: tuples become lists, bytes become str."""
         try:
-            return plain(value)
+            return normalize_value(value)
         except (TypeError, ValueError, RecursionError) as error:
             raise UnsupportedResult(str(error)) from error
 
-    def result_of(self, job: ClaimedJob, using: str | None) -> results.JobResult:
-        """Return what `context.task_result` is."""
-        return results.of_run(job, None, self.task, using)
+    def get_task_result(self, job: ClaimedJob, using: str | None) -> results.JobResult:
+        """Return the TaskResult for `context.task_result`."""
+        return results.result_from_run(job, None, self.task, using)
 
-    def started(self, job: ClaimedJob, using: str | None) -> Answers:
-        """Send task_started."""
-        result = results.of_run(job, None, self.task, using)
+    def send_started(self, job: ClaimedJob, using: str | None) -> SignalResponses:
+        """Send the task_started signal."""
+        result = results.result_from_run(job, None, self.task, using)
         return task_started.send_robust(self.sender, task_result=result)
 
-    def is_told(self, outcome: Outcome) -> bool:
-        """Whether a job with this outcome has ended."""
+    def is_final_outcome(self, outcome: Outcome) -> bool:
+        """Return whether this outcome finishes the job."""
         return isinstance(outcome, Succeeded | Failed | Cancelled)
 
-    def ended(self, job: ClaimedJob, outcome: Outcome, using: str | None) -> Answers:
-        """Send task_finished, for a job without success while its error is handled.
+    def send_finished(
+        self, job: ClaimedJob, outcome: Outcome, using: str | None
+    ) -> SignalResponses:
+        """Send the task_finished signal.
 
-        So receivers find it in sys.exc_info(), as they do with Django's own backends.
+        For a failed or cancelled job, the signal is sent from an except block, so that
+        receivers find the error in sys.exc_info() as they do with Django's own
+        backends.
         """
-        result = results.of_run(job, outcome, self.task, using)
+        result = results.result_from_run(job, outcome, self.task, using)
         error: NoResult | None = None
         match outcome:
             case Failed(entry, exception=exception):
                 names = ("exception_class", "message", "traceback")
                 error = JobFailed(job.id, *(entry.get(name, "") for name in names))
-                # So that Django's own log of the error shows where the task failed.
+                # Chain the exception so that Django's error log shows where the task failed.
                 error.__cause__ = exception
                 if exception is None:
                     add_task_frame(job.task, error)
@@ -308,51 +321,54 @@ class DjangoTaskAdapter:
             return task_finished.send_robust(self.sender, task_result=result)
 
 
-def plain(value: Any) -> Any:
-    """Return what Django makes JSON of, in the plain classes in which it comes back.
+def normalize_value(value: Any) -> Any:
+    """Apply Django's normalize_json(), and convert subclasses to the plain JSON types.
 
-    Raises TypeError or ValueError for anything else.
+    Raises TypeError or ValueError for an unsupported value.
     """
-    return _plain(normalize_json(value))
+    return _to_base_types(normalize_json(value))
 
 
-_CONVERT: tuple[tuple[type, Any], ...] = (
+_BASE_TYPE_CONVERTERS: tuple[tuple[type, Any], ...] = (
     (str, str.__str__),
     (int, int.__int__),
     (float, float.__float__),
 )
 
 
-def _plain(value: Any) -> Any:
-    kind = type(value)
-    if kind is list:
-        return [_plain(one) for one in value]
-    if kind is dict:
-        return {_plain(key): _plain(one) for key, one in value.items()}
-    # Members of enumerations and the like.
-    if kind is not bool:
-        for base, convert in _CONVERT:
+def _to_base_types(value: Any) -> Any:
+    value_type = type(value)
+    if value_type is list:
+        return [_to_base_types(item) for item in value]
+    if value_type is dict:
+        return {
+            _to_base_types(key): _to_base_types(item) for key, item in value.items()
+        }
+    # Convert subclasses of str, int and float, such as enum members, to their base type.
+    if value_type is not bool:
+        for base, convert in _BASE_TYPE_CONVERTERS:
             if isinstance(value, base):
                 return convert(value)
     return value
 
 
-def plain_where_possible(value: Any) -> Any:
-    """Return a value as plain() does, but leave the parts as they are that plain() refuses."""
+def normalize_where_possible(value: Any) -> Any:
+    """Like normalize_value(), but leave unsupported parts unchanged instead of raising."""
     try:
-        return plain(value)
+        return normalize_value(value)
     except (TypeError, ValueError):
         if isinstance(value, Mapping):
             return {
-                _plain_key(key): plain_where_possible(one) for key, one in value.items()
+                _normalize_key(key): normalize_where_possible(item)
+                for key, item in value.items()
             }
         if isinstance(value, Sequence) and not isinstance(value, bytes):
-            return [plain_where_possible(one) for one in value]
+            return [normalize_where_possible(item) for item in value]
         return value
 
 
-def _plain_key(key: Any) -> Any:
+def _normalize_key(key: Any) -> Any:
     try:
-        return next(iter(plain({key: None})))
+        return next(iter(normalize_value({key: None})))
     except (TypeError, ValueError):
         return key

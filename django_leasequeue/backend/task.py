@@ -1,4 +1,4 @@
-"""Extend django.tasks.Task by the options of this queue, and check a backend's entry in TASKS."""
+"""LeaseTask, which adds this queue's options to django.tasks.Task, and checks for TASKS."""
 
 # ruff: noqa: RUF009  (a dataclass field that is made by a function)
 from collections.abc import Iterator
@@ -15,28 +15,29 @@ from django.tasks.exceptions import InvalidTask
 
 from django_leasequeue.clock import INHERIT, check_time_limit
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.job_spec import OPTIONS, when_expired
+from django_leasequeue.tasks.job_spec import OPTIONS, clean_expires
 from django_leasequeue.tasks.options import TaskAdapter, TaskOptions
-from django_leasequeue.user_code import Place
-from django_leasequeue.validation import check_queue
+from django_leasequeue.user_code import DefinitionSite
+from django_leasequeue.validation import check_queue_name
 
-# Options of a dispatch that a task doesn't have, and that enqueue() passes on unchanged. Django has
-# `run_after` in place of `delay` and `run_at`.
+# Dispatch options that aren't task options; enqueue() passes them through unchanged.
+# `delay` and `run_at` are excluded because Django has `run_after` instead.
 DISPATCH_ONLY_OPTIONS = tuple(
     sorted(OPTIONS - TaskOptions.__dataclass_fields__.keys() - {"delay", "run_at"})
 )
-# Options of the task that using() may replace for a single job.
+# Task options that using() may override for a single job.
 _OVERRIDABLE_OPTIONS = ("max_attempts", "dedup", "concurrency", "rate")
-# Options of a single job, which using() may change.
+# All per-job options, which using() accepts.
 JOB_OPTIONS = (*_OVERRIDABLE_OPTIONS, *DISPATCH_ONLY_OPTIONS)
-# Options of the task that using() may override for a single job. None switches them off.
+# Time limits that using() may override for a single job. Passing None disables the limit.
 TIME_LIMITS = ("timeout", "expires")
 
 
-def _option(default: Any = None) -> Any:
-    """Return a field that is `default` if not given, and left out as tasks are compared.
+def _option_field(default: Any = None) -> Any:
+    """Return a dataclass field for an option, excluded from comparison and repr().
 
-    Tasks that differ in options alone are equal, as those are that are made of rows.
+    Tasks that differ only in options compare equal, so a task rebuilt from a job's row
+    equals the original.
     """
     return field(default=default, compare=False, repr=False)
 
@@ -46,126 +47,132 @@ if TYPE_CHECKING:
 else:
     _TaskWithJobOptions = make_dataclass(
         "_TaskWithJobOptions",
-        [(name, Any, _option()) for name in JOB_OPTIONS],
+        [(name, Any, _option_field()) for name in JOB_OPTIONS],
         bases=(Task,),
         frozen=True,
         kw_only=True,
     )
 
 
-# With slots a cached property would have no place.
+# slots=True can't be used, because cached_property needs an instance __dict__.
 @dataclass(frozen=True, kw_only=True)
 class LeaseTask(_TaskWithJobOptions):  # type: ignore[type-arg]
-    """What `@django.tasks.task` makes for a LeaseQueueBackend.
+    """The task class that `@django.tasks.task` creates for a LeaseQueueBackend.
 
-    From Django 6.1 on, `@task(max_attempts=5, timeout=30)` takes these options as
-    `django_leasequeue.task` does; those of jobs, see JOB_OPTIONS, may be given to using()
-    too. On 6.0 set the others in OPTIONS of the task's backend.
+    On Django 6.1 and later, `@task(max_attempts=5, timeout=30)` accepts the same
+    options as `django_leasequeue.task`. The per-job options in JOB_OPTIONS can also be
+    passed to using(). On Django 6.0, set the other options in the backend's OPTIONS.
     """
 
-    max_recoveries: int | None = _option()
-    backoff: Any = _option()
-    timeout: Any = _option(INHERIT)
-    expires: Any = _option(INHERIT)
-    on_timeout: str | None = _option()
-    atomic: bool | None = _option()
-    retention: Any = _option()
-    aliases: Any = _option()
-    schedule: Any = _option()
-    retry_on: Any = _option()
-    discard_on: Any = _option()
-    on_success: Any = _option()
-    on_failure: Any = _option()
-    on_retry: Any = _option()
-    redact: Any = _option()
-    # What using() was given of TIME_LIMITS, by name.
-    time_limits: dict[str, Any] | None = _option()
+    max_recoveries: int | None = _option_field()
+    backoff: Any = _option_field()
+    timeout: Any = _option_field(INHERIT)
+    expires: Any = _option_field(INHERIT)
+    on_timeout: str | None = _option_field()
+    atomic: bool | None = _option_field()
+    retention: Any = _option_field()
+    aliases: Any = _option_field()
+    schedule: Any = _option_field()
+    retry_on: Any = _option_field()
+    discard_on: Any = _option_field()
+    on_success: Any = _option_field()
+    on_failure: Any = _option_field()
+    on_retry: Any = _option_field()
+    redact: Any = _option_field()
+    # The TIME_LIMITS options that were passed to using(), by name.
+    time_limits: dict[str, Any] | None = _option_field()
 
     def using(self, **options: Any) -> Self:
-        """Return the task with other options: Django's own, JOB_OPTIONS and TIME_LIMITS.
+        """Return a copy of the task with other options: Django's, JOB_OPTIONS or TIME_LIMITS.
 
-        None switches a time limit off, and leaves any other option as it is.
+        Passing None disables a time limit, and leaves any other option unchanged.
         """
-        of_job = {name: options.pop(name, None) for name in JOB_OPTIONS}
-        changes = {name: value for name, value in of_job.items() if value is not None}
-        if given := {
+        job_options = {name: options.pop(name, None) for name in JOB_OPTIONS}
+        changes = {
+            name: value for name, value in job_options.items() if value is not None
+        }
+        if time_limits := {
             name: options.pop(name) for name in TIME_LIMITS if name in options
         }:
-            _check_time_limits(**given)
-            changes["time_limits"] = (self.time_limits or {}) | given
+            _check_time_limits(**time_limits)
+            changes["time_limits"] = (self.time_limits or {}) | time_limits
         changed: Any = super().using(**options)
         return replace(changed, **changes) if changes else changed
 
     @cached_property
     def options(self) -> TaskOptions:
-        """The options by which `Job.objects.dispatch` takes it as a task, too.
+        """The TaskOptions that allow passing this task to `Job.objects.dispatch`.
 
-        Raises TypeError if using() was given what has to be passed to dispatch() itself.
+        Raises TypeError if using() set an option that must be passed to dispatch()
+        directly.
         """
         for name in ("run_after", *DISPATCH_ONLY_OPTIONS):
             if getattr(self, name) is not None:
-                raise _only_for_enqueue(name)
+                raise _enqueue_only_error(name)
         for name in self.time_limits or ():
-            raise _only_for_enqueue(name)
-        known = registry.get(self.module_path)
-        for name in keys_of_using(self):
-            raise _only_for_enqueue(name)
+            raise _enqueue_only_error(name)
+        registered = registry.get(self.module_path)
+        for name in get_overridden_limits(self):
+            raise _enqueue_only_error(name)
         defaults = getattr(self.get_backend(), "defaults", {})
-        return options_of(self, defaults, known.adapter, known.place)
+        return build_task_options(
+            self, defaults, registered.adapter, registered.definition_site
+        )
 
 
 def _check_time_limits(timeout: Any = None, expires: Any = None) -> None:
     try:
         check_time_limit("timeout", timeout)
         if expires is not None:
-            when_expired(expires)
+            clean_expires(expires)
     except (TypeError, ValueError) as error:
         raise InvalidTask(str(error)) from error
 
 
-# All options but those of single jobs: they say how jobs are run. A function has one set of them,
-# since a job's row names the function alone.
+# Task-level options, which control how jobs are run and can't be set per job. A
+# function can have only one value for each, since a job's row stores only the
+# function's name.
 TASK_OPTIONS = tuple(
     option.name
     for option in fields(LeaseTask)[len(fields(Task)) :]
     if option.name not in (*JOB_OPTIONS, "time_limits")
 )
-# Options that OPTIONS of a backend may set for all of its tasks.
+# Options for which a backend's OPTIONS may set a default for all of its tasks.
 BACKEND_OPTIONS = frozenset({"max_attempts", *TASK_OPTIONS} - {"aliases", "schedule"})
-# All keys that OPTIONS of a backend may have.
-KNOWN = BACKEND_OPTIONS | {"database"}
+# All valid keys of a backend's OPTIONS.
+VALID_OPTIONS_KEYS = BACKEND_OPTIONS | {"database"}
 
 
-def _only_for_enqueue(name: str) -> TypeError:
-    instead = "run_at" if name == "run_after" else name
+def _enqueue_only_error(name: str) -> TypeError:
+    dispatch_option = "run_at" if name == "run_after" else name
     return TypeError(
-        f"{name} of using() is for enqueue(). Pass the task itself, and {instead}= as a "
+        f"{name} of using() is for enqueue(). Pass the task itself, and {dispatch_option}= as a "
         "keyword argument."
     )
 
 
-def options_of(
+def build_task_options(
     task: "Task[..., Any]",
     defaults: dict[str, Any],
     adapter: TaskAdapter | None,
-    place: Place,
+    definition_site: DefinitionSite,
 ) -> TaskOptions:
-    """Return the options of a task for the registry; those not given are `defaults`.
+    """Build the TaskOptions for a django.tasks task, using `defaults` for omitted options.
 
-    Raises TypeError or ValueError for an option that can't be.
+    Raises TypeError or ValueError for an invalid option.
     """
     options: dict[str, Any] = {}
     for name in (*_OVERRIDABLE_OPTIONS, *TASK_OPTIONS):
-        left_out = INHERIT if name in TIME_LIMITS else None
-        value = getattr(task, name, left_out)
-        if value is left_out:
-            value = defaults.get(name, left_out)
-        if value is not left_out:
+        unset = INHERIT if name in TIME_LIMITS else None
+        value = getattr(task, name, unset)
+        if value is unset:
+            value = defaults.get(name, unset)
+        if value is not unset:
             options[name] = value
     return TaskOptions(
         name=task.module_path,
         func=task.func,
-        place=place,
+        definition_site=definition_site,
         queue=task.queue_name,
         priority=task.priority,
         takes_context=task.takes_context,
@@ -174,118 +181,128 @@ def options_of(
     )
 
 
-def keys_of_using(task: "Task[..., Any]") -> dict[str, Any]:
-    """Return the concurrency keys and rates that using() has set, as options of a dispatch."""
-    given = {name: getattr(task, name, None) for name in ("concurrency", "rate")}
-    defined = getattr(registry.get(task.module_path).adapter, "task", None)
+def get_overridden_limits(task: "Task[..., Any]") -> dict[str, Any]:
+    """Return the `concurrency` and `rate` options that using() changed, as dispatch options."""
+    limits = {name: getattr(task, name, None) for name in ("concurrency", "rate")}
+    registered_task = getattr(registry.get(task.module_path).adapter, "task", None)
     return {
         name: value
-        for name, value in given.items()
-        if value is not None and value != getattr(defined, name, None)
+        for name, value in limits.items()
+        if value is not None and value != getattr(registered_task, name, None)
     }
 
 
-def difference(task: "Task[..., Any]", known: "Task[..., Any]") -> str | None:
-    """Return the option of runs by which two tasks of one function differ, if one does."""
+def find_conflicting_option(
+    task: "Task[..., Any]", registered_task: "Task[..., Any]"
+) -> str | None:
+    """Return the name of a task-level option on which two tasks differ, or None."""
     names = ["takes_context"]
-    if isinstance(task, LeaseTask) and isinstance(known, LeaseTask):
+    if isinstance(task, LeaseTask) and isinstance(registered_task, LeaseTask):
         names += TASK_OPTIONS
     for name in names:
-        if getattr(task, name) != getattr(known, name):
+        if getattr(task, name) != getattr(registered_task, name):
             return name
     return None
 
 
-def remade(task: "Task[..., Any]", **values: Any) -> "Task[..., Any]":
-    """Return the task with other values, whether its backend allows them now or not."""
-    made: Task[..., Any] = object.__new__(type(task))
-    for one in fields(task):
-        value = values[one.name] if one.name in values else getattr(task, one.name)
-        object.__setattr__(made, one.name, value)
-    return made
+def copy_task(task: "Task[..., Any]", **values: Any) -> "Task[..., Any]":
+    """Return a copy of the task with other field values, bypassing the backend's validation."""
+    copy: Task[..., Any] = object.__new__(type(task))
+    for task_field in fields(task):
+        value = (
+            values[task_field.name]
+            if task_field.name in values
+            else getattr(task, task_field.name)
+        )
+        object.__setattr__(copy, task_field.name, value)
+    return copy
 
 
-def made_of(options: TaskOptions, **values: Any) -> "Task[..., Any]":
-    """Return a task of Django's for one that was made by this package's own decorator."""
-    made = object.__new__(LeaseTask)
+def build_django_task(options: TaskOptions, **values: Any) -> "Task[..., Any]":
+    """Build a django.tasks task that represents a task defined with this package's @task."""
+    task = object.__new__(LeaseTask)
     values |= {"func": options.func, "takes_context": options.takes_context}
-    for one in fields(LeaseTask):
-        object.__setattr__(made, one.name, values.get(one.name, one.default))
-    return made
+    for task_field in fields(LeaseTask):
+        object.__setattr__(
+            task, task_field.name, values.get(task_field.name, task_field.default)
+        )
+    return task
 
 
-# --- System checks of one backend in TASKS. See docs/checks.md
+# System checks for a backend in TASKS; see docs/checks.md
 
 
-def of_backend(alias: str, params: dict[str, Any]) -> Iterator[CheckMessage]:
-    """Yield what is wrong with a backend's entry in TASKS."""
-    where = f"TASKS[{alias!r}]"
+def check_backend(alias: str, params: dict[str, Any]) -> Iterator[CheckMessage]:
+    """Yield system check errors for a backend's entry in TASKS."""
+    setting = f"TASKS[{alias!r}]"
     if not apps.is_installed("django_leasequeue"):
         yield _error(
             "E401",
-            f"{where} stores jobs in the tables of 'django_leasequeue', which is not installed.",
+            f"{setting} stores jobs in the tables of 'django_leasequeue', which is not installed.",
             "Add 'django_leasequeue' to INSTALLED_APPS, and migrate.",
         )
         return
     options = params.get("OPTIONS", {})
-    yield from _of_options(options, f"{where}['OPTIONS']")
-    yield from _of_queues(params.get("QUEUES", []), f"{where}['QUEUES']")
+    yield from _check_options(options, f"{setting}['OPTIONS']")
+    yield from _check_queues(params.get("QUEUES", []), f"{setting}['QUEUES']")
     if type(options) is dict and options.get("database") is not None:
-        yield from _of_database(options["database"], where)
+        yield from _check_database(options["database"], setting)
 
 
-def _of_options(options: Any, where: str) -> Iterator[CheckMessage]:
+def _check_options(options: Any, setting: str) -> Iterator[CheckMessage]:
     if type(options) is not dict:
-        yield _error("E402", f"{where} is not a dict.", "Use a dict.")
+        yield _error("E402", f"{setting} is not a dict.", "Use a dict.")
         return
-    for name in sorted(map(str, options.keys() - KNOWN)):
-        close = get_close_matches(name, KNOWN, n=1)
-        hint = f"Did you mean {close[0]!r}?" if close else None
+    for name in sorted(map(str, options.keys() - VALID_OPTIONS_KEYS)):
+        suggestions = get_close_matches(name, VALID_OPTIONS_KEYS, n=1)
+        hint = f"Did you mean {suggestions[0]!r}?" if suggestions else None
         yield _error(
             "E402",
-            f"{where} has the unknown key {name!r}.",
-            hint or f"Valid choices are {', '.join(sorted(KNOWN))}.",
+            f"{setting} has the unknown key {name!r}.",
+            hint or f"Valid choices are {', '.join(sorted(VALID_OPTIONS_KEYS))}.",
         )
     for name in BACKEND_OPTIONS & options.keys():
         try:
-            TaskOptions(name=where, func=lambda: None, **{name: options[name]})
+            TaskOptions(name=setting, func=lambda: None, **{name: options[name]})
         except (TypeError, ValueError) as error:
-            yield _error("E403", f"{where}[{name!r}] is invalid: {error}", None)
+            yield _error("E403", f"{setting}[{name!r}] is invalid: {error}", None)
 
 
-def _of_queues(queues: Any, where: str) -> Iterator[CheckMessage]:
+def _check_queues(queues: Any, setting: str) -> Iterator[CheckMessage]:
     if isinstance(queues, str):
         yield _error(
             "E404",
-            f"{where} is a string, so each letter would be read as a queue name.",
+            f"{setting} is a string, so each letter would be read as a queue name.",
             f"Write [{queues!r}].",
         )
         return
     for name in queues:
         try:
-            check_queue(name)
+            check_queue_name(name)
         except (TypeError, ValueError) as error:
             yield _error(
                 "E404",
-                f"{where} contains {name!r}, which is not a valid queue name. {error}",
+                f"{setting} contains {name!r}, which is not a valid queue name. {error}",
                 "An empty list allows every queue.",
             )
 
 
-def _of_database(alias: str, where: str) -> Iterator[CheckMessage]:
+def _check_database(alias: str, setting: str) -> Iterator[CheckMessage]:
     from django_leasequeue.models import Job
 
     if alias not in connections.settings:
-        close = get_close_matches(str(alias), connections.settings, n=1)
+        suggestions = get_close_matches(str(alias), connections.settings, n=1)
         yield _error(
             "E405",
-            f"{where}['OPTIONS']['database'] is {alias!r}, which is not in DATABASES.",
-            f"Did you mean {close[0]!r}?" if close else "Use an alias from DATABASES.",
+            f"{setting}['OPTIONS']['database'] is {alias!r}, which is not in DATABASES.",
+            f"Did you mean {suggestions[0]!r}?"
+            if suggestions
+            else "Use an alias from DATABASES.",
         )
     elif not router.allow_migrate_model(alias, Job):
         yield _error(
             "E405",
-            f"{where}['OPTIONS']['database'] is {alias!r}, where DATABASE_ROUTERS does not "
+            f"{setting}['OPTIONS']['database'] is {alias!r}, where DATABASE_ROUTERS does not "
             "allow the job table.",
             "Use the database that has the job table, or change the router.",
         )

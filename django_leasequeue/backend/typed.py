@@ -1,9 +1,9 @@
-"""`task`: Django's own decorator, with the options of this backend for type checkers.
+"""Django's `task` decorator, annotated with this backend's options for type checkers.
 
     from django_leasequeue.backend.typed import task
 
-At run time it is `django.tasks.task`. The stubs of that one know neither these options nor
-what the tasks of a backend add to `using()`.
+At runtime this is `django.tasks.task`. Django's type stubs cover neither these options
+nor the arguments that this backend adds to `using()`.
 """
 
 from typing import TYPE_CHECKING, Any
@@ -25,11 +25,11 @@ if TYPE_CHECKING:
     R = TypeVar("R")
 
     class LeaseTask(Task[P, R]):
-        """A task of a LeaseQueueBackend: see backend.task."""
+        """A type-checking stub for backend.task.LeaseTask."""
 
         @property
         def options(self) -> TaskOptions:
-            """What makes it a task for `Job.objects.dispatch` as well."""
+            """The TaskOptions that allow passing this task to `Job.objects.dispatch`."""
             ...
 
         def using(

@@ -1,6 +1,7 @@
-"""Check that databases are as the queue needs them: settings, version, isolation, charset.
+"""System checks for the databases: settings, version, isolation level and character set.
 
-`check_options` judges by the settings alone; `check_servers` asks the databases.
+check_database_settings() only reads the settings. check_database_servers() queries the
+databases.
 """
 
 import sys
@@ -13,30 +14,30 @@ from django.core.checks import CheckMessage, Tags, register
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, models, router, transaction
 
-from django_leasequeue.checks import new_message
-from django_leasequeue.checks.tables import schema_problems
+from django_leasequeue.checks import make_check_message
+from django_leasequeue.checks.tables import check_tables
 from django_leasequeue.conf import conf
-from django_leasequeue.db.locks import reads_are_fresh
+from django_leasequeue.db.locks import reads_see_latest_commits
 from django_leasequeue.db.notify import driver_can_listen
-from django_leasequeue.db.prepared import is_own_session
+from django_leasequeue.db.prepared import is_direct_connection
 from django_leasequeue.models import Job
 
-SUPPORTED = frozenset({"postgresql", "mysql", "sqlite"})
-# Seconds that Python's sqlite3 waits for the write lock unless told otherwise. Workers hold it for
-# milliseconds; it is for web requests that are slow inside a transaction.
-SHORTEST_TIMEOUT = 5.0
-# What psycopg_pool has unless told otherwise.
-POOL_SIZE = 4
-# The oldest that the test matrix runs, by Django's display_name.
-OLDEST = {
+SUPPORTED_VENDORS = frozenset({"postgresql", "mysql", "sqlite"})
+# The default number of seconds for which Python's sqlite3 waits for the write lock.
+# Workers hold the lock for milliseconds, but slow web requests may hold it much longer.
+MIN_SQLITE_TIMEOUT_SECONDS = 5.0
+# The default size of a psycopg_pool connection pool.
+DEFAULT_POOL_SIZE = 4
+# The oldest versions in the test matrix, keyed by `connection.display_name`.
+MIN_VERSIONS = {
     "PostgreSQL": (15,),
     "MySQL": (8, 4),
     "MariaDB": (10, 11),
     "SQLite": (3, 37),
 }
-# Finds columns of text whose collation is none of the two exact ones: these end so in every
-# character set.
-_INEXACT = """
+# Finds the text columns that don't use an exact (binary, NO PAD) collation. In every
+# character set, the names of those collations end in _nopad_bin or _0900_bin.
+_INEXACT_COLUMNS_SQL = """
 SELECT table_name, column_name FROM information_schema.columns
 WHERE table_schema = DATABASE() AND table_name IN %s AND collation_name <> ''
 AND collation_name NOT LIKE '%%\\_nopad\\_bin' AND collation_name NOT LIKE '%%\\_0900\\_bin'
@@ -44,47 +45,49 @@ AND collation_name NOT LIKE '%%\\_nopad\\_bin' AND collation_name NOT LIKE '%%\\
 
 
 @register("leasequeue")
-def check_options(databases: Any = None, **kwargs: Any) -> list[CheckMessage]:
-    """Return what is wrong in DATABASES with the database in which jobs are stored."""
-    home = router.db_for_write(Job)
-    if databases is not None and home not in databases:
+def check_database_settings(databases: Any = None, **kwargs: Any) -> list[CheckMessage]:
+    """Check the DATABASES entry of the database that stores the jobs."""
+    job_alias = router.db_for_write(Job)
+    if databases is not None and job_alias not in databases:
         return []
     return [
         message
-        for alias in _with_jobs([home])
-        for message in from_options(connections[alias])
+        for alias in _get_job_aliases([job_alias])
+        for message in check_connection_settings(connections[alias])
     ]
 
 
-# Not under the tag of the others: with a tag and no alias, Django hands over them all.
+# This check must not have the "leasequeue" tag: given a tag and no alias, Django passes
+# all databases, so `check --tag leasequeue` would query each of them.
 @register(Tags.database)
-def check_servers(databases: Any = None, **kwargs: Any) -> list[CheckMessage]:
-    """Return what is wrong with the databases themselves; asks those that Django names."""
+def check_database_servers(databases: Any = None, **kwargs: Any) -> list[CheckMessage]:
+    """Query the databases that Django passes in, and check their configuration and tables."""
     return [
         message
-        for alias in _with_jobs(databases or [])
-        for message in _server_problems(alias)
+        for alias in _get_job_aliases(databases or [])
+        for message in _check_database(alias)
     ]
 
 
-def _server_problems(alias: str) -> Iterator[CheckMessage]:
+def _check_database(alias: str) -> Iterator[CheckMessage]:
     connection = connections[alias]
-    if connection.vendor not in SUPPORTED:
-        return  # check_options says so if jobs are stored there
+    if connection.vendor not in SUPPORTED_VENDORS:
+        return  # check_database_settings() reports this if the jobs are stored there.
     if alias != router.db_for_write(Job):
-        yield from from_options(connection)
+        yield from check_connection_settings(connection)
     app = apps.get_app_config(Job._meta.app_label)
     models = [model for model in app.get_models() if not model._meta.proxy]
     tables = [model._meta.db_table for model in models]
-    yield from from_server(connection, tables)
-    yield from from_columns(connection, models)
-    # Django checks before it migrates: then there is no need to say that migrations are missing.
+    yield from check_server_configuration(connection, tables)
+    yield from check_column_collations(connection, models)
+    # Django runs the checks before `migrate`, when a warning about missing migrations
+    # is pointless.
     if sys.argv[1:2] != ["migrate"]:
-        yield from schema_problems(alias, tables)
+        yield from check_tables(alias, tables)
 
 
-def _with_jobs(aliases: Iterable[str]) -> list[str]:
-    """Return the aliases of databases that may have the job table."""
+def _get_job_aliases(aliases: Iterable[str]) -> list[str]:
+    """Return the aliases of the databases that may contain the job table."""
     return [
         alias
         for alias in aliases
@@ -93,9 +96,9 @@ def _with_jobs(aliases: Iterable[str]) -> list[str]:
     ]
 
 
-def isolation_advice(alias: str, level: str) -> CheckMessage:
-    """Return the advice about transactions that don't see the newest committed rows."""
-    return new_message(
+def isolation_warning(alias: str, level: str) -> CheckMessage:
+    """Return the warning for an isolation level that hides recently committed rows."""
+    return make_check_message(
         "W106",
         f"Transactions on database {alias!r} are {level}, so a dispatch inside one may not see "
         "which job holds its dedup id. It then raises DispatchConflict.",
@@ -103,14 +106,14 @@ def isolation_advice(alias: str, level: str) -> CheckMessage:
     )
 
 
-# --- Advice by the settings in DATABASES; nothing is asked of the database
+# --- Checks of the DATABASES setting, which run no queries
 
 
-def from_options(connection: Any) -> Iterator[CheckMessage]:
-    """Yield what the settings of a connection's database should be."""
+def check_connection_settings(connection: Any) -> Iterator[CheckMessage]:
+    """Yield check messages about a connection's settings."""
     alias, options = connection.alias, connection.settings_dict["OPTIONS"]
-    if connection.vendor not in SUPPORTED:
-        yield new_message(
+    if connection.vendor not in SUPPORTED_VENDORS:
+        yield make_check_message(
             "E101",
             f"Database {alias!r} is {connection.display_name}, on which leases and dedup ids "
             "do not work.",
@@ -119,7 +122,7 @@ def from_options(connection: Any) -> Iterator[CheckMessage]:
         )
         return
     if not connection.settings_dict["AUTOCOMMIT"]:
-        yield new_message(
+        yield make_check_message(
             "E118",
             f"Database {alias!r} has AUTOCOMMIT off, so a worker's writes are never committed "
             "and jobs would run again and again.",
@@ -127,37 +130,37 @@ def from_options(connection: Any) -> Iterator[CheckMessage]:
             "transactions.",
         )
     if connection.vendor != "sqlite":
-        level = named_isolation(connection)
+        level = get_configured_isolation_level(connection)
         if level not in (None, "READ COMMITTED"):
-            yield isolation_advice(alias, level)
-        yield from _driver(connection)
-        yield from _pool(alias, options.get("pool"))
-    # A database in memory has no other users, so there is nothing to wait for.
+            yield isolation_warning(alias, level)
+        yield from _check_driver(connection)
+        yield from _check_pool_size(alias, options.get("pool"))
+    # An in-memory database isn't shared with other processes, so its lock settings don't matter.
     elif not connection.is_in_memory_db():
-        yield from _sqlite(alias, options)
+        yield from _check_sqlite_options(alias, options)
 
 
-def named_isolation(connection: Any) -> str | None:
-    """Return the isolation level that OPTIONS names, None if the server is to decide."""
+def get_configured_isolation_level(connection: Any) -> str | None:
+    """Return the isolation level set in OPTIONS, or None if the server's default applies."""
     options = connection.settings_dict["OPTIONS"]
     if connection.vendor == "mysql":
-        # Django's default is not the server's.
+        # On MySQL, Django defaults to READ COMMITTED, which differs from the server's default.
         return (options.get("isolation_level", "read committed") or "").upper() or None
     if "isolation_level" not in options:
         return None
-    # Here, since it needs a driver for PostgreSQL.
+    # This import requires a PostgreSQL driver, so it can't be at module level.
     from django.db.backends.postgresql.psycopg_any import IsolationLevel
 
-    with suppress(ValueError):  # Django says so itself when it connects
+    with suppress(ValueError):  # Django reports an invalid level when it connects.
         level = IsolationLevel(options["isolation_level"]).name.replace("_", " ")
-        # PostgreSQL has no dirty reads.
+        # PostgreSQL treats READ UNCOMMITTED as READ COMMITTED.
         return "READ COMMITTED" if level == "READ UNCOMMITTED" else level
     return None
 
 
-def _driver(connection: Any) -> Iterator[CheckMessage]:
+def _check_driver(connection: Any) -> Iterator[CheckMessage]:
     if connection.vendor == "postgresql" and not driver_can_listen():
-        yield new_message(
+        yield make_check_message(
             "W113",
             f"Database {connection.alias!r} uses psycopg2. Workers can't wait for notifications "
             "with this driver, so they poll for jobs.",
@@ -165,17 +168,17 @@ def _driver(connection: Any) -> Iterator[CheckMessage]:
         )
 
 
-def _pool(alias: str, pool: Any) -> Iterator[CheckMessage]:
-    """Advise on the pool that Django 5.1 and newer keep for PostgreSQL, one for each process."""
+def _check_pool_size(alias: str, pool: Any) -> Iterator[CheckMessage]:
+    """Warn if Django's per-process PostgreSQL pool has fewer connections than THREADS."""
     if not pool:
         return
     options = pool if isinstance(pool, dict) else {}
-    most = options.get("max_size") or options.get("min_size", POOL_SIZE)
-    with suppress(ImproperlyConfigured):  # which the checks of the settings tell
-        if isinstance(most, int) and most < conf.threads:
-            yield new_message(
+    pool_size = options.get("max_size") or options.get("min_size", DEFAULT_POOL_SIZE)
+    with suppress(ImproperlyConfigured):  # check_settings() reports invalid settings.
+        if isinstance(pool_size, int) and pool_size < conf.threads:
+            yield make_check_message(
                 "W117",
-                f"The pool of database {alias!r} has {most} connections, but a worker runs "
+                f"The pool of database {alias!r} has {pool_size} connections, but a worker runs "
                 f"{conf.threads} jobs concurrently (LEASEQUEUE['THREADS']). Some jobs will wait "
                 "for a connection and may fail.",
                 f"Set DATABASES[{alias!r}]['OPTIONS']['pool']['max_size'] to "
@@ -183,70 +186,79 @@ def _pool(alias: str, pool: Any) -> Iterator[CheckMessage]:
             )
 
 
-def _sqlite(alias: str, options: dict[str, Any]) -> Iterator[CheckMessage]:
-    where = f"DATABASES[{alias!r}]['OPTIONS']"
+def _check_sqlite_options(
+    alias: str, options: dict[str, Any]
+) -> Iterator[CheckMessage]:
+    setting_path = f"DATABASES[{alias!r}]['OPTIONS']"
     mode = options.get("transaction_mode") or "DEFERRED"
     if mode.upper() not in ("IMMEDIATE", "EXCLUSIVE"):
-        yield new_message(
+        yield make_check_message(
             "W103",
             f"SQLite database {alias!r} begins its transactions without the write lock. A "
             "transaction that reads first and then writes fails with 'database is locked' if "
             "another connection wrote in between.",
-            f"Set {where}['transaction_mode'] = 'IMMEDIATE'.",
+            f"Set {setting_path}['transaction_mode'] = 'IMMEDIATE'.",
         )
-    timeout = options.get("timeout", SHORTEST_TIMEOUT)
-    if isinstance(timeout, int | float) and timeout < SHORTEST_TIMEOUT:
-        yield new_message(
+    timeout = options.get("timeout", MIN_SQLITE_TIMEOUT_SECONDS)
+    if isinstance(timeout, int | float) and timeout < MIN_SQLITE_TIMEOUT_SECONDS:
+        yield make_check_message(
             "W104",
             f"SQLite database {alias!r} waits only {timeout:g} seconds for the write lock, so "
             "web requests and workers may fail with 'database is locked'.",
-            f"Set {where}['timeout'] to {SHORTEST_TIMEOUT:g} seconds or more, or leave it "
-            "out.",
+            f"Set {setting_path}['timeout'] to {MIN_SQLITE_TIMEOUT_SECONDS:g} seconds "
+            "or more, or leave it out.",
         )
 
 
-# --- Advice by what the server answers
+# --- Checks that query the database server
 
 
-def from_server(connection: Any, tables: list[str]) -> Iterator[CheckMessage]:
-    """Yield what should be different about one of the SUPPORTED databases; asks it.
+def check_server_configuration(
+    connection: Any, tables: list[str]
+) -> Iterator[CheckMessage]:
+    """Query a supported database, and yield check messages about its configuration.
 
-    `tables`: the names of this app's tables, whether they exist yet or not.
+    `tables` lists the names of this app's tables, which may not exist yet.
     """
-    yield from _version(connection)
-    yield from _skip_locked(connection)
+    yield from _check_version(connection)
+    yield from _check_skip_locked(connection)
     if connection.vendor == "sqlite":
-        yield from _journal(connection)
+        yield from _check_journal_mode(connection)
         return
-    yield from _isolation(connection)
+    yield from _check_default_isolation_level(connection)
     if connection.vendor == "postgresql":
-        yield from _pooler(connection)
+        yield from _check_connection_pooler(connection)
     if connection.vendor == "mysql":
-        yield from _charset_of_connection(connection)
-        yield from _charset_of_tables(connection, tables)
-        yield from _engine(connection, tables)
+        yield from _check_connection_charset(connection)
+        yield from _check_table_charsets(connection, tables)
+        yield from _check_storage_engine(connection, tables)
 
 
-def _version(connection: Any) -> Iterator[CheckMessage]:
+def _check_version(connection: Any) -> Iterator[CheckMessage]:
     name = connection.display_name
-    found, oldest = connection.get_database_version(), OLDEST.get(name)
-    if oldest and found < oldest:
-        wanted, has = (".".join(map(str, version)) for version in (oldest, found))
-        yield new_message(
+    server_version, min_version = (
+        connection.get_database_version(),
+        MIN_VERSIONS.get(name),
+    )
+    if min_version and server_version < min_version:
+        required, actual = (
+            ".".join(map(str, version)) for version in (min_version, server_version)
+        )
+        yield make_check_message(
             "W107",
-            f"Database {connection.alias!r} is {name} {has}; nothing older than {wanted} "
+            f"Database {connection.alias!r} is {name} {actual}; nothing older than {required} "
             "is tested.",
-            f"Upgrade to {name} {wanted} or newer.",
+            f"Upgrade to {name} {required} or newer.",
         )
 
 
-def _skip_locked(connection: Any) -> Iterator[CheckMessage]:
+def _check_skip_locked(connection: Any) -> Iterator[CheckMessage]:
     features = connection.features
     if (
         features.has_select_for_update
         and not features.has_select_for_update_skip_locked
     ):
-        yield new_message(
+        yield make_check_message(
             "W108",
             f"The server of database {connection.alias!r} has no SKIP LOCKED, so workers "
             "wait for each other at every claim.",
@@ -254,12 +266,12 @@ def _skip_locked(connection: Any) -> Iterator[CheckMessage]:
         )
 
 
-def _journal(connection: Any) -> Iterator[CheckMessage]:
+def _check_journal_mode(connection: Any) -> Iterator[CheckMessage]:
     if connection.is_in_memory_db():
         return
-    [mode] = _row(connection, "PRAGMA journal_mode")
+    [mode] = _fetch_row(connection, "PRAGMA journal_mode")
     if mode != "wal":
-        yield new_message(
+        yield make_check_message(
             "W105",
             f"SQLite database {connection.alias!r} is in journal mode {mode.upper()}, in which "
             "readers block workers from writing.",
@@ -268,24 +280,24 @@ def _journal(connection: Any) -> Iterator[CheckMessage]:
         )
 
 
-def _isolation(connection: Any) -> Iterator[CheckMessage]:
-    if named_isolation(connection) is not None:
-        return  # from_options() judges that by the settings
-    # Only inside a transaction does every driver say what the server really does.
+def _check_default_isolation_level(connection: Any) -> Iterator[CheckMessage]:
+    if get_configured_isolation_level(connection) is not None:
+        return  # check_connection_settings() handles a level that is set in OPTIONS.
+    # Some drivers only report the effective isolation level inside a transaction.
     with transaction.atomic(using=connection.alias):
-        fresh = reads_are_fresh(connection)
+        fresh = reads_see_latest_commits(connection)
     if not fresh:
-        yield isolation_advice(
+        yield isolation_warning(
             connection.alias, "not READ COMMITTED by the server's default"
         )
 
 
-def _pooler(connection: Any) -> Iterator[CheckMessage]:
+def _check_connection_pooler(connection: Any) -> Iterator[CheckMessage]:
     if connection.settings_dict.get("DISABLE_SERVER_SIDE_CURSORS"):
         return
-    [pid] = _row(connection, "SELECT PG_BACKEND_PID()")
-    if not is_own_session(connection, pid):
-        yield new_message(
+    [pid] = _fetch_row(connection, "SELECT PG_BACKEND_PID()")
+    if not is_direct_connection(connection, pid):
+        yield make_check_message(
             "W120",
             f"Database {connection.alias!r} is behind a connection pooler, but is not "
             "configured for one.",
@@ -295,107 +307,112 @@ def _pooler(connection: Any) -> Iterator[CheckMessage]:
         )
 
 
-def _charset_of_connection(connection: Any) -> Iterator[CheckMessage]:
-    found = _row(
+def _check_connection_charset(connection: Any) -> Iterator[CheckMessage]:
+    charsets = _fetch_row(
         connection, "SELECT @@character_set_client, @@character_set_connection"
     )
-    if set(found) != {"utf8mb4"}:
-        yield new_message(
+    if set(charsets) != {"utf8mb4"}:
+        yield make_check_message(
             "W109",
-            f"The connection to database {connection.alias!r} uses {found[0]}, which can't "
+            f"The connection to database {connection.alias!r} uses {charsets[0]}, which can't "
             "encode all characters. Unsupported characters are rejected or stored as question "
             "marks.",
             f"Set DATABASES[{connection.alias!r}]['OPTIONS']['charset'] = 'utf8mb4'.",
         )
 
 
-def _charset_of_tables(connection: Any, tables: list[str]) -> Iterator[CheckMessage]:
-    # JSON is utf8mb4 by itself, and BINARY where MariaDB keeps it compressed.
-    charsets = _column(
+def _check_table_charsets(connection: Any, tables: list[str]) -> Iterator[CheckMessage]:
+    # Only text columns are checked. JSON columns are always utf8mb4, or BINARY where
+    # MariaDB stores them compressed.
+    charsets = _fetch_column(
         connection,
         "SELECT DISTINCT character_set_name FROM information_schema.columns "
         "WHERE table_schema = DATABASE() AND table_name IN %s AND character_set_name <> ''",
         tables,
-    ) or _row(connection, "SELECT @@character_set_database")
-    lacking = sorted({*charsets} - {"utf8mb4"})
-    if lacking:
-        yield new_message(
+    ) or _fetch_row(connection, "SELECT @@character_set_database")
+    limited_charsets = sorted({*charsets} - {"utf8mb4"})
+    if limited_charsets:
+        yield make_check_message(
             "W110",
             f"Database {connection.alias!r} stores the queue's text columns as "
-            f"{' and '.join(lacking)}, which can't encode all characters.",
+            f"{' and '.join(limited_charsets)}, which can't encode all characters.",
             "Run ALTER DATABASE … CHARACTER SET utf8mb4 before the first migrate. For existing "
             "tables, run ALTER TABLE … MODIFY on each affected column. Avoid CONVERT TO: it "
             "also changes the binary collations of other columns.",
         )
 
 
-def _engine(connection: Any, tables: list[str]) -> Iterator[CheckMessage]:
-    engines = _column(
+def _check_storage_engine(connection: Any, tables: list[str]) -> Iterator[CheckMessage]:
+    engines = _fetch_column(
         connection,
         "SELECT DISTINCT engine FROM information_schema.tables "
         "WHERE table_schema = DATABASE() AND table_name IN %s",
         tables,
     )
-    others = sorted(set(engines) - {"InnoDB"})
-    if others:
-        yield new_message(
+    other_engines = sorted(set(engines) - {"InnoDB"})
+    if other_engines:
+        yield make_check_message(
             "E102",
-            f"Tables of the queue in database {connection.alias!r} are {' and '.join(others)}"
-            ", which has no transactions: jobs of a rolled-back transaction would be run.",
+            f"Tables of the queue in database {connection.alias!r} are "
+            f"{' and '.join(other_engines)}, which has no transactions: "
+            "jobs of a rolled-back transaction would be run.",
             "Run ALTER TABLE … ENGINE=InnoDB on each of these tables.",
         )
 
 
-def _row(connection: Any, statement: str) -> tuple[Any, ...]:
+def _fetch_row(connection: Any, statement: str) -> tuple[Any, ...]:
     with connection.cursor() as cursor:
         cursor.execute(statement)
         return cursor.fetchone()
 
 
-def _column(connection: Any, statement: str, tables: list[str]) -> list[str]:
+def _fetch_column(connection: Any, statement: str, tables: list[str]) -> list[str]:
     with connection.cursor() as cursor:
         cursor.execute(statement, [tables])
         return [row[0] for row in cursor.fetchall()]
 
 
-# --- Advice about columns that are not as this app's migrations make them
+# --- Checks for columns that differ from what the migrations create
 
 
-def from_columns(
+def check_column_collations(
     connection: Any, tables: Iterable[type[models.Model]]
 ) -> Iterator[CheckMessage]:
-    """Yield what is wrong with columns of these models' tables; asks the database."""
+    """On MySQL and MariaDB, warn about columns that have lost their exact collation."""
     if connection.vendor != "mysql":
         return
     by_name = {model._meta.db_table: model for model in tables}
     with connection.cursor() as cursor:
-        cursor.execute(_INEXACT, [list(by_name)])
-        found = set(cursor.fetchall())
+        cursor.execute(_INEXACT_COLUMNS_SQL, [list(by_name)])
+        inexact_columns = set(cursor.fetchall())
     for table, model in by_name.items():
         fields: list[Any] = [
             field
             for field in model._meta.concrete_fields
-            if (table, field.column) in found
+            if (table, field.column) in inexact_columns
             and field.db_parameters(connection).get("collation")
         ]
         if fields:
             names = ", ".join(field.column for field in fields)
-            yield new_message(
+            yield make_check_message(
                 "W119",
                 f"Table {table} in database {connection.alias!r} treats different strings as "
                 f"equal, such as 'Mail' and 'mail', in {names}: dedup ids, queues or tasks get "
                 "mixed up.",
-                _mended(connection, model, fields),
+                _get_repair_sql(connection, model, fields),
             )
 
 
-def _mended(connection: Any, model: type[models.Model], fields: list[Any]) -> str:
-    """Return the statement that makes the columns as a migration would."""
+def _get_repair_sql(
+    connection: Any, model: type[models.Model], fields: list[Any]
+) -> str:
+    """Return the ALTER TABLE statement that restores these columns' types and collations."""
     quote, parts = connection.ops.quote_name, []
     for field in fields:
-        made = field.db_parameters(connection)
+        db_parameters = field.db_parameters(connection)
         null = "NULL" if field.null else "NOT NULL"
         parts.append(
-            f"MODIFY {quote(field.column)} {made['type']} COLLATE {made['collation']} {null}"
+            f"MODIFY {quote(field.column)} {db_parameters['type']} "
+            f"COLLATE {db_parameters['collation']} {null}"
         )
     return f"ALTER TABLE {quote(model._meta.db_table)} {', '.join(parts)};"

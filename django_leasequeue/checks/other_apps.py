@@ -7,7 +7,7 @@ from django.conf import settings
 from django.core.checks import CheckMessage, register
 from django.utils.module_loading import import_string
 
-from django_leasequeue.checks import new_message
+from django_leasequeue.checks import make_check_message
 from django_leasequeue.models import Job
 
 
@@ -20,18 +20,18 @@ def check_cacheops(**kwargs: Any) -> list[CheckMessage]:
     """
     if not apps.is_installed("cacheops"):
         return []
-    profile_of = import_string("cacheops.conf.model_profile")
+    get_profile = import_string("cacheops.conf.model_profile")
     cached = [
         model._meta.label_lower
         for model in apps.get_models()
         if (model._meta.concrete_model or model)._meta.app_label == Job._meta.app_label
-        and (profile_of(model) or {}).get("ops")
+        and (get_profile(model) or {}).get("ops")
     ]
     if not cached:
         return []
     entries = ", ".join(f"{label!r}: None" for label in cached)
     return [
-        new_message(
+        make_check_message(
             "W302",
             f"django-cacheops caches {', '.join(cached)}. The queue's writes don't invalidate "
             "that cache, so workers, wait() and your own queries would read outdated rows.",
@@ -49,7 +49,7 @@ def check_auditlog(**kwargs: Any) -> list[CheckMessage]:
     if not import_string("auditlog.registry.auditlog").contains(Job):
         return []
     return [
-        new_message(
+        make_check_message(
             "W303",
             "django-auditlog tracks jobs. It copies each pruned job into its log, arguments "
             "included, but misses all other changes of a job.",

@@ -1,7 +1,7 @@
-"""Check the tables: missing migrations, broken schedules, pending jobs that this code can't run.
+"""System checks for missing migrations, broken schedules and jobs that can't be run.
 
-A check must not take long, and no index leads to the tasks of pending jobs: so it looks at some
-jobs of each queue.
+Checks must be fast, and pending jobs aren't indexed by task, so only a sample of each
+queue's jobs is inspected.
 """
 
 import contextlib
@@ -13,49 +13,52 @@ from django.db import DatabaseError, connections
 from django.db.models import QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.checks import new_message
-from django_leasequeue.db.bounded_reads import distinct
+from django_leasequeue.checks import make_check_message
+from django_leasequeue.db.bounded_reads import distinct_values
 from django_leasequeue.models import GroupWait, Job, Schedule
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.database import missing_migrations
 
-# Tasks that are named in messages; jobs whose tasks are read, and jobs whose arguments are.
-MOST_TASKS = 20
-MOST_NAMED, MOST_JOBS = 10_000, 1_000
-# Queues that are looked at, and jobs in one statement.
-_QUEUES, _ROWS = 200, 500
+# The maximum number of tasks to report, and the sample sizes for checking the task
+# names and the arguments of pending jobs.
+MAX_REPORTED_TASKS = 20
+TASK_NAME_SAMPLE_SIZE, ARGUMENT_SAMPLE_SIZE = 10_000, 1_000
+# The maximum number of queues to sample, and the number of jobs to read per query.
+_MAX_QUEUES, _BATCH_SIZE = 200, 500
 
 
-def schema_problems(alias: str, tables: list[str]) -> Iterator[CheckMessage]:
-    """Yield what is wrong with this app's tables in a database; asks it."""
-    behind = missing_migrations(alias)
-    if behind:
-        yield new_message(
+def check_tables(alias: str, tables: list[str]) -> Iterator[CheckMessage]:
+    """Query a database, and yield check messages about this app's tables and their rows."""
+    unapplied = missing_migrations(alias)
+    if unapplied:
+        yield make_check_message(
             "W111",
-            f"Database {alias!r} lacks {', '.join(behind)} of this app's migrations, so "
+            f"Database {alias!r} lacks {', '.join(unapplied)} of this app's migrations, so "
             "workers don't start and a dispatch may fail.",
             f"Run 'manage.py migrate --database {alias}'.",
         )
         return
-    yield from _broken_schedules(alias)
-    yield from _stale_jobs(alias)
-    absent = sorted(set(tables) - set(connections[alias].introspection.table_names()))
-    if absent:
-        yield new_message(
+    yield from _check_broken_schedules(alias)
+    yield from _check_pending_jobs(alias)
+    missing_tables = sorted(
+        set(tables) - set(connections[alias].introspection.table_names())
+    )
+    if missing_tables:
+        yield make_check_message(
             "W112",
-            f"Database {alias!r} has no table {' and no '.join(absent)}, though it is marked "
-            "as migrated.",
+            f"Database {alias!r} has no table {' and no '.join(missing_tables)}, "
+            "though it is marked as migrated.",
             "Restore it, or run 'manage.py migrate leasequeue zero --fake' and then "
             "'manage.py migrate'.",
         )
 
 
-def _broken_schedules(alias: str) -> Iterator[CheckMessage]:
-    with contextlib.suppress(DatabaseError):  # no table, which W112 tells
+def _check_broken_schedules(alias: str) -> Iterator[CheckMessage]:
+    with contextlib.suppress(DatabaseError):  # W112 reports a missing table.
         broken = Schedule.objects.using(alias).filter(enabled=True).exclude(problem="")
         for schedule in broken.order_by("name")[:20]:
-            yield new_message(
+            yield make_check_message(
                 "W114",
                 f"The schedule {schedule.name!r} in {alias!r} can't create jobs: "
                 f"{schedule.problem}",
@@ -64,73 +67,81 @@ def _broken_schedules(alias: str) -> Iterator[CheckMessage]:
             )
 
 
-def _stale_jobs(alias: str) -> Iterator[CheckMessage]:
+def _check_pending_jobs(alias: str) -> Iterator[CheckMessage]:
     try:
         registry.autodiscover()
     except Exception:
-        return  # which E201 tells, and what could not be imported is no more known
-    with contextlib.suppress(DatabaseError):  # no table, which W112 tells
-        for unknown in unknown_tasks(alias):
-            yield new_message(
+        # E201 reports the import error. Without the imports, valid tasks would appear
+        # to be unknown.
+        return
+    with contextlib.suppress(DatabaseError):  # W112 reports a missing table.
+        for unknown in find_unknown_tasks(alias):
+            yield make_check_message(
                 "W115",
                 f"Database {alias!r} has {unknown.number} pending job(s) of the unknown task "
-                f"{unknown.task!r}, for example job {unknown.first}. Workers postpone such jobs "
-                "a few times, then fail them.",
+                f"{unknown.task!r}, for example job {unknown.example_id}. "
+                "Workers postpone such jobs a few times, then fail them.",
                 "If the task was renamed, add its old name to @task(aliases=[...]). Otherwise "
                 f"cancel the jobs: 'manage.py jobs cancel --task {unknown.task}'.",
             )
-        for misfit in misfits(alias):
-            yield new_message(
+        for mismatch in find_argument_mismatches(alias):
+            yield make_check_message(
                 "W116",
-                f"Database {alias!r} has {misfit.number} pending job(s) with arguments that the "
-                f"task {misfit.task!r} no longer accepts, for example job {misfit.first}: "
-                f"{misfit.why}",
+                f"Database {alias!r} has {mismatch.number} pending job(s) with arguments that the "
+                f"task {mismatch.task!r} no longer accepts, for example job {mismatch.example_id}: "
+                f"{mismatch.reason}",
                 "These jobs will fail. Give new parameters a default, or cancel the jobs and "
                 "dispatch new ones.",
             )
 
 
-class Stale(NamedTuple):
-    """Pending jobs of one task that this code can't run; `first`: the first found, and why."""
+class UnrunnableJobs(NamedTuple):
+    """A summary of one task's pending jobs that the current code can't run.
+
+    `number` counts the jobs, `example_id` is the id of the first one found, and
+    `reason` is its error.
+    """
 
     task: str
     number: int
-    first: int
-    why: str
+    example_id: int
+    reason: str
 
 
-def unknown_tasks(using: str) -> list[Stale]:
-    """Return the tasks of pending jobs that the registry lacks, by name.
+def find_unknown_tasks(using: str) -> list[UnrunnableJobs]:
+    """Summarize the pending jobs whose task isn't registered, sorted by task name.
 
-    Of up to MOST_NAMED jobs. All modules of tasks have to be imported before.
+    At most TASK_NAME_SAMPLE_SIZE jobs are inspected. All task modules must already be
+    imported.
     """
-    return _by_task(
+    return _summarize_by_task(
         (pk, task, "")
-        for jobs in _pending(using, MOST_NAMED)
+        for jobs in _sample_pending_jobs(using, TASK_NAME_SAMPLE_SIZE)
         for pk, task in jobs.exclude(task__in=registry.all_names()).values_list(
             "pk", "task"
         )
     )
 
 
-def misfits(using: str) -> list[Stale]:
-    """Return the tasks of pending jobs that fail at once, since their arguments don't bind.
+def find_argument_mismatches(using: str) -> list[UnrunnableJobs]:
+    """Summarize the pending jobs whose arguments don't match their task's signature.
 
-    Of up to MOST_JOBS jobs.
+    At most ARGUMENT_SAMPLE_SIZE jobs are inspected.
     """
-    return _by_task(_unbound(using))
+    return _summarize_by_task(_iter_argument_errors(using))
 
 
-def _by_task(jobs: Iterable[tuple[int, str, str]]) -> list[Stale]:
-    found: dict[str, Stale] = {}
-    for pk, task, why in jobs:
-        known = found.get(task) or Stale(task, 0, pk, why)
-        found[task] = known._replace(number=known.number + 1)
-    return [found[task] for task in sorted(found)][:MOST_TASKS]
+def _summarize_by_task(jobs: Iterable[tuple[int, str, str]]) -> list[UnrunnableJobs]:
+    summaries: dict[str, UnrunnableJobs] = {}
+    for pk, task, reason in jobs:
+        summary = summaries.get(task) or UnrunnableJobs(task, 0, pk, reason)
+        summaries[task] = summary._replace(number=summary.number + 1)
+    return [summaries[task] for task in sorted(summaries)][:MAX_REPORTED_TASKS]
 
 
-def _unbound(using: str) -> Iterator[tuple[int, str, str]]:
-    for jobs in _pending(using, MOST_JOBS):
+def _iter_argument_errors(using: str) -> Iterator[tuple[int, str, str]]:
+    """Yield (id, task name, error message) for each sampled job with invalid arguments."""
+    for jobs in _sample_pending_jobs(using, ARGUMENT_SAMPLE_SIZE):
         rows = jobs.filter(task__in=registry.all_names())
         columns: Any = rows.values_list("pk", "task", "args", "kwargs")
         for pk, task, args, kwargs in columns.iterator(chunk_size=100):
@@ -143,19 +154,22 @@ def _unbound(using: str) -> Iterator[tuple[int, str, str]]:
                 yield pk, task, str(error)
 
 
-def _pending(using: str, most: int) -> Iterator[QuerySet[Job]]:
-    """Yield up to `most` pending jobs by id, in parts: of each queue as many as of the others.
+def _sample_pending_jobs(using: str, limit: int) -> Iterator[QuerySet[Job]]:
+    """Yield querysets that together cover up to `limit` pending jobs, ordered by id.
 
-    Those that may be claimed come before those that wait for a slot or a group.
+    The sample takes an equal share from each queue. Unblocked jobs are preferred to
+    those that wait for a concurrency slot or a group.
     """
     jobs = Job.objects.using(using)
-    queues = distinct(Job._meta.db_table, "queue", _QUEUES, using)
-    lanes = [{"suspect": one, "queue": queue} for queue in queues for one in (0, 1)]
-    share = max(most // max(len(lanes), 1), 1)
-    parts = db.first_keys(jobs, "leasequeue_claim", lanes, share)
-    parts += db.first_keys(jobs, "leasequeue_awaits_slot", [{}], most)
+    queues = distinct_values(Job._meta.db_table, "queue", _MAX_QUEUES, using)
+    lanes = [
+        {"suspect": suspect, "queue": queue} for queue in queues for suspect in (0, 1)
+    ]
+    jobs_per_lane = max(limit // max(len(lanes), 1), 1)
+    parts = db.first_pks(jobs, "leasequeue_claim", lanes, jobs_per_lane)
+    parts += db.first_pks(jobs, "leasequeue_awaits_slot", [{}], limit)
     waits = GroupWait.objects.using(using).order_by().values_list("job_id", flat=True)
-    ids = sorted([pk for part in [*parts, waits[:most]] for pk in part][:most])
-    for start in range(0, len(ids), _ROWS):
-        some = ids[start : start + _ROWS]
-        yield db.with_ids(jobs, some, status=Status.PENDING).order_by("pk")
+    ids = sorted([pk for part in [*parts, waits[:limit]] for pk in part][:limit])
+    for start in range(0, len(ids), _BATCH_SIZE):
+        batch = ids[start : start + _BATCH_SIZE]
+        yield db.with_ids(jobs, batch, status=Status.PENDING).order_by("pk")

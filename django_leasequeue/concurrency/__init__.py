@@ -1,8 +1,12 @@
-"""Limits: so many jobs of a key run at a time (Concurrency), or start in a window (Rate).
+"""Limits on how many jobs run concurrently (Concurrency) or start per period (Rate).
 
-This file has the options and their checks; admission.py which of the jobs that a claim has locked
-may start; slots.py who has a slot, and whom a free one wakes; window.py the rule of a rate;
-lines.py where jobs wait that have a rate or several keys.
+This module defines the options and validates them. The other modules enforce them:
+
+- admission.py decides which of the jobs that a claim has locked may start.
+- slots.py tracks the running jobs of each concurrency key, and wakes waiting jobs.
+- window.py implements the sliding window of a rate limit.
+- lines.py keeps the waiting lines for jobs with a rate limit or several concurrency
+  keys.
 """
 
 from __future__ import annotations
@@ -17,20 +21,21 @@ from string import Formatter
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, TypeVar, cast
 
 from django_leasequeue.clock import Duration, seconds
-from django_leasequeue.validation import LARGEST, check_text, check_whole
+from django_leasequeue.validation import MAX_INTEGER, check_integer, check_text
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-LONGEST_KEY = 255
-# Concurrency keys, and rates, of one task, dispatch or queue. A claim locks a row for each.
-MOST_LIMITS = 10
-# Seconds of a rate's window. SQLite's clock counts milliseconds.
-SHORTEST_WINDOW = 0.001
-# Of a limit, as errors tell them.
-_BOUNDS = f"at least 1 and at most {LARGEST:,}"
-# The types of arguments whose text in a key is plain to see.
-_PLAIN = (str, int, float, bool, type(None))
+MAX_KEY_LENGTH = 255
+# Maximum number of concurrency keys, and of rates, per task, dispatch or queue.
+# Claiming a job locks one row for each of them.
+MAX_LIMITS = 10
+# Minimum length of a rate limit's window. SQLite's clock has millisecond precision.
+MIN_WINDOW_SECONDS = 0.001
+# The valid range of a limit, as worded in error messages.
+_LIMIT_RANGE_MESSAGE = f"at least 1 and at most {MAX_INTEGER:,}"
+# Argument types that may be formatted into a key, because their string form is predictable.
+_KEY_ARGUMENT_TYPES = (str, int, float, bool, type(None))
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,20 +57,26 @@ class Concurrency:
     supersedes: bool = False
 
     def __post_init__(self) -> None:
-        check_text("concurrency key", self.key, LONGEST_KEY)
-        check_whole("The limit of a concurrency key", self.limit, bounds=_BOUNDS)
+        check_text("concurrency key", self.key, MAX_KEY_LENGTH)
+        check_integer(
+            "The limit of a concurrency key",
+            self.limit,
+            range_description=_LIMIT_RANGE_MESSAGE,
+        )
         flag: object = self.supersedes
         if not isinstance(flag, bool):
-            kind = type(flag).__name__
-            raise TypeError(f"supersedes must be True or False, not {kind}.")
+            type_name = type(flag).__name__
+            raise TypeError(f"supersedes must be True or False, not {type_name}.")
 
 
 @dataclass(frozen=True, slots=True)
 class Rate:
-    """At most `limit` jobs of one `key` start in any `per` seconds, on all workers together.
+    """Start at most `limit` jobs with the same `key` in any `per` seconds, across all workers.
 
-    `key`: as for Concurrency. Rates share their count if both `key` and `per` are equal.
-    `limit`: a whole number, at least 1. `per`: seconds or a timedelta, at least a millisecond.
+    - `key`: as for Concurrency. Two rates share their count if both `key` and `per` are
+      equal.
+    - `limit`: an integer, at least 1.
+    - `per`: a number of seconds or a timedelta, at least one millisecond.
 
     Raises ValueError or TypeError for invalid values.
     """
@@ -75,84 +86,88 @@ class Rate:
     per: Duration
 
     def __post_init__(self) -> None:
-        check_text("rate key", self.key, LONGEST_KEY)
-        check_whole("The limit of a rate", self.limit, bounds=_BOUNDS)
-        per = seconds(self.per, what="per", minimum=SHORTEST_WINDOW)
+        check_text("rate key", self.key, MAX_KEY_LENGTH)
+        check_integer(
+            "The limit of a rate", self.limit, range_description=_LIMIT_RANGE_MESSAGE
+        )
+        per = seconds(self.per, label="per", minimum=MIN_WINDOW_SECONDS)
         object.__setattr__(self, "per", per)
 
 
-#: What the options `concurrency` and `rate` take.
+#: The types that the `concurrency` and `rate` options accept.
 Concurrencies: TypeAlias = str | Concurrency | Sequence[str | Concurrency]
 Rates: TypeAlias = Rate | Sequence[Rate]
 _Option = TypeVar("_Option", Concurrency, Rate)
 
 
-def from_json(kind: type[_Option], value: Any) -> Any:
-    """Return the value of `concurrency` or `rate` with each dict in it made a `kind`."""
+def from_json(option_class: type[_Option], value: Any) -> Any:
+    """Convert each dict in a JSON `concurrency` or `rate` value to an `option_class` instance."""
     if isinstance(value, list):
-        return [from_json(kind, one) for one in value]
-    return kind(**value) if isinstance(value, dict) else value
+        return [from_json(option_class, item) for item in value]
+    return option_class(**value) if isinstance(value, dict) else value
 
 
-def as_concurrencies(wanted: Concurrencies | None) -> tuple[Concurrency, ...]:
-    """Return the keys of the option `concurrency`; raise TypeError or ValueError if it is wrong."""
-    if isinstance(cast(object, wanted), int):
+def as_concurrencies(value: Concurrencies | None) -> tuple[Concurrency, ...]:
+    """Normalize the `concurrency` option to a tuple. Raise TypeError or ValueError if invalid."""
+    if isinstance(cast(object, value), int):
         raise TypeError(
-            f"concurrency needs a key as well as a limit: Concurrency('key', limit={wanted})."
+            f"concurrency needs a key as well as a limit: Concurrency('key', limit={value})."
         )
-    found = tuple(
-        one if isinstance(one, Concurrency) else Concurrency(one)
-        for one in _listed("concurrency", wanted)
+    options = tuple(
+        option if isinstance(option, Concurrency) else Concurrency(option)
+        for option in _as_tuple("concurrency", value)
     )
-    if any(one.supersedes for one in found[1:]):
+    if any(option.supersedes for option in options[1:]):
         raise ValueError(
             "Only the first of several concurrency keys can have supersedes=True."
         )
-    return found
+    return options
 
 
-def as_rates(wanted: Rates | None) -> tuple[Rate, ...]:
-    """Return the rates of the option `rate`; raise TypeError or ValueError if it is wrong."""
-    found = _listed("rate", wanted)
-    for one in found:
-        if not isinstance(one, Rate):
+def as_rates(value: Rates | None) -> tuple[Rate, ...]:
+    """Normalize the `rate` option to a tuple. Raise TypeError or ValueError if it is invalid."""
+    rates = _as_tuple("rate", value)
+    for rate in rates:
+        if not isinstance(rate, Rate):
             raise TypeError(
                 "rate must be a Rate, such as Rate('api', 100, per=60), or a list of "
-                f"them, not {one!r}."
+                f"them, not {rate!r}."
             )
-    return found
+    return rates
 
 
-def _listed(option: str, wanted: Any) -> tuple[Any, ...]:
-    if not isinstance(wanted, list | tuple):
-        return () if wanted is None else (wanted,)
-    if len(wanted) > MOST_LIMITS:
+def _as_tuple(option: str, value: Any) -> tuple[Any, ...]:
+    if not isinstance(value, list | tuple):
+        return () if value is None else (value,)
+    if len(value) > MAX_LIMITS:
         raise ValueError(
-            f"{option} takes at most {MOST_LIMITS} limits, not {len(wanted)}."
+            f"{option} takes at most {MAX_LIMITS} limits, not {len(value)}."
         )
-    return tuple(wanted)
+    return tuple(value)
 
 
 def queue_key(queue: str) -> str:
-    """Return the key of the limits that the settings give a whole queue."""
+    """Return the key for the concurrency and rate limits that the settings put on a queue."""
     return f"queue:{queue}"
 
 
-def of_queue(queue: str, limit: int) -> Concurrency:
-    """Return the limit of a whole queue, the setting CONCURRENCY in QUEUES, as Concurrency."""
+def queue_concurrency(queue: str, limit: int) -> Concurrency:
+    """Return the Concurrency for a queue's CONCURRENCY entry in the QUEUES setting."""
     return Concurrency(queue_key(queue), limit)
 
 
-def check_format(
-    task: str, wanted: Concurrency | Rate, signature: inspect.Signature
+def validate_key_format(
+    task: str, option: Concurrency | Rate, signature: inspect.Signature
 ) -> None:
-    """Raise ValueError unless the key can be filled in with the task's arguments."""
-    where = _named(wanted, task)
+    """Raise ValueError unless the key is a format string that uses only the task's arguments."""
+    description = _describe_key(option, task)
     try:
-        parts = list(Formatter().parse(wanted.key))
+        parts = list(Formatter().parse(option.key))
     except ValueError as error:
-        raise ValueError(f"{where} is not a valid format string: {error}.") from None
-    known = [
+        raise ValueError(
+            f"{description} is not a valid format string: {error}."
+        ) from None
+    argument_names = [
         parameter.name
         for parameter in signature.parameters.values()
         if parameter.kind
@@ -163,92 +178,100 @@ def check_format(
             continue
         if not name.isidentifier() or spec or conversion:
             raise ValueError(
-                f"{where} may contain only plain argument names, such as {{tenant_id}}: no "
+                f"{description} may contain only plain argument names, such as {{tenant_id}}: no "
                 "attributes, no items, nothing after ':' or '!'."
             )
-        if name not in known:
+        if name not in argument_names:
             raise ValueError(
-                f"{where} names {name!r}, which is not one of the task's arguments "
-                f"({', '.join(known) or 'it has none'})."
+                f"{description} names {name!r}, which is not one of the task's arguments "
+                f"({', '.join(argument_names) or 'it has none'})."
             )
 
 
-def filled_in(
-    wanted: _Option,
+def with_formatted_key(
+    option: _Option,
     task: str,
     signature: inspect.Signature,
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
 ) -> _Option:
-    """Return the limit with its key filled in with these arguments, which fit the signature.
+    """Return a copy of `option` with the task's arguments substituted into its key.
 
-    Raises TypeError for an argument that is neither text, number, bool nor None, ValueError
-    for a key that is empty or too long.
+    The arguments must match `signature`. Raise TypeError if the key uses an argument
+    that is not a string, number, bool or None. Raise ValueError if the resulting key is
+    empty or too long.
     """
-    if "{" not in wanted.key and "}" not in wanted.key:
-        return wanted
+    if "{" not in option.key and "}" not in option.key:
+        return option
     bound = signature.bind(*args, **kwargs)
     bound.apply_defaults()
-    for _, name, _, _ in Formatter().parse(wanted.key):
-        if name is not None and not isinstance(bound.arguments[name], _PLAIN):
-            kind = type(bound.arguments[name]).__name__
+    for _, name, _, _ in Formatter().parse(option.key):
+        if name is not None and not isinstance(
+            bound.arguments[name], _KEY_ARGUMENT_TYPES
+        ):
+            type_name = type(bound.arguments[name]).__name__
             raise TypeError(
-                f"{_named(wanted, task)} needs a string or a number for {name}, not {kind}."
+                f"{_describe_key(option, task)} needs a string or a number for {name}, "
+                f"not {type_name}."
             )
     try:
-        return replace(wanted, key=wanted.key.format(**bound.arguments))
+        return replace(option, key=option.key.format(**bound.arguments))
     except ValueError as error:
         raise ValueError(
-            f"{_named(wanted, task)}, with these arguments: {error}"
+            f"{_describe_key(option, task)}, with these arguments: {error}"
         ) from None
 
 
-def _named(wanted: Concurrency | Rate, task: str) -> str:
-    kind = "rate" if isinstance(wanted, Rate) else "concurrency"
-    return f"The {kind} key {wanted.key!r} of {task!r}"
+def _describe_key(option: Concurrency | Rate, task: str) -> str:
+    """Return a phrase that identifies the option's key and task in an error message."""
+    kind = "rate" if isinstance(option, Rate) else "concurrency"
+    return f"The {kind} key {option.key!r} of {task!r}"
 
 
-# Limits as a job's row has them
+# --- Limits as they are stored in a job's row
 
 
 class Limit(NamedTuple):
-    """One limit of a job: a rate, or with `per` None a concurrency key."""
+    """One limit of a job: a rate limit, or a concurrency limit if `per` is None."""
 
     key: str
     limit: int
     per: float | None = None
 
     @classmethod
-    def of(cls, option: Concurrency | Rate) -> Limit:
-        """Return the limit that an option asks for."""
+    def from_option(cls, option: Concurrency | Rate) -> Limit:
+        """Create a Limit from a Concurrency or a Rate."""
         return cls(option.key, option.limit, getattr(option, "per", None))
 
     @property
     def line(self) -> int:
-        """The id of the line in which jobs wait for it."""
+        """The primary key of the WaitingLine in which jobs wait for this limit."""
         return line_id(self.key, self.per)
 
 
 @lru_cache(maxsize=4096)
 def line_id(key: str, per: float | None = None) -> int:
-    """Return the id of a limit's WaitingLine: 63 bits of a hash, so that no lookup is needed."""
+    """Return the primary key of a limit's WaitingLine. It is a 63-bit hash, which saves a query."""
     name = f"{float(per or 0)!r} {key}".encode()
     return int.from_bytes(blake2b(name, digest_size=8).digest()) >> 1
 
 
 def limit_columns(limits: Iterable[Limit]) -> dict[str, Any]:
-    """Return the columns of a job that has these limits. Of two that share a count, the smaller.
+    """Return the column values that store these limits in a job's row.
 
-    `concurrency_key` and `concurrency_limit` have the first concurrency key. `limits` has all
-    limits, unless these two columns say everything.
+    Of two limits with the same key and period, the smaller one is kept.
+    `concurrency_key` and `concurrency_limit` hold the first concurrency limit. `limits`
+    holds all limits, or None if those two columns are enough.
     """
     smallest: dict[tuple[str, float | None], Limit] = {}
-    for one in sorted(limits, key=lambda one: one.per is not None):
-        smallest[one.key, one.per] = min(one, smallest.get((one.key, one.per), one))
-    first = next((one for one in smallest.values() if one.per is None), None)
+    for limit in sorted(limits, key=lambda limit: limit.per is not None):
+        smallest[limit.key, limit.per] = min(
+            limit, smallest.get((limit.key, limit.per), limit)
+        )
+    first = next((limit for limit in smallest.values() if limit.per is None), None)
     stored = [
-        {name: value for name, value in one._asdict().items() if value is not None}
-        for one in smallest.values()
+        {name: value for name, value in limit._asdict().items() if value is not None}
+        for limit in smallest.values()
     ]
     return {
         "concurrency_key": first and first.key,
@@ -257,19 +280,21 @@ def limit_columns(limits: Iterable[Limit]) -> dict[str, Any]:
     }
 
 
-def read_limits(stored: object) -> list[Limit]:
-    """Return the limits in a job's column `limits`, without entries that were broken by hand."""
-    found = []
+def parse_limits(stored: object) -> list[Limit]:
+    """Parse a job's `limits` column, ignoring invalid entries from manual edits."""
+    limits = []
     for entry in stored if isinstance(stored, list) else ():
         with suppress(TypeError, ValueError):
-            found.append(
-                Limit.of(Rate(**entry) if "per" in entry else Concurrency(**entry))
+            limits.append(
+                Limit.from_option(
+                    Rate(**entry) if "per" in entry else Concurrency(**entry)
+                )
             )
-    return found
+    return limits
 
 
 class HasConcurrencyKeys(Protocol):
-    """A ClaimedJob or a named row, as far as concurrency_keys() reads it."""
+    """The attributes that concurrency_keys() needs, as on a ClaimedJob or a values_list() row."""
 
     @property
     def concurrency_key(self) -> str | None: ...
@@ -278,21 +303,21 @@ class HasConcurrencyKeys(Protocol):
 
 
 class HasLimits(HasConcurrencyKeys, Protocol):
-    """A named row with the columns of limit_columns()."""
+    """An object, such as a values_list() row, that has the columns of limit_columns()."""
 
     @property
     def concurrency_limit(self) -> int | None: ...
 
 
-def limits_of(job: Job | HasLimits) -> list[Limit]:
+def get_limits(job: Job | HasLimits) -> list[Limit]:
     """Return all limits of a job, or of a row with the columns of limit_columns()."""
     if job.limits is None and job.concurrency_key is not None:
         return [Limit(job.concurrency_key, job.concurrency_limit or 1)]
-    return read_limits(job.limits)
+    return parse_limits(job.limits)
 
 
 def concurrency_keys(job: Job | HasConcurrencyKeys) -> list[str]:
-    """Return the keys of which a job has a slot while it runs."""
+    """Return the concurrency keys that a job counts against while it runs."""
     if job.limits is None:
         return [] if job.concurrency_key is None else [job.concurrency_key]
-    return [one.key for one in read_limits(job.limits) if one.per is None]
+    return [limit.key for limit in parse_limits(job.limits) if limit.per is None]

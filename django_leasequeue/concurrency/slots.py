@@ -1,9 +1,12 @@
-"""Slots: which jobs have one now, and waking jobs that wait for one.
+"""Track which jobs hold the slots of a concurrency key, and wake jobs that wait for one.
 
-Each concurrency key has a row that names the holders of its slots: jobs, with the number of the
-claim that got the slot. A slot is free once that claim no longer runs, or its lease is past, so
-a crash can't leak it. A job that finds no free slot is marked as waiting, and claims pass it
-over. To wake it is to remove that mark: it may try again, and the claim decides.
+Each concurrency key has a Slots row that lists its holders, as pairs of a job id and
+the number of the claim that took the slot. A slot is free once that claim is no longer
+running or its lease has expired, so a crash can't leak a slot.
+
+A job that finds no free slot is marked as Blocked.AWAITS_SLOT, and claims skip it.
+Waking the job removes that mark. It doesn't reserve a slot: the next claim decides
+whether the job starts.
 """
 
 from __future__ import annotations
@@ -30,55 +33,71 @@ if TYPE_CHECKING:
     from django_leasequeue.models import Job, Slots
     from django_leasequeue.models.line import WaitingJob, WaitingLine
 
-# Seconds for which a write is repeated through passing trouble; wake_forgotten() comes soon.
-RERUN_FOR = 5.0
-# Seconds after which a look wakes another job for the same free slot: workers may be busy.
-_WOKEN_FOR = 10.0
-# Seconds without use after which a key's row is removed.
-_UNUSED = 3600.0
-# Keys in one call of wake_forgotten(), and in one step of a prune.
-KEYS = 500
-# How often to try for a row that a claim has locked, and the pause in seconds.
-_TIMES, _PAUSE = 5, 0.003
-_LIMIT = Coalesce("concurrency_limit", Value(1))
-# The jobs that wait for a slot, by key and queue in claim order.
-INDEX = "leasequeue_awaits_slot"
-# Only pending jobs are marked to wait or woken: a condition of each write.
-PENDING = {"status": Status.PENDING}
-# A job's id, and the number of the claim that got the slot.
+# Seconds to retry a write after transient errors. This can be short, because
+# wake_stranded_jobs() soon makes up for a failed write.
+RETRY_SECONDS = 5.0
+# Seconds before wake_stranded_jobs() wakes another job for the same free slot. The
+# first job may not have started only because the workers are busy.
+_WAKE_AGAIN_SECONDS = 10.0
+# Seconds for which a concurrency key must be unused before its row is deleted.
+_PRUNE_AFTER_SECONDS = 3600.0
+# Maximum number of keys per call of wake_stranded_jobs(), and per batch of prune().
+KEY_BATCH_SIZE = 500
+# How often to try to lock a row that another claim has locked, and the pause between tries.
+_LOCK_ATTEMPTS, _LOCK_PAUSE_SECONDS = 5, 0.003
+_LIMIT_OR_DEFAULT = Coalesce("concurrency_limit", Value(1))
+# The index of the jobs that wait for a slot, ordered by key, queue and claim order.
+AWAITS_SLOT_INDEX = "leasequeue_awaits_slot"
+# Only pending jobs may be blocked or woken, so each of these updates has this filter.
+PENDING_FILTER = {"status": Status.PENDING}
+# The holder of a slot: a job's id, and the number of the claim that took the slot.
 Holder = tuple[int, int]
 
 
-def holders(rows: QuerySet[Job], key: str) -> list[int]:
-    """Return the ids of the jobs that have a slot of the key now, without a lock."""
-    stored = list(slots_of(rows).filter(key=key).values_list("holders", flat=True))
-    return sorted(pk for pk, _ in still_running(rows, stored))
+def get_holder_ids(rows: QuerySet[Job], key: str) -> list[int]:
+    """Return the ids of the jobs that currently hold a slot of the key. Takes no locks."""
+    stored = list(
+        slots_queryset(rows).filter(key=key).values_list("holders", flat=True)
+    )
+    return sorted(pk for pk, _ in get_live_holders(rows, stored))
 
 
-def still_running(
+def get_live_holders(
     rows: QuerySet[Job], stored: Iterable[object], *, locking: bool = False
 ) -> set[Holder]:
-    """Return those of these holders whose claims still run on a lease that lasts.
+    """Return the stored holders whose claim is still running and whose lease hasn't expired.
 
-    `locking`: in a transaction, rows whose leases seem past are locked, to be sure that no
-    renewal is being written. A row that can't be locked counts as running.
+    With `locking` (inside a transaction), rows whose lease appears to have expired are
+    locked, to make sure that no renewal is in progress. A row that can't be locked
+    counts as running.
     """
-    wanted = {holder for one in stored for holder in read_holders(one)}
-    if not wanted:
+    candidates = {
+        holder for stored_holders in stored for holder in parse_holders(stored_holders)
+    }
+    if not candidates:
         return set()
-    running = db.with_ids(rows, sorted({pk for pk, _ in wanted}), status=Status.RUNNING)
+    running = db.with_ids(
+        rows, sorted({pk for pk, _ in candidates}), status=Status.RUNNING
+    )
     running = running.annotate(past=Q(processing_until__lte=db.DatabaseNow()))
-    found = list(running.order_by().values_list("pk", "claims", "past"))
-    ended = {pk for pk, _, is_past in found if is_past}
-    if ended and locking:
-        still = {"status": Status.RUNNING, "processing_until__lte": db.DatabaseNow()}
-        certain = db.with_ids(rows, sorted(ended), **still).order_by("pk")
-        ended = set(db.lock_available(certain.values_list("pk", flat=True)))
-    return wanted & {(pk, claims) for pk, claims, _ in found if pk not in ended}
+    job_states = list(running.order_by().values_list("pk", "claims", "past"))
+    expired_ids = {pk for pk, _, is_past in job_states if is_past}
+    if expired_ids and locking:
+        expired_filter = {
+            "status": Status.RUNNING,
+            "processing_until__lte": db.DatabaseNow(),
+        }
+        expired_jobs = db.with_ids(
+            rows, sorted(expired_ids), **expired_filter
+        ).order_by("pk")
+        expired_ids = set(db.lock_available(expired_jobs.values_list("pk", flat=True)))
+    return candidates & {
+        (pk, claims) for pk, claims, _ in job_states if pk not in expired_ids
+    }
 
 
-def read_holders(stored: object) -> list[Holder]:
-    """Return the holders that a row of slots names, without what was written by hand."""
+def parse_holders(stored: object) -> list[Holder]:
+    """Parse the `holders` column of a Slots row, ignoring invalid entries from manual edits."""
     pairs = stored if isinstance(stored, list) else []
     return [(pair[0], pair[1]) for pair in pairs if _is_holder(pair)]
 
@@ -91,320 +110,359 @@ def _is_holder(pair: object) -> bool:
     )
 
 
-def slots_of(rows: QuerySet[Job]) -> QuerySet[Slots]:
-    """Return the rows of slots in the database of these jobs."""
+def slots_queryset(rows: QuerySet[Job]) -> QuerySet[Slots]:
+    """Return a queryset of all Slots rows in the same database as `rows`."""
     return QuerySet(db.get_sibling_model(rows.model, "Slots"), using=rows.db)
 
 
-def lines_of(rows: QuerySet[Job]) -> QuerySet[WaitingLine]:
-    """Return the rows of waiting lines in the database of these jobs."""
+def lines_queryset(rows: QuerySet[Job]) -> QuerySet[WaitingLine]:
+    """Return a queryset of all WaitingLine rows in the same database as `rows`."""
     return QuerySet(db.get_sibling_model(rows.model, "WaitingLine"), using=rows.db)
 
 
-def places_of(rows: QuerySet[Job]) -> QuerySet[WaitingJob]:
-    """Return the entries of waiting lines in the database of these jobs."""
+def line_entries_queryset(rows: QuerySet[Job]) -> QuerySet[WaitingJob]:
+    """Return a queryset of all WaitingJob rows in the same database as `rows`."""
     return QuerySet(db.get_sibling_model(rows.model, "WaitingJob"), using=rows.db)
 
 
-def attempts() -> Iterator[None]:
-    """Yield a few times with short pauses, for a caller that tries to lock what claims lock."""
-    for attempt in range(_TIMES):
+def lock_attempts() -> Iterator[None]:
+    """Yield once per attempt to lock a contended row, with a short random pause in between."""
+    for attempt in range(_LOCK_ATTEMPTS):
         if attempt:
-            time.sleep(random.uniform(_PAUSE / 2, _PAUSE))
+            time.sleep(random.uniform(_LOCK_PAUSE_SECONDS / 2, _LOCK_PAUSE_SECONDS))
         yield
 
 
-def first_waiting(
+def first_waiting_job(
     rows: QuerySet[Job], column: str | Combinable, *, last: bool = False
 ) -> Subquery:
-    """Return a column of the first job, or the `last`, that waits for the key of an outer query.
+    """Return a subquery for a column of the first job that waits for the outer query's `key`.
 
-    In the order of the index. All its columns are named, or MySQL would sort.
+    With `last`, use the last job instead. The ordering lists all columns of the index,
+    because MySQL would otherwise sort.
     """
     waiting = rows.filter(blocked=Blocked.AWAITS_SLOT, concurrency_key=OuterRef("key"))
-    waiting = db.force_index(waiting, INDEX)
+    waiting = db.force_index(waiting, AWAITS_SLOT_INDEX)
     ordered = waiting.order_by("blocked", "concurrency_key", "queue", *CLAIM_ORDER)
     return Subquery((ordered.reverse() if last else ordered).values_list(column)[:1])
 
 
-def make_rows(
+def create_slot_rows(
     rows: QuerySet[Job],
     keys: Collection[str],
     holders: Mapping[str, list[Holder]] | None = None,
 ) -> None:
-    """Make the rows of these keys, as far as another process does not do so at the same time.
+    """Create the Slots rows for these keys, ignoring any that already exist.
 
-    `holders`: by key, the jobs that have a slot.
+    `holders` maps each key to the jobs that already hold one of its slots.
     """
-    slots, stored = slots_of(rows), holders or {}
-    new = [
+    slots, stored = slots_queryset(rows), holders or {}
+    new_rows = [
         slots.model(key=key, holders=stored.get(key, []), used_at=db.DatabaseNow())
         for key in sorted(keys)
     ]
-    create = partial(slots.bulk_create, new, ignore_conflicts=True)
-    db.retry_transient(rows.db, RERUN_FOR, create)
+    create = partial(slots.bulk_create, new_rows, ignore_conflicts=True)
+    db.retry_transient(rows.db, RETRY_SECONDS, create)
 
 
-# Waking jobs that wait for a slot
+# --- Waking jobs that wait for a slot
 
 
 def wake_waiting(rows: QuerySet[Job], counts: Mapping[str, int]) -> None:
-    """Wake waiting jobs, of each of these keys as many as slots became free.
+    """Wake waiting jobs after slots were freed. `counts` maps each key to its freed slots.
 
-    To be called after the commit that freed them. A claim that marks a job to wait looks once
-    more after its own commit, so that one of the two sees the other.
+    Call this after the commit that freed the slots. A claim that blocks a job checks
+    again after its own commit, so at least one of the two transactions sees the other's
+    change.
     """
     if counts:
-        with as_far_as_possible():
-            db.retry_transient(rows.db, RERUN_FOR, _wake_by_key, rows, counts)
+        with ignore_database_errors():
+            db.retry_transient(rows.db, RETRY_SECONDS, _wake_by_key, rows, counts)
 
 
-def freed_on_commit(rows: QuerySet[Job], counts: Mapping[str, int]) -> None:
-    """Wake waiting jobs once the caller's transaction, which frees these slots, has committed.
+def wake_waiting_on_commit(rows: QuerySet[Job], counts: Mapping[str, int]) -> None:
+    """Call wake_waiting() once the current transaction, which frees these slots, has committed.
 
-    Where Django does not tell of the commit, wake_forgotten() does it later.
+    If Django can't run on_commit() callbacks because autocommit is off,
+    wake_stranded_jobs() wakes the jobs later.
     """
     if counts:
         db.on_commit(partial(wake_waiting, rows, counts), using=rows.db)
 
 
-def as_far_as_possible() -> contextlib.AbstractContextManager[None]:
-    """Leave the block's work to wake_forgotten() if the database fails.
+def ignore_database_errors() -> contextlib.AbstractContextManager[None]:
+    """Ignore database errors in the block. wake_stranded_jobs() makes up for its work later.
 
-    What came before is committed, and must not look as if it had failed.
+    The caller's earlier work is already committed, and must not appear to have failed.
     """
     return contextlib.suppress(Error)
 
 
-def wake_for_free_slots(rows: QuerySet[Job], which: Q, *, stamp: bool = False) -> None:
-    """Wake as many waiting jobs of these keys as they have free slots.
+def wake_for_free_slots(
+    rows: QuerySet[Job], key_filter: Q, *, record_time: bool = False
+) -> None:
+    """For each key that matches `key_filter`, wake as many waiting jobs as it has free slots.
 
-    `stamp`: whether to record in the keys' rows when this was done, for the next look.
+    If `record_time` is true, store the time in `called_at`, so that
+    wake_stranded_jobs() skips these keys for a while.
     """
-    asked = slots_of(rows).filter(which).order_by()
-    asked = asked.annotate(
-        limit=first_waiting(rows, _LIMIT),
-        first_queue=first_waiting(rows, "queue"),
-        last_queue=first_waiting(rows, "queue", last=True),
+    queryset = slots_queryset(rows).filter(key_filter).order_by()
+    queryset = queryset.annotate(
+        limit=first_waiting_job(rows, _LIMIT_OR_DEFAULT),
+        first_queue=first_waiting_job(rows, "queue"),
+        last_queue=first_waiting_job(rows, "queue", last=True),
     )
-    known = list(
-        asked.values_list("key", "holders", "limit", "first_queue", "last_queue")
+    key_rows = list(
+        queryset.values_list("key", "holders", "limit", "first_queue", "last_queue")
     )
-    found = [one for one in known if one[2] is not None]
-    if not found:
+    with_waiters = [row for row in key_rows if row[2] is not None]
+    if not with_waiters:
         return
-    live = still_running(rows, [stored for _, stored, *_ in found])
+    live = get_live_holders(rows, [stored for _, stored, *_ in with_waiters])
     counts = {}
-    for key, stored, most, first_queue, last_queue in found:
+    for key, stored, max_running, first_queue, last_queue in with_waiters:
         if first_queue != last_queue:
-            # The first job may wait in a queue that no worker takes.
-            most = max((one for _, one in _next_of_queues(rows, key)), default=0)
-        free = most - len(live.intersection(read_holders(stored)))
+            # The first job may be in a queue that no worker serves, so use the highest
+            # limit among the first jobs of all queues.
+            max_running = max(
+                (limit for _, limit in _first_limit_per_queue(rows, key)), default=0
+            )
+        free = max_running - len(live.intersection(parse_holders(stored)))
         if free > 0:
             counts[key] = free
-    if counts and stamp:
-        stamped = db.retry_transient(
-            rows.db, RERUN_FOR, _stamp, rows, which, set(counts)
+    if counts and record_time:
+        recorded_keys = db.retry_transient(
+            rows.db, RETRY_SECONDS, _record_wake_time, rows, key_filter, set(counts)
         )
-        counts = {key: counts[key] for key in stamped}
+        counts = {key: counts[key] for key in recorded_keys}
     if counts:
-        db.retry_transient(rows.db, RERUN_FOR, _wake_by_key, rows, counts)
+        db.retry_transient(rows.db, RETRY_SECONDS, _wake_by_key, rows, counts)
 
 
-def _stamp(rows: QuerySet[Job], which: Q, keys: set[str]) -> set[str]:
-    """Record that these keys were looked at; return those that no claim has locked.
+def _record_wake_time(rows: QuerySet[Job], key_filter: Q, keys: set[str]) -> set[str]:
+    """Set `called_at` of these keys to now, and return the keys that were updated.
 
-    It does not wait for a claim, whose process may be frozen in the middle of it.
+    Rows that a claim has locked are skipped, because its process may be frozen in
+    mid-transaction.
     """
-    slots = slots_of(rows)
+    slots = slots_queryset(rows)
     with db.write_transaction(rows):
-        mine = slots.filter(which, key__in=sorted(keys)).order_by("key")
-        free = set(db.lock_available(mine.values_list("key", flat=True)))
-        if free:
+        queryset = slots.filter(key_filter, key__in=sorted(keys)).order_by("key")
+        locked_keys = set(db.lock_available(queryset.values_list("key", flat=True)))
+        if locked_keys:
             with db.force_index_in_writes(slots):
-                slots.filter(key__in=sorted(free)).update(called_at=db.DatabaseNow())
-    return free
+                slots.filter(key__in=sorted(locked_keys)).update(
+                    called_at=db.DatabaseNow()
+                )
+    return locked_keys
 
 
 def _wake_by_key(rows: QuerySet[Job], counts: Mapping[str, int]) -> None:
-    """Wake so many jobs of each key in each queue, since not every worker takes every queue."""
-    found = slots_of(rows).filter(key__in=sorted(counts)).order_by()
+    """Wake `counts[key]` jobs per key in each queue, as not every worker serves every queue."""
+    queryset = slots_queryset(rows).filter(key__in=sorted(counts)).order_by()
     lines = db.with_ids(
-        lines_of(rows), map(line_id, counts), wake_at__isnull=False, per=None
+        lines_queryset(rows), map(line_id, counts), wake_at__isnull=False, per=None
     )
-    found = found.annotate(
+    queryset = queryset.annotate(
         in_lines=Exists(lines),
-        head=first_waiting(rows, "pk"),
-        first_queue=first_waiting(rows, "queue"),
-        last_queue=first_waiting(rows, "queue", last=True),
+        head=first_waiting_job(rows, "pk"),
+        first_queue=first_waiting_job(rows, "queue"),
+        last_queue=first_waiting_job(rows, "queue", last=True),
     )
-    named = list(
-        found.values_list("key", "head", "first_queue", "last_queue", "in_lines")
+    key_rows = list(
+        queryset.values_list("key", "head", "first_queue", "last_queue", "in_lines")
     )
-    if any(in_lines for *_, in_lines in named):
+    if any(in_lines for *_, in_lines in key_rows):
         make_lines_due(rows, counts)
-    several: set[str] = set()
-    single: dict[int, str] = {}
-    for key, head, first_queue, last_queue, _ in named:
+    per_queue_keys: set[str] = set()
+    key_by_first_job: dict[int, str] = {}
+    for key, head, first_queue, last_queue, _ in key_rows:
         if head is not None and counts[key] == 1 and first_queue == last_queue:
-            single[head] = key
+            key_by_first_job[head] = key
         elif head is not None:
-            several.add(key)
-    if single:
-        done = wake(rows, list(single))
-        # If the row of a key's first job is locked, another job of the key may try.
-        several |= {key for head, key in single.items() if head not in done}
-    for key in sorted(several):
+            per_queue_keys.add(key)
+    if key_by_first_job:
+        woken_ids = wake_jobs(rows, list(key_by_first_job))
+        # If the first job of a key is locked, wake another job of that key instead.
+        per_queue_keys |= {
+            key for head, key in key_by_first_job.items() if head not in woken_ids
+        }
+    for key in sorted(per_queue_keys):
         _wake_in_each_queue(rows, key, counts[key])
 
 
 def make_lines_due(rows: QuerySet[Job], keys: Iterable[str]) -> None:
-    """Have the next claim advance the lines in which limited jobs wait for these keys.
+    """Make the next claim advance the waiting lines of these concurrency keys.
 
-    A line that is locked is left to the claim that has it: see lines.report_freed().
+    A locked line is skipped. The claim that has locked it checks for freed slots after
+    its commit; see lines.report_freed_slots().
     """
-    lines = lines_of(rows)
+    lines = lines_queryset(rows)
     awaited = db.with_ids(lines, map(line_id, keys), wake_at__isnull=False)
     with db.write_transaction(rows):
-        free = db.lock_available(awaited.order_by("pk").values_list("pk", flat=True))
-        if db.with_ids(lines, free).update(wake_at=db.DatabaseNow()):
+        locked_ids = db.lock_available(
+            awaited.order_by("pk").values_list("pk", flat=True)
+        )
+        if db.with_ids(lines, locked_ids).update(wake_at=db.DatabaseNow()):
             db.notify_workers(rows.db, rows.model._meta.db_table)
 
 
 def _wake_in_each_queue(rows: QuerySet[Job], key: str, count: int) -> None:
     waiting = rows.filter(blocked=Blocked.AWAITS_SLOT, concurrency_key=key)
-    for queue, _ in _next_of_queues(rows, key):
-        here = waiting.filter(queue=queue).order_by(*CLAIM_ORDER)
-        db.apart_if_refused(here, partial(_wake_unlocked, rows, INDEX), count)
+    for queue, _ in _first_limit_per_queue(rows, key):
+        in_queue = waiting.filter(queue=queue).order_by(*CLAIM_ORDER)
+        db.change_with_row_fallback(
+            in_queue, partial(_wake_unlocked, rows, AWAITS_SLOT_INDEX), count
+        )
 
 
-def _next_of_queues(rows: QuerySet[Job], key: str) -> Iterator[tuple[str, int]]:
-    """Yield each queue in which jobs wait for a slot of the key, and the limit of its first job."""
+def _first_limit_per_queue(rows: QuerySet[Job], key: str) -> Iterator[tuple[str, int]]:
+    """Yield (queue, limit of its first job) for each queue in which jobs wait for the key."""
     waiting = rows.filter(blocked=Blocked.AWAITS_SLOT, concurrency_key=key)
     queue = ""
     while True:
-        beyond = waiting.filter(queue__gt=queue).order_by("queue", *CLAIM_ORDER)
-        beyond = db.force_index(beyond, INDEX)
-        found = beyond.values_list("queue", _LIMIT).first()
-        if found is None:
+        remaining = waiting.filter(queue__gt=queue).order_by("queue", *CLAIM_ORDER)
+        remaining = db.force_index(remaining, AWAITS_SLOT_INDEX)
+        first_job = remaining.values_list("queue", _LIMIT_OR_DEFAULT).first()
+        if first_job is None:
             return
-        queue = found[0]
-        yield found
+        queue = first_job[0]
+        yield first_job
 
 
-def wake(rows: QuerySet[Job], ids: list[int]) -> set[int]:
-    """Wake these waiting jobs; return those whose rows were not locked."""
-    mine = db.with_ids(rows, ids, blocked=Blocked.AWAITS_SLOT).order_by("pk")
-    parts = db.apart_if_refused(mine, partial(_wake_unlocked, rows, "PRIMARY"))
+def wake_jobs(rows: QuerySet[Job], ids: list[int]) -> set[int]:
+    """Unblock these waiting jobs, skipping locked rows. Return the ids that were unblocked."""
+    queryset = db.with_ids(rows, ids, blocked=Blocked.AWAITS_SLOT).order_by("pk")
+    parts = db.change_with_row_fallback(
+        queryset, partial(_wake_unlocked, rows, "PRIMARY")
+    )
     return set().union(*parts)
 
 
-def _wake_unlocked(rows: QuerySet[Job], through: str, found: QuerySet[Job]) -> set[int]:
-    """Wake those of these jobs whose rows are not locked, and return them."""
-    free = set(db.lock_available(found.values_list("pk", flat=True), through))
-    if free:
-        db.with_ids(rows, free, **PENDING).update(
+def _wake_unlocked(rows: QuerySet[Job], index: str, jobs: QuerySet[Job]) -> set[int]:
+    """Unblock the jobs in the queryset that are not locked, and return their ids."""
+    locked_ids = set(db.lock_available(jobs.values_list("pk", flat=True), index))
+    if locked_ids:
+        db.with_ids(rows, locked_ids, **PENDING_FILTER).update(
             blocked=Blocked.NO, unblocked_at=db.DatabaseNow()
         )
-    return free
+    return locked_ids
 
 
-# What was missed: jobs that were not woken, and rows that were removed
+# --- Recovering from missed wake-ups and deleted Slots rows
 
 
-def wake_forgotten(rows: QuerySet[Job], after: str = "") -> tuple[str, bool]:
-    """Wake jobs that were not woken, as when a worker died between its commit and the call.
+def wake_stranded_jobs(rows: QuerySet[Job], after: str = "") -> tuple[str, bool]:
+    """Wake jobs that are still blocked although their key has a free slot.
 
-    Also makes rows of slots again that were removed. `after`: the key at which the last look
-    ended, since one look does not read all keys. Returns the key at which this one ended, "" at
-    the end, and whether there are any keys.
+    This happens, for example, if a worker dies between freeing a slot and waking the
+    next job. Slots rows that were deleted are also recreated.
+
+    One call handles a batch of keys, starting after the key `after`. Return the key at
+    which to continue ("" after the last batch), and whether any keys exist.
     """
-    some = list(
-        slots_of(rows)
+    batch = list(
+        slots_queryset(rows)
         .filter(key__gt=after)
         .order_by("key")
-        .values_list("key", flat=True)[:KEYS]
+        .values_list("key", flat=True)[:KEY_BATCH_SIZE]
     )
-    last = some[-1] if len(some) == KEYS else ""
-    here = Q(key__gt=after, key__lte=last) if last else Q(key__gt=after)
-    removed = _without_slots(rows, after, some, last)
+    last = batch[-1] if len(batch) == KEY_BATCH_SIZE else ""
+    in_batch = Q(key__gt=after, key__lte=last) if last else Q(key__gt=after)
+    removed = _find_keys_without_row(rows, after, batch, last)
     if removed:
-        _restore(rows, removed)
-    if some or removed:
-        long_ago = db.DatabaseNow(-_WOKEN_FOR)
-        due = Q(called_at__isnull=True) | Q(called_at__lt=long_ago)
-        wake_for_free_slots(rows, due & here, stamp=True)
-    return last, bool(some or after or removed)
+        _restore_slot_rows(rows, removed)
+    if batch or removed:
+        cutoff = db.DatabaseNow(-_WAKE_AGAIN_SECONDS)
+        due = Q(called_at__isnull=True) | Q(called_at__lt=cutoff)
+        wake_for_free_slots(rows, due & in_batch, record_time=True)
+    return last, bool(batch or after or removed)
 
 
-def _without_slots(
-    rows: QuerySet[Job], after: str, known: list[str], last: str
+def _find_keys_without_row(
+    rows: QuerySet[Job], after: str, existing_keys: list[str], last: str
 ) -> set[str]:
-    """Return keys for whose slots jobs wait though the key's row was removed.
+    """Return the keys that jobs are waiting for but whose Slots row has been deleted.
 
-    `known`: the keys of this range that have a row; the range ends at `last`, or has no end if
-    that is "". Reads the first few hundred waiting jobs, and as many from a random key on, so
-    that repeated looks reach all.
+    The keys between `after` and `last` are checked; an empty `last` means no upper
+    bound. `existing_keys` lists those that have a row. Only the first few hundred
+    waiting jobs are read, plus as many from a random key onwards, so that repeated
+    calls eventually cover all jobs.
     """
     waiting = rows.filter(blocked=Blocked.AWAITS_SLOT).order_by(
         "concurrency_key", "queue", *CLAIM_ORDER
     )
-    found: set[str] = set()
-    for start in (after, random.choice([after, *known])):
-        beyond = waiting.filter(concurrency_key__gt=start)
+    awaited_keys: set[str] = set()
+    for start in (after, random.choice([after, *existing_keys])):
+        remaining = waiting.filter(concurrency_key__gt=start)
         if last:
-            beyond = beyond.filter(concurrency_key__lte=last)
-        beyond = db.force_index(beyond, INDEX)
-        some = list(beyond.values_list("concurrency_key", flat=True)[:KEYS])
-        found.update(key for key in some if key is not None)
-        if len(some) < KEYS:
+            remaining = remaining.filter(concurrency_key__lte=last)
+        remaining = db.force_index(remaining, AWAITS_SLOT_INDEX)
+        batch = list(
+            remaining.values_list("concurrency_key", flat=True)[:KEY_BATCH_SIZE]
+        )
+        awaited_keys.update(key for key in batch if key is not None)
+        if len(batch) < KEY_BATCH_SIZE:
             break
-    # A row may have been made meanwhile.
-    missing = found.difference(known)
+    # Check again below, because a row may have been created in the meantime.
+    missing = awaited_keys.difference(existing_keys)
     if not missing:
         return missing
-    now = slots_of(rows).filter(key__in=sorted(missing)).values_list("key", flat=True)
-    return missing.difference(now)
+    created_since = (
+        slots_queryset(rows)
+        .filter(key__in=sorted(missing))
+        .values_list("key", flat=True)
+    )
+    return missing.difference(created_since)
 
 
-def _restore(rows: QuerySet[Job], keys: set[str]) -> None:
-    """Make the rows of these keys again, with the jobs that run now as holders."""
+def _restore_slot_rows(rows: QuerySet[Job], keys: set[str]) -> None:
+    """Recreate the Slots rows of these keys, with the currently running jobs as holders."""
     running = rows.filter(status=Status.RUNNING, concurrency_key__in=sorted(keys))
     stored: defaultdict[str, list[Holder]] = defaultdict(list)
     for key, pk, claims in running.values_list("concurrency_key", "pk", "claims"):
         if key is not None:
             stored[key].append((pk, claims))
-    make_rows(rows, keys, stored)
+    create_slot_rows(rows, keys, stored)
 
 
-# Keys that are out of use
+# --- Pruning unused keys
 
 
 def prune(rows: QuerySet[Job]) -> int:
-    """Remove rows of keys that are out of use; return how many."""
+    """Delete the Slots rows of concurrency keys that are no longer used, and return the count."""
     removed = 0
-    slots = slots_of(rows)
-    unused = Q(used_at__lt=db.DatabaseNow(-_UNUSED))
+    slots = slots_queryset(rows)
+    unused = Q(used_at__lt=db.DatabaseNow(-_PRUNE_AFTER_SECONDS))
     while True:
         old = (
             slots.filter(unused)
-            .annotate(head=first_waiting(rows, "pk"))
+            .annotate(head=first_waiting_job(rows, "pk"))
             .order_by("used_at")
         )
         old = old.filter(head__isnull=True)
-        keys = list(old.values_list("key", flat=True)[:KEYS])
-        removed += db.retry_transient(rows.db, RERUN_FOR, _prune, rows, keys, unused)
-        if len(keys) < KEYS:
+        keys = list(old.values_list("key", flat=True)[:KEY_BATCH_SIZE])
+        removed += db.retry_transient(
+            rows.db, RETRY_SECONDS, _prune_batch, rows, keys, unused
+        )
+        if len(keys) < KEY_BATCH_SIZE:
             return removed
 
 
-def _prune(rows: QuerySet[Job], keys: list[str], unused: Q) -> int:
-    slots = slots_of(rows)
+def _prune_batch(rows: QuerySet[Job], keys: list[str], unused: Q) -> int:
+    """Delete the rows of these keys that have no live holders. Mark the others as used."""
+    slots = slots_queryset(rows)
     with db.write_transaction(rows):
-        mine = slots.filter(unused, key__in=keys).order_by("key")
-        held = dict(db.lock_available(mine.values_list("key", "holders")))
-        live = still_running(rows, held.values(), locking=True)
-        dead = [key for key in held if live.isdisjoint(read_holders(held[key]))]
+        queryset = slots.filter(unused, key__in=keys).order_by("key")
+        holders_by_key = dict(db.lock_available(queryset.values_list("key", "holders")))
+        live = get_live_holders(rows, holders_by_key.values(), locking=True)
+        unused_keys = [
+            key
+            for key in holders_by_key
+            if live.isdisjoint(parse_holders(holders_by_key[key]))
+        ]
         with db.force_index_in_writes(slots):
-            slots.filter(key__in=[*held.keys() - dead]).update(used_at=db.DatabaseNow())
-        return db.delete(slots.filter(key__in=dead)) if dead else 0
+            slots.filter(key__in=[*holders_by_key.keys() - unused_keys]).update(
+                used_at=db.DatabaseNow()
+            )
+        return db.delete_rows(slots.filter(key__in=unused_keys)) if unused_keys else 0

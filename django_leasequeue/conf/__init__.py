@@ -1,8 +1,9 @@
-"""The effective settings: `conf.lease(queue)`, `conf.threads` and so on.
+"""Access to the effective settings, such as `conf.lease(queue)` and `conf.threads`.
 
-The value is the queue's own, else the project's, else the default. LEASEQUEUE, the package's one
-setting, is read when a value is needed. The system checks read all of it, by problems().
-settings.py has the keys, with their defaults and what they may hold.
+A queue's entry in LEASEQUEUE["QUEUES"] takes precedence over the top level of
+LEASEQUEUE, which takes precedence over the default. Values are read and validated
+lazily; the system checks validate all of them with find_setting_errors(). settings.py
+defines the keys, their defaults and their valid values.
 """
 
 from collections.abc import Collection, Iterator
@@ -18,277 +19,291 @@ from django.dispatch import receiver
 from django_leasequeue.backoff import Backoff
 from django_leasequeue.concurrency import Limit, queue_key
 from django_leasequeue.conf.settings import (
-    PER_QUEUE,
+    PER_QUEUE_KEYS,
     SETTINGS,
-    Rules,
-    WrongSetting,
+    InvalidSetting,
+    RetentionRules,
 )
-from django_leasequeue.validation import check_queue
+from django_leasequeue.validation import check_queue_name
 
 T = TypeVar("T")
 
 
-class _Project(Generic[T]):
-    """The value of a key that is for all queues."""
+class _GlobalSetting(Generic[T]):
+    """A descriptor that returns a top-level LEASEQUEUE setting, which applies to all queues."""
 
     def __init__(self, key: str) -> None:
         self._key = key
 
     def __get__(self, conf: object, owner: type) -> T:
-        return of_project(self._key)
+        return get_global_setting(self._key)
 
 
 class Conf:
-    """The effective settings; durations are seconds.
+    """The effective settings. Durations are returned in seconds.
 
-    To read a setting whose value can't be used raises ImproperlyConfigured.
+    Reading a setting that has an invalid value raises ImproperlyConfigured.
     """
 
     def lease(self, queue: str) -> float:
-        """Return for how many seconds a claim or a renewal holds a job."""
-        return of_queue("LEASE", queue)
+        """Return the lease duration in seconds: how long a claim or renewal reserves a job."""
+        return get_queue_setting("LEASE", queue)
 
     def safety_buffer(self, queue: str) -> float:
-        """Return how many seconds before the lease's end writes are refused."""
-        problem = pair_problem(queue)
+        """Return how many seconds before the lease expires a worker's writes are refused."""
+        problem = get_safety_buffer_error(queue)
         if problem:
             raise problem
-        return of_queue("SAFETY_BUFFER", queue)
+        return get_queue_setting("SAFETY_BUFFER", queue)
 
     def max_recoveries(self, queue: str) -> int:
-        """Return how often a job runs again after its worker died."""
-        return of_queue("MAX_RECOVERIES", queue)
+        """Return how many times a job is run again after its worker has died."""
+        return get_queue_setting("MAX_RECOVERIES", queue)
 
     def max_attempts(self, queue: str) -> int:
-        """Return how often a job is run in all."""
-        return of_queue("MAX_ATTEMPTS", queue)
+        """Return the maximum number of attempts per job, including the first."""
+        return get_queue_setting("MAX_ATTEMPTS", queue)
 
     def timeout(self, queue: str) -> float | None:
-        """Return how many seconds a run may take; None for no limit."""
-        return of_queue("TIMEOUT", queue)
+        """Return the time limit of a run in seconds, or None if there is no limit."""
+        return get_queue_setting("TIMEOUT", queue)
 
     def backoff(self, queue: str) -> Backoff:
-        """Return how long a job waits between its attempts."""
-        return of_queue("BACKOFF", queue)
+        """Return the backoff that computes the delay between a job's attempts."""
+        return get_queue_setting("BACKOFF", queue)
 
     def concurrency(self, queue: str) -> int | None:
-        """Return how many jobs of the queue run at one time; None for any number."""
-        return of_queue("CONCURRENCY", queue)
+        """Return the maximum number of the queue's jobs that run concurrently, or None."""
+        return get_queue_setting("CONCURRENCY", queue)
 
     def rates(self, queue: str) -> list[Limit]:
-        """Return the rate limits that each job of the queue has."""
-        rates = of_queue("RATE", queue) or ()
+        """Return the rate limits that apply to every job in the queue."""
+        rates = get_queue_setting("RATE", queue) or ()
         return [Limit(queue_key(queue), limit, per) for limit, per in rates]
 
-    def retention(self, queue: str) -> Rules:
+    def retention(self, queue: str) -> RetentionRules:
         """Return how long finished jobs are kept, by status."""
-        project = SETTINGS["RETENTION"].default | of_project("RETENTION")
-        return project | of_queue("RETENTION", queue)
+        global_rules = SETTINGS["RETENTION"].default | get_global_setting("RETENTION")
+        return global_rules | get_queue_setting("RETENTION", queue)
 
-    # How many child processes a worker has.
-    processes = _Project[int]("PROCESSES")
-    # How many jobs each process runs at once.
-    threads = _Project[int]("THREADS")
-    # How many `async def` jobs each process runs at once, beside threads.
-    async_tasks = _Project[int]("ASYNC_TASKS")
-    # Whether a busy thread keeps its database connections though CONN_MAX_AGE is 0.
-    keep_connections = _Project[bool]("KEEP_CONNECTIONS")
-    # How many seconds running jobs have left after a first SIGTERM.
-    shutdown_timeout = _Project[float]("SHUTDOWN_TIMEOUT")
-    # After how many seconds without progress a worker has stalled; None to never check.
-    stall_timeout = _Project[float | None]("STALL_TIMEOUT")
-    # Whether PostgreSQL is to wake workers.
-    notify = _Project[bool]("NOTIFY")
-    # How many seconds an idle worker waits between looks for jobs, if nothing wakes it.
-    poll_interval = _Project[float]("POLL_INTERVAL")
-    # Modules with tasks, beside the `tasks` module of each app.
-    task_modules = _Project[tuple[str, ...]]("TASK_MODULES")
-    # Dotted paths of what is entered around each run.
-    middleware = _Project[tuple[str, ...]]("MIDDLEWARE")
-    # The longest JSON text of a job's arguments.
-    max_argument_bytes = _Project[int]("MAX_ARGUMENT_BYTES")
-    # The longest JSON text of a result that is kept.
-    max_result_bytes = _Project[int]("MAX_RESULT_BYTES")
-    # How many of a job's errors are kept, the newest.
-    max_errors = _Project[int]("MAX_ERRORS")
-    # Whether a dispatch runs its job itself, for development.
-    immediate = _Project[bool]("IMMEDIATE")
-    # Whether dispatches and runs make OpenTelemetry spans.
-    tracing = _Project[bool]("TRACING")
-    # A run that starts so many seconds after its dispatch begins a new trace, with a link.
-    trace_link_after = _Project[float]("TRACE_LINK_AFTER")
+    # The number of child processes per worker.
+    processes = _GlobalSetting[int]("PROCESSES")
+    # The number of jobs that each process runs concurrently in threads.
+    threads = _GlobalSetting[int]("THREADS")
+    # The number of `async def` jobs that each process runs concurrently, in addition to
+    # its threads.
+    async_tasks = _GlobalSetting[int]("ASYNC_TASKS")
+    # Whether a busy thread keeps its database connections open even if CONN_MAX_AGE is 0.
+    keep_connections = _GlobalSetting[bool]("KEEP_CONNECTIONS")
+    # The number of seconds that running jobs get to finish after the first SIGTERM.
+    shutdown_timeout = _GlobalSetting[float]("SHUTDOWN_TIMEOUT")
+    # The number of seconds without progress after which a worker counts as stalled.
+    # None disables the check.
+    stall_timeout = _GlobalSetting[float | None]("STALL_TIMEOUT")
+    # Whether PostgreSQL wakes idle workers through LISTEN/NOTIFY.
+    notify = _GlobalSetting[bool]("NOTIFY")
+    # The number of seconds between an idle worker's polls for jobs, unless it is woken earlier.
+    poll_interval = _GlobalSetting[float]("POLL_INTERVAL")
+    # Modules that define tasks, in addition to each app's `tasks` module.
+    task_modules = _GlobalSetting[tuple[str, ...]]("TASK_MODULES")
+    # The dotted paths of the job middleware, which wraps each run.
+    middleware = _GlobalSetting[tuple[str, ...]]("MIDDLEWARE")
+    # The maximum size of a job's arguments, encoded as JSON.
+    max_argument_bytes = _GlobalSetting[int]("MAX_ARGUMENT_BYTES")
+    # The maximum size of a stored result, encoded as JSON.
+    max_result_bytes = _GlobalSetting[int]("MAX_RESULT_BYTES")
+    # The number of most recent errors that are kept per job.
+    max_errors = _GlobalSetting[int]("MAX_ERRORS")
+    # Whether a dispatch runs its job immediately in the calling process, for development.
+    immediate = _GlobalSetting[bool]("IMMEDIATE")
+    # Whether dispatches and runs create OpenTelemetry spans.
+    tracing = _GlobalSetting[bool]("TRACING")
+    # A run that starts at least this many seconds after its dispatch begins a new
+    # trace, which links to the original one.
+    trace_link_after = _GlobalSetting[float]("TRACE_LINK_AFTER")
 
     @property
     def tracer(self) -> Any:
-        """The module monitoring.tracing; None unless TRACING is on, since it needs an extra."""
-        if of_project("TRACING"):
+        """The monitoring.tracing module, or None if TRACING is off.
+
+        The module is imported lazily because OpenTelemetry is an optional dependency.
+        """
+        if get_global_setting("TRACING"):
             return import_module("django_leasequeue.monitoring.tracing")
         return None
 
-    def problems(self) -> list[WrongSetting]:
-        """Return all that is wrong with LEASEQUEUE, in the order it is written."""
-        return list(problems())
+    def problems(self) -> list[InvalidSetting]:
+        """Return an error for each invalid entry in LEASEQUEUE, in definition order."""
+        return list(find_setting_errors())
 
 
 conf = Conf()
 
 
-# The value of a key
+# --- Reading a single setting
 
 
 @lru_cache
-def of_project(key: str) -> Any:
-    """Return the value of a key outside QUEUES; raise WrongSetting if unusable."""
+def get_global_setting(key: str) -> Any:
+    """Return a top-level setting or its default. Raise InvalidSetting if it is invalid."""
     setting, values = SETTINGS[key], raw_settings()
     if key not in values:
         return setting.default
-    return setting.read(f"LEASEQUEUE[{key!r}]", values[key])
+    return setting.parse(f"LEASEQUEUE[{key!r}]", values[key])
 
 
-# Read several times for each job. Bounded, since a project may make up names of queues.
+# Cached because settings are read several times per job. The cache is bounded because a
+# project may generate queue names dynamically.
 @lru_cache(maxsize=1024)
-def of_queue(key: str, queue: str | None) -> Any:
-    """Return the value of a key for a queue; raise WrongSetting if unusable.
+def get_queue_setting(key: str, queue: str | None) -> Any:
+    """Return a setting's effective value for a queue. Raise InvalidSetting if it is invalid.
 
-    `queue` None stands for a queue that QUEUES does not name.
+    `queue=None` represents any queue that has no entry in QUEUES.
     """
-    where = f"LEASEQUEUE['QUEUES'][{queue!r}]"
-    own = as_dict(where, raw_queues().get(queue, {}))
-    if key not in own:
-        return of_project(key)
-    return SETTINGS[key].read(f"{where}[{key!r}]", own[key])
+    setting_path = f"LEASEQUEUE['QUEUES'][{queue!r}]"
+    queue_settings = _require_dict(setting_path, raw_queues().get(queue, {}))
+    if key not in queue_settings:
+        return get_global_setting(key)
+    return SETTINGS[key].parse(f"{setting_path}[{key!r}]", queue_settings[key])
 
 
 def raw_settings() -> dict[str, Any]:
-    """Return LEASEQUEUE as the project wrote it, {} without one."""
-    return as_dict("LEASEQUEUE", getattr(project, "LEASEQUEUE", {}))
+    """Return the unvalidated LEASEQUEUE dict, or {} if it isn't set."""
+    return _require_dict("LEASEQUEUE", getattr(project, "LEASEQUEUE", {}))
 
 
 def raw_queues() -> dict[Any, Any]:
-    """Return LEASEQUEUE["QUEUES"] as the project wrote it, {} without it."""
-    return as_dict("LEASEQUEUE['QUEUES']", raw_settings().get("QUEUES", {}))
+    """Return the unvalidated LEASEQUEUE["QUEUES"] dict, or {} if it isn't set."""
+    return _require_dict("LEASEQUEUE['QUEUES']", raw_settings().get("QUEUES", {}))
 
 
-def as_dict(where: str, value: object) -> dict[str, Any]:
-    """Return the value; raise WrongSetting if it is no dict."""
+def _require_dict(setting_path: str, value: object) -> dict[str, Any]:
+    """Return the value if it is a dict, otherwise raise InvalidSetting."""
     if isinstance(value, dict):
         return value
-    kind = type(value).__name__
-    raise WrongSetting("E001", f"{where} must be a dict, not {kind}.")
+    type_name = type(value).__name__
+    raise InvalidSetting("E001", f"{setting_path} must be a dict, not {type_name}.")
 
 
 @receiver(setting_changed)
-def _forget(*, setting: str, **kwargs: Any) -> None:
+def _clear_caches(*, setting: str, **kwargs: Any) -> None:
     if setting == "LEASEQUEUE":
-        of_project.cache_clear()
-        of_queue.cache_clear()
+        get_global_setting.cache_clear()
+        get_queue_setting.cache_clear()
 
 
-# All that is wrong with LEASEQUEUE, for the system checks
+# --- Validating all of LEASEQUEUE, for the system checks
 
 
-def problems() -> Iterator[WrongSetting]:
-    """Yield all that is wrong with LEASEQUEUE, in the order in which the project wrote it."""
+def find_setting_errors() -> Iterator[InvalidSetting]:
+    """Yield an error for each invalid entry in LEASEQUEUE, in definition order."""
     try:
         values = raw_settings()
-    except WrongSetting as error:
+    except InvalidSetting as error:
         yield error
         return
     for key, value in values.items():
         if key == "QUEUES":
-            yield from _queues_problems(value)
+            yield from _validate_queues(value)
         else:
-            yield from _value_problems("LEASEQUEUE", key, value, SETTINGS)
-    yield from _pair_problems(values.get("QUEUES"))
+            yield from _validate_value("LEASEQUEUE", key, value, SETTINGS)
+    yield from _validate_safety_buffers(values.get("QUEUES"))
 
 
-def pair_problem(queue: str | None) -> WrongSetting | None:
-    """Return the problem if a queue's SAFETY_BUFFER is too large for its LEASE; else None."""
-    lease, buffer = of_queue("LEASE", queue), of_queue("SAFETY_BUFFER", queue)
+def get_safety_buffer_error(queue: str | None) -> InvalidSetting | None:
+    """Return an error if the queue's SAFETY_BUFFER exceeds a third of its LEASE, or None."""
+    lease, buffer = (
+        get_queue_setting("LEASE", queue),
+        get_queue_setting("SAFETY_BUFFER", queue),
+    )
     if buffer <= lease / 3:
         return None
-    whose = "" if queue is None else f" of queue {queue!r}"
-    return WrongSetting(
+    queue_suffix = "" if queue is None else f" of queue {queue!r}"
+    return InvalidSetting(
         "E005",
-        f"SAFETY_BUFFER{whose} is {buffer:g} seconds, above a third of LEASE "
+        f"SAFETY_BUFFER{queue_suffix} is {buffer:g} seconds, above a third of LEASE "
         f"({lease:g}), so a single missed renewal would lose the job.",
         f"Set SAFETY_BUFFER to at most {lease / 3:g}, "
         f"or LEASE to at least {buffer * 3:g}.",
     )
 
 
-def _queues_problems(queues: Any) -> Iterator[WrongSetting]:
+def _validate_queues(queues: Any) -> Iterator[InvalidSetting]:
     try:
-        queues = as_dict("LEASEQUEUE['QUEUES']", queues)
-    except WrongSetting as error:
+        queues = _require_dict("LEASEQUEUE['QUEUES']", queues)
+    except InvalidSetting as error:
         yield error
         return
     for name, values in queues.items():
-        where = f"LEASEQUEUE['QUEUES'][{_short(name)}]"
-        yield from _name_problems(where, name)
+        setting_path = f"LEASEQUEUE['QUEUES'][{_truncated_repr(name)}]"
+        yield from _validate_queue_name(setting_path, name)
         try:
-            values = as_dict(where, values)
-        except WrongSetting as error:
+            values = _require_dict(setting_path, values)
+        except InvalidSetting as error:
             yield error
             continue
         for key, value in values.items():
-            yield from _value_problems(where, key, value, PER_QUEUE)
+            yield from _validate_value(setting_path, key, value, PER_QUEUE_KEYS)
 
 
-def _name_problems(where: str, name: Any) -> Iterator[WrongSetting]:
+def _validate_queue_name(setting_path: str, name: Any) -> Iterator[InvalidSetting]:
     try:
-        check_queue(name)
+        check_queue_name(name)
     except (TypeError, ValueError) as error:
         hint = (
             "Put settings for all queues at the top level of LEASEQUEUE."
             if name == "*"
             else None
         )
-        yield WrongSetting("E006", f"{where}: {error}", hint)
+        yield InvalidSetting("E006", f"{setting_path}: {error}", hint)
 
 
-def _value_problems(
-    where: str, key: Any, value: Any, allowed: Collection[str]
-) -> Iterator[WrongSetting]:
+def _validate_value(
+    setting_path: str, key: Any, value: Any, allowed: Collection[str]
+) -> Iterator[InvalidSetting]:
     if key not in allowed:
-        yield _unknown_key(where, key, allowed)
+        yield _unknown_key_error(setting_path, key, allowed)
         return
     try:
-        SETTINGS[key].read(f"{where}[{key!r}]", value)
-    except WrongSetting as error:
+        SETTINGS[key].parse(f"{setting_path}[{key!r}]", value)
+    except InvalidSetting as error:
         yield error
 
 
-def _unknown_key(where: str, key: Any, allowed: Collection[str]) -> WrongSetting:
+def _unknown_key_error(
+    setting_path: str, key: Any, allowed: Collection[str]
+) -> InvalidSetting:
     if key in SETTINGS or key == "QUEUES":
-        return WrongSetting(
+        return InvalidSetting(
             "E002",
-            f"{where}[{key!r}] can't be set for one queue.",
+            f"{setting_path}[{key!r}] can't be set for one queue.",
             "Put it at the top level of LEASEQUEUE, where it applies to all queues.",
         )
-    names = sorted(allowed) if allowed is PER_QUEUE else [*allowed, "QUEUES"]
-    close = get_close_matches(str(key).upper(), names, n=1)
-    known = f"Valid keys are {', '.join(names)}."
-    hint = f"Did you mean {close[0]!r}?" if close else known
-    return WrongSetting("E002", f"{where} has the unknown key {_short(key)}.", hint)
+    names = sorted(allowed) if allowed is PER_QUEUE_KEYS else [*allowed, "QUEUES"]
+    close_matches = get_close_matches(str(key).upper(), names, n=1)
+    valid_keys_hint = f"Valid keys are {', '.join(names)}."
+    hint = f"Did you mean {close_matches[0]!r}?" if close_matches else valid_keys_hint
+    return InvalidSetting(
+        "E002", f"{setting_path} has the unknown key {_truncated_repr(key)}.", hint
+    )
 
 
-def _pair_problems(queues: Any) -> Iterator[WrongSetting]:
-    own = queues.items() if isinstance(queues, dict) else ()
-    with_a_pair = [
+def _validate_safety_buffers(queues: Any) -> Iterator[InvalidSetting]:
+    queue_items = queues.items() if isinstance(queues, dict) else ()
+    overriding_queues = [
         name
-        for name, values in own
+        for name, values in queue_items
         if isinstance(values, dict) and {"LEASE", "SAFETY_BUFFER"} & values.keys()
     ]
-    for queue in (None, *with_a_pair):
+    for queue in (None, *overriding_queues):
         try:
-            problem = pair_problem(queue)
-        except WrongSetting:
-            continue  # reported where the value itself was read
+            problem = get_safety_buffer_error(queue)
+        except InvalidSetting:
+            continue  # _validate_value() has already reported the invalid value.
         if problem:
             yield problem
 
 
-def _short(value: Any) -> str:
+def _truncated_repr(value: Any) -> str:
     text = repr(value)
     return text if len(text) <= 60 else f"{text[:60]}…"

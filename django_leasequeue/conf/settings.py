@@ -1,7 +1,7 @@
-"""Every key of LEASEQUEUE: its default, the reason for that, and what the key may hold.
+"""The keys of the LEASEQUEUE setting, with their defaults, rationale and valid values.
 
-SETTINGS has the keys. Each value is an object of one of the classes before it, whose read()
-returns a project's value in the form that the package uses, or raises WrongSetting.
+SETTINGS maps each key to a setting object. Its parse() method converts the configured
+value to the form that the package uses, or raises InvalidSetting.
 """
 
 from collections.abc import Mapping
@@ -16,310 +16,349 @@ from django.db.models import Q
 from django_leasequeue import backoff, db
 from django_leasequeue.backoff import Exponential
 from django_leasequeue.clock import seconds
-from django_leasequeue.concurrency import MOST_LIMITS, SHORTEST_WINDOW
+from django_leasequeue.concurrency import MAX_LIMITS, MIN_WINDOW_SECONDS
 from django_leasequeue.states import FINAL, Status
-from django_leasequeue.validation import LARGEST
+from django_leasequeue.validation import MAX_INTEGER
 
-# More than any installation needs. A process takes some 50 MB, a thread a stack and one of the
-# system's thread ids, a coroutine some kilobytes.
-MOST = {"PROCESSES": 10_000, "THREADS": 10_000, "ASYNC_TASKS": 1_000_000}
-_DAY = 24 * 3600.0
-_LIMITS = ("age", "count")
+# These upper bounds exceed what any installation needs. A process uses about 50 MB, a
+# thread uses a stack and an OS thread id, and a coroutine uses a few kilobytes.
+MAX_WORKER_SIZES = {"PROCESSES": 10_000, "THREADS": 10_000, "ASYNC_TASKS": 1_000_000}
+_DAY_SECONDS = 24 * 3600.0
+_RETENTION_RULE_KEYS = ("age", "count")
 
 
-# What a key may hold
+# --- Setting types
 
 
 @dataclass(frozen=True, slots=True)
-class Duration:
-    """Seconds as a number, or a timedelta; both are seconds (float) once read."""
+class DurationSetting:
+    """A setting given in seconds or as a timedelta, and parsed to float seconds."""
 
     default: float
     minimum: float = 0
 
-    def read(self, where: str, value: Any) -> float:
+    def parse(self, setting_path: str, value: Any) -> float:
         try:
-            return seconds(value, what=where, minimum=self.minimum)
+            return seconds(value, label=setting_path, minimum=self.minimum)
         except TypeError as error:
-            raise WrongSetting("E003", str(error)) from error
+            raise InvalidSetting("E003", str(error)) from error
         except ValueError as error:
-            raise WrongSetting("E004", str(error)) from error
+            raise InvalidSetting("E004", str(error)) from error
 
 
 @dataclass(frozen=True, slots=True)
-class TimeLimit:
-    """A duration of more than 0, and at least `minimum`; None for no limit."""
+class TimeLimitSetting:
+    """A positive duration of at least `minimum` seconds, or None for no limit."""
 
     default: float | None = None
     minimum: float = 0
 
-    def read(self, where: str, value: Any) -> float | None:
-        limit = None if value is None else Duration(0, self.minimum).read(where, value)
+    def parse(self, setting_path: str, value: Any) -> float | None:
+        limit = (
+            None
+            if value is None
+            else DurationSetting(0, self.minimum).parse(setting_path, value)
+        )
         if limit == 0:
-            message = f"{where} must be more than 0 seconds."
-            raise WrongSetting("E004", message, "Use None for no limit.")
+            message = f"{setting_path} must be more than 0 seconds."
+            raise InvalidSetting("E004", message, "Use None for no limit.")
         return limit
 
 
 @dataclass(frozen=True, slots=True)
-class Whole:
-    """A whole number."""
+class IntegerSetting:
+    """An integer setting between `minimum` and `maximum`."""
 
     default: int
     minimum: int
-    maximum: int = LARGEST
+    maximum: int = MAX_INTEGER
 
-    def read(self, where: str, value: Any) -> int:
-        # True is an int in Python, but a mistake here.
+    def parse(self, setting_path: str, value: Any) -> int:
+        # bool is a subclass of int, so isinstance() would accept True.
         if type(value) is not int:
-            kind = type(value).__name__
-            raise WrongSetting("E003", f"{where} must be a whole number, not {kind}.")
+            type_name = type(value).__name__
+            raise InvalidSetting(
+                "E003", f"{setting_path} must be a whole number, not {type_name}."
+            )
         if not self.minimum <= value <= self.maximum:
             bounds = f"at least {self.minimum} and at most {self.maximum:,}"
-            raise WrongSetting("E004", f"{where} must be {bounds}.")
+            raise InvalidSetting("E004", f"{setting_path} must be {bounds}.")
         return value
 
 
 @dataclass(frozen=True, slots=True)
-class WholeOrNone:
-    """A whole number; None for no bound at all."""
+class OptionalIntegerSetting:
+    """An integer setting that can be None for no limit."""
 
     minimum: int
     default: None = None
 
-    def read(self, where: str, value: Any) -> int | None:
-        return None if value is None else Whole(0, self.minimum).read(where, value)
+    def parse(self, setting_path: str, value: Any) -> int | None:
+        return (
+            None
+            if value is None
+            else IntegerSetting(0, self.minimum).parse(setting_path, value)
+        )
 
 
 @dataclass(frozen=True, slots=True)
-class QueueRates:
-    """{"limit": 100, "per": 60}, a list of such, or None; once read, pairs of limit and seconds."""
+class RateSetting:
+    """A rate such as {"limit": 100, "per": 60}, a list of rates, or None.
+
+    Rates are parsed to (limit, seconds) pairs.
+    """
 
     default: None = None
 
-    def read(self, where: str, value: Any) -> tuple[tuple[int, float], ...] | None:
+    def parse(
+        self, setting_path: str, value: Any
+    ) -> tuple[tuple[int, float], ...] | None:
         if value is None:
             return None
         rates = value if isinstance(value, list | tuple) else [value]
-        if len(rates) > MOST_LIMITS:
-            raise WrongSetting("E004", f"{where} takes at most {MOST_LIMITS} rates.")
-        found = []
+        if len(rates) > MAX_LIMITS:
+            raise InvalidSetting(
+                "E004", f"{setting_path} takes at most {MAX_LIMITS} rates."
+            )
+        parsed_rates = []
         for rate in rates:
             if not isinstance(rate, Mapping) or rate.keys() != {"limit", "per"}:
-                message = f"{where} must be a dict of 'limit' and 'per', or a list of such dicts."
+                message = (
+                    f"{setting_path} must be a dict of 'limit' and 'per', "
+                    "or a list of such dicts."
+                )
                 hint = 'For 100 starts a minute: {"limit": 100, "per": 60}.'
-                raise WrongSetting("E003", message, hint)
-            limit = Whole(0, minimum=1).read(f"{where}['limit']", rate["limit"])
-            per = Duration(0, SHORTEST_WINDOW).read(f"{where}['per']", rate["per"])
-            found.append((limit, per))
-        return tuple(found)
+                raise InvalidSetting("E003", message, hint)
+            limit = IntegerSetting(0, minimum=1).parse(
+                f"{setting_path}['limit']", rate["limit"]
+            )
+            per = DurationSetting(0, MIN_WINDOW_SECONDS).parse(
+                f"{setting_path}['per']", rate["per"]
+            )
+            parsed_rates.append((limit, per))
+        return tuple(parsed_rates)
 
 
 @dataclass(frozen=True, slots=True)
-class Flag:
-    """True or False."""
+class BooleanSetting:
+    """A setting that must be True or False."""
 
     default: bool
 
-    def read(self, where: str, value: Any) -> bool:
+    def parse(self, setting_path: str, value: Any) -> bool:
         if not isinstance(value, bool):
-            kind = type(value).__name__
-            raise WrongSetting("E003", f"{where} must be True or False, not {kind}.")
+            type_name = type(value).__name__
+            raise InvalidSetting(
+                "E003", f"{setting_path} must be True or False, not {type_name}."
+            )
         return value
 
 
 @dataclass(frozen=True, slots=True)
-class Tracing:
-    """True or False; True needs OpenTelemetry."""
+class TracingSetting:
+    """A boolean setting that can only be True if OpenTelemetry is installed."""
 
     default: bool = False
 
-    def read(self, where: str, value: Any) -> bool:
-        if Flag(self.default).read(where, value):
+    def parse(self, setting_path: str, value: Any) -> bool:
+        if BooleanSetting(self.default).parse(setting_path, value):
             try:
                 import_module("opentelemetry.trace")
             except ImportError as error:
-                message = f"{where} is True, but OpenTelemetry is not installed."
+                message = f"{setting_path} is True, but OpenTelemetry is not installed."
                 hint = 'Install "django-leasequeue[opentelemetry]".'
-                raise WrongSetting("E004", message, hint) from error
+                raise InvalidSetting("E004", message, hint) from error
         return value
 
 
 @dataclass(frozen=True, slots=True)
-class Backoff:
-    """One of the objects of `django_leasequeue.backoff`, or a callable."""
+class BackoffSetting:
+    """A setting that is a strategy from `django_leasequeue.backoff`, or a callable."""
 
     default: backoff.Backoff
 
-    def read(self, where: str, value: Any) -> backoff.Backoff:
-        why = backoff.problem_with(value)
-        if why:
+    def parse(self, setting_path: str, value: Any) -> backoff.Backoff:
+        error_message = backoff.get_backoff_error(value)
+        if error_message:
             hint = "For the same wait each time: django_leasequeue.backoff.Fixed(60)."
-            raise WrongSetting("E007", f"{where} {why}.", hint)
+            raise InvalidSetting("E007", f"{setting_path} {error_message}.", hint)
         return value
 
 
 @dataclass(frozen=True, slots=True)
-class Names:
-    """A list of dotted names."""
+class DottedNamesSetting:
+    """A setting that is a list of dotted names, such as module paths."""
 
-    # What one of them is, and several are.
-    one: str
-    several: str
-    # The least number of its parts; the problem if a name is no such, and what to do then.
+    # How error messages refer to one item and to several items.
+    singular: str
+    plural: str
+    # The minimum number of dot-separated parts, and the check id and hint for an invalid name.
     parts: int
     problem: str
     hint: str
     default: tuple[str, ...] = ()
 
-    def read(self, where: str, value: Any) -> tuple[str, ...]:
+    def parse(self, setting_path: str, value: Any) -> tuple[str, ...]:
         if not isinstance(value, list | tuple):
-            kind = type(value).__name__
+            type_name = type(value).__name__
             hint = f"Write [{value!r}]." if isinstance(value, str) else None
-            message = f"{where} must be a list of {self.several}, not {kind}."
-            raise WrongSetting("E003", message, hint)
+            message = (
+                f"{setting_path} must be a list of {self.plural}, not {type_name}."
+            )
+            raise InvalidSetting("E003", message, hint)
         for name in value:
             if not isinstance(name, str):
-                kind = type(name).__name__
-                message = f"{where} must contain {self.several}, not {kind}."
-                raise WrongSetting("E003", message)
+                type_name = type(name).__name__
+                message = f"{setting_path} must contain {self.plural}, not {type_name}."
+                raise InvalidSetting("E003", message)
             parts = name.split(".")
             if len(parts) < self.parts or not all(map(str.isidentifier, parts)):
-                message = f"{where} contains {name!r}, which is not a valid {self.one}."
-                raise WrongSetting(self.problem, message, self.hint)
+                message = f"{setting_path} contains {name!r}, which is not a valid {self.singular}."
+                raise InvalidSetting(self.problem, message, self.hint)
         return tuple(value)
 
 
 @dataclass(frozen=True, slots=True)
-class Rule:
-    """Which finished jobs of one status are kept: those within both limits.
+class RetentionRule:
+    """The retention rule for finished jobs of one status. Jobs within both limits are kept.
 
-    `age`: seconds since a job finished; 0 keeps none, None keeps them for ever. `count`: so many
-    jobs of each task in a queue, the newest; None for any number.
+    `age` is the maximum number of seconds since the job finished: 0 keeps no jobs, and
+    None keeps them forever. `count` is how many of the newest jobs to keep per task and
+    queue, or None for no limit.
     """
 
     age: float | None = None
     count: int | None = None
 
 
-Rules = dict[Status, Rule]
+RetentionRules = dict[Status, RetentionRule]
 
 
 @dataclass(frozen=True, slots=True)
-class Retention:
-    """How long finished jobs are kept; once read, a Rule for each status that is named."""
+class RetentionSetting:
+    """The RETENTION setting, parsed to a RetentionRule for each status that it specifies."""
 
-    default: Rules
+    default: RetentionRules
 
-    def read(self, where: str, value: Any) -> Rules:
+    def parse(self, setting_path: str, value: Any) -> RetentionRules:
         try:
-            return read(where, value)
-        except UnknownKey as error:
-            raise WrongSetting("E009", str(error)) from error
+            return parse_retention(setting_path, value)
+        except UnknownRetentionKey as error:
+            raise InvalidSetting("E009", str(error)) from error
         except TypeError as error:
             hint = 'For a single status: {"succeeded": 3600}.'
-            raise WrongSetting("E003", str(error), hint) from error
+            raise InvalidSetting("E003", str(error), hint) from error
         except ValueError as error:
-            raise WrongSetting("E004", str(error)) from error
+            raise InvalidSetting("E004", str(error)) from error
 
 
 Setting = (
-    Duration
-    | TimeLimit
-    | Whole
-    | WholeOrNone
-    | QueueRates
-    | Flag
-    | Tracing
-    | Backoff
-    | Names
-    | Retention
+    DurationSetting
+    | TimeLimitSetting
+    | IntegerSetting
+    | OptionalIntegerSetting
+    | RateSetting
+    | BooleanSetting
+    | TracingSetting
+    | BackoffSetting
+    | DottedNamesSetting
+    | RetentionSetting
 )
 
 
-# The keys
+# --- Keys and defaults
 
 SETTINGS: dict[str, Setting] = {
-    # The jobs of a worker that vanishes wait this long. Kubernetes, too, gives a node 300 s
-    # before it counts its pods as gone. A lease is renewed after each third of it, so two
-    # renewals may fail. The minimum is for tests of what happens when a lease ends: below a
-    # second, a busy machine loses leases that are renewed in time, and jobs run twice.
-    "LEASE": Duration(300.0, minimum=1.0),
-    # A tenth of the lease: time for a worker's last write to arrive and commit, and
-    # more than the clocks of two nodes of one database cluster should ever differ.
-    "SAFETY_BUFFER": Duration(30.0),
-    # Workers lost while they ran only this job: once is bad luck, twice is suspicious, after the
-    # third the job runs no more. Sidekiq's super_fetch has the same limit.
-    "MAX_RECOVERIES": Whole(3, minimum=0),
-    # Runs in all. A task may have done half of its work when it fails, so its author has to say
-    # whether it can be run again.
-    "MAX_ATTEMPTS": Whole(1, minimum=1),
-    # How long a run may take. Only the project knows what is too long for its tasks.
-    "TIMEOUT": TimeLimit(),
-    # The longest delay is the lease: after a failure a job waits no longer than after a crash.
-    "BACKOFF": Backoff(Exponential(base=1, factor=2, max=300, jitter=0.25)),
-    # People look at successes on the same day if at all. Failures stay for a month, so that they
-    # are found after a holiday, too. Solid Queue also keeps finished jobs for a day.
-    "RETENTION": Retention(
+    # When a worker disappears, its jobs wait this long before they run again.
+    # Kubernetes also waits 300 s before it evicts the pods of an unreachable node.
+    # Leases are renewed after each third of their duration, so two renewals may fail.
+    # The minimum allows for testing lease expiry. Below one second, a busy machine
+    # would lose leases despite timely renewals, and jobs would run twice.
+    "LEASE": DurationSetting(300.0, minimum=1.0),
+    # A tenth of the default lease. This gives a worker's last write time to arrive and
+    # commit, and exceeds any expected clock skew between the nodes of a database
+    # cluster.
+    "SAFETY_BUFFER": DurationSetting(30.0),
+    # The number of times that a worker may die while running only this job. One crash
+    # may be bad luck and two are suspicious, so the limit is three, as in Sidekiq's
+    # super_fetch.
+    "MAX_RECOVERIES": IntegerSetting(3, minimum=0),
+    # The total number of attempts. There are no retries by default, because a failed
+    # task may have done half of its work, and only its author knows whether it is safe
+    # to repeat.
+    "MAX_ATTEMPTS": IntegerSetting(1, minimum=1),
+    # The time limit of a run. There is no default, because it depends on the project's tasks.
+    "TIMEOUT": TimeLimitSetting(),
+    # The maximum delay equals the default lease, so a job waits no longer after a
+    # failure than after a crash.
+    "BACKOFF": BackoffSetting(Exponential(base=1, factor=2, max=300, jitter=0.25)),
+    # Successful jobs are rarely inspected after a day, which is also Solid Queue's
+    # default. Failures are kept for a month, so that they can still be found after a
+    # holiday.
+    "RETENTION": RetentionSetting(
         {
-            Status.SUCCEEDED: Rule(_DAY),
-            Status.FAILED: Rule(30 * _DAY),
-            Status.CANCELLED: Rule(30 * _DAY),
+            Status.SUCCEEDED: RetentionRule(_DAY_SECONDS),
+            Status.FAILED: RetentionRule(30 * _DAY_SECONDS),
+            Status.CANCELLED: RetentionRule(30 * _DAY_SECONDS),
         }
     ),
-    # Jobs of one queue that run at a time, on all workers together.
-    "CONCURRENCY": WholeOrNone(minimum=1),
-    # Jobs of one queue that start in any window, on all workers together.
-    "RATE": QueueRates(),
-    # Each further process takes the memory of another interpreter.
-    "PROCESSES": Whole(1, minimum=1, maximum=MOST["PROCESSES"]),
-    # Python runs one thread at a time, so more threads help only tasks that wait. Each holds a
-    # connection, of which PostgreSQL has 100 by default for all its clients.
-    "THREADS": Whole(4, minimum=1, maximum=MOST["THREADS"]),
-    # Half of PostgreSQL's 100 connections, if each coroutine uses the database.
-    "ASYNC_TASKS": Whole(50, minimum=1, maximum=MOST["ASYNC_TASKS"]),
-    # To connect takes longer than most jobs do: 2 to 5 ms on PostgreSQL. Off for tasks that leave
-    # state which db/session_reset.py does not reset.
-    "KEEP_CONNECTIONS": Flag(True),
-    # Kubernetes and Heroku kill 30 s after SIGTERM; five are left for giving jobs back.
-    "SHUTDOWN_TIMEOUT": Duration(25.0),
-    # A step of the worker's own code takes milliseconds, apart from database calls, which get
-    # more time. A tenth of the lease: a stall costs far less than a worker that vanishes.
-    "STALL_TIMEOUT": TimeLimit(30.0, minimum=1.0),
-    # Off for a transaction pooler, which shares its sessions among its clients.
-    "NOTIFY": Flag(True),
-    # So short that a person who waits for a job doesn't notice. Five reads of a few index entries
-    # a second are no load.
-    "POLL_INTERVAL": Duration(0.2, minimum=0.01),
-    "TASK_MODULES": Names(
+    # The maximum number of a queue's jobs that run concurrently, across all workers.
+    "CONCURRENCY": OptionalIntegerSetting(minimum=1),
+    # The maximum number of a queue's jobs that start per time window, across all workers.
+    "RATE": RateSetting(),
+    # The default is 1, because each additional process needs the memory of another interpreter.
+    "PROCESSES": IntegerSetting(1, minimum=1, maximum=MAX_WORKER_SIZES["PROCESSES"]),
+    # Because of the GIL, more threads only help I/O-bound tasks. Each thread holds a
+    # database connection, and PostgreSQL allows only 100 in total by default.
+    "THREADS": IntegerSetting(4, minimum=1, maximum=MAX_WORKER_SIZES["THREADS"]),
+    # If every coroutine uses the database, 50 take half of PostgreSQL's default 100 connections.
+    "ASYNC_TASKS": IntegerSetting(
+        50, minimum=1, maximum=MAX_WORKER_SIZES["ASYNC_TASKS"]
+    ),
+    # Connecting takes longer than most jobs do (2 to 5 ms on PostgreSQL). Turn this off
+    # if tasks leave session state behind that db/session_reset.py doesn't reset.
+    "KEEP_CONNECTIONS": BooleanSetting(True),
+    # Kubernetes and Heroku kill a process 30 s after SIGTERM. This leaves 5 s to release its jobs.
+    "SHUTDOWN_TIMEOUT": DurationSetting(25.0),
+    # The worker's own operations take milliseconds, except for database calls, which
+    # are allowed more time. The default is a tenth of the lease, so a stall delays jobs
+    # far less than a lost worker does.
+    "STALL_TIMEOUT": TimeLimitSetting(30.0, minimum=1.0),
+    # Turn this off behind a transaction pooler, where LISTEN fails because clients share sessions.
+    "NOTIFY": BooleanSetting(True),
+    # This is short enough that a user waiting for a job doesn't notice. Reading a few
+    # index entries five times per second is a negligible load.
+    "POLL_INTERVAL": DurationSetting(0.2, minimum=0.01),
+    "TASK_MODULES": DottedNamesSetting(
         "dotted module name",
         "module names",
         parts=1,
         problem="E008",
         hint="Write it as in an import statement: 'shop.background'.",
     ),
-    "MIDDLEWARE": Names(
+    "MIDDLEWARE": DottedNamesSetting(
         "dotted path",
         "dotted paths",
         parts=2,
         problem="E010",
         hint="Use a dotted path, such as 'shop.hooks.in_tenant'.",
     ),
-    # 1 MiB is a sixteenth of MariaDB's default max_allowed_packet, the smallest limit of the
-    # databases here. The minimum has room for "[]" or "null".
-    "MAX_ARGUMENT_BYTES": Whole(2**20, minimum=2),
-    "MAX_RESULT_BYTES": Whole(2**20, minimum=4),
-    # An entry is at most 45 KB, so a row's errors stay below half a megabyte.
-    "MAX_ERRORS": Whole(10, minimum=1),
-    # Off, since another library may have installed OpenTelemetry.
-    "TRACING": Tracing(),
-    # A trace that spans more than some minutes is hard to read, and some stores split it.
-    "TRACE_LINK_AFTER": Duration(300.0),
-    # For development only, since every dispatch waits for its job.
-    "IMMEDIATE": Flag(False),
+    # 1 MiB is a sixteenth of MariaDB's default max_allowed_packet, the lowest limit
+    # among the supported databases. The minimums leave room for "[]" and "null".
+    "MAX_ARGUMENT_BYTES": IntegerSetting(2**20, minimum=2),
+    "MAX_RESULT_BYTES": IntegerSetting(2**20, minimum=4),
+    # Each error entry is at most 45 KB, so ten of them stay below half a megabyte per row.
+    "MAX_ERRORS": IntegerSetting(10, minimum=1),
+    # Tracing is opt-in, because OpenTelemetry may only be installed as another
+    # library's dependency.
+    "TRACING": TracingSetting(),
+    # Traces that span more than a few minutes are hard to read, and some backends split them.
+    "TRACE_LINK_AFTER": DurationSetting(300.0),
+    # This is for development only, because every dispatch blocks until its job has run.
+    "IMMEDIATE": BooleanSetting(False),
 }
-# The keys that QUEUES may set for one queue.
-PER_QUEUE = frozenset(
+# The keys that LEASEQUEUE["QUEUES"] can override per queue.
+PER_QUEUE_KEYS = frozenset(
     {
         "LEASE",
         "SAFETY_BUFFER",
@@ -334,13 +373,13 @@ PER_QUEUE = frozenset(
 )
 
 
-# Errors
+# --- Errors
 
 
-class WrongSetting(ImproperlyConfigured):
-    """What is wrong with LEASEQUEUE; raised when a setting is read whose value can't be used.
+class InvalidSetting(ImproperlyConfigured):
+    """Raised when a LEASEQUEUE setting with an invalid value is read.
 
-    `id`: the suffix of a check id, one per kind.
+    `id` is the system check id without its prefix, such as "E003".
     """
 
     def __init__(self, id: str, message: str, hint: str | None = None) -> None:
@@ -348,81 +387,86 @@ class WrongSetting(ImproperlyConfigured):
         super().__init__(" ".join(filter(None, (message, hint))))
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # Pickle and copy would call __init__ with one text.
+        # By default, pickle and copy would call __init__() with only the formatted message.
         return type(self), (self.id, self.message, self.hint)
 
 
-class UnknownKey(ValueError):
-    """Raised for a key that neither a limit nor a status has."""
+class UnknownRetentionKey(ValueError):
+    """Raised for a retention key that is neither a final status nor "age" or "count"."""
 
 
-# Rules of retention, of the setting and of a task's option
+# --- Retention rules, for both the RETENTION setting and the task option
 
 
-def read(what: str, value: Any) -> Rules:
-    """Return the rule of retention for each status that `value` names.
+def parse_retention(label: str, value: Any) -> RetentionRules:
+    """Parse a retention value into a RetentionRule for each status that it covers.
 
-    `value`: an age in seconds or a timedelta, None, or {"age": …, "count": …} for every
-    status; or a dict of such values by status. `what` names it in messages. Raises
-    TypeError, ValueError, or UnknownKey, which is one.
+    `value` is either one rule for all final statuses or a dict of rules by status. A
+    rule is an age (seconds or a timedelta), None, or {"age": …, "count": …}. `label`
+    names the value in error messages. Raise TypeError, ValueError or its subclass
+    UnknownRetentionKey if it is invalid.
     """
-    if not isinstance(value, Mapping) or value.keys() & set(_LIMITS):
-        rule = _rule(what, value)
+    if not isinstance(value, Mapping) or value.keys() & set(_RETENTION_RULE_KEYS):
+        rule = _parse_rule(label, value)
         return dict.fromkeys(sorted(FINAL), rule)
-    known = sorted(FINAL)
-    _check_keys(what, value, [*known, *_LIMITS])
+    statuses = sorted(FINAL)
+    _check_keys(label, value, [*statuses, *_RETENTION_RULE_KEYS])
     return {
-        status: _rule(f"{what}[{status.value!r}]", value[status])
-        for status in known
+        status: _parse_rule(f"{label}[{status.value!r}]", value[status])
+        for status in statuses
         if status in value
     }
 
 
-def _rule(what: str, value: Any) -> Rule:
-    if isinstance(value, Rule):
+def _parse_rule(label: str, value: Any) -> RetentionRule:
+    if isinstance(value, RetentionRule):
         return value
     if not isinstance(value, Mapping):
-        return Rule(_age(what, value))
-    _check_keys(what, value, _LIMITS)
+        return RetentionRule(_parse_age(label, value))
+    _check_keys(label, value, _RETENTION_RULE_KEYS)
     age, count = value.get("age"), value.get("count")
-    return Rule(_age(f"{what}['age']", age), _count(f"{what}['count']", count))
+    return RetentionRule(
+        _parse_age(f"{label}['age']", age), _parse_count(f"{label}['count']", count)
+    )
 
 
-def _age(what: str, value: Any) -> float | None:
-    return None if value is None else seconds(value, what=what)
+def _parse_age(label: str, value: Any) -> float | None:
+    return None if value is None else seconds(value, label=label)
 
 
-def _count(what: str, value: Any) -> int | None:
+def _parse_count(label: str, value: Any) -> int | None:
     if value is None:
         return None
-    # True is an int in Python, but a mistake here.
+    # bool is a subclass of int, so isinstance() would accept True.
     if type(value) is not int:
-        kind = type(value).__name__
-        raise TypeError(f"{what} must be a whole number or None, not {kind}.")
-    if not 1 <= value <= LARGEST:
+        type_name = type(value).__name__
+        raise TypeError(f"{label} must be a whole number or None, not {type_name}.")
+    if not 1 <= value <= MAX_INTEGER:
         raise ValueError(
-            f"{what} must be at least 1 and at most {LARGEST:,}, not {value}. To keep no jobs, "
-            "set the age to 0."
+            f"{label} must be at least 1 and at most {MAX_INTEGER:,}, not {value}. "
+            "To keep no jobs, set the age to 0."
         )
     return value
 
 
-def _check_keys(what: str, value: Mapping[Any, Any], known: Any) -> None:
+def _check_keys(label: str, value: Mapping[Any, Any], valid_keys: Any) -> None:
     for key in value:
-        if key not in known:
-            close = get_close_matches(str(key).lower(), known, n=1)
-            names = ", ".join(repr(str(name)) for name in known)
+        if key not in valid_keys:
+            close_matches = get_close_matches(str(key).lower(), valid_keys, n=1)
+            names = ", ".join(repr(str(name)) for name in valid_keys)
             hint = (
-                f"Did you mean {str(close[0])!r}?"
-                if close
+                f"Did you mean {str(close_matches[0])!r}?"
+                if close_matches
                 else f"Valid keys are {names}."
             )
-            raise UnknownKey(f"{what} has the unknown key {str(key)[:60]!r}. {hint}")
+            raise UnknownRetentionKey(
+                f"{label} has the unknown key {str(key)[:60]!r}. {hint}"
+            )
 
 
-def no_window_lasts() -> Q:
-    """Return the condition that no dedup window keeps a job's row."""
-    # A job that has lost its id holds nothing, even if its window lasts.
+def no_open_dedup_window() -> Q:
+    """Return a Q object for jobs without an open dedup window, which would prevent deletion."""
+    # A job that has released its dedup id can be deleted even if its window is still open.
     return (
         Q(dedup_id__isnull=True)
         | Q(dedup_until__isnull=True)

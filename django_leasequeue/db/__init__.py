@@ -1,83 +1,83 @@
-"""All that differs between the databases, and nothing else.
+"""The database layer, which holds all code that differs between the supported databases.
 
-Other packages import from here and ask by meaning ("may this statement run again?"), so that they
-hardly ever name a vendor, and never an error number.
+Other packages import from here and call vendor-neutral functions such as
+is_transient(), so they rarely name a vendor and never an error code.
 
-Connections are annotated as BaseDatabaseWrapper. Its stubs lack what a single backend adds, such as
-`mysql_is_mariadb`, so the lines that use such an attribute have a `type: ignore`.
+Connections are annotated as BaseDatabaseWrapper. Its type stubs lack backend-specific
+attributes such as `mysql_is_mariadb`, so the lines that use one have a `type: ignore`.
 """
 
-from django_leasequeue.db.base import QUEUES, WORKER_IDS
+from django_leasequeue.db.base import MAX_WORKER_IDS_LENGTH, QUEUE_TABLE
 from django_leasequeue.db.bounded_reads import (
     bounded_counts,
     earliest_times,
-    finished_kinds,
-    first_keys,
+    find_pk_boundaries,
+    finished_queue_task_pairs,
     first_match,
-    indexes_only,
-    key_ranges,
+    first_pks,
+    force_index_scans,
 )
 from django_leasequeue.db.claims import (
     ClaimedRow,
     ClaimTarget,
     Lane,
     RawTime,
-    claimed_rows,
-    lanes,
-    lanes_and_lines,
+    get_claimed_rows,
+    get_lanes,
+    get_lanes_and_line_delay,
     lock_due,
     start_due,
     start_locked,
 )
 from django_leasequeue.db.deletes import (
-    delete,
-    delete_leftovers,
-    keys_go_freely,
-    others_see_deletes,
-    remove,
+    can_delete_during_insert_conflict,
+    delete_jobs,
+    delete_related_rows,
+    delete_rows,
+    needs_delete_collector,
     without_dependencies,
 )
 from django_leasequeue.db.errors import (
-    comes_of_outage,
+    add_migration_hint,
     in_transaction,
+    is_caused_by_outage,
     is_connection_lost,
-    is_lock_wait,
-    is_refusal,
+    is_lock_timeout,
+    is_row_rejection,
     is_sequence_behind,
     is_transient,
+    is_unique_violation,
     is_unwritable,
-    is_violation,
     retry_transient,
-    saying_what_to_migrate,
     try_to_connect,
 )
 from django_leasequeue.db.holders import count_skipped, find_holder
 from django_leasequeue.db.index_hints import force_index, force_index_in_writes
 from django_leasequeue.db.inserts import (
+    build_inserted_instance,
+    build_inserted_instances,
     bulk_insert_returns_ids,
     can_update_in_order,
     first_inserted_id,
     insert_columns,
-    insert_from,
+    insert_from_select,
     insert_row,
     insert_rows,
-    inserted,
-    inserted_alike,
     reserve_ids,
     update_in_order,
 )
 from django_leasequeue.db.locks import (
-    but_for,
+    blocks_other_writers,
+    bulk_update_by_id,
+    exclude_ids,
     has_row_locks,
-    keeps_others_out,
     lock_available,
     lock_if_unchanged,
     lock_rows,
-    locking_read_is_fresh,
-    reads_are_fresh,
+    locking_read_bypasses_snapshot,
+    reads_see_latest_commits,
     take_write_lock,
-    update_each,
-    update_free,
+    update_when_unlocked,
     with_ids,
     without_index,
     write_transaction,
@@ -85,52 +85,55 @@ from django_leasequeue.db.locks import (
 from django_leasequeue.db.meta import get_field, get_sibling_model
 from django_leasequeue.db.notify import (
     ChangeDetector,
-    Listener,
-    SharedSession,
+    NotifyListener,
+    PooledConnectionError,
     can_listen,
-    no_notify_statements,
-    notify_statements,
+    create_notify_triggers_sql,
+    drop_notify_triggers_sql,
     notify_workers,
 )
-from django_leasequeue.db.prepared import prepare_statements, set_on_own_session
+from django_leasequeue.db.prepared import (
+    enable_prepared_statements,
+    set_parameters_if_direct,
+)
 from django_leasequeue.db.refused_rows import (
-    apart_if_refused,
-    around_refusals,
-    unwritable_jobs,
+    change_each_skipping_rejected,
+    change_with_row_fallback,
+    unwritable_job_ids,
 )
 from django_leasequeue.db.schema import (
-    Exactly,
+    ExactText,
     PartialIndex,
     PartialUnique,
     add_partial_index,
     drop_partial_index,
     exact_collation,
-    storage_statements,
-    usual_storage_statements,
+    reset_storage_parameters_sql,
+    set_storage_parameters_sql,
 )
 from django_leasequeue.db.settles import settle
 from django_leasequeue.db.statements import (
+    bulk_exists,
     can_write_without_transaction,
-    which_have_rows,
 )
 from django_leasequeue.db.timestamps import (
     DatabaseNow,
     SortableTime,
+    adapt_datetime,
+    clamp_datetime_sql,
     database_now,
-    loaded_time,
-    read_time,
-    readable_time,
-    stored_time,
+    normalize_to_utc,
+    parse_db_datetime,
 )
 from django_leasequeue.db.transactions import (
-    BoundedNow,
-    bounded_transaction,
+    NowWithLockTimeout,
+    accepts_writes,
+    atomic_with_lock_timeout,
     callback_name,
     on_commit,
     on_commit_before,
-    takes_writes,
-    waiting_at_most,
+    with_lock_timeout,
 )
 
-# Migrations of projects have these names. The others are for this package alone.
+# # Projects' migrations refer to these two names. All other names are internal.
 __all__ = ["PartialIndex", "PartialUnique"]

@@ -1,8 +1,8 @@
-"""The base class for the SQL that every job needs, from the search for its dedup id to its settle.
+"""The base class for the SQL statements that deduplicate, claim and finish (settle) jobs.
 
-These statements are written as SQL, since the ORM would take longer to build them than the database
-takes to run them. postgresql.py, mysql.py and sqlite.py have a subclass each. claims.py, settles.py
-and holders.py send the statements.
+Every job needs these statements. They are raw SQL because the ORM would take longer to
+build them than the database takes to run them. postgresql.py, mysql.py and sqlite.py
+each have a subclass. claims.py, settles.py and holders.py execute the statements.
 """
 
 from abc import ABC, abstractmethod
@@ -14,27 +14,33 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django_leasequeue.db import prepared
 from django_leasequeue.states import NO_DEPENDENCY_WAIT, Blocked, sql_list
 
-# The table of models.Queue, which this layer can't import.
-QUEUES = "leasequeue_queue"
-# Maximum length of the column `worker_ids`, which is enough for about sixty names.
-WORKER_IDS = 4000
+# The table name of models.Queue. This layer can't import the models.
+QUEUE_TABLE = "leasequeue_queue"
+# Maximum length of the `worker_ids` column, which is enough for about sixty worker names.
+MAX_WORKER_IDS_LENGTH = 4000
 
-NOT_PAUSED = f"queue NOT IN (SELECT name FROM {QUEUES} WHERE paused_at IS NOT NULL)"
-# Whether no claim before the current one has started the job.
+NOT_PAUSED = (
+    f"queue NOT IN (SELECT name FROM {QUEUE_TABLE} WHERE paused_at IS NOT NULL)"
+)
+# SQL condition: the job has not been started by any claim before the current one.
 IS_FIRST_START = (
     "started_at IS NULL OR (status = 'running' AND started_at = last_attempted_at)"
 )
-# The assignment that ends a job's wait for a limit.
-UNBLOCK = f"blocked = CASE WHEN limits IS NULL THEN {Blocked.NO} ELSE {Blocked.NO_BUT_LIMITED} END"
+# SQL assignment that marks a job as no longer waiting for a concurrency or rate limit.
+UNBLOCK_SQL = (
+    f"blocked = CASE WHEN limits IS NULL THEN {Blocked.NO} "
+    f"ELSE {Blocked.NO_BUT_LIMITED} END"
+)
 
 Parameters = Sequence[Any] | Mapping[str, Any] | None
 
 
 class BaseStatements(ABC):
-    """The statements for one connection and job table. Their placeholders are named.
+    """Builds and executes the SQL for one connection and job table, with named placeholders.
 
-    An argument `limited` selects limited jobs (those with a rate or several concurrency keys)
-    instead of all others. `named_queues` restricts a statement to the parameter `queues`.
+    Methods with a `limited` argument select either limited jobs (those with a rate
+    limit or several concurrency keys) or all other jobs. `named_queues` restricts a
+    statement to the queues in its `queues` parameter.
     """
 
     # The SQL for the database's current time, which is constant during a statement.
@@ -44,10 +50,10 @@ class BaseStatements(ABC):
         self.connection = connection
         self.table = connection.ops.quote_name(table)
 
-    # --- Sending statements
+    # --- Executing statements
 
     def bind(self, sql: str, values: Mapping[str, Any]) -> tuple[str, Parameters]:
-        """Return the arguments of cursor.execute()."""
+        """Return the SQL and the parameters in the form that cursor.execute() takes."""
         return sql.strip(), values or None
 
     def execute(self, sql: str, values: Mapping[str, Any]) -> int:
@@ -70,13 +76,13 @@ class BaseStatements(ABC):
 
     @abstractmethod
     def id_list(self, ids: Iterable[int]) -> object:
-        """Return job ids as one parameter, in the form that is fastest to build."""
+        """Convert job ids to a single query parameter, in the form that is fastest to build."""
 
     @abstractmethod
     def string_list(self, values: Sequence[str]) -> object:
-        """Return strings as one parameter."""
+        """Convert a list of strings to a single query parameter."""
 
-    # --- Parts of statements
+    # --- SQL fragments
 
     @property
     def for_update(self) -> str:
@@ -87,19 +93,21 @@ class BaseStatements(ABC):
 
     @property
     def not_expired(self) -> str:
-        """The condition that a job may still start."""
+        """The SQL condition that a job has not expired. A job that has started never expires."""
         return (
             f"(expires_at IS NULL OR started_at IS NOT NULL OR expires_at > {self.now})"
         )
 
     def not_blocked(self, limited: bool) -> str:
-        """Return the condition that a job is not blocked, as the partial indexes need it."""
+        """Return the SQL condition for unblocked jobs, in the form that the partial
+        indexes need.
+        """
         if limited:
             return f"blocked = {Blocked.NO_BUT_LIMITED} AND limits IS NOT NULL"
         return f"blocked = {Blocked.NO}"
 
     def due_in_lane(self, limited: bool) -> str:
-        """Return the condition for the jobs that a claim may take from its lane."""
+        """Return the SQL condition for claimable jobs in one lane (queue and priority)."""
         return f"""
             status = 'pending' AND {self.not_blocked(limited)} AND suspect = %(suspect)s
             AND queue = %(queue)s AND priority = %(priority)s AND run_at <= {self.now}
@@ -108,7 +116,7 @@ class BaseStatements(ABC):
 
     @property
     def claimable_by_id(self) -> str:
-        """The condition for the job `id`, if nothing but a limit can hold it back."""
+        """The SQL condition that the job `id` can be claimed, if its limits allow that."""
         return f"""
             id = %(id)s AND status = 'pending' AND blocked IN ({sql_list(NO_DEPENDENCY_WAIT)})
             AND {self.not_expired} AND (%(even_if_not_due)s OR run_at <= {self.now})
@@ -117,7 +125,11 @@ class BaseStatements(ABC):
     # --- Deduplication
 
     def find_holder(self, columns: str, locking: bool) -> str:
-        """Select the job with a dedup id, whether its window lasts, and whether it has expired."""
+        """Return SQL that selects the job with a dedup id.
+
+        Two extra columns report whether its dedup window is still open and whether the
+        job has expired.
+        """
         return f"""
             SELECT {columns}, dedup_until > {self.now},
                 started_at IS NULL AND expires_at <= COALESCE(finished_at, {self.now})
@@ -127,56 +139,63 @@ class BaseStatements(ABC):
 
     @abstractmethod
     def count_skipped(self) -> str:
-        """Count a dispatch that was skipped because of the job `id`, unless its row is locked."""
+        """Return SQL that increments `suppressed` of the job `id`, unless its row is locked."""
 
-    # --- Lanes. The columns are those of claims.LaneRow.
+    # --- Finding lanes. These statements return the columns of claims.LaneRow.
 
     @abstractmethod
     def lanes(self, limited: bool, named_queues: bool) -> str:
-        """Select the lanes (queue and priority) with unblocked pending jobs, unless paused."""
+        """Return SQL for the lanes (queue and priority) that have unblocked pending jobs.
+
+        Paused queues are excluded.
+        """
 
     @abstractmethod
     def limits_summary(self) -> str:
-        """Select one row without a queue, about limited jobs and their waiting lines."""
+        """Return SQL for one summary row about limited jobs and their waiting lines.
+
+        The row's `queue` is NULL, which distinguishes it from a lane.
+        """
 
     def lanes_and_summary(self, named_queues: bool) -> str:
-        """Select the lanes of jobs that are not limited, and limits_summary()."""
+        """Return SQL for the lanes of jobs that are not limited, plus limits_summary()."""
         return f"{self.lanes(False, named_queues)} UNION ALL {self.limits_summary()}"
 
     def all_lanes(self, named_queues: bool) -> str:
-        """Select the lanes of limited jobs and of all others, at one instant."""
+        """Return SQL that selects the lanes of limited and other jobs in one statement."""
         return f"""
             SELECT * FROM ({self.lanes(False, named_queues)}) unlimited_lanes
             UNION ALL SELECT * FROM ({self.lanes(True, named_queues)}) limited_lanes
         """
 
-    # --- Claims. The columns are those of claims.ClaimedRow.
+    # --- Claiming. These statements return the columns of claims.ClaimedRow.
 
     def start_due(self) -> str:
-        """Start and return the first due jobs of a lane that have no concurrency key."""
+        """Return SQL that starts and returns a lane's first due jobs without a concurrency key."""
         raise NotImplementedError("An UPDATE can't return its rows on this database.")
 
     @abstractmethod
     def lock_due(self, limited: bool) -> str:
-        """Lock the first due jobs of a lane, and select them as they will be once started."""
+        """Return SQL that locks a lane's first due jobs and selects them as if already started."""
 
     @abstractmethod
-    def lock_one(self) -> str:
-        """Like lock_due(), for the job `id`."""
+    def lock_by_id(self) -> str:
+        """Like lock_due(), but for the single job in the `id` parameter."""
 
     @abstractmethod
     def start_locked(self) -> str:
-        """Start the jobs `ids`, which this transaction has locked."""
+        """Return SQL that marks the jobs in `ids` as running. They must be locked already."""
 
     @abstractmethod
-    def claimed(self) -> str:
-        """Select the running jobs that were claimed with `token`."""
+    def select_claimed(self) -> str:
+        """Return SQL that selects the running jobs that were claimed with `token`."""
 
-    # --- Settling
+    # --- Settling (storing the outcome of a run)
 
     def settle(self) -> str:
-        """Store the successes of runs that still hold their lease, and return their ids.
+        """Return SQL that marks jobs as succeeded and returns their ids.
 
-        Jobs for which another run was requested are left out.
+        Only jobs whose lease is still held are updated. Jobs with a requested rerun are
+        skipped.
         """
         raise NotImplementedError("An UPDATE can't return its rows on this database.")

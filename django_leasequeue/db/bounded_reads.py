@@ -1,7 +1,7 @@
 """Read counts, ids and names from an index, at a cost that does not grow with the table.
 
-The admin, `jobs stats` and the checks ask so. Reads that go through a partial index take its name
-and conditions on the columns that lead it.
+The admin, `jobs stats` and the health checks use these functions. Those that read
+through a partial index take the name of the index, and filters on its leading columns.
 """
 
 import contextlib
@@ -15,73 +15,75 @@ from django.db.models import Expression, Model, OuterRef, QuerySet, Subquery
 
 from django_leasequeue.db.index_hints import force_index
 from django_leasequeue.db.meta import get_column
-from django_leasequeue.db.timestamps import read_time, stored_time
+from django_leasequeue.db.timestamps import adapt_datetime, parse_db_datetime
 from django_leasequeue.private_api.querysets import compile_select, with_table_hint
 from django_leasequeue.states import Status
 
-# Parts of one statement: SQLite takes no more than 500.
-PARTS = 200
+# Maximum number of SELECTs in one UNION. SQLite allows 500.
+MAX_UNION_SELECTS = 200
 
 
 def bounded_counts(
-    rows: QuerySet[Model], index: str, wheres: Sequence[dict[str, Any]], limit: int
+    rows: QuerySet[Model], index: str, filters: Sequence[dict[str, Any]], limit: int
 ) -> list[int]:
-    """Return for each of `wheres`, conditions as for filter(), how many rows there are.
+    """Count the rows that match each of `filters`, stopping at `limit` for each.
 
-    No more than `limit` are counted of each, in the order of `index`: a partial index of the
-    model that the conditions' columns lead, and whose own condition is added to them. One
-    statement for every 200.
+    Each filter is a dict of filter() arguments on the leading columns of `index`, a
+    partial index of the model. The index's own condition is added to each filter. One
+    query is run for every 200 filters.
     """
-    counted = dict(_read_ranges(rows, index, wheres, limit, "COUNT(*)"))
-    return [counted[number] for number in range(len(wheres))]
+    counts = dict(_read_ranges(rows, index, filters, limit, "COUNT(*)"))
+    return [counts[number] for number in range(len(filters))]
 
 
-def first_keys(
+def first_pks(
     rows: QuerySet[Model],
     index: str,
-    wheres: Sequence[dict[str, Any]],
+    filters: Sequence[dict[str, Any]],
     limit: int,
     order: Sequence[str] = (),
 ) -> list[list[int]]:
-    """Return the keys of up to `limit` rows for each of `wheres`, conditions as for filter().
+    """Return the primary keys of up to `limit` rows for each of `filters`.
 
-    Through `index`: a partial index of the model that the conditions' columns lead, and whose
-    own condition is added to them. The first by `order`, columns that come next in it.
-    Without, by any. One statement for every 200 of `wheres`.
+    `index` and `filters` are as for bounded_counts(). The first rows according to
+    `order` are returned, which must name the next columns of the index. Without
+    `order`, any rows may be returned. One query is run for every 200 filters.
     """
-    found: list[list[int]] = [[] for _ in wheres]
-    for number, key in _read_ranges(rows, index, wheres, limit, "part.*", order):
-        found[number].append(key)
-    return found
+    pks: list[list[int]] = [[] for _ in filters]
+    for number, key in _read_ranges(rows, index, filters, limit, "part.*", order):
+        pks[number].append(key)
+    return pks
 
 
 def earliest_times(
     rows: QuerySet[Model],
     index: str,
-    wheres: Sequence[dict[str, Any]],
+    filters: Sequence[dict[str, Any]],
     limit: int,
     order: Sequence[str],
     instant: Expression,
 ) -> list[datetime | None]:
-    """Return for each of `wheres` the earliest `instant` of the rows that first_keys() finds."""
+    """Return, for each filter, the minimum of `instant` over the rows that first_pks() finds."""
     rows = rows.annotate(instant=instant)
-    found = dict(
-        _read_ranges(rows, index, wheres, limit, "MIN(instant)", order, "instant")
+    times = dict(
+        _read_ranges(rows, index, filters, limit, "MIN(instant)", order, "instant")
     )
     return [
-        None if value is None else read_time(value, connections[rows.db])
-        for _, value in sorted(found.items())
+        None if value is None else parse_db_datetime(value, connections[rows.db])
+        for _, value in sorted(times.items())
     ]
 
 
 def first_match(rows: QuerySet[Model], outer: str, *order: str) -> Subquery:
     """Return a subquery for the primary key of the first row that matches the outer column `outer`.
 
-    `order`: the columns of an index, as for order_by(). The first one is compared with `outer`.
+    `order` lists the columns of an index, as for order_by(). Its first column is
+    compared with `outer`.
 
-    The planner doesn't know the outer value. For a column with few distinct values, the planner
-    expects a match within a few rows and scans the table, once for each outer row. Ordering by the
-    index's columns makes any other plan require a sort.
+    The planner doesn't know the outer value. For a column with few distinct values, it
+    expects a match within a few rows and scans the table, once for each outer row.
+    Ordering by the index's columns prevents that, because any other plan would need a
+    sort.
     """
     column, value = order[0].removeprefix("-"), OuterRef(outer)
     # Use a range, since PostgreSQL and SQLite ignore the ordering by a column that is compared
@@ -94,37 +96,48 @@ def first_match(rows: QuerySet[Model], outer: str, *order: str) -> Subquery:
 def _read_ranges(
     rows: QuerySet[Model],
     index: str,
-    wheres: Sequence[dict[str, Any]],
+    filters: Sequence[dict[str, Any]],
     limit: int,
-    selected: str,
+    select_sql: str,
     order: Sequence[str] = (),
     column: str = "pk",
 ) -> Iterator[tuple[int, Any]]:
-    """Yield the place in `wheres` of each range, and what is `selected` of its `column`."""
+    """Yield (position in `filters`, value) pairs from one index range per filter.
+
+    `select_sql` is the SQL that is selected from each range's `column`, such as
+    "COUNT(*)".
+    """
     connection = connections[rows.db]
     quote = connection.ops.quote_name
-    [found] = [one for one in rows.model._meta.indexes if one.name == index]
+    [model_index] = [ix for ix in rows.model._meta.indexes if ix.name == index]
     if connection.vendor == "mysql":
-        # MySQL has limited jobs in the claim index.
-        on_mysql = "leasequeue_claim" if index == "leasequeue_limited" else index
-        rows = force_index(rows, on_mysql)
+        # MySQL has no separate index for limited jobs. They are in the claim index.
+        mysql_index = "leasequeue_claim" if index == "leasequeue_limited" else index
+        rows = force_index(rows, mysql_index)
     elif connection.vendor == "sqlite":
         rows = with_table_hint(rows, f"INDEXED BY {index}")
     else:
-        # The full order makes the index the only cheap way; MariaDB would sort.
-        order = order or found.fields
-    # Written into the SQL: SQLite uses a partial index only where its condition is no parameter.
-    literal = [
-        _literal_condition(name, value, quote) for name, value in found.where.items()
+        # Ordering by all of the index's columns makes the index the only cheap plan.
+        # This is only done on PostgreSQL, because MariaDB would sort.
+        order = order or model_index.fields
+    # Inline the index's condition as literals, because SQLite ignores a partial index
+    # if the condition is given as parameters.
+    index_conditions = [
+        _literal_condition(name, value, quote)
+        for name, value in model_index.where.items()
     ]
-    for start in range(0, len(wheres), PARTS):
+    for start in range(0, len(filters), MAX_UNION_SELECTS):
         parts: list[str] = []
         params: list[Any] = []
-        for number, where in enumerate(wheres[start : start + PARTS], start):
-            one = rows.filter(**where).extra(where=literal).order_by(*order)
-            one = one.values_list(column)[:limit]
-            sql, values = compile_select(one)
-            parts.append(f"SELECT {number}, {selected} FROM ({sql}) part")
+        for number, where in enumerate(
+            filters[start : start + MAX_UNION_SELECTS], start
+        ):
+            queryset = (
+                rows.filter(**where).extra(where=index_conditions).order_by(*order)
+            )
+            queryset = queryset.values_list(column)[:limit]
+            sql, values = compile_select(queryset)
+            parts.append(f"SELECT {number}, {select_sql} FROM ({sql}) part")
             params.extend(values)
         with connection.cursor() as cursor:
             cursor.execute(" UNION ALL ".join(parts), params)
@@ -133,17 +146,17 @@ def _read_ranges(
 
 def _literal_condition(name: str, value: object, quote: Callable[[str], str]) -> str:
     name, _, lookup = name.partition("__")
-    column = quote(name)  # "group" is a word of SQL, too
+    column = quote(name)  # "group" is a reserved word in SQL.
     if lookup == "isnull":
         return f"{column} IS {'' if value else 'NOT '}NULL"
     return f"{column} = {value!r}"
 
 
-# --- The different values of indexed columns: queues, tasks
+# --- Distinct values of indexed columns, such as queues and tasks
 
-# Each step asks the index for the next larger value: the cost is that of the values, not of
-# their rows ("loose index scan").
-_DISTINCT_STEPWISE = """
+# A loose index scan: each step of the recursion seeks the next larger value in the
+# index. The cost depends on the number of distinct values, not on the number of rows.
+_DISTINCT_RECURSIVE_SQL = """
 WITH RECURSIVE found(value, number) AS (
     SELECT MIN({column}), 1 FROM {table}
     UNION ALL
@@ -152,21 +165,23 @@ WITH RECURSIVE found(value, number) AS (
 )
 SELECT value FROM found WHERE value IS NOT NULL
 """
-# MySQL and MariaDB do the same by themselves for a column that an index begins with, but
-# scan for a correlated MIN.
-_DISTINCT_GROUPED = (
+# MySQL and MariaDB use a loose index scan for a GROUP BY on the first column of an
+# index. They would scan all rows for the correlated MIN() of the recursive query.
+_DISTINCT_GROUP_BY_SQL = (
     "SELECT {column} FROM {table} GROUP BY {column} ORDER BY {column} LIMIT %s"
 )
 
 
-def distinct(table: str, column: str, limit: int, using: str) -> list[str]:
-    """Return up to `limit` values of a column, smallest first.
+def distinct_values(table: str, column: str, limit: int, using: str) -> list[str]:
+    """Return up to `limit` distinct values of a column, in ascending order.
 
-    Quick for any number of rows if the column is not null and the first of an index.
+    This is fast for any number of rows if the column is NOT NULL and leads an index.
     """
     connection = connections[using]
     statement = (
-        _DISTINCT_GROUPED if connection.vendor == "mysql" else _DISTINCT_STEPWISE
+        _DISTINCT_GROUP_BY_SQL
+        if connection.vendor == "mysql"
+        else _DISTINCT_RECURSIVE_SQL
     )
     quote = connection.ops.quote_name
     with connection.cursor() as cursor:
@@ -176,8 +191,8 @@ def distinct(table: str, column: str, limit: int, using: str) -> list[str]:
         return [value for (value,) in cursor.fetchall()]
 
 
-# Each step asks the index for the next larger pair ("loose index scan"), see `lanes`.
-_BY_HEADS = """
+# A loose index scan: each step of the recursion seeks the next (queue, task) pair in the index.
+_QUEUE_TASK_PAIRS_POSTGRESQL = """
 WITH RECURSIVE kinds(queue, task) AS (
     (SELECT queue, task FROM {table} WHERE {finished} {order})
     UNION ALL
@@ -188,9 +203,9 @@ WITH RECURSIVE kinds(queue, task) AS (
 )
 SELECT queue, task FROM kinds LIMIT {limit}
 """
-_ORDER = "ORDER BY queue, task, finished_at, id LIMIT 1"
-# SQLite seeks by one bound at a time.
-_STEPWISE = """
+_FIRST_IN_INDEX_ORDER_SQL = "ORDER BY queue, task, finished_at, id LIMIT 1"
+# SQLite can only seek on one column at a time, so it finds the queues first and then their tasks.
+_QUEUE_TASK_PAIRS_SQLITE = """
 WITH RECURSIVE queues(queue) AS (
     SELECT MIN(queue) FROM {table} WHERE {finished}
     UNION ALL
@@ -206,130 +221,146 @@ WITH RECURSIVE queues(queue) AS (
 )
 SELECT queue, task FROM kinds WHERE task IS NOT NULL LIMIT {limit}
 """
-# A range of the status, since MariaDB takes what equals a constant out of the grouping.
-_GROUPED = """
+# The status is compared as a range, because MariaDB drops a column that equals a
+# constant from the GROUP BY, which then no longer matches the index.
+_QUEUE_TASK_PAIRS_MYSQL = """
 SELECT queue, task FROM {table} FORCE INDEX (leasequeue_finished)
 WHERE status >= '{status}' AND status <= '{status}'
 GROUP BY status, queue, task ORDER BY NULL LIMIT {limit}
 """
 
 
-def finished_kinds(
+def finished_queue_task_pairs(
     table: str, status: Status, limit: int, using: str
 ) -> list[tuple[str, str]]:
-    """Return up to `limit` pairs of queue and task of which there are jobs of this status."""
+    """Return up to `limit` distinct (queue, task) pairs of finished jobs with this status."""
     connection = connections[using]
-    words: dict[str, str] = {
+    format_args: dict[str, str] = {
         "table": connection.ops.quote_name(table),
         "status": Status(status).value,
         "finished": f"status = '{Status(status).value}' AND finished_at IS NOT NULL",
-        "order": _ORDER,
+        "order": _FIRST_IN_INDEX_ORDER_SQL,
         "limit": str(int(limit)),
     }
     if connection.vendor == "mysql":
-        sql = _GROUPED.format(**words)
+        sql = _QUEUE_TASK_PAIRS_MYSQL.format(**format_args)
     elif connection.vendor == "sqlite":
-        words["table"] += " INDEXED BY leasequeue_finished"
-        sql = _STEPWISE.format(**words)
+        format_args["table"] += " INDEXED BY leasequeue_finished"
+        sql = _QUEUE_TASK_PAIRS_SQLITE.format(**format_args)
     else:
-        sql = _BY_HEADS.format(**words)
+        sql = _QUEUE_TASK_PAIRS_POSTGRESQL.format(**format_args)
     with connection.cursor() as cursor:
         cursor.execute(sql)
         return [(queue, task) for queue, task in cursor.fetchall()]
 
 
-# --- Reads of a whole table by its key
+# --- Searching a table by primary key
 
-# Times that a range of keys is narrowed down, each by one statement.
-_ROUNDS = 4
+# Number of queries with which find_pk_boundaries() narrows down a range of primary keys.
+_NARROWING_ROUNDS = 4
 
 
-def key_ranges(
+def find_pk_boundaries(
     rows: QuerySet[Model], column: str, instants: Sequence[datetime]
 ) -> list[tuple[int, int]]:
-    """Return (low, high) for each instant: rows before it have keys below `high`, all others
-    keys from `low` on.
+    """Locate each of `instants` in the table, as a (low, high) pair of primary keys.
 
-    For a column that rises with the key, and so needs no index: the table is asked at some
-    points, then at some between two of these. Five statements, whatever it holds. Between
-    `low` and `high` there is mostly no key, never many.
+    Rows whose `column` is before the instant have keys below `high`. All other rows
+    have keys of `low` or above. Usually there is no key between `low` and `high`, and
+    never many.
+
+    `column` must increase with the primary key, and needs no index. The table is
+    sampled at evenly spaced keys, then again between two of those keys, and so on. This
+    takes five queries for a table of any size.
     """
     connection = connections[rows.db]
     quote, meta = connection.ops.quote_name, rows.model._meta
     key, table = quote(get_column(rows.model, "pk")), quote(meta.db_table)
-    stamp = quote(get_column(rows.model, column))
-    ends = f"(SELECT MIN({key}) FROM {table}), (SELECT MAX({key}) FROM {table})"
+    time_column = quote(get_column(rows.model, column))
+    min_max_sql = f"(SELECT MIN({key}) FROM {table}), (SELECT MAX({key}) FROM {table})"
     with connection.cursor() as cursor:
-        cursor.execute(f"SELECT {ends}")
+        cursor.execute(f"SELECT {min_max_sql}")
         first, last = cursor.fetchone()
         if first is None:
             return [(0, 0) for _ in instants]
-        found = [(first, last + 1) for _ in instants]
-        wanted = int((last + 1 - first) ** (1 / _ROUNDS)) + 2
-        count = min(wanted, PARTS // len(instants))
-        for _ in range(_ROUNDS):
+        boundaries = [(first, last + 1) for _ in instants]
+        samples_needed = int((last + 1 - first) ** (1 / _NARROWING_ROUNDS)) + 2
+        count = min(samples_needed, MAX_UNION_SELECTS // len(instants))
+        for _ in range(_NARROWING_ROUNDS):
             parts: list[str] = []
             params: list[datetime | str] = []
-            for number, (low, high) in enumerate(found):
-                at = stored_time(instants[number], connection)
+            for number, (low, high) in enumerate(boundaries):
+                stored_instant = adapt_datetime(instants[number], connection)
                 for point in {low + (high - low) * n // count for n in range(count)}:
                     parts.append(
                         f"SELECT * FROM (SELECT {number} AS part, {point} AS point, "
-                        f"{key} AS pk, {stamp} < %s AS is_before "
+                        f"{key} AS pk, {time_column} < %s AS is_before "
                         f"FROM {table} WHERE {key} >= {point} "
                         f"ORDER BY {key} LIMIT 1) part{len(parts)}"
                     )
-                    params.append(at)
+                    params.append(stored_instant)
             cursor.execute(" UNION ALL ".join(parts), params)
             for number, point, pk, is_before in sorted(cursor.fetchall()):
-                low, high = found[number]
+                low, high = boundaries[number]
                 if is_before:
                     low = max(low, pk + 1)
                 else:
                     high = min(high, point)
-                found[number] = (low, max(low, high))
-    return found
+                boundaries[number] = (low, max(low, high))
+    return boundaries
 
 
-# Ways of reading that `indexes_only` turns off. Bitmaps, too: by them PostgreSQL would read a
-# whole queue for the few of its jobs next to an id.
-_KINDS = ("enable_seqscan", "enable_bitmapscan")
+# Planner settings that force_index_scans() turns off. Bitmap scans are included,
+# because PostgreSQL would use one to read a whole queue in order to find a few jobs
+# next to an id.
+_SCAN_SETTINGS = ("enable_seqscan", "enable_bitmapscan")
 
 
 @contextlib.contextmanager
-def indexes_only(using: str) -> Iterator[None]:
-    """Let no statement of the block read a table from end to end if an index will do.
+def force_index_scans(using: str) -> Iterator[None]:
+    """Keep PostgreSQL from scanning a whole table in this block if an index can be used.
 
-    For PostgreSQL, whose planner takes a whole table for cheaper than some thousand of its
-    rows, and has no hints. In a transaction, since a pooler may give the session to other clients
-    after it. On other databases it does nothing: see `force_index`.
+    PostgreSQL has no index hints, and its planner considers a sequential scan cheaper
+    than fetching a few thousand rows. The settings are local to a transaction, because
+    a connection pooler may give the session to another client afterwards. On other
+    databases this does nothing; see force_index().
     """
     connection = connections[using]
     if connection.vendor != "postgresql":
         yield
         return
-    is_within = connection.in_atomic_block
-    # If the block raises in a transaction that the caller has open, the settings stay changed to
-    # the end of that, which follows.
-    block = contextlib.nullcontext() if is_within else transaction.atomic(using)
+    in_atomic_block = connection.in_atomic_block
+    # If the block raises inside the caller's transaction, the settings are not restored
+    # here. They last only until that transaction ends, which follows the error.
+    block = contextlib.nullcontext() if in_atomic_block else transaction.atomic(using)
     with block, connection.cursor() as cursor:
-        asked = ", ".join(f"current_setting('{kind}') AS {kind}" for kind in _KINDS)
-        changed = ", ".join(f"set_config('{kind}', 'off', true)" for kind in _KINDS)
-        cursor.execute(
-            f"SELECT {', '.join(_KINDS)}, {changed} FROM (SELECT {asked} OFFSET 0) now"
+        read_sql = ", ".join(
+            f"current_setting('{setting}') AS {setting}" for setting in _SCAN_SETTINGS
         )
-        before = cursor.fetchone()[: len(_KINDS)]
+        disable_sql = ", ".join(
+            f"set_config('{setting}', 'off', true)" for setting in _SCAN_SETTINGS
+        )
+        cursor.execute(
+            f"SELECT {', '.join(_SCAN_SETTINGS)}, {disable_sql} "
+            f"FROM (SELECT {read_sql} OFFSET 0) now"
+        )
+        previous_values = cursor.fetchone()[: len(_SCAN_SETTINGS)]
         yield
-        if is_within:
-            put_back = ", ".join(f"set_config('{kind}', %s, true)" for kind in _KINDS)
-            cursor.execute(f"SELECT {put_back}", before)
+        if in_atomic_block:
+            restore_sql = ", ".join(
+                f"set_config('{setting}', %s, true)" for setting in _SCAN_SETTINGS
+            )
+            cursor.execute(f"SELECT {restore_sql}", previous_values)
 
 
-def keys_by_trigrams(rows: QuerySet[Model], word: str, most: int) -> list[int] | None:
-    """Return the keys of rows that are filtered by `word`, through the project's search index.
+def search_trigram_index(
+    rows: QuerySet[Model], word: str, limit: int
+) -> list[int] | None:
+    """Return the primary keys of `rows` by using the optional trigram index.
 
-    None if there is no such index (see docs/admin.md), if the word has no trigram, or if
-    there are more than `most` rows.
+    `rows` must already be filtered by the search term `word`. Return None if the
+    project has not created the index (see docs/admin.md), if the term contains no
+    trigram, or if more than `limit` rows match.
     """
     connection = connections[rows.db]
     if connection.vendor != "postgresql" or not re.search("[A-Za-z0-9]{3}", word):
@@ -341,8 +372,8 @@ def keys_by_trigrams(rows: QuerySet[Model], word: str, most: int) -> list[int] |
         )
         if cursor.fetchone() is None:
             return None
-        with indexes_only(rows.db):
-            # A bitmap is the only way to read a GIN index.
+        with force_index_scans(rows.db):
+            # A GIN index can only be read by a bitmap scan.
             cursor.execute("SELECT set_config('enable_bitmapscan', 'on', true)")
-            keys = list(rows.order_by().values_list("pk", flat=True)[: most + 1])
-    return keys if len(keys) <= most else None
+            keys = list(rows.order_by().values_list("pk", flat=True)[: limit + 1])
+    return keys if len(keys) <= limit else None

@@ -1,4 +1,4 @@
-"""Send the statements of a claim, and return their rows. jobs/claim.py decides which are sent."""
+"""Execute the statements that claim jobs. jobs/claim.py decides which of them to run."""
 
 from __future__ import annotations
 
@@ -14,62 +14,64 @@ from django.db.models import QuerySet
 from django_leasequeue.claim_order import claim_sort_key
 from django_leasequeue.db.base import BaseStatements
 from django_leasequeue.db.statements import get_statements
-from django_leasequeue.db.timestamps import read_time, stored_time
+from django_leasequeue.db.timestamps import adapt_datetime, parse_db_datetime
 from django_leasequeue.states import Blocked
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# A time in the form that is fastest to read from each database: see SortableTime.
+# A timestamp in the form that is fastest to read from each database. See SortableTime.
 RawTime = float | str | datetime
 
 
 class Lane(NamedTuple):
     """All unblocked pending jobs of one queue and priority.
 
-    They are adjacent in the claim index, in the order of `run_at`, so a claim never sorts. Jobs
-    that are not due, or whose queue is paused or not the worker's, cost one index lookup per lane,
-    however many they are. Solo jobs and limited jobs have lanes of their own.
+    The jobs of a lane are adjacent in the claim index and ordered by `run_at`, so a
+    claim never sorts. Jobs that are not due, or are in a paused queue or one that the
+    worker doesn't serve, cost one index lookup per lane, however many there are. Solo
+    jobs (which run in a process of their own) and limited jobs have separate lanes.
     """
 
     queue: str
     priority: int
-    # Seconds until the first job is due.
-    due_in: float
+    # Seconds until the lane's first job is due. Zero or negative if it is due already.
+    due_in_seconds: float
     solo: bool
     # False only if no claimable job has a concurrency key, in any lane. Always True on MySQL and
     # MariaDB, where a claim reads its rows before it starts them anyway.
     may_have_keys: bool
-    # Whether the jobs have a rate or several concurrency keys.
+    # Whether the lane's jobs have a rate limit or several concurrency keys.
     limited: bool
 
 
 class LaneRow(NamedTuple):
-    """A row of the statements that find lanes. It is either a lane or the summary of limits."""
+    """A result row of the lane queries: either a lane, or the summary row about limited jobs."""
 
-    # The columns of a lane. They are all NULL in the summary, which `queue` identifies.
+    # These columns describe a lane. They are all NULL in the summary row.
     queue: str | None
     priority: int
-    due_in: float
+    due_in_seconds: float
     suspect: int
     may_have_keys: int
     limited: int
-    # The columns of the summary: the lowest `blocked` among pending limited jobs, and the seconds
-    # until a waiting line is due. MySQL and MariaDB only search for Blocked.NO_BUT_LIMITED.
+    # These columns are only set in the summary row: the lowest `blocked` value among
+    # pending limited jobs, and the seconds until the next waiting line is due. MySQL
+    # and MariaDB only search for Blocked.NO_BUT_LIMITED.
     min_blocked: int | None
-    line_due_in: float | None
+    line_due_in_seconds: float | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClaimTarget:
-    """The jobs that a claim statement may take, and the lease that it gives them."""
+    """The jobs that a claim statement may select, and the lease that it gives them."""
 
     token: UUID
     worker: str
     lease_seconds: float
-    # None for a job that is claimed by its id alone.
+    # The lane (queue and priority) to claim from. None if a job is claimed by id only.
     lane: Lane | None = None
-    # If given, only this job is taken.
+    # If set, only the job with this id is claimed.
     job_id: int | None = None
     even_if_not_due: bool = False
 
@@ -102,9 +104,9 @@ class ClaimedRow(NamedTuple):
     concurrency_limit: int | None
     limits: str | None
     timeout: float | None
-    # Seconds; None if the job does not expire, or has started before.
+    # Seconds until the job expires. None if it has no expiry or has started before.
     expires_in: float | None
-    # None if the job was never blocked.
+    # When the job last stopped being blocked. None if it was never blocked.
     unblocked_at: RawTime | None
     trace_context: str | None
     nonce: int | None
@@ -132,18 +134,21 @@ class ClaimedRow(NamedTuple):
         return claim_sort_key(self.priority, self.run_at, self.id)
 
 
-def lanes(rows: QuerySet[Job], queues: Sequence[str] | None = None) -> list[Lane]:
+def get_lanes(rows: QuerySet[Job], queues: Sequence[str] | None = None) -> list[Lane]:
     """Return the lanes of all queues that are not paused, in no particular order.
 
     If `queues` is given, only their lanes are read.
     """
-    return lanes_and_lines(rows, queues)[0]
+    return get_lanes_and_line_delay(rows, queues)[0]
 
 
-def lanes_and_lines(
+def get_lanes_and_line_delay(
     rows: QuerySet[Job], queues: Sequence[str] | None
 ) -> tuple[list[Lane], float | None]:
-    """Return lanes(), and the seconds until a waiting line is due (None if all are empty)."""
+    """Return the result of get_lanes(), and the seconds until the next waiting line is due.
+
+    The seconds are None if no job waits in a line for a rate or concurrency limit.
+    """
     statements = get_statements(rows)
     values = {"queues": statements.string_list(queues)} if queues else {}
 
@@ -152,17 +157,18 @@ def lanes_and_lines(
 
     lane_rows = fetch(statements.lanes_and_summary(named_queues=bool(queues)))
     [summary] = [row for row in lane_rows if row.queue is None]
-    # Jobs that wait in lines have a higher value, so they don't cost this second statement.
+    # Run the second query only if a limited job can be claimed. Jobs that are blocked
+    # in a waiting line have a higher `blocked` value.
     min_blocked = summary.min_blocked
     if min_blocked is not None and min_blocked <= Blocked.NO_BUT_LIMITED:
         lane_rows = fetch(statements.all_lanes(named_queues=bool(queues)))
-    # A process of release 0.1.0 may have put a limited job into an ordinary lane.
+    # A process that runs release 0.1.0 may have put a limited job into an ordinary lane.
     has_misplaced_job = min_blocked == Blocked.NO
-    found = [
+    result = [
         Lane(
             queue=row.queue,
             priority=row.priority,
-            due_in=float(row.due_in),
+            due_in_seconds=float(row.due_in_seconds),
             solo=bool(row.suspect),
             may_have_keys=bool(row.may_have_keys) or has_misplaced_job,
             limited=bool(row.limited),
@@ -170,7 +176,9 @@ def lanes_and_lines(
         for row in lane_rows
         if row.queue is not None
     ]
-    return found, None if summary.line_due_in is None else float(summary.line_due_in)
+    return result, None if summary.line_due_in_seconds is None else float(
+        summary.line_due_in_seconds
+    )
 
 
 def start_due(rows: QuerySet[Job], target: ClaimTarget, limit: int) -> list[ClaimedRow]:
@@ -187,15 +195,15 @@ def start_due(rows: QuerySet[Job], target: ClaimTarget, limit: int) -> list[Clai
 def lock_due(
     rows: QuerySet[Job], target: ClaimTarget, limit: int, unwritable: Iterable[int]
 ) -> list[ClaimedRow]:
-    """Lock up to `limit` jobs of the target, and return them in claim order.
+    """Lock up to `limit` of the target's jobs, and return them in claim order.
 
-    The rows have the values that they will have after start_locked(). Jobs whose ids are in
-    `unwritable` are skipped. Call this inside write_transaction().
+    The returned rows already have the values that start_locked() will write. Jobs whose
+    ids are in `unwritable` are skipped. Call this inside write_transaction().
     """
     statements = get_statements(rows)
     values = target.as_parameters()
     if target.job_id is not None:
-        return _fetch_claimed(statements, statements.lock_one(), values)
+        return _fetch_claimed(statements, statements.lock_by_id(), values)
     values.update(limit=limit, unwritable=statements.id_list(unwritable))
     return _fetch_claimed(statements, statements.lock_due(target.is_limited), values)
 
@@ -203,24 +211,24 @@ def lock_due(
 def start_locked(
     rows: QuerySet[Job], target: ClaimTarget, locked: list[ClaimedRow]
 ) -> None:
-    """Start jobs that one call of lock_due() has returned in the current transaction."""
+    """Mark jobs as running. `locked` must come from one lock_due() call in this transaction."""
     if not locked:
         return
     statements = get_statements(rows)
     values = {
         **target.as_parameters(),
         "ids": statements.id_list(row.id for row in locked),
-        # Store the time of the read, not of the UPDATE, so that the row agrees with `locked`.
-        "now": stored_time(locked[0].claimed_at, statements.connection),
+        # Store the time of the SELECT, not of the UPDATE, so that the rows agree with `locked`.
+        "now": adapt_datetime(locked[0].claimed_at, statements.connection),
     }
     if statements.execute(statements.start_locked(), values) != len(locked):
         raise DatabaseError("Locked rows were changed unexpectedly.")
 
 
-def claimed_rows(rows: QuerySet[Job], token: UUID) -> list[ClaimedRow]:
+def get_claimed_rows(rows: QuerySet[Job], token: UUID) -> list[ClaimedRow]:
     """Return the running jobs that were claimed with this token."""
     statements = get_statements(rows)
-    return _fetch_claimed(statements, statements.claimed(), {"token": token.hex})
+    return _fetch_claimed(statements, statements.select_claimed(), {"token": token.hex})
 
 
 def _fetch_claimed(
@@ -229,7 +237,7 @@ def _fetch_claimed(
     fetched = statements.fetch_prepared(sql, values)
     # The last column, `claimed_at`, is usually the same in all rows, so it is parsed only once.
     times = {
-        raw: read_time(raw, statements.connection)
+        raw: parse_db_datetime(raw, statements.connection)
         for raw in {row[-1] for row in fetched}
     }
     return [ClaimedRow._make((*row[:-1], times[row[-1]])) for row in fetched]

@@ -1,8 +1,7 @@
-"""Delete rows while other sessions use the table, without waiting long for any of them.
+"""Delete jobs while other sessions use the table, without long waits for their locks.
 
-`remove` is what jobs are deleted by. Code of the project may have a say: other models may point at
-the rows, and signals may have receivers. Then Django deletes them as QuerySet.delete() does;
-otherwise it is one statement.
+delete_jobs() is the entry point. If other apps' models refer to the jobs, or a delete
+signal has receivers, it uses QuerySet.delete(). Otherwise it runs a plain DELETE.
 """
 
 from __future__ import annotations
@@ -34,8 +33,8 @@ from django.db.models.expressions import RawSQL
 from django.db.models.signals import post_delete, pre_delete
 
 from django_leasequeue.db.errors import (
-    is_lock_wait,
-    is_refusal,
+    is_lock_timeout,
+    is_row_rejection,
     is_transient,
     retry_if,
 )
@@ -47,131 +46,149 @@ from django_leasequeue.db.locks import (
     without_index,
     write_transaction,
 )
-from django_leasequeue.db.transactions import bounded_transaction
+from django_leasequeue.db.transactions import atomic_with_lock_timeout
 from django_leasequeue.private_api.framework import has_receivers
 from django_leasequeue.private_api.querysets import raw_delete
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# Seconds to wait for a lock on a row's index entries and on rows of other models that point at it.
-# A row for which that is not enough is left.
-_BRIEFLY = 1
-Keep = Callable[[list[int]], set[int]]
-Lock = Callable[[QuerySet["Job", Any]], list[Any]]
+# Seconds to wait for locks on a job's index entries and on related rows of other
+# models. If the wait times out, the job is not deleted.
+_LOCK_TIMEOUT_SECONDS = 1
+KeepCallback = Callable[[list[int]], set[int]]
+LockCallback = Callable[[QuerySet["Job", Any]], list[Any]]
 
 
-def remove(
+def delete_jobs(
     rows: QuerySet[Job],
     ids: list[int],
     condition: Q,
-    seconds: float,
-    keep: Keep,
-    lock: Lock = lock_available,
+    retry_seconds: float,
+    keep: KeepCallback,
+    lock: LockCallback = lock_available,
 ) -> set[int]:
-    """Delete those rows of these ids that meet the condition; return their ids.
+    """Delete the jobs in `ids` that match `condition`, and return the deleted ids.
 
-    In one transaction, or in several if some can't be deleted: rows that another session has
-    locked, or that other models protect, are left. Other models' rows go as their on_delete
-    says, and signals are sent if they have receivers, as QuerySet.delete() does it. After a
-    deadlock and the like, a transaction runs again, for `seconds` at the most.
+    Jobs that another session has locked, or that a foreign key protects, are skipped.
+    One transaction is used, unless it fails for some of the jobs; then the batch is
+    split. Related rows follow their `on_delete`, and signals are sent, as with
+    QuerySet.delete(). After a transient error such as a deadlock, a transaction is
+    retried for up to `retry_seconds`.
 
-    `keep`: called with the ids of the locked rows; returns those that followers still need.
-    `lock`: locks the rows of a values_list(), and returns those that may be deleted.
+    `keep` is called with the ids of the locked jobs, and returns those that dependent
+    jobs (followers) still need. `lock` locks the rows of a values_list() queryset, and
+    returns those that may be deleted.
     """
     try:
-        step = partial(_remove, rows, ids, condition, keep, lock)
-        return retry_if(_is_soon_over, rows.db, seconds, step)
+        delete_batch = partial(_delete_batch, rows, ids, condition, keep, lock)
+        return retry_if(_should_retry_delete, rows.db, retry_seconds, delete_batch)
     except IntegrityError:
-        pass  # ProtectedError and RestrictedError among them
+        pass  # This includes ProtectedError and RestrictedError.
     except Error as error:
         connection = connections[rows.db]
-        if not is_refusal(error, connection) and not is_lock_wait(error, connection):
+        if not is_row_rejection(error, connection) and not is_lock_timeout(
+            error, connection
+        ):
             raise
     if len(ids) == 1:
         return set()
     half = len(ids) // 2
-    return remove(rows, ids[:half], condition, seconds, keep, lock) | remove(
-        rows, ids[half:], condition, seconds, keep, lock
-    )
+    return delete_jobs(
+        rows, ids[:half], condition, retry_seconds, keep, lock
+    ) | delete_jobs(rows, ids[half:], condition, retry_seconds, keep, lock)
 
 
-def _is_soon_over(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
-    return is_transient(error, connection) and not is_lock_wait(error, connection)
+def _should_retry_delete(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the error is transient, but is not a lock timeout."""
+    return is_transient(error, connection) and not is_lock_timeout(error, connection)
 
 
-def _remove(
-    rows: QuerySet[Job], ids: list[int], condition: Q, keep: Keep, lock: Lock
+def _delete_batch(
+    rows: QuerySet[Job],
+    ids: list[int],
+    condition: Q,
+    keep: KeepCallback,
+    lock: LockCallback,
 ) -> set[int]:
+    """Lock and delete one batch of jobs in a single transaction. See delete_jobs()."""
     with (
-        _brief_session(rows.db),
+        _short_mysql_lock_timeout(rows.db),
         write_transaction(rows),
-        _brief_transaction(rows.db),
+        _short_postgresql_lock_timeout(rows.db),
     ):
-        met = rows.filter(without_index(condition, using=rows.db))
-        found = with_ids(met, ids).order_by("pk")
-        free = lock_dedup_entries(rows, [pk for (pk,) in lock(found.values_list("pk"))])
-        if not free:
+        matching = rows.filter(without_index(condition, using=rows.db))
+        candidates = with_ids(matching, ids).order_by("pk")
+        locked_ids = lock_dedup_entries(
+            rows, [pk for (pk,) in lock(candidates.values_list("pk"))]
+        )
+        if not locked_ids:
             return set()
-        by_django = others_see_deletes(rows.model)
-        # Most batches have neither followers nor predecessors, and need no statement about them.
-        # Without CASE, PostgreSQL reads the condition's index as well, to save subqueries.
-        still_met = Case(When(condition, then=True), default=False)
-        plain = without_dependencies(rows.filter(still_met, pk__in=free))
-        if not by_django and delete(plain) == len(free):
-            delete_leftovers(rows, free, but="Dependency")
-            return set(free)
-        free = sorted(set(free) - keep(free))
-        going = met.filter(pk__in=free)
-        if not free:
+        needs_collector = needs_delete_collector(rows.model)
+        # Most batches have no dependencies between jobs, so first try a DELETE that
+        # needs no extra queries about them. Without the CASE, PostgreSQL would also
+        # read the condition's index in order to run fewer subqueries.
+        still_matches = Case(When(condition, then=True), default=False)
+        independent = without_dependencies(
+            rows.filter(still_matches, pk__in=locked_ids)
+        )
+        if not needs_collector and delete_rows(independent) == len(locked_ids):
+            delete_related_rows(rows, locked_ids, skip_model="Dependency")
+            return set(locked_ids)
+        locked_ids = sorted(set(locked_ids) - keep(locked_ids))
+        to_delete = matching.filter(pk__in=locked_ids)
+        if not locked_ids:
             return set()
-        if by_django:
-            _delete_as_django_does(going)
-            return set(free)
-        delete(going)
-        delete_leftovers(rows, free)
-        return set(free)
+        if needs_collector:
+            _delete_with_collector(to_delete)
+            return set(locked_ids)
+        delete_rows(to_delete)
+        delete_related_rows(rows, locked_ids)
+        return set(locked_ids)
 
 
-def _delete_as_django_does(rows: QuerySet[Job]) -> None:
-    """Delete rows, with the rows that point at them, and send signals."""
-    if not _is_listened_to(rows.model):
-        # Other models' rows are looked for by the key, so the rest need not be read.
+def _delete_with_collector(rows: QuerySet[Job]) -> None:
+    """Delete the rows with QuerySet.delete(), which cascades and sends signals."""
+    if not _has_delete_receivers(rows.model):
+        # Without signal receivers, only the primary key is needed to find related rows.
         rows = rows.only("pk")
-    with ExitStack() as ways:
-        ways.enter_context(force_index_in_writes(rows))
-        for theirs, _, index in _belongings(rows):
-            ways.enter_context(force_index_in_writes(theirs, index))
+    with ExitStack() as stack:
+        stack.enter_context(force_index_in_writes(rows))
+        for related_rows, _, index in _related_tables(rows):
+            stack.enter_context(force_index_in_writes(related_rows, index))
         force_index(rows).delete()
 
 
-def delete(rows: QuerySet[Model]) -> int:
-    """Delete rows that are named by primary key, by one statement; return how many.
+def delete_rows(rows: QuerySet[Model]) -> int:
+    """Delete rows that are filtered by primary key in one statement, and return the count.
 
-    Only where no other app has a say. What belongs to them is left: see delete_leftovers.
+    There are no cascades or signals, so use this only if no other app depends on them.
+    Related rows remain; see delete_related_rows().
     """
     with force_index_in_writes(rows):
         return raw_delete(rows)
 
 
 def without_dependencies(rows: QuerySet[Job]) -> QuerySet[Job]:
-    """Return the jobs that follow nothing and that no job follows, for delete().
+    """Filter for jobs that neither depend on other jobs nor have any that depend on them.
 
-    In a DELETE, InnoDB locks what a subquery reads. So each is one look-up in a forced index.
+    The result is meant for delete_rows(). In a DELETE, InnoDB locks every row that a
+    subquery reads, so each subquery is a single lookup in a forced index.
     """
     connection = connections[rows.db]
     group = connection.ops.quote_name("group")
     parts = []
-    for index, theirs, own in (
+    for index, dependency_column, job_column in (
         ("leasequeue_follower", "job_id", "id"),
         ("leasequeue_followed_job", "predecessor_id", "id"),
         ("leasequeue_followed_group", group, group),
     ):
-        column, value = f"d.{theirs}", f"leasequeue_job.{own}"
+        column, value = f"d.{dependency_column}", f"leasequeue_job.{job_column}"
         if connection.vendor == "mysql":
             match = f"FORCE INDEX ({index}) WHERE {column} = {value}"
         else:
-            # Use a range instead of "=". See first_match().
+            # Use a range instead of "=", so that the ORDER BY selects the index. See
+            # first_match().
             match = f"WHERE {column} BETWEEN {value} AND {value} ORDER BY {column}"
         parts.append(
             f"({value} IS NULL OR "
@@ -180,77 +197,85 @@ def without_dependencies(rows: QuerySet[Job]) -> QuerySet[Job]:
     return rows.filter(RawSQL(" AND ".join(parts), [], BooleanField()))
 
 
-def delete_leftovers(rows: QuerySet[Job], ids: Iterable[int], but: str = "") -> None:
-    """Delete what belonged to rows of these ids, in this app's other tables.
+def delete_related_rows(
+    rows: QuerySet[Job], ids: Iterable[int], skip_model: str = ""
+) -> None:
+    """Delete the rows in this app's other tables that belonged to these deleted jobs.
 
-    `but`: the name of a model that is known to have no such rows.
+    `skip_model` is the name of a model that is known to have no such rows.
     """
-    for theirs, column, index in _belongings(rows):
-        if theirs.model.__name__ == but:
+    for related_rows, column, index in _related_tables(rows):
+        if related_rows.model.__name__ == skip_model:
             continue
-        gone = ~Exists(rows.model._base_manager.filter(pk=OuterRef(column)))
-        left = theirs.filter(gone, **{f"{column}__in": sorted(ids)})
-        with force_index_in_writes(theirs, index):
-            raw_delete(left)
+        job_is_deleted = ~Exists(rows.model._base_manager.filter(pk=OuterRef(column)))
+        orphans = related_rows.filter(job_is_deleted, **{f"{column}__in": sorted(ids)})
+        with force_index_in_writes(related_rows, index):
+            raw_delete(orphans)
 
 
-def _belongings(rows: QuerySet[Job]) -> Iterator[tuple[QuerySet[Model], str, str]]:
-    """Yield this app's other tables that point at the rows, by which column and index."""
+def _related_tables(rows: QuerySet[Job]) -> Iterator[tuple[QuerySet[Model], str, str]]:
+    """Yield (queryset, foreign key column, index) for this app's models that refer to jobs."""
     for relation in rows.model._meta.related_objects:
-        field, theirs = relation.field, relation.related_model
-        if theirs._meta.app_label != rows.model._meta.app_label:
+        field, related_model = relation.field, relation.related_model
+        if related_model._meta.app_label != rows.model._meta.app_label:
             continue
         index = "PRIMARY"
         if not field.primary_key:
-            indexes = [*theirs._meta.indexes, *theirs._meta.constraints]
-            index = next(one.name for one in indexes if one.fields[0] == field.name)
-        yield theirs._base_manager.using(rows.db), field.attname, index
+            indexes = [*related_model._meta.indexes, *related_model._meta.constraints]
+            index = next(
+                candidate.name
+                for candidate in indexes
+                if candidate.fields[0] == field.name
+            )
+        yield related_model._base_manager.using(rows.db), field.attname, index
 
 
-def others_see_deletes(model: type[Model]) -> bool:
-    """Whether code or rows of other apps have a say when a row of the model is deleted."""
-    own = model._meta.app_label
-    return _is_listened_to(model) or any(
-        cast(Any, field.related_model)._meta.app_label != own
+def needs_delete_collector(model: type[Model]) -> bool:
+    """Return whether the model has delete signal receivers, or relations from other apps."""
+    app_label = model._meta.app_label
+    return _has_delete_receivers(model) or any(
+        cast(Any, field.related_model)._meta.app_label != app_label
         for field in model._meta.get_fields(include_hidden=True)
         if field.auto_created and not field.concrete
     )
 
 
-def _is_listened_to(model: type[Model]) -> bool:
+def _has_delete_receivers(model: type[Model]) -> bool:
     return any(has_receivers(signal, model) for signal in (pre_delete, post_delete))
 
 
-def keys_go_freely(using: str) -> bool:
-    """Whether a row can be deleted while other sessions have been refused its unique keys.
+def can_delete_during_insert_conflict(using: str) -> bool:
+    """Return whether a row can be deleted while a conflicting INSERT's transaction is open.
 
-    Not in InnoDB: it locks the entry of a key for each transaction that was told that the key is
-    taken, until that ends.
+    This is false on InnoDB. There, a transaction that gets a duplicate key error keeps
+    a lock on the index entry until it ends.
     """
     return connections[using].vendor != "mysql"
 
 
 @contextmanager
-def _brief_session(using: str) -> Iterator[None]:
-    """Bound lock waits to a second where that is a setting of the session (InnoDB)."""
+def _short_mysql_lock_timeout(using: str) -> Iterator[None]:
+    """Limit lock waits to one second on MySQL and MariaDB, where it is a session setting."""
     connection = connections[using]
     if connection.vendor != "mysql":
         yield
         return
     with connection.cursor() as cursor:
         cursor.execute("SELECT @@SESSION.innodb_lock_wait_timeout")
-        usual = cursor.fetchone()[0]
-        cursor.execute(f"SET SESSION innodb_lock_wait_timeout = {_BRIEFLY}")
+        previous_timeout = cursor.fetchone()[0]
+        cursor.execute(
+            f"SET SESSION innodb_lock_wait_timeout = {_LOCK_TIMEOUT_SECONDS}"
+        )
     try:
         yield
     finally:
-        # A connection that was lost has no setting to restore.
+        # If the connection was lost, there is no setting to restore.
         with suppress(Error), connection.cursor() as cursor:
-            cursor.execute(f"SET SESSION innodb_lock_wait_timeout = {usual}")
+            cursor.execute(f"SET SESSION innodb_lock_wait_timeout = {previous_timeout}")
 
 
-def _brief_transaction(using: str) -> AbstractContextManager[None]:
-    """Bound lock waits to a second where that is a setting of the transaction (PostgreSQL)."""
+def _short_postgresql_lock_timeout(using: str) -> AbstractContextManager[None]:
+    """Limit lock waits to one second on PostgreSQL, where it is a transaction setting."""
     if connections[using].vendor != "postgresql":
         return nullcontext()
-    return bounded_transaction(using, _BRIEFLY)
+    return atomic_with_lock_timeout(using, _LOCK_TIMEOUT_SECONDS)

@@ -1,7 +1,8 @@
-"""Tell what a database error means, and run a statement again where that can help.
+"""Classify database errors, and retry operations that fail with a transient error.
 
-Callers ask by meaning (`is_transient`, `is_connection_lost`), and the numbers and codes of each
-server are here alone. `retry_transient` is the loop that claims, settles and other writes run in.
+Callers use vendor-neutral tests such as is_transient() and is_connection_lost(), and
+this module maps each server's error codes to them. retry_transient() is the retry loop
+for claiming jobs, storing their outcomes, and other writes.
 """
 
 import random
@@ -29,68 +30,71 @@ from django_leasequeue.private_api.connections import (
     open_driver,
 )
 
-# Deadlock victim, which Galera tells at COMMIT and ROLLBACK too, lock wait ended, row changed
-# under the snapshot (MariaDB 10.6.18 and later with innodb_snapshot_isolation).
-_MYSQL_PASSING = {1213, 1205, 1020}
-# The wait for a lock ended, or NOWAIT found it taken: only the statement was rolled back.
-_MYSQL_LOCK_WAIT = {1205, 3572}
+# Deadlock (Galera also reports it on COMMIT and ROLLBACK), lock wait timeout, and row
+# changed since the snapshot (MariaDB 10.6.18 and later with innodb_snapshot_isolation).
+_MYSQL_TRANSIENT = {1213, 1205, 1020}
+# Lock wait timeout, and NOWAIT on a locked row. Both roll back only the statement.
+_MYSQL_LOCK_TIMEOUT = {1205, 3572}
 # serialization_failure, deadlock_detected, lock_not_available
-_POSTGRES_PASSING = {"40001", "40P01", "55P03"}
-_POSTGRES_LOCK_WAIT = "55P03"
-# Server gone, lost connection while reading, connection refused, server shutting down,
-# killed by an administrator, idle too long (MySQL 8 and MariaDB); and a COMMIT during which a
-# node of Galera lost the others.
-_MYSQL_LOST = {2002, 2003, 2006, 2013, 2055, 1053, 1927, 3169, 4031, 1180}
-# Too many connections, in all or of this user; unknown host, which a failover by name may
-# show for a while; blocked host; offline mode.
-_MYSQL_LOST |= {1040, 1203, 1226, 2005, 1129, 3032}
-# The file, or a table of it where connections share a cache (SQLITE_BUSY, SQLITE_LOCKED).
-_SQLITE_PASSING = ("database is locked", "database table is locked")
-# A node of Galera that is cut off from the others, or does not have all data yet, carries out
-# no statement.
-_MYSQL_NOT_READY = 1047
-# Read-only by an option, by the transaction's mode or by the server's own mode; disk full,
-# table full.
-_MYSQL_UNWRITABLE = {1290, 1792, 1836, 1021, 1114, _MYSQL_NOT_READY}
+_POSTGRES_TRANSIENT = {"40001", "40P01", "55P03"}
+_POSTGRES_LOCK_TIMEOUT = "55P03"
+# Server has gone away, connection lost during a query, connection refused, server
+# shutdown, killed by an administrator, idle timeout (MySQL 8 and MariaDB), and a COMMIT
+# during which a Galera node lost contact with its cluster.
+_MYSQL_CONNECTION_LOST = {2002, 2003, 2006, 2013, 2055, 1053, 1927, 3169, 4031, 1180}
+# Too many connections (in total or for this user), unknown host (which a DNS failover
+# can cause for a while), blocked host, and offline mode.
+_MYSQL_CONNECTION_LOST |= {1040, 1203, 1226, 2005, 1129, 3032}
+# SQLITE_BUSY (the file is locked) and SQLITE_LOCKED (a table is locked in shared-cache mode).
+_SQLITE_TRANSIENT = ("database is locked", "database table is locked")
+# A Galera node rejects all statements with this code while it is disconnected from its
+# cluster or still synchronizing.
+_GALERA_NODE_NOT_READY = 1047
+# The server is read-only (by an option, the transaction mode or the server mode), or
+# the disk or the table is full.
+_MYSQL_UNWRITABLE = {1290, 1792, 1836, 1021, 1114, _GALERA_NODE_NOT_READY}
 # read_only_sql_transaction, disk_full
 _POSTGRES_UNWRITABLE = {"25006", "53100"}
 _SQLITE_UNWRITABLE = ("attempt to write a readonly", "database or disk is full")
-# What concerns no single row. query_canceled, as by statement_timeout; out of memory or the
-# like; a wrong statement, or one that this user may not send; a prepared statement whose table
-# has been altered since.
-_POSTGRES_GENERAL = ("57014", "53", "42", "0A")
-# The statement's time is over (MySQL and MariaDB); not this user's to send.
-_MYSQL_GENERAL = {3024, 1969, 1142, 1143}
+# SQLSTATE prefixes of errors that no particular row causes: query_canceled (e.g. by
+# statement_timeout), insufficient resources, syntax error or missing privilege, and a
+# prepared statement whose table has since been altered.
+_POSTGRES_NOT_ROW_SPECIFIC = ("57014", "53", "42", "0A")
+# Statement timeout (one code each for MySQL and MariaDB), and missing table or column privilege.
+_MYSQL_NOT_ROW_SPECIFIC = {3024, 1969, 1142, 1143}
 # Unknown table, unknown column.
 _MYSQL_UNMIGRATED = {1146, 1054}
 # undefined_table, undefined_column
 _POSTGRES_UNMIGRATED = {"42P01", "42703"}
 _SQLITE_UNMIGRATED = ("no such table", "no such column", "has no column named")
-# A unique key already holds the value; the message names the key.
-_MYSQL_DUPLICATE = 1062
-# The server ends the session with such an error, whatever its code: an administrator's
-# command, a shutdown, one of the timeouts of sessions and transactions.
-_POSTGRES_LAST_WORDS = {"FATAL", "PANIC"}
-# Connection exceptions, by which poolers tell what became of theirs.
-_POSTGRES_LOST_CLASS = "08"
+# Duplicate entry for a unique key. The error message names the key.
+_MYSQL_DUPLICATE_ENTRY = 1062
+# PostgreSQL closes the session after any error of these severities, for example on an
+# administrator's command, a shutdown, or a session or transaction timeout.
+_POSTGRES_FATAL_SEVERITIES = {"FATAL", "PANIC"}
+# The SQLSTATE class "connection exception". Poolers use it to report a lost server connection.
+_POSTGRES_CONNECTION_ERROR_CLASS = "08"
 P = ParamSpec("P")
 T = TypeVar("T")
 
 
 def is_transient(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
-    """Whether the statement was definitely rolled back and may simply be run again."""
+    """Return whether the statement was definitely rolled back and can safely be retried."""
     if connection.vendor == "mysql":
-        return _mysql_number(error) in _MYSQL_PASSING
+        return _mysql_error_code(error) in _MYSQL_TRANSIENT
     if connection.vendor == "postgresql":
-        return _sqlstate(error) in _POSTGRES_PASSING
+        return _sqlstate(error) in _POSTGRES_TRANSIENT
     return isinstance(error, OperationalError) and str(error).startswith(
-        _SQLITE_PASSING
+        _SQLITE_TRANSIENT
     )
 
 
-def may_run_again(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
-    """Whether nothing is left of the statement, and it may get through in a moment."""
-    if connection.vendor == "mysql" and _mysql_number(error) == _MYSQL_NOT_READY:
+def is_retryable(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the statement had no effect and may succeed if it is retried soon."""
+    if (
+        connection.vendor == "mysql"
+        and _mysql_error_code(error) == _GALERA_NODE_NOT_READY
+    ):
         return True
     return is_transient(error, connection)
 
@@ -103,35 +107,37 @@ def retry_transient(
     *args: P.args,
     **kwargs: P.kwargs,
 ) -> T:
-    """Call `function` again while it fails for reasons that pass, for `seconds` at the most.
+    """Call `function` and return its result, retrying transient errors for up to `seconds`.
 
-    Such as a deadlock. In a transaction that the caller has open it is called once: there the
-    database has already rolled back more than this function did.
+    A deadlock is a typical transient error. Once the time is up, the last error is
+    raised. Any other error is raised immediately. `using` is the database alias.
 
-    `using`: the database's alias. Returns what `function` returns. Raises the last error once
-    the time is over, and any other at once.
+    Inside the caller's transaction there is no retry, because the database has rolled
+    back more than the work of `function`.
     """
     call = partial(function, *args, **kwargs)
-    return retry_if(may_run_again, using, seconds, call)
+    return retry_if(is_retryable, using, seconds, call)
 
 
 def retry_if(
-    again: Callable[[BaseException, Any], bool],
+    should_retry: Callable[[BaseException, Any], bool],
     using: str,
     seconds: float,
     function: Callable[[], T],
 ) -> T:
-    """Do as retry_transient(), for the errors for which `again(error, connection)` is true."""
+    """Like retry_transient(), but retry errors for which `should_retry(error,
+    connection)` is true.
+    """
     connection = connections[using]
     deadline = clock.now() + seconds
-    pause = 0.005  # a deadlock victim usually gets through at once
+    pause = 0.005  # A deadlock victim usually succeeds on the first retry.
     while True:
         try:
             return function()
         except Error as error:
-            if not again(error, connection) or in_transaction(connection):
+            if not should_retry(error, connection) or in_transaction(connection):
                 raise
-            # Jitter keeps the same two rivals from meeting again in step.
+            # Add jitter, so that two conflicting transactions don't retry at the same moment.
             wait = random.uniform(pause / 2, pause)
             if clock.now() + wait > deadline:
                 raise
@@ -140,41 +146,48 @@ def retry_if(
 
 
 def in_transaction(connection: BaseDatabaseWrapper) -> bool:
-    """Whether the caller has a transaction open: by atomic(), or with autocommit turned off."""
+    """Return whether the connection is inside atomic() or has autocommit turned off."""
     return connection.in_atomic_block or not connection.get_autocommit()
 
 
-def is_lock_wait(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
-    """Whether a statement gave up waiting for a lock; the transaction it was in goes on."""
+def is_lock_timeout(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
+    """Return whether a statement failed because it could not get a lock in time.
+
+    On MySQL and MariaDB, only the statement is rolled back and the transaction
+    continues.
+    """
     if connection.vendor == "mysql":
-        return _mysql_number(error) in _MYSQL_LOCK_WAIT
+        return _mysql_error_code(error) in _MYSQL_LOCK_TIMEOUT
     if connection.vendor == "postgresql":
-        return _sqlstate(error) == _POSTGRES_LOCK_WAIT
+        return _sqlstate(error) == _POSTGRES_LOCK_TIMEOUT
     return False
 
 
 def is_connection_lost(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
-    """Whether the connection is gone, so that it is unknown what became of the statement."""
+    """Return whether the connection was lost, which leaves the statement's outcome unknown."""
     if connection.vendor == "mysql":
-        return isinstance(error, InterfaceError) or _mysql_number(error) in _MYSQL_LOST
+        return (
+            isinstance(error, InterfaceError)
+            or _mysql_error_code(error) in _MYSQL_CONNECTION_LOST
+        )
     if connection.vendor == "postgresql":
         cause: Any = error.__cause__
         state = _sqlstate(error)
         if state is None:
-            # psycopg has no code for a socket that broke or never opened.
+            # psycopg reports no SQLSTATE if the socket broke or never connected.
             return isinstance(error, (InterfaceError, OperationalError))
-        if state.startswith(_POSTGRES_LOST_CLASS):
+        if state.startswith(_POSTGRES_CONNECTION_ERROR_CLASS):
             return True
-        # Poolers send only the one that a server may translate.
+        # Connection poolers send only the localized severity.
         severity = cause.diag.severity_nonlocalized or cause.diag.severity
-        return severity in _POSTGRES_LAST_WORDS
+        return severity in _POSTGRES_FATAL_SEVERITIES
     return False
 
 
 def is_unwritable(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
-    """Whether the server takes no writes now, whatever they are: read-only, or full."""
+    """Return whether the server rejects all writes, because it is read-only or full."""
     if connection.vendor == "mysql":
-        return _mysql_number(error) in _MYSQL_UNWRITABLE
+        return _mysql_error_code(error) in _MYSQL_UNWRITABLE
     if connection.vendor == "postgresql":
         return _sqlstate(error) in _POSTGRES_UNWRITABLE
     return isinstance(error, OperationalError) and str(error).startswith(
@@ -182,52 +195,60 @@ def is_unwritable(error: BaseException, connection: BaseDatabaseWrapper) -> bool
     )
 
 
-def is_refusal(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
-    """Whether a server that answers refuses the statement, perhaps on account of one row.
+def is_row_rejection(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
+    """Return whether a working server rejected the statement, possibly because of one row.
 
-    So do a trigger or a constraint of the project's, and a damaged page.
+    Typical causes are a trigger or a constraint that the project has added, and a
+    corrupt page.
     """
     if not isinstance(error.__cause__, connection.Database.Error):  # type: ignore[attr-defined]
-        return False  # Django's own
+        return False  # Django raised the error, not the driver.
     state = _sqlstate(error) or ""
-    if state.startswith(_POSTGRES_GENERAL) or _mysql_number(error) in _MYSQL_GENERAL:
+    if (
+        state.startswith(_POSTGRES_NOT_ROW_SPECIFIC)
+        or _mysql_error_code(error) in _MYSQL_NOT_ROW_SPECIFIC
+    ):
         return False
     if connection.vendor == "sqlite" and isinstance(error, OperationalError):
-        return False  # the disk's trouble, and a wrong statement
-    others = (is_transient, is_connection_lost, is_unwritable, is_unmigrated)
-    return not any(means(error, connection) for means in others)
+        return False  # This is a disk error or an invalid statement.
+    other_checks = (is_transient, is_connection_lost, is_unwritable, is_unmigrated)
+    return not any(check(error, connection) for check in other_checks)
 
 
-def is_violation(error: BaseException, model: type[models.Model], *names: str) -> bool:
-    """Whether an IntegrityError is about the unique constraint of these fields and no other."""
+def is_unique_violation(
+    error: BaseException, model: type[models.Model], *names: str
+) -> bool:
+    """Return whether an IntegrityError violates the unique constraint on exactly these fields."""
     [constraint] = [
-        one for one in model._meta.constraints if getattr(one, "fields", ()) == names
+        candidate
+        for candidate in model._meta.constraints
+        if getattr(candidate, "fields", ()) == names
     ]
     cause = error.__cause__
     diagnosis = getattr(cause, "diag", None)
     if diagnosis is not None:
         return diagnosis.constraint_name == constraint.name
-    if _mysql_number(error) is not None:
-        # "Duplicate entry '…' for key 'table.name'" (MySQL) or "'name'" (MariaDB), in any of
-        # the server's languages. The entry comes first and may hold anything, so only what
-        # is quoted last counts.
-        last = re.search(r"'([^']*)'[^']*$", str(error.args[-1]))
+    if _mysql_error_code(error) is not None:
+        # The message is "Duplicate entry '…' for key 'table.name'" on MySQL and "… for
+        # key 'name'" on MariaDB, possibly translated. The entry may contain any
+        # characters, so only the last quoted string is used.
+        last_quoted = re.search(r"'([^']*)'[^']*$", str(error.args[-1]))
         return (
-            _mysql_number(error) == _MYSQL_DUPLICATE
-            and last is not None
-            and last[1].rpartition(".")[2] == constraint.name
+            _mysql_error_code(error) == _MYSQL_DUPLICATE_ENTRY
+            and last_quoted is not None
+            and last_quoted[1].rpartition(".")[2] == constraint.name
         )
-    field_of = cast(Callable[[str], Any], model._meta.get_field)
+    get_model_field = cast(Callable[[str], Any], model._meta.get_field)
     columns = ", ".join(
-        f"{model._meta.db_table}.{field_of(name).column}" for name in names
+        f"{model._meta.db_table}.{get_model_field(name).column}" for name in names
     )
     return str(error) == f"UNIQUE constraint failed: {columns}"
 
 
 def is_sequence_behind(error: BaseException, model: type[models.Model]) -> bool:
-    """Whether an insert failed since the sequence gave out an id that a row has (PostgreSQL).
+    """Return whether an INSERT failed because PostgreSQL's sequence returned an id in use.
 
-    This happens after a restore that filled the table and left the sequence where it was.
+    This happens after a restore that fills the table but doesn't advance the sequence.
     """
     diagnosis = getattr(error.__cause__, "diag", None)
     name = getattr(diagnosis, "constraint_name", None)
@@ -235,19 +256,19 @@ def is_sequence_behind(error: BaseException, model: type[models.Model]) -> bool:
 
 
 def is_unmigrated(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
-    """Whether a table or a column is missing that the statement names."""
+    """Return whether the statement failed because a table or column doesn't exist."""
     if connection.vendor == "mysql":
-        return _mysql_number(error) in _MYSQL_UNMIGRATED
+        return _mysql_error_code(error) in _MYSQL_UNMIGRATED
     if connection.vendor == "postgresql":
         return _sqlstate(error) in _POSTGRES_UNMIGRATED
     return isinstance(error, OperationalError) and any(
-        words in str(error) for words in _SQLITE_UNMIGRATED
+        message in str(error) for message in _SQLITE_UNMIGRATED
     )
 
 
 @contextmanager
-def saying_what_to_migrate(rows: models.QuerySet[Model]) -> Iterator[None]:
-    """Add to an error of a missing table or column that `migrate` has to be run."""
+def add_migration_hint(rows: models.QuerySet[Model]) -> Iterator[None]:
+    """Add a note about running `migrate` to errors about a missing table or column."""
     try:
         yield
     except Error as error:
@@ -257,7 +278,7 @@ def saying_what_to_migrate(rows: models.QuerySet[Model]) -> Iterator[None]:
                 f"The tables of the queue in database {rows.db!r} are missing or don't match "
                 f"this version: run 'manage.py migrate {label} --database {rows.db}'."
             )
-            # One such block may be in another.
+            # These blocks can be nested, so avoid adding the note twice.
             if note not in getattr(error, "__notes__", ()):
                 error.add_note(note)
         raise
@@ -269,70 +290,78 @@ def _sqlstate(error: BaseException) -> str | None:
     return getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
 
 
-def _mysql_number(error: BaseException) -> int | None:
+def _mysql_error_code(error: BaseException) -> int | None:
     args = getattr(error, "args", ())
     return args[0] if args and isinstance(args[0], int) else None
 
 
-# --- Errors that come of an outage: a job whose task failed for one alone is to run again
+# --- Detecting outages. A job whose task failed only because of an outage runs again.
 
-# The parameters that tell one server or file from another, by the drivers' names.
-_SERVER = ("host", "port", "service", "unix_socket", "read_default_file")
-_FILE = ("database",)
+# The drivers' connection parameters that identify a database server or an SQLite file.
+_SERVER_PARAMS = ("host", "port", "service", "unix_socket", "read_default_file")
+_SQLITE_FILE_PARAMS = ("database",)
 
 
-def comes_of_outage(error: BaseException, using: str) -> bool:
-    """Whether this was raised because the server of `using` was lost, or refused everything.
+def is_caused_by_outage(error: BaseException, using: str) -> bool:
+    """Return whether `error` was caused by an outage of the database server of `using`.
 
-    Everything is any connection, or any write. `error` may have been raised by other code on
-    account of that, in another thread, or on another alias of the same server.
+    In an outage, the connection is lost, or the server rejects all connections or all
+    writes. The database error may be anywhere in the exception chain of `error`, and
+    may come from another thread or from another alias of the same server.
     """
-    server = _server(connections[using])
+    server = _server_identity(connections[using])
     return any(
-        _server(connection) == server
-        and (_is_lost(found, connection) or is_unwritable(found, connection))
-        for found, connection in _database_errors(error)
+        _server_identity(connection) == server
+        and (
+            _is_confirmed_connection_loss(db_error, connection)
+            or is_unwritable(db_error, connection)
+        )
+        for db_error, connection in _database_errors(error)
     )
 
 
 def try_to_connect(using: str) -> None:
-    """Open one more connection, and close it. Raises the database's error."""
-    # The pool's connections are for tasks.
+    """Open and close a new connection. Raise the database error if that fails."""
+    # Bypass the connection pool, whose connections are reserved for tasks.
     connection = copy_without_pool(connections[using])
     with connection.wrap_database_errors:
         open_driver(connection).close()
 
 
-def _server(connection: BaseDatabaseWrapper) -> tuple[Any, ...]:
+def _server_identity(connection: BaseDatabaseWrapper) -> tuple[Any, ...]:
+    """Return a value that is equal for connections to the same server or SQLite file."""
     params = connection.get_connection_params()
-    names = _FILE if connection.vendor == "sqlite" else _SERVER
+    names = _SQLITE_FILE_PARAMS if connection.vendor == "sqlite" else _SERVER_PARAMS
     return connection.vendor, *(str(params.get(name)) for name in names)
 
 
-def _is_lost(error: Error, connection: BaseDatabaseWrapper) -> bool:
+def _is_confirmed_connection_loss(
+    error: Error, connection: BaseDatabaseWrapper
+) -> bool:
+    """Like is_connection_lost(), but exclude psycopg's errors on an open connection."""
     if not is_connection_lost(error, connection):
         return False
     if _sqlstate(error) or connection.vendor != "postgresql":
         return True
-    # psycopg has the same error for a statement that it can't send, such as one of more than
-    # 65,535 parameters.
+    # psycopg raises the same error for a statement that it can't send, such as one with
+    # more than 65,535 parameters. So check that the connection is really closed.
     return connection.connection is None or bool(connection.connection.closed)
 
 
 def _database_errors(error: BaseException) -> Iterator[tuple[Error, Any]]:
-    """Yield the database's errors that led to this one, each with Django's connection."""
-    found: list[BaseException | None] = [error]
+    """Yield (error, connection) for each database error in an exception's chain or group."""
+    stack: list[BaseException | None] = [error]
     seen = set()
-    while found:
-        one = found.pop()
-        if one is None or id(one) in seen:
+    while stack:
+        current = stack.pop()
+        if current is None or id(current) in seen:
             continue
-        seen.add(id(one))
+        seen.add(id(current))
         if (
-            isinstance(one, Error)
-            and (connection := get_error_connection(one)) is not None
+            isinstance(current, Error)
+            and (connection := get_error_connection(current)) is not None
         ):
-            yield one, connection
-        found += [one.__cause__, one.__context__]
-        if isinstance(one, BaseExceptionGroup):
-            found += one.exceptions
+            yield current, connection
+        stack += [current.__cause__, current.__context__]
+        if isinstance(current, BaseExceptionGroup):
+            stack += current.exceptions

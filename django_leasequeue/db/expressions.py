@@ -1,4 +1,4 @@
-"""Expressions with which one UPDATE gives each row a different value."""
+"""Expressions that let a single UPDATE set a different value in each row."""
 
 from __future__ import annotations
 
@@ -20,18 +20,22 @@ if TYPE_CHECKING:
     pass
 
 
-def text_by_key(texts: dict[int, str | None]) -> Expression | None:
-    """Return one expression for the texts of jobs by id; a text that is None becomes NULL."""
+def text_by_pk(texts: dict[int, str | None]) -> Expression | None:
+    """Return an expression that gives each row its string from `texts`, by primary key.
+
+    None is stored as NULL.
+    """
     if len(set(texts.values())) > 1:
-        return ValueByKey(texts, TextField())
+        return ValueByPk(texts, TextField())
     [text] = set(texts.values())
     return None if text is None else Value(text, output_field=TextField())
 
 
-class ValueByKey(Func):
-    """The value that belongs to the row's primary key, else NULL.
+class ValueByPk(Func):
+    """A CASE expression that maps each row's primary key to a value, or else to NULL.
 
-    Django takes longer to compile a When() than a worker takes to run a short job.
+    Case(When(...)) is avoided because compiling one When() takes Django longer than a
+    worker takes to run a short job.
     """
 
     def __init__(self, values: Mapping[int, object], field: Field[Any, Any]) -> None:

@@ -1,4 +1,4 @@
-"""Find the job that holds a dedup id, and count the dispatches that were skipped because of it."""
+"""Find the job that holds a dedup id, and count the duplicate dispatches that were skipped."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import QuerySet
 
 from django_leasequeue import clock
-from django_leasequeue.db.errors import is_lock_wait, is_transient
-from django_leasequeue.db.inserts import loaded
+from django_leasequeue.db.errors import is_lock_timeout, is_transient
+from django_leasequeue.db.inserts import instance_from_values
 from django_leasequeue.db.statements import get_statements
 from django_leasequeue.private_api.querysets import get_select_columns
 
@@ -27,33 +27,34 @@ def find_holder(
 ) -> Job | None:
     """Return the job whose row has this dedup id, whether or not it still holds the id.
 
-    The job has the annotations of dedup.with_window(). `locking` makes this a locking read, which
-    on InnoDB also sees rows that the transaction's snapshot hides.
+    The job has the annotations of dedup.annotate_dedup_state(). `locking` makes this a locking
+    read, which on InnoDB also sees rows that the transaction's snapshot hides.
     """
     statements = get_statements(rows)
     connection = statements.connection
     columns, fields = get_select_columns(rows.model, rows.db)
     sql = statements.find_holder(columns, locking)
-    found = statements.fetch(sql, {"queue": queue, "dedup_id": dedup_id})
-    if not found:
+    matches = statements.fetch(sql, {"queue": queue, "dedup_id": dedup_id})
+    if not matches:
         return None
-    row = found[0]
+    row = matches[0]
     values = {}
-    for value, (name, column, steps) in zip(row, fields, strict=False):
-        if value is not None:  # which every step leaves as it is
-            for step in steps:
-                value = step(value, column, connection)
+    for value, (name, column, converters) in zip(row, fields, strict=False):
+        if value is not None:  # Converters leave None unchanged.
+            for converter in converters:
+                value = converter(value, column, connection)
         values[name] = value
-    job = loaded(rows, values)
+    job = instance_from_values(rows, values)
     vars(job).update(in_window=bool(row[-2]), has_expired=bool(row[-1]))
     return job
 
 
 def count_skipped(rows: QuerySet[Job], pk: int, seconds: float) -> bool:
-    """Count a dispatch that a job has answered, unless the job's row stays locked.
+    """Increment a job's count of skipped duplicate dispatches, and return whether it worked.
 
-    Tries for so many `seconds`, without ever queueing for the lock. Returns whether it was
-    done; not if the row has been removed. For use outside a transaction.
+    While the row is locked, retry for up to `seconds` instead of waiting in the
+    database's lock queue. Return False if the row stays locked or has been deleted.
+    Call this outside a transaction.
     """
     statements = get_statements(rows)
     connection = statements.connection
@@ -62,15 +63,16 @@ def count_skipped(rows: QuerySet[Job], pk: int, seconds: float) -> bool:
     while True:
         with _without_busy_timeout(connection):
             try:
-                done = statements.execute(statements.count_skipped(), {"id": pk}) > 0
+                updated = statements.execute(statements.count_skipped(), {"id": pk}) > 0
             except Error as error:
                 if not (
-                    is_lock_wait(error, connection) or is_transient(error, connection)
+                    is_lock_timeout(error, connection)
+                    or is_transient(error, connection)
                 ):
                     raise
-                done = False
-        if done or clock.now() > deadline:
-            return done
+                updated = False
+        if updated or clock.now() > deadline:
+            return updated
         if not rows.filter(pk=pk).exists():
             return False
         time.sleep(random.uniform(pause / 2, pause))
@@ -79,15 +81,15 @@ def count_skipped(rows: QuerySet[Job], pk: int, seconds: float) -> bool:
 
 @contextlib.contextmanager
 def _without_busy_timeout(connection: BaseDatabaseWrapper) -> Iterator[None]:
-    """Have SQLite raise at once when its file is locked, instead of waiting."""
+    """Make SQLite raise an error immediately, instead of waiting, if the database is locked."""
     if connection.vendor != "sqlite":
         yield
         return
     with connection.cursor() as cursor:
         cursor.execute("PRAGMA busy_timeout")
-        (usual,) = cursor.fetchone()
+        (previous_timeout,) = cursor.fetchone()
         try:
             cursor.execute("PRAGMA busy_timeout = 0")
             yield
         finally:
-            cursor.execute(f"PRAGMA busy_timeout = {usual}")
+            cursor.execute(f"PRAGMA busy_timeout = {previous_timeout}")

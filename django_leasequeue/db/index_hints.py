@@ -30,10 +30,11 @@ def force_index(rows: AnyQuerySet, index: str = "PRIMARY") -> AnyQuerySet:
 def force_index_in_writes(
     rows: QuerySet[Model], index: str = "PRIMARY"
 ) -> Iterator[None]:
-    """Make each UPDATE and DELETE of the rows' table use this index on MySQL and MariaDB.
+    """Make each UPDATE and DELETE on the queryset's table use this index on MySQL and MariaDB.
 
-    Django builds these statements without a FROM clause that could hold a hint, and delete() builds
-    its own querysets. So an execute wrapper exchanges the start of the statement.
+    Django builds these statements without a FROM clause that could hold a hint, and
+    delete() builds its own querysets. So an execute wrapper rewrites the start of each
+    statement.
     """
     connection = connections[rows.db]
     if connection.vendor != "mysql":
@@ -47,7 +48,8 @@ def force_index_in_writes(
                 return execute(hinted + sql.removeprefix(plain), *arguments)
         return execute(sql, *arguments)
 
-    # The outermost wrapper sees Django's own SQL, and the project's wrappers see the result.
+    # Install the wrapper as the outermost one, so that it sees Django's unmodified SQL
+    # and the project's wrappers see the SQL with the hint.
     get_execute_wrappers(connection).insert(0, add_hint)
     try:
         yield
@@ -57,11 +59,11 @@ def force_index_in_writes(
 
 @cache
 def _get_hinted_prefixes(model: type[Model], index: str) -> dict[str, str]:
-    """Map the start of Django's UPDATE and DELETE of a model to the same with an index hint."""
+    """Map the prefixes of a model's UPDATE and DELETE statements to versions with the hint."""
     table = f"`{model._meta.db_table}`"
     hinted = f"{table} FORCE INDEX ({index})"
-    # Only the multiple-table form of DELETE accepts a hint. It also has to read a column that the
-    # index lacks, or the planner scans the whole index.
+    # Only the multiple-table form of DELETE accepts an index hint. The statement must
+    # also read a column that isn't in the index, or the planner scans the whole index.
     column = f"{table}.`{_get_unindexed_column(model)}`"
     return {
         f"UPDATE {table} SET ": f"UPDATE {hinted} SET ",
@@ -72,7 +74,7 @@ def _get_hinted_prefixes(model: type[Model], index: str) -> dict[str, str]:
 
 
 def _get_unindexed_column(model: type[Model]) -> str:
-    """Return a column that is in none of the indexes through which the model's rows are deleted."""
+    """Return a column that isn't part of any index that is used to delete the model's rows."""
     # A text column may be stored outside the row, which makes it slow to read.
     columns = [
         str(field.column)

@@ -1,8 +1,9 @@
-"""Insert rows of wide tables quickly, and make model instances of them.
+"""Insert rows into wide tables quickly, and build model instances for them.
 
-For the forty columns of a job, the ORM takes longer to prepare an INSERT than the database to
-answer it. Here the defaults are words of the statement, what is null is not named, and only the
-values that the caller gives are parameters. As with bulk_create(), signals of models are not sent.
+A job has about forty columns, so the ORM takes longer to build an INSERT than the
+database takes to run it. Here, defaults are inlined as SQL literals, NULL columns are
+omitted, and only the caller's values are passed as parameters. As with bulk_create(),
+no model signals are sent.
 """
 
 import json
@@ -20,114 +21,126 @@ from django.db.models.signals import post_init, pre_init
 
 from django_leasequeue.db.index_hints import force_index, force_index_in_writes
 from django_leasequeue.db.meta import get_column, get_field
-from django_leasequeue.db.timestamps import read_time
+from django_leasequeue.db.timestamps import parse_db_datetime
 from django_leasequeue.db.transactions import is_read_committed
 from django_leasequeue.private_api.framework import has_receivers
 from django_leasequeue.private_api.querysets import build_instances, compile_select
 
-# Parameters of one statement: PostgreSQL's protocol counts them in 16 bits. For MySQL the
-# driver puts them into the text. SQLite is asked.
-_PARAMETERS = {"postgresql": 65_535, "mysql": sys.maxsize}
-# Rows from which MySQL's JSON_TABLE is faster than VALUES.
-_MANY_ROWS = 100
-# The longest text for JSON_TABLE. Longer ones could exceed a packet, since they are escaped twice,
-# or the server's sort buffer.
-_SHORT_TEXT = 1000
-# Values that these fields store as they are.
-_AS_IT_IS = {str: models.CharField, int: models.IntegerField}
-# Texts that may stand in a statement between quotes.
-_SIMPLE = re.compile(r"[\w\[\]{}.:-]*", re.ASCII)
-# A piece of SQL and its parameters.
-_Sql = tuple[str, list[Any]]
+# Maximum parameters per statement. PostgreSQL's protocol counts them in 16 bits. MySQL
+# has no limit, because its driver interpolates them. SQLite's limit is read from the
+# connection.
+_MAX_PARAMETERS = {"postgresql": 65_535, "mysql": sys.maxsize}
+# Minimum number of rows for which MySQL's JSON_TABLE is faster than VALUES.
+_MIN_JSON_TABLE_ROWS = 100
+# Maximum length of a string that is inserted through JSON_TABLE. Longer strings could
+# exceed the packet size (they are escaped twice) or the server's sort buffer.
+_MAX_JSON_TABLE_LENGTH = 1000
+# For each Python type, the field class that stores its values without conversion.
+_PASSTHROUGH_FIELDS = {str: models.CharField, int: models.IntegerField}
+# Matches strings that are safe to inline in SQL between quotes, without escaping.
+_SAFE_LITERAL_RE = re.compile(r"[\w\[\]{}.:-]*", re.ASCII)
+# An SQL fragment and its parameters.
+_SqlAndParams = tuple[str, list[Any]]
 Row = TypeVar("Row", bound=Model)
 
 
-class Shape(NamedTuple):
-    """The parts that all INSERTs have in common whose callers give the same fields."""
+class InsertTemplate(NamedTuple):
+    """The SQL that is shared by all INSERTs that set the same fields."""
 
-    # Those that the caller gives, and those whose default is no simple word of SQL.
+    # The fields that the caller sets, plus those whose default can't be inlined as an SQL literal.
     fields: "tuple[models.Field[Any, Any], ...]"
-    # "INSERT INTO table (columns)", with those of `fields` first.
-    start: str
-    # What follows the values of `fields`: ", 0, 'pending'".
+    # "INSERT INTO table (columns)". The columns of `fields` come first.
+    prefix: str
+    # The inlined defaults that follow the values of `fields`, such as ", 0, 'pending'".
     defaults: str
 
 
 def insert_row(
-    rows: models.QuerySet[Model], new: Mapping[str, Any], texts: Collection[str] = ()
+    rows: models.QuerySet[Model],
+    new_row: Mapping[str, Any],
+    encoded_fields: Collection[str] = (),
 ) -> dict[str, Any]:
-    """Insert one job; return its `id` and, where an INSERT can return columns, `created_at`.
+    """Insert one job, and return its `id` and (if RETURNING is supported) its `created_at`.
 
-    `new`: values by the names of fields; the other fields are at their defaults. Values may be
-    expressions of the database's clock. `texts`: names of JSON fields whose values are JSON
-    already, in ASCII without line breaks.
+    `new_row` maps field names to values; other fields get their defaults. A value may
+    be a DatabaseNow expression. `encoded_fields` names the JSON fields whose values are
+    already encoded, as ASCII without line breaks.
     """
     connection = connections[rows.db]
-    common = shape(connection, rows.model, tuple(new))
+    template = get_insert_template(connection, rows.model, tuple(new_row))
     values, params = [], []
-    for field in common.fields:
-        value = new[field.name] if field.name in new else field.get_default()
-        text, own = parameter(connection, field, value, field.name in texts)
-        values.append(text)
-        params += own
-    sql = f"{common.start} VALUES ({', '.join(values)}{common.defaults})"
+    for field in template.fields:
+        value = new_row[field.name] if field.name in new_row else field.get_default()
+        value_sql, value_params = to_sql_and_params(
+            connection, field, value, field.name in encoded_fields
+        )
+        values.append(value_sql)
+        params += value_params
+    sql = f"{template.prefix} VALUES ({', '.join(values)}{template.defaults})"
     with connection.cursor() as cursor:
         if not connection.features.can_return_columns_from_insert:
             cursor.execute(sql, params)
             return {"id": cursor.lastrowid}
-        cursor.execute(f"{sql}{returning(connection, rows.model)}, created_at", params)
-        # The last row, for the reason given in told_ids().
+        cursor.execute(
+            f"{sql}{returning_clause(connection, rows.model)}, created_at", params
+        )
+        # Use the last row, because Galera may return the row of a failed try first. See
+        # fetch_inserted_ids().
         pk, created_at = cursor.fetchall()[-1]
-    return {"id": pk, "created_at": read_time(created_at, connection)}
+    return {"id": pk, "created_at": parse_db_datetime(created_at, connection)}
 
 
 def insert_rows(
     rows: models.QuerySet[Model],
-    new: Sequence[Mapping[str, Any]],
-    texts: Collection[str] = (),
+    new_rows: Sequence[Mapping[str, Any]],
+    encoded_fields: Collection[str] = (),
 ) -> list[int] | None:
-    """Insert rows in this order; return their ids, or None where the database doesn't tell.
+    """Insert rows in order, and return their ids, or None if the database can't return them.
 
-    See insert_row(). A field that one row gives and another does not is at its default in the
-    other. Runs in the transaction at hand, in several statements if there are too many
-    parameters. The id of a single row is always returned.
+    The arguments are as for insert_row(). A field that is missing from a row gets its
+    default. The rows are inserted in the current transaction, with several statements
+    if there are too many parameters for one. The id of a single row is always returned.
     """
-    if not new:
+    if not new_rows:
         return []
     connection = connections[rows.db]
     columns = {}
-    for name in set[str]().union(*new):
+    for name in set[str]().union(*new_rows):
         field = get_field(rows.model, name)
         default = field.get_default()
-        if name in texts:
+        if name in encoded_fields:
             default = field.get_db_prep_save(default, connection)
-        columns[name] = [row.get(name, default) for row in new]
-    return insert_columns(rows, columns, texts)
+        columns[name] = [row.get(name, default) for row in new_rows]
+    return insert_columns(rows, columns, encoded_fields)
 
 
 def insert_columns(
     rows: models.QuerySet[Model],
-    new: Mapping[str, list[Any]],
-    texts: Collection[str],
+    values_by_field: Mapping[str, list[Any]],
+    encoded_fields: Collection[str],
 ) -> list[int] | None:
-    """Do as insert_rows(), given for each field its value in every row."""
+    """Like insert_rows(), but take a mapping from each field name to its list of values."""
     connection = connections[rows.db]
-    common = shape(connection, rows.model, tuple(sorted(new)))
-    [total] = set(map(len, new.values()))
+    template = get_insert_template(
+        connection, rows.model, tuple(sorted(values_by_field))
+    )
+    [total] = set(map(len, values_by_field.values()))
     columns = [
-        _Column(field, new[field.name], field.name in texts)
-        if field.name in new
+        _Column(field, values_by_field[field.name], field.name in encoded_fields)
+        if field.name in values_by_field
         else _Column(field, [field.get_default()] * total, False)
-        for field in common.fields
+        for field in template.fields
     ]
     ids: list[int] = []
     with connection.cursor() as cursor:
-        for sql, params, count in _statements(connection, common, columns):
+        for sql, params, count in _insert_statements(connection, template, columns):
             returns_ids = _can_return_ids(connection, count)
-            ending = returning(connection, rows.model) if returns_ids else ""
-            cursor.execute(sql + ending, params)
+            returning_sql = (
+                returning_clause(connection, rows.model) if returns_ids else ""
+            )
+            cursor.execute(sql + returning_sql, params)
             if returns_ids:
-                ids += told_ids(cursor, count)
+                ids += fetch_inserted_ids(cursor, count)
             elif count == 1:
                 ids.append(cursor.lastrowid)
     return ids if len(ids) == total else None
@@ -146,118 +159,137 @@ class _Column:
     """A field and its value in each of the rows to insert."""
 
     def __init__(
-        self, field: "models.Field[Any, Any]", values: list[Any], is_text: bool
+        self, field: "models.Field[Any, Any]", values: list[Any], is_encoded: bool
     ) -> None:
-        self.field, self.values, self.is_text = field, values, is_text
+        self.field, self.values, self.is_encoded = field, values, is_encoded
         first = values[0]
-        # Equal lists may differ as JSON, as 1 and True do.
-        unclear = isinstance(first, list | dict) and first
-        self.same = not unclear and values.count(first) == len(values)
-        some = values[:1] if self.same else values
-        self.computed = any(
-            hasattr(kind, "resolve_expression") for kind in set(map(type, some))
+        # Non-empty lists and dicts can compare equal and still differ as JSON, e.g. [1]
+        # and [True].
+        is_container = isinstance(first, list | dict) and first
+        self.is_constant = not is_container and values.count(first) == len(values)
+        sample = values[:1] if self.is_constant else values
+        self.has_expressions = any(
+            hasattr(value_type, "resolve_expression")
+            for value_type in set(map(type, sample))
         )
 
-    def shared(self, connection: BaseDatabaseWrapper) -> _Sql:
-        """Return the one value of all rows."""
+    def constant_sql(self, connection: BaseDatabaseWrapper) -> _SqlAndParams:
+        """Return the SQL and the parameters for a column that has the same value in all rows."""
         value = self.values[0]
-        if not self.computed:
-            simple = word(connection, self.field, value, self.is_text)
-            if simple is not None:
-                return simple, []
-        return parameter(connection, self.field, value, self.is_text)
+        if not self.has_expressions:
+            literal = to_sql_literal(connection, self.field, value, self.is_encoded)
+            if literal is not None:
+                return literal, []
+        return to_sql_and_params(connection, self.field, value, self.is_encoded)
 
-    def stored(self, connection: BaseDatabaseWrapper) -> list[Any]:
-        """Return what is stored in each row."""
-        if self.is_text:
+    def db_values(self, connection: BaseDatabaseWrapper) -> list[Any]:
+        """Return the value of each row, prepared for the database."""
+        if self.is_encoded:
             return self.values
-        return [stored(connection, self.field, value) for value in self.values]
+        return [to_db_value(connection, self.field, value) for value in self.values]
 
-    def cells(
+    def row_sql_and_params(
         self, connection: BaseDatabaseWrapper
     ) -> tuple[list[str], list[list[Any]]]:
-        """Return the SQL of each row's value, and the parameters of each."""
+        """Return a list with the SQL of each row's value, and a list with its parameters."""
         count = len(self.values)
-        if self.same:
-            sql, params = self.shared(connection)
+        if self.is_constant:
+            sql, params = self.constant_sql(connection)
             return [sql] * count, [params] * count
-        if self.computed:
-            each = [parameter(connection, self.field, value) for value in self.values]
-            return [sql for sql, _ in each], [params for _, params in each]
-        return ["%s"] * count, [[value] for value in self.stored(connection)]
+        if self.has_expressions:
+            compiled = [
+                to_sql_and_params(connection, self.field, value)
+                for value in self.values
+            ]
+            return [sql for sql, _ in compiled], [params for _, params in compiled]
+        return ["%s"] * count, [[value] for value in self.db_values(connection)]
 
 
-def _statements(
-    connection: BaseDatabaseWrapper, common: Shape, columns: list[_Column]
+def _insert_statements(
+    connection: BaseDatabaseWrapper, template: InsertTemplate, columns: list[_Column]
 ) -> Iterator[tuple[str, list[Any], int]]:
-    """Yield statements, their parameters and how many rows each inserts.
+    """Yield (SQL, parameters, row count) for each INSERT that is needed.
 
-    What all rows share is a word of the statement. What differs goes to PostgreSQL as arrays and
-    to SQLite as one JSON text, which they take apart faster than they parse rows of values. To
-    MySQL and MariaDB it goes as rows of values, unless _suits_json_table().
+    A value that is the same in all rows appears only once, as a literal if possible.
+    The other values are sent to PostgreSQL as arrays and to SQLite as one JSON string,
+    which these databases unpack faster than they parse a VALUES list. MySQL and MariaDB
+    get a VALUES list, unless _should_use_json_table() is true.
     """
-    differing = [column for column in columns if not column.same] or columns[:1]
-    table_of = _TABLES.get(connection.vendor)
-    if table_of is None and _suits_json_table(connection, differing):
-        table_of = _json_table
-    if table_of is None or any(column.computed for column in differing):
-        yield from _of_values(connection, common, columns)
+    varying = [column for column in columns if not column.is_constant] or columns[:1]
+    build_table = _TABLE_BUILDERS.get(connection.vendor)
+    if build_table is None and _should_use_json_table(connection, varying):
+        build_table = _json_table
+    if build_table is None or any(column.has_expressions for column in varying):
+        yield from _values_statements(connection, template, columns)
         return
-    table, names, own = table_of(connection, differing)
-    name_of = dict(zip(map(id, differing), names, strict=True))
+    table, names, table_params = build_table(connection, varying)
+    name_by_column = dict(zip(map(id, varying), names, strict=True))
     selected, params = [], []
     for column in columns:
-        if id(column) in name_of:
-            selected.append(name_of[id(column)])
+        if id(column) in name_by_column:
+            selected.append(name_by_column[id(column)])
         else:
-            value, shared = column.shared(connection)
+            value, constant_params = column.constant_sql(connection)
             selected.append(value)
-            params += shared
-    sql = f"{common.start} SELECT {', '.join(selected)}{common.defaults} FROM {table}"
-    yield sql, params + own, len(columns[0].values)
+            params += constant_params
+    sql = f"{template.prefix} SELECT {', '.join(selected)}{template.defaults} FROM {table}"
+    yield sql, params + table_params, len(columns[0].values)
 
 
-def _arrays(
+def _unnest_table(
     connection: BaseDatabaseWrapper, columns: list[_Column]
 ) -> tuple[str, list[str], list[Any]]:
+    """Build the table of varying values for PostgreSQL, by using UNNEST()."""
     arrays: list[str] = []
     params: list[Any] = []
     for column in columns:
-        if column.is_text:
-            # One text is written out far faster than an array of a thousand.
+        if column.is_encoded:
+            # The driver serializes one string much faster than an array of a thousand strings.
             arrays.append("STRING_TO_ARRAY(%s, CHR(10))")
             params.append("\n".join(column.values))
         else:
-            kind, *_ = (column.field.db_type(connection) or "").split("(")
-            arrays.append(f"%s::{kind}[]")
-            params.append(column.stored(connection))
+            db_type, *_ = (column.field.db_type(connection) or "").split("(")
+            arrays.append(f"%s::{db_type}[]")
+            params.append(column.db_values(connection))
     names = [f"given.c{number}" for number in range(len(columns))]
     aliases = ", ".join(name.partition(".")[2] for name in names)
     return f"UNNEST({', '.join(arrays)}) AS given({aliases})", names, params
 
 
-def _json(
+def _json_each_table(
     connection: BaseDatabaseWrapper, columns: list[_Column]
 ) -> tuple[str, list[str], list[Any]]:
-    in_rows = zip(*(column.stored(connection) for column in columns), strict=True)
+    """Build the table of varying values for SQLite, by using JSON_EACH()."""
+    value_rows = zip(*(column.db_values(connection) for column in columns), strict=True)
     names = [f"JSON_EXTRACT(value, '$[{number}]')" for number in range(len(columns))]
-    return "JSON_EACH(%s)", names, [json.dumps(list(in_rows))]
+    return "JSON_EACH(%s)", names, [json.dumps(list(value_rows))]
 
 
-def _suits_json_table(connection: BaseDatabaseWrapper, columns: list[_Column]) -> bool:
-    """Whether these are many short JSON texts, and MySQL takes them without holding up others.
+def _should_use_json_table(
+    connection: BaseDatabaseWrapper, columns: list[_Column]
+) -> bool:
+    """Return whether to insert these columns through MySQL's JSON_TABLE instead of VALUES.
 
-    It parses rows of values slowly. But its INSERT ... SELECT leaves gaps between ids, and blocks
-    all other inserts unless innodb_autoinc_lock_mode is 2: MySQL's default, not MariaDB's.
+    MySQL parses a VALUES list slowly, so JSON_TABLE is faster for many short JSON
+    strings. But INSERT ... SELECT leaves gaps between ids, and blocks all other inserts
+    unless innodb_autoinc_lock_mode is 2, which is the default of MySQL but not of
+    MariaDB.
     """
-    if connection.display_name == "MariaDB" or len(columns[0].values) < _MANY_ROWS:
+    if (
+        connection.display_name == "MariaDB"
+        or len(columns[0].values) < _MIN_JSON_TABLE_ROWS
+    ):
         return False
     if not is_read_committed(connection):
-        # The binary log may then hold the statement instead of its rows. A replica would number
-        # them without the gaps, and so give the jobs other ids.
+        # At other isolation levels, the binary log may record the statement instead of
+        # its rows. A replica would then number the rows without gaps, and so give the
+        # jobs different ids.
         return False
     for column in columns:
-        if not column.is_text or max(map(len, column.values)) > _SHORT_TEXT:
+        if (
+            not column.is_encoded
+            or max(map(len, column.values)) > _MAX_JSON_TABLE_LENGTH
+        ):
             return False
     with connection.cursor() as cursor:
         cursor.execute("SELECT @@innodb_autoinc_lock_mode")
@@ -267,107 +299,118 @@ def _suits_json_table(connection: BaseDatabaseWrapper, columns: list[_Column]) -
 def _json_table(
     connection: BaseDatabaseWrapper, columns: list[_Column]
 ) -> tuple[str, list[str], list[Any]]:
-    in_rows = zip(*(column.values for column in columns), strict=True)
+    """Build the table of varying values for MySQL, by using JSON_TABLE()."""
+    value_rows = zip(*(column.values for column in columns), strict=True)
     names = [f"c{number}" for number in range(len(columns))]
     declared = ", ".join(
-        f"{name} VARCHAR({_SHORT_TEXT}) CHARACTER SET ascii PATH '$[{number}]'"
+        f"{name} VARCHAR({_MAX_JSON_TABLE_LENGTH}) CHARACTER SET ascii PATH '$[{number}]'"
         for number, name in enumerate(names)
     )
     table = f"JSON_TABLE(%s, '$[*]' COLUMNS(place FOR ORDINALITY, {declared})) AS given"
-    return f"{table} ORDER BY place", names, [json.dumps(list(in_rows))]
+    return f"{table} ORDER BY place", names, [json.dumps(list(value_rows))]
 
 
-# By vendor: the function that makes a table of the columns that differ. It returns the table's
-# SQL, the names of its columns, and its parameters. Rows come from it, and get their ids, in the
-# order of the values.
-_TABLES = {"postgresql": _arrays, "sqlite": _json}
+# For each vendor, the function that turns the varying columns into a table to SELECT
+# from. It returns the table's SQL, its column names and its parameters. The table
+# yields its rows in the order of the values, so ids are assigned in that order.
+_TABLE_BUILDERS = {"postgresql": _unnest_table, "sqlite": _json_each_table}
 
 
-def _of_values(
-    connection: BaseDatabaseWrapper, common: Shape, columns: list[_Column]
+def _values_statements(
+    connection: BaseDatabaseWrapper, template: InsertTemplate, columns: list[_Column]
 ) -> Iterator[tuple[str, list[Any], int]]:
-    cells = [column.cells(connection) for column in columns]
-    in_rows = zip(*(sql for sql, _ in cells), strict=True)
-    words = [f"({', '.join(row)}{common.defaults})" for row in in_rows]
-    given = [params for _, params in cells if any(params)]
-    widest = sum(max(map(len, column)) for column in given)
-    most = max(1, _most_parameters(connection) // max(1, widest))
-    for start in range(0, len(words), most):
-        some = words[start : start + most]
-        by_row = zip(*(column[start : start + most] for column in given), strict=True)
-        params = [one for row in by_row for own in row for one in own]
-        yield f"{common.start} VALUES {', '.join(some)}", params, len(some)
+    """Yield INSERT ... VALUES statements, split to stay within the parameter limit."""
+    cells = [column.row_sql_and_params(connection) for column in columns]
+    value_rows = zip(*(sql for sql, _ in cells), strict=True)
+    row_sqls = [f"({', '.join(row)}{template.defaults})" for row in value_rows]
+    column_params = [params for _, params in cells if any(params)]
+    params_per_row = sum(max(map(len, column)) for column in column_params)
+    batch_size = max(1, _max_parameters(connection) // max(1, params_per_row))
+    for start in range(0, len(row_sqls), batch_size):
+        batch = row_sqls[start : start + batch_size]
+        by_row = zip(
+            *(column[start : start + batch_size] for column in column_params),
+            strict=True,
+        )
+        params = [
+            param for row in by_row for cell_params in row for param in cell_params
+        ]
+        yield f"{template.prefix} VALUES {', '.join(batch)}", params, len(batch)
 
 
-def _most_parameters(connection: BaseDatabaseWrapper) -> int:
-    if connection.vendor in _PARAMETERS:
-        return _PARAMETERS[connection.vendor]
-    import sqlite3  # a Python without it has another database
+def _max_parameters(connection: BaseDatabaseWrapper) -> int:
+    if connection.vendor in _MAX_PARAMETERS:
+        return _MAX_PARAMETERS[connection.vendor]
+    # Python may be built without sqlite3 if the project uses another database.
+    import sqlite3
 
     return connection.connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
 
 
-_shapes: dict[tuple[Any, ...], Shape] = {}
+_template_cache: dict[tuple[Any, ...], InsertTemplate] = {}
 
 
-def shape(
+def get_insert_template(
     connection: BaseDatabaseWrapper, model: type[models.Model], names: tuple[str, ...]
-) -> Shape:
-    """Return the parts of an INSERT that gives the fields of these names, in any order."""
+) -> InsertTemplate:
+    """Return the cached InsertTemplate for an INSERT that sets the fields in `names`."""
     key = (model, connection.vendor, names)
-    if key not in _shapes:
+    if key not in _template_cache:
         quote = connection.ops.quote_name
-        fields, rest = [], {}
+        fields, inlined_defaults = [], {}
         for field in model._meta.concrete_fields:
             if field.name in names:
                 fields.append(field)
             elif not field.primary_key and field.get_default() is not None:
-                default = word(connection, field, field.get_default())
+                default = to_sql_literal(connection, field, field.get_default())
                 if default is None:
                     fields.append(field)
                 else:
-                    rest[quote(str(field.column))] = default
-        columns = ", ".join([*(quote(str(field.column)) for field in fields), *rest])
+                    inlined_defaults[quote(str(field.column))] = default
+        columns = ", ".join(
+            [*(quote(str(field.column)) for field in fields), *inlined_defaults]
+        )
         start = f"INSERT INTO {quote(model._meta.db_table)} ({columns})"
-        defaults = "".join(f", {default}" for default in rest.values())
-        _shapes[key] = Shape(tuple(fields), start, defaults)
-    return _shapes[key]
+        defaults = "".join(f", {default}" for default in inlined_defaults.values())
+        _template_cache[key] = InsertTemplate(tuple(fields), start, defaults)
+    return _template_cache[key]
 
 
-def stored(
+def to_db_value(
     connection: BaseDatabaseWrapper, field: "models.Field[Any, Any]", value: Any
 ) -> Any:
-    """Return a value as the parameter that stores it."""
-    # What the field would return as it is, after a while.
-    if value is None or isinstance(field, _AS_IT_IS.get(type(value), ())):
+    """Prepare a field's value for use as a query parameter."""
+    # Skip get_db_prep_save(): it is slow and leaves these types unchanged.
+    if value is None or isinstance(field, _PASSTHROUGH_FIELDS.get(type(value), ())):
         return value
     return field.get_db_prep_save(value, connection)
 
 
-def parameter(
+def to_sql_and_params(
     connection: BaseDatabaseWrapper,
     field: "models.Field[Any, Any]",
     value: Any,
-    is_text: bool = False,
+    is_encoded: bool = False,
 ) -> tuple[str, list[Any]]:
-    """Return the SQL of a value and its parameters."""
-    if is_text or isinstance(field, _AS_IT_IS.get(type(value), ())):
+    """Return the SQL (usually a placeholder) and the parameters for a field's value."""
+    if is_encoded or isinstance(field, _PASSTHROUGH_FIELDS.get(type(value), ())):
         return "%s", [value]
     if hasattr(value, "resolve_expression"):
         return getattr(value, f"as_{connection.vendor}")(None, connection)
-    return "%s", [stored(connection, field, value)]
+    return "%s", [to_db_value(connection, field, value)]
 
 
-def word(
+def to_sql_literal(
     connection: BaseDatabaseWrapper,
     field: "models.Field[Any, Any]",
     value: Any,
-    is_text: bool = False,
+    is_encoded: bool = False,
 ) -> str | None:
-    """Return a value as a word of SQL; None if it is not so simple."""
+    """Return a value as an SQL literal, or None if it can't be inlined safely."""
     if value == [] or value == {}:
-        return f"'{value}'"  # in whatever type the database keeps JSON
-    if not is_text:
+        # This literal is valid for any column type that stores JSON.
+        return f"'{value}'"
+    if not is_encoded:
         value = field.get_db_prep_save(value, connection)
     if value is None:
         return "NULL"
@@ -375,49 +418,50 @@ def word(
         return str(value).upper() if connection.vendor == "postgresql" else str(+value)
     if isinstance(value, int):
         return str(int(value))
-    if isinstance(value, str) and _SIMPLE.fullmatch(value):
+    if isinstance(value, str) and _SAFE_LITERAL_RE.fullmatch(value):
         return f"'{value}'"
     return None
 
 
-def returning(connection: BaseDatabaseWrapper, model: type[models.Model]) -> str:
-    """Return the clause by which an INSERT returns the ids."""
+def returning_clause(connection: BaseDatabaseWrapper, model: type[models.Model]) -> str:
+    """Return the RETURNING clause that makes an INSERT return the primary keys."""
     return f" RETURNING {connection.ops.quote_name(get_column(model, 'pk'))}"
 
 
-def told_ids(cursor: CursorWrapper, count: int) -> list[int]:
-    """Return the ids that an INSERT of so many rows told by its RETURNING.
+def fetch_inserted_ids(cursor: CursorWrapper, count: int) -> list[int]:
+    """Return the ids from the RETURNING clause of an INSERT of `count` rows.
 
-    The last ones, if there are more: a MariaDB of a Galera cluster runs a statement again by
-    itself that another node has refused, and has sent the ids of the first try by then.
+    If there are too many ids, the last ones are valid. MariaDB in a Galera cluster
+    automatically retries a statement that conflicts with another node, after it has
+    already sent the ids of the first try.
     """
     return [pk for (pk,) in cursor.fetchall()][-count:]
 
 
-# --- Inserts that depend on another row, and the ids that rows get
+# --- Conditional inserts, and the ids of inserted rows
 
 
-def insert_from(
-    rows: QuerySet[Model], source: QuerySet[Model], new: dict[str, Any]
+def insert_from_select(
+    rows: QuerySet[Model], source: QuerySet[Model], new_row: dict[str, Any]
 ) -> int:
-    """Insert a row for each row of `source`, which is locked for it; return how many.
+    """Run INSERT ... SELECT with one new row for each row of `source`, and return the count.
 
-    One statement, for an insert that depends on another row. `source`: a queryset of another
-    table, by primary key. Rows of it that another session has locked are passed over. `new`: all
-    fields but the key, by name: values of the new row's fields, or expressions on the row of
-    `source`.
+    This makes an insert conditional on a row of another table. `source` is a queryset
+    of that table, filtered by primary key. Its rows are locked, and those that another
+    session has locked are skipped if the server supports that. `new_row` maps every
+    field except the primary key to a value, or to an expression on the source row.
     """
     connection = connections[rows.db]
     quote, features = connection.ops.quote_name, connection.features
     columns, values = [], {}
-    for name, value in new.items():
+    for name, value in new_row.items():
         field = get_field(rows.model, name)
         columns.append(quote(get_column(rows.model, name)))
         if not hasattr(value, "resolve_expression"):
             value = Value(value, output_field=field)
         values[f"new_{name}"] = value
-    found = force_index(source).order_by().annotate(**values).values_list(*values)
-    sql, params = compile_select(found)
+    queryset = force_index(source).order_by().annotate(**values).values_list(*values)
+    sql, params = compile_select(queryset)
     lock = ""
     if features.has_select_for_update:
         can_skip = features.has_select_for_update_skip_locked
@@ -430,23 +474,23 @@ def insert_from(
 
 
 def bulk_insert_returns_ids(rows: QuerySet[Model]) -> bool:
-    """Whether bulk_create() sets the ids of what it has inserted."""
+    """Return whether bulk_create() sets the primary keys of the inserted objects."""
     features = connections[rows.db].features
     return features.can_return_rows_from_bulk_insert
 
 
 def first_inserted_id(rows: QuerySet[Model]) -> int:
-    """Return the first id that the connection's last multi-row INSERT made (MySQL only)."""
+    """Return the first id generated by the connection's last multi-row INSERT (MySQL only)."""
     with connections[rows.db].cursor() as cursor:
         cursor.execute("SELECT LAST_INSERT_ID()")
         return cursor.fetchone()[0]
 
 
 def reserve_ids(rows: QuerySet[Model], count: int) -> list[int] | None:
-    """Take ascending ids from the table's sequence (PostgreSQL only).
+    """Reserve `count` ids from the table's sequence, in ascending order (PostgreSQL only).
 
-    Returns None if the role may not use the sequence. An INSERT needs no such privilege, so many
-    roles lack it.
+    Return None if the role has no privilege on the sequence. An INSERT doesn't need
+    that privilege, so many roles lack it.
     """
     connection = connections[rows.db]
     meta = rows.model._meta
@@ -462,98 +506,108 @@ def reserve_ids(rows: QuerySet[Model], count: int) -> list[int] | None:
 
 
 def can_update_in_order(rows: QuerySet[Model]) -> bool:
-    """Whether the database has UPDATE ... ORDER BY, which update_in_order() needs."""
+    """Return whether the database supports UPDATE ... ORDER BY, for update_in_order()."""
     return connections[rows.db].vendor == "mysql"
 
 
 def update_in_order(
     rows: QuerySet[Model], ids: Sequence[int], order: Sequence[str], **columns: Any
 ) -> None:
-    """Update rows of these ids one after the other, in the order of columns (MySQL only).
+    """Update the rows with these ids one at a time, sorted by `order` (MySQL only).
 
-    So that two callers that write the same unique values do so in one order.
+    Two callers that write the same unique values then lock them in the same order,
+    which avoids a deadlock.
     """
     with force_index_in_writes(rows):
         rows.filter(pk__in=ids).order_by(*order).update(**columns)
 
 
-# --- Model instances of rows whose values are known
+# --- Building model instances without a query
 
 
-def inserted(rows: QuerySet[Row], values: dict[str, Any]) -> Row:
-    """Return the instance of a row that was inserted with these values by attribute.
+def build_inserted_instance(rows: QuerySet[Row], values: dict[str, Any]) -> Row:
+    """Build the model instance for a row that was inserted with `values`, keyed by attname.
 
-    Fields that are not among them are at their defaults. A time that is an expression is deferred:
-    the database computed it, and it is read when it is first asked for.
+    Other fields get their defaults. A datetime field whose value is an expression is
+    deferred: the database computed it, so it is loaded on first access.
     """
-    return loaded(rows, _attributes(rows.model, values))
+    return instance_from_values(rows, _instance_attributes(rows.model, values))
 
 
-def inserted_alike(
-    rows: QuerySet[Row], shared: dict[str, Any], own: dict[str, list[Any]]
+def build_inserted_instances(
+    rows: QuerySet[Row], shared: dict[str, Any], per_row: dict[str, list[Any]]
 ) -> list[Row]:
-    """Do as inserted() for many rows.
+    """Like build_inserted_instance(), but for many rows.
 
-    `shared`: values that all rows have. `own`: by attribute, the value of each row.
+    `shared` has the values that are the same in all rows. `per_row` maps each other
+    attname to a list with one value per row.
     """
     model = rows.model
-    [count] = set(map(len, own.values()))
-    # A dict from which nothing was deleted is copied at once, not entry by entry.
-    known = dict(_attributes(model, shared).items())
-    each = [known.copy() for _ in range(count)]
-    for name, column in own.items():
-        for values, value in zip(each, column, strict=True):
+    [count] = set(map(len, per_row.values()))
+    # Rebuild the dict, because CPython copies a dict much faster if no key was ever
+    # deleted from it.
+    shared_attributes = dict(_instance_attributes(model, shared).items())
+    attribute_dicts = [shared_attributes.copy() for _ in range(count)]
+    for name, column in per_row.items():
+        for values, value in zip(attribute_dicts, column, strict=True):
             values[name] = value
-    _, fresh, _ = _defaults(model)
-    for name in fresh.keys() - shared.keys() - own.keys():
-        for values in each:
-            values[name] = fresh[name]()
-    return _all_loaded(rows, each)
+    _, callable_defaults, _ = _get_field_defaults(model)
+    for name in callable_defaults.keys() - shared.keys() - per_row.keys():
+        for values in attribute_dicts:
+            values[name] = callable_defaults[name]()
+    return _instances_from_values(rows, attribute_dicts)
 
 
-def _attributes(model: type[Model], values: dict[str, Any]) -> dict[str, Any]:
-    defaults, fresh, times = _defaults(model)
-    known = defaults | values
-    for name, default in fresh.items():
+def _instance_attributes(model: type[Model], values: dict[str, Any]) -> dict[str, Any]:
+    """Return an instance's attributes: `values` plus defaults, without deferred fields."""
+    defaults, callable_defaults, datetime_fields = _get_field_defaults(model)
+    attributes = defaults | values
+    for name, default in callable_defaults.items():
         if name not in values:
-            known[name] = default()
-    for name in times:
+            attributes[name] = default()
+    for name in datetime_fields:
         if name in values and isinstance(values[name], models.Expression):
-            del known[name]
-    return known
+            del attributes[name]
+    return attributes
 
 
 @lru_cache
-def _defaults(
+def _get_field_defaults(
     model: type[Model],
 ) -> tuple[dict[str, Any], dict[str, Callable[[], Any]], list[str]]:
-    """Return the defaults of all fields, what makes the mutable ones, and the names of times."""
+    """Return a model's field defaults, its callable defaults, and its datetime field names."""
     fields = model._meta.concrete_fields
     defaults = {field.attname: field.get_default() for field in fields}
-    fresh = {
+    callable_defaults = {
         field.attname: field.default
         for field in fields
         if field.has_default() and callable(field.default)
     }
-    times = [one.attname for one in fields if isinstance(one, models.DateTimeField)]
-    return defaults, fresh, times
+    datetime_fields = [
+        field.attname for field in fields if isinstance(field, models.DateTimeField)
+    ]
+    return defaults, callable_defaults, datetime_fields
 
 
-def loaded(rows: QuerySet[Row], values: dict[str, Any]) -> Row:
-    """Return the model instance of a row, as from_db() would, without the slow constructor.
+def instance_from_values(rows: QuerySet[Row], values: dict[str, Any]) -> Row:
+    """Build a model instance as from_db() would, but without the slow constructor.
 
-    `values`: by attribute; becomes the instance's own dict. What is not among them is deferred.
+    `values` is keyed by attname and becomes the instance's `__dict__`. Missing fields
+    are deferred.
     """
-    return _all_loaded(rows, [values])[0]
+    return _instances_from_values(rows, [values])[0]
 
 
-def _all_loaded(rows: QuerySet[Row], each: list[dict[str, Any]]) -> list[Row]:
+def _instances_from_values(
+    rows: QuerySet[Row], attribute_dicts: list[dict[str, Any]]
+) -> list[Row]:
+    """Build an instance for each dict. Use from_db() if an init signal has receivers."""
     model: Any = rows.model
     alias = rows.db
     if has_receivers(pre_init, model) or has_receivers(post_init, model):
         names = [field.attname for field in model._meta.concrete_fields]
         return [
             model.from_db(alias, names, [values.get(name, DEFERRED) for name in names])
-            for values in each
+            for values in attribute_dicts
         ]
-    return build_instances(model, alias, each)
+    return build_instances(model, alias, attribute_dicts)

@@ -1,9 +1,10 @@
-"""Lock rows, and nothing but the rows that are meant.
+"""Lock rows without locking unrelated ones.
 
-Writes of several jobs lock rows by ascending primary key, so that two of them never wait for each
-other. InnoDB (MySQL, MariaDB) locks whatever a statement reads on its way, so there the way is
-forced: by primary key (`with_ids`) or through a given index (`force_index`). SQLite has one lock
-for the whole file, which `write_transaction` takes first.
+Writes to several jobs lock their rows in ascending primary key order, so they can't
+deadlock with each other. InnoDB (MySQL and MariaDB) locks every row that a statement
+scans, so there the index is forced: with_ids() forces the primary key, and
+force_index() any other index. SQLite has a single lock for the whole file, which
+write_transaction() acquires first.
 """
 
 from __future__ import annotations
@@ -25,35 +26,37 @@ from django.db.models.lookups import Exact, Lookup
 from django_leasequeue import clock
 from django_leasequeue.db.errors import (
     in_transaction,
-    is_lock_wait,
+    is_lock_timeout,
     is_transient,
 )
 from django_leasequeue.db.index_hints import force_index, force_index_in_writes
 from django_leasequeue.db.meta import get_column, get_field
 from django_leasequeue.db.transactions import (
     is_read_committed,
-    isolation_variable,
+    isolation_variable_name,
     read_committed,
 )
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# Seconds for which `lock_if_unchanged` asks InnoDB for locks without queueing, since it keeps
-# those that it queued for. Claims and settles are over long before. What lasts longer is a slow
-# caller or a deadlock, and then the server is to sort it out, as PostgreSQL does after a second.
-UNQUEUED = 1.0
+# Seconds for which lock_if_unchanged() retries with NOWAIT on InnoDB before it waits
+# for the lock. InnoDB keeps a lock that it had to wait for, even if the row no longer
+# matches. Workers hold their locks for much less time than this. A longer wait means a
+# slow caller or a deadlock, which the server should resolve, as PostgreSQL does after
+# one second.
+NOWAIT_RETRY_SECONDS = 1.0
 T = TypeVar("T")
 M = TypeVar("M", bound=Model)
 
 
 @contextmanager
 def write_transaction(rows: QuerySet[Model]) -> Iterator[None]:
-    """Run the block in a transaction for changing rows; on SQLite, take the write lock first.
+    """Run the block in a transaction for changing rows. On SQLite, take the write lock first.
 
-    Elsewhere it sees and locks the newest rows and nothing but rows, whatever isolation the
-    project works at: at REPEATABLE READ, InnoDB would lock the gaps between them as well,
-    and hold up all inserts there.
+    On other databases the transaction uses READ COMMITTED, whatever the project's
+    isolation level is. It therefore sees the latest rows and takes only row locks. At
+    REPEATABLE READ, InnoDB would also take gap locks, which block inserts.
     """
     connection = connections[rows.db]
     if not connection.features.has_select_for_update or is_read_committed(connection):
@@ -66,26 +69,27 @@ def write_transaction(rows: QuerySet[Model]) -> Iterator[None]:
 
 
 def take_write_lock(rows: QuerySet[Model]) -> None:
-    """On SQLite, keep other writers out until the transaction ends; elsewhere do nothing.
+    """On SQLite, block other writers until the transaction ends. Elsewhere, do nothing.
 
-    To be called before anything is read: once another connection has written, SQLite refuses at
-    once, whatever its busy timeout, to let a transaction write that has read before.
+    Call this before the first read. If a transaction has read and another connection
+    then writes, SQLite fails the transaction's first write immediately, regardless of
+    the busy timeout.
     """
     if not connections[rows.db].features.has_select_for_update:
         rows.filter(pk=0).update(claims=models.F("claims"))
 
 
 def has_row_locks(rows: QuerySet[Model, object]) -> bool:
-    """Whether two transactions can write to the table at one time; on SQLite they can't."""
+    """Return whether the database has row locks. SQLite only allows one writer at a time."""
     return connections[rows.db].features.has_select_for_update
 
 
 def lock_rows(rows: QuerySet[Model, T]) -> list[T]:
-    """Select rows and lock them until the transaction ends, waiting for those that are locked.
+    """Lock and return the rows, waiting for any that another transaction has locked.
 
-    `rows`: named by primary key. They are locked by ascending key, so that two transactions that
-    want several of the same never wait for each other. On SQLite the transaction has the write
-    lock already.
+    `rows` must be filtered by primary key. They are locked in ascending key order, so
+    that two transactions with overlapping rows can't deadlock. On SQLite, the
+    transaction must already hold the write lock.
     """
     rows = rows.order_by("pk")
     if has_row_locks(rows):
@@ -93,15 +97,16 @@ def lock_rows(rows: QuerySet[Model, T]) -> list[T]:
     return list(force_index(rows))
 
 
-def lock_available(rows: QuerySet[Model, T], through: str = "PRIMARY") -> list[T]:
-    """Select rows and lock them until the transaction ends, passing over locked ones.
+def lock_available(rows: QuerySet[Model, T], index: str = "PRIMARY") -> list[T]:
+    """Lock and return the rows, skipping any that another transaction has locked.
 
-    Where the server can't pass over locked rows, it waits. On SQLite, which has no row locks, the
-    surrounding `write_transaction` keeps other writers out.
+    If the server doesn't support SKIP LOCKED, wait for them instead. SQLite has no row
+    locks; there, the surrounding write_transaction() blocks other writers.
 
-    `through`: the index in whose order the rows are asked for, unless they are named by
-    primary key. InnoDB locks whatever it reads, so that a sort would lock every candidate;
-    and in a small table, or before it has counted the rows, it would rather sort.
+    `index` is the index that matches the queryset's ordering, unless the rows are
+    filtered by primary key. It is forced because InnoDB locks every row that it reads,
+    so a sort would lock all candidates. InnoDB prefers to sort if the table is small or
+    has no statistics yet.
     """
     connection = connections[rows.db]
     features = connection.features
@@ -110,40 +115,43 @@ def lock_available(rows: QuerySet[Model, T], through: str = "PRIMARY") -> list[T
     rows = rows.select_for_update(
         skip_locked=features.has_select_for_update_skip_locked
     )
-    return list(force_index(rows, through))
+    return list(force_index(rows, index))
 
 
 def lock_if_unchanged(
     rows: QuerySet[Model, T], ids: Iterable[int], condition: Q
 ) -> list[T]:
-    """Lock those rows of these ids that still meet `condition`, and no others.
+    """Lock and return the rows with these ids that still match `condition`.
 
-    Waits for those that are locked, by ascending key. On PostgreSQL, rows that no longer meet it
-    may stay locked: if rows are missing, the caller unlocks them by rolling back to a savepoint.
+    Locked rows are waited for, in ascending key order. On PostgreSQL, rows that no
+    longer match may stay locked. If the result lacks some rows, the caller releases
+    these locks by rolling back to a savepoint.
     """
     connection = connections[rows.db]
-    # InnoDB unlocks a row that doesn't meet the condition only if it did not queue for its lock.
-    found = rows.filter(without_index(condition, using=rows.db), _Keys(ids))
+    # InnoDB releases the lock on a non-matching row only if it did not have to wait for it.
+    queryset = rows.filter(without_index(condition, using=rows.db), _PrimaryKeyIn(ids))
     if connection.vendor != "mysql":
-        return lock_rows(found)
-    deadline = clock.now() + UNQUEUED
+        return lock_rows(queryset)
+    deadline = clock.now() + NOWAIT_RETRY_SECONDS
     pause = 0.002
     while clock.now() < deadline:
         try:
-            return list(force_index(found).select_for_update(nowait=True))
+            return list(force_index(queryset).select_for_update(nowait=True))
         except DatabaseError as error:
-            if not is_lock_wait(error, connection):
+            if not is_lock_timeout(error, connection):
                 raise
         time.sleep(random.uniform(pause / 2, pause))
         pause = min(pause * 2, 0.05)
-    return lock_rows(found)
+    return lock_rows(queryset)
 
 
 def lock_dedup_entries(rows: QuerySet[Job], ids: list[int]) -> list[int]:
-    """Lock the dedup index entries of these locked jobs without waiting; return the jobs it could.
+    """Lock the dedup index entries of locked jobs without waiting, before deleting the jobs.
 
-    For a delete on InnoDB. There a dispatch that has lost its insert keeps the entry locked, and
-    next waits for the row, so a delete that waited for the entry would deadlock with it.
+    Return the ids of the jobs whose entries no other transaction has locked. This only
+    matters on InnoDB. There, a dispatch whose INSERT hits a duplicate key keeps the
+    index entry locked and then waits for the row, so a DELETE that waited for the entry
+    would deadlock with it.
     """
     if connections[rows.db].vendor != "mysql" or not ids:
         return ids
@@ -151,31 +159,34 @@ def lock_dedup_entries(rows: QuerySet[Job], ids: list[int]) -> list[int]:
     by_queue: defaultdict[str, dict[int, str | None]] = defaultdict(dict)
     for pk, queue, dedup_id in holders.values_list("pk", "queue", "dedup_id"):
         by_queue[queue][pk] = dedup_id
-    busy: set[int] = set()
+    locked_elsewhere: set[int] = set()
     for queue, dedup_ids in by_queue.items():
         entries = rows.filter(queue=queue, dedup_id__in=dedup_ids.values()).order_by()
         locked = lock_available(
             entries.values_list("pk", flat=True), "leasequeue_dedup"
         )
-        busy |= dedup_ids.keys() - locked
-    return [pk for pk in ids if pk not in busy]
+        locked_elsewhere |= dedup_ids.keys() - locked
+    return [pk for pk in ids if pk not in locked_elsewhere]
 
 
 def with_ids(rows: QuerySet[M], ids: Iterable[int], **condition: Any) -> QuerySet[M]:
-    """Return the rows of these ids that meet `condition`, found by primary key and no other way.
+    """Filter for the rows with these ids that match `condition`, using only the primary key.
 
-    Through an index on the condition, InnoDB would lock the index entry and then the row, against
-    the order of every other write. So update() of these rows forces the way by key, as
-    lock_available() and delete() do.
+    If InnoDB used an index on the condition, it would lock the index entry before the
+    row, which is the reverse of the order in all other writes. So update() on the
+    returned queryset forces the primary key, as lock_available() and delete_rows() do.
     """
-    found = rows.filter(without_index(Q(**condition), using=rows.db), _Keys(ids))
-    return _FoundByKey(found.model, found.query, found.db)
+    queryset = rows.filter(
+        without_index(Q(**condition), using=rows.db), _PrimaryKeyIn(ids)
+    )
+    return _PrimaryKeyQuerySet(queryset.model, queryset.query, queryset.db)
 
 
-def update_each(rows: QuerySet[Model], changes: dict[int, dict[str, Any]]) -> int:
-    """Give each row its own values, by id, in one statement; return how many rows had any.
+def bulk_update_by_id(rows: QuerySet[Model], changes: dict[int, dict[str, Any]]) -> int:
+    """Apply different changes to each row in one UPDATE, and return the number of rows.
 
-    Django's bulk_update() takes far longer to build such a statement than the database to run it.
+    `changes` maps each id to its new field values. Django's bulk_update() takes much
+    longer to build such a statement than the database takes to run it.
     """
     connection = connections[rows.db]
     quote = connection.ops.quote_name
@@ -193,25 +204,25 @@ def update_each(rows: QuerySet[Model], changes: dict[int, dict[str, Any]]) -> in
     return with_ids(rows, ids).update(**cases) if ids else 0
 
 
-def but_for(rows: QuerySet[M], ids: Iterable[int]) -> QuerySet[M]:
-    """Return the rows but for those of these ids; an index may find them."""
-    return rows.filter(~Q(_Keys(ids)))
+def exclude_ids(rows: QuerySet[M], ids: Iterable[int]) -> QuerySet[M]:
+    """Exclude the rows with these ids. Unlike with_ids(), this allows any index to be used."""
+    return rows.filter(~Q(_PrimaryKeyIn(ids)))
 
 
-class _FoundByKey(QuerySet[M]):
-    """Rows named by primary key, whose update() finds them by it."""
+class _PrimaryKeyQuerySet(QuerySet[M]):
+    """A queryset whose update() forces the primary key index on MySQL and MariaDB."""
 
     def update(self, **changes: Any) -> int:
         with force_index_in_writes(self):
             return super().update(**changes)
 
 
-class _Keys(Lookup):
-    """Whether a row's primary key is one of these integers.
+class _PrimaryKeyIn(Lookup):
+    """The condition `pk IN (...)`, with the integer ids inlined in the SQL.
 
-    Written into the statement: as parameters, hundreds of them take the driver longer than the
-    server. A Lookup, since of any other condition Django asks whether it equals True, and for that
-    no index serves.
+    With hundreds of ids as parameters, the driver would take longer than the server.
+    This is a Lookup because Django compares any other conditional expression with True,
+    which prevents the use of an index.
     """
 
     prepare_rhs = False
@@ -222,89 +233,93 @@ class _Keys(Lookup):
     def as_sql(self, compiler: Any, connection: BaseDatabaseWrapper) -> Any:
         if not self.rhs:
             raise EmptyResultSet
-        key, found = self.process_lhs(compiler, connection)
-        listed = ", ".join(map(str, self.rhs))
-        # Under READ COMMITTED, InnoDB unlocks a row that doesn't meet the rest of the condition,
-        # unless it was named as "id = 7", which it makes of a list of one. So there are two.
+        key, params = self.process_lhs(compiler, connection)
+        id_list = ", ".join(map(str, self.rhs))
+        # Under READ COMMITTED, InnoDB unlocks a row that fails the rest of the
+        # condition, unless the row was selected by "id = 7". MySQL rewrites a one-item
+        # IN list to that form, so add the unused id 0.
         if connection.vendor == "mysql":
-            listed = f"0, {listed}"
-        return f"{key} IN ({listed})", list(found)
+            id_list = f"0, {id_list}"
+        return f"{key} IN ({id_list})", list(params)
 
 
 def without_index(condition: Q, *, using: str) -> Q | Exact:
-    """Return the condition in a form that no index serves, so that the rest finds the rows.
+    """Rewrite a condition so that the database can't use an index for it.
 
-    For databases whose choice of an index can't be relied on: SQLite has usually counted
-    nothing, and on InnoDB a wrong one costs locks.
+    The query's other conditions then decide which index is used. This is for planners
+    whose choice is unreliable: SQLite usually has no statistics, and on InnoDB a wrong
+    index locks extra rows.
     """
     if not condition or connections[using].vendor == "postgresql":
         return condition
     return Exact(Case(When(condition, then=Value(1)), default=Value(0)), 1)
 
 
-def reads_are_fresh(connection: BaseDatabaseWrapper) -> bool:
-    """Whether each statement sees the newest committed rows.
+def reads_see_latest_commits(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether each statement sees the latest committed rows.
 
-    False inside a transaction that reads from one snapshot. On SQLite that is any, but one
-    that has the write lock has the newest.
+    Return False inside a transaction that reads from a single snapshot. On SQLite,
+    always return True: every transaction has a snapshot, but it is the latest one while
+    the write lock is held.
     """
     if connection.vendor == "sqlite" or not in_transaction(connection):
         return True
     with connection.cursor() as cursor:
         if connection.vendor == "postgresql":
             cursor.execute("SHOW transaction_isolation")
-            # Which has no dirty reads.
+            # PostgreSQL treats READ UNCOMMITTED as READ COMMITTED.
             return cursor.fetchone()[0] in ("read committed", "read uncommitted")
-        cursor.execute(f"SELECT @@{isolation_variable(connection)}")
+        cursor.execute(f"SELECT @@{isolation_variable_name(connection)}")
         return cursor.fetchone()[0].upper().replace("-", " ") == "READ COMMITTED"
 
 
-def locking_read_is_fresh(connection: BaseDatabaseWrapper) -> bool:
-    """Whether a locking read sees the newest committed rows even inside a snapshot (InnoDB).
+def locking_read_bypasses_snapshot(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether a locking read sees the latest committed rows despite a snapshot.
 
-    A MariaDB with innodb_snapshot_isolation refuses it instead, by an error that says so.
+    This is true for InnoDB. MariaDB with innodb_snapshot_isolation raises an error
+    instead if the row has changed.
     """
     return connection.vendor == "mysql"
 
 
-def keeps_others_out(using: str) -> bool:
-    """Whether this connection is in a transaction beside which no other can write (SQLite)."""
+def blocks_other_writers(using: str) -> bool:
+    """Return whether the connection is in a transaction that blocks all other writers (SQLite)."""
     connection = connections[using]
     return connection.in_atomic_block and not connection.features.has_select_for_update
 
 
-# --- Updates that never queue for a lock
+# --- Updates that skip locked rows
 
-# Rows in one transaction of `update_free`.
-ROWS = 500
+# Maximum number of rows that update_when_unlocked() changes in one transaction.
+UPDATE_BATCH_SIZE = 500
 
 
-def update_free(
+def update_when_unlocked(
     rows: QuerySet[Model], ids: Iterable[int], columns: dict[str, Any], seconds: float
 ) -> None:
-    """Set columns of the rows of these ids, each once, without ever queueing for a lock.
+    """Update each of these rows once, without ever waiting in the database's lock queue.
 
-    Tries for so many `seconds`, then leaves those that other sessions still keep locked. For
-    use outside a transaction.
+    Locked rows are retried for up to `seconds`, and are then left unchanged. Call this
+    outside a transaction.
     """
     connection = connections[rows.db]
     deadline = clock.now() + seconds
-    left = sorted(ids)
-    while left:
-        some = left[:ROWS]
+    remaining = sorted(ids)
+    while remaining:
+        batch = remaining[:UPDATE_BATCH_SIZE]
         try:
             with write_transaction(rows):
-                mine = with_ids(rows, some).order_by("pk")
-                free = lock_available(mine.values_list("pk", flat=True))
-                with_ids(rows, free).update(**columns)
+                queryset = with_ids(rows, batch).order_by("pk")
+                locked_ids = lock_available(queryset.values_list("pk", flat=True))
+                with_ids(rows, locked_ids).update(**columns)
         except Error as error:
             if not is_transient(error, connection):
                 raise
-            free = []
-        left = [pk for pk in left if pk not in set(free)]
+            locked_ids = []
+        remaining = [pk for pk in remaining if pk not in set(locked_ids)]
         if clock.now() > deadline:
             return
-        if not free:
-            # All of these are locked: try the next ones before them.
-            left = left[ROWS:] + left[:ROWS]
+        if not locked_ids:
+            # The whole batch is locked, so move it to the end and try the other rows first.
+            remaining = remaining[UPDATE_BATCH_SIZE:] + remaining[:UPDATE_BATCH_SIZE]
             time.sleep(random.uniform(0.005, 0.02))

@@ -21,5 +21,8 @@ def get_column(model: type[Model], name: str) -> str:
 
 
 def get_sibling_model(model: type[Model], name: str) -> type[Any]:
-    """Return another model of the same app, for modules that the models themselves import."""
+    """Return another model of the same app, for modules that can't import the models.
+
+    The models import these modules, so importing a model there would be circular.
+    """
     return model._meta.apps.get_model(model._meta.app_label, name)

@@ -1,12 +1,16 @@
-"""The SQL that every job needs, for MySQL and MariaDB. base.py describes each statement.
+"""The SQL that claims and finishes jobs on MySQL and MariaDB. base.py documents each method.
 
-An UPDATE can't return its rows here, so claims and settles are a locking read and then an UPDATE.
-InnoDB locks every row that a statement scans, so indexes are forced: a locking read uses the index
-that has its order, and a write uses the primary key. MariaDB with innodb_snapshot_isolation would
-also reject a write that scans rows which other transactions have changed.
+An UPDATE can't return its rows here, so claiming or finishing a job takes a locking
+read followed by an UPDATE.
 
-The driver interpolates parameters, and writes a tuple as `(0, 7)`. MySQL evaluates assignments from
-left to right, so a later expression sees the value that an earlier one has written.
+InnoDB locks every row that a statement scans, so indexes are forced: a locking read
+uses the index that matches its ordering, and a write uses the primary key. MariaDB with
+innodb_snapshot_isolation would also reject a write that scans rows which other
+transactions have changed.
+
+The driver interpolates parameters, and writes a tuple as `(0, 7)`. MySQL evaluates
+assignments from left to right, so a later expression sees the value that an earlier one
+has written.
 """
 
 from collections.abc import Iterable, Sequence
@@ -14,9 +18,9 @@ from collections.abc import Iterable, Sequence
 from django_leasequeue.claim_order import LANE_ORDER_SQL
 from django_leasequeue.db.base import (
     IS_FIRST_START,
+    MAX_WORKER_IDS_LENGTH,
     NOT_PAUSED,
-    UNBLOCK,
-    WORKER_IDS,
+    UNBLOCK_SQL,
     BaseStatements,
 )
 from django_leasequeue.states import Blocked
@@ -24,8 +28,8 @@ from django_leasequeue.states import Blocked
 _NOW = "UTC_TIMESTAMP(6)"
 
 
-def _seconds_until(time: str) -> str:
-    return f"TIMESTAMPDIFF(MICROSECOND, {_NOW}, {time}) / 1e6"
+def _seconds_until(time_sql: str) -> str:
+    return f"TIMESTAMPDIFF(MICROSECOND, {_NOW}, {time_sql}) / 1e6"
 
 
 _EXPIRES_IN = f"CASE WHEN {IS_FIRST_START} THEN {_seconds_until('expires_at')} END"
@@ -42,15 +46,16 @@ class MySQLStatements(BaseStatements):
     now = _NOW
 
     def id_list(self, ids: Iterable[int]) -> tuple[int, ...]:
-        # No job has the id 0. With it the list is never empty, and one id doesn't become "id = 7",
-        # for which InnoDB keeps a row locked even if it fails the rest of the condition.
+        # Add the unused id 0, so that the list is never empty and a single id doesn't
+        # become "id = 7". With that form, InnoDB keeps a row locked even if it fails
+        # the rest of the condition.
         return (0, *ids)
 
     def string_list(self, values: Sequence[str]) -> tuple[str, ...]:
         return tuple(values)
 
     def not_blocked(self, limited: bool) -> str:
-        # There are no partial indexes, so the claim index has the limited jobs too.
+        # MySQL has no partial indexes, so the claim index also contains the limited jobs.
         return f"blocked = {Blocked.NO_BUT_LIMITED if limited else Blocked.NO}"
 
     def count_skipped(self) -> str:
@@ -68,7 +73,9 @@ class MySQLStatements(BaseStatements):
         # that equals a constant from the grouping, which then no longer matches the index.
         # Both values of `suspect` are listed, so that the index can seek on `queue`.
         queues = "AND suspect IN (0, 1) AND queue IN %(queues)s" if named_queues else ""
-        # There is no search for jobs with keys: every claim reads its rows before it starts them.
+        # `may_have_keys` is always TRUE. Searching for jobs with concurrency keys would
+        # save nothing, because on MySQL every claim reads its rows before it starts
+        # them.
         return f"""
             SELECT queue, priority, {_seconds_until("run_at")} AS due_in, suspect,
                 TRUE AS may_have_keys, {limited} AS limited,
@@ -100,7 +107,7 @@ class MySQLStatements(BaseStatements):
             ORDER BY {LANE_ORDER_SQL} LIMIT %(limit)s {self.for_update}
         """
 
-    def lock_one(self) -> str:
+    def lock_by_id(self) -> str:
         return f"""
             SELECT {_COLUMNS}, claims + 1, {_NOW} FROM {self.table} FORCE INDEX (PRIMARY)
             WHERE {self.claimable_by_id} {self.for_update}
@@ -109,19 +116,19 @@ class MySQLStatements(BaseStatements):
     def start_locked(self) -> str:
         return f"""
             UPDATE {self.table} FORCE INDEX (PRIMARY) SET
-                {UNBLOCK},
+                {UNBLOCK_SQL},
                 status = 'running',
                 processing_token = %(token)s,
                 processing_until = {_NOW} + INTERVAL %(lease)s SECOND,
                 claims = claims + 1,
                 worker = %(worker)s,
-                worker_ids = RIGHT(CONCAT(worker_ids, %(worker)s, '\n'), {WORKER_IDS}),
+                worker_ids = RIGHT(CONCAT(worker_ids, %(worker)s, '\n'), {MAX_WORKER_IDS_LENGTH}),
                 started_at = COALESCE(started_at, %(now)s),
                 last_attempted_at = %(now)s
             WHERE status = 'pending' AND id IN %(ids)s
         """
 
-    def claimed(self) -> str:
+    def select_claimed(self) -> str:
         return f"""
             SELECT {_COLUMNS}, claims, last_attempted_at FROM {self.table}
             WHERE status = 'running' AND processing_token = %(token)s
@@ -131,32 +138,32 @@ class MySQLStatements(BaseStatements):
     # INTERVAL() finds a row's index among the sorted ids by binary search, whereas a CASE or a JSON
     # object would be scanned for each row.
 
-    def _holds_lease(self, firsts: str, tokens: str) -> str:
+    def _holds_lease(self, first_ids: str, tokens: str) -> str:
         return f"""
-            id IN %(ids)s AND processing_token = ELT(INTERVAL(id, {firsts}), {tokens})
+            id IN %(ids)s AND processing_token = ELT(INTERVAL(id, {first_ids}), {tokens})
             AND status = 'running' AND NOT rerun
             AND processing_until > {_NOW} + INTERVAL %(buffer)s SECOND
         """
 
-    def lock_held(self, firsts: str, tokens: str) -> str:
-        """Lock the jobs that settle_locked() may write, and select their ids."""
+    def lock_leased(self, first_ids: str, tokens: str) -> str:
+        """Return SQL that locks the jobs whose leases are still held, and selects their ids."""
         return f"""
             SELECT id FROM {self.table} FORCE INDEX (PRIMARY)
-            WHERE {self._holds_lease(firsts, tokens)}
+            WHERE {self._holds_lease(first_ids, tokens)}
             ORDER BY id {self.for_update}
         """
 
     def settle_locked(
         self,
         *,
-        firsts: str,
+        first_ids: str,
         tokens: str,
         ids: str,
         results: str,
         delays: str,
         lengths: str,
     ) -> str:
-        """Like settle(), for the rows of lock_held(), and without returning ids."""
+        """Like settle(), but for the rows that lock_leased() has locked. No ids are returned."""
         index = f"INTERVAL(id, {ids})"
         return f"""
             UPDATE {self.table} FORCE INDEX (PRIMARY) SET
@@ -169,5 +176,5 @@ class MySQLStatements(BaseStatements):
                 last_token = processing_token,
                 processing_token = NULL,
                 processing_until = NULL
-            WHERE {self._holds_lease(firsts, tokens)}
+            WHERE {self._holds_lease(first_ids, tokens)}
         """

@@ -1,7 +1,8 @@
-"""The SQL that every job needs, for PostgreSQL. base.py describes each statement.
+"""The SQL that claims and finishes jobs on PostgreSQL. base.py documents each method.
 
-A prepared statement fails once if the types of its result change. So the columns of a poll are
-cast, and keep their types when a migration alters the table.
+A prepared statement fails once if the types of its result columns change. The polling
+queries therefore cast their columns, so that the types stay the same when a migration
+alters the table.
 """
 
 import re
@@ -12,9 +13,9 @@ from typing import Any
 from django_leasequeue.claim_order import LANE_ORDER_SQL
 from django_leasequeue.db.base import (
     IS_FIRST_START,
+    MAX_WORKER_IDS_LENGTH,
     NOT_PAUSED,
-    UNBLOCK,
-    WORKER_IDS,
+    UNBLOCK_SQL,
     BaseStatements,
     Parameters,
 )
@@ -22,8 +23,9 @@ from django_leasequeue.states import Blocked
 
 _NOW = "STATEMENT_TIMESTAMP()"
 _PLACEHOLDER = re.compile(r"%\((\w+)\)s")
-# Only with all of these columns in ORDER BY is the claim index the one cheap plan. Ordered by the
-# queue alone, the planner may choose the dedup index and scan finished rows.
+# ORDER BY must list all of these columns to make the claim index the only cheap plan.
+# If the query is ordered by the queue alone, the planner may choose the dedup index and
+# scan finished jobs.
 _INDEX_ORDER = f"suspect, queue, priority, {LANE_ORDER_SQL}"
 _EXPIRES_IN = (
     f"CASE WHEN {IS_FIRST_START} THEN DATE_PART('epoch', expires_at - {_NOW}) END"
@@ -40,7 +42,7 @@ _COLUMNS = f"""
 
 @lru_cache
 def _to_positional(sql: str) -> tuple[str, list[str]]:
-    """Return the statement with positional placeholders, and the name that each had."""
+    """Convert named placeholders to positional ones. Return the SQL and the names in order."""
     return _PLACEHOLDER.sub("%s", sql.strip()), _PLACEHOLDER.findall(sql)
 
 
@@ -66,9 +68,14 @@ class PostgreSQLStatements(BaseStatements):
         """
 
     def lanes(self, limited: bool, named_queues: bool) -> str:
-        # The search for a job with a key is ordered like its index, to make that the one cheap
-        # plan. Paused queues are not joined, since PostgreSQL might sort for a join.
-        heads = self._named_heads(limited) if named_queues else self._all_heads(limited)
+        # The subquery for `may_have_keys` is ordered like its index, which makes that
+        # index the only cheap plan. Paused queues are excluded without a join, because
+        # PostgreSQL might sort for a join.
+        heads = (
+            self._named_lane_heads(limited)
+            if named_queues
+            else self._all_lane_heads(limited)
+        )
         return f"""
             WITH RECURSIVE lanes(suspect, queue, priority, run_at) AS ({heads})
             SELECT queue::text, priority::int4,
@@ -81,36 +88,37 @@ class PostgreSQLStatements(BaseStatements):
             FROM lanes WHERE {NOT_PAUSED}
         """
 
-    def _all_heads(self, limited: bool) -> str:
-        """Select the first job of each lane.
+    def _all_lane_heads(self, limited: bool) -> str:
+        """Return SQL that selects the first job of each lane (queue and priority).
 
-        Each step of the recursion seeks the next lane in the index (a "loose index scan"), so the
-        cost depends on the number of lanes, not of jobs.
+        Each step of the recursion seeks the next lane in the index (a "loose index
+        scan"), so the cost depends on the number of lanes, not of jobs.
         """
         next_lane = (
             "(suspect, queue, priority) > (lanes.suspect, lanes.queue, lanes.priority)"
         )
         return f"""
-            ({self._head(limited, "TRUE")})
+            ({self._lane_head(limited, "TRUE")})
             UNION ALL
-            SELECT head.* FROM lanes CROSS JOIN LATERAL ({self._head(limited, next_lane)}) head
+            SELECT head.* FROM lanes CROSS JOIN LATERAL ({self._lane_head(limited, next_lane)}) head
         """
 
-    def _named_heads(self, limited: bool) -> str:
-        """Like _all_heads(), but start at each of `queues` and stay within that queue."""
+    def _named_lane_heads(self, limited: bool) -> str:
+        """Like _all_lane_heads(), but only for the queues in the `queues` parameter."""
         first_lane = "suspect = kinds.suspect AND queue = named.queue"
         next_lane = "suspect = lanes.suspect AND queue = lanes.queue AND priority > lanes.priority"
-        # The subquery hides the number of queues, or PostgreSQL would plan each execution again.
+        # The subquery hides the number of queues from the planner. Otherwise PostgreSQL
+        # would plan the prepared statement again for each execution.
         return f"""
             SELECT head.* FROM (VALUES (0), (1)) kinds(suspect)
             CROSS JOIN UNNEST((SELECT %(queues)s::text[])) named(queue)
-            CROSS JOIN LATERAL ({self._head(limited, first_lane)}) head
+            CROSS JOIN LATERAL ({self._lane_head(limited, first_lane)}) head
             UNION ALL
-            SELECT head.* FROM lanes CROSS JOIN LATERAL ({self._head(limited, next_lane)}) head
+            SELECT head.* FROM lanes CROSS JOIN LATERAL ({self._lane_head(limited, next_lane)}) head
         """
 
-    def _head(self, limited: bool, condition: str) -> str:
-        """Select the first entry of the claim index that matches the condition."""
+    def _lane_head(self, limited: bool, condition: str) -> str:
+        """Return SQL that selects the first entry of the claim index that matches `condition`."""
         return f"""
             SELECT suspect, queue, priority, run_at FROM {self.table}
             WHERE status = 'pending' AND {self.not_blocked(limited)} AND {condition}
@@ -126,15 +134,15 @@ class PostgreSQLStatements(BaseStatements):
                     AS line_due_in
         """
 
-    def _start(self, started_at: str) -> str:
-        """Return the assignments that make a job running."""
+    def _start_assignments(self, started_at: str) -> str:
+        """Return the SET assignments that mark a job as running."""
         return f"""
             status = 'running',
             processing_token = %(token)s,
             processing_until = {_NOW} + %(lease)s * INTERVAL '1 second',
             claims = claims + 1,
             worker = %(worker)s::text,
-            worker_ids = RIGHT(worker_ids || %(worker)s::text || CHR(10), {WORKER_IDS}),
+            worker_ids = RIGHT(worker_ids || %(worker)s::text || CHR(10), {MAX_WORKER_IDS_LENGTH}),
             started_at = COALESCE(started_at, {started_at}),
             last_attempted_at = {started_at}
         """
@@ -142,7 +150,7 @@ class PostgreSQLStatements(BaseStatements):
     def start_due(self) -> str:
         # ARRAY() guarantees that the subquery runs once, whatever the plan of the UPDATE.
         return f"""
-            UPDATE {self.table} SET {self._start(_NOW)}
+            UPDATE {self.table} SET {self._start_assignments(_NOW)}
             WHERE status = 'pending' AND id = ANY(ARRAY(
                 SELECT id FROM {self.table}
                 WHERE {self.due_in_lane(limited=False)} AND concurrency_key IS NULL
@@ -157,7 +165,7 @@ class PostgreSQLStatements(BaseStatements):
             ORDER BY {LANE_ORDER_SQL} LIMIT %(limit)s {self.for_update}
         """
 
-    def lock_one(self) -> str:
+    def lock_by_id(self) -> str:
         return f"""
             SELECT {_COLUMNS}, claims + 1, {_NOW}::text FROM {self.table}
             WHERE {self.claimable_by_id} {self.for_update}
@@ -165,11 +173,11 @@ class PostgreSQLStatements(BaseStatements):
 
     def start_locked(self) -> str:
         return f"""
-            UPDATE {self.table} SET {UNBLOCK}, {self._start("%(now)s::timestamptz")}
+            UPDATE {self.table} SET {UNBLOCK_SQL}, {self._start_assignments("%(now)s::timestamptz")}
             WHERE status = 'pending' AND id = ANY(%(ids)s::bigint[])
         """
 
-    def claimed(self) -> str:
+    def select_claimed(self) -> str:
         return f"""
             SELECT {_COLUMNS}, claims, last_attempted_at::text FROM {self.table}
             WHERE status = 'running' AND processing_token = %(token)s
@@ -179,7 +187,7 @@ class PostgreSQLStatements(BaseStatements):
         # The subquery is there because only a SELECT can skip locked rows. WIDTH_BUCKET finds a
         # row's index among the sorted ids by binary search.
         index = "WIDTH_BUCKET(id, %(ids)s::bigint[])"
-        token_index = "WIDTH_BUCKET(id, %(firsts)s::bigint[])"
+        token_index = "WIDTH_BUCKET(id, %(first_ids)s::bigint[])"
         return f"""
             UPDATE {self.table} SET
                 status = 'succeeded',

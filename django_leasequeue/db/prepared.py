@@ -1,13 +1,15 @@
-"""Prepare a worker's polls and claims on PostgreSQL, on the worker's own connections.
+"""Use prepared statements on PostgreSQL for the queries that poll for jobs and claim them.
 
-Planning a poll takes PostgreSQL ten times as long as running it, and parsing is half of the cost of
-claiming one job. psycopg prepares frequent statements, but Django turns that off, since a pooler
-may send the next statement to another session. So a worker turns it on once it has found that no
-pooler is in between. The project's connections are never changed.
+Planning a poll takes PostgreSQL ten times as long as running it, and parsing is half of
+the cost of claiming one job. psycopg prepares frequent statements, but Django turns
+that off, because a connection pooler may send the next statement to another session. A
+worker turns it back on for its own connections once it has checked that there is no
+pooler. The project's connections are never changed.
 
-PostgreSQL keeps the plan that it made for a small table until the table is analyzed, even if the
-table has grown a thousandfold. So plans are discarded when a statement is slow. Settles are not
-prepared: they would gain little, and be slow until then.
+PostgreSQL keeps a plan that it made for a small table until the table is analyzed, even
+if the table has grown a thousandfold. So plans are discarded when a statement is slow.
+The statements that store outcomes are not prepared: they would gain little, and would
+be slow until their plan is discarded.
 """
 
 import contextlib
@@ -22,39 +24,42 @@ from django_leasequeue import clock
 from django_leasequeue.private_api.connections import get_execute_wrappers, wrap_cursor
 from django_leasequeue.private_api.postgresql import create_server_binding_cursor
 
-# Executions of a statement before it is prepared, which costs another round trip.
+# Number of executions after which a statement is prepared. Preparing costs an extra round trip.
 _PREPARE_THRESHOLD = 2
-# A statement that takes longer may have an outdated plan.
-_SLOW_SECONDS = 0.01
-# Minimum seconds between two DISCARD PLANS, since a distant server or a large claim is slow too.
-_DISCARD_INTERVAL = 30.0
-# By the driver's connection, when its plans were last discarded.
-_discarded_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
-# By Django's connection, the driver's cursor that prepares statements. It stays open, since opening
-# a cursor takes as long as sending a statement.
-_cursors: WeakKeyDictionary[BaseDatabaseWrapper, Any] = WeakKeyDictionary()
+# A statement that takes longer than this may be using an outdated plan.
+_SLOW_STATEMENT_SECONDS = 0.01
+# Minimum seconds between two DISCARD PLANS. A statement can also be slow because of
+# network latency or a large claim, and then discarding doesn't help.
+_DISCARD_INTERVAL_SECONDS = 30.0
+# Maps each driver connection to the time at which its plans were last discarded.
+_plans_discarded_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
+# Maps each Django connection to the driver's cursor that prepares statements. The
+# cursor stays open, because opening one takes as long as sending a statement.
+_preparing_cursors: WeakKeyDictionary[BaseDatabaseWrapper, Any] = WeakKeyDictionary()
 
 
-def is_own_session(connection: BaseDatabaseWrapper, pid: int) -> bool:
-    """Whether no pooler stands between the driver and the server process `pid`.
+def is_direct_connection(connection: BaseDatabaseWrapper, pid: int) -> bool:
+    """Return whether the driver is connected directly to the server, without a pooler.
 
-    `pid`: what the server answers to PG_BACKEND_PID(). When connecting, a pooler tells its
-    clients of another process, which it made up.
+    `pid` is the result of PG_BACKEND_PID(). A pooler reports a made-up process id when
+    a client connects, so the two ids then differ.
     """
     return pid == connection.connection.info.backend_pid
 
 
-def set_on_own_session(
+def set_parameters_if_direct(
     connection: BaseDatabaseWrapper, values: Mapping[str, str]
 ) -> bool:
-    """Set parameters until the connection is closed; False if the session may be another's.
+    """Set PostgreSQL session parameters, unless the connection goes through a pooler.
 
-    Then nothing is set: a pooler would hand the session to others as it was left.
+    Return whether they were set. A pooler would pass the changed session on to other
+    clients.
     """
     calls = ", ".join("SET_CONFIG(%s, %s, FALSE)" for _ in values)
     pairs = [part for item in values.items() for part in item]
     with connection.cursor() as cursor:
-        # In one statement, since the next may go to another session.
+        # Check and set in one statement, because a pooler may send the next one to
+        # another session.
         cursor.execute(
             f"SELECT {calls} WHERE PG_BACKEND_PID() = %s",
             [*pairs, connection.connection.info.backend_pid],
@@ -62,13 +67,17 @@ def set_on_own_session(
         return cursor.fetchone() is not None
 
 
-def prepare_statements(connection: BaseDatabaseWrapper) -> None:
-    """Let fetch() prepare statements until the connection is closed. For a worker's own one."""
+def enable_prepared_statements(connection: BaseDatabaseWrapper) -> None:
+    """Make fetch() use prepared statements until the connection is closed.
+
+    Use this only on a worker's own connection.
+    """
     driver = connection.connection
     if hasattr(driver, "prepare_threshold"):  # psycopg 3
         driver.prepare_threshold = _PREPARE_THRESHOLD
-        # Django's default cursor puts the values into the text, so it can't prepare anything.
-        _cursors[connection] = create_server_binding_cursor(driver)
+        # Django's default cursor interpolates parameters on the client, so it can't
+        # prepare statements.
+        _preparing_cursors[connection] = create_server_binding_cursor(driver)
 
 
 def fetch(
@@ -76,16 +85,17 @@ def fetch(
     sql: str,
     params: Sequence[Any] | Mapping[str, Any] | None,
 ) -> list[tuple[Any, ...]]:
-    """Return the rows of a statement, which is prepared if prepare_statements() was called.
+    """Execute a query and return its rows. Prepare it if enable_prepared_statements() was called.
 
-    Raises NotSupportedError, once per session, if the types of a prepared result have changed.
+    Raise NotSupportedError, once per session, if the result types of a prepared
+    statement have changed.
     """
     connection.ensure_connection()
-    prepared = _cursors.get(connection)
+    prepared = _preparing_cursors.get(connection)
     if (
         prepared is None
         or prepared.connection is not connection.connection
-        # A wrapper may prepend a statement, and a text with two statements can't be prepared.
+        # An execute wrapper may prepend a statement, and two statements can't be prepared as one.
         or get_execute_wrappers(connection)
     ):
         with connection.cursor() as cursor:
@@ -96,20 +106,23 @@ def fetch(
     try:
         cursor.execute(sql, params)
     except NotSupportedError:
-        # A migration has altered a column's type since the statement was prepared. The next try
-        # is not prepared, and works.
-        del _cursors[connection]
+        # A migration has changed a column's type since the statement was prepared. Stop
+        # using prepared statements, so that the retry succeeds.
+        del _preparing_cursors[connection]
         raise
     rows = cursor.fetchall()
-    if clock.now() - started > _SLOW_SECONDS:
+    if clock.now() - started > _SLOW_STATEMENT_SECONDS:
         _discard_plans(connection.connection)
     return rows
 
 
 def _discard_plans(driver: Any) -> None:
     now = clock.now()
-    if now - _discarded_at.get(driver, -_DISCARD_INTERVAL) >= _DISCARD_INTERVAL:
-        _discarded_at[driver] = now
+    if (
+        now - _plans_discarded_at.get(driver, -_DISCARD_INTERVAL_SECONDS)
+        >= _DISCARD_INTERVAL_SECONDS
+    ):
+        _plans_discarded_at[driver] = now
         # The slow statement has succeeded, so its rows must be returned. If the connection breaks
         # here, the next statement reports it.
         with contextlib.suppress(Exception):

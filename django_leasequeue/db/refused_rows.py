@@ -1,7 +1,7 @@
-"""Skip jobs whose rows the database refuses to change, for example because of a trigger.
+"""Skip jobs whose rows the database refuses to update, for example because of a trigger.
 
-Such jobs are left alone for a minute, so that one bad row does not stop its queue. All threads of
-the process share the list of these jobs.
+Such jobs are skipped for a minute, so that one bad row does not block its queue. All
+threads of the process share the list of these jobs.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from django.db.models import QuerySet
 
 from django_leasequeue import clock
 from django_leasequeue.db.errors import (
-    is_refusal,
+    is_row_rejection,
 )
-from django_leasequeue.db.locks import but_for, write_transaction
+from django_leasequeue.db.locks import exclude_ids, write_transaction
 from django_leasequeue.loggers import PackageLogger
 
 if TYPE_CHECKING:
@@ -27,98 +27,106 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-# Seconds until one is tried again: the workers need not be told that the row was mended.
-_AGAIN_AFTER = 60.0
-# Where there are more, it is not on account of single rows.
-_MOST = 1000
-# Jobs that a line of the log names.
-_NAMED = 50
+# Seconds until a rejected job is tried again. Workers thus notice a repaired row by themselves.
+_SKIP_SECONDS = 60.0
+# If more jobs than this are rejected, individual rows are not the cause, and the error is raised.
+_MAX_REJECTED_JOBS = 1000
+# Maximum number of job ids in one log message.
+_MAX_LOGGED_IDS = 50
 
 logger = PackageLogger("django_leasequeue.worker")
 
-# By alias, then by primary key: until when to leave it alone, by `clock.now()`.
-_refused: defaultdict[str, dict[int, float]] = defaultdict(dict)
+# Maps a database alias and a job id to the clock.now() value until which the job is skipped.
+_skipped_until: defaultdict[str, dict[int, float]] = defaultdict(dict)
 
 
-def unwritable_jobs(using: str) -> list[int]:
-    """Return jobs whose rows the database refused to change within the last minute.
+def unwritable_job_ids(using: str) -> list[int]:
+    """Return the ids of jobs whose update the database has rejected within the last minute.
 
-    As far as this process knows. They are to be left alone.
+    Callers should skip these jobs. Only rejections in this process are known.
     """
-    known = _refused[using]
-    if not known:
+    skip_until = _skipped_until[using]
+    if not skip_until:
         return []
     now = clock.now()
-    for key in [key for key, until in tuple(known.items()) if until <= now]:
-        known.pop(key, None)
-    return list(known)
+    for pk in [pk for pk, until in tuple(skip_until.items()) if until <= now]:
+        skip_until.pop(pk, None)
+    return list(skip_until)
 
 
-def apart_if_refused(
-    found: QuerySet[Job], change: Callable[[QuerySet[Job]], T], most: int | None = None
+def change_with_row_fallback(
+    jobs: QuerySet[Job], change: Callable[[QuerySet[Job]], T], limit: int | None = None
 ) -> list[T]:
-    """Call `change` with these jobs, and if the database refuses that, with each of them.
+    """Call `change` with all of `jobs`. If the database rejects that, call it for each job.
 
-    In a transaction. `most`: with the first so many. Returns what the calls returned. Raises
-    any other error, after which nothing is changed.
+    The calls run in a transaction, and their results are returned as a list. `limit`
+    restricts them to the first jobs of the queryset. Any other error is raised, and
+    then nothing is changed.
     """
-    rows = found.model._base_manager.using(found.db)
-    if known := unwritable_jobs(found.db):
-        found = but_for(found, known)
+    rows = jobs.model._base_manager.using(jobs.db)
+    if unwritable_ids := unwritable_job_ids(jobs.db):
+        jobs = exclude_ids(jobs, unwritable_ids)
     try:
         with write_transaction(rows):
-            return [change(found[:most])]
+            return [change(jobs[:limit])]
     except Error as error:
-        if not is_refusal(error, connections[found.db]):
+        if not is_row_rejection(error, connections[jobs.db]):
             raise
     results: list[T] = []
 
-    def change_one(key: int) -> bool:
-        results.append(change(found.filter(pk=key)))
+    def change_one(pk: int) -> bool:
+        results.append(change(jobs.filter(pk=pk)))
         return True
 
-    around_refusals(rows, found.values_list("pk", flat=True)[:most], change_one)
+    change_each_skipping_rejected(
+        rows, jobs.values_list("pk", flat=True)[:limit], change_one
+    )
     return results
 
 
-def around_refusals(
-    rows: QuerySet[Job], keys: Iterable[int], change: Callable[[int], bool]
+def change_each_skipping_rejected(
+    rows: QuerySet[Job], ids: Iterable[int], change: Callable[[int], bool]
 ) -> None:
-    """Call `change` for each of these jobs until it returns False; leave those refused alone.
+    """Call `change` with each job id until it returns False, skipping rejected jobs.
 
-    In one transaction, in which a refusal undoes what was done to its own job. Any other error
-    of the database's undoes everything, and is raised.
+    All calls share one transaction. Each has a savepoint, so a rejection only rolls
+    back the changes to that job. Any other database error rolls back everything and is
+    raised.
     """
     connection = connections[rows.db]
-    refusals: dict[int, Error] = {}
+    rejections: dict[int, Error] = {}
     with write_transaction(rows):
-        for key in list(keys):
+        for pk in list(ids):
             try:
                 with transaction.atomic(using=rows.db):
-                    goes_on = change(key)
+                    should_continue = change(pk)
             except Error as error:
-                known = len(_refused[rows.db]) + len(refusals)
-                if known >= _MOST or not is_refusal(error, connection):
+                rejected_count = len(_skipped_until[rows.db]) + len(rejections)
+                if rejected_count >= _MAX_REJECTED_JOBS or not is_row_rejection(
+                    error, connection
+                ):
                     raise
-                refusals[key] = error
+                rejections[pk] = error
             else:
-                if not goes_on:
+                if not should_continue:
                     break
-    if refusals:
-        until = clock.now() + _AGAIN_AFTER
-        _refused[rows.db].update(dict.fromkeys(refusals, until))
-        _tell(refusals)
+    if rejections:
+        until = clock.now() + _SKIP_SECONDS
+        _skipped_until[rows.db].update(dict.fromkeys(rejections, until))
+        _log_rejections(rejections)
 
 
-def _tell(refusals: dict[int, Error]) -> None:
-    ids, [error, *_] = sorted(refusals), refusals.values()
-    # A handler that fails must not undo what was done.
+def _log_rejections(rejections: dict[int, Error]) -> None:
+    ids, [error, *_] = sorted(rejections), rejections.values()
+    # A failing log handler must not roll back the changes that succeeded.
     with contextlib.suppress(Exception):
         logger.error(
             "The database rejected updates to these jobs: %s%s. They are skipped for a minute; "
             "other jobs are not affected. Error: %s: %s",
-            ", ".join(map(str, ids[:_NAMED])),
-            f" and {len(ids) - _NAMED} more" if len(ids) > _NAMED else "",
+            ", ".join(map(str, ids[:_MAX_LOGGED_IDS])),
+            f" and {len(ids) - _MAX_LOGGED_IDS} more"
+            if len(ids) > _MAX_LOGGED_IDS
+            else "",
             type(error).__name__,
             str(error).strip(),
             extra={"job_ids": ids},

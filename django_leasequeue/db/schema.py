@@ -1,4 +1,4 @@
-"""Define columns, indexes and tables so that they behave alike on every database."""
+"""Define columns, indexes and tables so that they behave the same on every database."""
 
 from typing import Any
 
@@ -8,17 +8,17 @@ from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 
 
 def exact_collation(connection: Any) -> str | None:
-    """Return the collation under which texts are equal only if every character is.
+    """Return the collation that compares strings exactly, including case and trailing spaces.
 
-    None where the database's own default is exact already.
+    Return None if the database's default collation already does that.
     """
     if connection.vendor != "mysql":
         return None
     return "utf8mb4_nopad_bin" if connection.mysql_is_mariadb else "utf8mb4_0900_bin"
 
 
-class Exactly(models.Func):
-    """A text by which rows are told apart exactly, whatever the column's collation is."""
+class ExactText(models.Func):
+    """An expression that compares and groups strings exactly, whatever the column's collation."""
 
     arity = 1
     template = "%(expressions)s"
@@ -32,12 +32,16 @@ class Exactly(models.Func):
 
 
 class PartialIndex(models.Index):
-    """An index over the rows that meet `where`, a dict of column values or `column__isnull`.
+    """An index on the rows that match `where`, with a fallback to a full index.
 
-    Where the database has no partial indexes, it is a full one, which the columns with a value in
-    `where` lead, sorted: it serves the same queries. With `leading` False they are left out, so
-    that statements that change them have one index less to write. The condition is not given as
-    Django's own `condition`, under which such databases would get no index, and a models.W037.
+    `where` is a dict of column values and `column__isnull` lookups. On databases
+    without partial indexes, a full index is created that serves the same queries: it
+    starts with the columns that have a value in `where`, sorted by name.
+    `leading=False` omits these columns, so that updating them doesn't have to write to
+    this index.
+
+    Django's own `condition` isn't used, because these databases would then get no index
+    and the warning models.W037.
     """
 
     def __init__(
@@ -82,10 +86,10 @@ def add_partial_index(
     model: type[models.Model],
     index: models.Index,
 ) -> None:
-    """Make an index where the database has partial ones; on PostgreSQL while writes go on."""
-    # A build that was interrupted leaves an invalid index behind.
+    """Create an index if the database supports partial ones, concurrently on PostgreSQL."""
+    # An interrupted concurrent build leaves an invalid index behind, so drop that first.
     drop_partial_index(schema_editor, index)
-    if _is_concurrent(schema_editor.connection):
+    if _can_index_concurrently(schema_editor.connection):
         schema_editor.add_index(model, index, concurrently=True)
     elif schema_editor.connection.features.supports_partial_indexes:
         schema_editor.add_index(model, index)
@@ -94,23 +98,28 @@ def add_partial_index(
 def drop_partial_index(
     schema_editor: BaseDatabaseSchemaEditor, index: models.Index
 ) -> None:
-    """Undo add_partial_index()."""
+    """Drop an index that add_partial_index() has created, if it exists."""
     if schema_editor.connection.features.supports_partial_indexes:
-        how = "CONCURRENTLY " if _is_concurrent(schema_editor.connection) else ""
+        concurrently = (
+            "CONCURRENTLY " if _can_index_concurrently(schema_editor.connection) else ""
+        )
         name = schema_editor.quote_name(index.name)
-        schema_editor.execute(f"DROP INDEX {how}IF EXISTS {name}")
+        schema_editor.execute(f"DROP INDEX {concurrently}IF EXISTS {name}")
 
 
-def _is_concurrent(connection: BaseDatabaseWrapper) -> bool:
+def _can_index_concurrently(connection: BaseDatabaseWrapper) -> bool:
     return connection.vendor == "postgresql" and not connection.in_atomic_block
 
 
 class PartialUnique(models.UniqueConstraint):
-    """Unique over the rows that meet `where`, a dict of column values or `column__isnull`.
+    """A unique constraint on the rows that match `where`, with a fallback to all rows.
 
-    Where the database has no partial indexes it is over all rows, so `where` may leave out
-    only such rows as never violate it: those with a null among `fields`. The condition is not
-    given as Django's own `condition`, under which MySQL silently gets no constraint at all.
+    `where` is a dict of column values and `column__isnull` lookups. On databases
+    without partial indexes the constraint covers all rows, so `where` may only exclude
+    rows that can never violate it: those with a NULL in one of `fields`.
+
+    Django's own `condition` isn't used, because MySQL would then silently get no
+    constraint.
     """
 
     def __init__(self, *, where: dict[str, Any], **kwargs: Any) -> None:
@@ -120,13 +129,19 @@ class PartialUnique(models.UniqueConstraint):
     def constraint_sql(
         self, model: type[models.Model] | None, schema_editor: Any
     ) -> Any:
-        return self._made_for(schema_editor).constraint_sql(model, schema_editor)
+        return self._as_unique_constraint(schema_editor).constraint_sql(
+            model, schema_editor
+        )
 
     def create_sql(self, model: type[models.Model] | None, schema_editor: Any) -> Any:
-        return self._made_for(schema_editor).create_sql(model, schema_editor)
+        return self._as_unique_constraint(schema_editor).create_sql(
+            model, schema_editor
+        )
 
     def remove_sql(self, model: type[models.Model] | None, schema_editor: Any) -> Any:
-        return self._made_for(schema_editor).remove_sql(model, schema_editor)
+        return self._as_unique_constraint(schema_editor).remove_sql(
+            model, schema_editor
+        )
 
     def deconstruct(self) -> tuple[str, Any, Any]:
         _, args, kwargs = super().deconstruct()
@@ -141,7 +156,7 @@ class PartialUnique(models.UniqueConstraint):
             return NotImplemented
         return super().__eq__(other) and self.where == other.where
 
-    def _made_for(
+    def _as_unique_constraint(
         self, schema_editor: BaseDatabaseSchemaEditor
     ) -> models.UniqueConstraint:
         has_partial = schema_editor.connection.features.supports_partial_indexes
@@ -151,25 +166,36 @@ class PartialUnique(models.UniqueConstraint):
         )
 
 
-# PostgreSQL's settings for the job table, each of whose rows is changed twice, by claim and settle,
-# and then left alone. They leave room in each page for these two versions of its rows: a version
-# beside its predecessor costs a third less of the log than one on another page, and takes the
-# place of a dead one sooner. docs/performance.md has the figures.
-SETTINGS = {"fillfactor": 50}
+# PostgreSQL storage parameters for the job table. Each row is usually updated twice:
+# when the job is claimed and when it finishes. The fillfactor leaves room in each page
+# for these two row versions. A version in the same page writes a third less WAL than
+# one in another page, and reuses the space of a dead version sooner. See
+# docs/performance.md for measurements.
+STORAGE_PARAMETERS = {"fillfactor": 50}
 
 
-def storage_statements(connection: BaseDatabaseWrapper, table: str) -> list[str]:
-    """Return the SQL that sets how PostgreSQL stores the job table; nothing elsewhere."""
-    words = ", ".join(f"{name} = {value}" for name, value in SETTINGS.items())
-    return _altered(connection, table, f"SET ({words})")
+def set_storage_parameters_sql(
+    connection: BaseDatabaseWrapper, table: str
+) -> list[str]:
+    """Return the SQL that sets the job table's storage parameters. Empty except on PostgreSQL."""
+    assignments = ", ".join(
+        f"{name} = {value}" for name, value in STORAGE_PARAMETERS.items()
+    )
+    return _alter_table_sql(connection, table, f"SET ({assignments})")
 
 
-def usual_storage_statements(connection: BaseDatabaseWrapper, table: str) -> list[str]:
-    """Return the SQL that undoes storage_statements()."""
-    return _altered(connection, table, f"RESET ({', '.join(SETTINGS)})")
+def reset_storage_parameters_sql(
+    connection: BaseDatabaseWrapper, table: str
+) -> list[str]:
+    """Return the SQL that resets the job table's storage parameters to their defaults."""
+    return _alter_table_sql(
+        connection, table, f"RESET ({', '.join(STORAGE_PARAMETERS)})"
+    )
 
 
-def _altered(connection: BaseDatabaseWrapper, table: str, change: str) -> list[str]:
+def _alter_table_sql(
+    connection: BaseDatabaseWrapper, table: str, change: str
+) -> list[str]:
     if connection.vendor != "postgresql":
         return []
     return [f"ALTER TABLE {connection.ops.quote_name(table)} {change}"]

@@ -12,8 +12,8 @@ from typing import Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from django_leasequeue.db.prepared import is_own_session
-from django_leasequeue.db.transactions import isolation_variable
+from django_leasequeue.db.prepared import is_direct_connection
+from django_leasequeue.db.transactions import isolation_variable_name
 from django_leasequeue.private_api.connections import (
     get_isolation_level,
     has_custom_connect,
@@ -26,7 +26,7 @@ from django_leasequeue.private_api.postgresql import (
     has_used_named_cursors,
 )
 
-# Options of the drivers' connections that apply to all later cursors and transactions.
+# Attributes of the drivers' connections that affect all later cursors and transactions.
 _DRIVER_OPTIONS = (
     "cursor_factory",
     "cursorclass",
@@ -40,15 +40,18 @@ _DRIVER_OPTIONS = (
 )
 
 
-def session_reset(
+def create_session_reset(
     connection: BaseDatabaseWrapper, driver: Any, params: dict[str, Any]
 ) -> "SessionReset | None":
-    """Return the reset of a driver's connection; None if it must be closed instead.
+    """Return a SessionReset for a driver connection, or None if it can only be closed.
 
-    `connection`: Django's wrapper, whose get_new_connection(params) has just returned `driver`.
+    `connection` is Django's wrapper, whose get_new_connection(params) has just returned
+    `driver`.
     """
     if has_custom_connect(connection) and get_configured_pool(connection) is None:
-        # The method may set state that a reset would lose, and only a pool calls it again.
+        # A custom get_new_connection() may set session state that a reset would lose.
+        # The method is only called again after a reset if the connection comes from a
+        # pool.
         return None
     if connection.vendor == "postgresql":
         return _PostgreSQLReset(connection, driver)
@@ -60,7 +63,7 @@ def session_reset(
 
 
 class SessionReset:
-    """Resets the session of one driver's connection, any number of times."""
+    """Resets the session of one driver connection, so that the connection can be reused."""
 
     def __init__(self, connection: BaseDatabaseWrapper, driver: Any) -> None:
         self.connection, self.driver = connection, driver
@@ -71,9 +74,10 @@ class SessionReset:
         }
 
     def reset(self) -> bool:
-        """Reset the session, outside a transaction; return False if it must be closed instead.
+        """Reset the session. Return False if the connection must be closed instead.
 
-        Raises the database's errors, after which the connection must be closed too.
+        Call this outside a transaction. If it raises a database error, the connection
+        must be closed too.
         """
         driver = self.driver
         for name, value in self._options.items():
@@ -82,10 +86,10 @@ class SessionReset:
         return self._reset_server()
 
     def resume(self) -> None:
-        """Repeat what get_new_connection() did, before Django sets up the next session."""
+        """Repeat the setup of get_new_connection(), before Django initializes the next session."""
 
     def mark_set_up(self) -> None:
-        """Note that Django and the receivers of connection_created have set up the session."""
+        """Record that Django and the connection_created receivers have set up the session."""
 
     def _reset_server(self) -> bool:
         raise NotImplementedError
@@ -93,20 +97,21 @@ class SessionReset:
 
 # --- PostgreSQL
 
-# DISCARD ALL would drop cached plans and psycopg's prepared statements, which hold no state. It
-# must also be the only statement of its round trip, so the time zone would take a second one.
-_DISCARD = (
+# DISCARD ALL is avoided, because it would also drop cached plans and psycopg's prepared
+# statements, which hold no session state. It must also be sent alone, so setting the
+# time zone would take a second round trip.
+_DISCARD_STATE_SQL = (
     "SET SESSION AUTHORIZATION DEFAULT; RESET ROLE; RESET ALL; UNLISTEN *; "
     "DISCARD TEMP; DISCARD SEQUENCES; "
 )
-_UNLOCK = "SELECT pg_catalog.pg_advisory_unlock_all()"
-_DROP_NAMED = f"CLOSE ALL; DEALLOCATE ALL; {_UNLOCK}"
-# Returns no row if cursors or statements made by PREPARE are left.
-_CHECK_NAMED = (
-    f"{_UNLOCK} WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_cursors) "
+_ADVISORY_UNLOCK_SQL = "SELECT pg_catalog.pg_advisory_unlock_all()"
+_DROP_CURSORS_AND_PREPARED_SQL = f"CLOSE ALL; DEALLOCATE ALL; {_ADVISORY_UNLOCK_SQL}"
+# This query returns no row if the session still has cursors or statements created by PREPARE.
+_CHECK_CURSORS_AND_PREPARED_SQL = (
+    f"{_ADVISORY_UNLOCK_SQL} WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_cursors) "
     "AND NOT EXISTS (SELECT FROM pg_catalog.pg_prepared_statements WHERE from_sql)"
 )
-# By the driver's connection, whether it leads to the server itself and not to a pooler.
+# Caches for each driver connection whether it goes directly to the server, without a pooler.
 _is_direct: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
 
 
@@ -118,7 +123,7 @@ class _PostgreSQLReset(SessionReset):
         self._message_lists = {
             name: list(items) for name, items in get_message_lists(driver).items()
         }
-        self._sql = _DISCARD
+        self._sql = _DISCARD_STATE_SQL
         if zone := connection.timezone_name:
             self._sql += "SET TIME ZONE '{}'; ".format(zone.replace("'", "''"))
 
@@ -127,7 +132,7 @@ class _PostgreSQLReset(SessionReset):
 
     def _reset_server(self) -> bool:
         # A pooler may send the reset to the session of another client.
-        if not self._is_direct() or not self._discard():
+        if not self._is_direct() or not self._discard_session_state():
             return False
         if self._pool is not None:
             # Django sets the role only when the pool opens a connection.
@@ -143,23 +148,26 @@ class _PostgreSQLReset(SessionReset):
             with self.connection.cursor() as cursor:
                 cursor.execute("SELECT pg_catalog.pg_backend_pid()")
                 [pid] = cursor.fetchone()
-            _is_direct[self.driver] = is_own_session(self.connection, pid)
+            _is_direct[self.driver] = is_direct_connection(self.connection, pid)
         return _is_direct[self.driver]
 
-    def _discard(self) -> bool:
+    def _discard_session_state(self) -> bool:
+        """Discard the session's state, and return whether the session is now clean."""
         driver, threshold = self.driver, self._options.get("prepare_threshold")
         with self.connection.cursor() as cursor:
             if threshold is None and not has_used_named_cursors(self.connection):
-                cursor.execute(self._sql + _DROP_NAMED)
+                cursor.execute(self._sql + _DROP_CURSORS_AND_PREPARED_SQL)
                 return True
-            # The slower check drops nothing that Python still refers to: psycopg's prepared
-            # statements, or the cursor of an unfinished iterator(), which is closed whenever the
-            # garbage collector finds it.
+            # Only check for leftovers here, although that is slower than dropping them.
+            # Python may still refer to psycopg's prepared statements, or to the cursor
+            # of an unfinished iterator(), which is closed whenever it is garbage
+            # collected.
             if threshold is not None:
                 # Several statements can't be prepared as one.
                 driver.prepare_threshold = None
-            cursor.execute(self._sql + _CHECK_NAMED)
-            # psycopg starts at the first result; psycopg2 has only the last.
+            cursor.execute(self._sql + _CHECK_CURSORS_AND_PREPARED_SQL)
+            # Move to the last statement's result. psycopg 3 starts at the first, and
+            # psycopg2 keeps only the last.
             while hasattr(driver, "pgconn") and cursor.nextset():
                 pass
             is_clean = cursor.rowcount == 1
@@ -170,15 +178,15 @@ class _PostgreSQLReset(SessionReset):
 
 # --- MySQL and MariaDB
 
-# By alias, whether the server accepts change_user(). A proxy or an authentication plugin may not,
-# and the server delays each refusal by a second.
+# Caches for each alias whether the server accepts change_user(). A proxy or an
+# authentication plugin may reject it, and the server delays each rejection by a second.
 _accepts_change_user: dict[str, bool] = {}
-# "Server has gone away" and "Lost connection", which are no refusals.
+# "Server has gone away" and "Lost connection". These don't mean that change_user() is unsupported.
 _CONNECTION_LOST = (2006, 2013)
 
 
 def _can_change_user(driver: Any, params: dict[str, Any]) -> bool:
-    """Whether the driver can log in again, and `params` hold all that it logged in with."""
+    """Return whether the driver has change_user(), and `params` contains all the credentials."""
     return (
         hasattr(driver, "change_user")
         and {"user", "database"} <= params.keys()
@@ -189,25 +197,26 @@ def _can_change_user(driver: Any, params: dict[str, Any]) -> bool:
 
 
 class _MySQLReset(SessionReset):
-    """Logs in again on the open connection: no statement resets a session."""
+    """Resets a MySQL session by logging in again, because no SQL statement can reset one."""
 
     def __init__(
         self, connection: BaseDatabaseWrapper, driver: Any, params: dict[str, Any]
     ) -> None:
         super().__init__(connection, driver)
         self._params = params
-        self._is_checked = False
+        self._init_connect_checked = False
 
     def _reset_server(self) -> bool:
         alias, params = self.connection.alias, self._params
         if not _accepts_change_user.get(alias, True):
             return False
-        if not self._is_checked:
+        if not self._init_connect_checked:
             with self.connection.cursor() as cursor:
                 cursor.execute("SELECT @@GLOBAL.init_connect")
                 if cursor.fetchone()[0]:
-                    return False  # the server runs it only for a new connection
-            self._is_checked = True
+                    # The server runs init_connect only for new connections.
+                    return False
+            self._init_connect_checked = True
         try:
             self.driver.change_user(
                 params["user"], params.get("password", ""), params["database"]
@@ -228,7 +237,7 @@ class _MySQLReset(SessionReset):
         if sql_mode := params.get("sql_mode"):
             sql += f", SESSION sql_mode = '{sql_mode}'"
         if level := get_isolation_level(connection):
-            name = isolation_variable(connection)
+            name = isolation_variable_name(connection)
             sql += f", SESSION {name} = '{level.replace(' ', '-')}'"
         with connection.cursor() as cursor:
             if init_command := params.get("init_command"):
@@ -239,7 +248,10 @@ class _MySQLReset(SessionReset):
         connection.init_connection_state = self._init_connection_state  # type: ignore[method-assign]
 
     def _init_connection_state(self) -> None:
-        """Run Django's setup without its round trip for the level that resume() has set."""
+        """Run Django's init_connection_state(), but skip setting the isolation level.
+
+        resume() has already set the level, so this saves a round trip.
+        """
         connection = self.connection
         del connection.init_connection_state
         level = get_isolation_level(connection)
@@ -252,7 +264,7 @@ class _MySQLReset(SessionReset):
 
 # --- SQLite
 
-_READS = {
+_READ_ACTIONS = {
     sqlite3.SQLITE_FUNCTION,
     sqlite3.SQLITE_READ,
     sqlite3.SQLITE_RECURSIVE,
@@ -260,16 +272,17 @@ _READS = {
     sqlite3.SQLITE_SELECT,
     sqlite3.SQLITE_TRANSACTION,
 }
-_WRITES = {sqlite3.SQLITE_DELETE, sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE}
+_WRITE_ACTIONS = {sqlite3.SQLITE_DELETE, sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE}
 
 
 class _SQLiteReset(SessionReset):
-    """Keeps a connection only while it has done no more than read and write rows."""
+    """Allows an SQLite connection to be reused only if it has just read and written rows."""
 
     def __init__(self, connection: BaseDatabaseWrapper, driver: Any) -> None:
         super().__init__(connection, driver)
-        self._is_changed = self._is_set_up = False
-        # The driver holds the only reference, so the weak one shows if the authorizer is replaced.
+        self._has_session_state = self._is_set_up = False
+        # The driver holds the only strong reference to the authorizer, so the weak
+        # reference dies if other code replaces it.
         authorizer = partial(self._authorize)
         self._authorizer = weakref.ref(authorizer)
         driver.set_authorizer(authorizer)
@@ -282,16 +295,18 @@ class _SQLiteReset(SessionReset):
 
     def _reset_server(self) -> bool:
         is_watched = self._is_set_up and self._authorizer() is not None
-        return is_watched and not self._is_changed
+        return is_watched and not self._has_session_state
 
     def _authorize(
         self, action: int, name: Any, value: Any, database: Any, trigger: Any
     ) -> int:
+        """Record whether a statement changes session state. SQLite calls this as it parses."""
         if action == sqlite3.SQLITE_PRAGMA:
-            # The receivers of connection_created set their values again for the next job.
-            self._is_changed |= self._is_set_up and value is not None
-        elif action in _WRITES:
-            self._is_changed |= database != "main"
-        elif action not in _READS:
-            self._is_changed = True
+            # PRAGMAs during setup are harmless, because the connection_created
+            # receivers run again for the next job.
+            self._has_session_state |= self._is_set_up and value is not None
+        elif action in _WRITE_ACTIONS:
+            self._has_session_state |= database != "main"
+        elif action not in _READ_ACTIONS:
+            self._has_session_state = True
         return sqlite3.SQLITE_OK

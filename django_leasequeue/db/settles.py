@@ -1,4 +1,4 @@
-"""Store the successes of many runs with one UPDATE. jobs/settle.py stores all other outcomes."""
+"""Mark many jobs as succeeded with one UPDATE. jobs/settle.py stores all other outcomes."""
 
 from __future__ import annotations
 
@@ -20,16 +20,18 @@ from django_leasequeue.db.statements import (
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# Maximum characters in one parameter. PostgreSQL takes 256 MiB, and a character may be four bytes.
+# Maximum total characters of the results in one statement. PostgreSQL accepts 256 MiB
+# for the parameter, and a character may take four bytes.
 MAX_RESULTS_LENGTH = 32 * 2**20
 
-# A successful run: the token of its claim as 32 hex digits, its result, and its times as
-# ClaimedJob.microseconds() returns them. A plain tuple, since a NamedTuple is slow to create.
+# A successful run: its claim token as 32 hex digits, its encoded result, and its start
+# delay and duration in microseconds. This is a plain tuple because a NamedTuple is slow
+# to create.
 Success = tuple[str, str | None, tuple[int, int] | None]
 
 
 class _RowsChanged(Exception):
-    """Rolls back an UPDATE that did not match all of the rows that were locked for it."""
+    """Raised to roll back an UPDATE that did not match all of the rows locked for it."""
 
 
 def settle(
@@ -40,22 +42,24 @@ def settle(
     token_only: bool,
     in_block: bool,
 ) -> list[int]:
-    """Store these successes, given by job id, and return the ids of the jobs that were written.
+    """Mark jobs as succeeded, and return the ids of those that were updated.
 
-    A row is written only if it has the token of its success. Jobs that are lost, locked or due for
-    a rerun are left unchanged, and so are all jobs if their results are too long for one statement.
+    `successes` is keyed by job id. A row is updated only if it still has the run's
+    token. Jobs that have lost their lease, are locked or have a requested rerun are
+    left unchanged. No job is updated if the results are too long for one statement.
 
-    `buffer`: seconds that the leases must still last. `token_only` waives that, for a transaction
-    that excludes all other writers. `in_block`: whether the current transaction was opened for this
-    call alone, so that an error may break it. Any other transaction is protected by a savepoint.
+    `buffer` is the number of seconds that must remain on each lease. `token_only` skips
+    that check, for a transaction that blocks all other writers. `in_block` means that
+    the current transaction was opened only for this call, so an error may break it. Any
+    other transaction is protected by a savepoint.
     """
     statements = get_statements(rows)
     connection = statements.connection
     results = {pk: result for pk, (_, result, _) in successes.items()}
-    distinct = set(results.values())
+    distinct_results = set(results.values())
     if (
-        len(distinct) > 1
-        and sum(len(text or "") for text in distinct) > MAX_RESULTS_LENGTH
+        len(distinct_results) > 1
+        and sum(len(text or "") for text in distinct_results) > MAX_RESULTS_LENGTH
     ):
         return []
     if isinstance(statements, MySQLStatements):
@@ -70,15 +74,16 @@ def settle(
         ids = sorted(successes)
         lists = _token_lists(successes, ids, quote="") | _time_lists(successes, ids)
         values |= {name: "{" + items + "}" for name, items in lists.items()}
-    if len(distinct) > 1:
-        # Don't escape characters: not every database encoding can decode every escape.
+    if len(distinct_results) > 1:
+        # Don't escape non-ASCII characters, because not every database encoding can
+        # decode every JSON escape.
         values.update(result=None, results=json.dumps(results, ensure_ascii=False))
     else:
-        values.update(result=distinct.pop(), results=None)
-    needs_no_block = (
+        values.update(result=distinct_results.pop(), results=None)
+    can_skip_atomic = (
         in_block if connection.in_atomic_block else can_write_without_transaction(rows)
     )
-    with contextlib.nullcontext() if needs_no_block else write_transaction(rows):
+    with contextlib.nullcontext() if can_skip_atomic else write_transaction(rows):
         return [pk for (pk,) in statements.fetch(statements.settle(), values)]
 
 
@@ -89,16 +94,16 @@ def _lock_and_settle(
     buffer: float,
     in_block: bool,
 ) -> list[int]:
-    """Do as settle() in two statements, for databases whose UPDATE can't return its rows."""
-    needs_no_block = (
+    """Implement settle() as a locking read and an UPDATE, since MySQL's UPDATE returns no rows."""
+    can_skip_atomic = (
         statements.connection.in_atomic_block and in_block and len(successes) == 1
     )
     with (
         contextlib.suppress(_RowsChanged),
-        contextlib.nullcontext() if needs_no_block else write_transaction(rows),
+        contextlib.nullcontext() if can_skip_atomic else write_transaction(rows),
     ):
         ids = sorted(successes)
-        sql = statements.lock_held(**_token_lists(successes, ids, quote="'"))
+        sql = statements.lock_leased(**_token_lists(successes, ids, quote="'"))
         values = {"buffer": buffer, "ids": statements.id_list(ids)}
         ids = sorted(pk for (pk,) in statements.fetch(sql, values))
         if ids:
@@ -118,20 +123,21 @@ def _lock_and_settle(
 def _token_lists(
     successes: Mapping[int, Success], ids: list[int], quote: str
 ) -> dict[str, str]:
-    """Return the tokens of these sorted ids as comma-separated lists.
+    """Return the claim tokens of these sorted ids as run-length encoded, comma-separated lists.
 
-    Adjacent ids mostly share a token, and a long list is slow to parse. So `tokens` has one entry
-    for each sequence of ids with the same token, and `firsts` has the first id of each sequence.
+    Adjacent ids usually share a token, and a long list is slow to parse. So `tokens`
+    has one entry for each sequence of ids with the same token, and `first_ids` has the
+    first id of each sequence.
     """
-    firsts, tokens = [], []
+    first_ids, tokens = [], []
     for token, sequence in groupby(ids, lambda pk: successes[pk][0]):
-        firsts.append(str(next(sequence)))
+        first_ids.append(str(next(sequence)))
         tokens.append(f"{quote}{token}{quote}")
-    return {"firsts": ",".join(firsts), "tokens": ",".join(tokens)}
+    return {"first_ids": ",".join(first_ids), "tokens": ",".join(tokens)}
 
 
 def _time_lists(successes: Mapping[int, Success], ids: list[int]) -> dict[str, str]:
-    """Return these ids, and the delay and the length of each run, as comma-separated lists."""
+    """Return the ids, and each run's start delay and duration, as comma-separated lists."""
     pairs = [successes[pk][2] or ("NULL", "NULL") for pk in ids]
     return {
         "ids": ",".join(map(str, ids)),

@@ -1,8 +1,9 @@
-"""The SQL that every job needs, for SQLite. base.py describes each statement.
+"""The SQL that claims and finishes jobs on SQLite. base.py documents each method.
 
-SQLite usually has no statistics by which to choose an index, so each statement names its index.
-NOT INDEXED leaves only the lookup by primary key. Lists are passed as JSON. There is no FOR UPDATE:
-a transaction that reads jobs in order to start them already holds the write lock.
+SQLite usually has no statistics by which to choose an index, so each statement names
+its index. NOT INDEXED leaves only the lookup by primary key. Lists are passed as JSON.
+There is no FOR UPDATE: a transaction that reads jobs in order to start them already
+holds the write lock.
 """
 
 import json
@@ -11,19 +12,19 @@ from collections.abc import Iterable, Sequence
 from django_leasequeue.claim_order import LANE_ORDER_SQL
 from django_leasequeue.db.base import (
     IS_FIRST_START,
+    MAX_WORKER_IDS_LENGTH,
     NOT_PAUSED,
-    UNBLOCK,
-    WORKER_IDS,
+    UNBLOCK_SQL,
     BaseStatements,
 )
 from django_leasequeue.states import Blocked
 
-# SQLite counts milliseconds. The zeros give all stored strings the same length, so that they
-# compare as the times do.
-_FORMAT = "'%%Y-%%m-%%d %%H:%%M:%%f000'"
-_NOW = f"STRFTIME({_FORMAT}, 'now')"
+# SQLite's clock has millisecond precision. The trailing zeros give all stored
+# timestamps the same length, so that comparing them as strings is correct.
+_TIME_FORMAT = "'%%Y-%%m-%%d %%H:%%M:%%f000'"
+_NOW = f"STRFTIME({_TIME_FORMAT}, 'now')"
 # The Julian day at which the year 9999 ends.
-_END_OF_CALENDAR = 5373484.5
+_MAX_JULIAN_DAY = 5373484.5
 
 
 def _seconds_until(julian_day: str) -> str:
@@ -51,8 +52,8 @@ class SQLiteStatements(BaseStatements):
     def string_list(self, values: Sequence[str]) -> str:
         return json.dumps(values)
 
-    def _claim_index(self, limited: bool) -> str:
-        """Return the table with the index in which a claim finds its jobs."""
+    def _indexed_table(self, limited: bool) -> str:
+        """Return the table name with an INDEXED BY clause for the index that a claim reads."""
         index = "leasequeue_limited" if limited else "leasequeue_claim"
         return f"{self.table} INDEXED BY {index}"
 
@@ -66,7 +67,7 @@ class SQLiteStatements(BaseStatements):
         # SQLite has no LATERAL and seeks an index by one bound at a time: first the next queue,
         # then the next lower priority. The cost depends on the number of lanes, not of jobs.
         jobs = f"""
-            {self._claim_index(limited)} WHERE status = 'pending' AND {self.not_blocked(limited)}
+            {self._indexed_table(limited)} WHERE status = 'pending' AND {self.not_blocked(limited)}
         """
         if named_queues:
             queues = "SELECT suspect, value FROM kinds, JSON_EACH(%(queues)s)"
@@ -79,9 +80,9 @@ class SQLiteStatements(BaseStatements):
                     (SELECT MIN(queue) FROM {jobs} AND suspect = q.suspect AND queue > q.queue)
                 FROM queues q WHERE q.queue IS NOT NULL
             """
-        # JULIANDAY() is NULL for an invalid time, and for the last half millisecond of 9999. A NULL
-        # would stop the claims of all other jobs.
-        due_in = _seconds_until(f"COALESCE(JULIANDAY(run_at), {_END_OF_CALENDAR})")
+        # JULIANDAY() is NULL for an invalid time, and for the last half millisecond of
+        # the year 9999. One NULL here would prevent all other jobs from being claimed.
+        due_in = _seconds_until(f"COALESCE(JULIANDAY(run_at), {_MAX_JULIAN_DAY})")
         return f"""
             WITH RECURSIVE kinds(suspect) AS (VALUES (0), (1)),
             queues(suspect, queue) AS ({queues}),
@@ -112,7 +113,7 @@ class SQLiteStatements(BaseStatements):
         first_wake = "JULIANDAY((SELECT MIN(wake_at) FROM leasequeue_waitingline))"
         return f"""
             SELECT NULL, NULL, NULL, NULL, NULL, NULL,
-                (SELECT MIN(blocked) FROM {self._claim_index(limited=True)}
+                (SELECT MIN(blocked) FROM {self._indexed_table(limited=True)}
                  WHERE status = 'pending' AND limits IS NOT NULL) AS min_blocked,
                 {_seconds_until(first_wake)} AS line_due_in
         """
@@ -123,24 +124,24 @@ class SQLiteStatements(BaseStatements):
         # CTE only does from version 3.39 on.
         return f"SELECT * FROM ({super().all_lanes(named_queues)}) ORDER BY due_in"
 
-    def _start(self, started_at: str) -> str:
-        """Return the assignments that make a job running."""
+    def _start_assignments(self, started_at: str) -> str:
+        """Return the SET assignments that mark a job as running."""
         return f"""
             status = 'running',
             processing_token = %(token)s,
-            processing_until = STRFTIME({_FORMAT}, 'now', %(lease)s || ' seconds'),
+            processing_until = STRFTIME({_TIME_FORMAT}, 'now', %(lease)s || ' seconds'),
             claims = claims + 1,
             worker = %(worker)s,
-            worker_ids = SUBSTR(worker_ids || %(worker)s || CHAR(10), -{WORKER_IDS}),
+            worker_ids = SUBSTR(worker_ids || %(worker)s || CHAR(10), -{MAX_WORKER_IDS_LENGTH}),
             started_at = COALESCE(started_at, {started_at}),
             last_attempted_at = {started_at}
         """
 
     def start_due(self) -> str:
         return f"""
-            UPDATE {self.table} NOT INDEXED SET {self._start(_NOW)}
+            UPDATE {self.table} NOT INDEXED SET {self._start_assignments(_NOW)}
             WHERE status = 'pending' AND id IN (
-                SELECT id FROM {self._claim_index(limited=False)}
+                SELECT id FROM {self._indexed_table(limited=False)}
                 WHERE {self.due_in_lane(limited=False)} AND concurrency_key IS NULL
                 ORDER BY {LANE_ORDER_SQL} LIMIT %(limit)s)
             RETURNING {_COLUMNS}, claims, last_attempted_at
@@ -148,13 +149,13 @@ class SQLiteStatements(BaseStatements):
 
     def lock_due(self, limited: bool) -> str:
         return f"""
-            SELECT {_COLUMNS}, claims + 1, {_NOW} FROM {self._claim_index(limited)}
+            SELECT {_COLUMNS}, claims + 1, {_NOW} FROM {self._indexed_table(limited)}
             WHERE {self.due_in_lane(limited)}
                 AND id NOT IN (SELECT value FROM JSON_EACH(%(unwritable)s))
             ORDER BY {LANE_ORDER_SQL} LIMIT %(limit)s
         """
 
-    def lock_one(self) -> str:
+    def lock_by_id(self) -> str:
         return f"""
             SELECT {_COLUMNS}, claims + 1, {_NOW} FROM {self.table} NOT INDEXED
             WHERE {self.claimable_by_id}
@@ -162,11 +163,11 @@ class SQLiteStatements(BaseStatements):
 
     def start_locked(self) -> str:
         return f"""
-            UPDATE {self.table} NOT INDEXED SET {UNBLOCK}, {self._start("%(now)s")}
+            UPDATE {self.table} NOT INDEXED SET {UNBLOCK_SQL}, {self._start_assignments("%(now)s")}
             WHERE status = 'pending' AND id IN (SELECT value FROM JSON_EACH(%(ids)s))
         """
 
-    def claimed(self) -> str:
+    def select_claimed(self) -> str:
         return f"""
             SELECT {_COLUMNS}, claims, last_attempted_at FROM {self.table}
             WHERE status = 'running' AND processing_token = %(token)s
@@ -181,7 +182,7 @@ class SQLiteStatements(BaseStatements):
                 attempts = attempts + 1,
                 result = COALESCE(%(result)s, JSON_EXTRACT(%(results)s, '$."' || id || '"')),
                 finished_at = {_NOW},
-                run_started_at = STRFTIME({_FORMAT},
+                run_started_at = STRFTIME({_TIME_FORMAT},
                     JULIANDAY(last_attempted_at) + JSON_EXTRACT(run, '$[1]') / 1000 / 864e5),
                 run_seconds = JSON_EXTRACT(run, '$[2]') / 1e6,
                 last_token = processing_token,
@@ -191,6 +192,6 @@ class SQLiteStatements(BaseStatements):
             WHERE id = job AND processing_token = JSON_EXTRACT(run, '$[0]')
                 AND status = 'running' AND NOT rerun
                 AND (%(token_only)s
-                    OR processing_until > STRFTIME({_FORMAT}, 'now', %(buffer)s || ' seconds'))
+                    OR processing_until > STRFTIME({_TIME_FORMAT}, 'now', %(buffer)s || ' seconds'))
             RETURNING id
         """

@@ -1,4 +1,4 @@
-"""Cancels the statement that another thread or process is running in the database."""
+"""Cancel the SQL statement that another thread or process is running."""
 
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -9,15 +9,15 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django_leasequeue.private_api.connections import copy_without_pool, open_driver
 
 # Seconds to wait for the server at each step of a cancel request.
-_TIMEOUT = 2
+_TIMEOUT_SECONDS = 2
 # libpq's PQTRANS_ACTIVE.
-_ACTIVE = 1
+_STATUS_ACTIVE = 1
 # ER_NO_SUCH_THREAD
 _MYSQL_NO_SUCH_SESSION = 1094
 
 
 def session_id(connection: BaseDatabaseWrapper) -> int | None:
-    """Return the server's id of an open connection, without a query.
+    """Return the server's session id for an open connection, without running a query.
 
     Return None on SQLite, and behind PgBouncer, whose ids are not the server's.
     """
@@ -33,23 +33,24 @@ def session_id(connection: BaseDatabaseWrapper) -> int | None:
 def cancel_statement(
     connection: BaseDatabaseWrapper, session: int | None, is_thread_idle: bool
 ) -> None:
-    """Cancel the running statement, if any, of another thread's connection.
+    """Cancel the running statement, if any, on another thread's connection.
 
-    The caller must keep that thread from closing the connection meanwhile. `session`: the
-    session_id() from before the statement, since mysqlclient refuses calls on a busy connection.
-    `is_thread_idle`: whether the thread is known to be outside the driver.
-    Raise the driver's errors.
+    The caller must keep that thread from closing the connection meanwhile. `session` is
+    the result of session_id() from before the statement, because mysqlclient rejects
+    calls on a busy connection. `is_thread_idle` means that the thread is known not to
+    be in a driver call. The driver's errors are propagated.
     """
     driver = connection.connection
     if driver is None:
         return
     if connection.vendor == "postgresql":
-        # An exception can make a thread leave psycopg while its statement is still running.
-        if driver.info.transaction_status != _ACTIVE:
+        # Check the driver's status instead of `is_thread_idle`, because an exception
+        # can make a thread leave psycopg while its statement is still running.
+        if driver.info.transaction_status != _STATUS_ACTIVE:
             return
         # Unlike pg_cancel_backend(), a cancel request passes through PgBouncer.
         if hasattr(driver, "cancel_safe"):  # psycopg 3.2
-            driver.cancel_safe(timeout=_TIMEOUT)
+            driver.cancel_safe(timeout=_TIMEOUT_SECONDS)
         else:
             driver.cancel()
     elif is_thread_idle:
@@ -64,10 +65,11 @@ def cancel_statement(
 def cancel_session_statement(
     connection: BaseDatabaseWrapper, session: int, min_age: float
 ) -> None:
-    """Cancel the running statement, if any, of a dead process's session.
+    """Cancel the running statement, if any, in the database session of a dead process.
 
-    Servers reuse ids, so a session that began within the last `min_age` seconds is left alone.
-    Only the settings of `connection` are used. Raise the driver's errors.
+    Servers reuse session ids, so a session that began within the last `min_age` seconds
+    is not cancelled. Only the settings of `connection` are used. The driver's errors
+    are propagated.
     """
     with _separate_cursor(connection) as cursor:
         if connection.vendor == "postgresql":
@@ -94,13 +96,13 @@ def _kill_query(connection: BaseDatabaseWrapper, cursor: Any, session: int) -> N
 
 @contextmanager
 def _separate_cursor(connection: BaseDatabaseWrapper) -> Iterator[Any]:
-    """Yield a driver's cursor on a new connection with the same settings, and short timeouts."""
-    # The pool may be exhausted by the very statements that are to be cancelled.
+    """Yield a driver cursor on a new connection with the same settings and short timeouts."""
+    # Bypass the pool, which may be exhausted by the statements that need to be cancelled.
     other = copy_without_pool(connection)
     options = other.settings_dict["OPTIONS"]
-    options["connect_timeout"] = _TIMEOUT
+    options["connect_timeout"] = _TIMEOUT_SECONDS
     if other.vendor == "mysql":
-        options |= {"read_timeout": _TIMEOUT, "write_timeout": _TIMEOUT}
+        options |= {"read_timeout": _TIMEOUT_SECONDS, "write_timeout": _TIMEOUT_SECONDS}
     driver = open_driver(other)
     with closing(driver), closing(driver.cursor()) as cursor:
         yield cursor

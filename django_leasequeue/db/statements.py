@@ -1,4 +1,4 @@
-"""Choose the statements for a queryset's database."""
+"""Choose the BaseStatements subclass for a queryset's database."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from django_leasequeue.private_api.querysets import compile_select
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-_BY_VENDOR: dict[str, type[BaseStatements]] = {
+_STATEMENTS_BY_VENDOR: dict[str, type[BaseStatements]] = {
     "postgresql": PostgreSQLStatements,
     "mysql": MySQLStatements,
     "sqlite": SQLiteStatements,
@@ -25,9 +25,11 @@ _BY_VENDOR: dict[str, type[BaseStatements]] = {
 
 
 def get_statements(rows: QuerySet[Job]) -> BaseStatements:
-    """Return the statements for the connection and the table of a queryset."""
+    """Return the BaseStatements instance for a queryset's connection and table."""
     connection = connections[rows.db]
-    return _BY_VENDOR[connection.vendor](connection, rows.model._meta.db_table)
+    return _STATEMENTS_BY_VENDOR[connection.vendor](
+        connection, rows.model._meta.db_table
+    )
 
 
 def can_write_without_transaction(rows: QuerySet[Job]) -> bool:
@@ -36,10 +38,11 @@ def can_write_without_transaction(rows: QuerySet[Job]) -> bool:
     return connection.vendor == "sqlite" or is_read_committed(connection)
 
 
-def which_have_rows(*querysets: QuerySet[Model]) -> list[bool]:
-    """Return for each queryset whether it has a row, using one statement.
+def bulk_exists(*querysets: QuerySet[Model]) -> list[bool]:
+    """Return a list with exists() of each queryset, using a single query.
 
-    Each queryset selects its first row, so that its order decides which index is used.
+    Each subquery selects its queryset's first row, so the ordering decides which index
+    is used.
     """
     using = querysets[0].db
     subqueries = [compile_select(queryset.values("pk")[:1]) for queryset in querysets]

@@ -1,6 +1,7 @@
-"""Use the database's clock, and store instants alike on every database.
+"""Read the database's clock, and store timestamps in the same way on every database.
 
-All times of jobs are by the clock of their database, so that the clocks of workers need not agree.
+All job timestamps come from the database's clock, so workers' clocks don't need to
+agree.
 """
 
 from datetime import UTC, datetime, timedelta, tzinfo
@@ -11,34 +12,33 @@ from django.db import connections, models
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models.sql.compiler import SQLCompiler
 
-# What as_sql() returns: the SQL and its parameters.
+# The return type of as_sql(): the SQL and its parameters.
 CompiledSQL = tuple[str, Any]
 
-_INSTANT = models.DateTimeField()
-# Python's datetimes go from the year 1 to the year 9999, and a time zone reaches these ends up to a
-# day before another. Between these two instants, every zone has a datetime for each instant.
+_DATETIME_FIELD = models.DateTimeField()
+# Python's datetimes cover the years 1 to 9999, and time zones differ by up to a day.
+# Any instant between these two bounds can be represented in every time zone.
 _DAY = timedelta(days=1)
-_FIRST = datetime.min.replace(tzinfo=UTC) + _DAY
-_LAST = datetime.max.replace(tzinfo=UTC) - _DAY
+_MIN_DATETIME = datetime.min.replace(tzinfo=UTC) + _DAY
+_MAX_DATETIME = datetime.max.replace(tzinfo=UTC) - _DAY
 
 
 class DatabaseNow(models.Func):
-    """The database's present time in UTC, plus `delta`.
+    """The database's current time in UTC, plus `delta`.
 
-    `delta`: seconds or a timedelta of any sign.
-
-    Django's Now() is CURRENT_TIMESTAMP on MySQL, which is in the session's zone; this is
-    UTC everywhere, with microseconds.
+    `delta` is a number of seconds or a timedelta, and may be negative. Django's Now()
+    is CURRENT_TIMESTAMP on MySQL, which uses the session's time zone. This expression
+    is UTC on every database, and includes fractional seconds.
     """
 
     arity = 0
-    output_field: "models.Field[Any, Any]" = _INSTANT  # pyright: ignore[reportIncompatibleVariableOverride]
+    output_field: "models.Field[Any, Any]" = _DATETIME_FIELD  # pyright: ignore[reportIncompatibleVariableOverride]
 
     def __init__(self, delta: timedelta | float = 0) -> None:
         self.delta = (
             timedelta(seconds=delta) if isinstance(delta, int | float) else delta
         )
-        super().__init__(output_field=_INSTANT)
+        super().__init__(output_field=_DATETIME_FIELD)
 
     def as_sql(
         self, compiler: SQLCompiler, connection: BaseDatabaseWrapper, *_: Any, **__: Any
@@ -53,7 +53,7 @@ class DatabaseNow(models.Func):
         if not self.delta:
             return "STATEMENT_TIMESTAMP()", []
         return "(STATEMENT_TIMESTAMP() + %s::interval)", [
-            f"{_micros(self.delta)} microseconds"
+            f"{_to_microseconds(self.delta)} microseconds"
         ]
 
     def as_mysql(
@@ -61,13 +61,15 @@ class DatabaseNow(models.Func):
     ) -> CompiledSQL:
         if not self.delta:
             return "UTC_TIMESTAMP(6)", []
-        return "(UTC_TIMESTAMP(6) + INTERVAL %s MICROSECOND)", [_micros(self.delta)]
+        return "(UTC_TIMESTAMP(6) + INTERVAL %s MICROSECOND)", [
+            _to_microseconds(self.delta)
+        ]
 
     def as_sqlite(
         self, compiler: SQLCompiler, connection: BaseDatabaseWrapper, **_: Any
     ) -> CompiledSQL:
-        # SQLite counts milliseconds; the zeros keep all stored texts of one length, so that
-        # they compare as the times do.
+        # SQLite's clock has millisecond precision. The trailing zeros give all stored
+        # timestamps the same length, so that comparing them as strings is correct.
         now = "STRFTIME('%%Y-%%m-%%d %%H:%%M:%%f000', 'now'"
         if not self.delta:
             return f"{now})", []
@@ -75,79 +77,96 @@ class DatabaseNow(models.Func):
 
 
 class SortableTime(models.Func):
-    """A time in the form that is quickest to read; such forms sort as times do."""
+    """Selects a timestamp in the form that is fastest to read. The values sort chronologically."""
 
     template = "%(expressions)s"
     arity = 1
-    # Which leaves it as it comes.
+    # TextField has no converters, so the driver's value is returned unchanged.
     output_field: "models.Field[Any, Any]" = models.TextField()  # pyright: ignore[reportIncompatibleVariableOverride]
 
     def as_postgresql(
-        self, compiler: SQLCompiler, connection: BaseDatabaseWrapper, **more: Any
+        self,
+        compiler: SQLCompiler,
+        connection: BaseDatabaseWrapper,
+        **extra_context: Any,
     ) -> CompiledSQL:
-        # Django has the driver make datetimes in Python.
+        # Select epoch seconds, because Django makes the driver build each datetime in
+        # Python, which is slow.
         template = "DATE_PART('epoch', %(expressions)s)"
-        return super().as_sql(compiler, connection, template=template, **more)
+        return super().as_sql(compiler, connection, template=template, **extra_context)
 
 
-def _micros(delta: timedelta) -> int:
+def _to_microseconds(delta: timedelta) -> int:
     return delta // timedelta(microseconds=1)
 
 
-def stored_time(value: datetime, connection: BaseDatabaseWrapper) -> datetime | str:
-    """Return an aware UTC datetime as the database's parameter for it."""
+def adapt_datetime(value: datetime, connection: BaseDatabaseWrapper) -> datetime | str:
+    """Convert an aware UTC datetime to a query parameter for this database."""
     if connection.vendor == "postgresql":
         return value
     return value.replace(tzinfo=None).isoformat(sep=" ", timespec="microseconds")
 
 
-def readable_time(
+def clamp_datetime_sql(
     sql: str, params: Any, connection: BaseDatabaseWrapper
 ) -> tuple[str, Any]:
-    """Return the SQL that reads a time column so that the driver can take each value.
+    """Wrap the SQL of a timestamp column so that its values fit into a Python datetime.
 
-    PostgreSQL returns times in the session's zone. Where one is already, or still, in a year
-    that no datetime has, the driver refuses the row and all others with it.
+    PostgreSQL returns timestamps in the session's time zone. If one falls outside the
+    years 1 to 9999 in that zone, the driver raises an error for the whole result.
     """
     if connection.vendor != "postgresql" or connection.timezone_name == "UTC":
         return sql, params
-    first, last = (f"'{end.isoformat()}'::timestamptz" for end in (_FIRST, _LAST))
-    near = f"CASE WHEN {sql} < {first} THEN {first} WHEN {sql} > {last} THEN {last}"
-    return f"{near} ELSE {sql} END", (*params, *params, *params)
+    first, last = (
+        f"'{bound.isoformat()}'::timestamptz"
+        for bound in (_MIN_DATETIME, _MAX_DATETIME)
+    )
+    clamp_sql = (
+        f"CASE WHEN {sql} < {first} THEN {first} WHEN {sql} > {last} THEN {last}"
+    )
+    return f"{clamp_sql} ELSE {sql} END", (*params, *params, *params)
 
 
-def loaded_time(
+def normalize_to_utc(
     value: datetime, connection: BaseDatabaseWrapper, utc: tzinfo
 ) -> datetime:
-    """Return a datetime that Django read from a UTC column as an aware one in UTC.
+    """Convert a datetime that Django has read from a UTC column to an aware UTC datetime.
 
-    An instant of the calendar's first or last day is moved by up to a day, so that every zone has
-    a datetime for it: a job that is never due has `run_at=datetime.max`.
+    A value on the first or last day of the datetime range is moved by up to a day, so
+    that it can be converted to any time zone. Such values do occur: a job that is never
+    due has `run_at=datetime.max`.
     """
     if connection.vendor == "postgresql":
         if value.tzinfo is None:
-            # Without USE_TZ Django drops the zone of the session; `fold` still tells the two
-            # passes of a repeated hour apart.
+            # Without USE_TZ, Django drops the session's time zone. `fold` still
+            # distinguishes the two occurrences of a repeated hour at the end of DST.
             value = value.replace(tzinfo=ZoneInfo(connection.timezone_name))
         value = value.astimezone(utc)
     else:
-        # The column holds UTC; whatever zone Django put on it is the connection's setting.
+        # The column holds UTC. Any tzinfo that Django has added only reflects the
+        # connection's TIME_ZONE.
         value = value.replace(tzinfo=utc)
-    return value if _FIRST <= value <= _LAST else min(max(value, _FIRST), _LAST)
+    return (
+        value
+        if _MIN_DATETIME <= value <= _MAX_DATETIME
+        else min(max(value, _MIN_DATETIME), _MAX_DATETIME)
+    )
 
 
 def database_now(using: str) -> datetime:
-    """Ask a database for its present time, in UTC. One statement."""
+    """Query the database for its current time, in UTC."""
     connection = connections[using]
     now, params = getattr(DatabaseNow(), f"as_{connection.vendor}")(None, connection)
     with connection.cursor() as cursor:
         cursor.execute(f"SELECT {now}", params)
         [value] = cursor.fetchone()
-    return read_time(value, connection)
+    return parse_db_datetime(value, connection)
 
 
-def read_time(value: datetime | str, connection: BaseDatabaseWrapper) -> datetime:
-    """Return the driver's value for a time as an aware datetime in UTC."""
+def parse_db_datetime(
+    value: datetime | str, connection: BaseDatabaseWrapper
+) -> datetime:
+    """Convert a raw timestamp from the driver to an aware datetime in UTC."""
     if isinstance(value, str):
         value = datetime.fromisoformat(value)
-    return loaded_time(value, connection, UTC)
+    return normalize_to_utc(value, connection, UTC)

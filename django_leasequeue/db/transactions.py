@@ -1,6 +1,6 @@
-"""Begin transactions with a known isolation and a bound for lock waits; tell what is open.
+"""Transaction helpers: isolation levels, lock timeouts, commit callbacks and state checks.
 
-`locks.write_transaction` is what writes of jobs use; it builds on `read_committed`.
+Writes to jobs use locks.write_transaction(), which builds on read_committed().
 """
 
 import math
@@ -29,12 +29,11 @@ M = TypeVar("M", bound=Model)
 
 @contextmanager
 def read_committed(using: str) -> Iterator[None]:
-    """Run the block in a transaction in which each statement sees the newest committed rows.
+    """Run the block in a READ COMMITTED transaction, whatever the configured isolation level.
 
-    Whatever the isolation level of the project or the server is. SQLite has no such level:
-    there the block takes the write lock at its start, so that nothing changes under it.
-    In a transaction that the caller has open it is a savepoint, and the isolation stays what it
-    was.
+    SQLite has no such level. There, the block takes the write lock at its start, so no
+    other connection can change anything during it. Inside the caller's transaction, the
+    block is a savepoint and the isolation level doesn't change.
     """
     connection = connections[using]
     outermost = not in_transaction(connection)
@@ -47,43 +46,46 @@ def read_committed(using: str) -> Iterator[None]:
             yield
         return
     connection.ensure_connection()
-    if connection.vendor == "postgresql" and _can_set_level(connection.connection):
+    if connection.vendor == "postgresql" and _can_set_level_in_begin(
+        connection.connection
+    ):
         with (
-            _beginning_read_committed(connection.connection) as restore,
+            _begin_with_read_committed(connection.connection) as restore,
             transaction.atomic(using=using),
         ):
-            # Before other callbacks, which may begin transactions of their own.
+            # Restore the level before other on_commit() callbacks run, as they may
+            # start transactions.
             transaction.on_commit(restore, using=using)
             yield
         return
     with transaction.atomic(using=using):
-        # From the first statement on the level can't be changed.
+        # This must come first, because the level can't be changed after the first query.
         with connection.cursor() as cursor:
             cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
         yield
 
 
-def _can_set_level(driver: Any) -> bool:
-    """Whether the driver names the isolation level as it begins a transaction.
+def _can_set_level_in_begin(driver: Any) -> bool:
+    """Return whether the driver can set the isolation level as part of BEGIN.
 
-    psycopg 3 does; psycopg2 would send a statement for it.
+    psycopg 3 can. psycopg2 would send a separate statement.
     """
     return hasattr(driver, "info") and hasattr(driver, "pgconn")
 
 
 @contextmanager
-def _beginning_read_committed(driver: Any) -> Iterator[Callable[[], None]]:
-    """Have the statement that begins a transaction name the level, which saves a round trip.
+def _begin_with_read_committed(driver: Any) -> Iterator[Callable[[], None]]:
+    """Make psycopg include READ COMMITTED in its next BEGIN, which saves a round trip.
 
-    Yields a function that gives the next transactions their usual level, to be called when this
-    one has ended.
+    Yield a function that restores the previous level. Call it once the transaction has
+    ended.
     """
-    usual = driver.isolation_level
+    previous_level = driver.isolation_level
 
     def restore() -> None:
-        # A connection that broke meanwhile has lost the setting, too.
+        # This fails if the connection has broken, and then there is nothing to restore.
         with suppress(driver.Error):
-            driver.isolation_level = usual
+            driver.isolation_level = previous_level
 
     driver.isolation_level = 2  # psycopg's IsolationLevel.READ_COMMITTED
     try:
@@ -93,29 +95,30 @@ def _beginning_read_committed(driver: Any) -> Iterator[Callable[[], None]]:
 
 
 def is_read_committed(connection: BaseDatabaseWrapper) -> bool:
-    """Whether the project has the connection read the newest committed rows.
+    """Return whether the connection's isolation level is READ COMMITTED.
 
-    Judged by its settings, so that it costs no statement. On PostgreSQL that takes the
-    server's default for granted: what another level would refuse is run again.
+    The answer comes from the settings, so no query is needed. On PostgreSQL this
+    assumes that the server's default is unchanged. If it is stricter, the resulting
+    serialization failures are retried.
     """
-    connection.ensure_connection()  # which reads the level from the settings
+    connection.ensure_connection()  # Connecting reads the level from the settings.
     level = get_isolation_level(connection)
-    name = getattr(level, "name", None) or str(level)  # psycopg's is an enum
+    name = getattr(level, "name", None) or str(level)  # psycopg uses an enum.
     return name.upper().replace("_", " ") == "READ COMMITTED"
 
 
-def isolation_variable(connection: Any) -> str:
+def isolation_variable_name(connection: Any) -> str:
     """Return the name of MySQL's or MariaDB's system variable for the isolation level."""
     is_old = connection.mysql_is_mariadb and connection.mysql_version < (11, 1, 1)
     return "tx_isolation" if is_old else "transaction_isolation"
 
 
 def on_commit(call: Callable[[], Any], *, using: str) -> bool:
-    """Call once the open transaction has committed, or at once without one; return whether.
+    """Run `call` when the current transaction commits, or immediately if there is none.
 
-    Returns False, and never calls, where the caller manages transactions by hand: Django does not
-    learn of their end. An error of `call` is logged and not raised, since a caller that has
-    committed must not lose its other callbacks.
+    Return False, without calling it, if autocommit is off outside an atomic block,
+    because Django doesn't know when such a transaction ends. An exception from `call`
+    is logged instead of raised, so that the caller's other callbacks still run.
     """
     connection = connections[using]
     if not connection.in_atomic_block and not connection.get_autocommit():
@@ -124,14 +127,15 @@ def on_commit(call: Callable[[], Any], *, using: str) -> bool:
     def callback() -> None:
         call()
 
-    # Django 5.2 logs a callback that fails by this attribute, which a partial lacks.
+    # Django 5.2 reads __qualname__ when it logs a failing callback, and a partial
+    # doesn't have one.
     callback.__qualname__ = callback_name(call)
     transaction.on_commit(callback, using=using, robust=True)
     return True
 
 
 def callback_name(call: Callable[..., Any]) -> str:
-    """Return the name of a function, or of the function behind a partial."""
+    """Return the qualified name of a function, or of the function that a partial wraps."""
     function = call.func if isinstance(call, partial) else call
     return getattr(function, "__qualname__", repr(function))
 
@@ -155,58 +159,61 @@ def on_commit_before(
     hooks.insert(next(later, len(hooks)), added)
 
 
-# --- Whether the server has a transaction open, however it was begun
+# --- Detecting an open transaction on the server, even one that Django didn't start
 
-# psycopg's transaction_status: a statement is under way, in a transaction, in one that has
-# failed. 0 is idle, 4 a broken connection.
-_POSTGRES_OPEN = {1, 2, 3}
+# Values of psycopg's transaction_status: ACTIVE, INTRANS and INERROR. The others are 0
+# (idle) and 4 (broken connection).
+_POSTGRES_IN_TRANSACTION = {1, 2, 3}
 # "Transaction characteristics can't be changed while a transaction is in progress"
-_MYSQL_IN_PROGRESS = 1568
+_MYSQL_TRANSACTION_IN_PROGRESS = 1568
 
 
-def open_transaction(connection: BaseDatabaseWrapper) -> bool:
-    """Whether the server has a transaction open on this connection, an aborted one included.
+def has_open_transaction(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the server has an open or aborted transaction on this connection.
 
-    By whatever means it was begun, such as a raw BEGIN. Costs a statement where
-    the driver can't tell. Raises a database error if the connection is lost.
+    This also detects a transaction that was started by a raw BEGIN. It costs a query on
+    MySQL and MariaDB, whose driver doesn't track the state. Raise a database error if
+    the connection is lost.
     """
     driver = connection.connection
     if driver is None:
         return False
     if connection.vendor == "postgresql":
-        return int(driver.info.transaction_status) in _POSTGRES_OPEN
+        return int(driver.info.transaction_status) in _POSTGRES_IN_TRANSACTION
     if connection.vendor == "sqlite":
         return driver.in_transaction
-    return _open_on_mysql(connection)
+    return _mysql_has_open_transaction(connection)
 
 
-def _open_on_mysql(connection: BaseDatabaseWrapper) -> bool:
-    # Without a scope, this sets the level of the next transaction, which an open one forbids.
-    name = isolation_variable(connection)
+def _mysql_has_open_transaction(connection: BaseDatabaseWrapper) -> bool:
+    # Without a scope, SET applies to the next transaction only, which MySQL rejects
+    # while a transaction is open.
+    name = isolation_variable_name(connection)
     try:
         with connection.cursor() as cursor:
             cursor.execute(f"SET @@{name} = @@SESSION.{name}")
     except Error as error:
-        if error.args[:1] != (_MYSQL_IN_PROGRESS,):
+        if error.args[:1] != (_MYSQL_TRANSACTION_IN_PROGRESS,):
             raise
         return True
     return False
 
 
-def tells_open_transaction(connection: BaseDatabaseWrapper) -> bool:
-    """Whether the driver knows of an open transaction without asking the server."""
+def driver_tracks_transactions(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether has_open_transaction() works without a query."""
     return connection.vendor != "mysql"
 
 
-# --- How long a statement waits for a lock
+# --- Lock timeouts
 #
-# PostgreSQL waits for ever unless told otherwise, so a session that never commits would hold up
-# others for good. In autocommit mode the timeout costs no extra statement: it is set inside the
-# statement that may wait, and ends with it. MySQL and MariaDB wait for innodb_lock_wait_timeout
-# (50 s unless set), SQLite for the connection's timeout (5 s unless set).
+# By default PostgreSQL waits for a lock forever, so a session that never commits would
+# block others indefinitely. In autocommit mode the timeout needs no extra statement: it
+# is set inside the statement that may wait, and ends with it. MySQL and MariaDB wait
+# for innodb_lock_wait_timeout (50 s by default), and SQLite for the connection's
+# timeout (5 s by default).
 
-# A shorter lock_timeout that the project has set stays as it is.
-_SET_TIMEOUT = """
+# If the project has set a shorter lock_timeout, keep it.
+_SET_LOCK_TIMEOUT_SQL = """
 SET_CONFIG('lock_timeout', CASE
     WHEN CURRENT_SETTING('lock_timeout')::interval BETWEEN '1 ms' AND '{ms} ms'
     THEN CURRENT_SETTING('lock_timeout') ELSE '{ms}' END, TRUE)
@@ -214,11 +221,12 @@ SET_CONFIG('lock_timeout', CASE
 
 
 @contextmanager
-def bounded_transaction(using: str, seconds: float) -> Iterator[None]:
+def atomic_with_lock_timeout(using: str, seconds: float) -> Iterator[None]:
     """Run the block in a transaction in which each statement waits at most `seconds` for a lock.
 
-    On PostgreSQL; elsewhere in one with the usual bound. In a transaction that the caller has open
-    it is a savepoint, after which the bound is what it was.
+    The timeout only applies to PostgreSQL; other databases keep their configured one.
+    Inside the caller's transaction, the block is a savepoint and the previous timeout
+    is restored afterwards.
     """
     connection = connections[using]
     is_savepoint = in_transaction(connection)
@@ -228,7 +236,7 @@ def bounded_transaction(using: str, seconds: float) -> Iterator[None]:
             return
         with connection.cursor() as cursor:
             cursor.execute(
-                f"SELECT CURRENT_SETTING('lock_timeout'), {_set_timeout(seconds)}"
+                f"SELECT CURRENT_SETTING('lock_timeout'), {_lock_timeout_sql(seconds)}"
             )
             previous = cursor.fetchone()[0]
         yield
@@ -240,15 +248,18 @@ def bounded_transaction(using: str, seconds: float) -> Iterator[None]:
                 )
 
 
-def waiting_at_most(rows: QuerySet[M], seconds: float) -> QuerySet[M]:
-    """Return the rows, for an update outside a transaction that waits that long at the most."""
+def with_lock_timeout(rows: QuerySet[M], seconds: float) -> QuerySet[M]:
+    """Return a queryset whose update() waits at most `seconds` for a lock on PostgreSQL.
+
+    Use it outside a transaction.
+    """
     if connections[rows.db].vendor != "postgresql":
         return rows
-    return rows.filter(_BoundIsSet(seconds))
+    return rows.filter(_SetLockTimeout(seconds))
 
 
-class _BoundIsSet(models.Func):
-    """A condition that is always met and sets the bound before its row is locked."""
+class _SetLockTimeout(models.Func):
+    """An always-true condition that sets PostgreSQL's lock_timeout before the row is locked."""
 
     arity = 0
     conditional = True  # pyright: ignore[reportIncompatibleMethodOverride, reportAssignmentType]
@@ -258,13 +269,13 @@ class _BoundIsSet(models.Func):
         super().__init__(output_field=models.BooleanField())
 
     def as_sql(self, *_: Any, **__: Any) -> Any:
-        return f"({_set_timeout(self.seconds)} IS NOT NULL)", []
+        return f"({_lock_timeout_sql(self.seconds)} IS NOT NULL)", []
 
 
-class BoundedNow(DatabaseNow):
-    """DatabaseNow, in a statement that waits at most so many `seconds` for a lock.
+class NowWithLockTimeout(DatabaseNow):
+    """A DatabaseNow expression that also sets the statement's lock timeout to `seconds`.
 
-    The bound is PostgreSQL's alone, and lasts until the transaction ends.
+    The timeout only applies to PostgreSQL, and lasts until the transaction ends.
     """
 
     def __init__(self, seconds: float) -> None:
@@ -275,62 +286,63 @@ class BoundedNow(DatabaseNow):
         self, compiler: Any, connection: BaseDatabaseWrapper, **options: Any
     ) -> Any:
         now, params = super().as_postgresql(compiler, connection, **options)
-        bound = _set_timeout(self.seconds)
-        return f"(CASE WHEN {bound} IS NOT NULL THEN {now} END)", params
+        set_timeout = _lock_timeout_sql(self.seconds)
+        return f"(CASE WHEN {set_timeout} IS NOT NULL THEN {now} END)", params
 
 
-def _set_timeout(seconds: float) -> str:
-    # Rounded, so that the driver mostly knows the text already.
+def _lock_timeout_sql(seconds: float) -> str:
+    # Round long timeouts to whole seconds, so that the SQL repeats and the driver can cache it.
     ms = math.ceil(seconds) * 1000 if seconds > 10 else max(1, int(seconds * 1000))
-    return _SET_TIMEOUT.format(ms=ms)
+    return _SET_LOCK_TIMEOUT_SQL.format(ms=ms)
 
 
-# --- What can be told of a database as a whole
+# --- Checks of the database as a whole
 
-_READ_ONLY = {
-    # Also of a standby, and of a database or role that is set to it.
+_READ_ONLY_QUERIES = {
+    # This is also true on a standby, and for a database or role that is set to read-only.
     "postgresql": "SELECT current_setting('transaction_read_only') = 'on'",
     "mysql": "SELECT @@GLOBAL.read_only",
     "sqlite": "PRAGMA query_only",
 }
 
 
-def takes_writes(using: str) -> bool:
-    """Ask the server whether it takes writes now, as far as it says so beforehand.
+def accepts_writes(using: str) -> bool:
+    """Query whether the server currently accepts writes, i.e. is not in read-only mode.
 
-    A full disk, or an SQLite file that may not be written, is seen by a write alone.
+    A full disk or a write-protected SQLite file can't be detected without writing.
     """
     connection = connections[using]
     with connection.cursor() as cursor:
-        cursor.execute(_READ_ONLY[connection.vendor])
+        cursor.execute(_READ_ONLY_QUERIES[connection.vendor])
         row = cursor.fetchone()
     return row is None or _is_off(row[0])
 
 
-def _is_off(answer: Any) -> bool:
-    """Whether a setting is off, told as a number or, as MariaDB 12 does, as a word."""
-    text = answer.decode() if isinstance(answer, bytes) else str(answer)
-    # MariaDB has several words for read-only, so that only what is known to be off is.
+def _is_off(value: Any) -> bool:
+    """Return whether a server setting is off. It may be a number or, on MariaDB 12, a word."""
+    text = value.decode() if isinstance(value, bytes) else str(value)
+    # MariaDB has several values that mean read-only, so test for the known "off" values.
     return text.upper() in ("0", "OFF", "FALSE")
 
 
-# What the settings called each alias's database as the app was loaded.
-_names: dict[str, str] = {}
+# Maps each database alias to its NAME setting at the time when the app was loaded.
+_configured_names: dict[str, str] = {}
 
 
-def remember_names() -> None:
-    """Keep the databases' names, before a test runner changes them. For AppConfig.ready()."""
+def record_database_names() -> None:
+    """Record the database names before a test runner changes them. Called by AppConfig.ready()."""
     for alias, entry in settings.DATABASES.items():
-        _names[alias] = str(entry.get("NAME") or "")
+        _configured_names[alias] = str(entry.get("NAME") or "")
 
 
-def is_as_configured(connection: Any) -> bool:
-    """Whether a process that is started from here would open the same database by its alias.
+def is_configured_database(connection: Any) -> bool:
+    """Return whether a subprocess would open the same database for this connection's alias.
 
-    It would not open one in memory, nor a test's: it reads the settings anew, while a test runner
-    has pointed the aliases here at test databases.
+    This is false for an in-memory database and for a test database. A subprocess reads
+    the settings again, whereas a test runner has changed the names only in this
+    process.
     """
     if connection.vendor == "sqlite" and connection.is_in_memory_db():
         return False
     name = str(connection.settings_dict.get("NAME") or "")
-    return _names.get(connection.alias, name) == name
+    return _configured_names.get(connection.alias, name) == name

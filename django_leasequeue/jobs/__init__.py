@@ -1,1 +1,4 @@
-"""What happens to a job's row: one file for each change. Every write is guarded and counted."""
+"""Operations on job rows, with one module per operation.
+
+Each write is guarded by a condition on the row's state, and its row count is checked.
+"""

@@ -16,16 +16,19 @@ logger = PackageLogger("django_leasequeue.jobs")
 
 
 def log_changes(using: str, **ids_by_change: Collection[int]) -> None:
-    """Log a line for each job that was changed outside of a run, once that is committed."""
+    """Log one line per changed job, after the current transaction commits.
+
+    Each keyword names a kind of change, as in `cancelled=[1, 2]`.
+    """
     if not logger.isEnabledFor(logging.INFO):
         return
-    by = origins.current_origin()
+    origin = origins.current_origin()
 
-    def write() -> None:
+    def write_log() -> None:
         for change, ids in ids_by_change.items():
             for pk in sorted(ids):
-                facts = {"job_id": pk, "change": change, "changed_by": by}
-                logger.info("Job %s: %s", pk, change.replace("_", " "), extra=facts)
+                extra = {"job_id": pk, "change": change, "changed_by": origin}
+                logger.info("Job %s: %s", pk, change.replace("_", " "), extra=extra)
 
-    if not db.on_commit(write, using=using):
-        write()
+    if not db.on_commit(write_log, using=using):
+        write_log()

@@ -17,69 +17,71 @@ if TYPE_CHECKING:
     pass
 
 
-class Told(NamedTuple):
-    """How people are told of the jobs to which one thing happened.
+class ResultReport(NamedTuple):
+    """The texts that report one field of an action's result, such as `cancelled` or `busy`.
 
-    `words`: of `manage.py jobs`. `log`: what the admin's log says of each; "" if the jobs were not
-    changed. `key`: in `--json`, where it is not the name of the field.
+    `message` is printed by `manage.py jobs`. `log_message` is added to the admin log of
+    each job, and is "" if the jobs weren't changed. `json_key` is the key in `--json`
+    output, if that differs from the field's name.
     """
 
-    words: str
-    log: str = ""
-    key: str = ""
+    message: str
+    log_message: str = ""
+    json_key: str = ""
 
     @property
     def changed(self) -> bool:
-        """Whether the action has changed the jobs."""
-        return bool(self.log)
+        """Whether the action changed the jobs in this result field."""
+        return bool(self.log_message)
 
 
 class Action(NamedTuple):
-    """One of the six actions.
+    """A manual action on jobs, such as cancel or retry.
 
-    `label`: its name, which the admin translates. `method`: of `Job.objects`. `told`: by the fields
-    of what that returns.
+    `label` is its display name, which the admin translates. `method` names the method
+    of `Job.objects` that performs it. `reports` maps each field of that method's result
+    to its texts.
     """
 
     label: str
     method: str
-    told: dict[str, Told]
+    reports: dict[str, ResultReport]
 
     @property
-    def legal(self) -> Set[str]:
-        """The statuses of the jobs that it may change."""
+    def allowed_statuses(self) -> Set[str]:
+        """The statuses in which a job can be changed by this action."""
         return TRANSITIONS[self.method][0]
 
 
-_LOCKED = "another transaction has locked them or their dedup id; try again"
-_OTHERS = {
-    "busy": Told(_LOCKED, key="locked"),
-    "gone": Told("they do not exist or do not match the filters"),
+_LOCKED_MESSAGE = "another transaction has locked them or their dedup id; try again"
+_COMMON_REPORTS = {
+    "busy": ResultReport(_LOCKED_MESSAGE, json_key="locked"),
+    "gone": ResultReport("they do not exist or do not match the filters"),
 }
 
 CANCEL = Action(
     gettext_noop("Cancel"),
     "cancel",
     {
-        "cancelled": Told("Cancelled", "Cancelled."),
-        "requested": Told("Running, and asked to stop", "Asked to stop."),
-        "unchanged": Told("they had already finished", key="ended"),
-        **_OTHERS,
+        "cancelled": ResultReport("Cancelled", "Cancelled."),
+        "requested": ResultReport("Running, and asked to stop", "Asked to stop."),
+        "unchanged": ResultReport("they had already finished", json_key="ended"),
+        **_COMMON_REPORTS,
     },
 )
 RETRY = Action(
     gettext_noop("Run again"),
     "retry",
     {
-        "retried": Told("Requeued", "Requeued."),
-        "conflicts": Told(
+        "retried": ResultReport("Requeued", "Requeued."),
+        "conflicts": ResultReport(
             "another job now holds their dedup id or that of a predecessor"
         ),
-        "unfinished": Told("they are pending or running"),
-        **_OTHERS,
-        "busy": Told(
+        "unfinished": ResultReport("they are pending or running"),
+        **_COMMON_REPORTS,
+        "busy": ResultReport(
             "another transaction has locked them, their dedup id or a predecessor; try again",
-            key="locked",
+            json_key="locked",
         ),
     },
 )
@@ -87,47 +89,50 @@ RUN_NOW = Action(
     gettext_noop("Run now"),
     "run_now",
     {
-        "made_due": Told("Due now", "Rescheduled to run immediately."),
-        "unchanged": Told("they were already due"),
-        "not_waiting": Told("they are running or finished"),
-        **_OTHERS,
+        "made_due": ResultReport("Due now", "Rescheduled to run immediately."),
+        "unchanged": ResultReport("they were already due"),
+        "not_waiting": ResultReport("they are running or finished"),
+        **_COMMON_REPORTS,
     },
 )
 CHANGE = Action(
     gettext_noop("Change"),
     "change",
     {
-        "changed": Told("Changed", "Changed."),
-        "unchanged": Told("they already had these values"),
-        "conflicts": Told("another job holds their dedup id in the new queue"),
-        "not_waiting": Told("they are running or finished"),
-        **_OTHERS,
+        "changed": ResultReport("Changed", "Changed."),
+        "unchanged": ResultReport("they already had these values"),
+        "conflicts": ResultReport("another job holds their dedup id in the new queue"),
+        "not_waiting": ResultReport("they are running or finished"),
+        **_COMMON_REPORTS,
     },
 )
-# Without `claimed_since`: the command names no runs, and the admin logs nothing of such jobs.
+# # The result field `claimed_since` needs no report: the command never targets a
+# specific run, and the admin logs nothing for such jobs.
 RELEASE = Action(
     gettext_noop("Release"),
     "force_release",
     {
-        "released": Told(
+        "released": ResultReport(
             "Released from their workers and requeued", "Released from its worker."
         ),
-        "cancelled": Told("Cancelled", "Released from its worker and cancelled."),
-        "not_running": Told("they were not running"),
-        **_OTHERS,
+        "cancelled": ResultReport(
+            "Cancelled", "Released from its worker and cancelled."
+        ),
+        "not_running": ResultReport("they were not running"),
+        **_COMMON_REPORTS,
     },
 )
 DELETE = Action(
     gettext_noop("Delete"),
     "remove",
     {
-        "removed": Told("Deleted", "Deleted."),
-        "running": Told("they are running"),
-        "in_window": Told("their dedup windows are open"),
-        **_OTHERS,
-        "busy": Told(
+        "removed": ResultReport("Deleted", "Deleted."),
+        "running": ResultReport("they are running"),
+        "in_window": ResultReport("their dedup windows are open"),
+        **_COMMON_REPORTS,
+        "busy": ResultReport(
             "they are locked, or are still referenced by followers or other models; try again",
-            key="kept",
+            json_key="kept",
         ),
     },
 )

@@ -13,40 +13,43 @@ if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
 
-# Jobs in one transaction, which is to be short.
-ROWS = 500
-# Seconds for which one such transaction is repeated through passing trouble.
-RERUN_FOR = 10.0
-Result = TypeVar("Result", bound=tuple[set[int] | dict[int, Any], ...])
+# Maximum number of jobs changed per transaction, so that locks are held only briefly.
+BATCH_SIZE = 500
+# Seconds to retry a batch's transaction after transient database errors.
+RETRY_SECONDS = 10.0
+ResultT = TypeVar("ResultT", bound=tuple[set[int] | dict[int, Any], ...])
 
 
 def batches(ids: Iterable[int]) -> Iterator[list[int]]:
-    """Yield the ids in ascending order, as many at a time as one transaction changes."""
+    """Sort the ids and yield them in lists of at most BATCH_SIZE."""
     return batches_in_order(sorted(ids))
 
 
 def batches_in_order(ids: list[int]) -> Iterator[list[int]]:
-    """Yield the ids in their given order, as many at a time as one transaction changes."""
-    for start in range(0, len(ids), ROWS):
-        yield ids[start : start + ROWS]
+    """Yield the ids in lists of at most BATCH_SIZE, keeping their order."""
+    for start in range(0, len(ids), BATCH_SIZE):
+        yield ids[start : start + BATCH_SIZE]
 
 
-def in_batches(
-    done: Result,
-    change: Callable[[QuerySet[Job], list[int]], Result],
+def apply_in_batches(
+    result: ResultT,
+    change: Callable[[QuerySet[Job], list[int]], ResultT],
     rows: QuerySet[Job],
     ids: Iterable[int],
-) -> Result:
-    """Call `change(rows, some)` for each batch, add what it returns to `done`, and return that.
+) -> ResultT:
+    """Call `change(rows, batch)` for each batch of ids, and merge the results into `result`.
 
-    A call is repeated through passing trouble, so it has to be one transaction.
+    Return `result`. `change` must run in a single transaction, because it is retried
+    after transient errors.
     """
-    for some in batches(ids):
-        add(done, db.retry_transient(rows.db, RERUN_FOR, change, rows, some))
-    return done
+    for batch in batches(ids):
+        merge_results(
+            result, db.retry_transient(rows.db, RETRY_SECONDS, change, rows, batch)
+        )
+    return result
 
 
-def add(done: Result, part: Result) -> None:
-    """Add the ids of each field of one result to another."""
-    for ids, more in zip(done, part, strict=True):
-        ids.update(more)  # type: ignore[arg-type]
+def merge_results(result: ResultT, part: ResultT) -> None:
+    """Add the job ids in each field of `part` to the same field of `result`."""
+    for ids, new_ids in zip(result, part, strict=True):
+        ids.update(new_ids)  # type: ignore[arg-type]

@@ -1,4 +1,8 @@
-"""Cancel: pending jobs end at once; running ones are asked to, and end when their run stops."""
+"""Cancel jobs.
+
+A pending job is cancelled immediately. A running job gets a cancel request, and ends
+when its run stops.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +20,10 @@ from django_leasequeue import db
 from django_leasequeue.concurrency import slots
 from django_leasequeue.fields import NOW, UTCDateTimeField
 from django_leasequeue.jobs import deferred
-from django_leasequeue.jobs.batching import RERUN_FOR, batches, in_batches
+from django_leasequeue.jobs.batching import RETRY_SECONDS, apply_in_batches, batches
 from django_leasequeue.jobs.columns import JobColumns
-from django_leasequeue.jobs.events import CANCEL_REQUESTED, CANCELLED, event_by_user
-from django_leasequeue.jobs.row_updates import NO_RERUN, cancelled
+from django_leasequeue.jobs.events import CANCEL_REQUESTED, CANCELLED, user_event_update
+from django_leasequeue.jobs.row_updates import CLEAR_RERUN_REQUEST, cancelled_columns
 from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.states import Status
 from django_leasequeue.workflows.dependencies import UNFINISHED
@@ -29,12 +33,14 @@ if TYPE_CHECKING:
 
 
 class CancelResult(NamedTuple):
-    """What became of the jobs, by id.
+    """The result of cancel(), as sets of job ids.
 
-    `cancelled`: they were pending. `requested`: they run, and are cancelled as soon as their
-    tasks look for it, or end without success. `busy`: another transaction has locked the row;
-    ask again.
-    `unchanged`: they had ended before. `gone`: their rows were removed.
+    - `cancelled_columns`: the jobs were pending and are now cancelled.
+    - `get_cancel_requests`: the jobs are running. Each is cancelled as soon as its task checks
+      for the request, or its run ends without success.
+    - `busy`: another transaction has locked the row; try again.
+    - `unchanged`: the jobs had already finished.
+    - `gone`: the rows no longer exist.
     """
 
     cancelled: set[int]
@@ -45,94 +51,114 @@ class CancelResult(NamedTuple):
 
 
 def cancel(selection: Selection) -> CancelResult:
-    """Cancel the selected jobs and return what became of each.
+    """Cancel the selected jobs and return a CancelResult.
 
-    In the caller's transaction the request to a running job is a deferred write, so that a slow
-    caller doesn't hold up the worker.
+    Inside the caller's transaction, cancel requests for running jobs are written after
+    the commit, so that a slow caller doesn't keep the row locked and block the worker.
     """
     rows = selection.rows
-    done = CancelResult(set(), set(), set(), set(), set())
-    in_batches(done, partial(_cancel, selection), rows, selection.ids)
-    for some in batches(done.requested):
+    result = CancelResult(set(), set(), set(), set(), set())
+    apply_in_batches(result, partial(_cancel, selection), rows, selection.ids)
+    for batch in batches(result.requested):
         try:
-            deferred.defer(rows, partial(_request, rows), some)
+            deferred.defer(rows, partial(_request_cancel, rows), batch)
         except Error as error:
-            if not db.is_lock_wait(error, connections[rows.db]):
+            if not db.is_lock_timeout(error, connections[rows.db]):
                 raise
-            done.requested.difference_update(some)
-            done.busy.update(some)
-    return done
+            result.requested.difference_update(batch)
+            result.busy.update(batch)
+    return result
 
 
 def _cancel(selection: Selection, rows: QuerySet[Job], ids: list[int]) -> CancelResult:
+    """Cancel the pending jobs among `ids`, and classify the other jobs by status."""
     with db.write_transaction(rows):
         pending = db.with_ids(rows, ids, status=Status.PENDING).order_by("pk")
-        found = selection.lock(pending.values_list("pk", "concurrency_key", NOW))
-        done = {pk for pk, *_ in found}
-        if done:
-            now = found[0][-1]
-            db.with_ids(rows, done, status=Status.PENDING).update(**_cancelled(now))
-    # Other jobs of the key may have waited for these to try first.
-    keys = Counter(key for _, key, _ in found if key is not None)
-    slots.freed_on_commit(rows, keys)
-    others = dict(rows.filter(pk__in=set(ids) - done).values_list("pk", "status"))
-    ended = {pk for pk, status in others.items() if status not in UNFINISHED}
-    running = {pk for pk, status in others.items() if status == Status.RUNNING}
+        locked = selection.lock(pending.values_list("pk", "concurrency_key", NOW))
+        cancelled_ids = {pk for pk, *_ in locked}
+        if cancelled_ids:
+            now = locked[0][-1]
+            db.with_ids(rows, cancelled_ids, status=Status.PENDING).update(
+                **_cancel_columns(now)
+            )
+    # Other jobs with the same concurrency key may be blocked behind the cancelled ones,
+    # so wake them.
+    keys = Counter(key for _, key, _ in locked if key is not None)
+    slots.wake_waiting_on_commit(rows, keys)
+    other_statuses = dict(
+        rows.filter(pk__in=set(ids) - cancelled_ids).values_list("pk", "status")
+    )
+    ended = {pk for pk, status in other_statuses.items() if status not in UNFINISHED}
+    running = {pk for pk, status in other_statuses.items() if status == Status.RUNNING}
     running -= selection.no_longer_selected(running)
-    busy = others.keys() - running - ended
-    return CancelResult(done, running, busy, ended, set(ids) - done - others.keys())
+    busy = other_statuses.keys() - running - ended
+    return CancelResult(
+        cancelled_ids,
+        running,
+        busy,
+        ended,
+        set(ids) - cancelled_ids - other_statuses.keys(),
+    )
 
 
-def _request(rows: QuerySet[Job], ids: set[int]) -> None:
-    """Ask the running jobs of these ids to end, and cancel those that are pending again."""
-    db.retry_transient(rows.db, RERUN_FOR, _ask, rows, sorted(ids))
+def _request_cancel(rows: QuerySet[Job], ids: set[int]) -> None:
+    """Request the cancellation of these running jobs, and cancel any that are pending again."""
+    db.retry_transient(
+        rows.db, RETRY_SECONDS, _write_cancel_requests, rows, sorted(ids)
+    )
 
 
-def _ask(rows: QuerySet[Job], ids: list[int]) -> None:
-    # It waits for the lock: a job may be on its way back to pending, or from there into a
-    # claim, and a read without a lock would miss it in between.
+def _write_cancel_requests(rows: QuerySet[Job], ids: list[int]) -> None:
+    # Wait for the row locks instead of skipping locked rows. A job may be moving from
+    # running to pending, or being claimed again, and a read without a lock would miss
+    # it.
     unfinished = Q(status__in=UNFINISHED)
     statuses = rows.values_list("pk", "status", "concurrency_key", NOW)
     keys: Counter[str] = Counter()
-    with db.write_transaction(rows), db.bounded_transaction(rows.db, RERUN_FOR):
-        found = db.lock_if_unchanged(statuses, ids, unfinished)
-        waiting = [pk for pk, status, *_ in found if status == Status.PENDING]
-        running = [pk for pk, status, *_ in found if status == Status.RUNNING]
-        now: Any = found[0][-1] if found else None
-        if waiting:
-            changes = _cancelled(now)
-            db.with_ids(rows, waiting, status=Status.PENDING).update(**changes)
-            keys.update(key for pk, _, key, _ in found if pk in waiting and key)
+    with (
+        db.write_transaction(rows),
+        db.atomic_with_lock_timeout(rows.db, RETRY_SECONDS),
+    ):
+        locked = db.lock_if_unchanged(statuses, ids, unfinished)
+        pending = [pk for pk, status, *_ in locked if status == Status.PENDING]
+        running = [pk for pk, status, *_ in locked if status == Status.RUNNING]
+        now: Any = locked[0][-1] if locked else None
+        if pending:
+            changes = _cancel_columns(now)
+            db.with_ids(rows, pending, status=Status.PENDING).update(**changes)
+            keys.update(key for pk, _, key, _ in locked if pk in pending and key)
         if running:
-            changes = _asked(now)
+            changes = _cancel_request_columns(now)
             db.with_ids(rows, running, status=Status.RUNNING).update(**changes)
-    slots.freed_on_commit(rows, keys)
+    slots.wake_waiting_on_commit(rows, keys)
 
 
-def _cancelled(now: datetime) -> JobColumns:
-    return {**cancelled(), **event_by_user(CANCELLED, now)}
+def _cancel_columns(now: datetime) -> JobColumns:
+    return {**cancelled_columns(), **user_event_update(CANCELLED, now)}
 
 
-def _asked(now: datetime) -> JobColumns:
-    since = Coalesce(
+def _cancel_request_columns(now: datetime) -> JobColumns:
+    requested_at = Coalesce(
         F("cancel_requested_at"), db.DatabaseNow(), output_field=UTCDateTimeField()
     )
     return {
-        "cancel_requested_at": since,
-        **NO_RERUN,
-        **event_by_user(CANCEL_REQUESTED, now),
+        "cancel_requested_at": requested_at,
+        **CLEAR_RERUN_REQUEST,
+        **user_event_update(CANCEL_REQUESTED, now),
     }
 
 
-def requested(rows: QuerySet[Job], tokens: list[UUID]) -> dict[UUID, set[int]]:
-    """Return the running jobs of these tokens for which a cancel was asked, by token."""
-    asked = rows.filter(
+def get_cancel_requests(
+    rows: QuerySet[Job], tokens: list[UUID]
+) -> dict[UUID, set[int]]:
+    """Return the ids of running jobs that have a cancel request, grouped by claim token."""
+    jobs = rows.filter(
         processing_token__in=tokens,
         status=Status.RUNNING,
         cancel_requested_at__isnull=False,
     )
-    found: dict[UUID, set[int]] = defaultdict(set)
-    for token, pk in asked.order_by().values_list("processing_token", "pk"):
+    ids_by_token: dict[UUID, set[int]] = defaultdict(set)
+    for token, pk in jobs.order_by().values_list("processing_token", "pk"):
         if token is not None:
-            found[token].add(pk)
-    return found
+            ids_by_token[token].add(pk)
+    return ids_by_token

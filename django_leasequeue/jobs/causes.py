@@ -1,7 +1,7 @@
-"""Causes for which a job is not running, and what is read to find them.
+"""Define the causes that explain why a job isn't running, and read the data that they need.
 
-A Cause has a kind for programs, a sentence for people, and data. why.py puts them together.
-Nothing here locks a row.
+A Cause has a machine-readable kind, a human-readable sentence, and data. why.py
+combines causes into an explanation. Nothing in this module locks a row.
 """
 
 from __future__ import annotations
@@ -21,47 +21,56 @@ from django_leasequeue import db
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import events
 from django_leasequeue.jobs.obstacles import Obstacle, get_obstacles
-from django_leasequeue.jobs.queues import accepts
+from django_leasequeue.jobs.queues import worker_serves_queue
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
-from django_leasequeue.time_formats import local_time, with_isoformat
+from django_leasequeue.time_formats import format_local_time, serialize_datetimes
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job, Queue, Worker
 
-# Live workers that are read; where there are more, none is said to be missing.
-MOST_WORKERS = 1000
-# Characters of the first line of an error or a reason that a sentence has.
-_LONGEST = 200
-# Columns that may be long, and that no cause is told by.
-_WIDE = {"args", "kwargs", "next_args", "next_kwargs", "meta", "result", "progress"}
-_WIDE |= {"worker_ids"}
+# Maximum number of live workers to read. If there are more, the list is incomplete, so
+# a missing worker is never reported as a cause.
+MAX_WORKERS = 1000
+# Maximum number of characters quoted from an error message or a cancel reason.
+_MAX_EXCERPT_LENGTH = 200
+# Potentially large columns that no cause needs. They are deferred when the job is read.
+_LARGE_COLUMNS = {
+    "args",
+    "kwargs",
+    "next_args",
+    "next_kwargs",
+    "meta",
+    "result",
+    "progress",
+}
+_LARGE_COLUMNS |= {"worker_ids"}
 
 
-class Kind(StrEnum):
-    """The causes there are. docs/troubleshooting.md has a table of them, with their data."""
+class CauseKind(StrEnum):
+    """The kinds of Cause. docs/troubleshooting.md lists each kind with its data."""
 
-    # The row
+    # The job's row is missing or has an unknown status.
     GONE = "gone"
     UNKNOWN_STATUS = "unknown_status"
-    # It has ended
+    # The job has finished.
     SUCCEEDED = "succeeded"
     FAILED = "failed"
     CANCELLED = "cancelled"
-    # It runs, or its lease is past
+    # The job is running, or its lease has expired.
     RUNNING = "running"
     CANCEL_REQUESTED = "cancel_requested"
     SUPERSEDED = "superseded"
     TIME_LIMIT = "time_limit"
     LEASE_PAST = "lease_past"
-    # It has to start in time
+    # The job must start before its `expires_at`.
     EXPIRES = "expires"
     EXPIRED = "expired"
-    # It waits for its time
+    # The job isn't due yet.
     DUE_LATER = "due_later"
     RETRY_LATER = "retry_later"
     UNKNOWN_TASK = "unknown_task"
-    # It waits for a worker, its queue or other jobs
+    # The job is waiting for a worker, its queue or other jobs.
     READ_ONLY = "read_only"
     QUEUE_PAUSED = "queue_paused"
     NO_WORKER = "no_worker"
@@ -79,9 +88,12 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Cause:
-    """One cause of a job's not running. `data`: its facts by name; times are aware datetimes."""
+    """One reason why a job isn't running.
 
-    kind: Kind
+    `data` holds the details by name. Times in it are aware datetimes.
+    """
+
+    kind: CauseKind
     sentence: str
     data: dict[str, Any] = field(default_factory=dict)
 
@@ -89,13 +101,13 @@ class Cause:
         return self.sentence
 
     def as_dict(self) -> dict[str, Any]:
-        """Return it as JSON values, times as ISO 8601."""
-        data = with_isoformat(self.data)
+        """Return the cause as a JSON-serializable dict, with times in ISO 8601 format."""
+        data = serialize_datetimes(self.data)
         return {"kind": self.kind.value, "sentence": self.sentence, "data": data}
 
 
 class AvailableWorker(NamedTuple):
-    """A live worker that takes jobs of the queue."""
+    """A live worker that serves the job's queue, and the task names that it knows."""
 
     name: str
     tasks: Any
@@ -103,7 +115,7 @@ class AvailableWorker(NamedTuple):
 
 @dataclass
 class JobView:
-    """A job as it was read, with lazy access to the live workers and to its queue's pause."""
+    """A job read from the database, with lazily loaded live workers and queue pause state."""
 
     job: Job
     # The database's time when the job was read.
@@ -111,30 +123,30 @@ class JobView:
     rows: QuerySet[Job]
 
     @cached_property
-    def live(self) -> list[tuple[str, Any, Any, Any]]:
-        """Name, queues, exclusions and tasks of live workers, at most MOST_WORKERS + 1."""
+    def live_workers(self) -> list[tuple[str, Any, Any, Any]]:
+        """The name, queues, excluded queues and tasks of up to MAX_WORKERS + 1 live workers."""
         model: type[Worker] = db.get_sibling_model(self.rows.model, "Worker")
         live = model.objects.using(self.rows.db).live().order_by()
         columns = live.values_list("name", "queues", "exclude", "tasks")
-        return list(columns[: MOST_WORKERS + 1])
+        return list(columns[: MAX_WORKERS + 1])
 
     @property
-    def all_live(self) -> bool:
-        """Whether `live` has all live workers."""
-        return len(self.live) <= MOST_WORKERS
+    def has_all_live_workers(self) -> bool:
+        """Whether `live_workers` is complete, rather than cut off at MAX_WORKERS."""
+        return len(self.live_workers) <= MAX_WORKERS
 
     @cached_property
     def workers(self) -> list[AvailableWorker]:
-        """The live workers that take the job's queue."""
+        """The live workers that serve the job's queue."""
         return [
             AvailableWorker(name, tasks)
-            for name, queues, exclude, tasks in self.live
-            if accepts(queues, exclude, self.job.queue)
+            for name, queues, exclude, tasks in self.live_workers
+            if worker_serves_queue(queues, exclude, self.job.queue)
         ]
 
     @cached_property
     def pause(self) -> dict[str, Any] | None:
-        """When, by whom and why the job's queue was paused; None if it is not."""
+        """When, by whom and why the job's queue was paused, or None if it isn't paused."""
         model: type[Queue] = db.get_sibling_model(self.rows.model, "Queue")
         paused = (
             model.objects.using(self.rows.db)
@@ -142,8 +154,8 @@ class JobView:
             .filter(pk=self.job.queue)
             .order_by()
         )
-        found = list(paused.values("paused_at", "paused_by", "reason")[:1])
-        return dict(found[0]) if found else None
+        pauses = list(paused.values("paused_at", "paused_by", "reason")[:1])
+        return dict(pauses[0]) if pauses else None
 
     @cached_property
     def obstacles(self) -> list[Obstacle]:
@@ -152,56 +164,67 @@ class JobView:
         return get_obstacles(self.job, self.now, paused_queues)
 
 
-def read_view(rows: QuerySet[Job], identity: dict[str, Any]) -> JobView | None:
-    """Read the job's row, without its wide columns; None if it is not there."""
-    jobs = rows.filter(**identity).defer(*_WIDE).annotate(now=NOW).order_by()
-    # pyright doesn't know annotations.
+def load_job_view(rows: QuerySet[Job], identity: dict[str, Any]) -> JobView | None:
+    """Read the job without its large columns. Return None if it doesn't exist."""
+    jobs = rows.filter(**identity).defer(*_LARGE_COLUMNS).annotate(now=NOW).order_by()
+    # pyright doesn't know about attributes added by annotate(), such as `now`.
     return next((JobView(job, job.now, rows) for job in jobs), None)  # pyright: ignore[reportAttributeAccessIssue]
 
 
-# Causes of a job that has ended
+# Causes for finished jobs
 
 
-def causes_of_ended(view: JobView) -> list[Cause]:
-    """Return how and when a finished job has ended."""
+def explain_finished_job(view: JobView) -> list[Cause]:
+    """Return a cause that describes how and when the job finished."""
     job = view.job
     assert job.finished_at is not None
     data = {"at": job.finished_at, "worker": job.worker}
-    words = {"at": local_time(job.finished_at)}
+    params = {"at": format_local_time(job.finished_at)}
     match job.status:
         case Status.SUCCEEDED:
             sentence = _("It succeeded at %(at)s.")
-            return [Cause(Kind.SUCCEEDED, sentence % words, data)]
+            return [Cause(CauseKind.SUCCEEDED, sentence % params, data)]
         case Status.FAILED:
-            return [_failed(job, data, words)]
-    asked, reason = job.cancel_requested_at, events.reason_of_task(job.events)
-    data["requested_at"] = asked
-    if failure := events.failure_before(job.events):
-        return [Cause(Kind.CANCELLED, cancelled_after(failure), data | failure)]
+            return [_failure_cause(job, data, params)]
+    requested_at, reason = (
+        job.cancel_requested_at,
+        events.get_self_cancel_reason(job.events),
+    )
+    data["requested_at"] = requested_at
+    if failure := events.get_predecessor_failure(job.events):
+        return [
+            Cause(
+                CauseKind.CANCELLED,
+                describe_predecessor_failure(failure),
+                data | failure,
+            )
+        ]
     if reason is not None:
         data["reason"] = reason
         sentence = _("Its own task cancelled it at %(at)s.")
         if reason:
-            words["reason"] = first_line(reason)
+            params["reason"] = first_line(reason)
             sentence = _("Its own task cancelled it at %(at)s: %(reason)s")
     elif job.expires_at and events.ended_by_expiry(job.events):
         data |= {"reason": events.EXPIRED, "expires_at": job.expires_at}
-        words["at"] = local_time(job.expires_at)
+        params["at"] = format_local_time(job.expires_at)
         sentence = _(
             "It was cancelled because it expired: it had not started by %(at)s."
         )
-    elif asked is None:
+    elif requested_at is None:
         sentence = _("It was cancelled before it ran, at %(at)s.")
         if job.claims:
             sentence = _("It was cancelled while it waited to run again, at %(at)s.")
     else:
-        words["asked"] = local_time(asked)
+        params["asked"] = format_local_time(requested_at)
         sentence = _("It was cancelled at %(at)s, after a request at %(asked)s.")
-    return [Cause(Kind.CANCELLED, sentence % words, data)]
+    return [Cause(CauseKind.CANCELLED, sentence % params, data)]
 
 
-def cancelled_after(failure: dict[str, Any]) -> str:
-    """Explain why a follower was cancelled, given the result of row_updates.failure_before()."""
+def describe_predecessor_failure(failure: dict[str, Any]) -> str:
+    """Explain why a dependent job was cancelled, given
+    events.get_predecessor_failure()'s result.
+    """
     if "group" in failure:
         sentence = _(
             "Cancelled because a job of the group “%(group)s”, which it follows, was removed."
@@ -221,19 +244,28 @@ def cancelled_after(failure: dict[str, Any]) -> str:
     return sentence % {"job": failure.get("job")}
 
 
-def _failed(job: Job, data: dict[str, Any], words: dict[str, Any]) -> Cause:
+def _failure_cause(job: Job, data: dict[str, Any], params: dict[str, Any]) -> Cause:
     error = last_error(job.errors)
-    facts = {**data, "attempts": job.attempts, "max_attempts": job.max_attempts}
-    facts |= {"exception_class": error["exception_class"], "message": error["message"]}
+    details = {**data, "attempts": job.attempts, "max_attempts": job.max_attempts}
+    details |= {
+        "exception_class": error["exception_class"],
+        "message": error["message"],
+    }
     sentence = _(
         "It failed permanently at %(at)s, after %(attempts)s of %(max)s attempts: %(error)s"
     )
-    words |= {"attempts": job.attempts, "max": job.max_attempts}
-    return Cause(Kind.FAILED, sentence % {**words, "error": in_short(error)}, facts)
+    params |= {"attempts": job.attempts, "max": job.max_attempts}
+    return Cause(
+        CauseKind.FAILED,
+        sentence % {**params, "error": summarize_error(error)},
+        details,
+    )
 
 
 def last_error(errors: object) -> dict[str, Any]:
-    """Return class, message and instant of the newest error; "" for what is not there."""
+    """Return the exception class, message and time of the latest error, with "" for
+    missing values.
+    """
     last = errors[-1] if isinstance(errors, list) and errors else None
     last = last if isinstance(last, dict) else {}
     names = ("exception_class", "message", "at")
@@ -243,78 +275,78 @@ def last_error(errors: object) -> dict[str, Any]:
     }
 
 
-def in_short(error: dict[str, Any]) -> str:
-    """Return an error's class and the first line of its message."""
+def summarize_error(error: dict[str, Any]) -> str:
+    """Format an error as its class name and the first line of its message."""
     name = error["exception_class"].rpartition(".")[2]
     first = first_line(error["message"])
     return ": ".join(filter(None, (name, first))) or _("no error was recorded.")
 
 
 def first_line(text: str) -> str:
-    """Return the first line of a text, cut if it is long; with "…" if more follows."""
+    """Return the first line of `text`, truncated if it is long. "…" marks omitted text."""
     lines = text.splitlines()
     first = lines[0] if lines else ""
-    if len(lines) > 1 or len(first) > _LONGEST:
-        first = f"{first[:_LONGEST]}…"
+    if len(lines) > 1 or len(first) > _MAX_EXCERPT_LENGTH:
+        first = f"{first[:_MAX_EXCERPT_LENGTH]}…"
     return first
 
 
-# Causes of a running job
+# Causes for running jobs
 
 
-def causes_of_running(view: JobView) -> list[Cause]:
-    """Return which worker has the lease, or why none has recovered the job yet."""
+def explain_running_job(view: JobView) -> list[Cause]:
+    """Return causes that describe a running job's worker, lease and pending requests."""
     job = view.job
     assert job.processing_until is not None
-    is_live = job.worker in {name for name, *_rest in view.live}
+    is_live = job.worker in {name for name, *_rest in view.live_workers}
     data = {
         "worker": job.worker,
         "until": job.processing_until,
         "since": job.last_attempted_at,
         "worker_is_live": is_live,
     }
-    words = {"worker": job.worker, "until": local_time(job.processing_until)}
+    params = {"worker": job.worker, "until": format_local_time(job.processing_until)}
     if job.processing_until > view.now:
-        held = _(
+        running_sentence = _(
             "%(worker)s is running it and keeps renewing its lease, which now lasts until "
             "%(until)s."
         )
         if not is_live:
-            held = _(
+            running_sentence = _(
                 "%(worker)s holds its lease until %(until)s, but has not been seen for a minute. "
                 "Unless it renews the lease, another worker will run the job."
             )
         return [
-            Cause(Kind.RUNNING, held % words, data),
-            *_cancel_requested(view),
-            *_superseded(job),
-            *_time_limit(job),
+            Cause(CauseKind.RUNNING, running_sentence % params, data),
+            *_cancel_request_causes(view),
+            *_superseded_causes(job),
+            *_time_limit_causes(job),
         ]
-    past = _(
+    expired_sentence = _(
         "The lease of %(worker)s expired at %(until)s without a renewal. The next worker to poll "
         "will recover the job."
     )
     return [
-        Cause(Kind.LEASE_PAST, past % words, data),
-        *_cancel_requested(view),
-        *_superseded(job),
-        *causes_of_no_worker(view),
+        Cause(CauseKind.LEASE_PAST, expired_sentence % params, data),
+        *_cancel_request_causes(view),
+        *_superseded_causes(job),
+        *explain_missing_worker(view),
     ]
 
 
-def _time_limit(job: Job) -> list[Cause]:
-    """Return the run's time limit by this process's code and settings, if it has one."""
+def _time_limit_causes(job: Job) -> list[Cause]:
+    """Return a cause for the run's time limit, if any, per this process's code and settings."""
     task, seconds = registry.find(job.task), job.timeout
     if task is not None:
-        seconds = task.timeout_in(job.queue, seconds)
+        seconds = task.get_timeout(job.queue, seconds)
     if not seconds:
         return []
     sentence = _("Its run has a time limit of %(seconds)s s.")
-    words = {"seconds": f"{seconds:.12g}"}
-    return [Cause(Kind.TIME_LIMIT, sentence % words, {"seconds": seconds})]
+    params = {"seconds": f"{seconds:.12g}"}
+    return [Cause(CauseKind.TIME_LIMIT, sentence % params, {"seconds": seconds})]
 
 
-def _superseded(job: Job) -> list[Cause]:
+def _superseded_causes(job: Job) -> list[Cause]:
     if job.superseded_by is None:
         return []
     sentence = _(
@@ -322,10 +354,10 @@ def _superseded(job: Job) -> list[Cause]:
         "instead of being retried or requeued."
     )
     data = {"job": job.superseded_by}
-    return [Cause(Kind.SUPERSEDED, sentence % data, data)]
+    return [Cause(CauseKind.SUPERSEDED, sentence % data, data)]
 
 
-def _cancel_requested(view: JobView) -> list[Cause]:
+def _cancel_request_causes(view: JobView) -> list[Cause]:
     at = view.job.cancel_requested_at
     if at is None:
         return []
@@ -333,38 +365,48 @@ def _cancel_requested(view: JobView) -> list[Cause]:
         "A cancel was requested at %(at)s. The job stops when its task calls context.check(). "
         "Otherwise it runs to completion, and is cancelled unless it succeeds."
     )
-    return [Cause(Kind.CANCEL_REQUESTED, sentence % {"at": local_time(at)}, {"at": at})]
+    return [
+        Cause(
+            CauseKind.CANCEL_REQUESTED,
+            sentence % {"at": format_local_time(at)},
+            {"at": at},
+        )
+    ]
 
 
-# Causes of a job that no worker can take
+# Causes for jobs that no worker can claim
 
 
-def causes_of_no_worker(view: JobView) -> list[Cause]:
-    """Return why no worker can take the job: its database, the workers' queues or their tasks."""
-    found = []
-    if not db.takes_writes(view.rows.db):
+def explain_missing_worker(view: JobView) -> list[Cause]:
+    """Return the reasons why no worker can claim the job.
+
+    The database may be read-only, no live worker may serve the queue, or none may know
+    the task.
+    """
+    causes = []
+    if not db.accepts_writes(view.rows.db):
         sentence = _(
             "The database is read-only (for example during maintenance or after a failover), so "
             "no worker can claim a job."
         )
-        found.append(Cause(Kind.READ_ONLY, sentence, {"database": view.rows.db}))
+        causes.append(Cause(CauseKind.READ_ONLY, sentence, {"database": view.rows.db}))
     if view.workers:
-        return found + _task_missing(view)
-    if view.all_live:
-        found.append(_no_worker(view))
-    return found
+        return causes + _missing_task_causes(view)
+    if view.has_all_live_workers:
+        causes.append(_no_worker_cause(view))
+    return causes
 
 
-def _no_worker(view: JobView) -> Cause:
-    """Return that no live worker takes the queue, or that none is alive."""
-    queue, count = view.job.queue, len(view.live)
+def _no_worker_cause(view: JobView) -> Cause:
+    """Return the cause for a queue that no live worker serves, or for having no workers at all."""
+    queue, count = view.job.queue, len(view.live_workers)
     data = {"queue": queue, "workers": count}
     if not count:
         sentence = _(
             "No worker is alive: none was seen in the last minute. Start one with manage.py "
             "runjobs."
         )
-        return Cause(Kind.NO_WORKER, sentence, data)
+        return Cause(CauseKind.NO_WORKER, sentence, data)
     sentence = ngettext(
         "No live worker serves its queue “%(queue)s”; %(workers)d serves other queues. manage.py "
         "runjobs serves every queue, unless restricted by --queues or --exclude.",
@@ -372,16 +414,22 @@ def _no_worker(view: JobView) -> Cause:
         "runjobs serves every queue, unless restricted by --queues or --exclude.",
         count,
     )
-    return Cause(Kind.QUEUE_NOT_TAKEN, sentence % data, data)
+    return Cause(CauseKind.QUEUE_NOT_TAKEN, sentence % data, data)
 
 
-def _task_missing(view: JobView) -> list[Cause]:
-    """Return that no worker of the queue has the job's task, if so."""
+def _missing_task_causes(view: JobView) -> list[Cause]:
+    """Return a cause if none of the workers that serve the job's queue knows its task."""
     task, workers = view.job.task, view.workers
-    if any(has(worker.tasks, [task]) for worker in workers) or not view.all_live:
+    if (
+        any(worker_knows_task(worker.tasks, [task]) for worker in workers)
+        or not view.has_all_live_workers
+    ):
         return []
-    # Their rows name no aliases.
-    if any(has(worker.tasks, [_main_name(task)]) for worker in workers):
+    # The job may use an alias of the task, but Worker rows list only canonical task names.
+    if any(
+        worker_knows_task(worker.tasks, [_canonical_task_name(task)])
+        for worker in workers
+    ):
         return []
     sentence = ngettext(
         "The %(workers)d live worker that serves its queue has no task “%(task)s”: it runs older "
@@ -391,14 +439,14 @@ def _task_missing(view: JobView) -> list[Cause]:
         len(workers),
     )
     data = {"task": task, "workers": len(workers)}
-    return [Cause(Kind.TASK_MISSING, sentence % data, data)]
+    return [Cause(CauseKind.TASK_MISSING, sentence % data, data)]
 
 
-def has(tasks: object, names: Iterable[str]) -> bool:
-    """Whether a worker with these tasks has one of the names; yes if its tasks are not known."""
+def worker_knows_task(tasks: object, names: Iterable[str]) -> bool:
+    """Return whether a worker's task list includes any of `names`, or True if it is unknown."""
     return not isinstance(tasks, list) or not set(names).isdisjoint(map(str, tasks))
 
 
-def _main_name(task: str) -> str:
-    known = registry.find(task)
-    return task if known is None else known.name
+def _canonical_task_name(task: str) -> str:
+    registered = registry.find(task)
+    return task if registered is None else registered.name

@@ -1,9 +1,11 @@
-"""Change what pending jobs are: their priority, queue, time, attempts and arguments.
+"""Change the priority, queue, due time, maximum attempts or arguments of pending jobs.
 
-What is wanted is checked as by a dispatch, before anything is written. New arguments do what a
-dispatch that replaces them does: see duplicates.action_for().
+The new values are validated like those of a dispatch, before anything is written. New
+arguments have the same effects as a dispatch with `Dedup(replace=True)`: see
+duplicates.action_for().
 
-Locked rows are passed over, so that a change never waits for a claim, nor a claim for it.
+Locked rows are skipped, so a change never waits for a claim, and a claim never waits
+for a change.
 """
 
 from __future__ import annotations
@@ -21,8 +23,8 @@ from django_leasequeue import db
 from django_leasequeue.clock import Duration
 from django_leasequeue.concurrency import (
     Limit,
+    get_limits,
     limit_columns,
-    limits_of,
     queue_key,
     slots,
 )
@@ -31,34 +33,35 @@ from django_leasequeue.dedup import Dedup
 from django_leasequeue.exceptions import LeaseQueueError
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import dedup_takeover, events, row_updates
-from django_leasequeue.jobs.batching import RERUN_FOR, batches
-from django_leasequeue.jobs.dedup_takeover import Answer, Fate
+from django_leasequeue.jobs.batching import RETRY_SECONDS, batches
+from django_leasequeue.jobs.dedup_takeover import TakeoverResult, TakeoverStatus
 from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.errors import message_of
+from django_leasequeue.tasks.errors import safe_str
 from django_leasequeue.tasks.job_spec import (
     JobSpec,
     PreparedJob,
+    clean_start_time,
+    get_sqlite_timeout_error,
     prepare_job,
-    sqlite_problem,
-    when_due,
 )
 from django_leasequeue.tasks.options import check_priority
-from django_leasequeue.validation import check_queue, check_whole
+from django_leasequeue.validation import check_integer, check_queue_name
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-_DATA = ("args", "kwargs")
-# Columns whose former values the event tells.
-_TOLD = ("queue", "priority", "run_at", "max_attempts", *_DATA)
-# Characters of the JSON of former arguments that the event keeps; of longer ones it has "…".
-LONGEST_DATA = 500
+_ARGUMENT_COLUMNS = ("args", "kwargs")
+# Columns whose previous values are recorded in the job's "changed" event.
+_RECORDED_COLUMNS = ("queue", "priority", "run_at", "max_attempts", *_ARGUMENT_COLUMNS)
+# Maximum length of the previous arguments, as JSON, in a "changed" event. Longer
+# arguments are recorded as "…".
+MAX_RECORDED_ARGUMENTS_LENGTH = 500
 
 
 class _PendingJob(NamedTuple):
-    """The columns that a change reads. `args` and `kwargs` are read only if they are to change."""
+    """The columns that change() reads. `args` and `kwargs` are read only if they will change."""
 
     pk: int
     task: str
@@ -78,20 +81,24 @@ class _PendingJob(NamedTuple):
     limits: Any
     expires_at: datetime | None
     started_at: datetime | None
-    # The database's time at the read.
+    # The database's time when the row was read.
     now: datetime
     args: Any
     kwargs: Any
 
 
 class ChangeResult(NamedTuple):
-    """What became of the jobs, by id.
+    """The result of change(), as job ids.
 
-    `changed`: they got the new values. `unchanged`: they already had them. `conflicts`: they were
-    left as they are, since another job has their dedup id, in the new queue or for the new
-    arguments: the id of that job, or None where the caller's transaction can't see it.
-    `not_waiting`: they run, or have ended. `busy`: another transaction has locked the row, or is
-    giving the dedup id to a job; ask again. `gone`: their rows were removed.
+    - `changed`: the jobs have the new values.
+    - `unchanged`: the jobs already had these values.
+    - `conflicts`: the jobs weren't changed, because another job holds the dedup id that
+      they would need in the new queue or with the new arguments. Maps each id to that
+      job's id, or to None if the caller's transaction can't see it.
+    - `not_waiting`: the jobs are running or have finished.
+    - `busy`: another transaction has locked the row or is assigning the dedup id; try
+      again.
+    - `gone`: the rows no longer exist.
     """
 
     changed: set[int]
@@ -103,7 +110,7 @@ class ChangeResult(NamedTuple):
 
 
 class ChangeKeywords(TypedDict, total=False):
-    """What a change takes."""
+    """The keyword arguments of Job.objects.change()."""
 
     priority: int | None
     queue: str | None
@@ -114,8 +121,11 @@ class ChangeKeywords(TypedDict, total=False):
     max_attempts: int | None
 
 
-class Wanted:
-    """What jobs are to be, checked as by a dispatch: raises what that raises."""
+class ChangeRequest:
+    """The new values requested for pending jobs.
+
+    The values are validated like those of a dispatch, and raise the same exceptions.
+    """
 
     def __init__(
         self,
@@ -128,23 +138,23 @@ class Wanted:
         kwargs: Mapping[str, Any] | None = None,
         max_attempts: int | None = None,
     ) -> None:
-        # Of every job alike, by column.
+        # The new column values that are the same for every job.
         self._columns: dict[str, Any] = {}
         if priority is not None:
             self._columns["priority"] = check_priority(priority)
         if queue is not None:
-            self._columns["queue"] = check_queue(queue)
+            self._columns["queue"] = check_queue_name(queue)
         if max_attempts is not None:
-            check_whole("max_attempts", max_attempts)
+            check_integer("max_attempts", max_attempts)
             self._columns["max_attempts"] = max_attempts
-        wait, at = when_due(delay, run_at)
+        wait, at = clean_start_time(delay, run_at)
         if at is not None:
             self._columns["run_at"] = at
         self._delay: timedelta | None = None if delay is None else wait
         self.has_arguments = not (args is None and kwargs is None)
         self._arguments = () if args is None else args, kwargs
-        # By task, what a dispatch with the new arguments would store.
-        self._dispatches: dict[str, PreparedJob] = {}
+        # A cache, by task name, of the job that a dispatch with the new arguments would store.
+        self._prepared_by_task: dict[str, PreparedJob] = {}
         if not (self._columns or self.has_arguments or delay is not None):
             raise TypeError(
                 "Specify at least one value to change: "
@@ -152,30 +162,31 @@ class Wanted:
             )
 
     def check_tasks(self, rows: QuerySet[Job], ids: Iterable[int]) -> None:
-        """Raise unless new arguments and queue fit the tasks of the pending jobs among these."""
-        # Only SQLite has a rule for the time limit that a job inherits from its queue.
+        """Validate the new arguments and queue against the task of each pending job in `ids`."""
+        # A job can inherit its time limit from its queue. Only SQLite restricts that
+        # limit, so the new queue needs no check on other databases.
         queue = None if db.has_row_locks(rows) else self._columns.get("queue")
-        for some in batches(ids) if self.has_arguments or queue else ():
-            pending = db.with_ids(rows, some, status=Status.PENDING).order_by()
+        for batch in batches(ids) if self.has_arguments or queue else ():
+            pending = db.with_ids(rows, batch, status=Status.PENDING).order_by()
             for task, timeout in pending.values_list("task", "timeout").distinct():
                 if self.has_arguments:
-                    self._dispatch_of(task)
+                    self._prepare_job(task)
                 if queue:
-                    _check_move_on_sqlite(task, queue, timeout)
+                    _check_queue_change_on_sqlite(task, queue, timeout)
 
     def check_expiries(self, rows: QuerySet[Job], ids: Iterable[int]) -> None:
-        """Raise ValueError if a pending job among these would expire before it is due."""
+        """Raise ValueError if the new due time of a pending job in `ids` is after its expiry."""
         if self._delay is None and "run_at" not in self._columns:
             return
         columns = ("pk", "expires_at", "started_at", "now")
-        for some in batches(ids):
-            found = db.with_ids(
-                rows, some, status=Status.PENDING, expires_at__isnull=False
+        for batch in batches(ids):
+            expiring = db.with_ids(
+                rows, batch, status=Status.PENDING, expires_at__isnull=False
             )
-            for job in found.annotate(now=NOW).values_list(*columns, named=True):
-                self._refuse_if_due_too_late(job)
+            for job in expiring.annotate(now=NOW).values_list(*columns, named=True):
+                self._check_due_before_expiry(job)
 
-    def _refuse_if_due_too_late(self, job: _PendingJob) -> None:
+    def _check_due_before_expiry(self, job: _PendingJob) -> None:
         due = job.now + self._delay if self._delay else self._columns.get("run_at")
         if due is None or job.expires_at is None or job.started_at is not None:
             return
@@ -185,80 +196,95 @@ class Wanted:
                 f"be due until {due}. Choose an earlier time, or dispatch a new job."
             )
 
-    def columns_for(self, job: _PendingJob) -> dict[str, Any]:
-        """Return the columns that change in this row; none if it is so already."""
+    def get_changed_columns(self, job: _PendingJob) -> dict[str, Any]:
+        """Return the new values of the columns that differ from the job's current values."""
         new = dict(self._columns)
         if self._delay is not None:
             due = job.now + self._delay
-            # A job that is due keeps its place.
+            # With a zero delay, a job that is already due keeps its position in the queue.
             new["run_at"] = due if self._delay else min(due, job.run_at)
-        self._refuse_if_due_too_late(job)
-        limits = limits_of(job)
+        self._check_due_before_expiry(job)
+        limits = get_limits(job)
         if self.has_arguments:
-            new |= self._arguments_for(job)
+            new |= self._argument_columns(job)
             limits = self._limits_for(job)
         if "queue" in new:
-            limits = _in_queue(limits, job.queue, new["queue"])
-        if limits != limits_of(job):
+            limits = _replace_queue_limits(limits, job.queue, new["queue"])
+        if limits != get_limits(job):
             new |= limit_columns(limits)
-        # By their texts: True equals 1, but is another argument.
+        # Compare by repr(), because True == 1 although they are different arguments.
         return {
             name: value
             for name, value in new.items()
             if repr(value) != repr(getattr(job, name))
         }
 
-    def _arguments_for(self, job: _PendingJob) -> dict[str, Any]:
-        """Return the new arguments, and the dedup id that goes with them.
+    def _argument_columns(self, job: _PendingJob) -> dict[str, Any]:
+        """Return the columns for the new arguments and the matching dedup id.
 
-        That is the task's own, made anew; one that the dispatch gave stays.
+        A dedup id that the task derives from its arguments is recomputed. An id that
+        was passed explicitly to the dispatch is kept.
         """
-        made = self._dispatch_of(job.task)
-        new = {name: made.values[name] for name in _DATA}
+        prepared = self._prepare_job(job.task)
+        new = {name: prepared.values[name] for name in _ARGUMENT_COLUMNS}
         try:
             before = prepare_job(JobSpec(job.task, job.args, job.kwargs))
         except Exception:
-            # The task's code has changed since then, or its own function for the id refuses.
+            # The old dedup id can't be recomputed: the task's code has changed since
+            # the dispatch, or its dedup function raised an exception.
             return new
-        old_id, new_id = (one.dedup and one.dedup.id for one in (before, made))
+        old_id, new_id = (
+            version.dedup and version.dedup.id for version in (before, prepared)
+        )
         if old_id == (job.dedup_id or job.released_dedup_id) and new_id != old_id:
-            new |= _dedup_columns(made.dedup, job.now)
+            new |= _dedup_columns(prepared.dedup, job.now)
         return new
 
     def _limits_for(self, job: _PendingJob) -> list[Limit]:
-        """Return the job's limits, with those of its task made anew for the new arguments."""
-        task, made = registry.resolve(job.task), self._dispatch_of(job.task).values
+        """Return the job's limits, with the task's limits recomputed for the new arguments."""
+        task, new_values = (
+            registry.resolve(job.task),
+            self._prepare_job(job.task).values,
+        )
         try:
             before = task.limits_for(job.args, job.kwargs)
-        except (TypeError, ValueError):  # the task's code has changed since then
-            return limits_of(job)
-        after = task.limits_for(made["args"], made["kwargs"])
-        # Two keys may have been the same for the old arguments.
-        anew = defaultdict(list)
+        # The task's code has changed since the job was dispatched.
+        except (TypeError, ValueError):
+            return get_limits(job)
+        after = task.limits_for(new_values["args"], new_values["kwargs"])
+        # Map each old key to a list, because two limits may have had the same key with
+        # the old arguments.
+        replacements = defaultdict(list)
         for old, new in zip(before, after, strict=True):
-            anew[old.line].append(new)
-        # Where the key stays, so does the job's limit: its dispatch may have given another one.
+            replacements[old.line].append(new)
+        # If a key is unchanged, keep the job's limit, because its dispatch may have
+        # overridden the task's.
         return [
             old if new.line == old.line else new
-            for old in limits_of(job)
-            for new in anew.get(old.line, [old])
+            for old in get_limits(job)
+            for new in replacements.get(old.line, [old])
         ]
 
-    def _dispatch_of(self, task: str) -> PreparedJob:
-        if task not in self._dispatches:
-            self._dispatches[task] = prepare_job(JobSpec(task, *self._arguments))
-        return self._dispatches[task]
+    def _prepare_job(self, task: str) -> PreparedJob:
+        """Return the job that dispatching `task` with the new arguments would store."""
+        if task not in self._prepared_by_task:
+            self._prepared_by_task[task] = prepare_job(JobSpec(task, *self._arguments))
+        return self._prepared_by_task[task]
 
 
-def _check_move_on_sqlite(name: str, queue: str, timeout: float | None) -> None:
-    """Raise ValueError if an atomic task could run there for longer than a lease lasts."""
+def _check_queue_change_on_sqlite(name: str, queue: str, timeout: float | None) -> None:
+    """Raise ValueError if an atomic task could outlast its lease in the new queue on SQLite."""
     task = registry.find(name)
-    if task and task.atomic and (problem := sqlite_problem(task, queue, timeout)):
+    if (
+        task
+        and task.atomic
+        and (problem := get_sqlite_timeout_error(task, queue, timeout))
+    ):
         raise ValueError(problem)
 
 
 def _dedup_columns(dedup: Dedup | None, now: datetime) -> dict[str, Any]:
-    """Return the columns of a dedup id and its rules, as a dispatch would store them now."""
+    """Return the dedup columns that a dispatch at `now` would store for this Dedup."""
     window = None if dedup is None else dedup.window
     return {
         "dedup_id": dedup and dedup.id,
@@ -269,208 +295,268 @@ def _dedup_columns(dedup: Dedup | None, now: datetime) -> dict[str, Any]:
     }
 
 
-def refusal(rows: QuerySet[Job], ids: Iterable[int], **wanted: Any) -> str | None:
-    """Return why change() would refuse this, for a form or a command; None if it would not."""
+def get_change_error(
+    rows: QuerySet[Job], ids: Iterable[int], **values: Any
+) -> str | None:
+    """Return the error message that change() would raise, or None if the change is valid.
+
+    Forms and management commands use this to validate their input.
+    """
     try:
-        checked, ids = Wanted(**wanted), list(ids)
-        checked.check_tasks(rows, ids)
-        checked.check_expiries(rows, ids)
+        request, ids = ChangeRequest(**values), list(ids)
+        request.check_tasks(rows, ids)
+        request.check_expiries(rows, ids)
     except (TypeError, ValueError, LeaseQueueError) as error:
-        return message_of(error)
+        return safe_str(error)
     except Error:
         raise
-    except Exception as error:  # a task's dedup function may raise anything
-        return f"{type(error).__name__}: {message_of(error)}"
+    except Exception as error:  # A task's dedup function may raise any exception.
+        return f"{type(error).__name__}: {safe_str(error)}"
     return None
 
 
-def _in_queue(limits: list[Limit], old: str, new: str) -> list[Limit]:
-    """Return a job's limits with those of the new queue instead of the old one's."""
-    own = [one for one in limits if one.key != queue_key(old)]
+def _replace_queue_limits(limits: list[Limit], old: str, new: str) -> list[Limit]:
+    """Return a job's limits with the old queue's limits replaced by the new queue's."""
+    kept = [existing for existing in limits if existing.key != queue_key(old)]
     limit = conf.concurrency(new)
-    # The queue's slots are for jobs without a key of their own, and those that asked for both.
-    keys = [one.key for one in limits if one.per is None]
+    # A queue's concurrency limit applies to jobs without a concurrency key of their
+    # own, and to jobs that were subject to both their own key and the old queue's
+    # limit.
+    keys = [existing.key for existing in limits if existing.per is None]
     if limit is not None and (not keys or queue_key(old) in keys):
-        own.append(Limit(queue_key(new), limit))
-    return [*own, *conf.rates(new)]
+        kept.append(Limit(queue_key(new), limit))
+    return [*kept, *conf.rates(new)]
 
 
-def change(selection: Selection, wanted: Wanted) -> ChangeResult:
-    """Change the selected pending jobs, and return what became of each."""
+def change(selection: Selection, request: ChangeRequest) -> ChangeResult:
+    """Change the selected pending jobs and return a ChangeResult."""
     rows, ids = selection.rows, selection.ids
-    wanted.check_tasks(rows, ids)
-    wanted.check_expiries(rows, selection.expiring)
-    done = ChangeResult(set(), set(), {}, set(), set(), set())
-    for some in batches(ids):
-        part = _change_together(selection, wanted, some)
-        done.changed.update(part.changed)
-        done.unchanged.update(part.unchanged)
-        _explain(rows, set(some).difference(*part), done)
-        # Each in a transaction of its own, since it may wait for the dedup id.
-        for pk in sorted(part.left):
-            match dedup_takeover.until_decided(
-                rows, _change_with_id, selection, wanted, pk
+    request.check_tasks(rows, ids)
+    request.check_expiries(rows, selection.expiring)
+    result = ChangeResult(set(), set(), {}, set(), set(), set())
+    for batch in batches(ids):
+        part = _change_batch(selection, request, batch)
+        result.changed.update(part.changed)
+        result.unchanged.update(part.unchanged)
+        _classify_skipped_jobs(rows, set(batch).difference(*part), result)
+        # Change each job that needs a new dedup id in its own transaction, because it
+        # may have to wait for the id.
+        for pk in sorted(part.postponed):
+            match dedup_takeover.retry_on_dedup_race(
+                rows, _change_with_new_dedup_id, selection, request, pk
             ):
-                case Fate.DONE, _:
-                    done.changed.add(pk)
-                case Fate.CONFLICT, holder:
-                    done.conflicts[pk] = holder
-                case Fate.BUSY, _:
-                    done.busy.add(pk)
+                case TakeoverStatus.DONE, _:
+                    result.changed.add(pk)
+                case TakeoverStatus.CONFLICT, holder:
+                    result.conflicts[pk] = holder
+                case TakeoverStatus.BUSY, _:
+                    result.busy.add(pk)
                 case _:
-                    _explain(rows, {pk}, done)
-    return done
+                    _classify_skipped_jobs(rows, {pk}, result)
+    return result
 
 
-class _Part(NamedTuple):
-    """What one transaction did. `left`: jobs that need a dedup id, and are changed later."""
+class _BatchResult(NamedTuple):
+    """The result of changing one batch. Jobs in `postponed` need a dedup id and are
+    changed later.
+    """
 
     changed: set[int]
     unchanged: set[int]
-    left: set[int]
+    postponed: set[int]
 
 
-def _change_together(selection: Selection, wanted: Wanted, ids: list[int]) -> _Part:
-    """Change jobs in one transaction, as far as no other job has a dedup id that they need."""
+def _change_batch(
+    selection: Selection, request: ChangeRequest, ids: list[int]
+) -> _BatchResult:
+    """Change a batch of jobs in one transaction.
+
+    If a dedup id is taken or locked, try again without the jobs that need a new one.
+    """
     rows = selection.rows
     connection = connections[rows.db]
-    for leaving in (False, True):
+    for postpone_dedup in (False, True):
         try:
             return db.retry_transient(
-                rows.db, RERUN_FOR, _change, selection, wanted, ids, leaving
+                rows.db, RETRY_SECONDS, _change, selection, request, ids, postpone_dedup
             )
         except Error as error:
-            is_taken = isinstance(error, IntegrityError) and db.is_violation(
+            is_taken = isinstance(error, IntegrityError) and db.is_unique_violation(
                 error, rows.model, "queue", "dedup_id"
             )
-            if not is_taken and not db.is_lock_wait(error, connection):
+            if not is_taken and not db.is_lock_timeout(error, connection):
                 raise
-    # InnoDB also locks the place between two ids, where entries of others would go.
-    return _Part(set(), set(), set())
+    # Both attempts failed, which can happen because InnoDB also locks the gaps between
+    # index entries. The caller reports these jobs as busy.
+    return _BatchResult(set(), set(), set())
 
 
 def _change(
-    selection: Selection, wanted: Wanted, ids: list[int], leaving: bool
-) -> _Part:
-    """Change jobs that are pending and not locked. `leaving`: but for those that need an id."""
-    rows, left = selection.rows, set[int]()
-    with db.write_transaction(rows), db.bounded_transaction(rows.db, RERUN_FOR):
-        found = [
-            (job, wanted.columns_for(job)) for job in _locked(selection, wanted, ids)
+    selection: Selection, request: ChangeRequest, ids: list[int], postpone_dedup: bool
+) -> _BatchResult:
+    """Change the pending jobs in `ids` that aren't locked.
+
+    With `postpone_dedup`, skip the jobs that need a new dedup id and return them as
+    `postponed`.
+    """
+    rows, postponed = selection.rows, set[int]()
+    with (
+        db.write_transaction(rows),
+        db.atomic_with_lock_timeout(rows.db, RETRY_SECONDS),
+    ):
+        updates = [
+            (job, request.get_changed_columns(job))
+            for job in _lock_pending_jobs(selection, request, ids)
         ]
-        if leaving:
-            left = {job.pk for job, new in found if _needed_id(job, new) is not None}
-        changed = {job.pk for job, new in found if new} - left
-        _write(rows, [one for one in found if one[0].pk in changed])
-    return _Part(changed, {job.pk for job, _ in found} - changed - left, left)
+        if postpone_dedup:
+            postponed = {
+                job.pk
+                for job, new in updates
+                if _required_dedup_key(job, new) is not None
+            }
+        changed = {job.pk for job, new in updates if new} - postponed
+        _write_changes(rows, [update for update in updates if update[0].pk in changed])
+    return _BatchResult(
+        changed, {job.pk for job, _ in updates} - changed - postponed, postponed
+    )
 
 
-def _change_with_id(
-    rows: QuerySet[Job], selection: Selection, wanted: Wanted, pk: int
-) -> Answer:
-    """Change a job that needs a dedup id if it can have that; else return who has it."""
-    found = [(job, wanted.columns_for(job)) for job in _locked(selection, wanted, [pk])]
-    if not found:
-        return Fate.UNFIT, None
-    [(job, new)] = found
-    needed = _needed_id(job, new)
+def _change_with_new_dedup_id(
+    rows: QuerySet[Job], selection: Selection, request: ChangeRequest, pk: int
+) -> TakeoverResult:
+    """Change one job that needs a new dedup id, or return the job that holds that id."""
+    updates = [
+        (job, request.get_changed_columns(job))
+        for job in _lock_pending_jobs(selection, request, [pk])
+    ]
+    if not updates:
+        return TakeoverStatus.INELIGIBLE, None
+    [(job, new)] = updates
+    needed = _required_dedup_key(job, new)
     if needed is not None:
-        fate, holder = dedup_takeover.take_over(rows, *needed)
-        if fate is not Fate.DONE:
+        fate, holder = dedup_takeover.acquire_dedup_id(rows, *needed)
+        if fate is not TakeoverStatus.DONE:
             return fate, holder
-    if new:  # else another caller has just changed it alike
-        _write(rows, found)
-    return Fate.DONE, None
+    if new:  # `new` is empty if a concurrent caller has just made the same change.
+        _write_changes(rows, updates)
+    return TakeoverStatus.DONE, None
 
 
-def _locked(selection: Selection, wanted: Wanted, ids: list[int]) -> list[_PendingJob]:
-    """Lock those of these jobs that are pending and that no other transaction has locked."""
-    unread = () if wanted.has_arguments else _DATA
-    columns = [name for name in _PendingJob._fields if name not in unread]
+def _lock_pending_jobs(
+    selection: Selection, request: ChangeRequest, ids: list[int]
+) -> list[_PendingJob]:
+    """Lock and return the pending jobs in `ids`, skipping rows that are already locked."""
+    omitted = () if request.has_arguments else _ARGUMENT_COLUMNS
+    columns = [name for name in _PendingJob._fields if name not in omitted]
     pending = db.with_ids(selection.rows, ids, status=Status.PENDING).order_by("pk")
     return selection.lock(pending.annotate(now=NOW).values_list(*columns, named=True))
 
 
-def _needed_id(job: _PendingJob, new: dict[str, Any]) -> tuple[str, str] | None:
-    """Return (queue, dedup id) if the job is to have one that it has not; else None."""
+def _required_dedup_key(
+    job: _PendingJob, new: dict[str, Any]
+) -> tuple[str, str] | None:
+    """Return the (queue, dedup id) that the job must acquire for this change, or None."""
     queue, dedup_id = new.get("queue", job.queue), new.get("dedup_id", job.dedup_id)
     is_new = (queue, dedup_id) != (job.queue, job.dedup_id)
     return (queue, dedup_id) if is_new and dedup_id is not None else None
 
 
-def _write(
-    rows: QuerySet[Job], found: list[tuple[_PendingJob, dict[str, Any]]]
+def _write_changes(
+    rows: QuerySet[Job], updates: list[tuple[_PendingJob, dict[str, Any]]]
 ) -> None:
     """Write the new columns of jobs that the transaction has locked."""
-    claimed = [job.pk for job, new in found if job.claims and set(new) & set(_DATA)]
-    with_steps = _with_steps(rows, claimed)
-    # Jobs that get the same columns share an update; mostly all do.
+    claimed = [
+        job.pk
+        for job, new in updates
+        if job.claims and set(new) & set(_ARGUMENT_COLUMNS)
+    ]
+    with_steps = _ids_with_steps(rows, claimed)
+    # Jobs with the same new values share one UPDATE. Usually that is all of them.
     groups = defaultdict(list)
-    for job, new in found:
-        # New arguments are the same for all that get any.
-        own = [(name, name in _DATA or repr(value)) for name, value in new.items()]
-        groups[(*own, job.pk in with_steps, job.limits is None)].append((job, new))
+    for job, new in updates:
+        # New arguments are identical for all jobs, so the grouping key needn't include
+        # their values.
+        group_key = [
+            (name, name in _ARGUMENT_COLUMNS or repr(value))
+            for name, value in new.items()
+        ]
+        groups[(*group_key, job.pk in with_steps, job.limits is None)].append(
+            (job, new)
+        )
     for group in groups.values():
         job, new = group[0]
         columns = dict(new)
         if job.pk in with_steps:
-            # The steps were recorded with the old arguments.
-            columns |= row_updates.reset_columns()
-        if _gives_up_slot(job, new):
+            # Start a new round, because the recorded steps belong to the old arguments.
+            columns |= row_updates.reset_round_columns()
+        if _ends_slot_wait(job, new):
             columns["blocked"] = row_updates.without_limit_wait(
                 new.get("limits", job.limits)
             )
-        was = {one.pk: {"was": _before(one, its)} for one, its in group}
-        columns |= events.events_by_user(events.CHANGED, job.now, was)
-        db.with_ids(rows, was, status=Status.PENDING).update(**columns)
-    # Other jobs of the key may have waited for these to try first.
+        details_by_id = {
+            member.pk: {"was": _previous_values(member, member_columns)}
+            for member, member_columns in group
+        }
+        columns |= events.user_event_update_per_job(
+            events.CHANGED, job.now, details_by_id
+        )
+        db.with_ids(rows, details_by_id, status=Status.PENDING).update(**columns)
+    # Other jobs with the same concurrency key may be blocked behind the changed ones,
+    # so wake them.
     keys = Counter(
         job.concurrency_key
-        for job, new in found
+        for job, new in updates
         if job.concurrency_key is not None
         and job.blocked == Blocked.NO
-        and ("queue" in new or _gives_up_slot(job, new))
+        and ("queue" in new or _ends_slot_wait(job, new))
     )
-    slots.freed_on_commit(rows, keys)
-    if any("queue" in new for _, new in found):
-        # Its workers may sleep; of a job that was due before, no trigger tells them.
+    slots.wake_waiting_on_commit(rows, keys)
+    if any("queue" in new for _, new in updates):
+        # Wake the new queue's workers. The database trigger doesn't notify them about a
+        # job that was already due.
         db.notify_workers(rows.db, rows.model._meta.db_table)
 
 
-def _gives_up_slot(job: _PendingJob, new: dict[str, Any]) -> bool:
-    """Whether it need not wait for a slot any more: it has another key, or is due later."""
+def _ends_slot_wait(job: _PendingJob, new: dict[str, Any]) -> bool:
+    """Return whether the change ends the job's wait for a slot, due to a new key or a
+    later time.
+    """
     if job.limits is not None and {"queue", "priority", "run_at"} & new.keys():
-        return True  # it needs another place in its line
-    has_other = bool({"concurrency_key", "concurrency_limit", "limits"} & new.keys())
-    return has_other or new.get("run_at", job.now) > job.now
+        return True  # The job needs a new position in the waiting line of its limit.
+    changes_limits = bool(
+        {"concurrency_key", "concurrency_limit", "limits"} & new.keys()
+    )
+    return changes_limits or new.get("run_at", job.now) > job.now
 
 
-def _with_steps(rows: QuerySet[Job], ids: list[int]) -> set[int]:
-    """Return those of these jobs that have recorded steps in their round."""
+def _ids_with_steps(rows: QuerySet[Job], ids: list[int]) -> set[int]:
+    """Return the ids of the jobs that have recorded steps in their current round."""
     if not ids:
         return set()
-    found = rows.filter(pk__in=ids, steps__round=F("round")).order_by()
-    return set(found.values_list("pk", flat=True))
+    jobs = rows.filter(pk__in=ids, steps__round=F("round")).order_by()
+    return set(jobs.values_list("pk", flat=True))
 
 
-def _before(job: _PendingJob, new: dict[str, Any]) -> dict[str, Any]:
-    """Return what the job was, as its event keeps it: without what its task hides."""
-    was = {name: getattr(job, name) for name in _TOLD if name in new}
-    if "run_at" in was:
-        was["run_at"] = was["run_at"].isoformat()
-    data = {name: was[name] for name in _DATA if name in was}
-    redaction = registry.redaction(job.task) if data else None
+def _previous_values(job: _PendingJob, new: dict[str, Any]) -> dict[str, Any]:
+    """Return the old values of the changed columns for the event log, with arguments redacted."""
+    previous = {name: getattr(job, name) for name in _RECORDED_COLUMNS if name in new}
+    if "run_at" in previous:
+        previous["run_at"] = previous["run_at"].isoformat()
+    data = {name: previous[name] for name in _ARGUMENT_COLUMNS if name in previous}
+    redaction = registry.get_redaction(job.task) if data else None
     if redaction is not None:
-        data = redaction.shown(data)
-    if len(json.dumps(data)) > LONGEST_DATA:
+        data = redaction.redact_columns(data)
+    if len(json.dumps(data)) > MAX_RECORDED_ARGUMENTS_LENGTH:
         data = dict.fromkeys(data, "…")
-    return was | data
+    return previous | data
 
 
-def _explain(rows: QuerySet[Job], ids: set[int], done: ChangeResult) -> None:
-    """Add to the result why these were not changed, as far as a read without a lock can tell."""
+def _classify_skipped_jobs(
+    rows: QuerySet[Job], ids: set[int], result: ChangeResult
+) -> None:
+    """Classify jobs that weren't changed as busy, not waiting or gone, without locking them."""
     statuses = dict(rows.filter(pk__in=ids).values_list("pk", "status"))
     pending = {pk for pk, status in statuses.items() if status == Status.PENDING}
-    done.busy.update(pending)
-    done.not_waiting.update(statuses.keys() - pending)
-    done.gone.update(ids - statuses.keys())
+    result.busy.update(pending)
+    result.not_waiting.update(statuses.keys() - pending)
+    result.gone.update(ids - statuses.keys())

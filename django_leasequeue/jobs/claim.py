@@ -1,8 +1,8 @@
-"""Claim: a worker takes pending jobs that are due, and holds them on a lease while they run.
+"""Claim due jobs for a worker, which holds a lease on each job while it runs.
 
 A claim has three steps:
 
-1. Now and then, it recovers jobs whose lease has ended and cancels expired ones (recovery.py).
+1. Periodically, it recovers jobs whose lease has ended and cancels expired ones (recovery.py).
 2. It polls for lanes (the jobs of one queue and priority) that are due, without taking a lock.
 3. It starts jobs, lane by lane in claim order, on one of two paths. Without limits, that is one
    UPDATE per lane. With limits (concurrency keys or rates), it locks rows, lets an Admission choose
@@ -18,18 +18,18 @@ A claim skips a job that is due if
 - it is blocked by a group, by predecessors, by a slot or by a waiting line (Blocked in states.py);
 - it has expired (not_expired in db/base.py);
 - it is solo and the claim is for other jobs, or the reverse (SoloPolicy in worker/child/loop.py);
-- the claim reaches its limit first (Executor.room in worker/child/executor.py), or stops reading
+- the claim reaches its limit first (see Executor in worker/child/executor.py), or stops reading
   after many jobs that must wait (_start_admitted);
 - another transaction has locked its row, or the database refused to change the row within the last
-  minute (unwritable_jobs in db/), or over 100 refused rows precede it (_start_one_by_one);
+  minute (unwritable_job_ids in db/), or over 100 refused rows precede it (_start_one_by_one);
 - its key has no free slot, or only one for an earlier job, or another claim has locked the key
   (concurrency/admission.py);
-- it is limited, and one of its limits has no room for it (concurrency/lines.py); or it is, or comes
+- it is limited, and one of its limits is exhausted (concurrency/lines.py); or it is, or comes
   after, a limited job that the worker could not start immediately (_start_with_limits);
 - it has a key, and was dispatched after this claim's poll had found no job with a key;
 - the reply to the last claim was lost, so that only that claim's jobs are returned (find_claimed).
 
-No claim is sent while the process is full, has had its share of --stop-after or --max-jobs, is
+No claim is sent while the process is full, has reached its share of --stop-after or --max-jobs, is
 stopping, runs a solo job, or waits for its other jobs to end before it runs one
 (worker/child/loop.py), nor while the database or the supervisor is unreachable
 (worker/child/claimer.py).
@@ -55,7 +55,7 @@ from django_leasequeue.conf import conf
 from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.queues import QueueSelection
-from django_leasequeue.jobs.recovery import end_overdue
+from django_leasequeue.jobs.recovery import process_overdue_jobs
 from django_leasequeue.states import Blocked, Status
 
 if TYPE_CHECKING:
@@ -63,35 +63,45 @@ if TYPE_CHECKING:
 
 # Seconds to retry a claim after transient errors. After that, the worker's loop tries again.
 RETRY_SECONDS = 5.0
-# Maximum number of rows that refuse an UPDATE which one claim skips in a lane.
-_MAX_REFUSALS = 100
-# While jobs must wait for a limit, a claim reads a lane repeatedly, with more rows each time.
+# Maximum number of unwritable rows (for example, rejected by a trigger) that one claim
+# skips per lane (queue and priority).
+_MAX_UNWRITABLE_ROWS = 100
+# If a limit blocks some of the jobs that a claim has read, the claim reads further
+# jobs, in growing batches. These constants bound the number of reads and their size.
 _MAX_READS = 5
 _MIN_REREAD_ROWS, _MAX_REREAD_ROWS = 50, 500
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClaimRequest:
-    """Which jobs a worker asks for, and how many."""
+    """The parameters of a claim: which jobs a worker wants, and how many."""
 
     selection: QueueSelection
     limit: int
     token: UUID
     worker: str
-    # Whether to claim solo jobs instead of all others.
+    # Whether to claim only solo jobs, which run in a process of their own, instead of
+    # ordinary jobs.
     solo: bool = False
-    # Whether to check first for leases that have ended and for jobs that have expired.
+    # Whether to first recover jobs whose lease has ended, and cancel expired jobs.
     check_overdue: bool = False
-    # How many jobs the worker can start immediately; None if all of them.
-    at_once: int | None = None
+    # How many jobs the worker can start immediately. None means all of them.
+    free_threads: int | None = None
 
     @property
-    def max_limited(self) -> int:
-        """The limit for limited jobs, which must not wait in the worker once they are claimed."""
-        return self.limit if self.at_once is None else min(self.limit, self.at_once)
+    def max_limited_jobs(self) -> int:
+        """The maximum number of limited jobs (with a rate or several concurrency keys) to claim.
+
+        Such jobs must start immediately, so they aren't prefetched.
+        """
+        return (
+            self.limit
+            if self.free_threads is None
+            else min(self.limit, self.free_threads)
+        )
 
     def target(self, lane: db.Lane) -> db.ClaimTarget:
-        """Return the target for claiming jobs from a lane."""
+        """Return the parameters of the SQL that claims jobs from a lane (queue and priority)."""
         return db.ClaimTarget(
             token=self.token,
             worker=self.worker,
@@ -103,96 +113,106 @@ class ClaimRequest:
 class Claim(NamedTuple):
     """The result of a claim."""
 
-    # In the order in which they are to run.
+    # The claimed jobs, in the order in which they should run.
     jobs: list[ClaimedJob]
-    # Seconds until the same request would find a due job: 0 or less if more may be due now, None if
-    # no job is waiting.
-    due_in: float | None
-    # Whether solo jobs were due.
+    # Seconds until the same request would find a due job. It is 0 or less if more jobs
+    # may be due now, and None if no job is waiting.
+    seconds_until_due: float | None
+    # Whether solo jobs, which need a process of their own, were due.
     solo_due: bool = False
     # Whether jobs with a concurrency key were due.
-    keyed: bool = False
-    # Whether expired jobs may be left, so that the next claim should check again.
+    has_keyed_jobs: bool = False
+    # Whether more expired jobs may remain, so that the next claim should check again.
     more_expired: bool = False
-    # Whether waiting lines have changed, so that another claim may find more jobs.
+    # Whether the claim advanced the waiting line of a limit, so that another claim may
+    # find more jobs.
     moved_lines: bool = False
 
 
-class _Poll(NamedTuple):
-    """What a claim has found out before it takes a lock."""
+class _PollResult(NamedTuple):
+    """The result of polling for due jobs, which a claim does before it takes any lock."""
 
-    # The lanes to claim from, in claim order.
-    due: list[db.Lane]
-    # Seconds until each requested lane is due, and until the next waiting line is.
-    waits: list[float]
+    # The lanes (queue and priority) that have due jobs, in claim order.
+    due_lanes: list[db.Lane]
+    # Seconds until each requested lane has a due job, and until the next waiting line is due.
+    seconds_until_due: list[float]
     solo_due: bool
     moved_lines: bool
 
 
-class _Started(NamedTuple):
-    """The rows that a claim has started, and what it has learned about limits."""
+class _StartResult(NamedTuple):
+    """The rows that a claim has marked as running, and what it found out about limits."""
 
     rows: list[db.ClaimedRow]
-    saw_keys: bool = False
+    saw_keyed_jobs: bool = False
     moved_lines: bool = False
 
 
 def claim(rows: QuerySet[Job], request: ClaimRequest) -> Claim:
-    """Start the jobs that the request asks for, and return them.
+    """Mark due jobs as running for the requesting worker, and return them.
 
-    Raises the database's error if a transient error lasts longer than RETRY_SECONDS.
+    Raise the database's error if a transient error lasts longer than RETRY_SECONDS.
     """
     return db.retry_transient(rows.db, RETRY_SECONDS, _claim, rows, request)
 
 
 def _claim(rows: QuerySet[Job], request: ClaimRequest) -> Claim:
-    more_expired = request.check_overdue and end_overdue(rows, request.selection)
+    more_expired = request.check_overdue and process_overdue_jobs(
+        rows, request.selection
+    )
     sent_at = clock.now()
     poll = _poll(rows, request)
-    started, waits = _Started([]), poll.waits
+    started, waits = _StartResult([]), poll.seconds_until_due
     # If nothing is due, no lock is taken and no transaction is opened.
-    if poll.due:
-        unwritable = db.unwritable_jobs(rows.db)
-        started = _start(rows, request, poll.due, unwritable)
-        if not started.rows and request.check_overdue and not started.saw_keys:
-            _cancel_expired_heads(rows, poll.due, unwritable)
+    if poll.due_lanes:
+        unwritable = db.unwritable_job_ids(rows.db)
+        started = _start(rows, request, poll.due_lanes, unwritable)
+        if not started.rows and request.check_overdue and not started.saw_keyed_jobs:
+            _cancel_expired_at_front(rows, poll.due_lanes, unwritable)
         if not started.rows and unwritable:
             # A lane with only unwritable jobs must not count as due, or the worker would spin.
             waits = [wait for wait in waits if wait > 0]
-            if any(_due_jobs(rows, lane, unwritable).exists() for lane in poll.due):
+            if any(
+                _due_jobs(rows, lane, unwritable).exists() for lane in poll.due_lanes
+            ):
                 waits.append(0.0)
     return Claim(
         jobs=_build_jobs(started.rows, request, sent_at),
-        due_in=0.0 if more_expired else min(waits, default=None),
+        seconds_until_due=0.0 if more_expired else min(waits, default=None),
         solo_due=poll.solo_due,
-        keyed=started.saw_keys,
+        has_keyed_jobs=started.saw_keyed_jobs,
         more_expired=more_expired,
         moved_lines=poll.moved_lines or started.moved_lines,
     )
 
 
-def _poll(rows: QuerySet[Job], request: ClaimRequest) -> _Poll:
-    """Read the lanes of the worker's queues, after advancing the waiting lines that are due."""
+def _poll(rows: QuerySet[Job], request: ClaimRequest) -> _PollResult:
+    """Find the lanes (queue and priority) with due jobs in the worker's queues, without locking.
+
+    Waiting lines that are due are advanced first, since that can unblock jobs.
+    """
     selection = request.selection
-    queues = None if selection.accepts_all else selection.named
-    lanes, line_due_in = db.lanes_and_lines(rows, queues)
-    moved = line_due_in is not None and line_due_in <= 0 and lines.advance_due(rows)
+    queues = None if selection.accepts_all else selection.named_queues
+    lanes, line_due_in = db.get_lanes_and_line_delay(rows, queues)
+    moved = (
+        line_due_in is not None and line_due_in <= 0 and lines.advance_due_lines(rows)
+    )
     if moved:
-        lanes, line_due_in = db.lanes_and_lines(rows, queues)
+        lanes, line_due_in = db.get_lanes_and_line_delay(rows, queues)
     ranked = sorted(
-        (rank, claim_sort_key(lane.priority, lane.due_in), lane)
+        (rank, claim_sort_key(lane.priority, lane.due_in_seconds), lane)
         for lane in lanes
         if (rank := selection.rank(lane.queue)) is not None
     )
     lanes = [lane for *_, lane in ranked]
     requested = [lane for lane in lanes if lane.solo == request.solo]
-    waits = [lane.due_in for lane in requested]
+    waits = [lane.due_in_seconds for lane in requested]
     if line_due_in is not None and not request.solo:
         waits.append(line_due_in)
-    return _Poll(
-        due=[lane for lane in requested if lane.due_in <= 0],
-        waits=waits,
-        solo_due=any(lane.solo and lane.due_in <= 0 for lane in lanes),
+    return _PollResult(
+        due_lanes=[lane for lane in requested if lane.due_in_seconds <= 0],
+        seconds_until_due=waits,
+        solo_due=any(lane.solo and lane.due_in_seconds <= 0 for lane in lanes),
         moved_lines=moved,
     )
 
@@ -202,26 +222,26 @@ def _start(
     request: ClaimRequest,
     lanes: list[db.Lane],
     unwritable: list[int],
-) -> _Started:
-    """Start jobs from these lanes, on the path that they need. Either all start or none."""
+) -> _StartResult:
+    """Mark jobs from these lanes as running, checking limits only if necessary. This is atomic."""
     targets = [request.target(lane) for lane in lanes]
     try:
-        # Only the path with limits can skip unwritable jobs.
+        # Only _start_with_limits() can skip rows that the database refuses to update.
         if unwritable or any(lane.may_have_keys or lane.limited for lane in lanes):
             return _start_with_limits(rows, request, targets, unwritable)
         return _start_without_limits(rows, request, targets)
     except Error as error:
-        if not db.is_refusal(error, connections[rows.db]):
+        if not db.is_row_rejection(error, connections[rows.db]):
             raise
         return _start_one_by_one(rows, request, lanes, unwritable)
 
 
-# --- The path without limits
+# --- Claiming jobs that have no concurrency or rate limits
 
 
 def _start_without_limits(
     rows: QuerySet[Job], request: ClaimRequest, targets: list[db.ClaimTarget]
-) -> _Started:
+) -> _StartResult:
     """Start the first due jobs of each target, until the request's limit is reached."""
     is_one_statement = len(targets) == 1 and db.can_write_without_transaction(rows)
     started: list[db.ClaimedRow] = []
@@ -229,10 +249,10 @@ def _start_without_limits(
         for target in targets:
             if remaining := request.limit - len(started):
                 started += db.start_due(rows, target, remaining)
-    return _Started(started)
+    return _StartResult(started)
 
 
-# --- The path with limits
+# --- Claiming jobs that may have concurrency or rate limits
 
 
 def _start_with_limits(
@@ -242,8 +262,11 @@ def _start_with_limits(
     unwritable: Sequence[int] = (),
     *,
     marking: bool = True,
-) -> _Started:
-    """Start the first due jobs that no limit holds back. For `marking`, see Admission."""
+) -> _StartResult:
+    """Start the first due jobs that their concurrency and rate limits allow.
+
+    `marking` is whether jobs without a free slot are marked as blocked: see Admission.
+    """
     busy = set[int]() if any(target.is_limited for target in targets) else None
     while True:
         admission = Admission(rows, marking, busy)
@@ -251,24 +274,33 @@ def _start_with_limits(
         try:
             with db.write_transaction(rows):
                 for target in targets:
-                    limit = request.max_limited if target.is_limited else request.limit
+                    limit = (
+                        request.max_limited_jobs if target.is_limited else request.limit
+                    )
                     started += _start_admitted(
                         rows, target, limit - len(started), admission, unwritable
                     )
-                    # Stop at `max_limited` too. Later jobs that were claimed ahead would take
-                    # every thread that becomes free, and the limited jobs would never start.
-                    if len(started) >= limit or admission.gives_way:
+                    # Once `max_limited_jobs` is reached, don't claim from later lanes
+                    # either. Their prefetched jobs would take every free thread, and
+                    # the limited jobs would never start.
+                    if len(started) >= limit or admission.should_release_locks:
                         break
-        # The first job with a new key or rate needs a row for it. Create that and try again.
+        # The first job with a new concurrency key or rate needs a row for that limit.
+        # Create the row and try again.
         except MissingSlots as error:
-            slots.make_rows(rows, error.keys)
+            slots.create_slot_rows(rows, error.keys)
         except lines.MissingLines as error:
-            lines.make_lines(rows, error.limits)
+            lines.create_lines(rows, error.limits)
         else:
             admission.wake_if_freed()
-            # After giving way to another claim, try jobs that need none of the busy limits.
-            if started or not admission.gives_way:
-                return _Started(started, admission.saw_keys, admission.moved_lines)
+            # If another claim had locked a limit and nothing started, loop again for
+            # jobs that don't need the locked limits.
+            if started or not admission.should_release_locks:
+                return _StartResult(
+                    started,
+                    admission.has_concurrency_keys,
+                    admission.changed_waiting_lines,
+                )
 
 
 def _start_admitted(
@@ -278,7 +310,7 @@ def _start_admitted(
     admission: Admission,
     unwritable: Sequence[int],
 ) -> list[db.ClaimedRow]:
-    """Lock jobs of one target, and start up to `limit` of those that the admission allows."""
+    """Lock due jobs of one target, and start up to `limit` of those that their limits allow."""
     started: list[db.ClaimedRow] = []
     read_size = limit
     for _ in range(_MAX_READS):
@@ -302,11 +334,13 @@ def _start_one_by_one(
     request: ClaimRequest,
     lanes: list[db.Lane],
     unwritable: list[int],
-) -> _Started:
-    """Start jobs singly, to skip rows that the database refuses to change, as a trigger may."""
+) -> _StartResult:
+    """Start jobs one at a time, skipping rows whose UPDATE is rejected, for example by
+    a trigger.
+    """
     has_limited = any(lane.limited for lane in lanes)
-    limit = request.max_limited if has_limited else request.limit
-    single = replace(request, limit=1, at_once=None)
+    limit = request.max_limited_jobs if has_limited else request.limit
+    single = replace(request, limit=1, free_threads=None)
     started: list[db.ClaimedRow] = []
 
     def start_job(lane: db.Lane, pk: int) -> bool:
@@ -319,24 +353,24 @@ def _start_one_by_one(
         for lane in lanes:
             if len(started) < limit:
                 ids = _due_jobs(rows, lane, unwritable).values_list("pk", flat=True)
-                db.around_refusals(
-                    rows, ids[: limit + _MAX_REFUSALS], partial(start_job, lane)
+                db.change_each_skipping_rejected(
+                    rows, ids[: limit + _MAX_UNWRITABLE_ROWS], partial(start_job, lane)
                 )
-    return _Started(started)
+    return _StartResult(started)
 
 
-def _cancel_expired_heads(
+def _cancel_expired_at_front(
     rows: QuerySet[Job], lanes: list[db.Lane], unwritable: list[int]
 ) -> None:
-    """Cancel the expired jobs at the head of these lanes.
+    """Cancel the expired jobs at the front of these lanes (queue and priority).
 
-    end_overdue() misses a job without an expiry check, such as one loaded from a fixture. Its lane
-    would stay due forever.
+    process_overdue_jobs() misses a job that has no Expiry row, such as one loaded from
+    a fixture. That job's lane would otherwise appear due forever.
     """
     for lane in lanes:
         heads = _due_jobs(rows, lane, unwritable).values_list("pk", "expires_at")
-        if ids := [pk for pk, at in heads[: expiry.ROWS] if at is not None]:
-            expiry.cancel_among(rows, ids)
+        if ids := [pk for pk, at in heads[: expiry.BATCH_SIZE] if at is not None]:
+            expiry.cancel_expired(rows, ids)
 
 
 def _due_jobs(
@@ -355,7 +389,7 @@ def _due_jobs(
     else:
         due = due.filter(blocked=Blocked.NO)
     if unwritable:
-        due = db.but_for(due, unwritable)
+        due = db.exclude_ids(due, unwritable)
     return due.order_by(*LANE_ORDER)
 
 
@@ -363,15 +397,16 @@ def _due_jobs(
 
 
 def find_claimed(rows: QuerySet[Job], request: ClaimRequest, sent_at: float) -> Claim:
-    """Return the jobs of a claim whose reply was lost, if their leases last. Start no others.
+    """Return the jobs of an earlier claim whose database response was lost, without claiming more.
 
-    `sent_at`: when that claim was first sent, by `clock.now()`.
+    Jobs whose lease has ended are left out. `sent_at` is the `clock.now()` reading from
+    when that claim was first sent.
     """
     claimed = db.retry_transient(
-        rows.db, RETRY_SECONDS, db.claimed_rows, rows, request.token
+        rows.db, RETRY_SECONDS, db.get_claimed_rows, rows, request.token
     )
     jobs = _build_jobs(claimed, request, sent_at)
-    return Claim([job for job in jobs if job.is_held], due_in=0.0)
+    return Claim([job for job in jobs if job.is_held], seconds_until_due=0.0)
 
 
 def claim_job(
@@ -411,12 +446,13 @@ def _claim_job(
 def _build_jobs(
     claimed: list[db.ClaimedRow], request: ClaimRequest, sent_at: float
 ) -> list[ClaimedJob]:
-    """Return the jobs of these rows, in the order in which they are to run."""
+    """Build a ClaimedJob for each claimed row, in the order in which the jobs should run."""
     queues = {row.queue for row in claimed}
     ranks = {queue: request.selection.rank(queue) for queue in queues}
     leases = {queue: conf.lease(queue) for queue in queues}
     buffers = {queue: conf.safety_buffer(queue) for queue in queues}
-    # Limited jobs come first, since they were claimed for threads that are free now.
+    # Jobs with a rate or several concurrency keys come first, because they were claimed
+    # for threads that are free now.
     ordered = sorted(
         claimed, key=lambda row: (row.limits is None, ranks[row.queue], row.sort_key)
     )

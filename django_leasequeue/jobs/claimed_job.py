@@ -1,4 +1,4 @@
-"""ClaimedJob: what a worker knows of a job that it has claimed. Light to make and to pass on."""
+"""Define ClaimedJob, a worker's lightweight in-memory record of a job that it has claimed."""
 
 from __future__ import annotations
 
@@ -20,68 +20,74 @@ from django_leasequeue.states import Status
 if TYPE_CHECKING:
     pass
 
-# Of a job: its `lease`, `buffer` and `renewed_at`.
+# A claimed job's `lease`, `buffer` and `renewed_at`.
 LeaseTerms = tuple[float, float, float]
-# Without a zone, as MySQL and SQLite return their times, which are in UTC.
+# This datetime is naive because MySQL and SQLite return naive datetimes in UTC.
 _EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001
 
 
 @dataclass(slots=True, eq=False)
 class ClaimedJob:
-    """A job as its claim returned it.
+    """A job that a worker has claimed, with its lease and the state of its run.
 
-    Durations are seconds. Times that are floats are readings of `clock.now()`, which only mean
-    something on this machine until it restarts.
+    Durations, such as `lease` and its safety `buffer`, are in seconds. Times of type
+    float are readings of `clock.now()`, which are valid only on this machine and until
+    it restarts.
     """
 
     id: int
     queue: str
     task: str
-    # JSON texts, parsed where they are used, so that broken JSON fails only this job.
+    # These JSON strings are parsed on use, so that invalid JSON fails only this job.
     args: str
     kwargs: str
     meta: str
     errors_text: str
     attempts: int
     max_attempts: int
-    # Workers that were lost while they ran it, and those of them that ran nothing else.
+    # How often a worker was lost while running this job, and how often it was that
+    # worker's only job.
     recoveries: int
     lost_alone: int
     round: int
     concurrency_key: str | None
     claims: int
-    claimed_at: datetime  # the database's clock, UTC
+    claimed_at: datetime  # By the database's clock, in UTC.
     worker: str
     token: UUID
     lease: float
     buffer: float
-    # When the claim, later the last acknowledged renewal, was sent. The lease ends `lease`
-    # seconds after that, or later.
+    # When the claim, or the latest acknowledged renewal, was sent to the database. The
+    # lease ends no earlier than `lease` seconds after this time.
     renewed_at: float = field(default_factory=clock.now)
-    # The time limit that its dispatch gave: see the column of Job.
+    # The time limit passed to the dispatch: see Job.timeout.
     timeout: float | None = None
-    # The job expires then, or a little later, unless its run has begun. None if it does not.
+    # The job expires at this time, or slightly later, unless its run has begun. None if
+    # the job never expires.
     start_by: float | None = None
-    # When the claim's answer came, which is never before `claimed_at`.
+    # When the database's response to the claim arrived. This is never before `claimed_at`.
     received_at: float = field(default_factory=clock.now)
-    # Set before a settle that removes the row, to its final status: the answer may be lost.
-    removal_sent: Status | None = None
-    # Whether a step was sent to be recorded in this claim.
+    # The job's final status, set just before its row is deleted. If the database's
+    # response is lost, the retry uses this to recognize that the DELETE succeeded.
+    deleted_with_status: Status | None = None
+    # Whether this run has tried to record a step.
     has_steps: bool = False
-    # The run's latest progress, a JSON text, until it is stored.
+    # The run's latest progress as a JSON string, or None once it has been stored.
     unstored_progress: str | None = None
-    # The column `limits`: None unless it has a rate or several concurrency keys.
+    # The value of Job.limits, which is None unless the job has a rate or several concurrency keys.
     limits: object = None
-    # The later of `run_at` and `unblocked_at`, and `trace_context`, as the driver returned them.
+    # The later of `run_at` and `unblocked_at`. Like `trace_context`, it is the database
+    # driver's raw value.
     due_at: db.RawTime | None = None
     trace_context: str | None = None
-    # These tell the job from another with its id: see `identity`. `created_at` is in the same form
-    # as `due_at`, and a claim reads it only if `nonce` is None.
+    # These fields distinguish the job from another job with the same id: see
+    # `identity`. `created_at` is a raw driver value, and is read only if `nonce` is
+    # None.
     nonce: int | None = None
     created_at: db.RawTime | None = None
-    # When its run began, and how long it took; None until then.
+    # When the run began and how many seconds it took. Each is None until it is known.
     began_at: float | None = None
-    seconds: float | None = None
+    run_seconds: float | None = None
 
     @classmethod
     def from_row(
@@ -94,7 +100,7 @@ class ClaimedJob:
         buffer: float,
         sent_at: float,
     ) -> ClaimedJob:
-        """Build the job from a row of a claim that was sent at `sent_at`."""
+        """Build a ClaimedJob from a row returned by a claim that was sent at `sent_at`."""
         return cls(
             id=row.id,
             queue=row.queue,
@@ -129,21 +135,21 @@ class ClaimedJob:
 
     @property
     def errors(self) -> list[dict[str, Any]]:
-        """The entries of earlier errors, the newest last."""
+        """The errors of the job's earlier runs, oldest first."""
         return [] if self.errors_text == "[]" else read_json(self.errors_text)
 
     @property
     def fence(self) -> tuple[int, int]:
-        """(job id, number of its claim): rises with every claim of the job."""
+        """The fencing token (job id, claim count), which increases with every claim of the job."""
         return self.id, self.claims
 
     @property
     def identity(self) -> str:
-        """A text that no other job has, even one that got the same id: see jobs/identity.py."""
+        """A string that identifies the job even if its id is reused: see jobs/identity.py."""
         if self.nonce is not None:
             return f"{self.id}:{self.nonce}"
-        # An earlier release dispatched the job.
-        return f"{self.id}@{_timestamp(self.created_at) or 0:.6f}"
+        # The job was dispatched by an earlier release, which stored no nonce.
+        return f"{self.id}@{_to_timestamp(self.created_at) or 0:.6f}"
 
     @property
     def idempotency_key(self) -> str:
@@ -152,19 +158,24 @@ class ClaimedJob:
         Never change how it is computed: workers of two releases may run attempts of one round.
         """
         # A replace or change() can give a job new arguments without starting a new round.
-        work = [self.identity, self.round, read_json(self.args), read_json(self.kwargs)]
-        text = json.dumps(work, sort_keys=True)
+        parts = [
+            self.identity,
+            self.round,
+            read_json(self.args),
+            read_json(self.kwargs),
+        ]
+        text = json.dumps(parts, sort_keys=True)
         return hashlib.sha256(text.encode()).hexdigest()[:32]
 
     @property
     def is_held(self) -> bool:
-        """Whether a write would still be accepted, as far as this process knows."""
+        """Whether the lease is still valid for writes, judging by this process's clock."""
         return clock.now() < self.renewed_at + self.lease - self.buffer
 
     @property
-    def waited(self) -> float | None:
-        """Seconds from when the job was due and unblocked to its start; None if unknown."""
-        due = _timestamp(self.due_at)
+    def wait_seconds(self) -> float | None:
+        """Seconds between the job becoming due and unblocked and its start, or None if unknown."""
+        due = _to_timestamp(self.due_at)
         # Raw SQL can store '-infinity' on PostgreSQL, and any text on SQLite.
         if due is None or due == -inf or self.began_at is None:
             return None
@@ -172,28 +183,32 @@ class ClaimedJob:
         return waited if waited > 0 else 0.0
 
     def end_run(self) -> None:
-        """Record how long the run took, if it began and that is not recorded yet."""
-        if self.began_at is not None and self.seconds is None:
-            self.seconds = clock.now() - self.began_at
+        """Record the run's duration, unless the run never began or it is already recorded."""
+        if self.began_at is not None and self.run_seconds is None:
+            self.run_seconds = clock.now() - self.began_at
 
-    def microseconds(self) -> tuple[int, int] | None:
-        """Return the time from the claim to the run's start, and the run's length, if it ran."""
-        if self.began_at is None or self.seconds is None:
+    def run_times_micros(self) -> tuple[int, int] | None:
+        """Return (delay from claim to start, run duration) in microseconds, or None if
+        it didn't run.
+        """
+        if self.began_at is None or self.run_seconds is None:
             return None
-        return int((self.began_at - self.received_at) * 1e6), int(self.seconds * 1e6)
+        return int((self.began_at - self.received_at) * 1e6), int(
+            self.run_seconds * 1e6
+        )
 
     def database_time(self) -> datetime:
-        """Return the database's present time, computed from the claim's without a query.
+        """Estimate the database's current time from the claim's timestamp, without a query.
 
-        It is behind by the time that the claim's answer took, and never ahead, so that what is
-        stored with it sorts before later times of the database.
+        The estimate lags by the latency of the claim's response and is never ahead, so
+        it sorts before timestamps that the database generates later.
         """
         elapsed = clock.now() - self.received_at
         return (self.claimed_at + timedelta(seconds=elapsed)).astimezone(UTC)
 
 
-def _timestamp(at: db.RawTime | None) -> float | None:
-    """Return a time that a claim has read as a Unix timestamp; None if it is not a time."""
+def _to_timestamp(at: db.RawTime | None) -> float | None:
+    """Convert a raw time from the database driver to a Unix timestamp, or None if it is invalid."""
     if isinstance(at, str):
         try:
             at = datetime.fromisoformat(at)
@@ -204,8 +219,8 @@ def _timestamp(at: db.RawTime | None) -> float | None:
     return at
 
 
-def terms_of(jobs: list[ClaimedJob]) -> dict[LeaseTerms, list[int]]:
-    """Return the ids of claimed jobs by the terms of their leases."""
+def group_by_lease_terms(jobs: list[ClaimedJob]) -> dict[LeaseTerms, list[int]]:
+    """Group the ids of claimed jobs by their (lease, buffer, renewed_at)."""
     terms = defaultdict(list)
     for job in jobs:
         terms[job.lease, job.buffer, job.renewed_at].append(job.id)
@@ -213,9 +228,10 @@ def terms_of(jobs: list[ClaimedJob]) -> dict[LeaseTerms, list[int]]:
 
 
 def new_token() -> UUID:
-    """Return a token for one claim: a UUID of version 7, of which later ones sort later.
+    """Return a new claim token, a time-ordered UUID (version 7).
 
-    So their index grows at its end; tokens in random order would split its pages.
+    Ordered tokens are appended to the end of their index. Random ones would cause page
+    splits.
     """
     random = int.from_bytes(os.urandom(10))
     value = (time.time_ns() // 1_000_000) << 80 | random

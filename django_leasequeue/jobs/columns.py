@@ -13,7 +13,7 @@ from django_leasequeue.states import Status
 
 
 class JobColumns(TypedDict, total=False):
-    """New values for the columns that change when a run or a job ends, or a round begins."""
+    """Column values for an UPDATE that ends a run, finishes a job or starts a new round."""
 
     status: Status
     blocked: int | Combinable

@@ -1,17 +1,19 @@
-"""Dispatch jobs that have dedup ids: find the holder of each id, or insert the job that holds it.
+"""Dispatch jobs that have dedup ids: find the job that holds each id, or insert a new one.
 
-A dispatch with a dedup id looks up the id's holder without a lock, locks it by primary key,
-checks it again, and acts by the rules in duplicates.py; without a holder it inserts. The
-unique constraint decides between rivals: the loser runs again and finds the winner.
+A dispatch looks up the holder of its dedup id without a lock, locks it by primary key,
+checks it again, and applies the rules in duplicates.py. If there is no holder, it
+inserts a job. The unique constraint decides between concurrent dispatches: the loser
+retries and finds the winner.
 
-The holder is the job whose row has the id. Its hold may have ended since: dedup.holds()
-tells. It is locked by primary key because a worker's writes lock the row, then
-the index entry: a locking read through the dedup index locks them the other way round, which
-deadlocks on InnoDB.
+The holder is the job whose row has the dedup id. Its hold on the id may have ended,
+which dedup.holds_dedup_id() checks. The holder is locked by primary key because a worker's
+writes lock the row first and the index entry second. A locking read through the dedup
+index locks them in the opposite order, which deadlocks on InnoDB.
 
-One case starts from the index all the same. A lost insert leaves the winner's index entry locked on
-InnoDB, and at REPEATABLE READ only a locking read through that entry can see the winner. So
-whatever removes a job skips it while its entry is locked: see db.locks.lock_dedup_entries().
+There is one exception. On InnoDB, an INSERT that loses the race leaves the winner's
+index entry locked, and at REPEATABLE READ only a locking read through that entry can
+see the winner. Code that deletes jobs therefore skips a job whose entry is locked: see
+db.locks.lock_dedup_entries().
 """
 
 from __future__ import annotations
@@ -32,9 +34,9 @@ from django_leasequeue.jobs import duplicates
 from django_leasequeue.jobs.duplicates import Holders
 from django_leasequeue.jobs.insert import (
     insert,
-    insert_new,
+    insert_with_related,
 )
-from django_leasequeue.tasks.job_spec import DedupKey, Place, PreparedJob
+from django_leasequeue.tasks.job_spec import BatchIndex, DedupKey, PreparedJob
 from django_leasequeue.workflows import dependencies
 
 if TYPE_CHECKING:
@@ -42,16 +44,16 @@ if TYPE_CHECKING:
 
     from django_leasequeue.models import Job
 
-# The new job or the holder of the dedup id, and what the dispatch did.
-Result: TypeAlias = "tuple[Job, DispatchOutcome]"
+# The result of one dispatch: the new job or the existing job with its dedup id, and the outcome.
+JobAndOutcome: TypeAlias = "tuple[Job, DispatchOutcome]"
 
 
-class DedupPass:
-    """One attempt to dispatch jobs of which some have dedup ids.
+class DedupAttempt:
+    """One attempt to dispatch a batch in which some jobs have dedup ids.
 
-    A pass that fails is rolled back, and leaves the caller's transaction usable. A batch runs in
-    a transaction from its start. A single row begins one only when it needs to, so a skipped
-    duplicate, or a new job in autocommit mode, costs just two statements.
+    A failed attempt is rolled back and leaves the caller's transaction usable. A batch
+    always runs in a transaction. A single job opens one only when necessary, so a
+    skipped duplicate, or a new job in autocommit mode, costs just two statements.
     """
 
     def __init__(
@@ -73,22 +75,22 @@ class DedupPass:
         self.in_manual_transaction = (
             self.in_caller_transaction and not self.connection.in_atomic_block
         )
-        self.followed_keys = _get_followed_keys(batch)
+        self.predecessor_keys = _get_predecessor_keys(batch)
         self.exit_stack = ExitStack()
         self.has_begun = False
 
-    def run(self) -> list[Result] | None:
+    def run(self) -> list[JobAndOutcome] | None:
         """Return the result of each dispatch, or None if a holder changed before it was locked."""
         with self.exit_stack:
             if not self.is_single_row:
                 self._begin()
             elif self.in_caller_transaction:
                 db.take_write_lock(self.rows)
-            found = self._find_holders(self.batch)
-            if not _may_cancel_a_holder(self.batch, found):
-                results = self._decide(self.batch, found)
+            found_holders = self._find_holders(self.batch)
+            if not _may_cancel_a_holder(self.batch, found_holders):
+                results = self._dispatch_batch(self.batch, found_holders)
             else:
-                results = self._decide_one_by_one()
+                results = self._dispatch_one_by_one()
             if results is not None and any(job.follows for job in self.batch):
                 jobs = [job for job, _ in results]
                 is_new = [outcome is DispatchOutcome.ADDED for _, outcome in results]
@@ -97,13 +99,15 @@ class DedupPass:
             return results
 
     def _begin(self) -> None:
-        """Begin the transaction of this pass, or its savepoint, unless it has begun."""
+        """Open this attempt's transaction or savepoint, unless it is already open."""
         if self.has_begun:
             return
         self.has_begun = True
         seconds = _seconds_left(self.deadline)
-        self.exit_stack.enter_context(db.bounded_transaction(self.rows.db, seconds))
-        # In the remaining case run() has taken the lock already.
+        self.exit_stack.enter_context(
+            db.atomic_with_lock_timeout(self.rows.db, seconds)
+        )
+        # For a single job inside the caller's transaction, run() has already taken the write lock.
         if not (self.is_single_row and self.in_caller_transaction):
             db.take_write_lock(self.rows)
 
@@ -111,28 +115,35 @@ class DedupPass:
         keys = duplicates.group_by_key(batch)
         return duplicates.find_holders(self.rows, keys, locking=self.use_locking_read)
 
-    def _decide_one_by_one(self) -> list[Result] | None:
-        results: list[Result] = []
+    def _dispatch_one_by_one(self) -> list[JobAndOutcome] | None:
+        results: list[JobAndOutcome] = []
         for prepared in self.batch:
-            decided = self._decide([prepared], self._find_holders([prepared]))
+            decided = self._dispatch_batch([prepared], self._find_holders([prepared]))
             if decided is None:
                 return None
             results += decided
         return results
 
-    def _decide(self, batch: list[PreparedJob], found: Holders) -> list[Result] | None:
-        """Lock the holders that were found, insert the new jobs, and apply the duplicates."""
+    def _dispatch_batch(
+        self, batch: list[PreparedJob], found_holders: Holders
+    ) -> list[JobAndOutcome] | None:
+        """Lock the jobs that hold the dedup ids, then insert new jobs and handle the duplicates.
+
+        Return None if a holder changed before it was locked.
+        """
         by_key = duplicates.group_by_key(batch)
-        is_fresh = not found or self._reads_are_fresh()
+        is_fresh = not found_holders or self._reads_are_fresh()
         if is_fresh:
-            duplicates.check_tasks(found, by_key)
+            duplicates.check_tasks(found_holders, by_key)
         unlocked = {
             key: holder
-            for key, holder in found.items()
+            for key, holder in found_holders.items()
             if is_fresh and not self._needs_lock(holder, by_key[key])
         }
         holders = dict(unlocked)
-        if to_lock := [holder for key, holder in found.items() if key not in unlocked]:
+        if to_lock := [
+            holder for key, holder in found_holders.items() if key not in unlocked
+        ]:
             self._begin()
             locked = duplicates.lock_holders(self.rows, to_lock, is_fresh)
             if locked is None:
@@ -140,34 +151,41 @@ class DedupPass:
             former_holders = []
             for key, job in locked.items():
                 if key not in by_key or key in unlocked:
-                    continue  # The job's queue or dedup id was changed meanwhile.
-                if dedup.holds(job):
+                    continue  # The job's queue or dedup id was changed concurrently.
+                if dedup.holds_dedup_id(job):
                     holders[key] = job
                 else:
                     former_holders.append(job)
             duplicates.check_tasks(holders, by_key)
             if former_holders:
-                duplicates.release_ids(self.rows, former_holders)
+                duplicates.release_dedup_ids(self.rows, former_holders)
         return self._write(batch, holders, unlocked)
 
     def _reads_are_fresh(self) -> bool:
-        """Return whether the look-up saw the newest rows, rather than an older snapshot."""
+        """Return whether the lookup saw the latest committed rows, rather than an older
+        snapshot.
+        """
         if not self.in_caller_transaction:
             return True
-        return not self.use_locking_read and db.reads_are_fresh(self.connection)
+        return not self.use_locking_read and db.reads_see_latest_commits(
+            self.connection
+        )
 
     def _needs_lock(self, holder: Job, dispatches: list[PreparedJob]) -> bool:
         return (
             self.in_manual_transaction
-            or dispatches[0].key in self.followed_keys
+            or dispatches[0].key in self.predecessor_keys
             or duplicates.needs_lock(holder, dispatches, self.in_caller_transaction)
         )
 
     def _write(
         self, batch: list[PreparedJob], holders: Holders, unlocked: Holders
-    ) -> list[Result]:
-        """Insert the jobs whose ids are free, and apply the other dispatches to their holders."""
-        # The first dispatch of a free id adds the job that is the holder for the later ones.
+    ) -> list[JobAndOutcome]:
+        """Insert the jobs whose dedup ids are free, and apply the duplicates to the
+        existing jobs.
+        """
+        # The first dispatch with a free dedup id inserts a job. Later dispatches with
+        # that id are duplicates of it.
         new: dict[int, PreparedJob] = {}
         taken = set(holders)
         for index, prepared in enumerate(batch):
@@ -178,7 +196,7 @@ class DedupPass:
         jobs = self._insert(list(new.values())) if new else []
         added = dict(zip(new, jobs, strict=True))
 
-        results: list[Result] = []
+        results: list[JobAndOutcome] = []
         skipped_locked: Counter[Job] = Counter()
         skipped_unlocked: Counter[Job] = Counter()
         for index, prepared in enumerate(batch):
@@ -194,91 +212,97 @@ class DedupPass:
             if not action.columns:
                 (skipped_unlocked if key in unlocked else skipped_locked)[holder] += 1
             elif key in unlocked:
-                duplicates.extend_on_commit(self.rows, holder)
+                duplicates.extend_window_on_commit(self.rows, holder)
             else:
-                duplicates.write_locked(self.rows, holder, prepared, action)
-        duplicates.count_locked(self.rows, skipped_locked)
-        duplicates.count_on_commit(self.rows, skipped_unlocked)
+                duplicates.update_locked_holder(self.rows, holder, prepared, action)
+        duplicates.count_skipped_on_locked(self.rows, skipped_locked)
+        duplicates.count_skipped_on_commit(self.rows, skipped_unlocked)
         return results
 
     def _insert(self, batch: list[PreparedJob]) -> list[Job]:
         if not self.is_single_row:
-            return insert_new(self.rows, batch)
+            return insert_with_related(self.rows, batch)
         if not (self.in_caller_transaction or self.has_begun):
             return [insert(self.rows, batch[0], _seconds_left(self.deadline))]
-        # The savepoint keeps the caller's transaction usable if a rival takes the id first.
+        # The savepoint keeps the caller's transaction usable if a concurrent dispatch
+        # takes the dedup id first.
         self._begin()
         return [insert(self.rows, batch[0])]
 
 
-def _may_cancel_a_holder(batch: list[PreparedJob], found: Holders) -> bool:
-    """Whether one dispatch of the batch may end a job that another one finds as its holder.
+def _may_cancel_a_holder(batch: list[PreparedJob], found_holders: Holders) -> bool:
+    """Return whether a dispatch in the batch may cancel the job that another one duplicates.
 
-    It can supersede that job, or give it an expiry that has passed. The order then matters, so
-    such a batch is decided one dispatch at a time.
+    A dispatch can supersede that job, or give it an expiry in the past. The order then
+    matters, so such a batch is processed one dispatch at a time.
     """
     if len(batch) == 1:
         return False
-    # By concurrency key, the dedup ids of the dispatches that supersede; None for those without.
+    # Map each concurrency key to the dedup keys of the dispatches that supersede its
+    # jobs. None represents a dispatch without a dedup id.
     superseding = defaultdict(set)
     for prepared in batch:
         if prepared.supersedes:
             superseding[prepared.values["concurrency_key"]].add(prepared.key)
     for key, dispatches in duplicates.group_by_key(batch).items():
-        holder, is_repeated = found.get(key), len(dispatches) > 1
+        holder, is_repeated = found_holders.get(key), len(dispatches) > 1
         if is_repeated and any(isinstance(job.expires, datetime) for job in dispatches):
             return True
         concurrency_keys = {job.values["concurrency_key"] for job in dispatches}
-        if holder is not None and dedup.holds(holder):
+        if holder is not None and dedup.holds_dedup_id(holder):
             concurrency_keys.add(holder.concurrency_key)
         elif not is_repeated:
             continue
-        # The holder's own duplicates add no job, so they supersede nothing.
+        # Duplicates of the holder insert no job and supersede nothing, so only
+        # dispatches with a different dedup id count.
         for name in concurrency_keys:
             if any(other != key for other in superseding.get(name, ())):
                 return True
     return False
 
 
-def _get_followed_keys(batch: list[PreparedJob]) -> set[DedupKey | None]:
-    """Return the dedup ids of the jobs that others of the batch follow: their holders must stay."""
+def _get_predecessor_keys(batch: list[PreparedJob]) -> set[DedupKey | None]:
+    """Return the dedup keys of the jobs that other jobs in the batch depend on.
+
+    The holders of these keys must be locked, so that they aren't deleted concurrently.
+    """
     return {
-        batch[predecessor.number].key
+        batch[predecessor.position].key
         for prepared in batch
         if prepared.follows
         for predecessor in prepared.follows.predecessors
-        if isinstance(predecessor, Place)
+        if isinstance(predecessor, BatchIndex)
     }
 
 
 def _seconds_left(deadline: float) -> float:
-    """Return the seconds until the deadline; never 0, since each statement may wait a moment."""
+    """Return the seconds until the deadline, but at least 0.05 so that statements can still run."""
     return max(0.05, deadline - clock.now())
 
 
-def retry_until_decided(
+def dispatch_with_dedup(
     rows: QuerySet[Job],
     batch: list[PreparedJob],
     *,
     is_single_row: bool,
     timeout: float,
-) -> list[Result]:
-    """Run passes until one decides, and return its results.
+) -> list[JobAndOutcome]:
+    """Retry the dispatch until an attempt succeeds, and return its results.
 
-    A pass that loses its insert, is the victim of a deadlock or finds a holder changed is rolled
-    back as a whole, and the next one finds the winner.
+    An attempt is rolled back if its INSERT loses a race, it is a deadlock victim, or a
+    holder changes before it is locked. The next attempt then finds the winner.
 
-    Raises DispatchConflict after `timeout` seconds, or if no read of the caller's transaction can
-    find the holder. Errors about that transaction itself are raised unchanged, and so is a
-    violation of anything but the dedup constraint.
+    Raise DispatchConflict after `timeout` seconds, or if the caller's transaction can't
+    see the holder at all. Errors that concern that transaction, and violations of any
+    constraint other than the dedup constraint, are raised unchanged.
     """
     connection = connections[rows.db]
     deadline = clock.now() + timeout
     use_locking_read = False
     lost_insert = None
 
-    def run_pass() -> list[Result] | None:
-        return DedupPass(
+    def run_attempt() -> list[JobAndOutcome] | None:
+        return DedupAttempt(
             rows,
             batch,
             is_single_row=is_single_row,
@@ -287,58 +311,62 @@ def retry_until_decided(
         ).run()
 
     while True:
-        # After a wait that used up the time, one more pass is made.
+        # If a lock wait has used up the time, make one final attempt.
         is_last = clock.now() > deadline
         try:
-            results = db.retry_transient(rows.db, _seconds_left(deadline), run_pass)
+            results = db.retry_transient(rows.db, _seconds_left(deadline), run_attempt)
             if results is not None:
                 return results
             lost_insert = None
         except IntegrityError as error:
-            if not db.is_violation(error, rows.model, "queue", "dedup_id"):
+            if not db.is_unique_violation(error, rows.model, "queue", "dedup_id"):
                 raise
-            use_locking_read = _winner_is_hidden(
+            use_locking_read = _needs_locking_read(
                 connection, batch, error, lost_insert is not None
             )
             lost_insert = error
         except Error as error:
-            if db.is_lock_wait(error, connection) or (
+            if db.is_lock_timeout(error, connection) or (
                 not db.in_transaction(connection) and db.is_transient(error, connection)
             ):
-                raise _conflict(
+                raise _build_conflict_error(
                     batch,
                     "it timed out waiting for a lock, which an open transaction may hold on "
                     "the job with this id",
                 ) from error
             raise
         if is_last:
-            raise _conflict(
+            raise _build_conflict_error(
                 batch,
                 "concurrent dispatches or changes to the job kept interfering for "
                 f"{timeout:g} seconds",
             ) from lost_insert
 
 
-def _winner_is_hidden(
+def _needs_locking_read(
     connection: BaseDatabaseWrapper,
     batch: list[PreparedJob],
     error: IntegrityError,
     has_lost_before: bool,
 ) -> bool:
-    """Whether only a locking read finds the winner; raise DispatchConflict if none does."""
-    findable = db.locking_read_is_fresh(connection)
-    if db.reads_are_fresh(connection):
-        # MySQL does not tell an isolation level that was set for one transaction only, so a
-        # second loss counts as a sign of one.
-        return has_lost_before and findable and db.in_transaction(connection)
-    if not findable:
-        raise _conflict(
+    """Return whether a locking read is needed to see the job that won the race for a dedup id.
+
+    Raise DispatchConflict if not even a locking read can see it.
+    """
+    locking_read_helps = db.locking_read_bypasses_snapshot(connection)
+    if db.reads_see_latest_commits(connection):
+        # MySQL doesn't report an isolation level that was set for a single transaction.
+        # Losing the race twice is taken as a sign that this transaction reads from a
+        # snapshot.
+        return has_lost_before and locking_read_helps and db.in_transaction(connection)
+    if not locking_read_helps:
+        raise _build_conflict_error(
             batch, "the id is held by a job that this transaction's snapshot can't see"
         ) from error
     return True
 
 
-def _conflict(batch: list[PreparedJob], reason: str) -> DispatchConflict:
+def _build_conflict_error(batch: list[PreparedJob], reason: str) -> DispatchConflict:
     (queue, dedup_id), *others = duplicates.group_by_key(batch)
     if others:
         reason += f" (that id, or one of the {len(others)} others in its batch)"

@@ -32,23 +32,24 @@ if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
 Write = Callable[[set[int]], None]
-# Numbers the callbacks in the order of the calls that added them.
-_numbers = count(1)
+# Gives each callback a sequence number, in the order in which the callbacks are created.
+_sequence_numbers = count(1)
 
 
 class _Callback:
-    """An on_commit() callback of this module."""
+    """Base class for this module's on_commit() callbacks."""
 
     def __init__(self, using: str) -> None:
-        self.using, self.number = using, next(_numbers)
-        first = next(iter(_callbacks(using)), None)
-        # Shared by the transaction's callbacks, and filled by the _AppliedEarly that reach the
-        # commit: by job id, the number up to which the job's deferred writes are done.
+        self.using, self.number = using, next(_sequence_numbers)
+        first = next(iter(_get_callbacks(using)), None)
+        # Maps a job id to the sequence number up to which the job's deferred writes are
+        # already applied. All callbacks of a transaction share this dict, and
+        # _AppliedEarly callbacks fill it at commit.
         self.applied: dict[int, int] = {} if first is None else first.applied
 
 
 class _DeferredWrite(_Callback):
-    """Writes to the jobs that no later call of the transaction has locked."""
+    """A write that runs after the commit, for the jobs to which it wasn't applied earlier."""
 
     def __init__(
         self,
@@ -59,20 +60,22 @@ class _DeferredWrite(_Callback):
     ) -> None:
         super().__init__(using)
         self.write, self.ids, self.find_more = write, ids, find_more
-        # The origin that the job's events name is that of the call, not that of the commit.
+        # Copy the context variables, so that the job's events record the origin (user
+        # or request) of the original call rather than that of the commit.
         self.context = copy_context()
-        # Django 5.2 logs a callback that fails by this name.
+        # Django 5.2 uses __qualname__ when it logs a failed callback.
         self.__qualname__ = db.callback_name(write)
 
     def __call__(self) -> None:
-        # A TestCase leaves its callbacks in the list. So this one must not be applied again, and
-        # the _AppliedEarly after it have not been called yet.
+        # TestCase leaves executed callbacks in the list. Clear the ids so that this
+        # write isn't applied twice, and take into account the later _AppliedEarly
+        # callbacks, which haven't run yet.
         ids, self.ids = self.ids.union(self.find_more()), set()
-        uncalled = _applied_up_to(_callbacks(self.using), ids)
-        self.apply(self.outstanding(self.outstanding(ids, self.applied), uncalled))
+        uncalled = _applied_up_to(_get_callbacks(self.using), ids)
+        self.apply(self.unapplied_ids(self.unapplied_ids(ids, self.applied), uncalled))
 
-    def outstanding(self, ids: set[int], applied: dict[int, int]) -> set[int]:
-        """Return the jobs among these for which no later call has applied this write."""
+    def unapplied_ids(self, ids: set[int], applied: dict[int, int]) -> set[int]:
+        """Return the ids of the jobs to which this write hasn't been applied yet."""
         return {pk for pk in ids if applied.get(pk, 0) < self.number}
 
     def apply(self, ids: set[int]) -> None:
@@ -81,7 +84,7 @@ class _DeferredWrite(_Callback):
 
 
 class _AppliedEarly(_Callback):
-    """Takes jobs out of all writes that were deferred before it."""
+    """A marker that all earlier deferred writes have already been applied to these jobs."""
 
     def __init__(self, using: str, ids: set[int]) -> None:
         super().__init__(using)
@@ -98,63 +101,73 @@ def defer(
     ids: Iterable[int],
     find_more: Callable[[], Iterable[int]] = set,
 ) -> None:
-    """Call `write(ids)` after the commit of the atomic block; at once if Django won't commit one.
+    """Call `write(ids)` after the current atomic block commits, or now if there will be no commit.
 
-    `find_more`: called after the commit, for jobs that the transaction could not see. An error
-    after the commit is logged and not raised.
+    `find_more` is called after the commit, and returns further job ids that the
+    transaction couldn't see. An error after the commit is logged rather than raised.
     """
     deferred = _DeferredWrite(rows.db, write, set(ids), find_more)
     if will_commit_on_exit(connections[rows.db]):
         db.on_commit_before(
-            deferred, lambda one: not isinstance(one, _Callback), using=rows.db
+            deferred,
+            lambda callback: not isinstance(callback, _Callback),
+            using=rows.db,
         )
     else:
         deferred()
 
 
 def apply_now(rows: QuerySet[Job], locked: Collection[int]) -> bool:
-    """Apply the deferred writes to jobs that the transaction has locked; return whether any."""
-    callbacks = _callbacks(rows.db)
+    """Apply outstanding deferred writes to the `locked` jobs. Return whether there were any."""
+    callbacks = _get_callbacks(rows.db)
     if not callbacks or not locked:
         return False
-    due = _due(callbacks, set(locked))
-    # Even if nothing is due: a write's find_more() must not find these jobs at the commit.
+    outstanding = _outstanding_writes(callbacks, set(locked))
+    # Add the marker even if no write is outstanding, so that these jobs are skipped if
+    # a write's find_more() returns them at commit.
     applied = _AppliedEarly(rows.db, set(locked))
     db.on_commit_before(applied, lambda _: True, using=rows.db)
-    for write, ids in due:
+    for write, ids in outstanding:
         write.apply(ids)
-    return bool(due)
+    return bool(outstanding)
 
 
-def jobs_with_writes(rows: QuerySet[Job], ids: Iterable[int]) -> set[int]:
-    """Return those of these jobs for which the transaction has deferred a write."""
-    return {pk for _, some in _due(_callbacks(rows.db), set(ids)) for pk in some}
+def ids_with_deferred_writes(rows: QuerySet[Job], ids: Iterable[int]) -> set[int]:
+    """Return the ids in `ids` for which the current transaction has a deferred write."""
+    return {
+        pk
+        for _, job_ids in _outstanding_writes(_get_callbacks(rows.db), set(ids))
+        for pk in job_ids
+    }
 
 
-def _due(
+def _outstanding_writes(
     callbacks: list[_Callback], ids: set[int]
 ) -> list[tuple[_DeferredWrite, set[int]]]:
-    """Return the outstanding writes to these jobs in order, each with the jobs that it concerns."""
+    """Return the outstanding writes to these jobs, in order, as (write, job ids) pairs."""
     writes = [
-        one
-        for one in callbacks
-        if isinstance(one, _DeferredWrite) and not one.ids.isdisjoint(ids)
+        callback
+        for callback in callbacks
+        if isinstance(callback, _DeferredWrite) and not callback.ids.isdisjoint(ids)
     ]
     applied = _applied_up_to(callbacks, ids) if writes else {}
-    due = [(one, one.outstanding(one.ids & ids, applied)) for one in writes]
-    return [(write, some) for write, some in due if some]
+    outstanding = [
+        (callback, callback.unapplied_ids(callback.ids & ids, applied))
+        for callback in writes
+    ]
+    return [(write, job_ids) for write, job_ids in outstanding if job_ids]
 
 
 def _applied_up_to(callbacks: list[_Callback], ids: set[int]) -> dict[int, int]:
-    """Return for these jobs the number of the last _AppliedEarly that has them, if any."""
+    """Map each job id to the sequence number of the latest _AppliedEarly that includes it."""
     applied: dict[int, int] = {}
-    for one in callbacks:
-        if isinstance(one, _AppliedEarly):
-            for pk in one.ids & ids:
-                applied[pk] = max(one.number, applied.get(pk, 0))
+    for callback in callbacks:
+        if isinstance(callback, _AppliedEarly):
+            for pk in callback.ids & ids:
+                applied[pk] = max(callback.number, applied.get(pk, 0))
     return applied
 
 
-def _callbacks(using: str) -> list[_Callback]:
+def _get_callbacks(using: str) -> list[_Callback]:
     callbacks = get_commit_callbacks(connections[using])
     return [callback for callback in callbacks if isinstance(callback, _Callback)]

@@ -1,6 +1,6 @@
-"""Dispatch one job or many: store them as pending, announce them, and run them if IMMEDIATE is set.
+"""Dispatch jobs: store them as pending, send job_dispatched, and run them if IMMEDIATE is set.
 
-Dispatches with dedup ids are decided in dedup_pass.py.
+Dispatches with dedup ids are handled in dedup_pass.py.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from django_leasequeue import db
 from django_leasequeue.conf import conf
 from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.jobs import expiry
-from django_leasequeue.jobs.dedup_pass import Result, retry_until_decided
+from django_leasequeue.jobs.dedup_pass import JobAndOutcome, dispatch_with_dedup
 from django_leasequeue.jobs.insert import (
     insert,
-    insert_new,
     insert_series,
+    insert_with_related,
 )
 from django_leasequeue.loggers import PackageLogger
 from django_leasequeue.private_api.framework import has_receivers
@@ -36,84 +36,103 @@ from django_leasequeue.workflows import dependencies
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# Seconds that a dispatch may take to be decided. A lost race is decided within milliseconds;
-# this bounds a storm of rivals and one that does not commit, below the 30 s that web servers
-# give a request by default.
-TIME_LIMIT = 20.0
+# Maximum number of seconds for a dispatch, including retries. A lost race is resolved
+# within milliseconds, so this matters only under heavy contention or when a competing
+# transaction doesn't commit. It is below the usual 30-second request timeout of web
+# servers.
+DISPATCH_TIMEOUT_SECONDS = 20.0
 logger = PackageLogger("django_leasequeue.jobs")
 
 
-def dispatch(rows: QuerySet[Job], prepared: PreparedJob) -> Result:
-    """Dispatch one job; return it, or the holder of its dedup id, and the outcome.
+def dispatch(rows: QuerySet[Job], prepared: PreparedJob) -> JobAndOutcome:
+    """Dispatch one job and return (job, outcome). For a duplicate, `job` is the existing job.
 
-    Raises DedupConflict or DispatchConflict, and IntegrityError for a violation of anything
-    but the dedup constraint, such as a sequence that a restore left behind.
+    Raise DedupConflict or DispatchConflict. Raise IntegrityError if any constraint
+    other than the dedup constraint is violated, for example when the id sequence is
+    behind after a restore.
     """
-    store = partial(_store, rows, [prepared], is_single_row=prepared.is_one_row)
-    [result] = _observed(rows, [prepared], store) if _is_observed() else store()
+    store = partial(_store, rows, [prepared], is_single_row=prepared.is_single_insert)
+    [result] = (
+        _store_and_announce(rows, [prepared], store) if _is_observed() else store()
+    )
     return result
 
 
-def dispatch_many(rows: QuerySet[Job], batch: list[PreparedJob]) -> list[Result]:
-    """Dispatch many jobs in one transaction; return (job, outcome) of each, in order.
+def dispatch_many(rows: QuerySet[Job], batch: list[PreparedJob]) -> list[JobAndOutcome]:
+    """Dispatch many jobs in one transaction, and return (job, outcome) for each, in order.
 
-    The result is that of dispatching them one by one. Raises what dispatch() raises, and then
-    stores nothing.
+    The result is the same as dispatching them one by one. Raise the same exceptions as
+    dispatch(), in which case nothing is stored.
     """
     if not batch:
         return []
     store = partial(_store, rows, batch, is_single_row=False)
-    return _observed(rows, batch, store) if _is_observed() else store()
+    return _store_and_announce(rows, batch, store) if _is_observed() else store()
 
 
-def is_plain(series: Series) -> bool:
-    """Whether dispatch_series() can store these jobs: several that need only their rows."""
+def can_dispatch_as_series(series: Series) -> bool:
+    """Return whether dispatch_series() can store the series: several jobs that need
+    only an INSERT.
+    """
     first = series.first
-    needs_more = first.dedup or first.sqlite_problem or not first.is_one_row
+    needs_more = first.dedup or first.sqlite_error or not first.is_single_insert
     return len(series.args) > 1 and not (needs_more or _is_observed())
 
 
 def dispatch_series(rows: QuerySet[Job], series: Series) -> list[Job]:
-    """Store a plain series as dispatch_many() would, but column by column; return its jobs."""
-    return db.retry_transient(rows.db, TIME_LIMIT, insert_series, rows, series)
+    """Store jobs that differ only in their arguments, and return them.
+
+    This is a faster equivalent of dispatch_many() that builds the INSERT column by
+    column.
+    """
+    return db.retry_transient(
+        rows.db, DISPATCH_TIMEOUT_SECONDS, insert_series, rows, series
+    )
 
 
 def _store(
     rows: QuerySet[Job], batch: list[PreparedJob], *, is_single_row: bool
-) -> list[Result]:
+) -> list[JobAndOutcome]:
     """Store the jobs, retrying after transient errors and lost races.
 
-    `is_single_row`: whether this is a dispatch() that writes nothing but the job's row, and so
-    may not need a transaction.
+    `is_single_row` is True for a dispatch() that writes only the job's row, and so may
+    not need a transaction.
     """
     for prepared in batch:
-        if prepared.sqlite_problem and not db.has_row_locks(rows):
-            raise ValueError(prepared.sqlite_problem)
+        if prepared.sqlite_error and not db.has_row_locks(rows):
+            raise ValueError(prepared.sqlite_error)
     if expiring := [prepared for prepared in batch if prepared.expires is not None]:
-        expiry.refuse_if_due_too_late(rows.db, expiring)
+        expiry.check_due_before_expiry(rows.db, expiring)
     if any(prepared.dedup is not None for prepared in batch):
-        return retry_until_decided(
-            rows, batch, is_single_row=is_single_row, timeout=TIME_LIMIT
+        return dispatch_with_dedup(
+            rows, batch, is_single_row=is_single_row, timeout=DISPATCH_TIMEOUT_SECONDS
         )
     if is_single_row:
-        jobs = [db.retry_transient(rows.db, TIME_LIMIT, insert, rows, batch[0])]
+        jobs = [
+            db.retry_transient(
+                rows.db, DISPATCH_TIMEOUT_SECONDS, insert, rows, batch[0]
+            )
+        ]
     else:
-        jobs = db.retry_transient(rows.db, TIME_LIMIT, _insert_all, rows, batch)
+        jobs = db.retry_transient(
+            rows.db, DISPATCH_TIMEOUT_SECONDS, _insert_all, rows, batch
+        )
     return [(job, DispatchOutcome.ADDED) for job in jobs]
 
 
 def _insert_all(rows: QuerySet[Job], batch: list[PreparedJob]) -> list[Job]:
     with db.write_transaction(rows):
-        jobs = insert_new(rows, batch)
+        jobs = insert_with_related(rows, batch)
         if any(prepared.follows for prepared in batch):
             dependencies.store(rows, batch, jobs, range(len(jobs)))
     return jobs
 
 
-# The span, the signal and the log lines of a dispatch
+# Tracing, signals and logging
 
 
 def _is_observed() -> bool:
+    """Return whether tracing, a signal receiver or debug logging observes dispatches."""
     return bool(
         conf.tracing
         or has_receivers(job_dispatched)
@@ -121,23 +140,25 @@ def _is_observed() -> bool:
     )
 
 
-def _observed(
-    rows: QuerySet[Job], batch: list[PreparedJob], store: Callable[[], list[Result]]
-) -> list[Result]:
-    """Call `store()` in a span, and announce the new jobs once they are committed."""
-    done = conf.tracer.dispatch(batch, store) if conf.tracing else store()
+def _store_and_announce(
+    rows: QuerySet[Job],
+    batch: list[PreparedJob],
+    store: Callable[[], list[JobAndOutcome]],
+) -> list[JobAndOutcome]:
+    """Call `store()` in a tracing span, then log and signal the new jobs after the commit."""
+    results = conf.tracer.dispatch(batch, store) if conf.tracing else store()
     by_origin: dict[str | None, list[Job]] = {}
-    for prepared, (job, outcome) in zip(batch, done, strict=True):
+    for prepared, (job, outcome) in zip(batch, results, strict=True):
         if outcome is DispatchOutcome.ADDED:
             by_origin.setdefault(prepared.dispatched_by, []).append(job)
 
     def announce() -> None:
         for origin, jobs in by_origin.items():
             for job in jobs:
-                facts = {"job_id": job.pk, "task": job.task, "queue": job.queue}
-                facts["dispatched_by"] = origin
+                extra = {"job_id": job.pk, "task": job.task, "queue": job.queue}
+                extra["dispatched_by"] = origin
                 logger.debug(
-                    "Job %s (%s) was dispatched", job.pk, job.task, extra=facts
+                    "Job %s (%s) was dispatched", job.pk, job.task, extra=extra
                 )
             job_dispatched.send_robust(
                 rows.model, jobs=jobs, dispatched_by=origin, using=rows.db
@@ -145,46 +166,50 @@ def _observed(
 
     if by_origin and not db.on_commit(announce, using=rows.db):
         announce()
-    return done
+    return results
 
 
-# The setting IMMEDIATE, for development
+# The IMMEDIATE setting, for development
 
-#: Runs one job at once, given its id and alias; returns the status in which it ended, None if it
-#: was not run. The app sets it, since this floor can't import the worker.
-run_now: Callable[[int, str], str | None] | None = None
+#: A function that runs a job immediately, given its id and database alias. It returns
+#: the job's resulting status, or None if the job wasn't run. The app config sets it,
+#: because this layer must not import the worker.
+immediate_runner: Callable[[int, str], str | None] | None = None
 
 
-def dispatched(jobs: Iterable[Job], using: str) -> None:
-    """Run new jobs inside their dispatch if the setting IMMEDIATE says so.
+def run_if_immediate(jobs: Iterable[Job], using: str) -> None:
+    """Run newly dispatched jobs in this process if the IMMEDIATE setting is enabled.
 
-    At the commit of the caller's transaction, or at once without one. After that the
-    instances show what their rows hold.
+    The jobs run when the caller's transaction commits, or immediately outside a
+    transaction. The instances are then refreshed from the database.
     """
     if not conf.immediate:
         return
     connection = connections[using]
-    # In a transaction that the caller manages by hand, Django has no on_commit().
+    # on_commit() isn't available under manual transaction management.
     if connection.in_atomic_block or connection.get_autocommit():
-        transaction.on_commit(partial(_run, list(jobs), using), using=using)
+        transaction.on_commit(partial(_run_immediately, list(jobs), using), using=using)
 
 
-def _run(jobs: list[Job], using: str) -> None:
-    left = deque(jobs)
-    while left:
-        job = left.popleft()
-        ended = None if run_now is None else run_now(job.pk, using)
-        # A follower may have been run or cancelled since its dispatch.
-        if ended is None and job.blocked != Blocked.AWAITS_JOBS:
+def _run_immediately(jobs: list[Job], using: str) -> None:
+    """Run the jobs, and then any dependent jobs that they unblock."""
+    remaining = deque(jobs)
+    while remaining:
+        job = remaining.popleft()
+        status = None if immediate_runner is None else immediate_runner(job.pk, using)
+        # The job wasn't run. Refresh it only if it waited for other jobs, because it
+        # may have been run or cancelled when they finished.
+        if status is None and job.blocked != Blocked.AWAITS_JOBS:
             continue
         try:
             job.refresh_from_db(using=using)
         except ObjectDoesNotExist:
-            job.status = ended or job.status  # removed at once
-        if ended is not None:
+            # The row was deleted as soon as the job finished.
+            job.status = status or job.status
+        if status is not None:
             rows: QuerySet[Job] = QuerySet(type(job), using=using)
-            ids = dependencies.followers_of(rows, job.pk, job.group)
-            left += (
+            ids = dependencies.get_follower_ids(rows, job.pk, job.group)
+            remaining += (
                 db.with_ids(rows, ids)
                 .exclude(blocked=Blocked.AWAITS_JOBS)
                 .order_by("pk")

@@ -9,38 +9,42 @@ if TYPE_CHECKING:
     pass
 
 
-WORKERS_LOST = "django_leasequeue.exceptions.WorkersLost"
-Entry = dict[str, Any]
+WORKERS_LOST_CLASS_PATH = "django_leasequeue.exceptions.WorkersLost"
+ErrorEntry = dict[str, Any]
 
 
-def errors_with(errors: object, entry: Entry, cap: int) -> list[Entry]:
-    """Return `errors` with `entry` added as the newest, and of these the `cap` newest.
+def append_error(
+    errors: object, entry: ErrorEntry, max_errors: int
+) -> list[ErrorEntry]:
+    """Return `errors` with `entry` appended, keeping only the newest `max_errors` entries.
 
-    An entry from repeatable() replaces one of its kind right before it and adds up their
-    "times", so that these are counted however small the cap is.
+    An entry from as_repeatable() replaces an immediately preceding entry of the same
+    exception class and round, and their "times" are added. Repeats are thus counted
+    however small `max_errors` is.
     """
-    # The newest error is stored even where the list was broken by hand.
+    # Store the new error even if the column was edited manually and is no longer a list.
     earlier = list(errors) if isinstance(errors, list) else []
-    if earlier and "times" in entry and _alike(earlier[-1], entry):
+    if earlier and "times" in entry and _is_same_error(earlier[-1], entry):
         entry = {**entry, "times": earlier.pop()["times"] + entry["times"]}
-    return [*earlier, entry][-cap:] if cap else []
+    return [*earlier, entry][-max_errors:] if max_errors else []
 
 
-def repeatable(entry: Entry, round: int) -> Entry:
-    """Return the entry as one that is counted together with its kind in the same round.
+def as_repeatable(entry: ErrorEntry, round: int) -> ErrorEntry:
+    """Return a copy of the entry that is merged with consecutive repeats in the same round.
 
-    For errors that use up no attempt, and so need a limit of their own: see times_in_a_row().
+    This is for errors that don't use up an attempt, and so need a separate limit: see
+    count_consecutive().
     """
     return {**entry, "round": round, "times": 1}
 
 
-def times_in_a_row(errors: object, entry: Entry) -> int:
-    """Return how many of the newest errors in a row are of a repeatable entry's kind."""
+def count_consecutive(errors: object, entry: ErrorEntry) -> int:
+    """Return how many times in a row the repeatable error `entry` has most recently occurred."""
     last = errors[-1] if isinstance(errors, list) and errors else {}
-    return last["times"] if _alike(last, entry) else 0
+    return last["times"] if _is_same_error(last, entry) else 0
 
 
-def _alike(last: object, entry: Entry) -> bool:
+def _is_same_error(last: object, entry: ErrorEntry) -> bool:
     return (
         isinstance(last, dict)
         and isinstance(last.get("times"), int)
@@ -49,21 +53,22 @@ def _alike(last: object, entry: Entry) -> bool:
     )
 
 
-def describe_death(
+def worker_lost_entry(
     how: str,
     *,
     attempt: int,
     worker: str,
     at: datetime,
     started_at: datetime | None = None,
-) -> Entry:
-    """Return the error entry for a worker that died or vanished while it ran the job.
+) -> ErrorEntry:
+    """Return the error entry for a worker that died or disappeared while running the job.
 
-    `how`: what its supervisor saw, such as "killed by SIGKILL". `at`: when
-    that was seen; `started_at`: when it had claimed the job; aware datetimes.
+    `how` is what the supervisor observed, such as "killed by SIGKILL". `at` is when
+    that was observed, and `started_at` is when the job was claimed. Both are aware
+    datetimes.
     """
-    entry: Entry = {
-        "exception_class": WORKERS_LOST,
+    entry: ErrorEntry = {
+        "exception_class": WORKERS_LOST_CLASS_PATH,
         "message": f"The worker was lost: {how}.",
         "traceback": "",
         "attempt": attempt,

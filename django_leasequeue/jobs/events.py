@@ -19,7 +19,7 @@ from django.db.models import (
 from django.db.models.functions import Coalesce, Concat, Right
 
 from django_leasequeue import origins
-from django_leasequeue.db.expressions import text_by_key
+from django_leasequeue.db.expressions import text_by_pk
 from django_leasequeue.jobs.columns import JobColumns
 from django_leasequeue.states import Status
 
@@ -27,141 +27,162 @@ if TYPE_CHECKING:
     pass
 
 
-# Characters that are kept, some thirty entries. The oldest are cut off, if need be in the middle
-# of one.
-LONGEST = 4000
-# Characters, and bytes as JSON, of the reason in an event.
-LONGEST_REASON = (500, 1500)
-# Kinds of events. An event by a person has the origin besides.
+# Maximum length of the `events` column, enough for about thirty entries. The oldest
+# text is cut off, possibly in the middle of an entry.
+MAX_EVENTS_LENGTH = 4000
+# Maximum size of the reason in an event, as (characters, bytes when encoded as JSON).
+MAX_REASON_SIZE = (500, 1500)
+# Event kinds. An event caused by a user also records its origin, as `by`.
 CANCELLED = "cancelled"
 CANCEL_REQUESTED = "cancel_requested"
 SUPERSEDED = "superseded"
 EXPIRED = "expired"
 RETRIED = "retried"
 MADE_DUE = "made_due"
-# The jobs that it follows have ended, so it may start.
+# The jobs that this job depends on have finished, so it may start.
 UNBLOCKED = "unblocked"
-# The task succeeded in this `round`, but its return value was dropped for this `reason`.
+# The task succeeded, but its return value was dropped. The event records the `round`
+# and the `reason`.
 RESULT_NOT_STORED = "result_not_stored"
-# With what it was before, by column, as `was`.
+# The job was edited. The event's `was` holds the previous values by column.
 CHANGED = "changed"
-# Given back unfinished by its worker; the values after it say why.
+# The job was released from its worker before it finished. The constants below are the
+# possible reasons.
 RELEASED = "released"
 WORKER_STOPS = "worker_stops"
 NEIGHBOUR_TIMEOUT = "neighbour_timeout"
 WORKER_STALLED = "worker_stalled"
 LEASE_LOST = "lease_lost"
-BY_HAND = "by_hand"
+MANUAL = "by_hand"
 
 
-def event(kind: str, at: datetime, **facts: Any) -> JobColumns:
-    """Return the column by which an update adds an event to its rows.
+def event_update(kind: str, at: datetime, **details: Any) -> JobColumns:
+    """Return the update() keyword that appends an event to the `events` column.
 
-    `at`: an aware datetime. `facts`: JSON values, short; those that are None are left out.
+    `at` is an aware datetime. `details` are short JSON-serializable values; None values
+    are omitted.
     """
-    return append_event(None, kind, at, **facts)
+    return append_event(None, kind, at, **details)
 
 
 def append_event(
-    before: Expression | None, kind: str, at: datetime, /, **facts: Any
+    before: Expression | None, kind: str, at: datetime, /, **details: Any
 ) -> JobColumns:
-    """Return event() for an update that may already set the column to `before`."""
-    line = Value(_event_line(kind, at, facts), output_field=TextField())
-    return _with_line(line, before)
+    """Like event_update(), for an UPDATE that may already set the `events` column to `before`."""
+    line = Value(_event_line(kind, at, details), output_field=TextField())
+    return _append_line(line, before)
 
 
-def _event_line(kind: str, at: datetime, facts: dict[str, Any]) -> str:
-    known = {name: value for name, value in facts.items() if value is not None}
-    return _line({"kind": kind, "at": at.astimezone(UTC).isoformat(), **known})
+def _event_line(kind: str, at: datetime, details: dict[str, Any]) -> str:
+    present = {name: value for name, value in details.items() if value is not None}
+    return _to_json_line(
+        {"kind": kind, "at": at.astimezone(UTC).isoformat(), **present}
+    )
 
 
-def _with_line(line: Expression | None, before: Expression | None = None) -> JobColumns:
+def _append_line(
+    line: Expression | None, before: Expression | None = None
+) -> JobColumns:
     if before is None:
         before = Coalesce(F("events"), Value(""), output_field=TextField())
-    return {"events": Right(Concat(before, line, output_field=TextField()), LONGEST)}
+    return {
+        "events": Right(
+            Concat(before, line, output_field=TextField()), MAX_EVENTS_LENGTH
+        )
+    }
 
 
-def _line(entry: dict[str, Any]) -> str:
+def _to_json_line(entry: dict[str, Any]) -> str:
     return json.dumps(entry, separators=(",", ":")) + "\n"
 
 
-def event_by_user(kind: str, at: datetime, **facts: Any) -> JobColumns:
-    """Return event() with the origin of the present action, if it is known."""
-    return event(kind, at, by=origins.current_origin(), **facts)
+def user_event_update(kind: str, at: datetime, **details: Any) -> JobColumns:
+    """Like event_update(), but also record who triggered the current action, if known."""
+    return event_update(kind, at, by=origins.current_origin(), **details)
 
 
-def events_by_user(
-    kind: str, at: datetime, facts: dict[int, dict[str, Any]]
+def user_event_update_per_job(
+    kind: str, at: datetime, details: dict[int, dict[str, Any]]
 ) -> JobColumns:
-    """Return event_by_user() for rows whose facts differ, by id; no other row may get it."""
+    """Like user_event_update(), but with different details for each job id.
+
+    The UPDATE must not match any job that is missing from `details`.
+    """
     by = origins.current_origin()
     lines: dict[int, str | None] = {
-        pk: _event_line(kind, at, {"by": by, **own}) for pk, own in facts.items()
+        pk: _event_line(kind, at, {"by": by, **job_details})
+        for pk, job_details in details.items()
     }
-    return _with_line(text_by_key(lines))
+    return _append_line(text_by_pk(lines))
 
 
-def read(text: str | None) -> list[dict[str, Any]]:
-    """Return the entries of a row's events, oldest first, without lines that can't be read."""
-    found = []
+def parse_events(text: str | None) -> list[dict[str, Any]]:
+    """Parse an `events` column into a list of entries, oldest first, skipping invalid lines."""
+    entries = []
     for line in text.splitlines() if isinstance(text, str) else ():
         try:
             entry = json.loads(line)
-        except (ValueError, RecursionError):  # cut, or written by hand
+        # The line was truncated or edited manually.
+        except (ValueError, RecursionError):
             continue
         if isinstance(entry, dict) and isinstance(entry.get("kind"), str):
-            found.append(entry)
-    return found
+            entries.append(entry)
+    return entries
 
 
-def reason_of_task(events: str | None) -> str | None:
-    """Return why a cancelled job's own task has cancelled it, "" for no reason; None if it did not.
+def get_self_cancel_reason(events: str | None) -> str | None:
+    """Return the reason with which a task cancelled its own job, given the job's `events` column.
 
-    `events`: the column of the job's row.
+    Return "" if the task gave no reason, and None if the task didn't cancel the job.
     """
-    entries = read(events)
+    entries = parse_events(events)
     last = entries[-1] if entries else {}
     reason = last.get("reason") if last.get("kind") == CANCELLED else None
     return reason if isinstance(reason, str) else None
 
 
 def why_result_not_stored(events: str | None, round: int) -> str:
-    """Return why the result of this round was dropped; "" if the column `events` doesn't say."""
-    for entry in read(events):
+    """Return why the result of this round wasn't stored, or "" if no event records that."""
+    for entry in parse_events(events):
         if entry["kind"] == RESULT_NOT_STORED and entry.get("round") == round:
             return str(entry.get("reason", ""))
     return ""
 
 
 def had_stalled_worker(events: str | None) -> bool:
-    """Whether a job was ever released because its worker stalled. `events`: its row's column."""
-    return any(entry.get("why") == WORKER_STALLED for entry in read(events))
+    """Return whether the `events` column shows that the job was released due to a
+    stalled worker.
+    """
+    return any(entry.get("why") == WORKER_STALLED for entry in parse_events(events))
 
 
 def ended_by_expiry(events: str | None) -> bool:
-    """Whether a cancelled job was cancelled because it expired. `events`: the column of its row."""
-    return any(entry["kind"] == EXPIRED for entry in read(events)[-1:])
+    """Return whether the `events` column shows that the job was cancelled because it expired."""
+    return any(entry["kind"] == EXPIRED for entry in parse_events(events)[-1:])
 
 
-def failure_before(events: str | None) -> dict[str, Any] | None:
-    """Return whose failure has cancelled a follower; None if something else has ended it.
+def get_predecessor_failure(events: str | None) -> dict[str, Any] | None:
+    """Return the details of the predecessor failure that cancelled a dependent job, or None.
 
-    "job" and "status" are of the job that did not succeed. "predecessor" is the one that this job
-    followed: the same, or a job further down the chain. If a job of a followed group was removed,
-    "group" names the group, and "job" is None.
+    "job" and "status" describe the job that didn't succeed. "predecessor" is the job
+    that this one directly depended on: either that same job, or one later in the chain.
+    If a member of an awaited group was deleted, "group" names the group and "job" is
+    None.
     """
-    last = (read(events) or [{}])[-1]
+    last = (parse_events(events) or [{}])[-1]
     if last.get("kind") != CANCELLED or not last.keys() & {"predecessor", "group"}:
         return None
     failure = {name: last.get(name) for name in ("job", "status", "predecessor")}
     return {**failure, "group": last["group"]} if "group" in last else failure
 
 
-def reason_of_cancel(events: str | None) -> str | None:
-    """Return why a job was cancelled, for an exception's message; None if no reason is kept."""
-    failure = failure_before(events)
+def get_cancel_reason(events: str | None) -> str | None:
+    """Return why a job was cancelled, for an exception message, or None if no reason is
+    recorded.
+    """
+    failure = get_predecessor_failure(events)
     if failure is None:
-        return EXPIRED if ended_by_expiry(events) else reason_of_task(events)
+        return EXPIRED if ended_by_expiry(events) else get_self_cancel_reason(events)
     if "group" in failure:
         return (
             f"it follows the group {failure['group']!r}, from which a job was removed"
@@ -170,15 +191,16 @@ def reason_of_cancel(events: str | None) -> str | None:
     return f"it follows job {failure['job']}, which {verb} {failure['status']}"
 
 
-def without_data(events: str | None, hidden: str) -> str | None:
-    """Return the column `events` with `hidden` in place of a task's reasons and former arguments.
+def redact_events(events: str | None, placeholder: str) -> str | None:
+    """Return the `events` column with task-supplied reasons and old arguments replaced
+    by `placeholder`.
 
-    Without lines that can't be read: one that was cut may be the end of a reason.
+    Invalid lines are dropped, because a truncated line may contain the end of a reason.
     """
-    entries = read(events)
+    entries = parse_events(events)
     for entry in entries:
         if entry.get("reason"):
-            entry["reason"] = hidden
+            entry["reason"] = placeholder
         if isinstance(was := entry.get("was"), dict):
-            was.update(dict.fromkeys(was.keys() & {"args", "kwargs"}, hidden))
-    return "".join(map(_line, entries)) or None
+            was.update(dict.fromkeys(was.keys() & {"args", "kwargs"}, placeholder))
+    return "".join(map(_to_json_line, entries)) or None

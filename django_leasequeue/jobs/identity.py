@@ -1,8 +1,8 @@
-"""Tell a job from another job that has the same id.
+"""Distinguish a job from another job that has the same id.
 
-A database hands out ids again after a failover or a restore that lost commits, and SQLite does
-after a rollback. An instance that was read before then must not act on the new job, so a job is
-identified by its id together with its random `nonce`.
+A database reuses ids after a failover or restore that lost commits, and SQLite reuses
+them after a rollback. An instance that was loaded earlier must not act on the new job,
+so a job is identified by its id together with its random `nonce`.
 """
 
 from __future__ import annotations
@@ -15,16 +15,17 @@ if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
 
-def identity_of(job: Job) -> dict[str, Any]:
-    """Return the field values that identify this instance's job.
+def get_identity(job: Job) -> dict[str, Any]:
+    """Return the filter() keywords that identify this instance's job.
 
-    Only the id is known of an instance that was made by hand or read without its nonce.
+    Only the id is used if the instance was constructed manually or loaded without its
+    nonce.
     """
     if job._state.adding or "nonce" not in job.__dict__:
         return {"pk": job.pk}
     return {"pk": job.pk, "nonce": job.__dict__["nonce"]}
 
 
-def same_job(job: Job) -> Q:
-    """Return the condition that a row is this instance's job."""
-    return Q(**identity_of(job))
+def same_job_filter(job: Job) -> Q:
+    """Return a Q object that matches this instance's job, but not a job that reuses its id."""
+    return Q(**get_identity(job))

@@ -1,7 +1,4 @@
-"""Insert the rows of new jobs, and in the same transaction what goes with them.
-
-That is the groups that they wait for, and the checks of their expiry.
-"""
+"""Insert the rows of new jobs, with their GroupWait and Expiry rows in the same transaction."""
 
 from __future__ import annotations
 
@@ -28,144 +25,168 @@ from django_leasequeue.tasks.series import Series
 if TYPE_CHECKING:
     from django_leasequeue.models import GroupWait, Job
 
-# Rows and bytes of arguments for one INSERT. 4 MiB is a quarter of the smallest default
-# max_allowed_packet in use (MariaDB's 16 MiB), and escaping at most doubles a text.
-ROWS = 1000
-BYTES = 4 * 1024 * 1024
-# Rows of waits for groups in one INSERT.
-_WAITS = 500
-# Columns whose values are JSON text already.
-TEXTS = ("args", "kwargs")
+# Maximum number of rows, and bytes of arguments, per INSERT. 4 MiB is a quarter of the
+# smallest default max_allowed_packet (MariaDB's 16 MiB), and escaping at most doubles a
+# string's size.
+MAX_ROWS_PER_INSERT = 1000
+MAX_BYTES_PER_INSERT = 4 * 1024 * 1024
+# Maximum number of GroupWait rows per INSERT.
+_GROUP_WAIT_BATCH_SIZE = 500
+# Columns whose values are already encoded as JSON strings.
+JSON_ENCODED_COLUMNS = ("args", "kwargs")
 _NOW = db.DatabaseNow()
-# Cached, so that jobs with one delay share an expression, which is cheap to recognise.
-_now = lru_cache(db.DatabaseNow)
+# Cached so that jobs with the same delay share one expression object, which is cheap to compare.
+_cached_database_now = lru_cache(db.DatabaseNow)
 
 
 def insert(
-    rows: QuerySet[Job], prepared: PreparedJob, seconds: float | None = None
+    rows: QuerySet[Job], prepared: PreparedJob, lock_timeout: float | None = None
 ) -> Job:
     """Insert one job and return it.
 
-    `seconds`: how long it may wait for a rival of its dedup id, in autocommit mode.
+    In autocommit mode, `lock_timeout` limits the seconds that the INSERT waits for a
+    concurrent transaction with the same dedup id.
     """
-    columns = _columns(_new_nonce(), prepared)
-    if seconds is not None:
-        columns["created_at"] = db.BoundedNow(seconds)
-    with _explained(rows):
-        columns |= db.insert_row(rows, columns, TEXTS)
-    return _job(rows, prepared, columns)
+    columns = _build_columns(_new_nonce(), prepared)
+    if lock_timeout is not None:
+        columns["created_at"] = db.NowWithLockTimeout(lock_timeout)
+    with _add_sequence_reset_hint(rows):
+        columns |= db.insert_row(rows, columns, JSON_ENCODED_COLUMNS)
+    return _build_job(rows, prepared, columns)
 
 
-def insert_new(rows: QuerySet[Job], batch: list[PreparedJob]) -> list[Job]:
-    """Insert jobs with all that belongs to them except their dependencies; return them."""
+def insert_with_related(rows: QuerySet[Job], batch: list[PreparedJob]) -> list[Job]:
+    """Insert jobs with their group waits and expiry checks, supersede older jobs, and return them.
+
+    Dependencies on other jobs are left to the caller.
+    """
     jobs = insert_many(rows, batch)
     store_group_waits(rows, batch, jobs)
-    store_expiries(rows, batch, jobs)
+    store_expiry_checks(rows, batch, jobs)
     supersede(rows, batch, jobs)
     return jobs
 
 
 def insert_many(rows: QuerySet[Job], batch: list[PreparedJob]) -> list[Job]:
-    """Insert jobs, in the transaction at hand, and return them with their ids.
+    """Insert jobs in the current transaction, and return them with their ids.
 
-    Ids ascend in the order of `batch`. Dedup ids are taken in sorted order, so that two
-    batches with the same ones never deadlock.
+    Ids ascend in the order of `batch`. Dedup ids are written in sorted order, so that
+    two batches with the same dedup ids never deadlock.
     """
     keyed = [index for index, prepared in enumerate(batch) if prepared.key is not None]
     ordered = sorted(keyed, key=lambda index: batch[index].key or ())
-    with _explained(rows):
-        # Without row locks, as on SQLite, one transaction writes at a time.
+    with _add_sequence_reset_hint(rows):
+        # Without row locks, as on SQLite, only one transaction writes at a time, so the
+        # order can't cause a deadlock.
         if ordered == keyed or not db.has_row_locks(rows):
             return _insert_in_chunks(rows, batch)
-        new = list(map(partial(_columns, _new_nonce()), batch))
+        new_rows = list(map(partial(_build_columns, _new_nonce()), batch))
         if db.can_update_in_order(rows):
-            _insert_then_give_ids(rows, batch, new, [new[index] for index in ordered])
+            _insert_then_set_dedup_ids(
+                rows, batch, new_rows, [new_rows[index] for index in ordered]
+            )
         else:
-            ids = db.reserve_ids(rows, len(new)) or _reserve_by_insert(rows, batch, new)
-            for columns, pk in zip(new, ids, strict=True):
+            ids = db.reserve_ids(rows, len(new_rows)) or _reserve_ids_by_insert(
+                rows, batch, new_rows
+            )
+            for columns, pk in zip(new_rows, ids, strict=True):
                 columns["id"] = pk
-            unkeyed = sorted(set(range(len(new))).difference(keyed))
+            unkeyed = sorted(set(range(len(new_rows))).difference(keyed))
             order = [*ordered, *unkeyed]
             _insert_in_order(
                 rows,
                 [batch[index] for index in order],
-                [new[index] for index in order],
+                [new_rows[index] for index in order],
             )
-    return [_job(rows, *pair) for pair in zip(batch, new, strict=True)]
+    return [_build_job(rows, *pair) for pair in zip(batch, new_rows, strict=True)]
 
 
 def insert_series(rows: QuerySet[Job], series: Series) -> list[Job]:
-    """Insert the jobs of a series, all or none, and return them with their ids."""
-    shared = _columns(_new_nonce(), series.first)
+    """Atomically insert jobs that differ only in their arguments, and return them with
+    their ids.
+    """
+    shared = _build_columns(_new_nonce(), series.first)
     sizes = list(map(add, map(len, series.args), map(len, series.kwargs)))
     jobs: list[Job] = []
-    with _explained(rows), db.write_transaction(rows):
-        for start, end in _chunks(sizes):
-            texts = {"args": series.args[start:end], "kwargs": series.kwargs[start:end]}
-            jobs += _insert_alike(rows, shared, texts)
+    with _add_sequence_reset_hint(rows), db.write_transaction(rows):
+        for start, end in _chunk_ranges(sizes):
+            arguments = {
+                "args": series.args[start:end],
+                "kwargs": series.kwargs[start:end],
+            }
+            jobs += _insert_series_chunk(rows, shared, arguments)
     return jobs
 
 
-def _insert_alike(
-    rows: QuerySet[Job], columns: dict[str, Any], texts: dict[str, list[str]]
+def _insert_series_chunk(
+    rows: QuerySet[Job], columns: dict[str, Any], arguments: dict[str, list[str]]
 ) -> list[Job]:
-    """Insert jobs that have the same `columns`, and each its own `texts`; return them."""
-    count, mark = len(texts["args"]), _mark(rows)
-    shared = columns | mark
-    new = {name: [value] * count for name, value in shared.items()} | texts
-    ids = db.insert_columns(rows, new, TEXTS) or _marked_ids(rows, mark, count)
-    own = {name: serialization.load_each(texts[name]) for name in texts}
+    """Insert and return jobs that share `columns` and differ only in their JSON `arguments`."""
+    count, marker = len(arguments["args"]), _new_row_marker(rows)
+    shared = columns | marker
+    values_by_column = {
+        name: [value] * count for name, value in shared.items()
+    } | arguments
+    ids = db.insert_columns(
+        rows, values_by_column, JSON_ENCODED_COLUMNS
+    ) or _find_inserted_ids(rows, marker, count)
+    per_job = {name: serialization.load_each(arguments[name]) for name in arguments}
     if "limits" in shared:  # Each instance gets its own list.
-        own["limits"] = serialization.load_each([json.dumps(shared["limits"])] * count)
-    return db.inserted_alike(rows, shared, own | {"id": ids})
+        per_job["limits"] = serialization.load_each(
+            [json.dumps(shared["limits"])] * count
+        )
+    return db.build_inserted_instances(rows, shared, per_job | {"id": ids})
 
 
 def _insert_in_chunks(rows: QuerySet[Job], batch: list[PreparedJob]) -> list[Job]:
     jobs = []
-    for start, end in _chunks([prepared.size for prepared in batch]):
-        some = batch[start:end]
-        new = list(map(partial(_columns, _new_nonce()), some))
-        _insert_chunk(rows, new)
-        jobs += [_job(rows, *pair) for pair in zip(some, new, strict=True)]
+    for start, end in _chunk_ranges([prepared.size for prepared in batch]):
+        chunk = batch[start:end]
+        new_rows = list(map(partial(_build_columns, _new_nonce()), chunk))
+        _insert_chunk(rows, new_rows)
+        jobs += [_build_job(rows, *pair) for pair in zip(chunk, new_rows, strict=True)]
     return jobs
 
 
 def _insert_in_order(
-    rows: QuerySet[Job], batch: list[PreparedJob], new: list[dict[str, Any]]
+    rows: QuerySet[Job], batch: list[PreparedJob], new_rows: list[dict[str, Any]]
 ) -> None:
-    for start, end in _chunks([prepared.size for prepared in batch]):
-        _insert_chunk(rows, new[start:end])
+    for start, end in _chunk_ranges([prepared.size for prepared in batch]):
+        _insert_chunk(rows, new_rows[start:end])
 
 
-def _reserve_by_insert(
-    rows: QuerySet[Job], batch: list[PreparedJob], new: list[dict[str, Any]]
+def _reserve_ids_by_insert(
+    rows: QuerySet[Job], batch: list[PreparedJob], new_rows: list[dict[str, Any]]
 ) -> list[int]:
-    """Return unused ids for these jobs, by inserting them without dedup ids and rolling back.
+    """Reserve ids for these jobs by inserting them without dedup ids and rolling back.
 
-    For a role that may not call NEXTVAL(). A sequence never gives out an id again after a rollback.
+    This is the fallback for a database role that may not call NEXTVAL(). A sequence
+    never reuses an id after a rollback.
     """
-    drafts: list[dict[str, Any]] = [columns | {"dedup_id": None} for columns in new]
+    drafts: list[dict[str, Any]] = [
+        columns | {"dedup_id": None} for columns in new_rows
+    ]
     with transaction.atomic(using=rows.db):
         _insert_in_order(rows, batch, drafts)
         transaction.set_rollback(True, using=rows.db)
     return [draft["id"] for draft in drafts]
 
 
-def _insert_then_give_ids(
+def _insert_then_set_dedup_ids(
     rows: QuerySet[Job],
     batch: list[PreparedJob],
-    new: list[dict[str, Any]],
+    new_rows: list[dict[str, Any]],
     ordered: list[dict[str, Any]],
 ) -> None:
-    """Insert jobs without their dedup ids, then write these in the order of `ordered`."""
+    """Insert jobs without their dedup ids, then set the dedup ids in the order of `ordered`."""
     for columns in ordered:
         columns |= {"dedup_id": None, "released_dedup_id": columns["dedup_id"]}
-    _insert_in_order(rows, batch, new)
-    for start in range(0, len(ordered), ROWS):
-        some = ordered[start : start + ROWS]
+    _insert_in_order(rows, batch, new_rows)
+    for start in range(0, len(ordered), MAX_ROWS_PER_INSERT):
+        chunk = ordered[start : start + MAX_ROWS_PER_INSERT]
         db.update_in_order(
             rows,
-            [columns["id"] for columns in some],
+            [columns["id"] for columns in chunk],
             ["queue", "released_dedup_id"],
             dedup_id=F("released_dedup_id"),
             released_dedup_id=None,
@@ -174,54 +195,61 @@ def _insert_then_give_ids(
         columns |= {"dedup_id": columns.pop("released_dedup_id")}
 
 
-def _chunks(sizes: list[int]) -> Iterator[tuple[int, int]]:
-    """Yield (start, end) of the parts of a batch that fit one INSERT each, by its jobs' sizes."""
+def _chunk_ranges(sizes: list[int]) -> Iterator[tuple[int, int]]:
+    """Split a batch into (start, end) ranges that each fit in one INSERT, given each job's size."""
     start = total = 0
     for end, size in enumerate(sizes):
-        if end > start and (end - start == ROWS or total + size > BYTES):
+        if end > start and (
+            end - start == MAX_ROWS_PER_INSERT or total + size > MAX_BYTES_PER_INSERT
+        ):
             yield start, end
             start, total = end, 0
         total += size
     yield start, len(sizes)
 
 
-def _insert_chunk(rows: QuerySet[Job], new: list[dict[str, Any]]) -> None:
-    if mark := _mark(rows):
-        for columns in new:
-            columns |= mark
-    ids = db.insert_rows(rows, new, TEXTS)
+def _insert_chunk(rows: QuerySet[Job], new_rows: list[dict[str, Any]]) -> None:
+    if marker := _new_row_marker(rows):
+        for columns in new_rows:
+            columns |= marker
+    ids = db.insert_rows(rows, new_rows, JSON_ENCODED_COLUMNS)
     if ids is None:
-        ids = _marked_ids(rows, mark, len(new))
-    for columns, pk in zip(new, ids, strict=True):
+        ids = _find_inserted_ids(rows, marker, len(new_rows))
+    for columns, pk in zip(new_rows, ids, strict=True):
         columns["id"] = pk
 
 
-def _mark(rows: QuerySet[Job]) -> dict[str, Any]:
-    """Return a column by which new rows are found, where an INSERT does not return their ids.
+def _new_row_marker(rows: QuerySet[Job]) -> dict[str, Any]:
+    """Return a unique column value to find new rows by, or {} if a bulk INSERT returns their ids.
 
-    The ids can't be computed: they may be any distance apart (auto_increment_increment).
+    The ids can't be computed from the first one, because auto_increment_increment may
+    be any value.
     """
     return {} if db.bulk_insert_returns_ids(rows) else {"last_token": uuid4()}
 
 
-def _marked_ids(rows: QuerySet[Job], mark: dict[str, Any], count: int) -> list[int]:
-    """Return the ids of the last INSERT. InnoDB numbers its rows in their order."""
-    marked = rows.filter(pk__gte=db.first_inserted_id(rows), **mark)
+def _find_inserted_ids(
+    rows: QuerySet[Job], marker: dict[str, Any], count: int
+) -> list[int]:
+    """Return the ids of the rows from the last INSERT. InnoDB assigns them in insertion order."""
+    marked = rows.filter(pk__gte=db.first_inserted_id(rows), **marker)
     return list(marked.order_by("pk").values_list("pk", flat=True)[:count])
 
 
 def _new_nonce() -> int:
-    # Not from `random`, which a project may seed. 53 bits survive JSON in any language.
+    # Use `secrets` because a project may seed `random`. A 53-bit integer is exact in
+    # any JSON parser.
     return secrets.randbits(53)
 
 
-def _columns(nonce: int, prepared: PreparedJob) -> dict[str, Any]:
-    """Return a job's row by column, without columns that have their default."""
-    values, texts, dedup = prepared.values, prepared.texts, prepared.dedup
+def _build_columns(nonce: int, prepared: PreparedJob) -> dict[str, Any]:
+    """Return the column values of a new job, omitting columns that keep their default."""
+    values, texts, dedup = prepared.values, prepared.arguments_json, prepared.dedup
     columns = {
         **{name: value for name, value in values.items() if value is not None},
         "args": texts["args"],
-        "run_at": prepared.run_at or (_now(prepared.delay) if prepared.delay else _NOW),
+        "run_at": prepared.run_at
+        or (_cached_database_now(prepared.delay) if prepared.delay else _NOW),
         "created_at": _NOW,
         "nonce": nonce,
     }
@@ -233,12 +261,12 @@ def _columns(nonce: int, prepared: PreparedJob) -> dict[str, Any]:
         columns["dedup_id"], columns["dedup_hold"] = dedup.id, dedup.hold
         if dedup.ttl is not None:
             columns["dedup_ttl"] = dedup.window
-            columns["dedup_until"] = _now(dedup.window)
+            columns["dedup_until"] = _cached_database_now(dedup.window)
     if values["limits"]:
         columns["limits"] = prepared.limits
         columns["blocked"] = Blocked.NO_BUT_LIMITED.value
-    if prepared.made_by is not None:
-        columns |= prepared.made_by
+    if prepared.schedule_columns is not None:
+        columns |= prepared.schedule_columns
     if prepared.after_group is not None:
         columns["blocked"] = (
             Blocked.LIMITED_AWAITS_GROUP if values["limits"] else Blocked.AWAITS_GROUP
@@ -256,19 +284,23 @@ def _columns(nonce: int, prepared: PreparedJob) -> dict[str, Any]:
     return columns
 
 
-def _job(rows: QuerySet[Job], prepared: PreparedJob, columns: dict[str, Any]) -> Job:
-    """Return the job of a row that was inserted.
+def _build_job(
+    rows: QuerySet[Job], prepared: PreparedJob, columns: dict[str, Any]
+) -> Job:
+    """Build the Job instance for an inserted row.
 
-    Columns that the database computed are deferred: they are read when they are first used,
-    so that a dispatch costs no second statement.
+    Columns that the database computed are deferred until first access, so that a
+    dispatch needs no second query.
     """
-    decoded = {name: prepared.values[name] for name in TEXTS}
-    return db.inserted(rows, columns | decoded)
+    decoded = {name: prepared.values[name] for name in JSON_ENCODED_COLUMNS}
+    return db.build_inserted_instance(rows, columns | decoded)
 
 
 @contextmanager
-def _explained(rows: QuerySet[Job]) -> Iterator[None]:
-    """Add to the error of a clash of job ids how to repair their sequence."""
+def _add_sequence_reset_hint(rows: QuerySet[Job]) -> Iterator[None]:
+    """Add a note on how to reset the id sequence to an IntegrityError caused by a
+    duplicate job id.
+    """
     try:
         yield
     except IntegrityError as error:
@@ -280,13 +312,13 @@ def _explained(rows: QuerySet[Job]) -> Iterator[None]:
         raise
 
 
-# What new jobs wait for: written in the transaction that makes them
+# Related rows, written in the same transaction as the new jobs
 
 
 def store_group_waits(
     rows: QuerySet[Job], batch: list[PreparedJob], jobs: list[Job]
 ) -> None:
-    """Store which groups have to be done before these new jobs start, if any."""
+    """Create a GroupWait row for each new job that must wait for a group to finish."""
     groups = [
         (job.pk, prepared.after_group)
         for prepared, job in zip(batch, jobs, strict=True)
@@ -295,18 +327,19 @@ def store_group_waits(
     if waiting:
         model: type[GroupWait] = db.get_sibling_model(rows.model, "GroupWait")
         model._base_manager.using(rows.db).bulk_create(
-            [model(job_id=pk, group=group) for pk, group in waiting], batch_size=_WAITS
+            [model(job_id=pk, group=group) for pk, group in waiting],
+            batch_size=_GROUP_WAIT_BATCH_SIZE,
         )
 
 
-def store_expiries(
+def store_expiry_checks(
     rows: QuerySet[Job], batch: list[PreparedJob], jobs: list[Job]
 ) -> None:
-    """Store when workers are to check whether these new jobs have expired, if any can."""
+    """Schedule an expiry check for each new job that can expire."""
     pairs = zip(batch, jobs, strict=True)
     if times := {
         job.pk: prepared.expires
         for prepared, job in pairs
         if prepared.expires is not None
     }:
-        expiry.plan_checks(rows, times)
+        expiry.schedule_checks(rows, times)

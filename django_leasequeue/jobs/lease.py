@@ -1,8 +1,8 @@
-"""What happens to a lease between claim and settle: renew, release by the worker, forced release.
+"""Renew and release the leases of running jobs.
 
-A renewal starts the leases of a worker's jobs anew. A release gives running jobs back before
-their lease ends: they are pending and due again. A forced release does so for a person, of
-jobs whose worker hangs.
+A renewal extends the leases of a worker's jobs. A release makes running jobs pending
+and due again before their leases end. A forced release does the same at a user's
+request, for jobs whose worker hangs.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from django_leasequeue import clock, db
 from django_leasequeue.concurrency import concurrency_keys, slots
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs import deferred
-from django_leasequeue.jobs.batching import in_batches
+from django_leasequeue.jobs.batching import apply_in_batches
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.columns import JobColumns
-from django_leasequeue.jobs.events import BY_HAND
+from django_leasequeue.jobs.events import MANUAL
 from django_leasequeue.jobs.row_updates import (
     RunningJobRow,
-    not_started,
+    get_pending_requests,
+    not_started_columns,
     release_columns,
-    requests_of,
     rows_to_release,
 )
 from django_leasequeue.jobs.selection import Selection
@@ -37,16 +37,22 @@ from django_leasequeue.states import Status
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# Seconds for which a renewal or a release is repeated through passing trouble. The keeper
-# renews again soon anyway, and jobs that are not given back run again when their lease ends.
-RERUN_FOR = 5.0
+# Seconds to retry a renewal or release after transient errors. Giving up is safe: the
+# supervisor renews again soon, and a job that isn't released runs again when its lease
+# ends.
+RETRY_SECONDS = 5.0
 
 
 class Renewal(NamedTuple):
-    """What became of the jobs of a token, by id; a job in none of the sets has left it.
+    """The result of renewing the leases of one claim token, as sets of job ids.
 
-    `lost`: the row still has the token, but the lease is past or within the safety buffer.
-    `busy`: another transaction has locked the row; its lease still lasts, so try again soon.
+    - `renewed`: the lease was extended.
+    - `lost`: the row still has the token, but the lease has ended or is within the
+      safety buffer.
+    - `busy`: another transaction has locked the row. The lease is still valid, so try
+      again soon.
+
+    A job that is in none of the sets is no longer running under the token.
     """
 
     renewed: set[int]
@@ -55,107 +61,123 @@ class Renewal(NamedTuple):
 
 
 # A job's id and its processing_token.
-_Lease = tuple[int, UUID | None]
+_IdAndToken = tuple[int, UUID | None]
 
 
-class _LeaseEnded(Exception):
-    """A lease ran out between the lock and the update: nothing of the group is written."""
+class _LeaseExpiredDuringRenewal(Exception):
+    """A lease expired between locking the rows and updating them, so the transaction is
+    rolled back.
+    """
 
 
 def renew(rows: QuerySet[Job], tokens: list[UUID]) -> dict[UUID, Renewal]:
-    """Start the leases of all running jobs of these tokens anew, each as long as its queue says.
+    """Extend the leases of all running jobs with these tokens, and return a Renewal per token.
 
-    Returns what became of them by token. The number of statements does not rise with the jobs.
+    Each lease gets the length configured for its queue. The number of queries doesn't
+    depend on the number of jobs.
     """
     while True:
         try:
-            return db.retry_transient(rows.db, RERUN_FOR, _renew, rows, tokens)
-        except _LeaseEnded:
-            # The condition of the next pass leaves that job out.
+            return db.retry_transient(rows.db, RETRY_SECONDS, _renew, rows, tokens)
+        except _LeaseExpiredDuringRenewal:
+            # Try again. The next attempt's filter excludes the job whose lease expired.
             continue
 
 
 def _renew(rows: QuerySet[Job], tokens: list[UUID]) -> dict[UUID, Renewal]:
-    # Found without a lock, then locked by primary key, as in a worker's other writes.
-    mine = {"processing_token__in": tokens, "status": Status.RUNNING}
+    # Find the jobs without a lock, then lock them by primary key, so that the lock
+    # order matches the worker's other writes.
+    running_filter = {"processing_token__in": tokens, "status": Status.RUNNING}
     by_terms = defaultdict(set)
-    found = rows.filter(**mine).order_by()
-    for pk, queue, token in found.values_list("pk", "queue", "processing_token"):
+    jobs = rows.filter(**running_filter).order_by()
+    for pk, queue, token in jobs.values_list("pk", "queue", "processing_token"):
         by_terms[conf.lease(queue), conf.safety_buffer(queue)].add((pk, token))
     results = {token: Renewal(set(), set(), set()) for token in tokens}
     for (lease, buffer), held in by_terms.items():
         ids = sorted(pk for pk, _ in held)
-        lasts = {**mine, "processing_until__gt": db.DatabaseNow(buffer)}
-        # A job that the database refuses to renew counts as one whose row is locked.
-        parts = db.apart_if_refused(
-            db.with_ids(rows, ids, **lasts), partial(_extend, rows, lasts, lease)
+        valid_filter = {
+            **running_filter,
+            "processing_until__gt": db.DatabaseNow(buffer),
+        }
+        # If the database rejects a job's UPDATE, the job is reported as busy, as if its
+        # row were locked.
+        parts = db.change_with_row_fallback(
+            db.with_ids(rows, ids, **valid_filter),
+            partial(_extend_valid_leases, rows, valid_filter, lease),
         )
-        locked = set[_Lease]().union(*parts)
+        locked = set[_IdAndToken]().union(*parts)
         missed = held - locked
-        busy = missed & _pairs(rows, missed, lasts)
-        lost = (missed - busy) & _pairs(rows, missed - busy, mine)
-        for place, pairs in enumerate((locked, lost, busy)):  # as Renewal has them
+        busy = missed & _matching_leases(rows, missed, valid_filter)
+        lost = (missed - busy) & _matching_leases(rows, missed - busy, running_filter)
+        # The order matches the fields of Renewal.
+        for field_index, pairs in enumerate((locked, lost, busy)):
             for pk, token in pairs:
                 if token is not None:
-                    results[token][place].add(pk)
+                    results[token][field_index].add(pk)
     return results
 
 
-def _extend(
-    rows: QuerySet[Job], lasts: dict[str, Any], lease: float, found: QuerySet[Job]
-) -> set[_Lease]:
-    """Renew those of these jobs that are not locked; return them with their tokens."""
-    # A job may have gone from one of these tokens to another meanwhile.
+def _extend_valid_leases(
+    rows: QuerySet[Job], valid_filter: dict[str, Any], lease: float, jobs: QuerySet[Job]
+) -> set[_IdAndToken]:
+    """Extend the leases of the unlocked jobs in `jobs`, and return their (id, token) pairs."""
+    # Read the token again under the lock, because the job may have been claimed again
+    # under another of these tokens.
     locked = set(
-        db.lock_available(found.order_by("pk").values_list("pk", "processing_token"))
+        db.lock_available(jobs.order_by("pk").values_list("pk", "processing_token"))
     )
-    renewed = db.with_ids(rows, sorted(pk for pk, _ in locked), **lasts).update(
+    renewed = db.with_ids(rows, sorted(pk for pk, _ in locked), **valid_filter).update(
         processing_until=db.DatabaseNow(lease)
     )
     if renewed != len(locked):
-        raise _LeaseEnded
+        raise _LeaseExpiredDuringRenewal
     return locked
 
 
-def _pairs(
-    rows: QuerySet[Job], pairs: set[_Lease], condition: dict[str, Any]
-) -> set[_Lease]:
-    """Return those of these (id, token) pairs whose jobs meet the condition now."""
+def _matching_leases(
+    rows: QuerySet[Job], pairs: set[_IdAndToken], condition: dict[str, Any]
+) -> set[_IdAndToken]:
+    """Return the current (id, token) pairs of the jobs in `pairs` that match `condition`."""
     ids = sorted(pk for pk, _ in pairs)
-    found = db.with_ids(rows, ids, **condition) if ids else rows.none()
-    return set(found.values_list("pk", "processing_token"))
+    jobs = db.with_ids(rows, ids, **condition) if ids else rows.none()
+    return set(jobs.values_list("pk", "processing_token"))
 
 
-def renew_own(rows: QuerySet[Job], job: ClaimedJob) -> bool:
-    """Renew a job's lease in a transaction of its own run; return whether it is still the run's.
+def renew_in_task_transaction(rows: QuerySet[Job], job: ClaimedJob) -> bool:
+    """Renew a job's lease inside its task's transaction. Return whether this run still has the job.
 
-    Even if the lease has ended, since the transaction may have kept the supervisor from renewing
-    it. On SQLite it keeps all leases from that, so those of the other running jobs are renewed,
-    too.
+    The lease is renewed even if it has ended, because the transaction may have blocked
+    the supervisor's renewals. On SQLite the transaction blocks all renewals, so the
+    leases of the other running jobs are renewed too.
     """
-    own = {"processing_token": job.token, "status": Status.RUNNING}
-    found = db.with_ids(rows, [job.id], **own)
-    is_own = any(db.apart_if_refused(found, partial(_start_anew, job.lease)))
+    running_filter = {"processing_token": job.token, "status": Status.RUNNING}
+    jobs = db.with_ids(rows, [job.id], **running_filter)
+    still_held = any(
+        db.change_with_row_fallback(jobs, partial(_extend_leases, job.lease))
+    )
     if not db.has_row_locks(rows):
-        # But not those that had ended before: their workers are gone.
+        # Skip leases that had already ended at this job's last renewal, because their
+        # workers are gone.
         since = db.DatabaseNow(job.renewed_at - clock.now())
         running = rows.filter(status=Status.RUNNING, processing_until__gt=since)
         tokens = defaultdict(set)
         for queue, token in running.values_list("queue", "processing_token"):
             tokens[queue].add(token)
-        for queue, some in tokens.items():
-            found = running.filter(queue=queue, processing_token__in=some)
-            db.apart_if_refused(found, partial(_start_anew, conf.lease(queue)))
-    return is_own
+        for queue, queue_tokens in tokens.items():
+            jobs = running.filter(queue=queue, processing_token__in=queue_tokens)
+            db.change_with_row_fallback(
+                jobs, partial(_extend_leases, conf.lease(queue))
+            )
+    return still_held
 
 
-def _start_anew(lease: float, found: QuerySet[Job]) -> int:
-    """Renew those of these jobs that are not locked; return how many."""
-    ids = db.lock_available(found.order_by("pk").values_list("pk", flat=True))
-    return db.with_ids(found, ids).update(processing_until=db.DatabaseNow(lease))
+def _extend_leases(lease: float, jobs: QuerySet[Job]) -> int:
+    """Extend the leases of the unlocked jobs in `jobs`, and return their number."""
+    ids = db.lock_available(jobs.order_by("pk").values_list("pk", flat=True))
+    return db.with_ids(jobs, ids).update(processing_until=db.DatabaseNow(lease))
 
 
-# Release, by the worker that holds the token
+# Release by the worker that holds the token
 
 
 def release(
@@ -166,16 +188,22 @@ def release(
     solo: bool = False,
     why: str | None = None,
 ) -> set[int]:
-    """Give back the running jobs of `token`, due at once, and return their ids.
+    """Make the running jobs of `token` pending and due again, and return their ids.
 
-    For the worker that holds the token, or its supervisor. `ids`: only these of them. `death`:
-    how the worker that ran them died, which is kept in their errors and counts as a recovery;
-    None for a stop and for jobs that had not started, which counts nothing. `solo`: whether
-    it ran only this one. `why`: a word for why jobs that had started are given back, which
-    their events keep. Without `death` and `why` the jobs count as not started, and can expire.
+    This is called by the worker that holds the token, or by its supervisor.
+
+    - `ids`: release only these jobs.
+    - `death`: how the worker died. It is stored in the jobs' errors and counts as a
+      recovery. Pass None for a shutdown or for jobs that never started, which isn't
+      counted.
+    - `solo`: whether the dead worker was running only this job.
+    - `why`: the reason for releasing jobs that had started, which is stored in their
+      events.
+
+    Without `death` and `why`, the jobs count as never started, and can still expire.
     """
     return db.retry_transient(
-        rows.db, RERUN_FOR, _release, rows, token, ids, death, solo, why
+        rows.db, RETRY_SECONDS, _release, rows, token, ids, death, solo, why
     )
 
 
@@ -187,16 +215,16 @@ def _release(
     solo: bool,
     why: str | None,
 ) -> set[int]:
-    found = rows.filter(processing_token=token, status=Status.RUNNING).order_by()
+    jobs = rows.filter(processing_token=token, status=Status.RUNNING).order_by()
     if ids is not None:
-        found = found.filter(pk__in=list(ids))
-    known = list(found.values_list("pk", flat=True))
-    if not known:
+        jobs = jobs.filter(pk__in=list(ids))
+    job_ids = list(jobs.values_list("pk", flat=True))
+    if not job_ids:
         return set()
-    # A job that the database refuses to change keeps its lease until that ends.
-    parts = db.apart_if_refused(
-        db.with_ids(rows, known, **_mine(token)),
-        partial(_give_back, rows, token, death, solo, why),
+    # If the database rejects a job's UPDATE, the job keeps its lease until it ends.
+    parts = db.change_with_row_fallback(
+        db.with_ids(rows, job_ids, **_running_with_token(token)),
+        partial(_release_unlocked, rows, token, death, solo, why),
     )
     released = [row for part in parts for row in part]
     keys = Counter(key for row in released for key in concurrency_keys(row))
@@ -204,70 +232,77 @@ def _release(
     return {row.pk for row in released}
 
 
-def _give_back(
+def _release_unlocked(
     rows: QuerySet[Job],
     token: UUID,
     death: str | None,
     solo: bool,
     why: str | None,
-    found: QuerySet[Job],
+    jobs: QuerySet[Job],
 ) -> list[RunningJobRow]:
-    """Give back those of these jobs that are not locked; return their rows."""
+    """Release the unlocked jobs in `jobs`, and return their rows."""
     released: set[int] = set()
-    locked = db.lock_available(rows_to_release(found.order_by("pk")))
-    for (buffer, *_), group in _alike(locked, death, why):
+    locked = db.lock_available(rows_to_release(jobs.order_by("pk")))
+    for (buffer, *_), group in _group_by_update(locked, death, why):
         changes = release_columns(group[0], death, solo, why)
         if death is None and why is None:
-            changes |= not_started()
+            changes |= not_started_columns()
         ids = {row.pk for row in group}
-        released |= _written(rows, token, ids, buffer, changes)
+        released |= _update_if_lease_valid(rows, token, ids, buffer, changes)
     return [row for row in locked if row.pk in released]
 
 
-def _mine(token: UUID) -> dict[str, Any]:
+def _running_with_token(token: UUID) -> dict[str, Any]:
     return {"processing_token": token, "status": Status.RUNNING}
 
 
-def _alike(
-    found: Iterable[RunningJobRow], death: str | None, why: str | None
+def _group_by_update(
+    jobs: Iterable[RunningJobRow], death: str | None, why: str | None
 ) -> Iterable[tuple[tuple[float, datetime | None, int | None], list[RunningJobRow]]]:
-    """Return the rows in groups that share an update; nearly always it is one group."""
+    """Group the rows that can be released by the same UPDATE. There is usually only one group."""
     groups = defaultdict(list)
-    for row in found:
-        plain = death is None and not any(requests_of(row))
-        # One claim may have taken jobs of several lanes, each at its own time.
-        since = None if why is None else row.last_attempted_at
-        own = None if plain else row.pk
-        groups[conf.safety_buffer(row.queue), since, own].append(row)
+    for row in jobs:
+        can_share_update = death is None and not any(get_pending_requests(row))
+        # The event records when the job was claimed, which can differ within one claim
+        # that took jobs from several queues or priorities.
+        claimed_at = None if why is None else row.last_attempted_at
+        separate_id = None if can_share_update else row.pk
+        groups[conf.safety_buffer(row.queue), claimed_at, separate_id].append(row)
     return groups.items()
 
 
-def _written(
+def _update_if_lease_valid(
     rows: QuerySet[Job],
     token: UUID,
     ids: set[int],
     buffer: float,
     changes: JobColumns,
 ) -> set[int]:
-    """Update those of these locked rows whose leases last, and return their ids."""
+    """Apply `changes` to the locked jobs whose leases are still valid, and return their ids."""
     until = db.DatabaseNow(buffer)
-    lasting = db.with_ids(rows, ids, **_mine(token), processing_until__gt=until)
-    if lasting.update(**changes) == len(ids):
+    valid = db.with_ids(
+        rows, ids, **_running_with_token(token), processing_until__gt=until
+    )
+    if valid.update(**changes) == len(ids):
         return ids
-    left = db.with_ids(rows, ids, **_mine(token)).order_by()
-    return ids - set(left.values_list("pk", flat=True))
+    not_updated = db.with_ids(rows, ids, **_running_with_token(token)).order_by()
+    return ids - set(not_updated.values_list("pk", flat=True))
 
 
-# Forced release, by a person
+# Forced release by a user
 
 
 class ReleaseResult(NamedTuple):
-    """What became of the jobs of a forced release, by id.
+    """The result of force_release(), as sets of job ids.
 
-    `released`: they are pending, and no worker has them. `cancelled`: they have ended, since
-    they had been asked to stop or were superseded. `claimed_since`: they run, but not the run that
-    was meant. `not_running`: they were pending, or had ended. `busy`: another transaction has
-    locked the row; ask again. `gone`: their rows were removed.
+    - `released`: the jobs are pending again and belong to no worker.
+    - `cancelled`: the jobs were cancelled, because they had a cancel request or were
+      superseded.
+    - `claimed_since`: the jobs are running, but in a later run than the caller
+      specified.
+    - `not_running`: the jobs were pending or had finished.
+    - `busy`: another transaction has locked the row; try again.
+    - `gone`: the rows no longer exist.
     """
 
     released: set[int]
@@ -281,17 +316,18 @@ class ReleaseResult(NamedTuple):
 def force_release(
     selection: Selection, claims: Mapping[int, int] | None = None
 ) -> ReleaseResult:
-    """Take the selected running jobs from their workers: see Job.objects.force_release.
+    """Release the selected running jobs from their workers: see Job.objects.force_release().
 
-    Whether their leases last or not. Rows that are locked are passed over, so that this never
-    waits for a settle, nor a settle for it. A dispatch that asked for another run has it.
+    It doesn't matter whether their leases are still valid. Locked rows are skipped, so
+    this never waits for a worker that is writing an outcome, or the reverse. A rerun
+    that a duplicate dispatch requested still takes place.
     """
-    done = ReleaseResult(set(), set(), set(), set(), set(), set())
-    release = partial(_force_some, selection, claims or {})
-    return in_batches(done, release, selection.rows, selection.ids)
+    result = ReleaseResult(set(), set(), set(), set(), set(), set())
+    release = partial(_force_release_batch, selection, claims or {})
+    return apply_in_batches(result, release, selection.rows, selection.ids)
 
 
-def _force_some(
+def _force_release_batch(
     selection: Selection, claims: Mapping[int, int], rows: QuerySet[Job], ids: list[int]
 ) -> ReleaseResult:
     released: set[int] = set()
@@ -299,25 +335,29 @@ def _force_some(
     with db.write_transaction(rows):
         running = db.with_ids(rows, ids, status=Status.RUNNING).order_by("pk")
         locked = selection.lock(rows_to_release(running))
-        # A job that was asked to stop may be pending again, and must not start before the commit.
-        asked = db.with_ids(
-            rows, deferred.jobs_with_writes(rows, ids), status=Status.PENDING
+        # A job with a deferred cancel request may be pending again. Lock it so that it
+        # can't start before the commit.
+        pending_with_writes = db.with_ids(
+            rows, deferred.ids_with_deferred_writes(rows, ids), status=Status.PENDING
         )
-        selection.lock(asked.order_by("pk").values_list("pk"))
-        # Each claim raises the number, and none can happen under the lock.
-        meant = [row for row in locked if row.claims == claims.get(row.pk, row.claims)]
-        # Rows that get the same columns share an update; nearly always all do.
+        selection.lock(pending_with_writes.order_by("pk").values_list("pk"))
+        # Skip jobs that were claimed again since the caller read them. Every claim
+        # increments `claims`, and no claim can happen while the row is locked.
+        targeted = [
+            row for row in locked if row.claims == claims.get(row.pk, row.claims)
+        ]
+        # Rows with the same new values share one UPDATE. Usually that is all of them.
         groups = defaultdict(list)
-        for row in meant:
-            groups[requests_of(row)].append(row)
+        for row in targeted:
+            groups[get_pending_requests(row)].append(row)
         for group in groups.values():
-            changes = release_columns(group[0], death=None, why=BY_HAND)
-            some = {row.pk for row in group}
-            db.with_ids(rows, some, status=Status.RUNNING).update(**changes)
-            ended = changes.get("status") == Status.CANCELLED
-            (cancelled if ended else released).update(some)
-    keys = Counter(key for row in meant for key in concurrency_keys(row))
-    slots.freed_on_commit(rows, keys)
+            changes = release_columns(group[0], death=None, why=MANUAL)
+            group_ids = {row.pk for row in group}
+            db.with_ids(rows, group_ids, status=Status.RUNNING).update(**changes)
+            is_cancelled = changes.get("status") == Status.CANCELLED
+            (cancelled if is_cancelled else released).update(group_ids)
+    keys = Counter(key for row in targeted for key in concurrency_keys(row))
+    slots.wake_waiting_on_commit(rows, keys)
     claimed_since = {row.pk for row in locked} - released - cancelled
     others = set(ids) - released - cancelled - claimed_since
     statuses = dict(rows.filter(pk__in=others).values_list("pk", "status"))

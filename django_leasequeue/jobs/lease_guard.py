@@ -15,8 +15,11 @@ if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
 
-def lease_of(rows: QuerySet[Job], job: ClaimedJob) -> QuerySet[Job]:
-    """Return the job's row while the lease is this claim's and lasts longer than the buffer."""
+def row_with_valid_lease(rows: QuerySet[Job], job: ClaimedJob) -> QuerySet[Job]:
+    """Return a queryset that matches the job only while this run holds its lease.
+
+    The lease must last longer than the safety buffer.
+    """
     return db.with_ids(
         rows,
         [job.id],
@@ -26,12 +29,14 @@ def lease_of(rows: QuerySet[Job], job: ClaimedJob) -> QuerySet[Job]:
     )
 
 
-def own_row(rows: QuerySet[Job], job: ClaimedJob) -> QuerySet[Job]:
-    """Return the job's row while no other claim has it, whether the lease lasts or not."""
+def row_with_claim_token(rows: QuerySet[Job], job: ClaimedJob) -> QuerySet[Job]:
+    """Return a queryset that matches the job while it has this run's token, even if the
+    lease ended.
+    """
     return rows.filter(pk=job.id, processing_token=job.token, status=Status.RUNNING)
 
 
-_ROW_NOW = (
+_LEASE_COLUMNS = (
     "pk",
     "nonce",
     "status",
@@ -48,20 +53,24 @@ _ROW_NOW = (
 def read_leases(
     rows: QuerySet[Job], ids: list[int], buffer: float
 ) -> dict[int, dict[str, Any]]:
-    """Return by id what the rows of these jobs say of their leases now, without a lock.
+    """Read the current lease columns of these jobs without locking, and return them by job id.
 
-    `lasts`: whether a lease lasts for longer than the `buffer`, in seconds.
+    Each row's "lasts" key is whether the lease lasts longer than `buffer` seconds.
     """
-    # Read with the other columns: between two reads the row could change.
+    # Check the lease in the same query as the other columns, because the row could
+    # change between two queries.
     lasts = Q(processing_until__gt=db.DatabaseNow(buffer))
-    found = rows.filter(pk__in=ids).annotate(lasts=lasts)
-    return {row["pk"]: row for row in found.values(*_ROW_NOW)}
+    jobs = rows.filter(pk__in=ids).annotate(lasts=lasts)
+    return {row["pk"]: row for row in jobs.values(*_LEASE_COLUMNS)}
 
 
-def why_lost(job: ClaimedJob, row: dict[str, Any] | None, unwritten: str) -> str | None:
-    """Return why the lease is not this run's any more; None if it is.
+def get_lease_loss_reason(
+    job: ClaimedJob, row: dict[str, Any] | None, failed_write: str
+) -> str | None:
+    """Return why this run has lost the job's lease, or None if it still holds it.
 
-    `row`: the job's, of read_leases(). `unwritten`: what was to be written.
+    `row` is the job's entry from read_leases(). `failed_write` completes the message
+    "its lease expired before ...".
     """
     if row is None:
         return "its row was removed"
@@ -71,11 +80,13 @@ def why_lost(job: ClaimedJob, row: dict[str, Any] | None, unwritten: str) -> str
         return "another worker has claimed it since"
     if row["status"] != Status.RUNNING or row["processing_token"] != job.token:
         return f"it was released and is now {row['status']}"
-    return None if row["lasts"] else f"its lease expired before {unwritten}"
+    return None if row["lasts"] else f"its lease expired before {failed_write}"
 
 
 def check_claim(rows: QuerySet[Job], job: ClaimedJob) -> None:
-    """Raise JobRunAborted unless the row has the run's token, whether the lease lasts or not."""
+    """Raise JobRunAborted if the job no longer has this run's token. The lease's end
+    isn't checked.
+    """
     row = read_leases(rows, [job.id], job.buffer).get(job.id)
     if row is None or row["processing_token"] != job.token:
-        raise JobRunAborted(job.id, why_lost(job, row, "") or "")
+        raise JobRunAborted(job.id, get_lease_loss_reason(job, row, "") or "")

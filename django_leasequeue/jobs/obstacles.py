@@ -38,16 +38,16 @@ class Obstacle(Enum):
     UNKNOWN = auto()
 
 
-class State(TextChoices):
+class PendingState(TextChoices):
     """A summary of a pending job's obstacles. Every pending job is in exactly one state."""
 
-    # Waiting for a worker.
+    # The job is due and is only waiting for a worker.
     READY = "ready", _("Ready")
-    # Waiting for the time of the first attempt.
+    # The job's first attempt isn't due yet.
     SCHEDULED = "scheduled", _("Scheduled")
-    # Waiting for the time of the next attempt.
+    # The job's next attempt isn't due yet.
     RETRYING = "retrying", _("Retrying")
-    # Waiting for a slot, a rate limit, a group or predecessors.
+    # The job is waiting for a concurrency slot, a rate limit, a group or its predecessors.
     BLOCKED = "blocked", _("Blocked")
 
 
@@ -83,28 +83,28 @@ def get_obstacles(
     return obstacles
 
 
-def get_state(job: Job, now: datetime) -> State | None:
+def get_state(job: Job, now: datetime) -> PendingState | None:
     """Return the state of a pending job, or None if the job isn't pending."""
     if job.status != Status.PENDING:
         return None
     obstacles = get_obstacles(job, now)
     if _BLOCKING.intersection(obstacles):
-        return State.BLOCKED
+        return PendingState.BLOCKED
     if Obstacle.NOT_DUE not in obstacles:
-        return State.READY
-    return State.RETRYING if job.attempts else State.SCHEDULED
+        return PendingState.READY
+    return PendingState.RETRYING if job.attempts else PendingState.SCHEDULED
 
 
 def in_state(state: str) -> Q:
     """Return a filter for the jobs in the given state."""
     pending = Q(status=Status.PENDING)
-    if state == State.BLOCKED:
+    if state == PendingState.BLOCKED:
         # List the values instead of negating NOT_BLOCKED, so that an index can be used.
         return pending & Q(blocked__in=sorted(_OBSTACLE_BY_BLOCKED))
     not_blocked = pending & Q(blocked__in=NOT_BLOCKED)
-    if state == State.READY:
+    if state == PendingState.READY:
         return not_blocked & Q(run_at__lte=db.DatabaseNow())
-    attempts = Q(attempts__gt=0) if state == State.RETRYING else Q(attempts=0)
+    attempts = Q(attempts__gt=0) if state == PendingState.RETRYING else Q(attempts=0)
     return not_blocked & attempts & Q(run_at__gt=db.DatabaseNow())
 
 

@@ -1,4 +1,4 @@
-"""Queues: which a worker takes jobs from, in what order; pause and resume; which are known."""
+"""Select a worker's queues, pause and resume queues, and detect unknown queue names."""
 
 from __future__ import annotations
 
@@ -13,24 +13,25 @@ from django_leasequeue import db
 from django_leasequeue.conf import conf, raw_queues
 from django_leasequeue.storable_text import clean_text
 from django_leasequeue.tasks import registry
-from django_leasequeue.validation import check_queue
+from django_leasequeue.validation import check_queue_name
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job, Queue
 
-ALL = "*"
-# Seconds for which a pause or a resume is repeated through passing trouble.
-RERUN_FOR = 10.0
+ALL_QUEUES = "*"
+# Seconds to retry a pause or resume after transient database errors.
+RETRY_SECONDS = 10.0
 
 
 @dataclass(frozen=True, slots=True)
 class QueueSelection:
-    """The queues of a worker, in strict order; `*` stands for every queue that is not named.
+    """The queues that a worker serves, in strict priority order.
 
-    `queues`: names, at most one of them `*`. `exclude`: names never taken.
+    `queues` holds queue names and at most one `*`, which matches every queue that isn't
+    listed. Queues in `exclude` are never served.
     """
 
-    queues: tuple[str, ...] = (ALL,)
+    queues: tuple[str, ...] = (ALL_QUEUES,)
     exclude: frozenset[str] = frozenset()
 
     def __post_init__(self) -> None:
@@ -38,7 +39,7 @@ class QueueSelection:
             raise ValueError("Specify at least one queue, or '*' for every queue.")
         if len(set(self.queues)) != len(self.queues):
             raise ValueError(f"A queue is listed twice in {', '.join(self.queues)}.")
-        if ALL in self.exclude:
+        if ALL_QUEUES in self.exclude:
             raise ValueError("Excluding '*' would leave no queue.")
         both = self.exclude.intersection(self.queues)
         if both:
@@ -47,31 +48,36 @@ class QueueSelection:
             )
 
     @classmethod
-    def parse(cls, queues: str = ALL, exclude: str = "") -> QueueSelection:
-        """Return the selection for comma-separated names, as the command line gives them."""
-        return cls(_names(queues), frozenset(_names(exclude)))
+    def parse(cls, queues: str = ALL_QUEUES, exclude: str = "") -> QueueSelection:
+        """Build a selection from comma-separated queue names, as given on the command line."""
+        return cls(_split_names(queues), frozenset(_split_names(exclude)))
 
     @property
     def accepts_all(self) -> bool:
-        """Whether queues that are not named are taken too."""
-        return ALL in self.queues
+        """Whether the selection contains `*`, and so includes queues that aren't listed by name."""
+        return ALL_QUEUES in self.queues
 
     @property
-    def named(self) -> tuple[str, ...]:
-        """The queues taken by name, in order."""
-        return tuple(name for name in self.queues if name != ALL)
+    def named_queues(self) -> tuple[str, ...]:
+        """The explicitly listed queue names, in order."""
+        return tuple(name for name in self.queues if name != ALL_QUEUES)
 
     def rank(self, queue: str) -> int | None:
-        """Return the place of a queue in the order, smallest first; None if not taken."""
+        """Return the queue's position in the selection (lowest first), or None if it
+        isn't selected.
+        """
         if queue in self.exclude:
             return None
         if queue in self.queues:
             return self.queues.index(queue)
-        return self.queues.index(ALL) if self.accepts_all else None
+        return self.queues.index(ALL_QUEUES) if self.accepts_all else None
 
 
-def accepts(queues: Any, exclude: Any, queue: str) -> bool:
-    """Whether a worker whose row has these queues takes this one; yes if they can't be read."""
+def worker_serves_queue(queues: Any, exclude: Any, queue: str) -> bool:
+    """Return whether a worker with these `queues` and `exclude` values serves `queue`.
+
+    Return True if the values, which come from a Worker row, are invalid.
+    """
     try:
         return QueueSelection(tuple(queues), frozenset(exclude)).rank(queue) is not None
     except (TypeError, ValueError):
@@ -80,78 +86,85 @@ def accepts(queues: Any, exclude: Any, queue: str) -> bool:
 
 def shortest_lease(selection: QueueSelection) -> float:
     """Return the shortest lease that a job of these queues may have, in seconds."""
-    own = raw_queues() if selection.accepts_all else ()
-    # A queue without settings of its own has the project's lease, as "" has.
+    configured = raw_queues() if selection.accepts_all else ()
+    # "" represents any queue without its own settings, which gets the default lease.
     return min(
-        conf.lease(queue) for queue in {"", *selection.named, *own} - selection.exclude
+        conf.lease(queue)
+        for queue in {"", *selection.named_queues, *configured} - selection.exclude
     )
 
 
-def _names(text: str) -> tuple[str, ...]:
+def _split_names(text: str) -> tuple[str, ...]:
     return tuple(name for name in (part.strip() for part in text.split(",")) if name)
 
 
 def pause(rows: QuerySet[Queue], name: str, by: str, reason: str) -> bool:
-    """Pause the queue, so that claims take no job of it; return False if it was paused before.
+    """Pause the queue, so that workers claim none of its jobs. Return False if already paused.
 
-    Of two calls at the same time, one returns True. Raises ValueError for a wrong name.
+    Of two concurrent calls, exactly one returns True. Raise ValueError for an invalid
+    name.
     """
-    name = check_queue(name)
+    name = check_queue_name(name)
     paused = {
         "paused_at": db.DatabaseNow(),
-        "paused_by": fitting(rows, "paused_by", _checked_text("by", by)),
-        "reason": fitting(rows, "reason", _checked_text("reason", reason)),
+        "paused_by": fit_to_column(rows, "paused_by", _require_str("by", by)),
+        "reason": fit_to_column(rows, "reason", _require_str("reason", reason)),
     }
     running = rows.filter(name=name, paused_at__isnull=True)
-    if _written(running, paused):
+    if _update_one(running, paused):
         return True
-    # It is paused already, or has no row yet. Another process may make the row at the same
-    # time: the update finds it and decides.
-    make = partial(rows.bulk_create, [rows.model(name=name)], ignore_conflicts=True)
-    db.retry_transient(rows.db, RERUN_FOR, make)
-    return _written(running, paused)
+    # The queue is either paused already or has no row yet. Another process may create
+    # the row concurrently, so ignore conflicts and let the second UPDATE decide.
+    create_row = partial(
+        rows.bulk_create, [rows.model(name=name)], ignore_conflicts=True
+    )
+    db.retry_transient(rows.db, RETRY_SECONDS, create_row)
+    return _update_one(running, paused)
 
 
-def resume(rows: QuerySet[Queue], name: str, by: str, jobs: str) -> bool:
-    """End the pause and wake workers; return False if there was none. `jobs`: the jobs' table."""
-    name = check_queue(name)
+def resume(rows: QuerySet[Queue], name: str, by: str, jobs_table: str) -> bool:
+    """Resume the queue and wake the workers. Return False if it wasn't paused.
+
+    `jobs_table` is the name of the job table, for the notification.
+    """
+    name = check_queue_name(name)
     resumed = {
         "paused_at": None,
         "resumed_at": db.DatabaseNow(),
-        "resumed_by": fitting(rows, "resumed_by", _checked_text("by", by)),
+        "resumed_by": fit_to_column(rows, "resumed_by", _require_str("by", by)),
     }
-    changed = _written(rows.filter(name=name, paused_at__isnull=False), resumed)
+    changed = _update_one(rows.filter(name=name, paused_at__isnull=False), resumed)
     if changed:
-        db.notify_workers(rows.db, jobs)
+        db.notify_workers(rows.db, jobs_table)
     return changed
 
 
-def _written(rows: QuerySet[Queue], values: dict[str, Any]) -> bool:
-    return db.retry_transient(rows.db, RERUN_FOR, rows.update, **values) == 1
+def _update_one(rows: QuerySet[Queue], values: dict[str, Any]) -> bool:
+    return db.retry_transient(rows.db, RETRY_SECONDS, rows.update, **values) == 1
 
 
-def _checked_text(argument: str, text: object) -> str:
+def _require_str(argument: str, text: object) -> str:
     if isinstance(text, str):
         return text
-    such = ", such as user.get_username()" if argument == "by" else ""
-    raise TypeError(f"{argument} must be a str{such}, not {type(text).__name__}.")
+    hint = ", such as user.get_username()" if argument == "by" else ""
+    raise TypeError(f"{argument} must be a str{hint}, not {type(text).__name__}.")
 
 
-def fitting(rows: QuerySet[Model], column: str, text: str) -> str:
-    """Return a text as this column of the rows can hold it."""
+def fit_to_column(rows: QuerySet[Model], column: str, text: str) -> str:
+    """Return `text` cleaned and truncated so that it can be stored in this column."""
     max_length = db.get_field(rows.model, column).max_length
     return clean_text(text, max_length or len(text))
 
 
 def declared_queues() -> set[str]:
-    """Return the queues that a setting or an imported task names."""
-    return set(_queues_of_tasks()) | raw_queues().keys()
+    """Return the names of the queues that appear in the settings or in an imported task."""
+    return set(_get_task_queues()) | raw_queues().keys()
 
 
 def unknown_queues(names: Iterable[str], jobs: QuerySet[Job]) -> list[str]:
-    """Return the names that no task, no setting and no job has: likely misspelt.
+    """Return the queue names that no task, setting or job uses, and so are probably misspelled.
 
-    The tasks have to be imported. Raises the database's errors.
+    The tasks must already be imported. Database errors are propagated.
     """
     known = declared_queues()
     return [
@@ -162,17 +175,17 @@ def unknown_queues(names: Iterable[str], jobs: QuerySet[Job]) -> list[str]:
 
 
 def unknown_queue_message(name: str) -> str:
-    """Return the warning for a queue that is unknown."""
+    """Return the warning message for an unknown queue name."""
     return (
         f"No task, setting or job uses the queue {name!r}. Check the spelling. The tasks declare "
-        f"these queues: {tasks_own()}."
+        f"these queues: {format_task_queues()}."
     )
 
 
-def tasks_own() -> str:
-    """Return the queues that tasks name, in one line for people."""
-    return ", ".join(map(repr, _queues_of_tasks()))
+def format_task_queues() -> str:
+    """Return the queues that tasks declare, as a comma-separated string for messages."""
+    return ", ".join(map(repr, _get_task_queues()))
 
 
-def _queues_of_tasks() -> list[str]:
+def _get_task_queues() -> list[str]:
     return sorted({registry.get(name).queue for name in registry.names()})

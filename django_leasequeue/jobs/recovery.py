@@ -20,37 +20,41 @@ if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
 # Maximum number of jobs that one claim recovers.
-_MAX_RECOVERED = 500
+_MAX_RECOVERED_JOBS = 500
 
 
-def end_overdue(rows: QuerySet[Job], selection: QueueSelection) -> bool:
+def process_overdue_jobs(rows: QuerySet[Job], selection: QueueSelection) -> bool:
     """Release jobs whose lease has ended and cancel expired jobs.
 
     Return whether more jobs may have expired. This takes one statement if there is nothing to do.
     """
     if selection.accepts_all:
-        chosen = ~Q(queue__in=selection.exclude) if selection.exclude else Q()
+        queue_filter = ~Q(queue__in=selection.exclude) if selection.exclude else Q()
     else:
-        chosen = Q(queue__in=selection.named)
-    past = rows.filter(status=Status.RUNNING, processing_until__lte=db.DatabaseNow())
-    lost = past.filter(db.without_index(chosen, using=rows.db))
+        queue_filter = Q(queue__in=selection.named_queues)
+    lease_ended = rows.filter(
+        status=Status.RUNNING, processing_until__lte=db.DatabaseNow()
+    )
+    lost = lease_ended.filter(db.without_index(queue_filter, using=rows.db))
     lost = lost.order_by("processing_until", "id")
-    any_lost, any_due = db.which_have_rows(lost, expiry.due_checks(rows))
+    any_lost, any_due = db.bulk_exists(lost, expiry.due_checks(rows))
     if any_lost:
-        parts = db.apart_if_refused(lost, partial(_recover, rows), _MAX_RECOVERED)
+        parts = db.change_with_row_fallback(
+            lost, partial(_recover, rows), _MAX_RECOVERED_JOBS
+        )
         slots.wake_waiting(rows, sum(parts, Counter()))
-    return any_due and expiry.sweep(rows)
+    return any_due and expiry.sweep_expired_jobs(rows)
 
 
 def _recover(rows: QuerySet[Job], lost: QuerySet[Job]) -> Counter[str]:
     """Release these jobs in the current transaction, and count the freed slots of each key."""
     freed: Counter[str] = Counter()
-    for row in db.lock_available(rows_to_release(lost), through="leasequeue_lease"):
+    for row in db.lock_available(rows_to_release(lost), index="leasequeue_lease"):
         freed.update(concurrency_keys(row))
         how = "its lease ended without a renewal"
         changes = release_columns(row, how, solo=bool(row.suspect))
-        same = db.with_ids(rows, [row.pk], processing_token=row.processing_token)
-        if same.update(**changes):
+        job_row = db.with_ids(rows, [row.pk], processing_token=row.processing_token)
+        if job_row.update(**changes):
             is_cancelled = changes.get("status") is Status.CANCELLED
             change = "cancelled" if is_cancelled else "recovered"
             log_changes(rows.db, **{change: [row.pk]})

@@ -1,10 +1,12 @@
-"""Remove the rows of jobs: of finished ones by the rules of retention (prune), or by hand.
+"""Delete jobs, either according to the retention rules (prune) or on request (remove).
 
-Finished jobs of one status, queue and task lie side by side in an index, oldest first. One rule
-is for all of them; here they are called a stretch. Prune removes the head of each stretch, up to
-a bound by age or by count, in small steps. A step reads rows without a lock, then deletes them
-by primary key in a short transaction, without those that are locked, that were retried, whose
-dedup window lasts or that a follower needs. Several processes may prune at once.
+Finished jobs with the same status, queue and task share one retention rule, and are
+adjacent in an index, oldest first. This module calls them a partition. Pruning deletes
+the oldest jobs of each partition in small batches, up to a cutoff by age or count.
+
+Each batch is read without a lock, then deleted by primary key in a short transaction.
+Jobs are skipped if they are locked, were retried, have an open dedup window, or are
+needed by a dependent job. Several processes may prune concurrently.
 """
 
 from __future__ import annotations
@@ -19,9 +21,9 @@ from django.db.models import Q, QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.concurrency import slots
-from django_leasequeue.conf.settings import Rule, no_window_lasts
+from django_leasequeue.conf.settings import RetentionRule, no_open_dedup_window
 from django_leasequeue.fields import NOW
-from django_leasequeue.jobs.batching import RERUN_FOR, add, batches
+from django_leasequeue.jobs.batching import RETRY_SECONDS, batches, merge_results
 from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
@@ -30,22 +32,24 @@ from django_leasequeue.workflows import dependencies, removed_members
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# Rows in one transaction of a prune, which is to be short.
-PRUNE_ROWS = 500
-# Seconds for which one such transaction is repeated through passing trouble.
-PRUNE_RERUN_FOR = 5.0
-_REMOVABLE = sorted({Status.PENDING, *FINAL})
-_INDEX = "leasequeue_finished"
-_LAST_ID = 2**63 - 1
-# A job's place in its stretch: when it finished, and its id.
-_Place = tuple[datetime, int]
+# Maximum number of rows pruned per transaction, so that locks are held only briefly.
+PRUNE_BATCH_SIZE = 500
+# Seconds to retry a pruning transaction after transient database errors.
+PRUNE_RETRY_SECONDS = 5.0
+_REMOVABLE_STATUSES = sorted({Status.PENDING, *FINAL})
+_FINISHED_INDEX = "leasequeue_finished"
+_MAX_ID = 2**63 - 1
+# A job's position in the pruning order: (finished_at, id).
+_Position = tuple[datetime, int]
 
 
-class _Stretch(NamedTuple):
+class _Partition(NamedTuple):
+    """The finished jobs with one status, queue and task, which share a retention rule."""
+
     status: Status
     queue: str
     task: str
-    # The database's time when the stretch was found.
+    # The database's time when the partition was found.
     now: datetime
 
 
@@ -55,127 +59,159 @@ def prune(
     dry_run: bool = False,
     after_step: Callable[[], bool] | None = None,
 ) -> Counter[str]:
-    """Remove finished jobs that no rule of retention keeps: see Job.objects.prune."""
+    """Delete the finished jobs that no retention rule keeps: see Job.objects.prune()."""
     removed: Counter[str] = Counter()
-    for stretch in _stretches(rows, queue):
-        rule = registry.retention(stretch.task, stretch.queue)[stretch.status]
-        bound = _bound(rows, stretch, rule)
-        if bound is None:
+    for partition in _iter_partitions(rows, queue):
+        rule = registry.get_retention(partition.task, partition.queue)[partition.status]
+        cutoff = _get_cutoff(rows, partition, rule)
+        if cutoff is None:
             continue
         counts = (
-            _count(rows, stretch, bound) if dry_run else _walk(rows, stretch, bound)
+            _count_prunable(rows, partition, cutoff)
+            if dry_run
+            else _delete_up_to(rows, partition, cutoff)
         )
         for count in counts:
-            removed[stretch.status.value] += count
+            removed[partition.status.value] += count
             if after_step is not None and not after_step():
                 return +removed
     return +removed
 
 
-def _stretches(rows: QuerySet[Job], queue: str | None) -> Iterator[_Stretch]:
-    """Yield all stretches, at the cost of two reads for each, however long it is."""
+def _iter_partitions(rows: QuerySet[Job], queue: str | None) -> Iterator[_Partition]:
+    """Yield each (status, queue, task) of finished jobs, using at most two queries for each."""
     for status in sorted(FINAL):
         finished = rows.filter(status=status, finished_at__isnull=False)
         if queue is None:
-            stretch = _first_stretch(finished, status, "queue", "task")
+            partition = _first_partition(finished, status, "queue", "task")
         else:
-            # MariaDB would sort if the order named a column that is constant here.
-            stretch = _first_stretch(finished.filter(queue=queue), status, "task")
-        while stretch is not None:
-            yield stretch
-            here = finished.filter(queue=stretch.queue, task__gt=stretch.task)
-            following = _first_stretch(here, status, "task")
+            # Don't order by `queue`: MariaDB would sort if ORDER BY named a column that
+            # is constant in the query.
+            partition = _first_partition(finished.filter(queue=queue), status, "task")
+        while partition is not None:
+            yield partition
+            same_queue = finished.filter(queue=partition.queue, task__gt=partition.task)
+            following = _first_partition(same_queue, status, "task")
             if following is None and queue is None:
-                beyond = finished.filter(queue__gt=stretch.queue)
-                following = _first_stretch(beyond, status, "queue", "task")
-            stretch = following
+                later_queues = finished.filter(queue__gt=partition.queue)
+                following = _first_partition(later_queues, status, "queue", "task")
+            partition = following
 
 
-def _first_stretch(
+def _first_partition(
     finished: QuerySet[Job], status: Status, *order: str
-) -> _Stretch | None:
-    # With the index's full order, no other plan is cheaper.
+) -> _Partition | None:
+    # Order by all columns of the index, so that the planner finds no cheaper plan than using it.
     heads = finished.order_by(*order, "finished_at", "id").annotate(now=NOW)
-    heads = db.force_index(heads, _INDEX)
-    found = list(heads.values_list("queue", "task", "now")[:1])
-    return _Stretch(status, *found[0]) if found else None
+    heads = db.force_index(heads, _FINISHED_INDEX)
+    first = list(heads.values_list("queue", "task", "now")[:1])
+    return _Partition(status, *first[0]) if first else None
 
 
-def _in(rows: QuerySet[Job], stretch: _Stretch) -> QuerySet[Job]:
-    return rows.filter(status=stretch.status, queue=stretch.queue, task=stretch.task)
+def _jobs_in_partition(rows: QuerySet[Job], partition: _Partition) -> QuerySet[Job]:
+    return rows.filter(
+        status=partition.status, queue=partition.queue, task=partition.task
+    )
 
 
-def _bound(rows: QuerySet[Job], stretch: _Stretch, rule: Rule) -> _Place | None:
-    """Return the place of the last job that is to go; None if the rule keeps all."""
-    bounds = []
-    if rule.age is not None:
-        bounds.append((stretch.now - timedelta(seconds=rule.age), _LAST_ID))
-    if rule.count is not None:
-        newest = _in(rows, stretch).filter(finished_at__isnull=False)
-        newest = newest.order_by("-finished_at", "-id")
-        newest = db.force_index(newest, _INDEX)
-        places = newest.values_list("finished_at", "id")[rule.count :][:1]
-        bounds += [(at, pk) for at, pk in places if at is not None]
-    return max(bounds, default=None)
-
-
-def _count(rows: QuerySet[Job], stretch: _Stretch, bound: _Place) -> Iterator[int]:
-    """Yield how many rows _walk() would remove."""
-    finished_at, pk = bound
-    upto = Q(finished_at__lt=finished_at) | Q(finished_at=finished_at, pk__lte=pk)
-    found = _in(rows, stretch).filter(upto, no_window_lasts(), rerun=False)
-    found = found.exclude(dependencies.is_needed(rows))
-    found = db.force_index(found, _INDEX)
-    yield found.filter(finished_at__lte=finished_at).count()
-
-
-def _walk(rows: QuerySet[Job], stretch: _Stretch, bound: _Place) -> Iterator[int]:
-    """Remove, step by step, the removable rows up to the bound; yield how many in each step."""
-    # A job that was retried has another status, or has finished again since.
-    condition = Q(status=stretch.status, finished_at__lte=bound[0], rerun=False)
-    keep = partial(dependencies.before_removal, rows)
-    last: _Place | None = None
-    while True:
-        step = _after(db.force_index(_in(rows, stretch), _INDEX), last, bound[0])
-        step = [row for row in step if row[:2] <= bound]
-        ids = sorted(pk for _, pk, is_free in step if is_free)
-        free = condition & no_window_lasts()
-        yield len(db.remove(rows, ids, free, PRUNE_RERUN_FOR, keep)) if ids else 0
-        if len(step) < PRUNE_ROWS:
-            return
-        last = step[-1][:2]
-
-
-def _after(
-    rows: QuerySet[Job], last: _Place | None, until: datetime
-) -> list[tuple[datetime, int, bool]]:
-    """Return the next rows after a place, and whether each is free of its dedup window.
-
-    It does not start at the head again: there are rows that were left, and index entries of
-    deleted ones, which stay for a while.
+def _get_cutoff(
+    rows: QuerySet[Job], partition: _Partition, rule: RetentionRule
+) -> _Position | None:
+    """Return the (finished_at, id) of the newest job to delete, or None if the rule
+    keeps all jobs.
     """
-    rows = rows.annotate(is_free=no_window_lasts()).order_by("finished_at", "id")
-    found: QuerySet[Job, Any] = rows.values_list("finished_at", "pk", "is_free")
+    cutoffs = []
+    if rule.age is not None:
+        cutoffs.append((partition.now - timedelta(seconds=rule.age), _MAX_ID))
+    if rule.count is not None:
+        newest = _jobs_in_partition(rows, partition).filter(finished_at__isnull=False)
+        newest = newest.order_by("-finished_at", "-id")
+        newest = db.force_index(newest, _FINISHED_INDEX)
+        positions = newest.values_list("finished_at", "id")[rule.count :][:1]
+        cutoffs += [(at, pk) for at, pk in positions if at is not None]
+    return max(cutoffs, default=None)
+
+
+def _count_prunable(
+    rows: QuerySet[Job], partition: _Partition, cutoff: _Position
+) -> Iterator[int]:
+    """Yield the number of rows that _delete_up_to() would delete, for a dry run."""
+    finished_at, pk = cutoff
+    up_to_cutoff = Q(finished_at__lt=finished_at) | Q(
+        finished_at=finished_at, pk__lte=pk
+    )
+    prunable = _jobs_in_partition(rows, partition).filter(
+        up_to_cutoff, no_open_dedup_window(), rerun=False
+    )
+    prunable = prunable.exclude(dependencies.has_unfinished_follower(rows))
+    prunable = db.force_index(prunable, _FINISHED_INDEX)
+    yield prunable.filter(finished_at__lte=finished_at).count()
+
+
+def _delete_up_to(
+    rows: QuerySet[Job], partition: _Partition, cutoff: _Position
+) -> Iterator[int]:
+    """Delete the prunable jobs up to `cutoff` in batches, and yield the count for each batch."""
+    # Recheck this when deleting: a job that was retried meanwhile has another status or
+    # a later `finished_at`.
+    condition = Q(status=partition.status, finished_at__lte=cutoff[0], rerun=False)
+    keep = partial(dependencies.prepare_removal, rows)
+    last: _Position | None = None
+    while True:
+        batch = _read_next_batch(
+            db.force_index(_jobs_in_partition(rows, partition), _FINISHED_INDEX),
+            last,
+            cutoff[0],
+        )
+        batch = [row for row in batch if row[:2] <= cutoff]
+        ids = sorted(pk for _, pk, is_free in batch if is_free)
+        deletable = condition & no_open_dedup_window()
+        yield (
+            len(db.delete_jobs(rows, ids, deletable, PRUNE_RETRY_SECONDS, keep))
+            if ids
+            else 0
+        )
+        if len(batch) < PRUNE_BATCH_SIZE:
+            return
+        last = batch[-1][:2]
+
+
+def _read_next_batch(
+    rows: QuerySet[Job], last: _Position | None, until: datetime
+) -> list[tuple[datetime, int, bool]]:
+    """Return the next batch after `last`, as (finished_at, id, has no open dedup window) tuples.
+
+    The scan continues from `last` instead of restarting, because the start of the index
+    still holds skipped rows and, for a while, the entries of deleted rows.
+    """
+    rows = rows.annotate(is_free=no_open_dedup_window()).order_by("finished_at", "id")
+    candidates: QuerySet[Job, Any] = rows.values_list("finished_at", "pk", "is_free")
     if last is None:
-        return list(found.filter(finished_at__lte=until)[:PRUNE_ROWS])
-    # In two reads, since not every database can use an index for a comparison of pairs.
+        return list(candidates.filter(finished_at__lte=until)[:PRUNE_BATCH_SIZE])
+    # Use two queries, because not every database can use an index for a row comparison
+    # such as (a, b) > (x, y).
     finished_at, pk = last
-    step = list(found.filter(finished_at=finished_at, pk__gt=pk)[:PRUNE_ROWS])
-    if len(step) < PRUNE_ROWS:
-        later = found.filter(finished_at__gt=finished_at, finished_at__lte=until)
-        step += later[: PRUNE_ROWS - len(step)]
-    return step
+    batch = list(
+        candidates.filter(finished_at=finished_at, pk__gt=pk)[:PRUNE_BATCH_SIZE]
+    )
+    if len(batch) < PRUNE_BATCH_SIZE:
+        later = candidates.filter(finished_at__gt=finished_at, finished_at__lte=until)
+        batch += later[: PRUNE_BATCH_SIZE - len(batch)]
+    return batch
 
 
-# Removal by hand
+# Manual removal
 
 
 class RemoveResult(NamedTuple):
-    """What became of the jobs, by id.
+    """The result of remove(), as sets of job ids.
 
-    `removed`: this call removed their rows. `running`: a worker has them. `in_window`: their
-    dedup window lasts. `busy`: another transaction has locked the row, a follower needs it,
-    or rows of another app refer to it; ask again. `gone`: their rows were removed before.
+    - `removed`: this call deleted the rows.
+    - `running`: the jobs are running, and were kept.
+    - `in_window`: the jobs' dedup windows are still open, so they were kept.
+    - `busy`: the row is locked, needed by a dependent job, or referenced by another
+      app; try again.
+    - `gone`: the rows had already been deleted.
     """
 
     removed: set[int]
@@ -186,49 +222,62 @@ class RemoveResult(NamedTuple):
 
 
 def remove(selection: Selection) -> RemoveResult:
-    """Remove the rows of the selected jobs that don't run: see Job.objects.remove.
+    """Delete the selected jobs that aren't running: see Job.objects.remove().
 
-    Rows are locked and checked again before they are deleted, so that a job which a worker is
-    about to claim is either claimed or removed.
+    Rows are locked and checked again before they are deleted, so a job that a worker is
+    about to claim is either claimed or deleted, never both.
     """
-    done = RemoveResult(set(), set(), set(), set(), set())
-    for some in batches(selection.ids):
-        add(done, _remove(selection, some))
-    # The followers that needed a row may have been among the removed jobs.
-    for some in batches(done.busy if done.removed else ()):
-        done.busy.difference_update(some)
-        add(done, _remove(selection, some))
-    return done
+    result = RemoveResult(set(), set(), set(), set(), set())
+    for batch in batches(selection.ids):
+        merge_results(result, _remove_batch(selection, batch))
+    # Try the busy jobs once more, because the dependent jobs that needed them may just
+    # have been deleted.
+    for batch in batches(result.busy if result.removed else ()):
+        result.busy.difference_update(batch)
+        merge_results(result, _remove_batch(selection, batch))
+    return result
 
 
-def _remove(selection: Selection, ids: list[int]) -> RemoveResult:
+def _remove_batch(selection: Selection, ids: list[int]) -> RemoveResult:
     rows = selection.rows
-    waiting = rows.filter(pk__in=ids, status=Status.PENDING)
-    keyed = waiting.filter(concurrency_key__isnull=False).order_by()
+    pending = rows.filter(pk__in=ids, status=Status.PENDING)
+    keyed = pending.filter(concurrency_key__isnull=False).order_by()
     keys = {
         pk: key
         for pk, key in keyed.values_list("pk", "concurrency_key")
         if key is not None
     }
-    free = Q(status__in=_REMOVABLE) & no_window_lasts()
+    deletable = Q(status__in=_REMOVABLE_STATUSES) & no_open_dedup_window()
 
-    def keep(locked: list[int]) -> set[int]:
-        kept = dependencies.before_removal(rows, locked)
-        removed_members.withdraw(rows, dependencies.table(rows), set(locked) - kept)
+    def ids_to_keep(locked: list[int]) -> set[int]:
+        kept = dependencies.prepare_removal(rows, locked)
+        removed_members.subtract_members(
+            rows, dependencies.get_dependencies(rows), set(locked) - kept
+        )
         return kept
 
-    removed = db.remove(rows, ids, free, RERUN_FOR, keep, selection.lock)
-    # Other jobs of the key may have waited for these to try first.
-    slots.freed_on_commit(rows, Counter(keys[pk] for pk in removed if pk in keys))
+    removed = db.delete_jobs(
+        rows, ids, deletable, RETRY_SECONDS, ids_to_keep, selection.lock
+    )
+    # Other jobs with the same concurrency key may be blocked behind the deleted ones,
+    # so wake them.
+    slots.wake_waiting_on_commit(
+        rows, Counter(keys[pk] for pk in removed if pk in keys)
+    )
     others = set(ids) - removed
-    found = rows.filter(pk__in=others).annotate(is_free=no_window_lasts()).order_by()
-    left = {pk: rest for pk, *rest in found.values_list("pk", "status", "is_free")}
-    running = {pk for pk, (status, _) in left.items() if status == Status.RUNNING}
-    in_window = {pk for pk, (_, is_free) in left.items() if not is_free} - running
+    others_query = (
+        rows.filter(pk__in=others).annotate(is_free=no_open_dedup_window()).order_by()
+    )
+    remaining = {
+        pk: values
+        for pk, *values in others_query.values_list("pk", "status", "is_free")
+    }
+    running = {pk for pk, (status, _) in remaining.items() if status == Status.RUNNING}
+    in_window = {pk for pk, (_, is_free) in remaining.items() if not is_free} - running
     return RemoveResult(
         removed,
         running,
         in_window,
-        busy=left.keys() - running - in_window,
-        gone=others - left.keys(),
+        busy=remaining.keys() - running - in_window,
+        gone=others - remaining.keys(),
     )

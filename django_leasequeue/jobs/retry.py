@@ -1,12 +1,14 @@
-"""Retry finished jobs by hand, each in a new round, and run delayed jobs now.
+"""Manually retry finished jobs, and make delayed jobs due immediately.
 
-A retried job keeps its dedup id. If another job has taken the id over, the retry asks for it as
-a dispatch does: a holder keeps the id, and the job stays as it is; else the job gets it back.
+A retried job starts a new round of attempts and keeps its dedup id. If another job has
+taken that id over, the retry follows the rules of a dispatch: while the other job holds
+the id, the retry is refused; otherwise the retried job gets the id back.
 
-A follower is retried with or after its predecessors (retry_order.py), and is skipped with them.
+A follower (a job that depends on others) is retried with or after its predecessors (see
+retry_order.py), and is skipped if they are.
 
-Both pass over locked rows, so that they never wait for a claim, a dispatch, a prune or each
-other, nor these for them.
+Both operations skip locked rows, so they never wait for a claim, a dispatch, a prune or
+each other, nor do those wait for them.
 """
 
 from __future__ import annotations
@@ -25,16 +27,16 @@ from django_leasequeue.exceptions import RetryRefused
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import dedup_takeover, events, row_updates
 from django_leasequeue.jobs.batching import (
-    RERUN_FOR,
-    add,
+    RETRY_SECONDS,
+    apply_in_batches,
     batches,
     batches_in_order,
-    in_batches,
+    merge_results,
 )
 from django_leasequeue.jobs.columns import JobColumns
-from django_leasequeue.jobs.dedup_takeover import Answer, Fate
+from django_leasequeue.jobs.dedup_takeover import TakeoverResult, TakeoverStatus
 from django_leasequeue.jobs.retry_order import Node, RetryPlan
-from django_leasequeue.jobs.row_updates import new_round
+from django_leasequeue.jobs.row_updates import new_round_columns
 from django_leasequeue.jobs.selection import Selection
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.workflows import dependencies
@@ -42,21 +44,26 @@ from django_leasequeue.workflows import dependencies
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-_FINISHED = {"status__in": sorted(FINAL)}
-# Why finished jobs were not retried: by id, and by the label of a group that has such a job.
-Skipped = MutableMapping[Node, Answer]
+_FINISHED_FILTER = {"status__in": sorted(FINAL)}
+# The reasons why finished jobs weren't retried, keyed by job id and by the label of
+# each such job's group.
+SkipReasons = MutableMapping[Node, TakeoverResult]
 
 
 class RetryResult(NamedTuple):
-    """What became of the jobs, by id.
+    """The result of retry(), as job ids.
 
-    `retried`: they are pending again, in a new round. `conflicts`: they were left as they
-    are, since another job has their dedup id: the id of that job, or None where the caller's
-    transaction can't see it. `unfinished`: they are pending or run. `busy`: another
-    transaction has locked the row, or is giving the dedup id to a job; ask again. `gone`:
-    their rows were removed.
+    - `retried`: the jobs are pending again, in a new round.
+    - `conflicts`: the jobs weren't retried, because another job holds their dedup id.
+      Maps each id to that job's id, or to None if the caller's transaction can't see
+      it.
+    - `unfinished`: the jobs are pending or running.
+    - `busy`: another transaction has locked the row or is assigning the dedup id; try
+      again.
+    - `gone`: the rows no longer exist.
 
-    A finished follower of a job in `conflicts` or `busy` is skipped too, and listed like that job.
+    A finished job that depends on a job in `conflicts` or `busy` is skipped too, and is
+    listed in the same field.
     """
 
     retried: set[int]
@@ -66,7 +73,7 @@ class RetryResult(NamedTuple):
     gone: set[int]
 
     def check(self, pk: int) -> None:
-        """Raise RetryRefused, saying why, unless this job was retried."""
+        """Raise RetryRefused with the reason if job `pk` wasn't retried."""
         if pk in self.retried:
             return
         holder = self.conflicts.get(pk)
@@ -85,155 +92,198 @@ class RetryResult(NamedTuple):
 
 
 def retry(selection: Selection, followers: set[int]) -> RetryResult:
-    """Start a new round of the finished jobs of the selection and return what became of each.
+    """Make the selected finished jobs pending again, in a new round, and return a RetryResult.
 
-    Of several that want one dedup id, the one that still has it gets it, else the newest.
-    Jobs that follow others wait for them again; their ids are added to `followers`.
+    If several jobs need the same dedup id, it goes to the job that still has it, or
+    else to the newest. Jobs that depend on other jobs wait for them again, and their
+    ids are added to `followers`.
     """
-    done = _retry_in_order(selection, selection.ids, followers)
-    for some in batches(done.unfinished.intersection(selection.expiring)):
-        # An expired job counts as cancelled, even while a lock delays that write.
-        expired = db.with_ids(selection.rows, some).filter(dedup.expired())
+    result = _retry_in_order(selection, selection.ids, followers)
+    for batch in batches(result.unfinished.intersection(selection.expiring)):
+        # An expired job counts as cancelled even if a lock has delayed the status
+        # change, so report it as busy rather than unfinished.
+        expired = db.with_ids(selection.rows, batch).filter(dedup.expired_condition())
         busy = set(expired.order_by().values_list("pk", flat=True))
-        done.unfinished.difference_update(busy)
-        done.busy.update(busy)
-    return done
+        result.unfinished.difference_update(busy)
+        result.busy.update(busy)
+    return result
 
 
 def _retry_in_order(
     selection: Selection, ids: list[int], followers: set[int]
 ) -> RetryResult:
     rows = selection.rows
-    plan = db.retry_transient(rows.db, RERUN_FOR, RetryPlan.read, rows, ids)
-    done = RetryResult(set(), {}, set(), set(), set())
-    skipped: Skipped = {}
+    plan = db.retry_transient(rows.db, RETRY_SECONDS, RetryPlan.read, rows, ids)
+    result = RetryResult(set(), {}, set(), set(), set())
+    skipped: SkipReasons = {}
     without_id = frozenset(plan.without_dedup_id)
-    for is_without_id, run in groupby(plan.in_order(), without_id.__contains__):
+    for is_without_id, consecutive_ids in groupby(
+        plan.ordered_ids(), without_id.__contains__
+    ):
         if is_without_id:
-            # Each in a transaction of its own, since it may wait for the dedup id.
-            for pk in run:
-                add(done, _retry_alone(selection, pk, plan, skipped, followers))
+            # Retry each of these jobs in its own transaction, because it may have to
+            # wait for its dedup id.
+            for pk in consecutive_ids:
+                merge_results(
+                    result,
+                    _retry_job_without_dedup_id(
+                        selection, pk, plan, skipped, followers
+                    ),
+                )
             continue
-        for some in batches_in_order(list(run)):
+        for batch in batches_in_order(list(consecutive_ids)):
             part, newly_skipped = db.retry_transient(
-                rows.db, RERUN_FOR, _retry, selection, some, plan, skipped, followers
+                rows.db,
+                RETRY_SECONDS,
+                _retry,
+                selection,
+                batch,
+                plan,
+                skipped,
+                followers,
             )
-            add(done, part)
+            merge_results(result, part)
             skipped.update(newly_skipped)
     if plan.without_dedup_id != without_id:
-        # Jobs have lost their dedup ids since the plan was read, which changes the order.
-        again = sorted({*done.busy, *done.conflicts})
-        done.busy.clear()
-        done.conflicts.clear()
-        add(done, _retry_in_order(selection, again, followers))
-    return done
+        # Some jobs lost their dedup ids after the plan was read, which changes the
+        # order. Retry the skipped jobs with a new plan.
+        skipped_ids = sorted({*result.busy, *result.conflicts})
+        result.busy.clear()
+        result.conflicts.clear()
+        merge_results(result, _retry_in_order(selection, skipped_ids, followers))
+    return result
 
 
 def _retry(
     selection: Selection,
     ids: list[int],
     plan: RetryPlan,
-    skipped_before: Skipped,
+    skipped_before: SkipReasons,
     followers: set[int],
-) -> tuple[RetryResult, Skipped]:
-    """Retry these jobs in one transaction; return the result, and what was skipped in it.
+) -> tuple[RetryResult, SkipReasons]:
+    """Retry a batch of jobs in one transaction. Return the result and the newly skipped jobs.
 
-    `ids`: predecessors first.
+    `ids` must list predecessors before the jobs that depend on them.
     """
-    rows, done = selection.rows, RetryResult(set(), {}, set(), set(), set())
-    # Not in `skipped_before`, since this transaction may be rolled back and repeated.
+    rows, result = selection.rows, RetryResult(set(), {}, set(), set(), set())
+    # Don't modify `skipped_before`, because this transaction may be rolled back and retried.
     skipped = ChainMap({}, skipped_before)
     with db.write_transaction(rows):
-        finished = db.with_ids(rows, ids, **_FINISHED).order_by("pk")
+        finished = db.with_ids(rows, ids, **_FINISHED_FILTER).order_by("pk")
         columns = finished.values_list("pk", "dedup_id", "released_dedup_id", NOW)
         locked = selection.lock(columns)
-        free = {pk for pk, own, former, _ in locked if own is not None or not former}
-        plan.without_dedup_id.update({pk for pk, *_ in locked} - free)
-        others = db.with_ids(rows, set(ids) - free).order_by()
+        retryable = {
+            pk
+            for pk, current_dedup_id, released_dedup_id, _ in locked
+            if current_dedup_id is not None or not released_dedup_id
+        }
+        plan.without_dedup_id.update({pk for pk, *_ in locked} - retryable)
+        others = db.with_ids(rows, set(ids) - retryable).order_by()
         statuses = dict(others.values_list("pk", "status"))
         for pk in ids:
-            obstacle = _obstacle_of(pk, plan, skipped)
-            if pk in free and obstacle is None:
-                done.retried.add(pk)
-            elif pk in free or statuses.get(pk) in FINAL:
-                _skip(pk, obstacle or (Fate.BUSY, None), plan, skipped, done)
+            skip_reason = _predecessor_skip_reason(pk, plan, skipped)
+            if pk in retryable and skip_reason is None:
+                result.retried.add(pk)
+            elif pk in retryable or statuses.get(pk) in FINAL:
+                _record_skip(
+                    pk,
+                    skip_reason or (TakeoverStatus.BUSY, None),
+                    plan,
+                    skipped,
+                    result,
+                )
             else:
-                (done.unfinished if pk in statuses else done.gone).add(pk)
-        if done.retried:
-            db.with_ids(rows, done.retried, **_FINISHED).update(**_again(locked[0][-1]))
-        waiting = done.retried & plan.predecessors.keys()
-        dependencies.wait_again(rows, waiting)
+                (result.unfinished if pk in statuses else result.gone).add(pk)
+        if result.retried:
+            db.with_ids(rows, result.retried, **_FINISHED_FILTER).update(
+                **_retry_columns(locked[0][-1])
+            )
+        waiting = result.retried & plan.predecessors.keys()
+        dependencies.block_retried_followers(rows, waiting)
         followers.update(waiting)
-    return done, skipped.maps[0]
+    return result, skipped.maps[0]
 
 
-def _obstacle_of(pk: int, plan: RetryPlan, skipped: Skipped) -> Answer | None:
-    """Return why a predecessor of this job was skipped; None if none was."""
+def _predecessor_skip_reason(
+    pk: int, plan: RetryPlan, skipped: SkipReasons
+) -> TakeoverResult | None:
+    """Return the reason why a predecessor of this job was skipped, or None if none was."""
     predecessors = plan.predecessors.get(pk, ())
-    return next((skipped[one] for one in predecessors if one in skipped), None)
+    return next((skipped[node] for node in predecessors if node in skipped), None)
 
 
-def _skip(
-    pk: int, answer: Answer, plan: RetryPlan, skipped: Skipped, done: RetryResult
+def _record_skip(
+    pk: int,
+    takeover_result: TakeoverResult,
+    plan: RetryPlan,
+    skipped: SkipReasons,
+    result: RetryResult,
 ) -> None:
-    """Record that a finished job is not retried, in the result and for its followers."""
-    fate, holder = skipped[pk] = answer
+    """Record in `result` that a job wasn't retried, and in `skipped` so that its
+    dependents aren't.
+    """
+    takeover_status, holder = skipped[pk] = takeover_result
     if pk in plan.groups:
-        skipped.setdefault(plan.groups[pk], answer)
-    if fate is Fate.CONFLICT:
-        done.conflicts[pk] = holder
+        skipped.setdefault(plan.groups[pk], takeover_result)
+    if takeover_status is TakeoverStatus.CONFLICT:
+        result.conflicts[pk] = holder
     else:
-        done.busy.add(pk)
+        result.busy.add(pk)
 
 
-def _again(now: datetime) -> JobColumns:
+def _retry_columns(now: datetime) -> JobColumns:
     return {
-        **new_round(),
-        **events.event_by_user(events.RETRIED, now),
-        # A cancel by release 0.1.0 has left 0 in a limited job, too.
-        "blocked": row_updates.unblocked(),
+        **new_round_columns(),
+        **events.user_event_update(events.RETRIED, now),
+        # Recompute `blocked`, because release 0.1.0 sets it to 0 on cancel even for a
+        # job with limits.
+        "blocked": row_updates.unblocked_expression(),
         "finished_at": None,
         "status": Status.PENDING,
     }
 
 
-def parts_of(rows: QuerySet[Job], ids: Iterable[int]) -> list[list[int]]:
-    """Divide the ids for a caller that retries them in several calls of retry()."""
-    return RetryPlan.read(rows, ids).independent_parts()
+def split_for_retry(rows: QuerySet[Job], ids: Iterable[int]) -> list[list[int]]:
+    """Split the ids into lists that can be passed to separate retry() calls with the
+    same result.
+    """
+    return RetryPlan.read(rows, ids).independent_batches()
 
 
-# A job whose dedup id was taken over
+# Retrying a job whose dedup id was taken by another job
 
 
-def _retry_alone(
+def _retry_job_without_dedup_id(
     selection: Selection,
     pk: int,
     plan: RetryPlan,
-    skipped: Skipped,
+    skipped: SkipReasons,
     followers: set[int],
 ) -> RetryResult:
-    """Retry a job that needs its dedup id back, unless a predecessor was skipped."""
-    rows, done = selection.rows, RetryResult(set(), {}, set(), set(), set())
-    change = partial(_retry_with_id, selection=selection, followers=followers)
-    answer = _obstacle_of(pk, plan, skipped) or dedup_takeover.until_decided(
-        rows, change, pk
+    """Retry a job that must reacquire its dedup id, unless one of its predecessors was skipped."""
+    rows, result = selection.rows, RetryResult(set(), {}, set(), set(), set())
+    change = partial(
+        _reacquire_dedup_id_and_retry, selection=selection, followers=followers
     )
-    if answer[0] is Fate.DONE:
-        done.retried.add(pk)
-        return done
+    takeover_result = _predecessor_skip_reason(
+        pk, plan, skipped
+    ) or dedup_takeover.retry_on_dedup_race(rows, change, pk)
+    if takeover_result[0] is TakeoverStatus.DONE:
+        result.retried.add(pk)
+        return result
     status = rows.filter(pk=pk).values_list("status", flat=True).first()
     if status in FINAL:
-        _skip(pk, answer, plan, skipped, done)
+        _record_skip(pk, takeover_result, plan, skipped, result)
     else:
-        (done.gone if status is None else done.unfinished).add(pk)
-    return done
+        (result.gone if status is None else result.unfinished).add(pk)
+    return result
 
 
-def _retry_with_id(
+def _reacquire_dedup_id_and_retry(
     rows: QuerySet[Job], pk: int, selection: Selection, followers: set[int]
-) -> Answer:
-    """Retry a job that has lost its dedup id if it can have it back; else return who has it."""
-    mine = db.with_ids(rows, [pk], **_FINISHED)
+) -> TakeoverResult:
+    """Reacquire the job's dedup id and retry it, or return the job that now holds the id."""
+    job_row = db.with_ids(rows, [pk], **_FINISHED_FILTER)
     columns = (
         "pk",
         "queue",
@@ -242,32 +292,36 @@ def _retry_with_id(
         dependencies.is_follower(rows),
         NOW,
     )
-    locked = selection.lock(mine.values_list(*columns))
+    locked = selection.lock(job_row.values_list(*columns))
     if not locked:
-        return Fate.UNFIT, None
-    _, queue, own, former, follows, now = locked[0]
+        return TakeoverStatus.INELIGIBLE, None
+    _, queue, current_dedup_id, released_dedup_id, follows, now = locked[0]
     regained: dict[str, Any] = {}
-    if own is None and former is not None:
-        fate, holder = dedup_takeover.take_over(rows, queue, former)
-        if fate is not Fate.DONE:
-            return fate, holder
-        regained = dedup.regained()
-    mine.update(**regained, **_again(now))
+    if current_dedup_id is None and released_dedup_id is not None:
+        takeover_status, holder = dedup_takeover.acquire_dedup_id(
+            rows, queue, released_dedup_id
+        )
+        if takeover_status is not TakeoverStatus.DONE:
+            return takeover_status, holder
+        regained = dedup.restore_dedup_id_values()
+    job_row.update(**regained, **_retry_columns(now))
     if follows:
-        dependencies.wait_again(rows, {pk})
+        dependencies.block_retried_followers(rows, {pk})
         followers.add(pk)
-    return Fate.DONE, None
+    return TakeoverStatus.DONE, None
 
 
-# Run now
+# Making delayed jobs due
 
 
 class RunNowResult(NamedTuple):
-    """What became of the jobs, by id.
+    """The result of run_now(), as sets of job ids.
 
-    `made_due`: they are due now. `unchanged`: they were already due. `not_waiting`: they run,
-    or have ended. `busy`: another transaction has locked the row; ask again. `gone`: their
-    rows were removed.
+    - `made_due`: the jobs are now due.
+    - `unchanged`: the jobs were already due.
+    - `not_waiting`: the jobs are running or have finished.
+    - `busy`: another transaction has locked the row; try again.
+    - `gone`: the rows no longer exist.
     """
 
     made_due: set[int]
@@ -278,24 +332,26 @@ class RunNowResult(NamedTuple):
 
 
 def run_now(selection: Selection) -> RunNowResult:
-    """Make the delayed jobs of the selection due now, and return what became of each."""
-    done = RunNowResult(set(), set(), set(), set(), set())
-    return in_batches(done, partial(_run_now, selection), selection.rows, selection.ids)
+    """Make the selected delayed jobs due immediately, and return a RunNowResult."""
+    result = RunNowResult(set(), set(), set(), set(), set())
+    return apply_in_batches(
+        result, partial(_run_now, selection), selection.rows, selection.ids
+    )
 
 
 def _run_now(selection: Selection, rows: QuerySet[Job], ids: list[int]) -> RunNowResult:
     with db.write_transaction(rows):
-        delayed = _delayed(rows, ids).order_by("pk")
-        found = selection.lock(delayed.values_list("pk", NOW))
-        made_due = {pk for pk, _ in found}
+        delayed = _delayed_jobs(rows, ids).order_by("pk")
+        locked = selection.lock(delayed.values_list("pk", NOW))
+        made_due = {pk for pk, _ in locked}
         if made_due:
-            event = events.event_by_user(events.MADE_DUE, found[0][-1])
+            event = events.user_event_update(events.MADE_DUE, locked[0][-1])
             columns: JobColumns = {"run_at": db.DatabaseNow(), **event}
-            _delayed(rows, made_due).update(**columns)
+            _delayed_jobs(rows, made_due).update(**columns)
     others = set(ids) - made_due
     statuses = dict(rows.filter(pk__in=others).values_list("pk", "status"))
     pending = {pk for pk, status in statuses.items() if status == Status.PENDING}
-    busy = set(_delayed(rows, pending).values_list("pk", flat=True))
+    busy = set(_delayed_jobs(rows, pending).values_list("pk", flat=True))
     return RunNowResult(
         made_due,
         unchanged=pending - busy,
@@ -305,5 +361,5 @@ def _run_now(selection: Selection, rows: QuerySet[Job], ids: list[int]) -> RunNo
     )
 
 
-def _delayed(rows: QuerySet[Job], ids: Iterable[int]) -> QuerySet[Job]:
+def _delayed_jobs(rows: QuerySet[Job], ids: Iterable[int]) -> QuerySet[Job]:
     return db.with_ids(rows, ids, status=Status.PENDING, run_at__gt=db.DatabaseNow())

@@ -22,7 +22,7 @@ from django_leasequeue.workflows import dependencies
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# The id of a job, or the label of a group.
+# A node in the dependency graph: a job id or a group label.
 Node = int | str
 
 
@@ -31,9 +31,9 @@ class RetryPlan:
     """The jobs to retry, and how they depend on each other. Read without locks."""
 
     ids: set[int]
-    # The finished jobs whose dedup id was taken over.
+    # The ids of finished jobs whose dedup id was taken by another job.
     without_dedup_id: set[int] = field(default_factory=set)
-    # By job id: its group, and the jobs and groups that it follows.
+    # Each job's group, and the jobs and groups that it depends on, keyed by job id.
     groups: dict[int, str] = field(default_factory=dict)
     predecessors: dict[int, list[Node]] = field(default_factory=dict)
 
@@ -43,29 +43,34 @@ class RetryPlan:
         plan = cls(set(ids))
         is_follower = dependencies.is_follower(rows)
         columns = "pk", "status", "group", "dedup_id", "released_dedup_id", is_follower
-        named = dependencies.table(rows).values_list(
+        edges = dependencies.get_dependencies(rows).values_list(
             "job_id", "predecessor_id", "group"
         )
-        for some in batches(plan.ids):
+        for batch in batches(plan.ids):
             followers = []
-            jobs = db.with_ids(rows, some).order_by().values_list(*columns)
-            for pk, status, group, own, former, follows in jobs:
-                if status in FINAL and own is None and former is not None:
+            jobs = db.with_ids(rows, batch).order_by().values_list(*columns)
+            for pk, status, group, dedup_id, released_dedup_id, follows in jobs:
+                if (
+                    status in FINAL
+                    and dedup_id is None
+                    and released_dedup_id is not None
+                ):
                     plan.without_dedup_id.add(pk)
                 if group is not None:
                     plan.groups[pk] = group
                 if follows:
                     followers.append(pk)
-            for pk, job, group in named.filter(job_id__in=followers):
+            for pk, job, group in edges.filter(job_id__in=followers):
                 plan.predecessors.setdefault(pk, []).append(job or group or "")
         return plan
 
-    def in_order(self) -> list[int]:
-        """Return the ids, each after those of its predecessors.
+    def ordered_ids(self) -> list[int]:
+        """Return the job ids in topological order, so that predecessors come first.
 
-        Apart from that, jobs that need their dedup id back come last, the newest first.
+        Where dependencies allow, jobs that must reacquire their dedup id come last,
+        newest first.
         """
-        awaited = self._awaited()
+        awaited = self._dependency_graph()
         successors: defaultdict[Node, list[Node]] = defaultdict(list)
         for node, predecessors in awaited.items():
             for predecessor in predecessors:
@@ -82,18 +87,18 @@ class RetryPlan:
                 awaited[successor].remove(node)
                 if not awaited[successor]:
                     heappush(ready, self._heap_entry(successor))
-        # The rest wait for each other through groups, so they have no right order.
+        # Any remaining jobs form a dependency cycle through groups, so they have no valid order.
         return order + sorted(self.ids.difference(order))
 
-    def independent_parts(self) -> list[list[int]]:
-        """Divide the ids into batches whose separate retries equal one retry of them all."""
-        awaited = self._awaited()
+    def independent_batches(self) -> list[list[int]]:
+        """Split the ids into batches that can be retried separately with the same result."""
+        awaited = self._dependency_graph()
         nodes = set(awaited).union(*awaited.values())
         linked = self.without_dedup_id | (self.ids & nodes)
         return [*batches(self.ids - linked), *([sorted(linked)] if linked else [])]
 
-    def _awaited(self) -> dict[Node, set[Node]]:
-        """Return what each follower and each followed group waits for within the selection."""
+    def _dependency_graph(self) -> dict[Node, set[Node]]:
+        """Map each dependent job and awaited group to the selected nodes that it waits for."""
         awaited: defaultdict[Node, set[Node]] = defaultdict(set)
         followed = set[Node]().union(*self.predecessors.values())
         for pk, group in self.groups.items():
@@ -101,8 +106,8 @@ class RetryPlan:
                 awaited[group].add(pk)
         selected = self.ids | awaited.keys()
         for pk, predecessors in self.predecessors.items():
-            if found := selected.intersection(predecessors):
-                awaited[pk] = found
+            if selected_predecessors := selected.intersection(predecessors):
+                awaited[pk] = selected_predecessors
         return dict(awaited)
 
     def _heap_entry(self, node: Node) -> tuple[int, int, Node]:

@@ -1,7 +1,8 @@
 """Build the column values that end a run, release or cancel a job, or start a new round.
 
-Where the order of columns matters, it is said there: MySQL assigns from left to right, so a
-later expression sees what an earlier one has written.
+MySQL evaluates the assignments of an UPDATE from left to right, so a later expression
+sees the values that earlier ones wrote. Comments point out where the order of columns
+matters.
 """
 
 from __future__ import annotations
@@ -25,21 +26,21 @@ from django.db.models.functions import Coalesce
 
 from django_leasequeue import db
 from django_leasequeue.conf import conf
-from django_leasequeue.db.expressions import ValueByKey, text_by_key
+from django_leasequeue.db.expressions import ValueByPk, text_by_pk
 from django_leasequeue.fields import NOW, UTCDateTimeField
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.columns import JobColumns
-from django_leasequeue.jobs.error_list import describe_death, errors_with
+from django_leasequeue.jobs.error_list import append_error, worker_lost_entry
 from django_leasequeue.jobs.events import (
-    BY_HAND,
     CANCELLED,
     LEASE_LOST,
+    MANUAL,
     RELEASED,
     RESULT_NOT_STORED,
     SUPERSEDED,
     append_event,
-    event,
-    event_by_user,
+    event_update,
+    user_event_update,
 )
 from django_leasequeue.outcomes import (
     Cancelled,
@@ -55,46 +56,56 @@ from django_leasequeue.states import GROUP_WAITS, NO_DEPENDENCY_WAIT, Blocked, S
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-_UNKNOWN_TASK = "django_leasequeue.exceptions.UnknownTask"
-# The columns of a job that is not solo any more, since it has recorded something or starts anew.
-NOT_SOLO: JobColumns = {"recoveries": 0, "lost_alone": 0, "suspect": 0}
-# The columns that withdraw a request for another run.
-NO_RERUN: JobColumns = {"rerun": False, "next_args": None, "next_kwargs": None}
+_UNKNOWN_TASK_CLASS_PATH = "django_leasequeue.exceptions.UnknownTask"
+# Resets a job's crash counters, so that it no longer has to run in a process of its
+# own. Used when the job records an outcome or a step, or starts a new round.
+RESET_CRASH_COUNTERS: JobColumns = {"recoveries": 0, "lost_alone": 0, "suspect": 0}
+# The column values that withdraw a rerun request.
+CLEAR_RERUN_REQUEST: JobColumns = {
+    "rerun": False,
+    "next_args": None,
+    "next_kwargs": None,
+}
 
 
-# What the outcome of a run writes
+# Columns for the outcome of a run
 
 
 class PendingRequests(NamedTuple):
-    """What was asked of a job while it ran, and whether its row may be removed at its end."""
+    """The requests made for a job while it ran, and whether its row can be deleted when
+    it finishes.
+    """
 
     rerun: bool
     cancel: bool
     superseded_by: int | None
-    may_go: bool
+    can_delete: bool
 
 
-def columns_of(job: ClaimedJob, outcome: Outcome, asked: PendingRequests) -> JobColumns:
-    """Return the columns to write for this outcome, given what was asked meanwhile."""
-    columns: JobColumns = _by_outcome(job, outcome)
-    # A dispatch that asked for another run comes first: its work must not be lost. A cancel
-    # that the task did not check for still ends the job as cancelled, unless it has succeeded.
-    if asked.rerun:
-        # Of the outcome only errors and events are kept. The columns of the new round come first,
-        # since MySQL would otherwise read next arguments that are emptied already.
-        of_outcome, columns = columns, new_round()
-        if "errors" in of_outcome:
-            columns["errors"] = of_outcome["errors"]
-        if "events" in of_outcome:
-            columns["events"] = of_outcome["events"]
+def outcome_columns(
+    job: ClaimedJob, outcome: Outcome, requests: PendingRequests
+) -> JobColumns:
+    """Return the columns to write for a run's outcome, considering requests made during the run."""
+    columns: JobColumns = _base_outcome_columns(job, outcome)
+    # A rerun request takes precedence, because the work of that dispatch must not be
+    # lost. A cancel request that the task didn't check for still cancels the job,
+    # unless the run succeeded.
+    if requests.rerun:
+        # Keep only the outcome's errors and events. The new round's columns come first,
+        # because MySQL would otherwise read `next_args` after it was cleared.
+        for_outcome, columns = columns, new_round_columns()
+        if "errors" in for_outcome:
+            columns["errors"] = for_outcome["errors"]
+        if "events" in for_outcome:
+            columns["events"] = for_outcome["events"]
         columns["status"] = Status.PENDING
-    elif asked.cancel and not isinstance(outcome, Succeeded):
-        columns = {**columns, **cancelled()}
+    elif requests.cancel and not isinstance(outcome, Succeeded):
+        columns = {**columns, **cancelled_columns()}
         columns.pop("run_at", None)
-    elif asked.superseded_by is not None and columns.get("status") is Status.PENDING:
-        columns = _as_superseded(columns, asked.superseded_by, job.database_time())
+    elif requests.superseded_by is not None and columns.get("status") is Status.PENDING:
+        columns = _as_superseded(columns, requests.superseded_by, job.database_time())
         columns.pop("run_at", None)
-    # In this order: MySQL reads the token before it is emptied.
+    # `last_token` must come first, so that MySQL reads `processing_token` before it is cleared.
     return {
         **columns,
         "last_token": F("processing_token"),
@@ -103,89 +114,112 @@ def columns_of(job: ClaimedJob, outcome: Outcome, asked: PendingRequests) -> Job
     }
 
 
-def _by_outcome(job: ClaimedJob, outcome: Outcome) -> JobColumns:
+def _base_outcome_columns(job: ClaimedJob, outcome: Outcome) -> JobColumns:
     match outcome:
         case Succeeded(result, problem):
             columns: JobColumns = {"attempts": F("attempts") + 1, "result": result}
             if problem is not None:
-                facts = {"round": job.round, "reason": problem}
-                columns |= event(RESULT_NOT_STORED, job.database_time(), **facts)
-            return {**columns, **_final(Status.SUCCEEDED)}
+                details = {"round": job.round, "reason": problem}
+                columns |= event_update(
+                    RESULT_NOT_STORED, job.database_time(), **details
+                )
+            return {**columns, **_finished_columns(Status.SUCCEEDED)}
         case Failed(error, counted):
-            return {**_failure(job, error, counted), **_final(Status.FAILED)}
+            return {
+                **_error_columns(job, error, counted),
+                **_finished_columns(Status.FAILED),
+            }
         case RetryLater(delay, error, False) if (
-            error.get("exception_class") == _UNKNOWN_TASK
+            error.get("exception_class") == _UNKNOWN_TASK_CLASS_PATH
         ):
-            return {**_failure(job, error, False), **not_started(), **_pending(delay)}
+            return {
+                **_error_columns(job, error, False),
+                **not_started_columns(),
+                **_reschedule_columns(delay),
+            }
         case RetryLater(delay, error, counted):
-            return {**_failure(job, error, counted), **_pending(delay)}
+            return {**_error_columns(job, error, counted), **_reschedule_columns(delay)}
         case Snoozed(delay):
-            return _pending(delay)
+            return _reschedule_columns(delay)
         case Cancelled(reason=None):
-            return cancelled()
+            return cancelled_columns()
         case Cancelled(reason):
-            # Jobs that share an update have one worker and one reason.
-            about = {"worker": job.worker, "reason": reason}
-            return {**cancelled(), **event(CANCELLED, job.database_time(), **about)}
+            # Using this job's values is safe: jobs that share an UPDATE have the same
+            # worker and reason.
+            cancel_details = {"worker": job.worker, "reason": reason}
+            return {
+                **cancelled_columns(),
+                **event_update(CANCELLED, job.database_time(), **cancel_details),
+            }
         case Released(lost=True):
             lost: JobColumns = {"recoveries": F("recoveries") + 1, "suspect": 1}
-            return {**_released(job, LEASE_LOST), **lost, "status": Status.PENDING}
+            return {**_release_event(job, LEASE_LOST), **lost, "status": Status.PENDING}
         case Released(why=str(why)):
-            return {**_released(job, why), "status": Status.PENDING}
+            return {**_release_event(job, why), "status": Status.PENDING}
         case Released():
-            return {**not_started(), "status": Status.PENDING}
+            return {**not_started_columns(), "status": Status.PENDING}
         case _:
             assert_never(outcome)
 
 
-def _failure(job: ClaimedJob, error: dict[str, Any], counted: bool) -> JobColumns:
+def _error_columns(job: ClaimedJob, error: dict[str, Any], counted: bool) -> JobColumns:
     return {
         "attempts": F("attempts") + int(counted),
-        "errors": errors_with(job.errors, error, conf.max_errors),
+        "errors": append_error(job.errors, error, conf.max_errors),
     }
 
 
-def _released(job: ClaimedJob, why: str) -> JobColumns:
-    # Jobs that share an update have one worker, but may differ in their claims: none is named.
-    return event(RELEASED, job.database_time(), worker=job.worker, why=why)
+def _release_event(job: ClaimedJob, why: str) -> JobColumns:
+    # The event omits the claim number, because it can differ between jobs that share an UPDATE.
+    return event_update(RELEASED, job.database_time(), worker=job.worker, why=why)
 
 
-def _final(status: Status) -> JobColumns:
+def _finished_columns(status: Status) -> JobColumns:
     return {"finished_at": db.DatabaseNow(), "status": status}
 
 
-def _pending(delay: timedelta) -> JobColumns:
-    return {"run_at": db.DatabaseNow(delay), **NOT_SOLO, "status": Status.PENDING}
-
-
-def results_of(group: list[tuple[ClaimedJob, Outcome]]) -> Expression | None:
-    """Return one expression for the results of all these successes."""
-    return text_by_key(
-        {job.id: done.result for job, done in group if isinstance(done, Succeeded)}
-    )
-
-
-def progress_of(group: list[tuple[ClaimedJob, Outcome]]) -> Expression | None:
-    """Return one expression for the progress of all these runs, each of which has some to store."""
-    return text_by_key({job.id: job.unstored_progress for job, _ in group})
-
-
-def run_times_of(group: list[tuple[ClaimedJob, Outcome]]) -> JobColumns:
-    """Return the columns for the start and the length of these runs; none if no job ran."""
-    starts, lengths = {}, {}
-    for job, _ in group:
-        if times := job.microseconds():
-            starts[job.id] = job.claimed_at + timedelta(microseconds=times[0])
-            lengths[job.id] = times[1] / 1e6
-    if not starts:
-        return {}
+def _reschedule_columns(delay: timedelta) -> JobColumns:
     return {
-        "run_started_at": ValueByKey(starts, UTCDateTimeField()),
-        "run_seconds": ValueByKey(lengths, FloatField()),
+        "run_at": db.DatabaseNow(delay),
+        **RESET_CRASH_COUNTERS,
+        "status": Status.PENDING,
     }
 
 
-# What follows a run without an outcome, and what ends or restarts a job
+def results_expression(group: list[tuple[ClaimedJob, Outcome]]) -> Expression | None:
+    """Return an SQL expression that gives each succeeded job its own result."""
+    return text_by_pk(
+        {
+            job.id: outcome.result
+            for job, outcome in group
+            if isinstance(outcome, Succeeded)
+        }
+    )
+
+
+def progress_expression(group: list[tuple[ClaimedJob, Outcome]]) -> Expression | None:
+    """Return an SQL expression that gives each job its own unstored progress. Each must
+    have some.
+    """
+    return text_by_pk({job.id: job.unstored_progress for job, _ in group})
+
+
+def run_time_columns(group: list[tuple[ClaimedJob, Outcome]]) -> JobColumns:
+    """Return the columns for each job's run start time and duration, or {} if none of them ran."""
+    starts, durations = {}, {}
+    for job, _ in group:
+        if times := job.run_times_micros():
+            starts[job.id] = job.claimed_at + timedelta(microseconds=times[0])
+            durations[job.id] = times[1] / 1e6
+    if not starts:
+        return {}
+    return {
+        "run_started_at": ValueByPk(starts, UTCDateTimeField()),
+        "run_seconds": ValueByPk(durations, FloatField()),
+    }
+
+
+# Columns for releasing, cancelling and restarting jobs
 
 
 class RunningJobRow(NamedTuple):
@@ -205,7 +239,7 @@ class RunningJobRow(NamedTuple):
     concurrency_key: str | None
     limits: Any
     last_attempted_at: datetime | None
-    # The database's time at the read.
+    # The database's time when the row was read.
     now: datetime
 
 
@@ -214,28 +248,36 @@ def rows_to_release(rows: QuerySet[Job]) -> QuerySet[Job, RunningJobRow]:
     return rows.annotate(now=NOW).values_list(*RunningJobRow._fields, named=True)
 
 
-def requests_of(row: RunningJobRow) -> tuple[bool, bool, int | None]:
-    """Return what was asked of a running job; jobs with equal requests are released alike."""
+def get_pending_requests(row: RunningJobRow) -> tuple[bool, bool, int | None]:
+    """Return a running job's (rerun requested, cancel requested, superseded_by).
+
+    Jobs with equal values can be released by the same UPDATE.
+    """
     return row.rerun, row.cancel_requested_at is not None, row.superseded_by
 
 
 def release_columns(
     row: RunningJobRow, death: str | None, solo: bool = False, why: str | None = None
 ) -> JobColumns:
-    """Return the columns of a job that is given back, after a stop or the loss of its worker.
+    """Return the columns that release a running job after a shutdown or the loss of its worker.
 
-    `death`: how the worker was lost, which is kept in the errors, and counted unless the job
-    ends or starts a new round; None for a stop. `solo`: whether that worker ran nothing else;
-    only then is the loss held against the job, see docs/workers.md. `why`: for a stop, a
-    word for the job's events, or None for no event. A dispatch that asked for another run
-    comes before a cancel: its work must not be lost.
+    - `death`: how the worker was lost, or None for a shutdown. It is stored in the
+      job's errors, and counts as a recovery unless the job finishes or starts a new
+      round.
+    - `solo`: whether the worker ran no other job. Only then is the job blamed: see
+      docs/workers.md.
+    - `why`: the reason to record in the job's events for a shutdown, or None for no
+      event.
+
+    A rerun request takes precedence over a cancel request, because its work must not be
+    lost.
     """
     superseded_by = None
     if row.rerun:
-        # A new round has counts of its own.
-        changes: JobColumns = {**new_round(), "status": Status.PENDING}
+        # A new round resets the counters, so a lost worker isn't counted here.
+        changes: JobColumns = {**new_round_columns(), "status": Status.PENDING}
     elif row.cancel_requested_at is not None:
-        changes = cancelled()
+        changes = cancelled_columns()
     elif row.superseded_by is not None:
         changes = {}
         superseded_by = row.superseded_by
@@ -246,20 +288,20 @@ def release_columns(
             changes["lost_alone"] = F("lost_alone") + int(solo)
             changes["suspect"] = 1
     if death is not None:
-        entry = describe_death(
+        entry = worker_lost_entry(
             death,
             attempt=row.attempts + 1,
             worker=row.worker,
             at=row.now,
             started_at=row.last_attempted_at,
         )
-        changes["errors"] = errors_with(row.errors, entry, conf.max_errors)
-    elif why == BY_HAND:
-        changes |= event_by_user(RELEASED, row.now, why=why)
+        changes["errors"] = append_error(row.errors, entry, conf.max_errors)
+    elif why == MANUAL:
+        changes |= user_event_update(RELEASED, row.now, why=why)
     elif why is not None:
-        since = row.last_attempted_at and row.last_attempted_at.isoformat()
-        changes |= event(
-            RELEASED, row.now, worker=row.worker, started_at=since, why=why
+        claimed_at = row.last_attempted_at and row.last_attempted_at.isoformat()
+        changes |= event_update(
+            RELEASED, row.now, worker=row.worker, started_at=claimed_at, why=why
         )
     if superseded_by is not None:
         changes = _as_superseded(changes, superseded_by, row.now)
@@ -267,28 +309,30 @@ def release_columns(
 
 
 def _as_superseded(columns: JobColumns, by: int, at: datetime) -> JobColumns:
-    """Return the columns that end a run, changed so that they cancel the superseded job."""
+    """Return `columns` with the changes that cancel the job as superseded by job `by`."""
     event_column = append_event(columns.get("events"), SUPERSEDED, at, job=by)
-    return {**columns, **cancelled(), **event_column}
+    return {**columns, **cancelled_columns(), **event_column}
 
 
-def not_started() -> JobColumns:
-    """Return the column for a job that was claimed, but whose task was not called.
+def not_started_columns() -> JobColumns:
+    """Return the column update for a job that was claimed but whose task was never called.
 
-    If that was its first claim, `started_at` is emptied, so that the job can still expire.
+    If this was the job's first claim, `started_at` is cleared so that the job can still
+    expire.
     """
-    first = When(started_at=F("last_attempted_at"), then=None)
+    on_first_claim = When(started_at=F("last_attempted_at"), then=None)
     return {
         "started_at": Case(
-            first, default=F("started_at"), output_field=UTCDateTimeField()
+            on_first_claim, default=F("started_at"), output_field=UTCDateTimeField()
         )
     }
 
 
-def new_round() -> JobColumns:
-    """Return the columns that start a new round, due now, with the next arguments if there are any.
+def new_round_columns() -> JobColumns:
+    """Return the columns that start a new round, due now, using `next_args` if they are set.
 
-    In this order, since MySQL assigns from left to right: next_args is read before it is emptied.
+    The order matters: MySQL assigns from left to right, and must read `next_args`
+    before clearing it.
     """
     text = TextField()
     return {
@@ -296,7 +340,7 @@ def new_round() -> JobColumns:
         "kwargs": Coalesce(F("next_kwargs"), F("kwargs"), output_field=text),
         "next_args": None,
         "next_kwargs": None,
-        **reset_columns(),
+        **reset_round_columns(),
         "rerun": False,
         "cancel_requested_at": None,
         "superseded_by": None,
@@ -305,32 +349,33 @@ def new_round() -> JobColumns:
     }
 
 
-def reset_columns() -> JobColumns:
-    """Return the columns by which a new round starts with nothing of the last but its errors.
+def reset_round_columns() -> JobColumns:
+    """Return the columns that increment the round and reset its counters, result and progress.
 
-    Recorded steps need no change: each belongs to its own round.
+    Errors are kept. Recorded steps need no change, because each step belongs to one
+    round.
     """
     return {
         "round": F("round") + 1,
         "attempts": 0,
-        **NOT_SOLO,
+        **RESET_CRASH_COUNTERS,
         "result": None,
         "progress": None,
     }
 
 
-def cancelled() -> JobColumns:
-    """Return the columns that end a job as cancelled."""
+def cancelled_columns() -> JobColumns:
+    """Return the columns that mark a job as cancelled."""
     return {
-        **NO_RERUN,
-        "blocked": unblocked(),
+        **CLEAR_RERUN_REQUEST,
+        "blocked": unblocked_expression(),
         "finished_at": db.DatabaseNow(),
         "status": Status.CANCELLED,
     }
 
 
-def unblocked() -> Case:
-    """Return the column `blocked` of a job that waits for nothing."""
+def unblocked_expression() -> Case:
+    """Return an expression for `blocked` that marks a job as not blocked."""
     return Case(
         When(limits__isnull=True, then=Value(Blocked.NO)),
         default=Value(Blocked.NO_BUT_LIMITED),
@@ -339,9 +384,9 @@ def unblocked() -> Case:
 
 
 def without_limit_wait(limits: object) -> Case:
-    """Return the column `blocked` without the wait for a limit, and with any other wait.
+    """Return an expression for `blocked` that ends a wait for a limit but keeps any other wait.
 
-    `limits`: that column, as the same update leaves it.
+    `limits` is the value that the job's `limits` column has after the same UPDATE.
     """
     free = Blocked.NO if limits is None else Blocked.NO_BUT_LIMITED
     for_group = Blocked.AWAITS_GROUP if limits is None else Blocked.LIMITED_AWAITS_GROUP

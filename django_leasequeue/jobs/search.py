@@ -11,94 +11,105 @@ from typing import TYPE_CHECKING, Any
 from django.db.models import Q, QuerySet
 
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.redaction import arguments
+from django_leasequeue.tasks.redaction import get_arguments_by_name
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# Columns in which a part of a name is searched for.
-NAMES = ("task", "group", "dedup_id", "released_dedup_id")
-# Jobs that one statement of a search looks at: milliseconds with short arguments, and a second
-# or two where each job has tens of kilobytes.
-STEP = 2_000
-_ARGUMENT = re.compile(r"(?:kw)?args\.([^\s:]+):\s*(.+)", re.DOTALL)
+# The columns that are searched for the term as a substring, in addition to the arguments.
+NAME_COLUMNS = ("task", "group", "dedup_id", "released_dedup_id")
+# Maximum number of jobs that one search query examines. That takes milliseconds with
+# short arguments, and a second or two if each job has tens of kilobytes.
+SEARCH_BATCH_SIZE = 2_000
+_ARGUMENT_PATTERN = re.compile(r"(?:kw)?args\.([^\s:]+):\s*(.+)", re.DOTALL)
 
 
 class Search:
-    """A text to find in the names and arguments of jobs, or one argument: "args.order.id:42".
+    """A search for text in job names and arguments, or for one argument, as in "args.order.id:42".
 
-    The database finds candidates by `condition`, and confirm() keeps those that match.
-    `in_arguments`: whether the user may search arguments.
+    The `condition` filter finds candidates in the database, and filter_matches() keeps
+    the real matches. `in_arguments` is whether the user is allowed to search arguments.
     """
 
     def __init__(self, text: str, *, in_arguments: bool) -> None:
-        named = _ARGUMENT.fullmatch(text.strip())
-        self._path = named[1].split(".") if named else []
-        self.word = named[2] if named else text.strip()
-        # 42 finds the number and the string; "42" only the string.
-        self._spellings = {_stored(self.word)}
-        parts = {self.word, _stored(self.word)[1:-1]}
+        argument_match = _ARGUMENT_PATTERN.fullmatch(text.strip())
+        self._path = argument_match[1].split(".") if argument_match else []
+        self.term = argument_match[2] if argument_match else text.strip()
+        # The term 42 matches both the number and the string, but "42" in quotes matches
+        # only the string.
+        self._json_values = {_to_json(self.term)}
+        substrings = {self.term, _to_json(self.term)[1:-1]}
         with contextlib.suppress(ValueError, RecursionError):
-            as_json = _stored(json.loads(self.word))
-            self._spellings.add(as_json)
-            parts.add(as_json)
-        # A task that this process does not know may hide arguments, too.
-        hiding = registry.redacting() if in_arguments else registry.all_names()
-        self.condition = Q(task__in=sorted({*registry.all_names()} - {*hiding}))
-        self.condition &= _contains(("args", "kwargs"), parts)
-        if not named:
-            self.condition |= _contains(NAMES, {self.word})
-        if "\0" in text:  # No column holds it, and PostgreSQL refuses it.
+            as_json = _to_json(json.loads(self.term))
+            self._json_values.add(as_json)
+            substrings.add(as_json)
+        # Search only the arguments of known tasks without redaction. A task that this
+        # process doesn't know might redact its arguments too.
+        hidden_tasks = (
+            registry.get_redacted_task_names() if in_arguments else registry.all_names()
+        )
+        self.condition = Q(task__in=sorted({*registry.all_names()} - {*hidden_tasks}))
+        self.condition &= _contains_any(("args", "kwargs"), substrings)
+        if not argument_match:
+            self.condition |= _contains_any(NAME_COLUMNS, {self.term})
+        # No column can contain NUL, and PostgreSQL rejects it in a query.
+        if "\0" in text:
             self.condition = Q(pk__in=[])
 
-    def confirm(self, rows: QuerySet[Job], ids: list[int]) -> list[int]:
-        """Return those of the candidates that match, in the same order.
+    def filter_matches(self, rows: QuerySet[Job], ids: list[int]) -> list[int]:
+        """Return the ids of the candidate jobs that really match, keeping their order.
 
-        Only Python knows which parameter an argument given by position belongs to.
+        This is done in Python because the database can't map positional arguments to
+        parameter names.
         """
         if not self._path:
             return ids
         jobs = rows.model._base_manager.using(rows.db).filter(pk__in=ids).order_by()
-        found = set()
+        matches = set()
         for pk, task, args, kwargs in jobs.values_list("pk", "task", "args", "kwargs"):
-            by_name = arguments(registry.signature(task), args, kwargs) or kwargs
-            if self._is_in(by_name) or self._is_in(args):
-                found.add(pk)
-        return [pk for pk in ids if pk in found]
+            by_name = (
+                get_arguments_by_name(registry.get_signature(task), args, kwargs)
+                or kwargs
+            )
+            if self._matches_at_path(by_name) or self._matches_at_path(args):
+                matches.add(pk)
+        return [pk for pk in ids if pk in matches]
 
-    def newest(self, rows: QuerySet[Job], count: int) -> list[int]:
-        """Return the ids of the newest `count` rows that match, however long that takes."""
+    def newest_matches(self, rows: QuerySet[Job], count: int) -> list[int]:
+        """Return the ids of the newest `count` matching jobs, with no limit on the search time."""
         candidates = (
             rows.filter(self.condition).order_by("-pk").values_list("pk", flat=True)
         )
-        step = STEP if self._path else count
-        found: list[int] = []
-        rest = candidates
+        batch_size = SEARCH_BATCH_SIZE if self._path else count
+        matches: list[int] = []
+        remaining = candidates
         while True:
-            ids = list(rest[:step])
-            found += self.confirm(rows, ids)
-            if len(ids) < step or len(found) >= count:
-                return found[:count]
-            rest = candidates.filter(pk__lt=ids[-1])
+            ids = list(remaining[:batch_size])
+            matches += self.filter_matches(rows, ids)
+            if len(ids) < batch_size or len(matches) >= count:
+                return matches[:count]
+            remaining = candidates.filter(pk__lt=ids[-1])
 
-    def _is_in(self, value: Any) -> bool:
-        """Whether the path leads to the wanted value, or to a list that has it."""
+    def _matches_at_path(self, value: Any) -> bool:
+        """Return whether the searched path in `value` leads to the term, or to a list
+        containing it.
+        """
         for key in self._path:
             try:
                 value = value[int(key) if isinstance(value, list) else key]
             except (LookupError, TypeError, ValueError):
                 return False
         values = [value, *value] if isinstance(value, list) else [value]
-        return not self._spellings.isdisjoint(map(_stored, values))
+        return not self._json_values.isdisjoint(map(_to_json, values))
 
 
-def _stored(value: object) -> str:
+def _to_json(value: object) -> str:
     return json.dumps(value, separators=(",", ":"))
 
 
-def _contains(columns: Iterable[str], words: set[str]) -> Q:
-    found = Q()
+def _contains_any(columns: Iterable[str], terms: set[str]) -> Q:
+    condition = Q()
     for column in columns:
-        for word in sorted(words):
-            found |= Q(**{f"{column}__contains": word})
-    return found
+        for term in sorted(terms):
+            condition |= Q(**{f"{column}__contains": term})
+    return condition

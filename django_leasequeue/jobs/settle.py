@@ -1,12 +1,13 @@
-"""Settle: a worker writes the outcomes of runs, each only while the lease is still the run's.
+"""Write the outcomes of runs to the database ("settle" them), while each run holds its lease.
 
-A row is changed only while it has the token of the run's claim, and more than the safety buffer
-is left of its lease by the database's clock. A row that is not kept after the job's end is
-removed under the same guard. Id and token are matched as a pair: after a failover that lost
-commits, two runs in one process can have the same job id and even the same claim number.
+A row is changed only if it has the run's claim token and, by the database's clock, its
+lease lasts longer than the safety buffer. A row that isn't retained after the job
+finishes is deleted under the same condition. Id and token are matched as a pair,
+because after a failover that lost commits, two runs in one process can have the same
+job id and even the same claim number.
 
-Plain successes, which most outcomes are, are written first, by one update; all others in one
-transaction that locks their rows.
+Simple successes, the most common outcome, are written first with one UPDATE. All other
+outcomes are written in one transaction that locks their rows.
 """
 
 from __future__ import annotations
@@ -24,19 +25,23 @@ from django.db.models import Q, QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.concurrency import concurrency_keys, slots
-from django_leasequeue.conf.settings import Rule, no_window_lasts
+from django_leasequeue.conf.settings import RetentionRule, no_open_dedup_window
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.jobs import deferred
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.columns import JobColumns
-from django_leasequeue.jobs.lease_guard import own_row, read_leases, why_lost
+from django_leasequeue.jobs.lease_guard import (
+    get_lease_loss_reason,
+    read_leases,
+    row_with_claim_token,
+)
 from django_leasequeue.jobs.row_updates import (
     PendingRequests,
-    columns_of,
-    progress_of,
-    requests_of,
-    results_of,
-    run_times_of,
+    get_pending_requests,
+    outcome_columns,
+    progress_expression,
+    results_expression,
+    run_time_columns,
 )
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, RetryLater, Succeeded
 from django_leasequeue.states import FINAL, Status
@@ -45,107 +50,118 @@ from django_leasequeue.tasks import registry
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# Seconds for which a settle is repeated through passing trouble; the settler tries until the
-# lease ends.
-RERUN_FOR = 5.0
-_Finished = list[tuple[ClaimedJob, Outcome]]
+# Seconds to retry writing outcomes after transient errors. After that, the worker tries
+# again until the lease ends.
+RETRY_SECONDS = 5.0
+_FinishedRuns = list[tuple[ClaimedJob, Outcome]]
 
 
-class Verdict(Enum):
-    """What became of one outcome."""
+class SettleStatus(Enum):
+    """Whether a run's outcome was written to the database."""
 
     WRITTEN = "written"
-    # It can't be written any more: another claim, a final status, no row, or the lease is past.
+    # The outcome can no longer be written: the job was claimed again, has finished or
+    # was deleted, or its lease has ended.
     LOST = "lost"
-    # Another transaction has locked the row; the lease still lasts, so try again.
+    # Another transaction has locked the row. The lease is still valid, so try again.
     BUSY = "busy"
 
 
 class SettleResult(NamedTuple):
-    """What became of one outcome.
+    """The result of writing one run's outcome.
 
-    Of a lost one, `holder` is the worker that the row names now, and `why` the reason.
-    `cancelled`: whether the job ended as cancelled, also where it would have become pending.
+    If the lease was lost, `holder` is the worker now recorded on the job, and `why` is
+    the reason. `cancelled` is whether the job ended as cancelled, even if the outcome
+    would have requeued it.
     """
 
-    verdict: Verdict
+    verdict: SettleStatus
     holder: str | None = None
     why: str = ""
     cancelled: bool = False
 
 
-_WRITTEN = SettleResult(Verdict.WRITTEN)
+_WRITTEN = SettleResult(SettleStatus.WRITTEN)
 
 
-class _LeaseEnded(Exception):
-    """A lease ran out between the lock and the update: nothing of the group is written."""
+class _LeaseExpiredDuringWrite(Exception):
+    """A lease expired between locking the rows and updating them, so the transaction is
+    rolled back.
+    """
 
 
 def settle(
     rows: QuerySet[Job],
-    finished: _Finished,
+    finished: _FinishedRuns,
     with_writes: bool = False,
     recognise: bool = True,
 ) -> list[SettleResult]:
-    """Write outcomes, and return what became of each, in order.
+    """Write the outcomes of finished runs, and return a SettleResult for each, in order.
 
-    `with_writes`: the transaction at hand is that of an atomic task. Where it keeps every
-    other writer out (SQLite) the token alone is the guard: no renewal could come through,
-    and no claim either. `recognise`: whether an outcome that the row already has under the
-    run's token counts as this one, written before its answer was lost. False where two
-    processes may write an outcome of the run: then this one is lost.
+    `with_writes` is True if the current transaction belongs to an atomic task. If that
+    transaction excludes all other writers (SQLite), only the token is checked, because
+    neither a renewal nor another claim could have happened.
 
-    Raises the database's error if passing trouble does not pass within 5 s, counted for the
-    statement of plain successes and for the transaction of all others.
+    `recognise` is whether an outcome already stored under the run's token counts as
+    this one, written by an earlier call whose response was lost. Pass False if two
+    processes may write an outcome for the run; this one is then reported as lost.
+
+    Raise the database's error if a transient error lasts longer than RETRY_SECONDS.
+    That limit applies separately to the UPDATE of simple successes and to the
+    transaction for the others.
     """
     if with_writes:
-        # The task may have cancelled or superseded its own job, and did so before it returned.
+        # The task may have cancelled or superseded its own job. That happened before it
+        # returned, so apply those deferred writes first.
         for job, _ in finished:
-            if deferred.jobs_with_writes(rows, [job.id]):
-                own = own_row(rows, job).values_list("pk", flat=True)
+            if deferred.ids_with_deferred_writes(rows, [job.id]):
+                own = row_with_claim_token(rows, job).values_list("pk", flat=True)
                 deferred.apply_now(rows, db.lock_rows(own))
     results = _settle_all(rows, finished, with_writes, recognise)
     freed: Counter[str] = Counter()
     for (job, _), result in zip(finished, results, strict=True):
-        if job.concurrency_key is not None and result.verdict is not Verdict.BUSY:
+        if job.concurrency_key is not None and result.verdict is not SettleStatus.BUSY:
             freed.update(concurrency_keys(job))
     if with_writes:
-        slots.freed_on_commit(rows, freed)
+        slots.wake_waiting_on_commit(rows, freed)
     else:
         slots.wake_waiting(rows, freed)
     return results
 
 
 def _settle_all(
-    rows: QuerySet[Job], finished: _Finished, with_writes: bool, recognise: bool
+    rows: QuerySet[Job], finished: _FinishedRuns, with_writes: bool, recognise: bool
 ) -> list[SettleResult]:
-    token_only = with_writes and db.keeps_others_out(rows.db)
+    token_only = with_writes and db.blocks_other_writers(rows.db)
     written: set[ClaimedJob] = set()
     if recognise or len(finished) == 1:
-        # If the second part of a group fails, the group is written again, and the successes
-        # have to be recognised.
-        written = _settle_plain(rows, finished, token_only, with_writes)
+        # If writing the other outcomes fails, the caller retries the whole batch, and
+        # must then recognize the successes that were already written. So a batch takes
+        # this fast path only with `recognise`.
+        written = _settle_simple_successes(rows, finished, token_only, with_writes)
     if len(written) == len(finished):
         return [_WRITTEN] * len(finished)
-    rest = [pair for pair in finished if pair[0] not in written]
-    others = iter(_settle_others(rows, rest, token_only, with_writes, recognise))
+    remaining = [pair for pair in finished if pair[0] not in written]
+    others = iter(
+        _settle_other_outcomes(rows, remaining, token_only, with_writes, recognise)
+    )
     return [_WRITTEN if job in written else next(others) for job, _ in finished]
 
 
-# Plain successes: written by one update, with no read before it
+# Simple successes, written by one UPDATE without reading first
 
 
-def _settle_plain(
-    rows: QuerySet[Job], finished: _Finished, token_only: bool, in_block: bool
+def _settle_simple_successes(
+    rows: QuerySet[Job], finished: _FinishedRuns, token_only: bool, in_block: bool
 ) -> set[ClaimedJob]:
-    """Write plain successes by one update for each safety buffer; return the jobs written.
+    """Write simple successes with one UPDATE per safety buffer length. Return the jobs written.
 
-    No row is read before. All others are left as they are: outcomes that are no success, jobs
-    that are lost, locked or to be run again, that have progress or an event to store, or whose
-    rows are not kept. Of several runs with one job id only the last is tried.
+    No row is read first. This skips other outcomes, and jobs that are lost, are locked,
+    have a rerun request, have progress or an event to store, or must be deleted. If
+    several runs have the same job id, only the last is tried.
 
-    `token_only`: whether the token is guard enough, without a look at the lease's end.
-    `in_block`: see db.settle().
+    If `token_only` is True, the token is checked but not the lease's end. `in_block` is
+    True if an error may break the current transaction, so that no savepoint is needed.
     """
     by_buffer: defaultdict[float, dict[ClaimedJob, str | None]] = defaultdict(dict)
     for job, outcome in finished:
@@ -157,18 +173,18 @@ def _settle_plain(
             by_buffer[job.buffer][job] = outcome.result
     written: set[ClaimedJob] = set()
     for buffer, results in by_buffer.items():
-        gone = set(removed_at_once(rows, list(results), Status.SUCCEEDED))
-        jobs = {job.id: job for job in results if job not in gone}
+        deleted = set(jobs_to_delete_immediately(rows, list(results), Status.SUCCEEDED))
+        jobs = {job.id: job for job in results if job not in deleted}
         successes = {}
-        # Neighbours mostly share one token object, and formatting a UUID is slow.
-        for token, of_token in groupby(jobs.values(), attrgetter("token")):
-            digits = token.hex
-            for job in of_token:
-                successes[job.id] = digits, results[job], job.microseconds()
+        # Consecutive jobs usually share a token, so format it once per group: UUID.hex is slow.
+        for token, token_jobs in groupby(jobs.values(), attrgetter("token")):
+            token_hex = token.hex
+            for job in token_jobs:
+                successes[job.id] = token_hex, results[job], job.run_times_micros()
         if successes:
             ids = db.retry_transient(
                 rows.db,
-                RERUN_FOR,
+                RETRY_SECONDS,
                 db.settle,
                 rows,
                 successes,
@@ -180,66 +196,69 @@ def _settle_plain(
     return written
 
 
-# All other outcomes: rows are locked, then written or removed
+# All other outcomes, for which rows are locked and then updated or deleted
 
 
-def _settle_others(
+def _settle_other_outcomes(
     rows: QuerySet[Job],
-    finished: _Finished,
+    finished: _FinishedRuns,
     token_only: bool,
     with_writes: bool,
     recognise: bool,
 ) -> list[SettleResult]:
     if not finished:
         return []
-    removing = True
+    allow_delete = True
     while True:
         try:
             write = partial(_settle_locked, rows, finished, token_only)
-            return db.retry_transient(rows.db, RERUN_FOR, write, removing, recognise)
-        except _LeaseEnded:
-            # The condition of the next pass leaves that job out.
+            return db.retry_transient(
+                rows.db, RETRY_SECONDS, write, allow_delete, recognise
+            )
+        except _LeaseExpiredDuringWrite:
+            # Try again. The next attempt's filter excludes the job whose lease expired.
             continue
         except IntegrityError:
-            # A foreign key that Django does not know may forbid the removal; then the row stays.
-            if not removing or with_writes:
+            # A foreign key unknown to Django may prevent the DELETE. Try again and keep the rows.
+            if not allow_delete or with_writes:
                 raise
-            removing = False
+            allow_delete = False
 
 
 def _settle_locked(
     rows: QuerySet[Job],
-    finished: _Finished,
+    finished: _FinishedRuns,
     token_only: bool,
-    removing: bool,
+    allow_delete: bool,
     recognise: bool,
 ) -> list[SettleResult]:
     verdicts: dict[ClaimedJob, SettleResult] = {}
     with db.write_transaction(rows):
-        held = _lock(rows, [job for job, _ in finished], token_only)
-        for columns, jobs in _grouped(finished, held):
-            removable = [job for job in jobs if removing and held[job].may_go]
+        held = _lock_jobs(rows, [job for job, _ in finished], token_only)
+        for columns, jobs in _group_by_update(finished, held):
+            removable = [job for job in jobs if allow_delete and held[job].can_delete]
             status = columns["status"]  # pyright: ignore[reportTypedDictNotRequiredAccess]
-            going = removed_at_once(rows, removable, status)
-            _remove(rows, going, columns, token_only)
-            gone = set(going)
-            stay = [job for job in jobs if job not in gone]
-            _write(rows, columns, stay, token_only)
+            to_delete = jobs_to_delete_immediately(rows, removable, status)
+            _delete_jobs(rows, to_delete, columns, token_only)
+            deleted = set(to_delete)
+            to_keep = [job for job in jobs if job not in deleted]
+            _update_jobs(rows, columns, to_keep, token_only)
             is_cancelled = columns.get("status") is Status.CANCELLED
-            done = SettleResult(Verdict.WRITTEN, cancelled=is_cancelled)
-            verdicts.update((job, done) for job in jobs)
+            result = SettleResult(SettleStatus.WRITTEN, cancelled=is_cancelled)
+            verdicts.update((job, result) for job in jobs)
     missed = [(job, outcome) for job, outcome in finished if job not in verdicts]
     if missed:
-        verdicts |= why_not_written(rows, missed, recognise)
+        verdicts |= classify_unwritten_outcomes(rows, missed, recognise)
     return [verdicts[job] for job, _ in finished]
 
 
-def _lasting(
+def _rows_with_valid_leases(
     rows: QuerySet[Job], jobs: list[ClaimedJob], token_only: bool = False
 ) -> QuerySet[Job]:
-    """Return the rows of these jobs, all of one safety buffer, whose leases last.
+    """Return the rows of these jobs whose leases are valid. The jobs must share one safety buffer.
 
-    A row may have the token of another of these jobs. So write only to those that _lock() returned.
+    Ids and tokens aren't matched as pairs here, so write only to jobs that _lock_jobs()
+    returned.
     """
     condition: dict[str, Any] = {
         "processing_token__in": list({job.token for job in jobs}),
@@ -250,164 +269,191 @@ def _lasting(
     return db.with_ids(rows, sorted(job.id for job in jobs), **condition)
 
 
-def _lock(
+def _lock_jobs(
     rows: QuerySet[Job], jobs: list[ClaimedJob], token_only: bool
 ) -> dict[ClaimedJob, PendingRequests]:
-    """Lock the rows that have the id and the token of one of these jobs; return their requests."""
+    """Lock the rows that match these jobs' (id, token), and return each job's pending requests."""
     by_buffer = defaultdict(list)
     for job in jobs:
         by_buffer[job.buffer].append(job)
-    free = Q(dedup_id__isnull=True)
-    if db.keys_go_freely(rows.db):
-        free = no_window_lasts()
+    deletable = Q(dedup_id__isnull=True)
+    if db.can_delete_during_insert_conflict(rows.db):
+        deletable = no_open_dedup_window()
     held = {}
-    for some in by_buffer.values():
-        lasting = _lasting(rows, some, token_only).annotate(may_go=free).order_by("pk")
+    for buffer_group in by_buffer.values():
+        valid = (
+            _rows_with_valid_leases(rows, buffer_group, token_only)
+            .annotate(can_delete=deletable)
+            .order_by("pk")
+        )
         requests = ("rerun", "cancel_requested_at", "superseded_by")
-        columns = ("pk", "processing_token", *requests, "may_go")
-        locked = db.lock_available(lasting.values_list(*columns, named=True))
+        columns = ("pk", "processing_token", *requests, "can_delete")
+        locked = db.lock_available(valid.values_list(*columns, named=True))
         by_id = {row.pk: row for row in locked}
-        for job in some:
+        for job in buffer_group:
             row = by_id.get(job.id)
             if row is not None and row.processing_token == job.token:
-                held[job] = PendingRequests(*requests_of(row), row.may_go)
+                held[job] = PendingRequests(*get_pending_requests(row), row.can_delete)
     return held
 
 
-def _grouped(
-    finished: _Finished, held: dict[ClaimedJob, PendingRequests]
+def _group_by_update(
+    finished: _FinishedRuns, held: dict[ClaimedJob, PendingRequests]
 ) -> Iterator[tuple[JobColumns, list[ClaimedJob]]]:
-    """Yield (columns, jobs): jobs for which the same is written share one update."""
-    groups: defaultdict[tuple[float, PendingRequests, bool, Hashable], _Finished] = (
-        defaultdict(list)
-    )
+    """Yield (columns, jobs) for each group of jobs that can share one UPDATE."""
+    groups: defaultdict[
+        tuple[float, PendingRequests, bool, Hashable], _FinishedRuns
+    ] = defaultdict(list)
     for job, outcome in finished:
         if job in held:
             has_progress = job.unstored_progress is not None
-            kind = (job.buffer, held[job], has_progress, _kind(job, outcome))
-            groups[kind].append((job, outcome))
-    for (_, asked, has_progress, _), group in groups.items():
+            group_key = (
+                job.buffer,
+                held[job],
+                has_progress,
+                _update_group_key(job, outcome),
+            )
+            groups[group_key].append((job, outcome))
+    for (_, requests, has_progress, _), group in groups.items():
         job, outcome = group[0]
-        columns = columns_of(job, outcome, asked)
+        columns = outcome_columns(job, outcome, requests)
         if columns.get("status") is Status.SUCCEEDED:
-            columns["result"] = results_of(group)
-        if has_progress and not asked.rerun:  # a rerun starts without progress
-            columns["progress"] = progress_of(group)
-        columns |= run_times_of(group)
+            columns["result"] = results_expression(group)
+        if has_progress and not requests.rerun:  # A rerun starts without progress.
+            columns["progress"] = progress_expression(group)
+        columns |= run_time_columns(group)
         yield columns, [job for job, _ in group]
 
 
-def _kind(job: ClaimedJob, outcome: Outcome) -> Hashable:
-    """Return a key that is equal for outcomes that one update can write."""
+def _update_group_key(job: ClaimedJob, outcome: Outcome) -> Hashable:
+    """Return a grouping key that is equal for outcomes that can share one UPDATE."""
     match outcome:
         case Failed() | RetryLater():
-            return job  # the list of errors is the job's own
+            return job  # Each job has its own error list.
         case Succeeded(problem=None):
             return Succeeded
         case Succeeded():
-            return job  # the event names the job's round
+            return job  # The event records the job's own round.
         case _:
             return outcome
 
 
-def _write(
+def _update_jobs(
     rows: QuerySet[Job],
     columns: JobColumns,
     jobs: list[ClaimedJob],
     token_only: bool,
 ) -> None:
-    if jobs and _lasting(rows, jobs, token_only).update(**columns) != len(jobs):
-        raise _LeaseEnded
+    if jobs and _rows_with_valid_leases(rows, jobs, token_only).update(
+        **columns
+    ) != len(jobs):
+        raise _LeaseExpiredDuringWrite
 
 
-def _remove(
+def _delete_jobs(
     rows: QuerySet[Job],
     jobs: list[ClaimedJob],
     columns: JobColumns,
     token_only: bool,
 ) -> None:
-    """Delete the rows. Followers and predecessors get the columns instead, and go by a prune."""
+    """Delete these jobs. Update those that have dependencies instead, to be pruned later."""
     if not jobs:
         return
     for job in jobs:
-        job.removal_sent = columns.get("status")
-    own = _lasting(rows, jobs, token_only)
-    kept = len(jobs) - db.delete(db.without_dependencies(own))
-    if kept and own.update(**columns) != kept:
-        raise _LeaseEnded
-    # For a job's first claim it is known here whether it has steps.
-    stepped = [job.id for job in jobs if job.claims > 1 or job.has_steps]
-    if stepped:
-        db.delete_leftovers(rows, stepped, but="Dependency")
+        job.deleted_with_status = columns.get("status")
+    leased = _rows_with_valid_leases(rows, jobs, token_only)
+    kept = len(jobs) - db.delete_rows(db.without_dependencies(leased))
+    if kept and leased.update(**columns) != kept:
+        raise _LeaseExpiredDuringWrite
+    # On a job's first claim, `has_steps` is reliable. After earlier claims, the job may
+    # have steps from those runs.
+    ids_with_steps = [job.id for job in jobs if job.claims > 1 or job.has_steps]
+    if ids_with_steps:
+        db.delete_related_rows(rows, ids_with_steps, skip_model="Dependency")
 
 
-def removed_at_once(
+def jobs_to_delete_immediately(
     rows: QuerySet[Job], jobs: list[ClaimedJob], status: Status
 ) -> list[ClaimedJob]:
-    """Return the jobs whose rows are removed as soon as they have this status."""
+    """Return the jobs whose retention rule deletes them as soon as they reach this status."""
     if status not in FINAL:
         return []
-    kinds = {(job.task, job.queue) for job in jobs}
-    going = {kind for kind in kinds if _rule(*kind, status).age == 0}
-    found = [job for job in jobs if (job.task, job.queue) in going] if going else []
-    return [] if found and db.others_see_deletes(rows.model) else found
+    task_queues = {(job.task, job.queue) for job in jobs}
+    to_delete = {
+        task_queue
+        for task_queue in task_queues
+        if _get_retention_rule(*task_queue, status).age == 0
+    }
+    matching = (
+        [job for job in jobs if (job.task, job.queue) in to_delete] if to_delete else []
+    )
+    return [] if matching and db.needs_delete_collector(rows.model) else matching
 
 
-def _rule(task: str, queue: str, status: Status) -> Rule:
+def _get_retention_rule(task: str, queue: str, status: Status) -> RetentionRule:
     try:
         registry.get(task)
     except UnknownTask:
-        # Processes that know the task may know rules for it, by which they prune.
-        return Rule()
-    return registry.retention(task, queue)[status]
+        # Keep the job. A process that knows the task may have its retention rules, and
+        # will prune it.
+        return RetentionRule()
+    return registry.get_retention(task, queue)[status]
 
 
-# Outcomes that were not written: why
+# Finding out why outcomes weren't written
 
 
-def why_not_written(
+def classify_unwritten_outcomes(
     rows: QuerySet[Job],
     missed: list[tuple[ClaimedJob, Outcome]],
     recognise: bool = True,
 ) -> dict[ClaimedJob, SettleResult]:
-    """Read the rows that were not written, without a lock, and tell busy ones from lost ones.
+    """Read the jobs whose outcome wasn't written, and classify each as busy, lost or written.
 
-    `recognise`: see settle().
+    No lock is taken. For `recognise`, see settle().
     """
     by_buffer = defaultdict(list)
     for job, outcome in missed:
         by_buffer[job.buffer].append((job, outcome))
     verdicts = {}
-    for buffer, some in by_buffer.items():
-        rows_now = read_leases(rows, [job.id for job, _ in some], buffer)
-        for job, outcome in some:
-            verdicts[job] = _verdict(job, outcome, rows_now.get(job.id), recognise)
+    for buffer, buffer_group in by_buffer.items():
+        rows_now = read_leases(rows, [job.id for job, _ in buffer_group], buffer)
+        for job, outcome in buffer_group:
+            verdicts[job] = _classify_unwritten_outcome(
+                job, outcome, rows_now.get(job.id), recognise
+            )
     return verdicts
 
 
-def _verdict(
+def _classify_unwritten_outcome(
     job: ClaimedJob, outcome: Outcome, row: dict[str, Any] | None, recognise: bool
 ) -> SettleResult:
-    if row is None and job.removal_sent is not None and job.is_held:
-        # This settle removed it and its answer was lost: while the lease lasts, no other
-        # worker can have claimed the job.
+    if row is None and job.deleted_with_status is not None and job.is_held:
+        # An earlier attempt deleted the row, but its response was lost. No other worker
+        # can have claimed the job, because the lease is still valid.
         return SettleResult(
-            Verdict.WRITTEN, cancelled=job.removal_sent is Status.CANCELLED
+            SettleStatus.WRITTEN, cancelled=job.deleted_with_status is Status.CANCELLED
         )
     if row is not None and row["last_token"] == job.token and recognise:
-        # This write came through before, and only its answer was lost. Another worker may
-        # have claimed the job since, if it became pending.
-        return SettleResult(Verdict.WRITTEN, cancelled=_cancelled(job, outcome, row))
-    why = why_lost(job, row, "the outcome was written")
+        # An earlier attempt wrote this outcome, but its response was lost. If the job
+        # became pending, another worker may have claimed it since.
+        return SettleResult(
+            SettleStatus.WRITTEN, cancelled=_was_cancelled_by_outcome(job, outcome, row)
+        )
+    why = get_lease_loss_reason(job, row, "the outcome was written")
     if why is None:
-        return SettleResult(Verdict.BUSY)
-    return SettleResult(Verdict.LOST, row["worker"] if row else None, why)
+        return SettleResult(SettleStatus.BUSY)
+    return SettleResult(SettleStatus.LOST, row["worker"] if row else None, why)
 
 
-def _cancelled(job: ClaimedJob, outcome: Outcome, row: dict[str, Any]) -> bool:
-    """Whether this outcome's write ended the job as cancelled, and not a later cancel."""
+def _was_cancelled_by_outcome(
+    job: ClaimedJob, outcome: Outcome, row: dict[str, Any]
+) -> bool:
+    """Return whether the job was cancelled by writing this outcome, rather than by a
+    later cancel.
+    """
     if row["status"] != Status.CANCELLED or row["claims"] != job.claims:
         return False
-    # These columns are set only while the job runs.
-    was_asked = row["cancel_requested_at"] or row["superseded_by"]
-    return isinstance(outcome, Cancelled) or was_asked is not None
+    # These columns are only set while a job is running, so the request preceded the outcome.
+    cancel_request = row["cancel_requested_at"] or row["superseded_by"]
+    return isinstance(outcome, Cancelled) or cancel_request is not None

@@ -1,7 +1,8 @@
-"""Record what a running job reports: its progress, and the steps that it has done for good.
+"""Store a running job's progress and completed steps.
 
-Both are written only while the lease is the run's: a worker that lost it records nothing. Steps
-are read only while the job's row has the run's token, so they are never those of another job.
+Both are written only while the run holds the lease, so a worker that has lost it
+records nothing. Steps are read only while the job has the run's token, so they never
+come from another job with the same id.
 """
 
 from __future__ import annotations
@@ -27,54 +28,73 @@ from django_leasequeue.exceptions import JobRunAborted
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.lease_guard import (
     check_claim,
-    lease_of,
-    own_row,
+    get_lease_loss_reason,
     read_leases,
-    why_lost,
+    row_with_claim_token,
+    row_with_valid_lease,
 )
-from django_leasequeue.jobs.row_updates import NOT_SOLO
+from django_leasequeue.jobs.row_updates import RESET_CRASH_COUNTERS
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job, Step
 
-# Characters of the name of a step.
-LONGEST_STEP = 255
+# Maximum number of characters in a step name.
+MAX_STEP_NAME_LENGTH = 255
 
-# Seconds for which a write of progress waits for a lock and is repeated through passing trouble;
-# the next one comes soon.
-RERUN_FOR = 1.0
-# The same for a step; the run asks again while its lease lasts.
-STEP_RERUN_FOR = 1.0
+# Seconds that a progress update waits for a lock or retries after transient errors.
+# This is short because another update follows soon.
+PROGRESS_RETRY_SECONDS = 1.0
+# Seconds to retry recording a step after transient errors. After that, the run tries
+# again while its lease is valid.
+STEP_RETRY_SECONDS = 1.0
 
 
-def progress(rows: QuerySet[Job], job: ClaimedJob, text: str) -> bool:
-    """Store a running job's progress, a JSON text; return False if its lease is not this run's.
+def store_progress(rows: QuerySet[Job], job: ClaimedJob, text: str) -> bool:
+    """Store a running job's progress, given as a JSON string.
 
-    Then nothing is written: the row has another token, or the lease is too close to its end.
+    Return False and write nothing if the job has another token or its lease is about to
+    end.
     """
-    write = db.waiting_at_most(lease_of(rows, job), RERUN_FOR)
+    write = db.with_lock_timeout(
+        row_with_valid_lease(rows, job), PROGRESS_RETRY_SECONDS
+    )
     value = Value(text, output_field=TextField())
-    return bool(db.retry_transient(rows.db, RERUN_FOR, write.update, progress=value))
+    return bool(
+        db.retry_transient(
+            rows.db, PROGRESS_RETRY_SECONDS, write.update, progress=value
+        )
+    )
 
 
 def step_names(rows: QuerySet[Job], job: ClaimedJob) -> set[str]:
-    """Return the names of the steps that the job's round has recorded. Raises JobRunAborted."""
-    # An outer join: a job without steps returns None, and only a lost claim returns nothing.
+    """Return the names of the steps recorded in the job's current round.
+
+    Raise JobRunAborted if the job no longer has this run's token.
+    """
+    # With an outer join, a job without steps yields one NULL, so an empty result means
+    # that the claim was lost.
     of_round = FilteredRelation("steps", condition=Q(steps__round=job.round))
-    own = own_row(rows, job).annotate(step=of_round).order_by()
-    names = set(own.values_list("step__name", flat=True))
+    job_row = row_with_claim_token(rows, job).annotate(step=of_round).order_by()
+    names = set(job_row.values_list("step__name", flat=True))
     if not names:
         check_claim(rows, job)
     return names - {None}
 
 
 def step_result(rows: QuerySet[Job], job: ClaimedJob, name: str) -> Any:
-    """Return the result of a step that the job's round has recorded. Raises JobRunAborted."""
-    recorded = own_row(rows, job).filter(steps__round=job.round, steps__name=name)
+    """Return the result of a step recorded in the job's current round.
+
+    Raise JobRunAborted if the job no longer has this run's token.
+    """
+    recorded = row_with_claim_token(rows, job).filter(
+        steps__round=job.round, steps__name=name
+    )
     for result in recorded.order_by().values_list("steps__result", flat=True):
         return result
     check_claim(rows, job)
-    raise _steps(rows).model.DoesNotExist(f"Step {name!r} of job {job.id} was deleted.")
+    raise _step_queryset(rows).model.DoesNotExist(
+        f"Step {name!r} of job {job.id} was deleted."
+    )
 
 
 def record_step(
@@ -85,32 +105,36 @@ def record_step(
     seconds: float,
     first: bool,
 ) -> bool:
-    """Record a step of a running job; return False if another transaction has locked its row.
+    """Record a completed step. Return False if another transaction has locked the job's row.
 
-    `result`: JSON text. `seconds`: how long the step ran. `first`: whether this run has
-    recorded no other; then earlier losses of workers count no more, and the steps of earlier
-    rounds are removed. A second call with the same name changes nothing: the answer to the
-    first was lost. Raises JobRunAborted if the lease is not this run's any more, the database's
-    error if passing trouble does not pass within a second.
+    `result` is a JSON string, and `seconds` is the step's duration. `first` is True for
+    the first step that this run records. That resets the job's crash counters and
+    deletes the steps of earlier rounds.
+
+    Recording the same name again changes nothing, so a call whose response was lost can
+    be repeated. Raise JobRunAborted if this run has lost the lease, or the database's
+    error if a transient error lasts longer than a second.
     """
-    write = partial(_record, rows, job, name, result, seconds, first)
+    write = partial(_write_step, rows, job, name, result, seconds, first)
     if db.in_transaction(connections[rows.db]):
         write = partial(_in_savepoint, rows, write)
     try:
-        if db.retry_transient(rows.db, STEP_RERUN_FOR, write):
+        if db.retry_transient(rows.db, STEP_RETRY_SECONDS, write):
             return True
     except IntegrityError as error:
-        if not db.is_violation(error, _steps(rows).model, "job", "round", "name"):
+        if not db.is_unique_violation(
+            error, _step_queryset(rows).model, "job", "round", "name"
+        ):
             raise
         return True
     row = read_leases(rows, [job.id], job.buffer).get(job.id)
-    why = why_lost(job, row, "the step was recorded")
+    why = get_lease_loss_reason(job, row, "the step was recorded")
     if why is not None:
         raise JobRunAborted(job.id, why)
     return False
 
 
-def _record(
+def _write_step(
     rows: QuerySet[Job],
     job: ClaimedJob,
     name: str,
@@ -118,31 +142,36 @@ def _record(
     seconds: float,
     first: bool,
 ) -> bool:
-    if not first or job.claims == 1:  # of a first claim there is nothing to clear
-        return _insert(rows, job, name, result, seconds)
+    # A job's first claim has no counters or old steps to clear.
+    if not first or job.claims == 1:
+        return _insert_step(rows, job, name, result, seconds)
     with db.write_transaction(rows):
-        if not db.lock_available(lease_of(rows, job).values_list("pk", flat=True)):
+        if not db.lock_available(
+            row_with_valid_lease(rows, job).values_list("pk", flat=True)
+        ):
             return False
         if job.recoveries:
-            lease_of(rows, job).update(**NOT_SOLO)
+            row_with_valid_lease(rows, job).update(**RESET_CRASH_COUNTERS)
         if job.round > 1:
-            mine = rows.filter(pk=OuterRef("job_id"), processing_token=job.token)
-            of_job = _steps(rows).filter(job_id=job.id)
-            of_job.filter(Exists(mine), round__lt=job.round).delete()
-        return _insert(rows, job, name, result, seconds)
+            claimed_row = rows.filter(pk=OuterRef("job_id"), processing_token=job.token)
+            job_steps = _step_queryset(rows).filter(job_id=job.id)
+            job_steps.filter(Exists(claimed_row), round__lt=job.round).delete()
+        return _insert_step(rows, job, name, result, seconds)
 
 
 def _in_savepoint(rows: QuerySet[Job], write: Callable[[], bool]) -> bool:
-    # The error for a step that is there already must not break the caller's transaction.
+    # The IntegrityError for an already recorded step must not break the caller's transaction.
     with transaction.atomic(using=rows.db):
         return write()
 
 
-def _insert(
+def _insert_step(
     rows: QuerySet[Job], job: ClaimedJob, name: str, result: str, seconds: float
 ) -> bool:
-    """Insert the step by one statement, which also checks the lease and locks the job's row."""
-    new = {
+    """Insert the step with a single statement that also checks the lease and locks the
+    job's row.
+    """
+    values = {
         "job": F("pk"),
         "round": F("round"),
         "name": name,
@@ -152,9 +181,13 @@ def _insert(
         "worker": F("worker"),
         "recorded_at": db.DatabaseNow(),
     }
-    return bool(db.insert_from(_steps(rows), lease_of(rows, job), new))
+    return bool(
+        db.insert_from_select(
+            _step_queryset(rows), row_with_valid_lease(rows, job), values
+        )
+    )
 
 
-def _steps(rows: QuerySet[Job]) -> QuerySet[Step]:
+def _step_queryset(rows: QuerySet[Job]) -> QuerySet[Step]:
     model: type[Step] = db.get_sibling_model(rows.model, "Step")
     return model._base_manager.using(rows.db)

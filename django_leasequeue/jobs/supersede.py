@@ -1,8 +1,9 @@
-"""Supersede the older jobs of a concurrency key, for a dispatch with `supersedes=True`.
+"""Supersede the older jobs with the same concurrency key, for a dispatch with `supersedes=True`.
 
-Pending jobs are cancelled in the dispatch's transaction. Running jobs go on, but get the mark
-`superseded_by`, by which they are cancelled instead of returning to the queue. The mark is a
-deferred write, so that a slow caller doesn't cost them their leases.
+Pending jobs are cancelled in the dispatch's transaction. Running jobs continue, but
+`superseded_by` is set on them, so that they are cancelled instead of returning to the
+queue. That write is deferred until after the commit, so that a slow caller doesn't
+block the renewal of their leases.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from django.db.models.functions import Coalesce, Greatest
 from django_leasequeue import clock, db
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import action_log, deferred, events, row_updates
-from django_leasequeue.jobs.batching import RERUN_FOR, ROWS, batches
+from django_leasequeue.jobs.batching import BATCH_SIZE, RETRY_SECONDS, batches
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.tasks.job_spec import PreparedJob
 from django_leasequeue.workflows.dependencies import UNFINISHED
@@ -27,99 +28,116 @@ from django_leasequeue.workflows.dependencies import UNFINISHED
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# Seconds to poll for a locked job after the commit. A claim, a renewal or a settle is over long
-# before; the dispatch doesn't wait for another caller's transaction.
-MAX_LOCK_WAIT = 0.25
-# The id of the newest job by concurrency key.
-Newest = dict[str, int]
+# Seconds to keep polling for a locked job after the commit. A worker's writes finish
+# well within this time, and a dispatch shouldn't wait for another caller's transaction.
+MAX_LOCK_WAIT_SECONDS = 0.25
+# Maps each concurrency key to the id of its newest job.
+NewestJobIds = dict[str, int]
 
 
 def supersede(rows: QuerySet[Job], batch: list[PreparedJob], jobs: list[Job]) -> None:
-    """Supersede the older jobs of these new jobs' keys, in the transaction that inserts them.
+    """Supersede older jobs that share a concurrency key with the new jobs, in the same transaction.
 
-    Jobs that are running or locked are left until after the commit. So are those that a rival
-    commits meanwhile, which this transaction may not see.
+    Running and locked jobs are handled after the commit. So are jobs that a concurrent
+    dispatch commits in the meantime, which this transaction may not see.
     """
     newest = {
-        prepared.values["concurrency_key"]: job.pk  # ids ascend
+        # Ids ascend, so the last job with a key is the newest.
+        prepared.values["concurrency_key"]: job.pk
         for prepared, job in zip(batch, jobs, strict=True)
         if prepared.supersedes
     }
     if not newest:
         return
     older = _older_jobs(rows, newest)
-    left = set(older)
+    remaining = set(older)
     # Lock only pending jobs: at REPEATABLE READ, InnoDB keeps the lock of every row it reads.
-    for some in batches(pk for pk in older if older[pk] == Status.PENDING):
-        left -= _supersede(rows, newest, some, [Status.PENDING])
+    for batch_ids in batches(pk for pk in older if older[pk] == Status.PENDING):
+        remaining -= _supersede(rows, newest, batch_ids, [Status.PENDING])
 
     def find_more() -> dict[int, str]:
-        return db.retry_transient(rows.db, RERUN_FOR, _older_jobs, rows, newest)
+        return db.retry_transient(rows.db, RETRY_SECONDS, _older_jobs, rows, newest)
 
-    deferred.defer(rows, partial(_supersede_remaining, rows, newest), left, find_more)
+    deferred.defer(
+        rows, partial(_supersede_remaining, rows, newest), remaining, find_more
+    )
 
 
-def _older_jobs(rows: QuerySet[Job], newest: Newest) -> dict[int, str]:
-    """Return by id the status of the older pending and running jobs of these keys; take no lock."""
+def _older_jobs(rows: QuerySet[Job], newest: NewestJobIds) -> dict[int, str]:
+    """Return {id: status} for the older pending and running jobs with these keys,
+    without locking.
+    """
     older = {}
     keys = list(newest)
-    for start in range(0, len(keys), ROWS // 2):
-        jobs = rows.filter(concurrency_key__in=keys[start : start + ROWS // 2])
+    for start in range(0, len(keys), BATCH_SIZE // 2):
+        jobs = rows.filter(concurrency_key__in=keys[start : start + BATCH_SIZE // 2])
         of_keys = jobs.order_by().values_list("pk", "concurrency_key", "status")
         pending = of_keys.filter(status=Status.PENDING, blocked__in=list(Blocked))
         pending = db.force_index(pending, "leasequeue_keyed")
         running = of_keys.filter(status=Status.RUNNING)
-        # One statement, so that a job is found even as it moves from one status to the other.
-        found = pending.union(running, all=True).order_by()
+        # Use a single statement, so that a job is found even while it moves between
+        # pending and running.
+        candidates = pending.union(running, all=True).order_by()
         older.update(
             {
                 pk: status
-                for pk, key, status in found
+                for pk, key, status in candidates
                 if key is not None and pk < newest[key]
             }
         )
     return older
 
 
-def _supersede_remaining(rows: QuerySet[Job], newest: Newest, ids: set[int]) -> None:
+def _supersede_remaining(
+    rows: QuerySet[Job], newest: NewestJobIds, ids: set[int]
+) -> None:
     """Supersede these jobs whether they are pending or running; poll briefly for locked ones."""
-    deadline = clock.now() + MAX_LOCK_WAIT
-    for some in batches(ids):
+    deadline = clock.now() + MAX_LOCK_WAIT_SECONDS
+    for batch_ids in batches(ids):
         while True:
-            done = db.retry_transient(
-                rows.db, RERUN_FOR, _supersede, rows, newest, some, UNFINISHED
+            superseded = db.retry_transient(
+                rows.db, RETRY_SECONDS, _supersede, rows, newest, batch_ids, UNFINISHED
             )
-            left = db.with_ids(rows, set(some) - done, status__in=UNFINISHED)
-            some = list(left.values_list("pk", flat=True))
-            if not some or clock.now() > deadline:
+            remaining = db.with_ids(
+                rows, set(batch_ids) - superseded, status__in=UNFINISHED
+            )
+            batch_ids = list(remaining.values_list("pk", flat=True))
+            if not batch_ids or clock.now() > deadline:
                 break
             time.sleep(random.uniform(0.005, 0.02))
 
 
 def _supersede(
-    rows: QuerySet[Job], newest: Newest, ids: list[int], statuses: list[Status]
+    rows: QuerySet[Job], newest: NewestJobIds, ids: list[int], statuses: list[Status]
 ) -> set[int]:
-    """Supersede those of these jobs that have one of the statuses; return those it could lock."""
+    """Supersede the jobs in `ids` that have one of `statuses`. Return the ids that
+    could be locked.
+    """
     with db.write_transaction(rows):
-        found = db.with_ids(rows, ids, status__in=statuses).order_by("pk")
+        candidates = db.with_ids(rows, ids, status__in=statuses).order_by("pk")
         locked = db.lock_available(
-            found.values_list("pk", "status", "concurrency_key", NOW)
+            candidates.values_list("pk", "status", "concurrency_key", NOW)
         )
         groups = defaultdict(list)
         for pk, status, key, _ in locked:
-            # New arguments may have given the job another key since it was found.
+            # The job's arguments, and with them its concurrency key, may have changed
+            # since it was found.
             if pk < newest.get(key, pk):
                 groups[status, newest[key]].append(pk)
-        for (status, by), some in groups.items():
+        for (status, newest_id), batch_ids in groups.items():
             if status == Status.RUNNING:
-                # The marks of two dispatches may be written in either order.
+                # Two superseding dispatches may write in either order, so keep the higher job id.
                 newer = Greatest(
-                    Coalesce("superseded_by", 0), by, output_field=BigIntegerField()
+                    Coalesce("superseded_by", 0),
+                    newest_id,
+                    output_field=BigIntegerField(),
                 )
-                columns = {**row_updates.NO_RERUN, "superseded_by": newer}
+                columns = {**row_updates.CLEAR_RERUN_REQUEST, "superseded_by": newer}
             else:
-                event = events.event_by_user(events.SUPERSEDED, locked[0][-1], job=by)
-                columns = {**row_updates.cancelled(), **event}
-                action_log.log_changes(rows.db, superseded=some)
-            db.with_ids(rows, some, status=status).update(**columns)
+                event = events.user_event_update(
+                    events.SUPERSEDED, locked[0][-1], job=newest_id
+                )
+                columns = {**row_updates.cancelled_columns(), **event}
+                action_log.log_changes(rows.db, superseded=batch_ids)
+            db.with_ids(rows, batch_ids, status=status).update(**columns)
     return {pk for pk, *_ in locked}

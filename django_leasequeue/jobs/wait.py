@@ -1,6 +1,6 @@
-"""Wait until jobs have ended, and return their results.
+"""Wait for jobs to finish, and return their results.
 
-A wait reads the rows again and again, with pauses that grow with the time it has taken.
+Waiting polls the database, at intervals that grow with the elapsed time.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from django.db.models import BooleanField, ExpressionWrapper, QuerySet
 
 from django_leasequeue import clock, db
 from django_leasequeue.clock import Duration, seconds
-from django_leasequeue.dedup import expired
+from django_leasequeue.dedup import expired_condition
 from django_leasequeue.exceptions import (
     JobFailed,
     JobGone,
@@ -25,150 +25,159 @@ from django_leasequeue.exceptions import (
     WaitTimeout,
 )
 from django_leasequeue.jobs import events, expiry
-from django_leasequeue.jobs.identity import same_job
+from django_leasequeue.jobs.identity import same_job_filter
 from django_leasequeue.private_api.querysets import is_sliced
 from django_leasequeue.states import FINAL, Status
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# The pause between two looks, in seconds: a tenth of the wait so far, within these bounds. So the
-# end is noticed late by a tenth of the time it took, at most by half a second, and a long wait
-# costs two look-ups by primary key a second.
-_SHORTEST, _PART, _LONGEST = 0.01, 0.1, 0.5
-# The pause is at least so many times as long as the look before it, so that looks at a large
-# group, or by a slow filter, do not keep the server busy.
-_LOOKS = 4
-# Seconds for which a look is repeated through passing trouble, such as a locked file.
-_RERUN_FOR = 5.0
+# The poll interval is a tenth of the time waited so far, within these bounds in
+# seconds. A finished job is thus noticed at most half a second late, and a long wait
+# costs two primary key lookups per second.
+_MIN_POLL_INTERVAL, _POLL_INTERVAL_RATIO, _MAX_POLL_INTERVAL = 0.01, 0.1, 0.5
+# The interval is at least this many times the duration of the previous poll, so that
+# polling a large group or a slow filter doesn't keep the database busy.
+_MIN_SLEEP_TO_QUERY_RATIO = 4
+# Seconds to retry a poll after transient errors, such as a locked SQLite file.
+_RETRY_SECONDS = 5.0
 
 
-class Wait:
-    """A wait until `is_over()`, for `timeout` seconds (or a timedelta) at the most."""
+class Poller:
+    """A polling loop that ends when `is_done()` is true or `timeout` (seconds or
+    timedelta) passes.
+    """
 
-    def __init__(self, is_over: Callable[[], bool], timeout: Duration | None) -> None:
-        self._is_over = is_over
+    def __init__(self, is_done: Callable[[], bool], timeout: Duration | None) -> None:
+        self._is_done = is_done
         if timeout is not None:
-            timeout = seconds(timeout, what="timeout")
+            timeout = seconds(timeout, label="timeout")
         self.timeout = timeout
 
-    def sync(self) -> bool:
-        """Wait in this thread; return whether it is over."""
-        began = clock.now()
+    def wait(self) -> bool:
+        """Block the current thread until the condition is true. Return False on timeout."""
+        started_at = clock.now()
         while True:
-            looked_at = clock.now()
-            if self._is_over():
+            polled_at = clock.now()
+            if self._is_done():
                 return True
-            pause = self._pause(began, looked_at)
+            pause = self._next_interval(started_at, polled_at)
             if pause <= 0:
                 return False
             time.sleep(pause)
 
-    async def on_loop(self) -> bool:
-        """Wait on the event loop, which goes on meanwhile; return whether it is over."""
-        look = sync_to_async(self._is_over)
-        began = clock.now()
+    async def wait_async(self) -> bool:
+        """Wait for the condition without blocking the event loop. Return False on timeout."""
+        check = sync_to_async(self._is_done)
+        started_at = clock.now()
         while True:
-            looked_at = clock.now()
-            if await look():
+            polled_at = clock.now()
+            if await check():
                 return True
-            pause = self._pause(began, looked_at)
+            pause = self._next_interval(started_at, polled_at)
             if pause <= 0:
                 return False
             await asyncio.sleep(pause)
 
-    def _pause(self, began: float, looked_at: float) -> float:
-        """Return the seconds until the next look; 0 or less if the time is up."""
+    def _next_interval(self, started_at: float, polled_at: float) -> float:
+        """Return the seconds to sleep before the next poll, or 0 or less if the timeout
+        has passed.
+        """
         now = clock.now()
-        pause = min(max(_SHORTEST, (now - began) * _PART), _LONGEST)
-        pause = max(pause, (now - looked_at) * _LOOKS)
+        pause = min(
+            max(_MIN_POLL_INTERVAL, (now - started_at) * _POLL_INTERVAL_RATIO),
+            _MAX_POLL_INTERVAL,
+        )
+        pause = max(pause, (now - polled_at) * _MIN_SLEEP_TO_QUERY_RATIO)
         if self.timeout is not None:
-            pause = min(pause, self.timeout - (now - began))
+            pause = min(pause, self.timeout - (now - started_at))
         return pause
 
 
-def wait_for(job: Job, rows: QuerySet[Job], timeout: Duration | None) -> Wait:
-    """Return the wait for a job's end; after it, the instance shows what the row holds."""
-    return Wait(lambda: has_ended(job, rows), timeout)
+def get_job_poller(job: Job, rows: QuerySet[Job], timeout: Duration | None) -> Poller:
+    """Return a Poller that waits for the job to finish and then refreshes the instance."""
+    return Poller(lambda: has_finished(job, rows), timeout)
 
 
-def has_ended(job: Job, rows: QuerySet[Job]) -> bool:
-    """Whether the job has ended; if so, the instance is read again.
+def has_finished(job: Job, rows: QuerySet[Job]) -> bool:
+    """Return whether the job has finished, and refresh the instance if so.
 
-    Raises JobGone, and WaitInTransaction where the caller's transaction could never see the end.
+    Raise JobGone if the job was deleted. Raise WaitInTransaction if it is unfinished
+    and the caller is in a transaction, which might never see it finish.
     """
 
-    def look() -> bool:
-        own = rows.filter(same_job(job))
-        if _any_unfinished(own, own, rows):
+    def check() -> bool:
+        job_row = rows.filter(same_job_filter(job))
+        if _any_unfinished(job_row, job_row, rows):
             return False
-        read(job, rows)
-        # It may just have been retried.
+        refresh_job(job, rows)
+        # Check the status again, because the job may just have been retried.
         return job.status in FINAL
 
-    return _seen(look, rows)
+    return _poll_once(check, rows)
 
 
-def have_ended(jobs: QuerySet[Job], rows: QuerySet[Job]) -> bool:
-    """Whether none of these jobs is pending or runs. `jobs`: a queryset, which is run again."""
+def all_finished(jobs: QuerySet[Job], rows: QuerySet[Job]) -> bool:
+    """Return whether no job in the queryset is pending or running. Each call runs a new query."""
     polled = jobs
     if not is_sliced(jobs):
         jobs = jobs.filter(status__in=[Status.PENDING, Status.RUNNING])
-        # From the newest on, since these mostly end last.
+        # Check the newest job first, because it usually finishes last.
         polled = jobs.order_by("-pk")[:1]
-    return _seen(lambda: not _any_unfinished(polled, jobs, rows), rows)
+    return _poll_once(lambda: not _any_unfinished(polled, jobs, rows), rows)
 
 
 def _any_unfinished(
     polled: QuerySet[Job], jobs: QuerySet[Job], rows: QuerySet[Job]
 ) -> bool:
-    """Whether any of the `polled` jobs is pending or running.
+    """Return whether any of the `polled` jobs is pending or running.
 
-    If one has expired, the expired ones among all `jobs` are cancelled first. Otherwise the wait
-    would last until a worker cancels them.
+    If one of them has expired, first cancel the expired jobs in `jobs`. Otherwise the
+    wait would last until a worker cancels them.
     """
-    has_expired = ExpressionWrapper(expired(), BooleanField())
-    found = polled.values_list("pk", "status", has_expired)
-    flags = [flag for _, status, flag in found if status not in FINAL]
-    if not any(flags):
-        return bool(flags)
-    expiry.cancel_among(
+    has_expired = ExpressionWrapper(expired_condition(), BooleanField())
+    states = polled.values_list("pk", "status", has_expired)
+    expired_flags = [flag for _, status, flag in states if status not in FINAL]
+    if not any(expired_flags):
+        return bool(expired_flags)
+    expiry.cancel_expired(
         rows, [pk for pk, flag in jobs.values_list("pk", has_expired) if flag]
     )
-    return any(status not in FINAL for _, status, _ in found.all())
+    return any(status not in FINAL for _, status, _ in states.all())
 
 
-def result_of(job: Job) -> Any:
-    """Return the result of a job that has ended, or raise JobFailed or JobWasCancelled."""
+def get_result_or_raise(job: Job) -> Any:
+    """Return the result of a finished job, or raise JobFailed or JobWasCancelled."""
     if job.status == Status.CANCELLED:
-        raise JobWasCancelled(job.pk, events.reason_of_cancel(job.events) or "")
+        raise JobWasCancelled(job.pk, events.get_cancel_reason(job.events) or "")
     if job.status == Status.FAILED:
-        raise _failure(job)
+        raise _build_job_failed_error(job)
     return job.result
 
 
 def timeout_error(job: Job, rows: QuerySet[Job], timeout: float | None) -> WaitTimeout:
-    """Return the error for a wait whose time was up before the job ended; read the job again."""
-    read(job, rows)
+    """Refresh the job, and return the WaitTimeout to raise because it didn't finish in time."""
+    refresh_job(job, rows)
     return WaitTimeout(f"job {job.pk} ({job.status})", timeout)
 
 
-def read(job: Job, rows: QuerySet[Job]) -> None:
-    """Read the instance again, or raise JobGone."""
+def refresh_job(job: Job, rows: QuerySet[Job]) -> None:
+    """Reload the instance from the database, or raise JobGone if it was deleted."""
     try:
         job.refresh_from_db(using=rows.db)
     except rows.model.DoesNotExist:
         raise JobGone(job.pk) from None
 
 
-def _seen(look: Callable[[], bool], rows: QuerySet[Job]) -> bool:
-    over = db.retry_transient(rows.db, _RERUN_FOR, look)
-    if not over and db.in_transaction(connections[rows.db]):
+def _poll_once(check: Callable[[], bool], rows: QuerySet[Job]) -> bool:
+    """Call `check()` with retries. Raise WaitInTransaction if it is false inside a transaction."""
+    is_done = db.retry_transient(rows.db, _RETRY_SECONDS, check)
+    if not is_done and db.in_transaction(connections[rows.db]):
         raise WaitInTransaction(rows.db)
-    return over
+    return is_done
 
 
-def _failure(job: Job) -> JobFailed:
+def _build_job_failed_error(job: Job) -> JobFailed:
     errors = job.errors if isinstance(job.errors, list) else []
     last = errors[-1] if errors and isinstance(errors[-1], dict) else {}
     return JobFailed(

@@ -1,4 +1,4 @@
-"""Parse the options of all commands: their base class, argparse actions and argparse types."""
+"""The base class, argparse actions and argparse types shared by the management commands."""
 
 import sys
 from argparse import Action, ArgumentError, ArgumentParser, ArgumentTypeError, Namespace
@@ -11,20 +11,20 @@ from django.db import connections, router
 
 from django_leasequeue import parsing
 from django_leasequeue.models import Job
-from django_leasequeue.validation import check_flag, check_queue
+from django_leasequeue.validation import check_flag, check_queue_name
 
 T = TypeVar("T")
 
 
 class StrictCommand(BaseCommand):
-    """A command that never ignores a repeated option, or misreads a keyword of call_command()."""
+    """A command that rejects conflicting repeated options and checks call_command() keywords."""
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         make_strict(parser)
 
     def execute(self, *args: Any, **options: Any) -> Any:
-        """Check the keywords of call_command(), which bypass the parser, and run the command."""
-        options.pop(_GIVEN, None)
+        """Validate keywords from call_command(), which bypass the parser, then run the command."""
+        options.pop(_SEEN_OPTIONS_ATTR, None)
         if parser := options.pop("parser", None):
             for name, value in options.items():
                 default = parser.get_default(name)
@@ -47,11 +47,14 @@ def make_strict(parser: ArgumentParser) -> None:
 # --- Repeated options
 
 # The attribute of the namespace that lists the options parsed so far.
-_GIVEN = "given_options"
+_SEEN_OPTIONS_ATTR = "given_options"
 
 
 class StoreOnce(Action):
-    """Store an option's value, and refuse a different second one. argparse would keep the last."""
+    """Store an option's value, but reject a repeat with a different value.
+
+    By default, argparse would silently keep the last value.
+    """
 
     def __call__(
         self,
@@ -60,10 +63,10 @@ class StoreOnce(Action):
         values: Any,
         option_string: str | None = None,
     ) -> None:
-        given = vars(namespace).setdefault(_GIVEN, set())
-        if self.option_strings and self.dest in given:
+        seen_options = vars(namespace).setdefault(_SEEN_OPTIONS_ATTR, set())
+        if self.option_strings and self.dest in seen_options:
             values = self.combine(getattr(namespace, self.dest), values)
-        given.add(self.dest)
+        seen_options.add(self.dest)
         setattr(namespace, self.dest, values)
 
     def combine(self, first: Any, second: Any) -> Any:
@@ -76,14 +79,18 @@ class StoreOnce(Action):
 
 
 class JoinWithCommas(StoreOnce):
-    """Store a comma-separated list, to which each repetition of the option adds."""
+    """Store a comma-separated list. Repeating the option appends to the list."""
 
     def combine(self, first: str, second: str) -> str:
         return first if first == second else f"{first},{second}"
 
 
 class LastWins(StoreOnce):
-    """Store a worker's number, which a wrapper script's caller may override by repeating it."""
+    """Keep the last value of a repeated option, and print a warning if the values differ.
+
+    This lets the caller of a wrapper script override a number that the script passes to
+    the worker.
+    """
 
     def combine(self, first: Any, second: Any) -> Any:
         if first != second:
@@ -93,11 +100,11 @@ class LastWins(StoreOnce):
         return second
 
 
-# --- The database
+# --- The --database option
 
 
-def add_database(parser: ArgumentParser) -> None:
-    """Add the option --database; see database_of()."""
+def add_database_argument(parser: ArgumentParser) -> None:
+    """Add the --database option, which get_database_alias() reads."""
     parser.add_argument(
         "--database",
         choices=tuple(connections),
@@ -105,16 +112,16 @@ def add_database(parser: ArgumentParser) -> None:
     )
 
 
-def database_of(arguments: dict[str, Any]) -> str:
+def get_database_alias(arguments: dict[str, Any]) -> str:
     """Return the alias given as --database, or else the one that the routers choose."""
     return arguments["database"] or router.db_for_write(Job)
 
 
-# --- Types
+# --- Argument types
 
 
 def _argument_type(parse: Callable[[str], T]) -> Callable[[str], T]:
-    """Make argparse show the message of a parser's ValueError instead of its own."""
+    """Wrap a parsing function so that argparse shows the message of its ValueError."""
 
     @wraps(parse)
     def convert(text: str) -> T:
@@ -126,13 +133,13 @@ def _argument_type(parse: Callable[[str], T]) -> Callable[[str], T]:
     return convert
 
 
-a_span = _argument_type(parsing.parse_duration)
-an_instant = _argument_type(parsing.parse_time)
-a_json = _argument_type(parsing.parse_json)
+duration_type = _argument_type(parsing.parse_duration)
+datetime_type = _argument_type(parsing.parse_time)
+json_type = _argument_type(parsing.parse_json)
 
 
-def a_text(text: str) -> str:
-    """Return a text that can be sent to a database."""
+def utf8_string_type(text: str) -> str:
+    """Reject a string that can't be encoded as UTF-8, and so can't be sent to a database."""
     try:
         text.encode()
     except UnicodeEncodeError:
@@ -140,25 +147,25 @@ def a_text(text: str) -> str:
     return text
 
 
-def a_name(text: str) -> str:
-    """Return a text that is not empty, as it would be from an unset shell variable."""
+def nonempty_string_type(text: str) -> str:
+    """Reject an empty string, which usually comes from an unset shell variable."""
     if not text:
         raise ArgumentTypeError("must not be empty.")
-    return a_text(text)
+    return utf8_string_type(text)
 
 
 @_argument_type
-def a_queue(text: str) -> str:
-    """Return the name of one queue."""
+def queue_name_type(text: str) -> str:
+    """Validate the name of a single queue."""
     if "," in text or text == "*":
         raise ValueError(
             f"takes the name of one queue, not {text!r}. Only runjobs accepts '*' and commas."
         )
-    return check_queue(a_name(text))
+    return check_queue_name(nonempty_string_type(text))
 
 
-def a_limit(text: str) -> int:
-    """Return the value of a --limit, which every database must be able to count to."""
+def limit_type(text: str) -> int:
+    """Parse a --limit value. The upper bound keeps it within the range of every database."""
     if not (text.isdecimal() and 1 <= int(text) <= 10**9):
         raise ArgumentTypeError("must be at least 1 and at most 1,000,000,000")
     return int(text)

@@ -1,6 +1,6 @@
-"""Change jobs by `manage.py jobs`: the verbs cancel, retry, run-now, change, release and delete.
+"""The `manage.py jobs` subcommands cancel, retry, run-now, change, release and delete.
 
-Each chooses its jobs, asks for confirmation, and tells what became of them.
+Each one selects jobs, asks for confirmation, changes the jobs and reports the result.
 """
 
 import sys
@@ -14,45 +14,46 @@ from django.db.models import BigIntegerField, QuerySet
 from django_leasequeue.jobs import actions, retry
 from django_leasequeue.jobs.actions import Action
 from django_leasequeue.jobs.batching import batches
-from django_leasequeue.jobs.change import refusal
-from django_leasequeue.management.arguments import a_json, an_instant
+from django_leasequeue.jobs.change import get_change_error
+from django_leasequeue.management.arguments import datetime_type, json_type
 from django_leasequeue.management.job_selection import (
-    Console,
-    add_common,
-    add_filters,
-    add_ids,
-    chosen,
-    is_filtered,
-    misspelt_queues,
-    warn_of_misspelt,
-    wrong,
+    CommandContext,
+    add_common_arguments,
+    add_filter_arguments,
+    add_ids_argument,
+    filter_jobs,
+    get_unknown_queue_warnings,
+    has_filters,
+    usage_error,
+    warn_about_misspelt_filters,
 )
 from django_leasequeue.models import Job
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.worker.log import plural
 from django_leasequeue.workflows import followers
 
-# Jobs that one call changes; it can be called again.
-MOST = 10_000
-# Ids that are named in one sentence, and tasks in one question.
-_NAMED = 20
+# Maximum number of jobs that one invocation of the command changes.
+MAX_JOBS_PER_ACTION = 10_000
+# Maximum job ids listed in a message, and (task, queue) pairs in the confirmation prompt.
+_MAX_LISTED_ITEMS = 20
 
 
-class Change(NamedTuple):
-    """A verb that changes jobs.
+class ActionSubcommand(NamedTuple):
+    """A subcommand that changes jobs.
 
-    `statuses`: of the jobs that filters alone choose. `options`: of its own, by the names that its
-    method has for them.
+    `default_statuses` limits the selection when no ids, --status or --state are given.
+    `options` maps keyword arguments of the action's queryset method to their
+    command-line options.
     """
 
     action: Action
-    statuses: list[str]
+    default_statuses: list[str]
     help: str
-    options: Mapping[str, "Option"] = {}
+    options: Mapping[str, "NewValueOption"] = {}
 
 
-class Option(NamedTuple):
-    """An option that says what jobs are to be."""
+class NewValueOption(NamedTuple):
+    """A command-line option of `jobs change` that sets a new value on the jobs."""
 
     flag: str
     type: Callable[[str], Any]
@@ -60,75 +61,78 @@ class Option(NamedTuple):
     help: str
 
 
-_TO_BE = {
-    "priority": Option(
+_NEW_VALUE_OPTIONS = {
+    "priority": NewValueOption(
         "--priority",
         int,
         "N",
         "New priority, from -100 to 100. Higher values run first.",
     ),
-    "queue": Option("--to-queue", str, "NAME", "Move the jobs to this queue."),
-    "delay": Option(
+    "queue": NewValueOption("--to-queue", str, "NAME", "Move the jobs to this queue."),
+    "delay": NewValueOption(
         "--delay",
         str,
         "SPAN",
         "Make the jobs due after this delay, in seconds or as 15m; 0 means now.",
     ),
-    "run_at": Option(
+    "run_at": NewValueOption(
         "--run-at",
-        an_instant,
+        datetime_type,
         "TIME",
         "Make the jobs due at this time, such as 2049-07-01T08:00.",
     ),
-    "max_attempts": Option(
+    "max_attempts": NewValueOption(
         "--max-attempts", int, "N", "Maximum number of attempts, including the first."
     ),
-    "args": Option(
+    "args": NewValueOption(
         "--args",
-        a_json,
+        json_type,
         "JSON",
         "New positional arguments, such as '[7]'. --args and --kwargs together replace all "
         "arguments.",
     ),
-    "kwargs": Option(
-        "--kwargs", a_json, "JSON", "New keyword arguments, such as '{\"full\": true}'."
+    "kwargs": NewValueOption(
+        "--kwargs",
+        json_type,
+        "JSON",
+        "New keyword arguments, such as '{\"full\": true}'.",
     ),
 }
-CHANGES = {
-    "retry": Change(
+ACTION_SUBCOMMANDS = {
+    "retry": ActionSubcommand(
         actions.RETRY,
         [Status.FAILED.value],
         "Run finished jobs again now, with their attempts reset. Without ids, filters select "
         "failed jobs; add --status for others.",
     ),
-    "cancel": Change(
+    "cancel": ActionSubcommand(
         actions.CANCEL,
         [Status.PENDING.value, Status.RUNNING.value],
         "Cancel jobs. Pending jobs are cancelled immediately; running jobs stop when their "
         "task next checks for cancellation. Without ids, filters select pending and running "
         "jobs.",
     ),
-    "run-now": Change(
+    "run-now": ActionSubcommand(
         actions.RUN_NOW,
         [Status.PENDING.value],
         "Make delayed jobs and waiting retries due now. Paused queues, concurrency limits and "
         "groups still apply. Without ids, filters select pending jobs.",
     ),
-    "change": Change(
+    "change": ActionSubcommand(
         actions.CHANGE,
         [Status.PENDING.value],
         "Change the priority, queue, due time, attempts or arguments of pending jobs. Other "
         "values are kept. Without ids, filters select pending jobs.",
-        _TO_BE,
+        _NEW_VALUE_OPTIONS,
     ),
-    "release": Change(
+    "release": ActionSubcommand(
         actions.RELEASE,
         [Status.RUNNING.value],
         "Release running jobs from hung workers so that other workers can run them. Jobs that "
         "were asked to stop are cancelled instead. A job may run twice at once until its old "
         "worker next tries to renew the lease. Without ids, filters select running jobs.",
     ),
-    "delete": Change(
+    "delete": ActionSubcommand(
         actions.DELETE,
         sorted(FINAL),
         "Delete pending or finished jobs, except those whose dedup window is still open. "
@@ -137,151 +141,190 @@ CHANGES = {
 }
 
 
-def add_change_arguments(change: Change, parser: ArgumentParser) -> None:
-    """Add the options of a verb that changes jobs."""
-    add_ids(parser)
-    for name, option in change.options.items():
-        flag, kind, metavar, text = option
+def add_action_arguments(subcommand: ActionSubcommand, parser: ArgumentParser) -> None:
+    """Add the options of a subcommand that changes jobs."""
+    add_ids_argument(parser)
+    for name, option in subcommand.options.items():
+        flag, value_type, metavar, text = option
         parser.add_argument(
-            flag, type=kind, metavar=metavar, help=text, dest=f"new_{name}"
+            flag, type=value_type, metavar=metavar, help=text, dest=f"new_{name}"
         )
-    add_filters(parser, limit=MOST)
+    add_filter_arguments(parser, limit=MAX_JOBS_PER_ACTION)
     parser.add_argument(
         "--yes", action="store_true", help="Don't ask for confirmation."
     )
-    add_common(parser)
+    add_common_arguments(parser)
 
 
-def change_jobs(change: Change, console: Console) -> str | None:
-    """Choose the jobs, ask, change them, and tell; return what could not be done."""
-    action = change.action
-    options = {name: console.arguments[f"new_{name}"] for name in change.options}
-    matching = chosen(console, None if console.arguments["ids"] else change.statuses)
-    if not (console.is_quiet and console.arguments["yes"]):
-        console.say_times()
-    found = _found(console, matching)
-    if change.options:
-        _check(console, options, found)
-    if found and not _is_confirmed(console, action.label, found):
+def run_action(subcommand: ActionSubcommand, context: CommandContext) -> str | None:
+    """Select the jobs, ask for confirmation, apply the action and print the result.
+
+    Return an error message if any job was left unchanged, or else None.
+    """
+    action = subcommand.action
+    options = {name: context.arguments[f"new_{name}"] for name in subcommand.options}
+    matching = filter_jobs(
+        context, None if context.arguments["ids"] else subcommand.default_statuses
+    )
+    if not (context.is_quiet and context.arguments["yes"]):
+        context.print_time_notes()
+    selected = _fetch_selected_jobs(context, matching)
+    if subcommand.options:
+        _validate_new_values(context, options, selected)
+    if selected and not _ask_for_confirmation(context, action.label, selected):
         return "Nothing was changed."
-    became: dict[str, set[int]] = {field: set() for field in action.told}
-    became["gone"].update(set(console.arguments["ids"]) - found.keys())
+    ids_by_outcome: dict[str, set[int]] = {field: set() for field in action.reports}
+    ids_by_outcome["gone"].update(set(context.arguments["ids"]) - selected.keys())
     is_retry = action is actions.RETRY
-    for some in retry.parts_of(console.jobs, found) if is_retry else batches(found):
-        # With the filters: a job may have changed while the question was open.
-        result = getattr(matching.filter(pk__in=some), action.method)(**options)
-        became["gone"].update(set(some).difference(*result))
-        for field, ids in became.items():
+    for batch in (
+        retry.split_for_retry(context.jobs, selected) if is_retry else batches(selected)
+    ):
+        # Apply the filters again, since a job may have changed while the prompt was waiting.
+        result = getattr(matching.filter(pk__in=batch), action.method)(**options)
+        ids_by_outcome["gone"].update(set(batch).difference(*result))
+        for field, ids in ids_by_outcome.items():
             ids.update(getattr(result, field))
-    told = action.told.items()
+    outcomes = action.reports.items()
     stopped = {}
     if is_retry:
-        stopped = followers.stopped_after_retry(
-            console.jobs, became["retried"]
+        stopped = followers.get_cancelled_after_retry(
+            context.jobs, ids_by_outcome["retried"]
         )._asdict()
-    if console.wants_json:
-        by_key = {one.key or field: sorted(became[field]) for field, one in told}
-        console.json(by_key | stopped)
-    elif not console.is_quiet:
-        _tell(console, action, became)
-        _report_stopped(console, stopped)
-    left = sum(len(became[field]) for field, one in told if not one.changed)
-    return f"{plural(left, 'job was', 'jobs were')} not changed." if left else None
+    if context.wants_json:
+        by_key = {
+            outcome.json_key or field: sorted(ids_by_outcome[field])
+            for field, outcome in outcomes
+        }
+        context.print_json(by_key | stopped)
+    elif not context.is_quiet:
+        _report_results(context, action, ids_by_outcome)
+        _report_cancelled_followers(context, stopped)
+    unchanged_count = sum(
+        len(ids_by_outcome[field]) for field, outcome in outcomes if not outcome.changed
+    )
+    return (
+        f"{plural(unchanged_count, 'job was', 'jobs were')} not changed."
+        if unchanged_count
+        else None
+    )
 
 
-def _check(console: Console, options: dict[str, Any], found: Iterable[int]) -> None:
-    """Raise unless the jobs can be as they are to be; warn of a queue that may be misspelt."""
-    if (why := refusal(console.jobs, found, **options)) is not None:
-        raise wrong(why)
+def _validate_new_values(
+    context: CommandContext, options: dict[str, Any], job_ids: Iterable[int]
+) -> None:
+    """Raise CommandError if the new values are invalid, and warn if the new queue is unknown."""
+    if (
+        error_message := get_change_error(context.jobs, job_ids, **options)
+    ) is not None:
+        raise usage_error(error_message)
     if options["queue"] is not None:
-        for text in misspelt_queues([options["queue"]], console.jobs):
-            console.warnings.text(text)
+        for text in get_unknown_queue_warnings([options["queue"]], context.jobs):
+            context.warnings.write_text(text)
 
 
-def _found(console: Console, jobs: QuerySet[Job]) -> dict[int, Any]:
-    """Return status, task and queue of each job that is meant, by id."""
-    arguments = console.arguments
-    if not arguments["ids"] and not is_filtered(console):
-        raise wrong(
+def _fetch_selected_jobs(
+    context: CommandContext, jobs: QuerySet[Job]
+) -> dict[int, Any]:
+    """Return the status, task and queue of each selected job, keyed by id."""
+    arguments = context.arguments
+    if not arguments["ids"] and not has_filters(context):
+        raise usage_error(
             "Specify job ids, or select jobs with --queue, --task, --status, --state, --group, "
             "--older-than, --since or --until."
         )
     limit = arguments["limit"]
-    if limit > MOST:
-        raise wrong(
-            f"At most {MOST:,} jobs can be changed at a time. Lower --limit and repeat the "
-            "command."
+    if limit > MAX_JOBS_PER_ACTION:
+        raise usage_error(
+            f"At most {MAX_JOBS_PER_ACTION:,} jobs can be changed at a time. Lower --limit "
+            "and repeat the command."
         )
     if len(set(arguments["ids"])) > limit:
-        raise wrong(f"More ids were given than --limit allows ({limit:,}).")
+        raise usage_error(f"More ids were given than --limit allows ({limit:,}).")
     if arguments["ids"]:
-        # No job has another, which some drivers can't even ask for.
+        # Drop ids outside the BigAutoField range, since some database drivers reject them.
         ids = [pk for pk in arguments["ids"] if 0 < pk <= BigIntegerField.MAX_BIGINT]
         jobs = jobs.filter(pk__in=ids)
-    found = list(
+    rows = list(
         jobs.values_list("pk", "status", "task", "queue", named=True)[: limit + 1]
     )
-    if len(found) > limit:
-        found.pop()
-        console.warnings.text(
+    if len(rows) > limit:
+        rows.pop()
+        context.warnings.write_text(
             f"More jobs match; only the newest {arguments['limit']} are included (--limit). "
             "Repeat the command for the rest."
         )
-    return {job.pk: job for job in found}
+    return {job.pk: job for job in rows}
 
 
-def _is_confirmed(console: Console, verb: str, found: dict[int, Any]) -> bool:
-    if console.arguments["yes"]:
+def _ask_for_confirmation(
+    context: CommandContext, action_label: str, selected: dict[int, Any]
+) -> bool:
+    """Summarize the selected jobs and ask for confirmation, unless --yes was given."""
+    if context.arguments["yes"]:
         return True
-    if console.wants_json or not sys.stdin.isatty():
-        raise wrong(
+    if context.wants_json or not sys.stdin.isatty():
+        raise usage_error(
             "Can't ask for confirmation with --json or without a terminal: add --yes."
         )
-    kinds = Counter((job.task, job.queue) for job in found.values()).most_common()
-    for (task, queue), count in kinds[:_NAMED]:
-        console.screen.text(f"{plural(count, 'job')} of {task} in queue {queue}")
-    if others := sum(count for _, count in kinds[_NAMED:]):
-        console.screen.text(f"{plural(others, 'job')} of other tasks and queues")
-    numbers = Counter(job.status for job in found.values())
+    task_counts = Counter(
+        (job.task, job.queue) for job in selected.values()
+    ).most_common()
+    for (task, queue), count in task_counts[:_MAX_LISTED_ITEMS]:
+        context.stdout.write_text(f"{plural(count, 'job')} of {task} in queue {queue}")
+    if others := sum(count for _, count in task_counts[_MAX_LISTED_ITEMS:]):
+        context.stdout.write_text(f"{plural(others, 'job')} of other tasks and queues")
+    status_counts = Counter(job.status for job in selected.values())
     parts = ", ".join(
-        f"{number} {status}" for status, number in sorted(numbers.items())
+        f"{number} {status}" for status, number in sorted(status_counts.items())
     )
-    question = f"{verb} {plural(len(found), 'job')} ({parts})? [y/N] "
+    question = f"{action_label} {plural(len(selected), 'job')} ({parts})? [y/N] "
     try:
         return input(question).strip().lower() in ("y", "yes")
     except (EOFError, KeyboardInterrupt):
-        console.screen.gap()
+        context.stdout.write_blank_line()
         return False
 
 
-def _tell(console: Console, action: Action, became: dict[str, set[int]]) -> None:
-    for field, told in action.told.items():
-        ids = became[field]
-        if ids and told.changed:
-            console.screen.text(f"{told.words}: {plural(len(ids), 'job')}.")
-        elif ids:
-            console.screen.text(f"Not changed, {told.words}: {_named(ids)}.")
-    if not any(became.values()):
-        console.screen.text("No job matches; nothing was changed.")
-        warn_of_misspelt(console)
+def _report_results(
+    context: CommandContext, action: Action, ids_by_outcome: dict[str, set[int]]
+) -> None:
+    for field, outcome in action.reports.items():
+        job_ids = ids_by_outcome[field]
+        if job_ids and outcome.changed:
+            context.stdout.write_text(
+                f"{outcome.message}: {plural(len(job_ids), 'job')}."
+            )
+        elif job_ids:
+            context.stdout.write_text(
+                f"Not changed, {outcome.message}: {_format_job_ids(job_ids)}."
+            )
+    if not any(ids_by_outcome.values()):
+        context.stdout.write_text("No job matches; nothing was changed.")
+        warn_about_misspelt_filters(context)
 
 
-def _report_stopped(console: Console, stopped: dict[str, list[int]]) -> None:
-    """Name the followers that a retry has not resumed."""
+def _report_cancelled_followers(
+    context: CommandContext, stopped: dict[str, list[int]]
+) -> None:
+    """List the followers (dependent jobs) that are still cancelled after a retry."""
     if ids := stopped.get("cancelled_again"):
-        console.screen.text(
-            f"Cancelled again, since a job that they follow did not succeed: {_named(ids)}. "
-            "See 'jobs why'."
+        context.stdout.write_text(
+            "Cancelled again, since a job that they follow did not succeed: "
+            f"{_format_job_ids(ids)}. See 'jobs why'."
         )
     if ids := stopped.get("left_cancelled"):
-        is_cut = len(ids) == followers.MAX_LEFT_CANCELLED
-        console.screen.text(
+        is_truncated = len(ids) == followers.MAX_LEFT_CANCELLED
+        context.stdout.write_text(
             f"These followers stay cancelled unless you retry them too"
-            f"{f' (the first {len(ids)})' if is_cut else ''}: {' '.join(map(str, ids))}"
+            f"{f' (the first {len(ids)})' if is_truncated else ''}: {' '.join(map(str, ids))}"
         )
 
 
-def _named(ids: Iterable[int]) -> str:
-    some = sorted(ids)
-    names = ", ".join(map(str, some[:_NAMED]))
-    return f"{names} and {len(some) - _NAMED} more" if len(some) > _NAMED else names
+def _format_job_ids(ids: Iterable[int]) -> str:
+    sorted_ids = sorted(ids)
+    names = ", ".join(map(str, sorted_ids[:_MAX_LISTED_ITEMS]))
+    return (
+        f"{names} and {len(sorted_ids) - _MAX_LISTED_ITEMS} more"
+        if len(sorted_ids) > _MAX_LISTED_ITEMS
+        else names
+    )

@@ -1,7 +1,8 @@
-"""Answer the verbs of `manage.py jobs` that only look: list, show, why, group, stats, workers.
+"""The read-only subcommands of `manage.py jobs`: list, show, why, group, stats, workers.
 
-Each has a help text, a function that adds its options, and one that prints the answer. That one
-returns a sentence if it could not be given, which ends the command with 1.
+Each has a help string, a function that adds its options, and a function that prints its
+output. The latter returns None on success, or an error message, which makes the command
+exit with 1.
 """
 
 import json
@@ -19,24 +20,29 @@ from django_leasequeue.dedup import has_expired
 from django_leasequeue.fields import NOW, BrokenJSON
 from django_leasequeue.history import Event
 from django_leasequeue.jobs.batching import batches
-from django_leasequeue.jobs.causes import Kind, in_short, last_error
+from django_leasequeue.jobs.causes import CauseKind, last_error, summarize_error
 from django_leasequeue.jobs.obstacles import (
     Obstacle,
-    State,
+    PendingState,
     get_obstacles,
     get_state,
     ready_since,
 )
 from django_leasequeue.jobs.search import Search
-from django_leasequeue.management.arguments import a_limit, a_queue, a_span, a_text
+from django_leasequeue.management.arguments import (
+    duration_type,
+    limit_type,
+    queue_name_type,
+    utf8_string_type,
+)
 from django_leasequeue.management.job_selection import (
-    Console,
-    add_common,
-    add_filters,
-    chosen,
-    warn_of_misspelt,
-    with_now,
-    wrong,
+    CommandContext,
+    add_common_arguments,
+    add_filter_arguments,
+    annotate_now,
+    filter_jobs,
+    usage_error,
+    warn_about_misspelt_filters,
 )
 from django_leasequeue.models import Job, Queue, Step, Worker
 from django_leasequeue.monitoring import (
@@ -49,7 +55,7 @@ from django_leasequeue.monitoring import (
 from django_leasequeue.monitoring.trends import failures_between
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
-from django_leasequeue.time_formats import local_time, span
+from django_leasequeue.time_formats import format_duration, format_local_time
 from django_leasequeue.worker.log import plural
 from django_leasequeue.workflows import dependencies, groups
 
@@ -65,7 +71,7 @@ else:
 # --- jobs list
 
 LIST_HELP = "List jobs, newest first, without counting the total."
-_COLUMNS = (
+_LIST_COLUMNS = (
     "id",
     "status",
     "queue",
@@ -81,8 +87,8 @@ _COLUMNS = (
     "finished_at",
     "worker",
 )
-# What is read only to say when a job became as it is, and for its note.
-_OTHERS = (
+# Columns that are loaded only to compute the "when" and "note" cells.
+_EXTRA_LIST_COLUMNS = (
     "expires_at",
     "started_at",
     "blocked",
@@ -93,33 +99,32 @@ _OTHERS = (
 
 
 def add_list_arguments(parser: ArgumentParser) -> None:
-    """Add the verb's options."""
     parser.add_argument(
         "--search",
-        type=a_text,
+        type=utf8_string_type,
         metavar="TEXT",
         help="Only jobs with this text in their task, group, dedup id or arguments, or with a "
         "given argument, as in args.customer_id:42. Arguments are not searched if the task "
         "is unknown or redacts any.",
     )
-    add_filters(parser, limit=50)
-    add_common(parser)
+    add_filter_arguments(parser, limit=50)
+    add_common_arguments(parser)
 
 
-def list_jobs(console: Console) -> str | None:
-    """Print the list."""
-    limit = console.arguments["limit"]
-    found = _listed(console, limit + 1)
-    jobs = found[:limit]
-    more = f"Only the newest {limit} jobs are listed (--limit)."
-    if console.wants_json:
-        console.json([_as_json(job) for job in jobs])
-        if len(found) > limit:
-            console.warnings.text(more)
+def list_jobs(context: CommandContext) -> str | None:
+    """Print the newest jobs that match the filters, as a table or as JSON."""
+    limit = context.arguments["limit"]
+    fetched = _fetch_jobs(context, limit + 1)
+    jobs = fetched[:limit]
+    truncation_notice = f"Only the newest {limit} jobs are listed (--limit)."
+    if context.wants_json:
+        context.print_json([_job_as_dict(job) for job in jobs])
+        if len(fetched) > limit:
+            context.warnings.write_text(truncation_notice)
         return None
     if not jobs:
-        console.screen.text("No job matches.")
-        warn_of_misspelt(console)
+        context.stdout.write_text("No job matches.")
+        warn_about_misspelt_filters(context)
         return None
     titles: tuple[str, ...] = (
         "id",
@@ -131,58 +136,62 @@ def list_jobs(console: Console) -> str | None:
         "when",
     )
     cells = [_job_cells(job) for job in jobs]
-    notes = _notes(console, jobs)
+    notes = _get_job_notes(context, jobs)
     if notes:
         titles += ("note",)
-    noted = [(*one, notes.get(one[0], "")) for one in cells] if notes else cells
-    if console.screen.fits(titles, noted):
-        console.screen.table(titles, noted, ())
+    rows = [(*row, notes.get(row[0], "")) for row in cells] if notes else cells
+    if context.stdout.table_fits(titles, rows):
+        context.stdout.write_table(titles, rows, ())
     else:
         for pk, status, queue, task, dedup_id, attempts, when in cells:
-            console.screen.text(f"{pk}  {status}  {task}")
-            console.screen.text(f"  queue {queue}, attempts {attempts}, {when}")
+            context.stdout.write_text(f"{pk}  {status}  {task}")
+            context.stdout.write_text(f"  queue {queue}, attempts {attempts}, {when}")
             if dedup_id is not None:
-                console.screen.text(f"  dedup id {dedup_id}")
+                context.stdout.write_text(f"  dedup id {dedup_id}")
             if pk in notes:
-                console.screen.text(f"  {notes[pk]}")
-    if len(found) > limit:
-        console.screen.text(more)
+                context.stdout.write_text(f"  {notes[pk]}")
+    if len(fetched) > limit:
+        context.stdout.write_text(truncation_notice)
     return None
 
 
-def _listed(console: Console, count: int) -> list[ListedJob]:
+def _fetch_jobs(context: CommandContext, count: int) -> list[ListedJob]:
     """Return the newest jobs that match the filters and the search."""
-    matching = chosen(console)
-    jobs = cast("QuerySet[ListedJob]", with_now(matching).only(*_COLUMNS, *_OTHERS))
-    text = console.arguments["search"]
+    matching = filter_jobs(context)
+    jobs = cast(
+        "QuerySet[ListedJob]",
+        annotate_now(matching).only(*_LIST_COLUMNS, *_EXTRA_LIST_COLUMNS),
+    )
+    text = context.arguments["search"]
     if not text:
         return list(jobs[:count])
-    found: list[ListedJob] = []
-    for ids in batches(Search(text, in_arguments=True).newest(matching, count)):
-        found[:0] = jobs.filter(pk__in=ids)
-    return found
+    matches: list[ListedJob] = []
+    for ids in batches(Search(text, in_arguments=True).newest_matches(matching, count)):
+        matches[:0] = jobs.filter(pk__in=ids)
+    return matches
 
 
-def _as_json(job: ListedJob) -> dict[str, Any]:
-    columns = {name: getattr(job, name) for name in _COLUMNS}
+def _job_as_dict(job: ListedJob) -> dict[str, Any]:
+    columns = {name: getattr(job, name) for name in _LIST_COLUMNS}
     return {**columns, "state": get_state(job, job.now)}
 
 
-def _notes(console: Console, jobs: list[ListedJob]) -> dict[int, str]:
+def _get_job_notes(context: CommandContext, jobs: list[ListedJob]) -> dict[int, str]:
     """Return a note for each job id: its obstacles, its latest error, or its worker."""
     pending = [job for job in jobs if job.status == Status.PENDING]
-    notes = _obstacle_notes(console, pending)
+    notes = _obstacle_notes(context, pending)
     with_error = (
         job.pk
         for job in jobs
-        if job.status == Status.FAILED or get_state(job, job.now) is State.RETRYING
+        if job.status == Status.FAILED
+        or get_state(job, job.now) is PendingState.RETRYING
     )
     for ids in batches(with_error):
-        for pk, errors in console.jobs.filter(pk__in=ids).values_list("pk", "errors"):
-            parts = (notes.get(pk), in_short(last_error(errors)))
+        for pk, errors in context.jobs.filter(pk__in=ids).values_list("pk", "errors"):
+            parts = (notes.get(pk), summarize_error(last_error(errors)))
             notes[pk] = "; ".join(filter(None, parts))
     running = [job for job in jobs if job.status == Status.RUNNING]
-    names = Worker.objects.using(console.database).live().values_list("name", flat=True)
+    names = Worker.objects.using(context.database).live().values_list("name", flat=True)
     live = set(names) if running else set()
     for job in running:
         seen = "alive" if job.worker in live else "not seen for a minute"
@@ -191,9 +200,11 @@ def _notes(console: Console, jobs: list[ListedJob]) -> dict[int, str]:
     return notes
 
 
-def _obstacle_notes(console: Console, pending: list[ListedJob]) -> dict[int, str]:
+def _obstacle_notes(
+    context: CommandContext, pending: list[ListedJob]
+) -> dict[int, str]:
     """Return each job's state, the key that blocks it, and whether its queue is paused."""
-    queues = Queue.objects.using(console.database).paused()
+    queues = Queue.objects.using(context.database).paused()
     paused = set(queues.values_list("name", flat=True)) if pending else set()
     notes = {}
     for job in pending:
@@ -209,14 +220,22 @@ def _obstacle_notes(console: Console, pending: list[ListedJob]) -> dict[int, str
 
 def _job_cells(job: ListedJob) -> tuple[Any, ...]:
     attempts = f"{job.attempts}/{job.max_attempts}"
-    return job.pk, job.status, job.queue, job.task, job.dedup_id, attempts, _when(job)
+    return (
+        job.pk,
+        job.status,
+        job.queue,
+        job.task,
+        job.dedup_id,
+        attempts,
+        _describe_timing(job),
+    )
 
 
-def _when(job: ListedJob) -> str:
+def _describe_timing(job: ListedJob) -> str:
     """Return how long the job has been in its status, or how long until it is due."""
 
     def since(at: datetime | None) -> str:
-        return "-" if at is None else span((job.now - at).total_seconds())
+        return "-" if at is None else format_duration((job.now - at).total_seconds())
 
     if has_expired(job, job.now):
         return f"expired {since(job.expires_at)} ago"
@@ -226,7 +245,7 @@ def _when(job: ListedJob) -> str:
         return f"for {since(job.last_attempted_at)}"
     obstacles = get_obstacles(job, job.now)
     if Obstacle.NOT_DUE in obstacles:
-        return f"in {span((job.run_at - job.now).total_seconds())}"
+        return f"in {format_duration((job.run_at - job.now).total_seconds())}"
     if not obstacles and ready_since(job) > job.run_at:
         return f"ready for {since(ready_since(job))}"
     return f"due for {since(job.run_at)}"
@@ -238,32 +257,35 @@ GROUP_HELP = "Show the progress of a group and the jobs that follow it."
 
 
 def add_group_arguments(parser: ArgumentParser) -> None:
-    """Add the verb's options."""
     parser.add_argument(
-        "label", type=a_text, metavar="LABEL", help="The group's label."
+        "label", type=utf8_string_type, metavar="LABEL", help="The group's label."
     )
-    add_common(parser)
+    add_common_arguments(parser)
 
 
-def show_group(console: Console) -> str | None:
+def show_group(context: CommandContext) -> str | None:
     """Print the group's counts and followers."""
     try:
-        group = groups.summary(console.jobs, console.arguments["label"])
+        group = groups.summary(context.jobs, context.arguments["label"])
     except ValueError as error:
-        raise wrong(str(error)) from None
+        raise usage_error(str(error)) from None
     titles = ("id", "task", "status")
-    if console.wants_json:
+    if context.wants_json:
         followers = [dict(zip(titles, row, strict=True)) for row in group.followers]
-        console.json({**group._asdict(), "followers": followers})
+        context.print_json({**group._asdict(), "followers": followers})
         return None
-    console.screen.text(f"Finished jobs: {group.ended} of {group.total}.")
-    console.screen.facts((name, str(count)) for name, count in group.counts.items())
+    context.stdout.write_text(f"Finished jobs: {group.ended} of {group.total}.")
+    context.stdout.write_pairs(
+        (name, str(count)) for name, count in group.counts.items()
+    )
     if group.followers:
-        console.screen.gap()
+        context.stdout.write_blank_line()
         count = len(group.followers)
-        cut = f" (the first {count})" if count == groups.MOST_FOLLOWERS else ""
-        console.screen.text(f"Followed by{cut}:")
-        console.screen.records(titles, group.followers)
+        suffix = (
+            f" (the first {count})" if count == groups.MAX_SUMMARY_FOLLOWERS else ""
+        )
+        context.stdout.write_text(f"Followed by{suffix}:")
+        context.stdout.write_records(titles, group.followers)
     return None
 
 
@@ -272,141 +294,153 @@ def show_group(console: Console) -> str | None:
 SHOW_HELP = (
     "Show one job: its columns, arguments, result, steps, timeline and tracebacks."
 )
-# Steps that are shown, the newest.
-MOST_STEPS = 200
-# Predecessors and followers that are named, the first.
-MOST_LINKS = 1000
-# Characters of a JSON value that still stands on one line.
-_LONGEST_LINE = 60
-_FIRST = ("id", "status", "queue", "task")
-# Columns that `jobs show` leaves out, since they would say nothing to a reader or are shown below.
-_DULL = ("processing_token", "last_token", "worker_ids", "errors", "events")
+# Maximum number of steps shown for a job. The newest are shown.
+MAX_SHOWN_STEPS = 200
+# Maximum number of predecessors, and of followers, listed for a job.
+MAX_SHOWN_DEPENDENCIES = 1000
+# JSON values longer than this many characters are printed on several lines.
+_MAX_INLINE_JSON_LENGTH = 60
+_LEADING_FIELDS = ("id", "status", "queue", "task")
+# Columns that `jobs show` omits, because they are internal or are shown in a later section.
+_OMITTED_FIELDS = ("processing_token", "last_token", "worker_ids", "errors", "events")
 
 
 def add_id_arguments(parser: ArgumentParser) -> None:
-    """Add the options of the verbs that are about one job: show and why."""
+    """Add the options of `jobs show` and `jobs why`, which take a single job id."""
     parser.add_argument("id", type=int, metavar="ID", help="The job's id.")
-    add_common(parser)
+    add_common_arguments(parser)
 
 
-def show_job(console: Console) -> str | None:
-    """Print the job."""
-    rows = console.jobs.filter(pk=console.arguments["id"]).annotate(read_at=NOW)
+def show_job(context: CommandContext) -> str | None:
+    """Print a job's fields, dependencies, steps, timeline and errors."""
+    rows = context.jobs.filter(pk=context.arguments["id"]).annotate(read_at=NOW)
     job = rows.first()
     if job is None:
-        return f"There is no job {console.arguments['id']} in database {console.database!r}."
-    columns = {field.name: getattr(job, field.attname) for field in _fields()}
-    steps = _steps(console, job)
-    redaction = registry.redaction(job.task)
+        return f"There is no job {context.arguments['id']} in database {context.database!r}."
+    columns = {
+        field.name: getattr(job, field.attname) for field in _get_ordered_fields()
+    }
+    steps = _fetch_steps(context, job)
+    redaction = registry.get_redaction(job.task)
     if redaction is not None:
-        columns = redaction.shown(columns)
-        steps = [{**step, "result": redaction.result(step["result"])} for step in steps]
-    events = history.timeline(
-        cast("history.TimedJob", job),
-        history.steps_of(job),
-        partial(history.result_of, redaction=redaction),
+        columns = redaction.redact_columns(columns)
+        steps = [
+            {**step, "result": redaction.redact_result(step["result"])}
+            for step in steps
+        ]
+    events = history.build_timeline(
+        cast("history.JobWithReadTime", job),
+        history.load_recent_steps(job),
+        partial(history.format_step_result, redaction=redaction),
     )
     links: dict[str, list[Any]] = {
-        "after": dependencies.named_by(console.jobs, job.pk, MOST_LINKS),
-        "followers": dependencies.followers_of(
-            console.jobs, job.pk, job.group, MOST_LINKS
+        "after": dependencies.get_predecessor_refs(
+            context.jobs, job.pk, MAX_SHOWN_DEPENDENCIES
+        ),
+        "followers": dependencies.get_follower_ids(
+            context.jobs, job.pk, job.group, MAX_SHOWN_DEPENDENCIES
         ),
     }
-    if console.wants_json:
+    if context.wants_json:
         timeline = [event.as_dict() for event in events]
-        console.json({**columns, **links, "steps": steps, "timeline": timeline})
+        context.print_json({**columns, **links, "steps": steps, "timeline": timeline})
         return None
     if job.timeout == 0:
         columns["timeout"] = "no limit"
-    console.screen.facts(
-        (field.name, _shown(columns[field.name]))
-        for field in _fields()
-        if field.name not in _DULL
+    context.stdout.write_pairs(
+        (field.name, _format_value(columns[field.name]))
+        for field in _get_ordered_fields()
+        if field.name not in _OMITTED_FIELDS
         and columns[field.name] != field.get_default()
         and columns[field.name] is not None
     )
     if any(links.values()):
-        console.screen.gap()
-        console.screen.facts(
+        context.stdout.write_blank_line()
+        context.stdout.write_pairs(
             (
                 name
-                if len(named) < MOST_LINKS
-                else f"{name} (the first {len(named):,})",
-                ", ".join(map(repr, named)),
+                if len(related) < MAX_SHOWN_DEPENDENCIES
+                else f"{name} (the first {len(related):,})",
+                ", ".join(map(repr, related)),
             )
-            for name, named in links.items()
-            if named
+            for name, related in links.items()
+            if related
         )
     if steps:
-        console.screen.gap()
-        cut = f" (the newest {MOST_STEPS})" if len(steps) == MOST_STEPS else ""
-        console.screen.text(f"Steps of this round{cut}:")
+        context.stdout.write_blank_line()
+        suffix = (
+            f" (the newest {MAX_SHOWN_STEPS})" if len(steps) == MAX_SHOWN_STEPS else ""
+        )
+        context.stdout.write_text(f"Steps of this round{suffix}:")
         titles = ("name", "result", "seconds", "recorded at", "attempt", "worker")
-        console.screen.table(
+        context.stdout.write_table(
             titles, map(_step_cells, steps), {"name", "result", "worker"}
         )
-    console.screen.gap()
-    console.screen.text("Timeline:")
-    console.screen.table(("at", "event"), map(_line, events), {"event"})
-    _print_errors(console, columns["errors"])
+    context.stdout.write_blank_line()
+    context.stdout.write_text("Timeline:")
+    context.stdout.write_table(("at", "event"), map(_event_cells, events), {"event"})
+    _print_errors(context, columns["errors"])
     return None
 
 
-def _fields() -> Any:
-    """The columns, what is asked for first at the top."""
+def _get_ordered_fields() -> Any:
+    """Return the concrete fields of Job, with the most important ones first."""
     fields = Job._meta.concrete_fields
-    known = [field for name in _FIRST for field in fields if field.name == name]
-    return [*known, *(field for field in fields if field not in known)]
+    leading = [
+        field for name in _LEADING_FIELDS for field in fields if field.name == name
+    ]
+    return [*leading, *(field for field in fields if field not in leading)]
 
 
-def _steps(console: Console, job: Job) -> list[dict[str, Any]]:
-    steps = Step.objects.using(console.database).filter(job_id=job.pk, round=job.round)
+def _fetch_steps(context: CommandContext, job: Job) -> list[dict[str, Any]]:
+    steps = Step.objects.using(context.database).filter(job_id=job.pk, round=job.round)
     names = ("name", "result", "seconds", "recorded_at", "attempt", "worker")
-    return list(steps.order_by("-pk").values(*names)[:MOST_STEPS])[::-1]
+    return list(steps.order_by("-pk").values(*names)[:MAX_SHOWN_STEPS])[::-1]
 
 
-def _line(event: Event) -> tuple[str, str]:
-    return "" if event.at is None else local_time(event.at), event.words
+def _event_cells(event: Event) -> tuple[str, str]:
+    return "" if event.at is None else format_local_time(event.at), event.words
 
 
 def _step_cells(step: dict[str, Any]) -> tuple[Any, ...]:
     result = json.dumps(step["result"], ensure_ascii=False)
     if len(result) > 60:
         result = f"{result[:60]}…"
-    at, took = local_time(step["recorded_at"]), f"{step['seconds']:.3g}"
-    return step["name"], result, took, at, step["attempt"], step["worker"]
+    at, duration = format_local_time(step["recorded_at"]), f"{step['seconds']:.3g}"
+    return step["name"], result, duration, at, step["attempt"], step["worker"]
 
 
-def _shown(value: Any) -> Any:
+def _format_value(value: Any) -> Any:
     if isinstance(value, datetime):
-        return local_time(value)
+        return format_local_time(value)
     if isinstance(value, BrokenJSON):
         return f"This is not valid JSON: {value}"
     if isinstance(value, list | dict):
         line = json.dumps(value, ensure_ascii=False)
-        if len(line) <= _LONGEST_LINE:
+        if len(line) <= _MAX_INLINE_JSON_LENGTH:
             return line
         return json.dumps(value, ensure_ascii=False, indent=2)
     return value
 
 
-def _print_errors(console: Console, errors: Any) -> None:
+def _print_errors(context: CommandContext, errors: Any) -> None:
     for entry in reversed(errors) if isinstance(errors, list) else [errors]:
-        console.screen.gap()
+        context.stdout.write_blank_line()
         if not isinstance(entry, dict):
-            console.screen.text(str(entry), lines=True)
+            context.stdout.write_text(str(entry), lines=True)
             continue
-        own_lines = {"exception_class", "message", "traceback"}
+        separate_keys = {"exception_class", "message", "traceback"}
         name, message = entry.get("exception_class"), entry.get("message")
-        console.screen.text(f"{name}: {message}", lines=True)
-        rest = [
-            f"{key}: {value if (at := history.instant(value)) is None else local_time(at)}"
-            for key, value in entry.items()
-            if key not in own_lines
+        context.stdout.write_text(f"{name}: {message}", lines=True)
+        metadata = [
+            f"{key}: "
+            f"{raw if (at := history.parse_aware_datetime(raw)) is None else format_local_time(at)}"
+            for key, raw in entry.items()
+            if key not in separate_keys
         ]
-        console.screen.text(" · ".join(rest))
+        context.stdout.write_text(" · ".join(metadata))
         if entry.get("traceback"):
-            console.screen.text(str(entry["traceback"]), lines=True)
+            context.stdout.write_text(str(entry["traceback"]), lines=True)
 
 
 # --- jobs stats
@@ -418,11 +452,10 @@ STATS_HELP = (
 
 
 def add_stats_arguments(parser: ArgumentParser) -> None:
-    """Add the verb's options."""
     start = parser.add_mutually_exclusive_group()
     start.add_argument(
         "--window",
-        type=a_span,
+        type=duration_type,
         default=3600.0,
         metavar="SPAN",
         help="How far back from now, or from --until, failures are counted. Default: 1h.",
@@ -440,7 +473,7 @@ def add_stats_arguments(parser: ArgumentParser) -> None:
     )
     parser.add_argument(
         "--queue",
-        type=a_queue,
+        type=queue_name_type,
         action="append",
         default=[],
         metavar="NAME",
@@ -448,29 +481,33 @@ def add_stats_arguments(parser: ArgumentParser) -> None:
     )
     parser.add_argument(
         "--limit",
-        type=a_limit,
+        type=limit_type,
         default=None,
         metavar="N",
         help="How many queues to show, sorted by name. Default: 100.",
     )
-    add_common(parser)
+    add_common_arguments(parser)
 
 
-def show_stats(console: Console) -> str | None:
-    """Print the figures."""
-    asked = console.arguments
-    found = figures(console.database, asked["window"], asked["queue"], asked["limit"])
-    when = f"within {span(found.window)}"
-    if asked["since"] is not None or asked["until"] is not None:
-        since, until = _period(console)
-        failed, more = failures_between(console.database, since, until, asked["queue"])
+def show_stats(context: CommandContext) -> str | None:
+    """Print the job counts of each queue, the number of workers, and recent failures."""
+    options = context.arguments
+    stats = figures(
+        context.database, options["window"], options["queue"], options["limit"]
+    )
+    when = f"within {format_duration(stats.window)}"
+    if options["since"] is not None or options["until"] is not None:
+        since, until = _get_failure_period(context)
+        failed, more = failures_between(
+            context.database, since, until, options["queue"]
+        )
         window = (until - since).total_seconds()
-        found = replace(found, failures=failed, more_failures=more, window=window)
-        when = f"from {local_time(since)} to {local_time(until)}"
-    if console.wants_json:
-        console.json(found.as_dict())
+        stats = replace(stats, failures=failed, more_failures=more, window=window)
+        when = f"from {format_local_time(since)} to {format_local_time(until)}"
+    if context.wants_json:
+        context.print_json(stats.as_dict())
         return None
-    if found.queues:
+    if stats.queues:
         titles = (
             "queue",
             "ready",
@@ -480,55 +517,58 @@ def show_stats(console: Console) -> str | None:
             "running",
             "workers",
         )
-        console.screen.records(titles, [*map(_queue_cells, found.queues)])
-        if found.more_queues:
-            console.screen.text(
-                f"Showing {len(found.queues):,} of {len(found.queues) + found.more_queues:,} "
+        context.stdout.write_records(titles, [*map(_queue_cells, stats.queues)])
+        if stats.more_queues:
+            context.stdout.write_text(
+                f"Showing {len(stats.queues):,} of {len(stats.queues) + stats.more_queues:,} "
                 "queues, sorted by name. Use --limit or --queue to see others."
             )
     else:
-        console.screen.text("There are no pending or running jobs.")
-    console.screen.gap()
-    live = sum(worker.is_live for worker in found.workers)
-    stalled = sum(worker.state == "stalled" for worker in found.workers)
-    silent = len(found.workers) - live - stalled + found.more_workers
+        context.stdout.write_text("There are no pending or running jobs.")
+    context.stdout.write_blank_line()
+    live = sum(worker.is_live for worker in stats.workers)
+    stalled = sum(worker.state == "stalled" for worker in stats.workers)
+    silent = len(stats.workers) - live - stalled + stats.more_workers
     unseen = f"{silent} not seen for a minute" if silent else ""
     counts = "; ".join(
         filter(None, (f"{live} live", f"{stalled} stalled" if stalled else "", unseen))
     )
-    console.screen.text(f"Workers: {counts}.")
-    total = plural(found.failed, "job")
-    if found.failed_more:
-        total = f"{found.failed:,} jobs or more"
-    console.screen.text(f"Failed {when}: {total}.")
-    if found.failures:
+    context.stdout.write_text(f"Workers: {counts}.")
+    total = plural(stats.failed, "job")
+    if stats.failed_more:
+        total = f"{stats.failed:,} jobs or more"
+    context.stdout.write_text(f"Failed {when}: {total}.")
+    if stats.failures:
         rows = [
-            (one.queue, one.task, _number(one.count, one.more))
-            for one in found.failures
+            (failure.queue, failure.task, _format_count(failure.count, failure.more))
+            for failure in stats.failures
         ]
-        console.screen.records(("queue", "task", "failed"), rows)
+        context.stdout.write_records(("queue", "task", "failed"), rows)
     return None
 
 
-def _period(console: Console) -> tuple[datetime, datetime]:
-    """Return the instants between which failures are counted."""
-    asked = console.arguments
-    since, until = asked["since"], asked["until"] or db.database_now(console.database)
+def _get_failure_period(context: CommandContext) -> tuple[datetime, datetime]:
+    """Return the start and end of the period in which failures are counted."""
+    options = context.arguments
+    since, until = (
+        options["since"],
+        options["until"] or db.database_now(context.database),
+    )
     try:
-        since = since or until - timedelta(seconds=asked["window"])
+        since = since or until - timedelta(seconds=options["window"])
     except OverflowError:
-        raise wrong(
+        raise usage_error(
             "--window is too large: it would start before the year 1."
         ) from None
     if since > until:
-        raise wrong("--since must be before --until, and not in the future.")
+        raise usage_error("--since must be before --until, and not in the future.")
     return since, until
 
 
 def _queue_cells(queue: QueueFigures) -> tuple[Any, ...]:
-    oldest = None if queue.oldest_ready is None else span(queue.oldest_ready)
+    oldest = None if queue.oldest_ready is None else format_duration(queue.oldest_ready)
     numbers = [
-        _number(min(getattr(queue, name) or 0, MOST_COUNTED), name in queue.more)
+        _format_count(min(getattr(queue, name) or 0, MOST_COUNTED), name in queue.more)
         for name in ("ready", "waiting", "blocked", "running")
     ]
     if queue.ready is None:
@@ -536,8 +576,8 @@ def _queue_cells(queue: QueueFigures) -> tuple[Any, ...]:
     return queue.name, numbers[0], oldest, *numbers[1:], queue.workers
 
 
-def _number(number: int, more: bool) -> str:
-    return f"{number:,}{'+' if more else ''}"
+def _format_count(number: int, is_lower_bound: bool) -> str:
+    return f"{number:,}{'+' if is_lower_bound else ''}"
 
 
 # --- jobs why
@@ -545,18 +585,18 @@ def _number(number: int, more: bool) -> str:
 WHY_HELP = "Explain why a job is not running, or what it is doing."
 
 
-def tell_why(console: Console) -> str | None:
-    """Print the causes, what holds it back now first."""
-    pk = console.arguments["id"]
-    causes = Job.objects.using(console.database).why(pk)
-    if console.wants_json:
-        console.json({"job": pk, "causes": [cause.as_dict() for cause in causes]})
-    elif causes[0].kind is Kind.GONE:
+def explain_job(context: CommandContext) -> str | None:
+    """Print the reasons why a job is not running, with the current blocker first."""
+    pk = context.arguments["id"]
+    causes = Job.objects.using(context.database).why(pk)
+    if context.wants_json:
+        context.print_json({"job": pk, "causes": [cause.as_dict() for cause in causes]})
+    elif causes[0].kind is CauseKind.GONE:
         return causes[0].sentence
     else:
         for cause in causes:
-            console.screen.text(cause.sentence)
-    return "There is no such job." if causes[0].kind is Kind.GONE else None
+            context.stdout.write_text(cause.sentence)
+    return "There is no such job." if causes[0].kind is CauseKind.GONE else None
 
 
 # --- jobs workers
@@ -564,16 +604,21 @@ def tell_why(console: Console) -> str | None:
 WORKERS_HELP = "List worker processes with their queues, number of running jobs and last heartbeat."
 
 
-def list_workers(console: Console) -> str | None:
-    """Print the list."""
-    found = workers(console.database)
-    running = console.jobs.filter(status=Status.RUNNING)
-    runs = Counter(running.values_list("worker", flat=True))
-    if console.wants_json:
-        console.json([{**one.as_dict(), "running": runs[one.name]} for one in found])
+def list_workers(context: CommandContext) -> str | None:
+    """Print each worker's state, last heartbeat, queues and number of running jobs."""
+    all_workers = workers(context.database)
+    running = context.jobs.filter(status=Status.RUNNING)
+    running_counts = Counter(running.values_list("worker", flat=True))
+    if context.wants_json:
+        context.print_json(
+            [
+                {**worker.as_dict(), "running": running_counts[worker.name]}
+                for worker in all_workers
+            ]
+        )
         return None
-    if not found:
-        console.screen.text("There are no workers.")
+    if not all_workers:
+        context.stdout.write_text("There are no workers.")
         return None
     titles = (
         "worker",
@@ -585,15 +630,19 @@ def list_workers(console: Console) -> str | None:
         "version",
         "up",
     )
-    rows = [_worker_cells(one, runs[one.name]) for one in found]
-    if console.screen.fits(titles, rows):
-        console.screen.table(titles, rows, ())
+    rows = [
+        _worker_cells(worker, running_counts[worker.name]) for worker in all_workers
+    ]
+    if context.stdout.table_fits(titles, rows):
+        context.stdout.write_table(titles, rows, ())
         return None
     for name, state, seen, count, queues, excluded, version, up in rows:
-        console.screen.text(name)
-        console.screen.text(f"  {state}, seen {seen}, running {plural(count, 'job')}")
-        console.screen.text(f"  queues {queues}; excluded {excluded or '-'}")
-        console.screen.text(f"  version {version or '-'}, up {up}")
+        context.stdout.write_text(name)
+        context.stdout.write_text(
+            f"  {state}, seen {seen}, running {plural(count, 'job')}"
+        )
+        context.stdout.write_text(f"  queues {queues}; excluded {excluded or '-'}")
+        context.stdout.write_text(f"  version {version or '-'}, up {up}")
     return None
 
 
@@ -603,14 +652,14 @@ def _worker_cells(worker: WorkerFigures, running: int) -> tuple[Any, ...]:
     return (
         worker.name,
         worker.state,
-        f"{span(worker.unseen)} ago",
+        f"{format_duration(worker.unseen)} ago",
         running,
-        _names(worker.queues),
-        _names(worker.exclude) or None,
+        _format_names(worker.queues),
+        _format_names(worker.exclude) or None,
         versions.get("django_leasequeue") or None,
-        span(up),
+        format_duration(up),
     )
 
 
-def _names(value: Any) -> str:
+def _format_names(value: Any) -> str:
     return ", ".join(map(str, value)) if isinstance(value, list) else str(value)

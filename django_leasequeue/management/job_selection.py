@@ -1,6 +1,7 @@
-"""Choose the jobs that a verb of `manage.py jobs` is about, by ids and filters.
+"""Select jobs by ids and filters for the subcommands of `manage.py jobs`.
 
-All verbs are called with a `Console`: the database, the screen, and the options that were typed.
+Every subcommand receives a CommandContext with the database alias, the output streams
+and the parsed options.
 """
 
 import contextlib
@@ -15,65 +16,79 @@ from django.db.models import Q, QuerySet
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs.obstacles import (
-    State,
+    PendingState,
     in_state,
 )
 from django_leasequeue.jobs.queues import unknown_queue_message, unknown_queues
 from django_leasequeue.management.arguments import (
-    a_limit,
-    a_name,
-    a_queue,
-    add_database,
+    add_database_argument,
+    limit_type,
+    nonempty_string_type,
+    queue_name_type,
 )
-from django_leasequeue.management.terminal import Screen, as_json
+from django_leasequeue.management.terminal import TerminalWriter, to_json
 from django_leasequeue.models import Job
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
 
-_FILTERS = ("queue", "task", "status", "state", "group", "older_than", "since", "until")
+_FILTER_OPTIONS = (
+    "queue",
+    "task",
+    "status",
+    "state",
+    "group",
+    "older_than",
+    "since",
+    "until",
+)
 
 
 @dataclass(frozen=True, slots=True)
-class Console:
-    """What a verb is called with.
+class CommandContext:
+    """The database alias, output streams and options passed to a subcommand of `jobs`.
 
-    `arguments`: its options by name. `times`: a sentence about each option that is a time.
+    `time_notes` has one message for each time option, stating how it was interpreted.
     """
 
     database: str
-    screen: Screen
-    warnings: Screen
+    stdout: TerminalWriter
+    warnings: TerminalWriter
     arguments: dict[str, Any]
-    times: list[str]
+    time_notes: list[str]
 
     @property
     def jobs(self) -> QuerySet[Job]:
-        """The jobs of the database, in no order."""
+        """An unordered queryset of all jobs in the selected database."""
         return Job.objects.using(self.database).order_by()
 
     @property
     def wants_json(self) -> bool:
-        """Whether the answer is to be JSON."""
+        """True if --json was given."""
         return self.arguments["json"]
 
     @property
     def is_quiet(self) -> bool:
-        """Whether only errors are to be told."""
+        """True if only errors should be printed (--verbosity 0)."""
         return self.arguments["verbosity"] < 1
 
-    def say_times(self) -> None:
-        """Print how the options that are times were understood; with --json, to stderr."""
-        for sentence in self.times:
-            (self.warnings if self.wants_json else self.screen).text(sentence)
+    def print_time_notes(self) -> None:
+        """Print how the time options were interpreted. With --json, print this to stderr."""
+        for sentence in self.time_notes:
+            (self.warnings if self.wants_json else self.stdout).write_text(sentence)
 
-    def json(self, value: Any) -> None:
+    def print_json(self, value: Any) -> None:
         """Print a JSON document."""
-        self.screen.text(as_json(value), lines=True)
+        self.stdout.write_text(to_json(value), lines=True)
 
 
-def chosen(console: Console, statuses: list[str] | None = None) -> QuerySet[Job]:
-    """Return the jobs that the filters leave, newest first. `statuses`: unless given."""
-    arguments, jobs = console.arguments, console.jobs.order_by("-pk")
+def filter_jobs(
+    context: CommandContext, statuses: list[str] | None = None
+) -> QuerySet[Job]:
+    """Return the jobs that match the filter options, newest first.
+
+    `statuses` is the default that applies when neither --status nor --state is given.
+    """
+    arguments, jobs = context.arguments, context.jobs.order_by("-pk")
     if arguments["state"] is not None:
         jobs, statuses = jobs.filter(in_state(arguments["state"])), None
     statuses = arguments["status"] or statuses
@@ -82,7 +97,7 @@ def chosen(console: Console, statuses: list[str] | None = None) -> QuerySet[Job]
     if arguments["queue"] is not None:
         jobs = jobs.filter(queue=arguments["queue"])
     if arguments["task"] is not None:
-        jobs = jobs.filter(task__in=_names(arguments["task"]))
+        jobs = jobs.filter(task__in=_task_name_and_aliases(arguments["task"]))
     if arguments["group"] is not None:
         jobs = jobs.filter(group=arguments["group"])
     if arguments["older_than"] is not None:
@@ -96,63 +111,64 @@ def chosen(console: Console, statuses: list[str] | None = None) -> QuerySet[Job]
     return jobs
 
 
-def _names(task: str) -> list[str]:
-    # Also a task whose code is gone has jobs.
+def _task_name_and_aliases(task: str) -> list[str]:
+    # Fall back to the name as given, since a task that was removed from the code may
+    # still have jobs.
     with contextlib.suppress(Exception):
         options = registry.resolve(task)
         return [options.name, *options.aliases]
     return [task]
 
 
-def is_filtered(console: Console) -> bool:
-    """Whether any filter was given."""
-    return any(console.arguments[name] not in (None, []) for name in _FILTERS)
+def has_filters(context: CommandContext) -> bool:
+    """Return whether any filter option was given."""
+    return any(context.arguments[name] not in (None, []) for name in _FILTER_OPTIONS)
 
 
-def warn_of_misspelt(console: Console) -> None:
-    """Warn of a task or queue that may be misspelt, where no job was found.
+def warn_about_misspelt_filters(context: CommandContext) -> None:
+    """Warn if --task or --queue may be misspelt. Called when no job matched.
 
-    Says nothing if the project's tasks can't be imported.
+    Nothing is printed if the project's tasks can't be imported.
     """
-    arguments = console.arguments
+    arguments = context.arguments
     with contextlib.suppress(Exception):
         registry.autodiscover()
         if arguments["task"] is not None:
             try:
                 registry.resolve(arguments["task"])
             except UnknownTask as error:
-                console.warnings.text(str(error))
+                context.warnings.write_text(str(error))
     if arguments["queue"] is not None:
-        for text in misspelt_queues([arguments["queue"]], console.jobs):
-            console.warnings.text(text)
+        for text in get_unknown_queue_warnings([arguments["queue"]], context.jobs):
+            context.warnings.write_text(text)
 
 
-def misspelt_queues(names: Iterable[str], jobs: QuerySet[Job]) -> list[str]:
-    """Return warnings of queues that may be misspelt; none if tasks can't be imported."""
+def get_unknown_queue_warnings(names: Iterable[str], jobs: QuerySet[Job]) -> list[str]:
+    """Return a warning for each unknown queue name, or [] if the tasks can't be imported."""
     with contextlib.suppress(Exception):
         registry.autodiscover()
         return [unknown_queue_message(name) for name in unknown_queues(names, jobs)]
     return []
 
 
-def with_now(jobs: QuerySet[Job]) -> QuerySet[Job]:
-    """Return the jobs with the database's time at which they were read, as `now`."""
+def annotate_now(jobs: QuerySet[Job]) -> QuerySet[Job]:
+    """Annotate the jobs with the database's current time as `now`."""
     return jobs.annotate(now=NOW)
 
 
-def wrong(message: str) -> CommandError:
-    """Return the error of a command that makes no sense as it was given."""
+def usage_error(message: str) -> CommandError:
+    """Return a CommandError for invalid usage, with exit code 2."""
     return CommandError(message, returncode=2)
 
 
-def add_filters(parser: ArgumentParser, *, limit: int) -> None:
-    """Add the options by which jobs are chosen. `limit`: at most so many unless given."""
+def add_filter_arguments(parser: ArgumentParser, *, limit: int) -> None:
+    """Add the options that filter jobs. `limit` is the default value of --limit."""
     parser.add_argument(
-        "--queue", type=a_queue, metavar="NAME", help="Only jobs in this queue."
+        "--queue", type=queue_name_type, metavar="NAME", help="Only jobs in this queue."
     )
     parser.add_argument(
         "--task",
-        type=a_name,
+        type=nonempty_string_type,
         metavar="NAME",
         help="Only jobs of this task, including its aliases.",
     )
@@ -164,10 +180,13 @@ def add_filters(parser: ArgumentParser, *, limit: int) -> None:
         help="Only jobs with this status; may be given several times.",
     )
     parser.add_argument(
-        "--state", choices=State.values, help="Only pending jobs in this state."
+        "--state", choices=PendingState.values, help="Only pending jobs in this state."
     )
     parser.add_argument(
-        "--group", type=a_name, metavar="LABEL", help="Only jobs in this group."
+        "--group",
+        type=nonempty_string_type,
+        metavar="LABEL",
+        help="Only jobs in this group.",
     )
     parser.add_argument(
         "--older-than",
@@ -187,19 +206,19 @@ def add_filters(parser: ArgumentParser, *, limit: int) -> None:
     )
     parser.add_argument(
         "--limit",
-        type=a_limit,
+        type=limit_type,
         default=limit,
         metavar="N",
         help=f"Maximum number of jobs, newest first. Default: {limit}.",
     )
 
 
-def add_ids(parser: ArgumentParser) -> None:
-    """Add the ids, in whose place filters may be given."""
+def add_ids_argument(parser: ArgumentParser) -> None:
+    """Add the positional job ids, which are optional if filters are given."""
     parser.add_argument("ids", nargs="*", type=int, metavar="ID", help="A job's id.")
 
 
-def add_common(parser: ArgumentParser) -> None:
-    """Add the options that every verb has."""
+def add_common_arguments(parser: ArgumentParser) -> None:
+    """Add the options that all subcommands share: --json and --database."""
     parser.add_argument("--json", action="store_true", help="Print the output as JSON.")
-    add_database(parser)
+    add_database_argument(parser)

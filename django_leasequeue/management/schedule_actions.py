@@ -14,26 +14,29 @@ from django_leasequeue.exceptions import (
     UnknownTask,
 )
 from django_leasequeue.management.arguments import (
-    a_json,
-    a_limit,
-    a_span,
-    a_text,
-    an_instant,
+    datetime_type,
+    duration_type,
+    json_type,
+    limit_type,
+    utf8_string_type,
 )
-from django_leasequeue.management.job_selection import Console, add_common
-from django_leasequeue.management.terminal import system_user, told
+from django_leasequeue.management.job_selection import (
+    CommandContext,
+    add_common_arguments,
+)
+from django_leasequeue.management.terminal import format_error, get_system_username
 from django_leasequeue.models import Schedule
 from django_leasequeue.models.schedule import ScheduleQuerySet
 from django_leasequeue.schedules.cron import CRON
 from django_leasequeue.tasks.recurrence import cron, every
-from django_leasequeue.time_formats import local_time
+from django_leasequeue.time_formats import format_local_time
 from django_leasequeue.worker.log import plural
 
 HELP = "List schedules with their ticks and problems, or put, pause, resume, run or remove one."
-# Schedules in a list for people, unless --limit says otherwise.
-_LISTED = 1000
+# Default for --limit when schedules are listed as a table. JSON output is unlimited by default.
+_DEFAULT_LIMIT = 1000
 # The options that each action takes.
-_OPTIONS = {
+_OPTIONS_BY_ACTION = {
     "list": ("search", "limit"),
     "put": (
         "task",
@@ -51,8 +54,8 @@ _OPTIONS = {
     "run": ("args", "kwargs", "by"),
     "remove": (),
 }
-# What the verbs of Schedule.objects raise for a request that can't be met.
-_REFUSALS = (
+# Exceptions that the Schedule.objects methods raise for invalid or conflicting requests.
+_REQUEST_ERRORS = (
     TypeError,
     ValueError,
     UnknownTask,
@@ -60,59 +63,80 @@ _REFUSALS = (
     DedupConflict,
     DispatchConflict,
 )
-_TEXTS = ("name", "task", "kind", "expression", "tz", "origin", "state", "problem")
-_FACTS = ("last_tick", "next_tick", "fired", "last_job", "paused_at", "paused_by")
+_JSON_TEXT_FIELDS = (
+    "name",
+    "task",
+    "kind",
+    "expression",
+    "tz",
+    "origin",
+    "state",
+    "problem",
+)
+_JSON_ACTIVITY_FIELDS = (
+    "last_tick",
+    "next_tick",
+    "fired",
+    "last_job",
+    "paused_at",
+    "paused_by",
+)
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    """Add the verb's options."""
+    """Add the options of `jobs schedules`."""
     add = parser.add_argument
-    add("action", nargs="?", choices=list(_OPTIONS), default="list")
-    add("name", type=a_text, nargs="?", help="The schedule's name.")
+    add("action", nargs="?", choices=list(_OPTIONS_BY_ACTION), default="list")
+    add("name", type=utf8_string_type, nargs="?", help="The schedule's name.")
     add(
         "--search",
-        type=a_text,
+        type=utf8_string_type,
         metavar="TEXT",
         help="list: only names that contain this.",
     )
     add(
         "--limit",
-        type=a_limit,
-        help=f"list: maximum number of schedules. Default: {_LISTED}; as JSON, all.",
+        type=limit_type,
+        help=f"list: maximum number of schedules. Default: {_DEFAULT_LIMIT}; as JSON, all.",
     )
     add("--task", help="put: the name of the task.")
     add("--cron", metavar="LINE", help="put: a cron line, such as '0 7 * * MON'.")
-    add("--every", type=a_span, metavar="SPAN", help="put: an interval, such as 15m.")
+    add(
+        "--every",
+        type=duration_type,
+        metavar="SPAN",
+        help="put: an interval, such as 15m.",
+    )
     add("--tz", help="put: the cron line's time zone. Default: the project's.")
     add(
         "--starts",
-        type=an_instant,
+        type=datetime_type,
         metavar="TIME",
         help="put: the time at which the schedule starts.",
     )
     add(
         "--ends",
-        type=an_instant,
+        type=datetime_type,
         metavar="TIME",
         help="put: the time at which the schedule ends (exclusive).",
     )
-    # Django keeps the name "args" for itself.
+    # Use another dest, since BaseCommand reserves "args" for positional arguments.
     add(
         "--args",
         dest="task_args",
-        type=a_json,
+        type=json_type,
         metavar="JSON",
         help="put, run: positional arguments as a JSON list.",
     )
     add(
         "--kwargs",
-        type=a_json,
+        type=json_type,
         metavar="JSON",
         help="put, run: keyword arguments as a JSON object.",
     )
     add(
         "--options",
-        type=a_json,
+        type=json_type,
         metavar="JSON",
         help='put: options as a JSON object, such as {"queue": "mail"}.',
     )
@@ -120,59 +144,62 @@ def add_arguments(parser: ArgumentParser) -> None:
         "--by",
         help="pause, run: the name to record. Default: the operating system user.",
     )
-    add_common(parser)
+    add_common_arguments(parser)
 
 
-def run(console: Console) -> str | None:
-    """Do the action; return a sentence if it could not be done."""
-    action, name = console.arguments["action"], console.arguments["name"]
-    flags = _flags(console)
-    rows = Schedule.objects.using(console.database)
+def run(context: CommandContext) -> str | None:
+    """Run the requested action. Return an error message if it failed, or else None."""
+    action, name = context.arguments["action"], context.arguments["name"]
+    flags = _get_action_options(context)
+    rows = Schedule.objects.using(context.database)
     if name is None and action != "list":
         raise CommandError(
             f"A schedule name is required: jobs schedules {action} NAME.", returncode=2
         )
     try:
         if action == "put":
-            _put(console, rows, str(name), flags)
+            _put_schedule(context, rows, str(name), flags)
             return None
         if name is not None:
             rows = rows.filter(name=name)
             if not rows.exists():
                 return f"There is no schedule {name!r}."
         if action == "list":
-            _list(console, rows, **flags)
+            _list_schedules(context, rows, **flags)
         elif action == "run":
-            return _run_now(console, rows, flags)
+            return _run_now(context, rows, flags)
         else:
-            _change(console, rows, action, flags)
-    except _REFUSALS as error:
-        is_misuse = action in ("put", "list")
-        raise CommandError(told(error), returncode=2 if is_misuse else 1) from error
+            _change_schedule(context, rows, action, flags)
+    except _REQUEST_ERRORS as error:
+        is_usage_error = action in ("put", "list")
+        raise CommandError(
+            format_error(error), returncode=2 if is_usage_error else 1
+        ) from error
     return None
 
 
-def _flags(console: Console) -> dict[str, Any]:
-    """Return the options that were typed; refuse those of another action."""
-    typed = console.arguments | {"args": console.arguments["task_args"]}
-    action = typed["action"]
+def _get_action_options(context: CommandContext) -> dict[str, Any]:
+    """Return the options that were given. Raise CommandError if the action doesn't accept one."""
+    arguments = context.arguments | {"args": context.arguments["task_args"]}
+    action = arguments["action"]
     flags = {
-        name: typed[name]
-        for names in _OPTIONS.values()
+        name: arguments[name]
+        for names in _OPTIONS_BY_ACTION.values()
         for name in names
-        if typed[name] is not None
+        if arguments[name] is not None
     }
     for name in flags:
-        if name not in _OPTIONS[action]:
+        if name not in _OPTIONS_BY_ACTION[action]:
             raise CommandError(f"'{action}' does not accept --{name}.", returncode=2)
-    if "by" in _OPTIONS[action]:
-        flags.setdefault("by", system_user())
+    if "by" in _OPTIONS_BY_ACTION[action]:
+        flags.setdefault("by", get_system_username())
     return flags
 
 
-def _put(
-    console: Console, rows: ScheduleQuerySet, name: str, flags: dict[str, Any]
+def _put_schedule(
+    context: CommandContext, rows: ScheduleQuerySet, name: str, flags: dict[str, Any]
 ) -> None:
+    """Create or update a schedule from the command-line options, and print its next tick."""
     if "task" not in flags or ("cron" in flags) == ("every" in flags):
         raise ValueError("'put' needs --task, and either --cron or --every.")
     task, options = flags.pop("task"), flags.pop("options", {})
@@ -184,51 +211,52 @@ def _put(
                 f"--{option} is {flags[option]!r}, but --options has {options[option]!r} for "
                 "it; keep one."
             )
-    for option, kind in (("dedup", Dedup), ("concurrency", Concurrency)):
+    for option, option_class in (("dedup", Dedup), ("concurrency", Concurrency)):
         if isinstance(options.get(option), dict):
-            options[option] = kind(**options[option])
+            options[option] = option_class(**options[option])
     if "cron" in flags:
-        when = cron(flags.pop("cron"), **flags)
+        recurrence = cron(flags.pop("cron"), **flags)
     else:
-        when = every(seconds=flags.pop("every"), **flags)
-    schedule = rows._put(name, task, when, **options)
-    _warn(console, [schedule])
-    coming = _time(schedule.next_tick) or f"none, it is {schedule.state}"
+        recurrence = every(seconds=flags.pop("every"), **flags)
+    schedule = rows._put(name, task, recurrence, **options)
+    _print_warnings(context, [schedule])
+    next_tick = _format_time(schedule.next_tick) or f"none, it is {schedule.state}"
     bounds = "".join(
-        f" {word}: {_time(at)}."
-        for word, at in (("Starts", when.starts), ("Ends", when.ends))
+        f" {label}: {_format_time(at)}."
+        for label, at in (("Starts", recurrence.starts), ("Ends", recurrence.ends))
         if at is not None
     )
-    _tell(
-        console,
-        f"Schedule {name!r} was saved.{bounds} Next tick: {coming}.",
-        _as_dict(schedule),
+    _print_result(
+        context,
+        f"Schedule {name!r} was saved.{bounds} Next tick: {next_tick}.",
+        _schedule_as_dict(schedule),
     )
 
 
-def _change(
-    console: Console, rows: ScheduleQuerySet, action: str, flags: dict[str, Any]
+def _change_schedule(
+    context: CommandContext, rows: ScheduleQuerySet, action: str, flags: dict[str, Any]
 ) -> None:
-    name = console.arguments["name"]
-    done, needless = {
+    """Pause, resume or remove a schedule, and print whether that changed anything."""
+    name = context.arguments["name"]
+    changed_text, unchanged_text = {
         "pause": ("was paused", "was already paused"),
         "resume": ("was resumed", "was not paused"),
         "remove": ("was removed", "was already removed"),
     }[action]
     changed = bool(getattr(rows, action)(**flags))
-    sentence = f"Schedule {name!r} {done if changed else needless}."
-    _tell(console, sentence, {"name": name, "changed": changed})
+    message = f"Schedule {name!r} {changed_text if changed else unchanged_text}."
+    _print_result(context, message, {"name": name, "changed": changed})
 
 
 def _run_now(
-    console: Console, rows: ScheduleQuerySet, flags: dict[str, Any]
+    context: CommandContext, rows: ScheduleQuerySet, flags: dict[str, Any]
 ) -> str | None:
     dispatches = rows.run_now(**flags)
     if not dispatches:
         return "The schedule was removed in the meantime."
     [(job, outcome)] = dispatches
-    _tell(
-        console,
+    _print_result(
+        context,
         f"Job {job.pk}: {outcome.value}.",
         {"job": job.pk, "outcome": outcome.value},
     )
@@ -237,28 +265,32 @@ def _run_now(
     return None
 
 
-def _tell(console: Console, sentence: str, facts: dict[str, Any]) -> None:
-    if console.wants_json:
-        console.json(facts)
-    elif not console.is_quiet:
-        console.screen.text(sentence)
+def _print_result(context: CommandContext, message: str, data: dict[str, Any]) -> None:
+    """Print `data` with --json. Otherwise print `message`, unless the verbosity is 0."""
+    if context.wants_json:
+        context.print_json(data)
+    elif not context.is_quiet:
+        context.stdout.write_text(message)
 
 
-def _list(
-    console: Console, rows: ScheduleQuerySet, search: str = "", limit: int | None = None
+def _list_schedules(
+    context: CommandContext,
+    rows: ScheduleQuerySet,
+    search: str = "",
+    limit: int | None = None,
 ) -> None:
     rows = rows.order_by("name").defer("args", "kwargs", "former")
     if search:
         rows = rows.filter(name__contains=search)
-    if console.wants_json:
-        found = list(rows[:limit])
-        console.json([_as_dict(one) for one in found])
-        _warn(console, found)
+    if context.wants_json:
+        schedules = list(rows[:limit])
+        context.print_json([_schedule_as_dict(schedule) for schedule in schedules])
+        _print_warnings(context, schedules)
         return
-    screen, limit = console.screen, limit or _LISTED
-    found = list(rows[:limit])
-    if not found:
-        screen.text(
+    stdout, limit = context.stdout, limit or _DEFAULT_LIMIT
+    schedules = list(rows[:limit])
+    if not schedules:
+        stdout.write_text(
             "No schedule matches."
             if search
             else "There are no schedules. Workers store the schedules that tasks declare at "
@@ -266,44 +298,54 @@ def _list(
         )
         return
     titles = ("schedule", "state", "when", "task", "last tick", "next tick", "jobs")
-    cells = [_schedule_cells(one) for one in found]
-    if screen.fits(titles, cells):
-        screen.table(titles, cells, ())
+    cells = [_schedule_cells(schedule) for schedule in schedules]
+    if stdout.table_fits(titles, cells):
+        stdout.write_table(titles, cells, ())
     else:
-        for name, state, when, task, last, coming, fired in cells:
-            screen.text(name)
-            screen.text(f"  {state}, {when}, {plural(fired, 'job')}")
+        for name, state, when, task, last, next_tick, fired in cells:
+            stdout.write_text(name)
+            stdout.write_text(f"  {state}, {when}, {plural(fired, 'job')}")
             if task != name:
-                screen.text(f"  task {task}")
-            screen.text(f"  last tick {last or '-'}, next tick {coming or '-'}")
-    for one in found:
-        if one.problem:
-            screen.text(f"{one.name}: {one.problem}")
-    _warn(console, found)
-    if len(found) == limit and (count := rows.count()) > limit:
-        screen.text(
+                stdout.write_text(f"  task {task}")
+            stdout.write_text(
+                f"  last tick {last or '-'}, next tick {next_tick or '-'}"
+            )
+    for schedule in schedules:
+        if schedule.problem:
+            stdout.write_text(f"{schedule.name}: {schedule.problem}")
+    _print_warnings(context, schedules)
+    if len(schedules) == limit and (count := rows.count()) > limit:
+        stdout.write_text(
             f"Showing the first {limit:,} of {count:,}. Use --search or --limit to see others."
         )
 
 
-def _warn(console: Console, schedules: list[Schedule]) -> None:
+def _print_warnings(context: CommandContext, schedules: list[Schedule]) -> None:
     for schedule in schedules:
         for warning in schedule.warnings():
-            console.warnings.text(f"Warning: schedule {schedule.name!r}: {warning}")
+            context.warnings.write_text(
+                f"Warning: schedule {schedule.name!r}: {warning}"
+            )
 
 
-def _as_dict(one: Schedule) -> dict[str, Any]:
-    return {name: getattr(one, name) for name in (*_TEXTS, *_FACTS)}
+def _schedule_as_dict(schedule: Schedule) -> dict[str, Any]:
+    return {
+        name: getattr(schedule, name)
+        for name in (*_JSON_TEXT_FIELDS, *_JSON_ACTIVITY_FIELDS)
+    }
 
 
-def _schedule_cells(one: Schedule) -> tuple[Any, ...]:
-    when = one.expression_text
-    if one.kind == CRON:
-        when += f" {one.tz}"
-    # The tick that a broken one fails at is past.
-    ticks = (_time(one.last_tick), _time(None if one.problem else one.next_tick))
-    return one.name, one.state, when, one.task, *ticks, one.fired
+def _schedule_cells(schedule: Schedule) -> tuple[Any, ...]:
+    when = schedule.expression_text
+    if schedule.kind == CRON:
+        when += f" {schedule.tz}"
+    # Omit the next tick of a broken schedule, which is stuck at a time in the past.
+    ticks = (
+        _format_time(schedule.last_tick),
+        _format_time(None if schedule.problem else schedule.next_tick),
+    )
+    return schedule.name, schedule.state, when, schedule.task, *ticks, schedule.fired
 
 
-def _time(instant: Any) -> str | None:
-    return None if instant is None else local_time(instant)
+def _format_time(instant: Any) -> str | None:
+    return None if instant is None else format_local_time(instant)

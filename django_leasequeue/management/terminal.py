@@ -1,6 +1,6 @@
-"""Write what the commands tell: tables, texts, JSON and errors.
+"""Output helpers for the management commands: tables, text, JSON and error messages.
 
-Everything is made safe first, since a job's texts could hold codes that a terminal obeys.
+All output is escaped first, since job data could contain terminal control sequences.
 """
 
 import getpass
@@ -24,14 +24,14 @@ from rich.table import Table
 from rich.text import Text
 
 from django_leasequeue import db
-from django_leasequeue.worker.log import safe
+from django_leasequeue.worker.log import escape_for_terminal
 
-# Columns where there is no terminal to ask: nothing is cut or wrapped for a file or a pipe.
-_WIDE = 10_000
-# Characters that a folded column has at least.
-_NARROWEST = 8
-# The colours of statuses.
-_STYLES = {
+# The width used when output goes to a file or pipe, so that nothing is truncated or wrapped.
+_NON_TERMINAL_WIDTH = 10_000
+# Minimum width, in characters, of a column that wraps.
+_MIN_WRAPPED_COLUMN_WIDTH = 8
+# The Rich style for each job status.
+_STATUS_STYLES = {
     "pending": "yellow",
     "running": "blue",
     "succeeded": "green",
@@ -40,10 +40,10 @@ _STYLES = {
 }
 
 
-class Screen:
-    """Where a command writes tables and texts, be it a terminal or not. All is made safe.
+class TerminalWriter:
+    """Writes tables and text to a command's output stream, escaping control characters.
 
-    `out`: the command's stdout. `color`: None for as the stream suits.
+    If `color` is None, colour is used only when the stream is a terminal.
     """
 
     def __init__(self, out: OutputWrapper, color: bool | None = None) -> None:
@@ -53,39 +53,42 @@ class Screen:
         self._encoding = getattr(out, "encoding", None) or "utf-8"
         self._width = Console(file=io.StringIO()).width
 
-    def table(
+    def write_table(
         self,
         titles: Sequence[str],
         rows: Iterable[Sequence[Any]],
-        fold: Collection[str],
+        wrap_columns: Collection[str],
     ) -> None:
-        """Write a table; None is a dash, and what is a status has its colour.
+        """Write a table. None is shown as a dash, and job statuses are coloured.
 
-        `fold`: titles of columns that go over several lines where there is little room.
+        `wrap_columns` holds the titles of the columns that may wrap if the terminal is
+        too narrow.
         """
         rows = list(rows)
-        if self.fits(titles, rows):
+        if self.table_fits(titles, rows):
             self._write_padded(titles, rows)
             return
         table = Table(box=None, pad_edge=False, header_style="bold")
         for title in titles:
-            shown = Text(safe(title, self._encoding))
-            width = _NARROWEST if title in fold else None
+            escaped = Text(escape_for_terminal(title, self._encoding))
+            width = _MIN_WRAPPED_COLUMN_WIDTH if title in wrap_columns else None
             table.add_column(
-                shown, overflow="fold", no_wrap=width is None, min_width=width
+                escaped, overflow="fold", no_wrap=width is None, min_width=width
             )
         for row in rows:
-            table.add_row(*map(self._cell, row))
-        self._write(table)
+            table.add_row(*map(self._styled_cell, row))
+        self._write_rich_table(table)
 
-    def records(self, titles: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
-        """Write a table, or if it has no room each row on several lines: no name is split."""
-        if self.fits(titles, rows):
+    def write_records(
+        self, titles: Sequence[str], rows: Sequence[Sequence[Any]]
+    ) -> None:
+        """Write a table, or several lines per row if it doesn't fit, so that no value is split."""
+        if self.table_fits(titles, rows):
             self._write_padded(titles, rows)
             return
         for row in rows:
             first, *others = (
-                f"{title} {self._shown(value)}"
+                f"{title} {self._format_value(value)}"
                 for title, value in zip(titles, row, strict=True)
             )
             lines = [first]
@@ -94,38 +97,42 @@ class Screen:
                     lines[-1] += f", {text}"
                 else:
                     lines.append(f"  {text}")
-            self._say("\n".join(lines))
+            self._write_raw("\n".join(lines))
 
-    def fits(self, titles: Sequence[str], rows: Iterable[Sequence[Any]]) -> bool:
-        """Whether a table has room without folding or cutting a cell."""
+    def table_fits(self, titles: Sequence[str], rows: Iterable[Sequence[Any]]) -> bool:
+        """Return whether a table fits the terminal without wrapping or truncating any cell."""
         if not self._is_terminal:
             return True
         widths = [
-            max(cell_len(self._shown(value)) for value in column)
+            max(cell_len(self._format_value(value)) for value in column)
             for column in zip(titles, *rows, strict=True)
         ]
         return sum(widths) + 2 * (len(widths) - 1) <= self._width
 
-    def facts(self, facts: Iterable[tuple[str, Any]]) -> None:
-        """Write names and what they are, one pair a line."""
+    def write_pairs(self, pairs: Iterable[tuple[str, Any]]) -> None:
+        """Write (name, value) pairs in two aligned columns."""
         table = Table(box=None, pad_edge=False, show_header=False)
         table.add_column(style="bold", no_wrap=True)
         table.add_column(overflow="fold")
-        for name, value in facts:
+        for name, value in pairs:
             table.add_row(
-                Text(safe(name, self._encoding)), self._cell(value, lines=True)
+                Text(escape_for_terminal(name, self._encoding)),
+                self._styled_cell(value, lines=True),
             )
-        self._write(table)
+        self._write_rich_table(table)
 
-    def gap(self) -> None:
-        """Write an empty line."""
-        self._say("")
+    def write_blank_line(self) -> None:
+        self._write_raw("")
 
-    def text(self, text: str, *, lines: bool = False) -> None:
-        """Write a text. `lines`: whether it keeps its line breaks, and gets no others."""
-        text = safe(text, self._encoding, lines=lines)
+    def write_text(self, text: str, *, lines: bool = False) -> None:
+        """Write a message, wrapped to the terminal's width.
+
+        With `lines=True`, keep the message's own line breaks and don't wrap it.
+        """
+        text = escape_for_terminal(text, self._encoding, lines=lines)
         if self._is_terminal and not lines and len(text) > self._width:
-            # The terminal would break the line in the middle of a name.
+            # Wrap at spaces, since the terminal itself would break the line in the
+            # middle of a name.
             text = textwrap.fill(
                 text,
                 self._width,
@@ -133,92 +140,100 @@ class Screen:
                 break_long_words=False,
                 break_on_hyphens=False,
             )
-        self._say(text)
+        self._write_raw(text)
 
-    def _shown(self, value: Any) -> str:
-        return "-" if value is None else safe(value, self._encoding)
+    def _format_value(self, value: Any) -> str:
+        return "-" if value is None else escape_for_terminal(value, self._encoding)
 
     def _write_padded(
         self, titles: Sequence[str], rows: Iterable[Sequence[Any]]
     ) -> None:
-        """Write a table in which nothing folds. Rich's layout takes minutes for 100,000 rows."""
-        table = [[self._shown(value) for value in row] for row in (titles, *rows)]
+        """Write a table that needs no wrapping, bypassing Rich, which takes minutes for
+        100,000 rows.
+        """
+        table = [
+            [self._format_value(value) for value in row] for row in (titles, *rows)
+        ]
         widths = [max(map(cell_len, column)) for column in zip(*table, strict=True)]
         lines: list[str] = []
         for row in table:
             line = ""
             for text, width in zip(row, widths, strict=True):
-                style = _STYLES.get(text) if lines else "bold"
+                style = _STATUS_STYLES.get(text) if lines else "bold"
                 line += (
                     Style.parse(style).render(text) if style and self._color else text
                 )
                 line += " " * (width - cell_len(text) + 2)
             lines.append(line.rstrip())
-        self._say("\n".join(lines))
+        self._write_raw("\n".join(lines))
 
-    def _cell(self, value: Any, *, lines: bool = False) -> Text:
+    def _styled_cell(self, value: Any, *, lines: bool = False) -> Text:
         if value is None:
             return Text("-", style="dim")
-        shown = safe(value, self._encoding, lines=lines)
-        # Text, since a str would be read for markup.
-        return Text(shown, style=_STYLES.get(shown, ""))
+        escaped = escape_for_terminal(value, self._encoding, lines=lines)
+        # Return a Text object, since Rich would parse a str as markup.
+        return Text(escaped, style=_STATUS_STYLES.get(escaped, ""))
 
-    def _write(self, table: Table) -> None:
-        drawn = io.StringIO()
+    def _write_rich_table(self, table: Table) -> None:
+        buffer = io.StringIO()
         console = Console(
-            file=drawn,
+            file=buffer,
             force_terminal=self._color,
             no_color=not self._color,
-            width=None if self._is_terminal else _WIDE,
+            width=None if self._is_terminal else _NON_TERMINAL_WIDTH,
             markup=False,
             highlight=False,
             emoji=False,
             legacy_windows=False,
         )
         console.print(table)
-        self._say("\n".join(line.rstrip() for line in drawn.getvalue().splitlines()))
+        self._write_raw(
+            "\n".join(line.rstrip() for line in buffer.getvalue().splitlines())
+        )
 
-    def _say(self, text: str) -> None:
+    def _write_raw(self, text: str) -> None:
         try:
             self._out.write(text)
             self._out.flush()
         except BrokenPipeError:
-            # Its reader has enough, as `head` has; what is buffered is written at the exit.
+            # The reader, such as `head`, has closed the pipe. Redirect to /dev/null so
+            # that flushing the buffer at exit doesn't fail again.
             os.dup2(os.open(os.devnull, os.O_WRONLY), self._out.fileno())
 
 
 @contextmanager
-def database_errors_told(rows: QuerySet[Model]) -> Iterator[None]:
-    """Raise an error of the rows' database as a CommandError that says what is to be done."""
+def convert_database_errors(rows: QuerySet[Model]) -> Iterator[None]:
+    """Convert database errors into a CommandError, with a hint if migrations are missing."""
     try:
-        with db.saying_what_to_migrate(rows):
+        with db.add_migration_hint(rows):
             yield
     except Error as error:
         raise CommandError(
-            f"Error from the database {rows.db!r}: {told(error)}"
+            f"Error from the database {rows.db!r}: {format_error(error)}"
         ) from error
 
 
-def told(error: BaseException) -> str:
-    """Return an error's message and its notes, as sentences of one text if there are any.
+def format_error(error: BaseException) -> str:
+    """Return an exception's message followed by its notes, escaped for the terminal.
 
-    Safe for a terminal: a database quotes what a statement holds.
+    Escaping is needed because database errors may quote values from the query.
     """
-    said, notes = str(error).strip(), getattr(error, "__notes__", ())
-    if notes and not said.endswith((".", "!", "?")):
-        said += "."
-    return safe(" ".join([said, *notes]), lines=True)
+    message, notes = str(error).strip(), getattr(error, "__notes__", ())
+    if notes and not message.endswith((".", "!", "?")):
+        message += "."
+    return escape_for_terminal(" ".join([message, *notes]), lines=True)
 
 
-def as_json(value: Any) -> str:
-    """Return the value as a JSON document; instants are ISO 8601, spans are seconds.
+def to_json(value: Any) -> str:
+    """Serialize a value as JSON, with datetimes in ISO 8601 and timedeltas in seconds.
 
-    ASCII alone, so that no terminal obeys any of it and every one can show it.
+    The output is pure ASCII, so it has no control sequences and any terminal can show
+    it.
     """
-    return json.dumps(value, indent=2, default=_plain)
+    return json.dumps(value, indent=2, default=_json_default)
 
 
-def _plain(value: Any) -> Any:
+def _json_default(value: Any) -> Any:
     if isinstance(value, datetime):
         return value.isoformat()
     if isinstance(value, timedelta):
@@ -228,9 +243,9 @@ def _plain(value: Any) -> Any:
     raise TypeError(f"{type(value).__name__} is not JSON serializable.")
 
 
-def system_user() -> str:
-    """Return the name of the operating system's user, "" if there is none."""
+def get_system_username() -> str:
+    """Return the name of the operating system user, or "" if it is unknown."""
     try:
         return getpass.getuser()
     except (ImportError, KeyError, OSError):
-        return ""  # a process in a container may have no name
+        return ""  # The uid in a container may have no user name.

@@ -1,8 +1,8 @@
 """`Job.objects`: dispatch jobs, filter them, and act on them.
 
-Each method hands its work to the file of the same name in `jobs/`. One for the whole table, such as
-dispatch(), refuses a queryset with a filter; one for chosen jobs, such as cancel(), is not on the
-manager.
+Each method delegates to the matching module in `jobs/`. Methods that act on the whole
+table, such as dispatch(), reject a filtered queryset. Methods that act on selected
+jobs, such as cancel(), are only available on querysets and not on the manager.
 """
 
 import contextlib
@@ -18,7 +18,7 @@ from django.db.models import QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.clock import Duration
-from django_leasequeue.dedup import DispatchOutcome, expired
+from django_leasequeue.dedup import DispatchOutcome, expired_condition
 from django_leasequeue.exceptions import WaitTimeout
 from django_leasequeue.jobs import (
     cancel,
@@ -35,11 +35,11 @@ from django_leasequeue.jobs.action_log import log_changes
 from django_leasequeue.jobs.batching import batches
 from django_leasequeue.jobs.cancel import CancelResult
 from django_leasequeue.jobs.change import ChangeKeywords, ChangeResult
-from django_leasequeue.jobs.dispatch import dispatched, is_plain
+from django_leasequeue.jobs.dispatch import can_dispatch_as_series, run_if_immediate
 from django_leasequeue.jobs.remove import RemoveResult
 from django_leasequeue.jobs.retry import RetryResult, RunNowResult
 from django_leasequeue.jobs.selection import Selection
-from django_leasequeue.jobs.wait import Wait, have_ended
+from django_leasequeue.jobs.wait import Poller, all_finished
 from django_leasequeue.managers.base import alters_data, queryset_only
 from django_leasequeue.managers.worker_methods import WorkerMethods
 from django_leasequeue.private_api.querysets import (
@@ -56,11 +56,11 @@ from django_leasequeue.tasks.job_spec import (
 )
 from django_leasequeue.tasks.keywords import (
     DispatchKeywords,
-    lists_options,
+    expand_options_signature,
     unexpected_option_error,
 )
 from django_leasequeue.tasks.series import prepare_batch
-from django_leasequeue.validation import check_flag, check_whole
+from django_leasequeue.validation import check_flag, check_integer
 from django_leasequeue.workflows import groups
 from django_leasequeue.workflows.after import prepare_followers
 
@@ -69,49 +69,51 @@ if TYPE_CHECKING:
 
 
 class Dispatch(NamedTuple):
-    """What a dispatch returns: the new job or the holder of the dedup id, and what was done."""
+    """The result of a dispatch: the job (new, or the holder of the dedup id) and the outcome."""
 
     job: "Job"
     outcome: DispatchOutcome
 
     @property
     def added(self) -> bool:
-        """Whether a new job was made."""
+        """Whether the dispatch created a new job."""
         return self.outcome == DispatchOutcome.ADDED
 
 
-def _is_of_its_job(dispatch: Dispatch, name: str) -> None:
+def _raise_missing_attribute(dispatch: Dispatch, name: str) -> None:
+    """Raise AttributeError, with a hint if the attribute exists on `dispatch.job`."""
     hint = f" Use .job.{name}" if hasattr(type(dispatch.job), name) else ""
     raise AttributeError(f"A Dispatch has no attribute {name!r}.{hint}")
 
 
-if not TYPE_CHECKING:  # type checkers would accept any attribute
-    Dispatch.__getattr__ = _is_of_its_job
+# With __getattr__() defined, type checkers would accept any attribute.
+if not TYPE_CHECKING:
+    Dispatch.__getattr__ = _raise_missing_attribute
 
 
-def _complete(dispatches: list[Dispatch]) -> list[Dispatch]:
-    """Read the columns that the database computed, since a coroutine can't do so later."""
-    by_id = {one.job.pk: one.job for one in dispatches}
+def _load_deferred_fields(dispatches: list[Dispatch]) -> list[Dispatch]:
+    """Load the jobs' database-computed fields, which async code can't load lazily."""
+    by_id = {item.job.pk: item.job for item in dispatches}
     missing = {pk: job.get_deferred_fields() for pk, job in by_id.items()}
     names = set[str]().union(*missing.values())
     if names:
         [alias] = {job._state.db for job in by_id.values()}
         rows: QuerySet[Job] = QuerySet(type(dispatches[0].job), using=alias)
-        # An error here must not hide that the jobs are stored.
+        # The jobs are already stored, so an error here must not make the dispatch appear to fail.
         with contextlib.suppress(Error):
-            for pk, found in rows.only(*names).in_bulk(list(by_id)).items():
+            for pk, loaded_job in rows.only(*names).in_bulk(list(by_id)).items():
                 for name in missing[pk]:
-                    setattr(by_id[pk], name, getattr(found, name))
+                    setattr(by_id[pk], name, getattr(loaded_job, name))
     return dispatches
 
 
 class JobQuerySet(WorkerMethods):
-    """Jobs, with filters and all actions. `using(alias)` chooses the database."""
+    """The queryset of jobs, with its filters and actions. `using(alias)` selects the database."""
 
-    # --- Making jobs: one, or many in one transaction
+    # --- Dispatching jobs
 
     @alters_data
-    @lists_options
+    @expand_options_signature
     def dispatch(
         self,
         task: TaskLike,
@@ -151,17 +153,17 @@ class JobQuerySet(WorkerMethods):
             raise unexpected_option_error("JobQuerySet.dispatch", options)
         spec = JobSpec(task, args, kwargs, **options)
         prepared = prepare_job(spec)
-        rows = self._rows()
+        rows = self._get_table()
         if spec.after is not None:
             prepare_followers([spec], [prepared], rows.db)
-        with db.saying_what_to_migrate(rows):
+        with db.add_migration_hint(rows):
             result = Dispatch(*dispatch.dispatch(rows, prepared))
             if spec.after_group is not None and result.added:
                 groups.start_on_commit(rows)
             if prepared.follows is not None and result.added:
                 groups.start_on_commit(rows, waiting=[result.job.pk])
         if result.added:
-            dispatched([result.job], rows.db)
+            run_if_immediate([result.job], rows.db)
         return result
 
     @alters_data
@@ -175,7 +177,9 @@ class JobQuerySet(WorkerMethods):
         """See dispatch()."""
 
         def dispatch() -> Dispatch:
-            return _complete([self.dispatch(task, args, kwargs, **options)])[0]
+            return _load_deferred_fields(
+                [self.dispatch(task, args, kwargs, **options)]
+            )[0]
 
         return await sync_to_async(dispatch)()
 
@@ -186,33 +190,40 @@ class JobQuerySet(WorkerMethods):
         `specs`: JobSpec objects, as created by `task.spec(...)`. Returns one Dispatch per spec,
         in order, as if they were dispatched one by one. Raises what dispatch() raises.
         """
-        listed, batch = prepare_batch(specs)
-        rows = self._rows()
-        if len(batch) == 1 and listed[0].after is None and is_plain(batch[0]):
-            del listed  # less for the garbage collector to walk
-            with db.saying_what_to_migrate(rows):
-                new = dispatch.dispatch_series(rows, batch[0])
-            dispatched(new, rows.db)
-            # As Dispatch._make() does, without a call of Python code for each job.
-            pairs = zip(new, repeat(DispatchOutcome.ADDED))
+        spec_list, batch = prepare_batch(specs)
+        rows = self._get_table()
+        if (
+            len(batch) == 1
+            and spec_list[0].after is None
+            and can_dispatch_as_series(batch[0])
+        ):
+            # Free the list early, so that the garbage collector has fewer objects to traverse.
+            del spec_list
+            with db.add_migration_hint(rows):
+                new_jobs = dispatch.dispatch_series(rows, batch[0])
+            run_if_immediate(new_jobs, rows.db)
+            # This is equivalent to Dispatch._make(), but avoids a Python-level call per job.
+            pairs = zip(new_jobs, repeat(DispatchOutcome.ADDED))
             return list(map(tuple.__new__, repeat(Dispatch), pairs))
         prepared = [job for series in batch for job in series.jobs()]
-        if any(spec.after is not None or spec.after_group for spec in listed):
-            prepare_followers(listed, prepared, rows.db)
-        with db.saying_what_to_migrate(rows):
-            done = dispatch.dispatch_many(rows, prepared)
-            if any(one.after_group or one.follows for one in prepared):
-                groups.start_on_commit(rows, waiting=[job.pk for job, _ in done])
-        dispatches = list(map(Dispatch._make, done))
-        dispatched((one.job for one in dispatches if one.added), rows.db)
+        if any(spec.after is not None or spec.after_group for spec in spec_list):
+            prepare_followers(spec_list, prepared, rows.db)
+        with db.add_migration_hint(rows):
+            result = dispatch.dispatch_many(rows, prepared)
+            if any(item.after_group or item.follows for item in prepared):
+                groups.start_on_commit(rows, waiting=[job.pk for job, _ in result])
+        dispatches = list(map(Dispatch._make, result))
+        run_if_immediate((item.job for item in dispatches if item.added), rows.db)
         return dispatches
 
     @alters_data
     async def adispatch_many(self, specs: Iterable[JobSpec]) -> list[Dispatch]:
         """See dispatch_many()."""
-        return await sync_to_async(lambda: _complete(self.dispatch_many(specs)))()
+        return await sync_to_async(
+            lambda: _load_deferred_fields(self.dispatch_many(specs))
+        )()
 
-    # --- What people, and the project's own code, do to the jobs of a queryset
+    # --- Actions on the jobs in a queryset
 
     @queryset_only
     def cancel(self) -> CancelResult:
@@ -221,12 +232,14 @@ class JobQuerySet(WorkerMethods):
         Returns a CancelResult that lists which jobs were cancelled, asked to stop, locked by
         another transaction, or already finished. Available only on a queryset.
         """
-        selection = self._select()
-        rows, done = selection.rows, cancel.cancel(selection)
-        log_changes(rows.db, cancelled=done.cancelled, cancel_requested=done.requested)
-        if done.cancelled:
-            groups.start_on_commit(rows, ended=done.cancelled)
-        return done
+        selection = self._get_selection()
+        rows, result = selection.rows, cancel.cancel(selection)
+        log_changes(
+            rows.db, cancelled=result.cancelled, cancel_requested=result.requested
+        )
+        if result.cancelled:
+            groups.start_on_commit(rows, ended=result.cancelled)
+        return result
 
     @queryset_only
     async def acancel(self) -> CancelResult:
@@ -246,13 +259,13 @@ class JobQuerySet(WorkerMethods):
         locked until it ends, and a rollback undoes the retry. A transient database error is
         raised if it lasts longer than 10 s.
         """
-        selection = self._select_after_expiry()
+        selection = self._get_selection_after_expiry()
         followers: set[int] = set()
-        rows, done = selection.rows, retry.retry(selection, followers)
-        log_changes(rows.db, retried=done.retried)
+        rows, result = selection.rows, retry.retry(selection, followers)
+        log_changes(rows.db, retried=result.retried)
         if followers:
             groups.start_on_commit(rows, waiting=followers)
-        return done
+        return result
 
     @queryset_only
     async def aretry(self) -> RetryResult:
@@ -266,10 +279,10 @@ class JobQuerySet(WorkerMethods):
         Paused queues, concurrency limits and groups still apply. Returns a RunNowResult that
         lists the jobs made due, and the skipped ones by reason. Available only on a queryset.
         """
-        selection = self._select_after_expiry()
-        rows, done = selection.rows, retry.run_now(selection)
-        log_changes(rows.db, made_due=done.made_due)
-        return done
+        selection = self._get_selection_after_expiry()
+        rows, result = selection.rows, retry.run_now(selection)
+        log_changes(rows.db, made_due=result.made_due)
+        return result
 
     @queryset_only
     async def arun_now(self) -> RunNowResult:
@@ -299,7 +312,7 @@ class JobQuerySet(WorkerMethods):
         Raises the same errors as dispatch(), before anything is written: also ValueError if a job
         would expire before it is due. Available only on a queryset.
         """
-        wanted = change.Wanted(
+        changes = change.ChangeRequest(
             priority=priority,
             queue=queue,
             delay=delay,
@@ -308,10 +321,10 @@ class JobQuerySet(WorkerMethods):
             kwargs=kwargs,
             max_attempts=max_attempts,
         )
-        selection = self._select_after_expiry()
-        done = change.change(selection, wanted)
-        log_changes(selection.rows.db, changed=done.changed)
-        return done
+        selection = self._get_selection_after_expiry()
+        result = change.change(selection, changes)
+        log_changes(selection.rows.db, changed=result.changed)
+        return result
 
     @queryset_only
     async def achange(self, **wanted: Unpack[ChangeKeywords]) -> ChangeResult:
@@ -325,7 +338,7 @@ class JobQuerySet(WorkerMethods):
         """Take the running jobs in this queryset from their workers and make them due again.
 
         Use this when a worker hangs. The worker can no longer update the job, and finds out at
-        its next renewal, within a third of the lease. Until then the job may run twice at once.
+        its next renewal, within a third of the lease. Until then the job may have two active runs.
         The release counts as neither an attempt nor a recovery.
 
         `claims` maps job ids to the `Job.claims` values that the caller saw. A job that was
@@ -336,16 +349,17 @@ class JobQuerySet(WorkerMethods):
         earlier request, and the skipped ones by reason. Available only on a queryset.
         """
         for pk in claims or ():
-            # A key from JSON or a form is a str. It would match no job, so none would be spared.
-            check_whole(
-                "A job id in claims", pk, most=models.BigIntegerField.MAX_BIGINT
+            # Keys that come from JSON or a form are strings. They would match no job
+            # id, which would silently disable the `claims` check.
+            check_integer(
+                "A job id in claims", pk, maximum=models.BigIntegerField.MAX_BIGINT
             )
-        selection = self._select()
-        rows, done = selection.rows, lease.force_release(selection, claims)
-        log_changes(rows.db, released=done.released, cancelled=done.cancelled)
-        if done.cancelled:
-            groups.start_on_commit(rows, ended=done.cancelled)
-        return done
+        selection = self._get_selection()
+        rows, result = selection.rows, lease.force_release(selection, claims)
+        log_changes(rows.db, released=result.released, cancelled=result.cancelled)
+        if result.cancelled:
+            groups.start_on_commit(rows, ended=result.cancelled)
+        return result
 
     @queryset_only
     async def aforce_release(
@@ -363,11 +377,11 @@ class JobQuerySet(WorkerMethods):
         RemoveResult that lists the removed jobs, and the skipped ones by reason. Available only
         on a queryset.
         """
-        selection = self._select()
-        rows, done = selection.rows, remove.remove(selection)
-        if done.removed:
-            groups.start_on_commit(rows, ended=done.removed)
-        return done
+        selection = self._get_selection()
+        rows, result = selection.rows, remove.remove(selection)
+        if result.removed:
+            groups.start_on_commit(rows, ended=result.removed)
+        return result
 
     @queryset_only
     async def aremove(self) -> RemoveResult:
@@ -390,44 +404,44 @@ class JobQuerySet(WorkerMethods):
         has been imported.
         """
         check_flag("dry_run", dry_run)
-        return remove.prune(self._rows(), queue, dry_run, after_step)
+        return remove.prune(self._get_table(), queue, dry_run, after_step)
 
     # --- Filters
 
     def pending(self) -> Self:
-        """Jobs that wait: for their time, a worker or their next attempt."""
+        """Return the jobs that are waiting for their due time, a worker or their next attempt."""
         return self.filter(status=Status.PENDING)
 
     def due(self) -> Self:
-        """Pending jobs whose time has come."""
+        """Return the pending jobs whose `run_at` has been reached."""
         return self.pending().filter(run_at__lte=db.DatabaseNow())
 
     def running(self) -> Self:
-        """Jobs held by a worker, whether or not the lease has expired."""
+        """Return the jobs claimed by a worker, whether or not the lease has expired."""
         return self.filter(status=Status.RUNNING)
 
     def expired(self) -> Self:
-        """Running jobs whose lease has expired: the next claim takes them."""
+        """Return the running jobs whose lease has expired, which workers can claim again."""
         return self.running().filter(processing_until__lte=db.DatabaseNow())
 
     def finished(self) -> Self:
-        """Jobs that have succeeded, failed permanently or been cancelled."""
+        """Return the jobs that have succeeded, failed permanently or been cancelled."""
         return self.filter(status__in=sorted(FINAL))
 
     def group(self, label: str) -> Self:
-        """Jobs that were dispatched with this label."""
+        """Return the jobs that were dispatched with this group label."""
         return self.filter(group=label)
 
     def of_task(self, task: TaskLike) -> Self:
-        """Jobs of a task, including its aliases. `task`: the task or one of its names."""
+        """Return the jobs of a task, including its aliases. Accepts a task or one of its names."""
         options = registry.resolve(task)
         return self.filter(task__in=[options.name, *options.aliases])
 
-    # --- Questions
+    # --- Counting, waiting and diagnostics
 
     def counts(self) -> dict[Status, int]:
         """Return the number of jobs in each status, including statuses with none."""
-        self._refuse_combined()
+        self._reject_combined_queryset()
         if is_sliced(self):
             numbers = Counter(status for _, status in self.values_list("pk", "status"))
         else:
@@ -444,16 +458,16 @@ class JobQuerySet(WorkerMethods):
         doesn't change, such as the group. Raises WaitTimeout, and WaitInTransaction unless all
         have ended already.
         """
-        wait, counts = self._wait(timeout)
-        if not wait.sync():
+        wait, counts = self._prepare_wait(timeout)
+        if not wait.wait():
             raise self._timeout_error(wait)
         return counts
 
     @queryset_only
     async def await_all(self, timeout: Duration | None = None) -> dict[Status, int]:
         """Async version of wait(). It does not block the event loop."""
-        wait, counts = self._wait(timeout)
-        if not await wait.on_loop():
+        wait, counts = self._prepare_wait(timeout)
+        if not await wait.wait_async():
             raise await sync_to_async(self._timeout_error)(wait)
         return counts
 
@@ -467,50 +481,57 @@ class JobQuerySet(WorkerMethods):
         return self._why({"pk": pk})
 
     def _why(self, identity: dict[str, Any]) -> list[causes.Cause]:
-        rows = self._rows()
-        with db.saying_what_to_migrate(rows):
+        rows = self._get_table()
+        with db.add_migration_hint(rows):
             return why.why(rows, identity)
 
     async def awhy(self, pk: int) -> list[causes.Cause]:
         """See why()."""
         return await sync_to_async(self.why)(pk)
 
-    def _wait(self, timeout: Duration | None) -> tuple[Wait, dict[Status, int]]:
-        """Return the wait for these jobs, and a dict that has their counts once it is over."""
-        self._refuse_combined()
-        rows = self._everything()
-        mine = self.using(rows.db)
+    def _prepare_wait(
+        self, timeout: Duration | None
+    ) -> tuple[Poller, dict[Status, int]]:
+        """Return a Wait for these jobs, and a dict that receives their counts when it ends."""
+        self._reject_combined_queryset()
+        rows = self._get_table_ignoring_filter()
+        queryset = self.using(rows.db)
         counts: dict[Status, int] = {}
 
         def is_over() -> bool:
-            if not have_ended(mine, rows):
+            if not all_finished(queryset, rows):
                 return False
-            counts.update(mine.counts())
-            # A job may just have been added or retried.
+            counts.update(queryset.counts())
+            # Check the counts too, because a job may have been added or retried in the meantime.
             return not counts[Status.PENDING] and not counts[Status.RUNNING]
 
-        return Wait(is_over, timeout), counts
+        return Poller(is_over, timeout), counts
 
-    def _timeout_error(self, wait: Wait) -> WaitTimeout:
-        numbers = self.using(self._everything().db).counts()
-        left = numbers[Status.PENDING] + numbers[Status.RUNNING]
-        return WaitTimeout(f"{left} of {sum(numbers.values())} jobs", wait.timeout)
+    def _timeout_error(self, wait: Poller) -> WaitTimeout:
+        numbers = self.using(self._get_table_ignoring_filter().db).counts()
+        unfinished = numbers[Status.PENDING] + numbers[Status.RUNNING]
+        return WaitTimeout(
+            f"{unfinished} of {sum(numbers.values())} jobs", wait.timeout
+        )
 
-    def _select(self) -> Selection:
-        self._refuse_combined()
-        return Selection(self._everything(), self)
+    def _get_selection(self) -> Selection:
+        self._reject_combined_queryset()
+        return Selection(self._get_table_ignoring_filter(), self)
 
-    def _select_after_expiry(self) -> Selection:
-        """Return _select(), after cancelling expired jobs that no worker has cancelled yet."""
-        selection = self._select()
-        expiry.cancel_among(selection.rows, selection.expiring)
-        for some in batches(selection.expiring):
+    def _get_selection_after_expiry(self) -> Selection:
+        """Return a Selection of these jobs, after cancelling any that have expired.
+
+        Workers may not have cancelled the expired jobs yet.
+        """
+        selection = self._get_selection()
+        expiry.cancel_expired(selection.rows, selection.expiring)
+        for batch in batches(selection.expiring):
             selection.accept_changes(
-                db.with_ids(selection.rows, some).filter(expired())
+                db.with_ids(selection.rows, batch).filter(expired_condition())
             )
         return selection
 
-    def _refuse_combined(self) -> None:
+    def _reject_combined_queryset(self) -> None:
         if combinator := get_combinator(self):
             raise TypeError(
                 f"This method does not support a queryset created by {combinator}(). "
@@ -520,9 +541,10 @@ class JobQuerySet(WorkerMethods):
 
 
 if TYPE_CHECKING:
-    # What from_queryset() makes, declared as every type checker understands it. Its filter()
-    # then seems to return a manager, where it returns a JobQuerySet.
+    # Declare the class that from_queryset() creates in a form that all type checkers
+    # understand. They then infer that filter() returns a manager, although it returns a
+    # JobQuerySet.
     class JobManager(JobQuerySet, models.Manager["Job"]):  # type: ignore[misc]
-        """What `Job.objects` is: a manager with the methods of a JobQuerySet."""
+        """The type of `Job.objects`: a manager with the methods of JobQuerySet."""
 else:
     JobManager = models.Manager.from_queryset(JobQuerySet, "JobManager")

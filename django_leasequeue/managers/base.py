@@ -5,51 +5,55 @@ from typing import Any, TypeVar
 
 from django.db import models, router
 
-from django_leasequeue.jobs.selection import unordered
+from django_leasequeue.jobs.selection import without_ordering
 from django_leasequeue.private_api.querysets import (
     get_explicit_alias,
     is_filtered,
     is_sliced,
 )
 
-Verb = TypeVar("Verb", bound=Callable[..., Any])
+MethodT = TypeVar("MethodT", bound=Callable[..., Any])
 
 
-def queryset_only(verb: Verb) -> Verb:
-    """Keep this method off the manager, where it would mean all rows by mistake."""
-    verb.queryset_only = True  # type: ignore[attr-defined]
-    return alters_data(verb)
+def queryset_only(method: MethodT) -> MethodT:
+    """Keep a queryset method off the manager, where it would accidentally affect all rows."""
+    method.queryset_only = True  # type: ignore[attr-defined]
+    return alters_data(method)
 
 
-def alters_data(verb: Verb) -> Verb:
-    """Forbid templates to call this method, of a queryset or of a row that they are handed."""
-    verb.alters_data = True  # type: ignore[attr-defined]
-    return verb
+def alters_data(method: MethodT) -> MethodT:
+    """Set `alters_data` on a queryset or model method, so that templates can't call it."""
+    method.alters_data = True  # type: ignore[attr-defined]
+    return method
 
 
-Row = TypeVar("Row", bound=models.Model)
+ModelT = TypeVar("ModelT", bound=models.Model)
 
 
-class VerbQuerySet(models.QuerySet[Row]):
-    """A queryset with methods for the whole table, such as dispatch()."""
+class BaseQuerySet(models.QuerySet[ModelT]):
+    """Base class for querysets with methods that act on the whole table, such as dispatch()."""
 
-    def _rows(self) -> models.QuerySet[Row]:
-        """Return the whole table's rows, where they are written."""
+    def _get_table(self) -> models.QuerySet[ModelT]:
+        """Return a plain queryset of the whole table on the write database.
+
+        Raise TypeError if this queryset is filtered or sliced, because that would be
+        ignored.
+        """
         if is_filtered(self) or is_sliced(self):
             raise TypeError(
                 "This method acts on the whole table and would ignore the filter. Call it on "
                 f"{self.model.__name__}.objects or {self.model.__name__}.objects.using(alias)."
             )
-        # It reads where it writes: a replica may not have the row yet.
+        # Read from the write database too, because a replica may not have the latest rows yet.
         alias = get_explicit_alias(self) or router.db_for_write(self.model)
         return models.QuerySet(self.model, using=alias)
 
-    def _everything(self) -> models.QuerySet[Row]:
-        """Return the whole table's rows, where they are written, whatever the filter is."""
-        return type(self)(self.model, using=get_explicit_alias(self))._rows()
+    def _get_table_ignoring_filter(self) -> models.QuerySet[ModelT]:
+        """Return a queryset of the whole table on the write database, ignoring any filter."""
+        return type(self)(self.model, using=get_explicit_alias(self))._get_table()
 
-    def _chosen(self) -> tuple[models.QuerySet[Row], list[int]]:
-        """Return the whole table's rows, and the ids of those in this queryset."""
-        rows = self._everything()
-        ids = unordered(self).using(rows.db).values_list("pk", flat=True)
+    def _get_table_and_ids(self) -> tuple[models.QuerySet[ModelT], list[int]]:
+        """Return a queryset of the whole table, and the sorted ids of this queryset's rows."""
+        rows = self._get_table_ignoring_filter()
+        ids = without_ordering(self).using(rows.db).values_list("pk", flat=True)
         return rows, sorted(set(ids))

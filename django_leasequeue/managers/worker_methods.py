@@ -9,12 +9,12 @@ from uuid import UUID
 
 from django_leasequeue.concurrency import lines, slots
 from django_leasequeue.jobs import claim, lease, settle, steps
-from django_leasequeue.jobs.cancel import requested
+from django_leasequeue.jobs.cancel import get_cancel_requests
 from django_leasequeue.jobs.claim import Claim
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.jobs.settle import SettleResult
-from django_leasequeue.managers.base import VerbQuerySet, alters_data
+from django_leasequeue.managers.base import BaseQuerySet, alters_data
 from django_leasequeue.outcomes import Outcome
 from django_leasequeue.workflows import groups
 
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from django_leasequeue.models import Job  # noqa: F401 (used in a string below)
 
 
-class WorkerMethods(VerbQuerySet["Job"]):
-    """The base class of JobQuerySet. Each method calls the function that its docstring names."""
+class WorkerMethods(BaseQuerySet["Job"]):
+    """The worker-only methods of JobQuerySet, each a thin wrapper around a function."""
 
     @alters_data
     def claim(
@@ -39,7 +39,10 @@ class WorkerMethods(VerbQuerySet["Job"]):
         at_once: int | None = None,
         likely: object = None,
     ) -> Claim:
-        """See jobs.claim.claim. `likely` is ignored, and kept for backward compatibility."""
+        """Claim up to `limit` due jobs for a worker. See jobs.claim.claim().
+
+        `likely` is ignored, and only kept for backward compatibility.
+        """
         request = claim.ClaimRequest(
             selection=selection,
             limit=limit,
@@ -47,62 +50,62 @@ class WorkerMethods(VerbQuerySet["Job"]):
             worker=worker,
             solo=alone,
             check_overdue=expired,
-            at_once=at_once,
+            free_threads=at_once,
         )
         if since is not None:
-            return claim.find_claimed(self._rows(), request, since)
-        return claim.claim(self._rows(), request)
+            return claim.find_claimed(self._get_table(), request, since)
+        return claim.claim(self._get_table(), request)
 
     @alters_data
     def claim_job(self, pk: int, token: UUID, worker: str) -> ClaimedJob | None:
-        """See jobs.claim.claim_job."""
-        return claim.claim_job(self._rows(), pk, token, worker)
+        """Claim one specific job. See jobs.claim.claim_job()."""
+        return claim.claim_job(self._get_table(), pk, token, worker)
 
     @alters_data
     def call_forgotten(self, after: str = "") -> tuple[str, bool]:
-        """See concurrency.slots.wake_forgotten."""
-        return slots.wake_forgotten(self._rows(), after)
+        """Wake jobs that still wait although a slot is free. See concurrency.slots."""
+        return slots.wake_stranded_jobs(self._get_table(), after)
 
     @alters_data
     def start_left_behind(self) -> None:
-        """See workflows.groups.start_left_behind."""
-        groups.start_left_behind(self._rows())
+        """Unblock the jobs that older workers left blocked. See workflows.groups."""
+        groups.unblock_jobs_left_by_old_workers(self._get_table())
 
     @alters_data
     def prune_slots(self) -> int:
-        """See concurrency.slots.prune and concurrency.lines.prune."""
-        return slots.prune(self._rows()) + lines.prune(self._rows())
+        """Delete unused Slots and WaitingLine rows, and return how many were deleted."""
+        return slots.prune(self._get_table()) + lines.prune(self._get_table())
 
     def cancel_requested(self, tokens: list[UUID]) -> dict[UUID, set[int]]:
-        """See jobs.cancel.requested."""
-        return requested(self._rows(), tokens)
+        """Return the ids of the jobs whose cancellation was requested, by lease token."""
+        return get_cancel_requests(self._get_table(), tokens)
 
     @alters_data
     def progress(self, job: ClaimedJob, text: str) -> bool:
-        """See jobs.steps.progress."""
-        return steps.progress(self._rows(), job, text)
+        """Store a running job's progress. See jobs.steps."""
+        return steps.store_progress(self._get_table(), job, text)
 
     @alters_data
     def record_step(
         self, job: ClaimedJob, name: str, result: str, seconds: float, *, first: bool
     ) -> bool:
-        """See jobs.steps.record_step."""
-        return steps.record_step(self._rows(), job, name, result, seconds, first)
+        """Store the result of a completed step. See jobs.steps."""
+        return steps.record_step(self._get_table(), job, name, result, seconds, first)
 
     @alters_data
     def renew(self, token: UUID) -> lease.Renewal:
-        """See jobs.lease.renew."""
+        """Renew the leases of the jobs claimed with this token. See jobs.lease."""
         return self.renew_all([token])[token]
 
     @alters_data
     def renew_all(self, tokens: list[UUID]) -> dict[UUID, lease.Renewal]:
-        """See jobs.lease.renew."""
-        return lease.renew(self._rows(), tokens)
+        """Renew the leases of the jobs claimed with any of these tokens. See jobs.lease."""
+        return lease.renew(self._get_table(), tokens)
 
     @alters_data
     def renew_own(self, job: ClaimedJob) -> bool:
-        """See jobs.lease.renew_own."""
-        return lease.renew_own(self._rows(), job)
+        """Renew one job's lease from inside its task's transaction. See jobs.lease."""
+        return lease.renew_in_task_transaction(self._get_table(), job)
 
     @alters_data
     def settle(
@@ -112,8 +115,8 @@ class WorkerMethods(VerbQuerySet["Job"]):
         with_writes: bool = False,
         recognise: bool = True,
     ) -> list[SettleResult]:
-        """See jobs.settle.settle."""
-        return settle.settle(self._rows(), finished, with_writes, recognise)
+        """Store the outcomes of finished runs. See jobs.settle."""
+        return settle.settle(self._get_table(), finished, with_writes, recognise)
 
     @alters_data
     def release(
@@ -125,12 +128,12 @@ class WorkerMethods(VerbQuerySet["Job"]):
         alone: bool = False,
         why: str | None = None,
     ) -> set[int]:
-        """See jobs.lease.release."""
-        return lease.release(self._rows(), token, ids, death, alone, why)
+        """Release the jobs claimed with this token back to the queue. See jobs.lease."""
+        return lease.release(self._get_table(), token, ids, death, alone, why)
 
     @alters_data
     def start_after_groups(
-        self, seen: groups.GroupState | None = None
-    ) -> groups.GroupCheck:
-        """See workflows.groups.start."""
-        return groups.start(self._rows(), seen)
+        self, seen: groups.DependencyCheckState | None = None
+    ) -> groups.DependencyCheckResult:
+        """Unblock the jobs whose group or predecessors have finished. See workflows.groups."""
+        return groups.start_ready_jobs(self._get_table(), seen)

@@ -1,8 +1,8 @@
-"""The tables, one file for each group: jobs, waiting lines, queues, schedules, workers."""
+"""The app's models, split into modules for jobs, waiting lines, queues, schedules and workers."""
 
 from django.apps import apps
 
-# Django's own error would name the first model that it meets, not the app.
+# Raise a clearer error than Django's, which would name the first model instead of the app.
 if apps.apps_ready and not apps.is_installed("django_leasequeue"):
     raise RuntimeError(
         'Add "django_leasequeue" to INSTALLED_APPS, and run "manage.py migrate".'

@@ -1,7 +1,8 @@
-"""The Job table: every column with its meaning; and the tables that belong to jobs.
+"""The Job model and the models that belong to jobs.
 
-These are GroupWait (a job that waits for a group), Expiry (a job that may expire), Dependency (what
-a job follows), Slots (who has the slots of a concurrency key) and Step (what a run has done).
+GroupWait marks a job that waits for a group, Expiry marks a job that may expire, and
+Dependency records the jobs that a job waits for. Slots tracks the holders of a
+concurrency key, and Step stores the result of a completed step.
 """
 
 from collections.abc import Iterable
@@ -16,9 +17,9 @@ from django.utils.translation import gettext_lazy as _
 from django_leasequeue import history
 from django_leasequeue.claim_order import CLAIM_ORDER, LANE_ORDER
 from django_leasequeue.clock import Duration
-from django_leasequeue.concurrency import LONGEST_KEY
+from django_leasequeue.concurrency import MAX_KEY_LENGTH
 from django_leasequeue.db import PartialIndex, PartialUnique
-from django_leasequeue.dedup import MAX_LENGTH
+from django_leasequeue.dedup import MAX_DEDUP_ID_LENGTH
 from django_leasequeue.fields import (
     ExactCharField,
     JSONTextField,
@@ -27,180 +28,209 @@ from django_leasequeue.fields import (
 )
 from django_leasequeue.history import Event
 from django_leasequeue.jobs.causes import Cause
-from django_leasequeue.jobs.identity import identity_of, same_job
-from django_leasequeue.jobs.steps import LONGEST_STEP
-from django_leasequeue.jobs.wait import result_of, timeout_error, wait_for
+from django_leasequeue.jobs.identity import get_identity, same_job_filter
+from django_leasequeue.jobs.steps import MAX_STEP_NAME_LENGTH
+from django_leasequeue.jobs.wait import (
+    get_job_poller,
+    get_result_or_raise,
+    timeout_error,
+)
 from django_leasequeue.managers import JobManager, JobQuerySet
 from django_leasequeue.managers.base import alters_data
-from django_leasequeue.origins import LONGEST_ORIGIN
+from django_leasequeue.origins import MAX_ORIGIN_LENGTH
 from django_leasequeue.states import FINAL, GROUP_WAITS, Blocked, Status
-from django_leasequeue.tasks.job_spec import LONGEST_GROUP
-from django_leasequeue.tasks.options import LONGEST_NAME
-from django_leasequeue.validation import LONGEST_QUEUE
+from django_leasequeue.tasks.job_spec import MAX_GROUP_LENGTH
+from django_leasequeue.tasks.options import MAX_TASK_NAME_LENGTH
+from django_leasequeue.validation import MAX_QUEUE_NAME_LENGTH
 
 if TYPE_CHECKING:
     from django.db.models.fields.related_descriptors import RelatedManager
 
 
 class Job(models.Model):
-    """A request to run a task, the lease of the worker that runs it, and its outcome.
+    """A request to run a task, together with its worker's lease and its outcome.
 
-    Made by `Job.objects.dispatch` and changed only by methods of the manager. All times are
-    the database's clock, in UTC.
+    Create jobs with `Job.objects.dispatch`, and change them only through the manager's
+    methods. All times come from the database's clock and are in UTC.
     """
 
-    # The order of the columns saves log: for an update within a page, PostgreSQL logs all bytes
-    # from the first that changed to the last. So the columns that each claim changes come near
-    # the end, then the status, then those that each settle changes.
+    # The column order reduces WAL volume. For an update within a page, PostgreSQL logs
+    # all bytes from the first changed one to the last. The columns that change on every
+    # claim therefore come near the end, followed by the status and the columns that
+    # change when an outcome is stored.
 
     id = models.BigAutoField(primary_key=True)
-    queue = ExactCharField(_("queue"), max_length=LONGEST_QUEUE)
-    # The registered name; nothing is imported or called because a row names it.
-    task = ExactCharField(_("task"), max_length=LONGEST_NAME)
+    queue = ExactCharField(_("queue"), max_length=MAX_QUEUE_NAME_LENGTH)
+    # The task's registered name. It is only looked up in the registry, never imported.
+    task = ExactCharField(_("task"), max_length=MAX_TASK_NAME_LENGTH)
     args = JSONTextField(_("arguments"), default=list)
     kwargs = JSONTextField(_("keyword arguments"), default=dict)
-    # Arguments that a dispatch has left for the next round of a running job; null if none has.
+    # Arguments that a duplicate dispatch stored for the next round of a running job, or NULL.
     next_args = JSONTextField(_("next arguments"), null=True)
     next_kwargs = JSONTextField(_("next keyword arguments"), null=True)
-    group = ExactCharField(_("group"), max_length=LONGEST_GROUP, null=True)
-    # -100 to 100, larger first.
+    group = ExactCharField(_("group"), max_length=MAX_GROUP_LENGTH, null=True)
+    # From -100 to 100. Higher priorities run first.
     priority = models.SmallIntegerField(_("priority"), default=0)
-    # Not before this; moved by retries, snoozes, changes by hand and dispatches that postpone.
+    # The earliest time at which the job may start. Retries, snoozes, manual changes and
+    # duplicate dispatches with `postpone` update it.
     run_at = UTCDateTimeField(_("run at"))
     max_attempts = models.PositiveIntegerField(_("max attempts"), default=1)
-    # The caller's own, for filters; never read by a worker.
+    # User-defined data that can be used in filters. Workers never read it.
     meta = models.JSONField(_("meta"), default=dict, blank=True)
     created_at = UTCDateTimeField(_("created at"))
 
-    # The id this job holds; moved to released_dedup_id by the dispatch that next wants it.
-    dedup_id = ExactCharField(_("dedup id"), max_length=MAX_LENGTH, null=True)
+    # The dedup id that this job holds. Once the job no longer holds it, the next
+    # dispatch with the same id moves it to `released_dedup_id`.
+    dedup_id = ExactCharField(_("dedup id"), max_length=MAX_DEDUP_ID_LENGTH, null=True)
     released_dedup_id = ExactCharField(
-        _("released dedup id"), max_length=MAX_LENGTH, null=True
+        _("released dedup id"), max_length=MAX_DEDUP_ID_LENGTH, null=True
     )
-    # The dedup window: its length, and its end, which `extend` moves. Null without one.
+    # The length and the end of the dedup window, or NULL without a window. The `extend`
+    # option moves the end.
     dedup_ttl = models.DurationField(_("dedup window"), null=True)
     dedup_until = UTCDateTimeField(_("dedup window ends"), null=True)
-    # Until when the job holds the id besides: "finished", "removed", or "" for the window alone.
+    # How long the job holds its dedup id regardless of the window: until it is
+    # "finished" or "removed". "" means that only the window applies.
     dedup_hold = ExactCharField(_("dedup hold"), max_length=8, default="", blank=True)
-    # Set by a dispatch on a running job: the end of the run starts a new round instead.
+    # Set by a duplicate dispatch while the job is running. When the run ends, the job
+    # starts a new round instead of finishing.
     rerun = models.BooleanField(_("rerun"), default=False)
-    # Dispatches that made no job since this one holds their id, and when the last one was.
+    # The number of duplicate dispatches that created no job because this job held their
+    # dedup id, and the time of the latest one.
     suppressed = models.PositiveIntegerField(_("suppressed dispatches"), default=0)
     last_suppressed_at = UTCDateTimeField(_("last suppressed at"), null=True)
 
-    # This job starts only while fewer than the limit of the key's jobs run. Both as it was
-    # dispatched; null without a key. Slots, below, says which jobs have a slot of the key.
+    # The job only starts while fewer than `concurrency_limit` jobs with this key are
+    # running. Both fields are set at dispatch, and are NULL without a key. The Slots
+    # model tracks which jobs hold the key's slots.
     concurrency_key = ExactCharField(
-        _("concurrency key"), max_length=LONGEST_KEY, null=True
+        _("concurrency key"), max_length=MAX_KEY_LENGTH, null=True
     )
     concurrency_limit = models.PositiveIntegerField(_("concurrency limit"), null=True)
-    # What a pending job waits for besides its time: states.AWAITS_SLOT while no slot of its key
-    # is free, AWAITS_GROUP until the group that it waits for is done, else 0, as in every other
-    # status. Blocked jobs are not in the claim index. This is no boolean, since SQLite uses a
-    # partial index only if the query words its condition alike, and Django's wording for a
-    # boolean changed between 6.0 and 6.1.
-    # Limited jobs have values of their own: see states.LIMITED.
+    # A value of the `Blocked` enum in states.py: what a pending job waits for besides
+    # its due time, such as a concurrency slot, a group or other jobs. In other statuses
+    # it is Blocked.NO, or Blocked.NO_BUT_LIMITED for a job with `limits`. Claims skip
+    # blocked jobs, which the partial claim index excludes.
+    #
+    # A BooleanField wouldn't work here: SQLite only uses a partial index if the query
+    # spells the condition the same way, and Django's SQL for booleans changed between
+    # 6.0 and 6.1.
     blocked = models.SmallIntegerField(_("blocked"), default=Blocked.NO.value)
-    # The schedule that made it, and the tick it was made for.
+    # The name of the schedule that created the job, and the tick (scheduled time) that it is for.
     schedule = ExactCharField(_("schedule"), max_length=255, null=True)
     tick = UTCDateTimeField(_("tick"), null=True)
 
-    # Starts at 1. A rerun, a retry by hand, and new arguments for a job with steps each add one.
+    # The number of the current round of attempts, starting at 1. It is incremented by a
+    # rerun, by a manual retry, and by changing the arguments of a job that has steps.
     round = models.PositiveIntegerField(_("round"), default=1)
-    # Workers lost in this round since the job last recorded something.
+    # How many times the job lost its worker in this round since it last recorded something.
     recoveries = models.PositiveIntegerField(_("recoveries"), default=0)
-    # Those of them that ran no other job, which is what MAX_RECOVERIES bounds.
+    # How many of the `recoveries` happened while the worker was running no other job.
+    # MAX_RECOVERIES limits this number.
     lost_alone = models.PositiveIntegerField(_("lost alone"), default=0)
-    # 1 while recoveries are above 0: then the job runs solo. It has its own column because the
-    # claim index can serve only an equality here.
+    # 1 if `recoveries` > 0, in which case the job runs in a process of its own. This is
+    # a separate column because the claim index needs an equality condition.
     suspect = models.SmallIntegerField(_("suspect"), default=0)
-    # Newest last, capped by MAX_ERRORS; kept across rounds.
+    # The latest errors (at most MAX_ERRORS), oldest first. They are kept across rounds.
     errors = JSONTextField(_("errors"), default=list)
     progress = JSONTextField(_("progress"), null=True)
     cancel_requested_at = UTCDateTimeField(_("cancel requested at"), null=True)
 
-    # The worker that claimed it last; "" before the first claim.
+    # The name of the worker that last claimed the job, or "" before the first claim.
     worker = models.CharField(_("worker"), max_length=255, default="", blank=True)
-    # The workers that claimed it, one a line, the newest last; the oldest are cut off.
+    # The names of the workers that claimed the job, one per line, oldest first. The
+    # oldest names are dropped when the list gets too long.
     worker_ids = models.TextField(_("worker ids"), default="", blank=True)
-    # The times of the first claim ever, and of the latest.
+    # The times of the job's first claim and of its latest claim.
     started_at = UTCDateTimeField(_("started at"), null=True)
     last_attempted_at = UTCDateTimeField(_("last attempted at"), null=True)
-    # How often it was claimed; with the id it is the fence for outside systems.
+    # How many times the job was claimed. Together with the id, this is the fencing
+    # token by which external systems can reject a stale run.
     claims = models.PositiveIntegerField(_("claims"), default=0)
-    # The lease: both are set by claim, and null unless the job is running.
+    # The lease's expiry time and token. A claim sets both, and they are NULL unless the
+    # job is running.
     processing_until = UTCDateTimeField(_("processing until"), null=True)
     processing_token = TokenField(_("processing token"), null=True)
     status = ExactCharField(
         _("status"), max_length=16, choices=Status.choices, default=Status.PENDING
     )
 
-    # Recorded outcomes of this round; a crash, a stop and a snooze add none.
+    # The number of attempts completed in this round. Crashes, shutdowns and snoozes don't count.
     attempts = models.PositiveIntegerField(_("attempts"), default=0)
-    # The token of the last lease that was given up or settled, by which a worker recognises
-    # a write of its own whose answer was lost. Before the first claim: of the bulk insert.
+    # The token of the last lease that was released or settled. It lets a worker detect
+    # that its write succeeded when the database's response was lost. Before the first
+    # claim, it holds the token of the bulk insert that created the job.
     last_token = TokenField(_("last token"), null=True)
-    # Null until it has succeeded, and if the returned value is not JSON.
+    # The task's return value. NULL until the job succeeds, or if the value isn't
+    # JSON-serializable.
     result = JSONTextField(_("result"), null=True)
     # Set if and only if the status is final.
     finished_at = UTCDateTimeField(_("finished at"), null=True)
 
-    # The origin of its dispatch, such as "job 41"; null if unknown, see tasks/job_spec.py.
+    # Where the job was dispatched from, such as "job 41", or NULL if unknown. See origins.py.
     dispatched_by = models.CharField(
-        _("dispatched by"), max_length=LONGEST_ORIGIN, null=True
+        _("dispatched by"), max_length=MAX_ORIGIN_LENGTH, null=True
     )
-    # What happened to it by hand or by accident, see jobs/events.py; null until then.
+    # A log of manual actions and incidents such as releases, or NULL if there were
+    # none. See jobs/events.py.
     events = models.TextField(_("events"), null=True)
-    # All limits of a job that has a rate or several concurrency keys: see concurrency.Limit.
+    # For a job with a rate limit or several concurrency keys, the list of all its
+    # limits. See concurrency.Limit.
     limits = JSONTextField(_("limits"), null=True)
-    # When its last wait for a limit, a group or other jobs ended; null if it never had one. The
-    # wait for a worker counts from here. `run_at` can't be moved instead: it orders the jobs.
+    # When the job last stopped waiting for a limit, a group or other jobs, or NULL if
+    # it never waited. The time spent waiting for a worker is measured from here.
+    # Updating `run_at` instead would change the claim order.
     unblocked_at = UTCDateTimeField(_("unblocked at"), null=True)
 
-    # Seconds that a run may take, if the dispatch said so; 0 for no limit. Null: as the task or the
-    # settings say.
+    # The time limit of a run in seconds, if the dispatch set one. 0 means no limit, and
+    # NULL means that the task's option or the TIMEOUT setting applies.
     timeout = models.FloatField(_("time limit"), null=True)
-    # From then on the job can't start, unless it has started before. A new round empties it.
+    # The job expires if it hasn't started by this time. Starting a new round clears the field.
     expires_at = UTCDateTimeField(_("expires at"), null=True)
 
-    # When the last run with a stored outcome began, and how long it took. A job may wait in its
-    # worker after the claim, and so may its outcome before the settle.
+    # The start time and duration of the last run whose outcome was stored. They can't
+    # be derived from the other timestamps, because a worker may buffer both claimed
+    # jobs and their outcomes.
     run_started_at = UTCDateTimeField(_("run started at"), null=True)
     run_seconds = models.FloatField(_("run time in seconds"), null=True)
-    # OpenTelemetry's headers of its dispatch; null without the setting TRACING.
+    # The OpenTelemetry propagation headers of the dispatch, or NULL if TRACING is off.
     trace_context = JSONTextField(_("trace context"), null=True)
-    # A random number that tells this job from another with the same id: a database hands out ids
-    # again after a failover or a restore that lost commits, and SQLite after a rollback. The jobs
-    # of a batch share one. Null if an earlier release dispatched the job.
+    # A random number that distinguishes this job from another with the same id.
+    # Databases reuse ids after a failover or restore that lost commits, and SQLite does
+    # so after a rollback. The jobs of a batch share one nonce. NULL if an earlier
+    # release dispatched the job.
     nonce = models.BigIntegerField(_("nonce"), null=True)
-    # The newer job that superseded this one while it ran: it is cancelled instead of requeued.
+    # The id of a newer job that superseded this one while it was running. If set, this
+    # job is cancelled instead of requeued.
     superseded_by = models.BigIntegerField(_("superseded by"), null=True)
 
     objects: ClassVar[JobManager] = JobManager()
     if TYPE_CHECKING:
-        # pyright doesn't know reverse relations.
+        # Declared for pyright, which can't infer reverse relations.
         steps: "RelatedManager[Step]"
 
     class Meta:
         verbose_name = _("job")
         verbose_name_plural = _("jobs")
-        # Listed newest first; a claim has an order of its own.
+        # Listings show the newest jobs first. Claims use CLAIM_ORDER instead.
         ordering = ["-id"]
         permissions = [
             ("cancel_job", "Can cancel jobs"),
             ("retry_job", "Can run jobs again"),
             ("run_job", "Can run delayed jobs now"),
-            # Not "change_job", which Django has for its own form.
+            # The codename "change_job" is taken by Django's default permission.
             ("modify_job", "Can change jobs that wait"),
             ("release_job", "Can take jobs from their workers"),
             ("view_job_arguments", "Can see what jobs were given and returned"),
         ]
         constraints = [
-            # Without a condition, since MySQL silently makes no conditional constraint.
+            # This constraint has no condition, because MySQL silently skips conditional
+            # constraints.
             models.UniqueConstraint(
                 fields=["queue", "dedup_id"], name="leasequeue_dedup"
             ),
-            # Jobs without a schedule have no entry, which each claim and settle would write anew.
+            # The condition keeps jobs without a schedule out of the index. Otherwise,
+            # every status update would have to rewrite their entries.
             PartialUnique(
                 name="leasequeue_tick",
                 where={"schedule__isnull": False},
@@ -226,40 +256,47 @@ class Job(models.Model):
             ),
         ]
         indexes = [
-            # A claim reads one queue and priority from its head, see db.lanes.
+            # Used by claims, which read the first due jobs of one queue and priority.
+            # See db/claims.py.
             PartialIndex(
                 name="leasequeue_claim",
                 where={"status": Status.PENDING.value, "blocked": Blocked.NO.value},
                 fields=["suspect", "queue", "priority", *LANE_ORDER],
             ),
-            # Leases that are past, oldest first.
+            # Finds expired leases, oldest first.
             PartialIndex(
                 name="leasequeue_lease",
                 where={"status": Status.RUNNING.value},
                 fields=["processing_until", "id"],
             ),
-            # Running jobs of one token, for renewals and the supervisor's release.
+            # Finds the running jobs of a lease token, for renewals and for releases by
+            # the supervisor.
             PartialIndex(
                 name="leasequeue_token",
                 where={"status": Status.RUNNING.value},
                 fields=["processing_token", "id"],
             ),
-            # Jobs of a group, newest first or last. Without their status, so that claims and
-            # settles leave it alone where the database has no partial indexes (MySQL).
+            # Finds the jobs of a group in id order. The status is left out, so that
+            # status changes don't update this index on MySQL, which has no partial
+            # indexes.
             PartialIndex(
                 name="leasequeue_group",
                 where={"group__isnull": False},
                 fields=["group", "id"],
             ),
-            # Jobs that wait for a slot of their key, the next ones of each queue first. On
-            # MySQL the column is 0 in all others, so that claims and settles leave it alone.
+            # Finds the jobs that wait for a concurrency slot, in claim order per queue.
+            # On MySQL, the index also contains all other jobs, but their `blocked`
+            # value doesn't change when they are claimed or finish, so their entries
+            # aren't rewritten.
             PartialIndex(
                 name="leasequeue_awaits_slot",
                 where={"blocked": Blocked.AWAITS_SLOT.value},
                 fields=["concurrency_key", "queue", *CLAIM_ORDER],
             ),
-            # Jobs with a key that are not finished: whether any may be claimed, and which a
-            # dispatch supersedes. On MySQL finished ones are among them, for the same reason.
+            # Finds the pending jobs of a concurrency key, to check whether any can be
+            # claimed and which ones a dispatch supersedes. On MySQL, it also contains
+            # finished jobs: the status is left out so that status changes don't update
+            # the index.
             PartialIndex(
                 name="leasequeue_keyed",
                 where={
@@ -269,16 +306,18 @@ class Job(models.Model):
                 fields=["blocked", "concurrency_key", "id"],
                 leading=False,
             ),
-            # The claim index of limited jobs. MySQL's claim index has them too, so it gets none.
+            # The claim index for jobs with `limits`. MySQL doesn't need it, because its
+            # main claim index already contains those jobs.
             PartialIndex(
                 name="leasequeue_limited",
                 where={"status": Status.PENDING.value, "limits__isnull": False},
                 fields=["blocked", "suspect", "queue", "priority", *LANE_ORDER],
             ),
-            # Finished jobs that share a rule of retention, oldest first: see jobs/remove.py.
-            # Where the database can leave other jobs out, settle writes an entry once; where it
-            # can't (MySQL), a settle takes up to a tenth longer for it. The status is in it so
-            # that the search for old successes does not read a month of failures.
+            # Finds the finished jobs that share a retention rule, oldest first; see
+            # jobs/remove.py. With partial indexes, each job's entry is written once,
+            # when it finishes. On MySQL, which has none, storing an outcome takes up to
+            # 10% longer because of this index. The status is included so that a search
+            # for old successes doesn't scan a month of failures.
             PartialIndex(
                 name="leasequeue_finished",
                 where={"finished_at__isnull": False},
@@ -299,7 +338,7 @@ class Job(models.Model):
         """The group that must finish before this job starts, or None."""
         if self.blocked not in GROUP_WAITS:
             return None
-        rows = self._rows().filter(same_job(self))
+        rows = self._get_table().filter(same_job_filter(self))
         return rows.values_list("group_wait__group", flat=True).first()
 
     @alters_data
@@ -309,9 +348,9 @@ class Job(models.Model):
         Returns False if the job had already finished or its row is locked or gone, otherwise
         True. Refreshes the instance if the row still exists.
         """
-        done = self._as_queryset().cancel()
-        self._refresh_unless_gone()
-        return self.pk in done.cancelled | done.requested
+        result = self._as_queryset().cancel()
+        self._refresh_if_exists()
+        return self.pk in result.cancelled | result.requested
 
     @alters_data
     async def acancel(self) -> bool:
@@ -320,13 +359,13 @@ class Job(models.Model):
 
     @alters_data
     def retry(self) -> None:
-        """Run the finished job again, in a new round: see `Job.objects.filter(...).retry()`.
+        """Run the finished job again in a new round. See `JobQuerySet.retry`.
 
-        Raises RetryRefused, which says what prevents it. Refreshes the instance, unless a worker
-        has already run and removed the job.
+        Raises RetryRefused, with the reason, if the job can't be retried. Refreshes the
+        instance, unless a worker has already run and removed the job.
         """
         self._as_queryset().retry().check(self.pk)
-        self._refresh_unless_gone()
+        self._refresh_if_exists()
 
     @alters_data
     async def aretry(self) -> None:
@@ -344,27 +383,27 @@ class Job(models.Model):
         row does not exist. Inside a transaction it raises WaitInTransaction unless the job has
         already finished, because a job can't run before its dispatch is committed.
         """
-        rows = self._rows()
-        wait = wait_for(self, rows, timeout)
-        if not wait.sync():
+        rows = self._get_table()
+        wait = get_job_poller(self, rows, timeout)
+        if not wait.wait():
             raise timeout_error(self, rows, wait.timeout)
-        return result_of(self)
+        return get_result_or_raise(self)
 
     @alters_data
     async def await_result(self, timeout: Duration | None = None) -> Any:
         """Async version of wait(). Cancelling the wait does not cancel the job."""
-        rows = self._rows()
-        wait = wait_for(self, rows, timeout)
-        if not await wait.on_loop():
+        rows = self._get_table()
+        wait = get_job_poller(self, rows, timeout)
+        if not await wait.wait_async():
             raise await sync_to_async(timeout_error)(self, rows, wait.timeout)
-        return result_of(self)
+        return get_result_or_raise(self)
 
     def why(self) -> list[Cause]:
         """Explain why the job is not running, or what it is doing. See `Job.objects.why`.
 
         Reads the current row, not this instance.
         """
-        return type(self).objects.using(self._rows().db)._why(identity_of(self))
+        return type(self).objects.using(self._get_table().db)._why(get_identity(self))
 
     async def awhy(self) -> list[Cause]:
         """See why()."""
@@ -376,7 +415,9 @@ class Job(models.Model):
         Reads the current row, not this instance, and returns no events if the row is gone. Runs
         at most two queries and takes no lock. See docs/troubleshooting.md.
         """
-        return history.read(self._rows().filter(same_job(self)), self.pk)
+        return history.load_timeline(
+            self._get_table().filter(same_job_filter(self)), self.pk
+        )
 
     async def atimeline(self) -> list[Event]:
         """See timeline()."""
@@ -390,34 +431,39 @@ class Job(models.Model):
     ) -> None:
         """Reload the instance, by default from the database that jobs are written to.
 
-        This avoids a lagging replica. A new job also loads its database-computed columns here.
-        Raises DoesNotExist if the row is gone, even if another job has got its id.
+        This avoids a lagging replica. A new job also loads its database-computed
+        columns here. Raises DoesNotExist if the row was deleted, even if another job
+        has reused its id.
         """
         if from_queryset is None:
             from_queryset = type(self)._base_manager.all()
-        own = from_queryset.filter(same_job(self))
-        super().refresh_from_db(using or self._rows().db, fields, own)
+        queryset = from_queryset.filter(same_job_filter(self))
+        super().refresh_from_db(using or self._get_table().db, fields, queryset)
 
-    def _refresh_unless_gone(self) -> None:
+    def _refresh_if_exists(self) -> None:
         with suppress(self.DoesNotExist):
             self.refresh_from_db()
 
     def _as_queryset(self) -> JobQuerySet:
-        return type(self).objects.using(self._rows().db).filter(same_job(self))
+        return (
+            type(self).objects.using(self._get_table().db).filter(same_job_filter(self))
+        )
 
-    def _rows(self) -> models.QuerySet["Job"]:
-        """Return the table's rows where they are written: a replica may be late."""
+    def _get_table(self) -> models.QuerySet["Job"]:
+        """Return a queryset of all jobs on the write database, because a replica may lag."""
         alias = router.db_for_write(type(self), instance=self)
         return models.QuerySet(type(self), using=alias)
 
 
 class GroupWait(models.Model):
-    """A job that starts once a group is done. Made with the job, removed when it may start.
+    """Marks a job that waits for a group. Created with the job, deleted when it may start.
 
-    A separate table, which is nearly always empty, so that other jobs need no index for it.
+    This is a separate, nearly always empty table, so that the job table needs no extra
+    index.
     """
 
-    # Without a constraint in the database: on InnoDB the insert would lock the job's row.
+    # There is no database constraint, because on InnoDB it would make the INSERT lock
+    # the job's row.
     job = models.OneToOneField(
         Job,
         models.CASCADE,
@@ -426,8 +472,8 @@ class GroupWait(models.Model):
         db_constraint=False,
         verbose_name=_("job"),
     )
-    # The group whose jobs have to end first; "" for a job that waits for its dependencies.
-    group = ExactCharField(_("group"), max_length=LONGEST_GROUP)
+    # The group that must finish first, or "" if the job waits for its Dependency rows instead.
+    group = ExactCharField(_("group"), max_length=MAX_GROUP_LENGTH)
 
     class Meta:
         verbose_name = _("wait for a group")
@@ -441,12 +487,13 @@ class GroupWait(models.Model):
 
 
 class Expiry(models.Model):
-    """When workers check whether a job has expired. Made with the job, removed by that check.
+    """The time at which workers should check whether a job has expired.
 
-    A separate table, so that other jobs need no index on `expires_at`.
+    The row is created with the job and deleted by that check. It is in a separate table
+    so that the job table needs no index on `expires_at`.
     """
 
-    # No foreign key: each removal of jobs would need one more statement for it.
+    # This isn't a ForeignKey, because cascading would add a query to every deletion of jobs.
     job_id = models.BigIntegerField(primary_key=True)
     check_at = UTCDateTimeField()
 
@@ -459,11 +506,15 @@ class Expiry(models.Model):
 
 
 class Dependency(models.Model):
-    """A job or a group that a job follows. Made and removed with the follower."""
+    """A job or group that another job (the follower) waits for.
 
-    # Ascends in the order in which `after` named them.
+    The row is created and deleted together with the follower.
+    """
+
+    # Ids increase in the order in which the dependencies were listed in `after`.
     id = models.BigAutoField(primary_key=True)
-    # Without constraints in the database: on InnoDB the insert would lock the jobs' rows.
+    # There are no database constraints, because on InnoDB they would make the INSERT
+    # lock the jobs' rows.
     job = models.ForeignKey(
         Job,
         models.CASCADE,
@@ -472,7 +523,8 @@ class Dependency(models.Model):
         db_index=False,
         verbose_name=_("job"),
     )
-    # One of these two is set. The row outlives its predecessor, so that a removal is noticed.
+    # Exactly one of `predecessor` and `group` is set. The row is kept when the
+    # predecessor is deleted, so that the deletion can be detected.
     predecessor = models.ForeignKey(
         Job,
         models.DO_NOTHING,
@@ -482,11 +534,12 @@ class Dependency(models.Model):
         db_index=False,
         verbose_name=_("predecessor"),
     )
-    group = ExactCharField(_("group"), max_length=LONGEST_GROUP, null=True)
-    # Whether the follower runs however the predecessor has ended.
+    group = ExactCharField(_("group"), max_length=MAX_GROUP_LENGTH, null=True)
+    # Whether the dependent job runs even if the predecessor failed or was cancelled.
     even_if_failed = models.BooleanField(_("even if failed"), default=False)
-    # Of a group: how many members the follower has had, and their highest id. Fewer rows up to
-    # that id mean that members were removed. Null in rows of older releases.
+    # For a group: the number of members that the follower has seen, and their highest
+    # id. If fewer rows exist up to that id, members were deleted. NULL in rows written
+    # by older releases.
     member_count = models.PositiveIntegerField(null=True)
     last_member_id = models.BigIntegerField(null=True)
 
@@ -505,25 +558,28 @@ class Dependency(models.Model):
 
 
 class Slots(models.Model):
-    """The slots of one concurrency key. Made by the first claim of a job that has the key.
+    """The jobs that hold the slots of one concurrency key.
 
-    A claim locks the row and stores which jobs get a slot, in the transaction in which they
-    start. No slot is given back: it is free as soon as its job's row says that the claim is
-    over, or its lease is past. So none can be lost.
+    The row is created by the first claim of a job with the key. A claim locks the row
+    and records the new holders in the transaction that starts them. Slots are never
+    released explicitly, so they can't leak: a slot is free as soon as its job's row
+    shows that the claim has ended or the lease has expired.
     """
 
-    key = ExactCharField(_("concurrency key"), max_length=LONGEST_KEY, primary_key=True)
-    # [job id, number of its claim] of the jobs that got a slot last; their runs may be over.
+    key = ExactCharField(
+        _("concurrency key"), max_length=MAX_KEY_LENGTH, primary_key=True
+    )
+    # A list of [job id, claim number] for the latest slot holders, whose runs may have ended.
     holders = JSONTextField(_("holders"), default=list)
     used_at = UTCDateTimeField(_("used at"))
-    # When slots.wake_forgotten() last woke a job; null since the last claim.
+    # When slots.wake_stranded_jobs() last woke a job with this key. Each claim resets it to NULL.
     called_at = UTCDateTimeField(_("called at"), null=True)
 
     class Meta:
         verbose_name = _("slots of a concurrency key")
         verbose_name_plural = _("slots of concurrency keys")
         ordering = ["key"]
-        # Rows that are long out of use are removed.
+        # Finds the rows that have been unused for a long time, so that they can be pruned.
         indexes = [models.Index(fields=["used_at"], name="leasequeue_slots_used")]
 
     def __str__(self) -> str:
@@ -531,11 +587,12 @@ class Slots(models.Model):
 
 
 class Step(models.Model):
-    """A step that has run, with what it returned. Written once, and never changed."""
+    """A completed step of a job and its result. Rows are never updated."""
 
     id = models.BigAutoField(primary_key=True)
-    # Without a constraint in the database: on InnoDB the insert would lock the job's row
-    # and hold up its renewals. Without an index of its own: the unique one begins with it.
+    # There is no database constraint, because on InnoDB it would make the INSERT lock
+    # the job's row and delay lease renewals. No index is needed, because the unique
+    # constraint starts with this column.
     job = models.ForeignKey(
         Job,
         models.CASCADE,
@@ -544,13 +601,13 @@ class Step(models.Model):
         db_index=False,
         verbose_name=_("job"),
     )
-    # A new round of the job starts without steps.
+    # The job's round when the step ran. A new round doesn't reuse the steps of earlier rounds.
     round = models.PositiveIntegerField(_("round"))
-    name = ExactCharField(_("name"), max_length=LONGEST_STEP)
+    name = ExactCharField(_("name"), max_length=MAX_STEP_NAME_LENGTH)
     result = JSONTextField(_("result"), null=True)
-    # How long it ran, in seconds.
+    # The duration of the step.
     seconds = models.FloatField(_("seconds"))
-    # The attempt that it was part of, and the worker that ran it.
+    # The attempt during which the step ran, and the worker that ran it.
     attempt = models.PositiveIntegerField(_("attempt"))
     worker = models.CharField(_("worker"), max_length=255)
     recorded_at = UTCDateTimeField(_("recorded at"))

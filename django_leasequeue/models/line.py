@@ -1,33 +1,39 @@
-"""The tables of waiting lines, in which limited jobs wait: see concurrency/lines.py."""
+"""Models for waiting lines, in which jobs wait for a rate limit or for concurrency keys.
+
+See concurrency/lines.py.
+"""
 
 from django.db import models
 
-from django_leasequeue.concurrency import LONGEST_KEY
+from django_leasequeue.concurrency import MAX_KEY_LENGTH
 from django_leasequeue.fields import ExactCharField, JSONTextField, UTCDateTimeField
-from django_leasequeue.validation import LONGEST_QUEUE
+from django_leasequeue.validation import MAX_QUEUE_NAME_LENGTH
 
 
 class WaitingLine(models.Model):
-    """The line of one rate limit or concurrency key. Made by the first claim that needs it."""
+    """The waiting line of one rate limit or concurrency key.
 
-    # A hash of `key` and `per`: see concurrency.Limit.line.
+    The row is created by the first claim that needs it.
+    """
+
+    # A hash of `key` and `per`. See concurrency.Limit.
     id = models.BigIntegerField(primary_key=True)
-    key = ExactCharField(max_length=LONGEST_KEY)
-    # The length of a rate's window in seconds; null for a concurrency key.
+    key = ExactCharField(max_length=MAX_KEY_LENGTH)
+    # The length of the rate limit's window in seconds, or NULL for a concurrency key.
     per = models.FloatField(null=True)
-    # The starts within the window: see concurrency/window.py.
+    # The job starts within the rate limit's current window. See concurrency/window.py.
     starts = JSONTextField(default=list)
-    # The ids of the lines that all jobs in this one need.
+    # The ids of the waiting lines whose limits apply to every job in this line.
     shared = JSONTextField(default=list)
-    # When a claim is to advance the line; null if and only if no job has a place in it.
+    # When a claim should next wake jobs in this line. NULL if and only if the line is empty.
     wake_at = UTCDateTimeField(null=True)
-    # When a job of it last started or was woken.
+    # When a job in this line last started or was woken.
     used_at = UTCDateTimeField()
-    # From then on an empty line may be removed.
+    # After this time, the row may be deleted if the line is empty.
     kept_until = UTCDateTimeField()
 
     class Meta:
-        # Claims read the table by this name.
+        # The raw SQL of claims refers to this table name.
         db_table = "leasequeue_waitingline"
         default_permissions = ()
         indexes = [
@@ -39,19 +45,25 @@ class WaitingLine(models.Model):
 
 
 class WaitingJob(models.Model):
-    """The place of a job in a line. A separate table, so that other jobs need no index for it."""
+    """A job's entry in a waiting line.
+
+    This is a separate table, so that the job table needs no extra index.
+    """
 
     id = models.BigAutoField(primary_key=True)
-    # Ids, not foreign keys: only a claim that has locked the line may remove a place.
+    # These are plain ids instead of foreign keys, because only a claim that has locked
+    # the line may delete an entry.
     line = models.BigIntegerField()
     job = models.BigIntegerField()
-    # The job's queue, its negated priority, and its `run_at` in microseconds since 1970.
-    queue = ExactCharField(max_length=LONGEST_QUEUE)
+    # The entry's sort key: the job's queue, its negated priority, and its `run_at` in
+    # microseconds since the epoch.
+    queue = ExactCharField(max_length=MAX_QUEUE_NAME_LENGTH)
     rank = models.SmallIntegerField()
     due = models.BigIntegerField()
-    # The job's own limit for this line.
+    # The limit that the job specified for this line's rate or concurrency key.
     limit = models.PositiveIntegerField()
-    # The line that wakes the job. If that is another one, the job only keeps its place here.
+    # The id of the line that will wake the job. If it differs from `line`, this entry
+    # only reserves the job's position.
     awaits = models.BigIntegerField()
 
     class Meta:

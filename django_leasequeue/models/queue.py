@@ -1,4 +1,4 @@
-"""The Queue table: queues that are paused, or once were. Other queues have no row."""
+"""The Queue model. Only queues that have been paused at least once have a row."""
 
 from typing import TYPE_CHECKING, ClassVar, Self
 
@@ -8,74 +8,77 @@ from django.utils.translation import gettext_lazy as _
 from django_leasequeue import db
 from django_leasequeue.fields import ExactCharField, UTCDateTimeField
 from django_leasequeue.jobs import queues
-from django_leasequeue.managers.base import VerbQuerySet, alters_data
+from django_leasequeue.managers.base import BaseQuerySet, alters_data
 from django_leasequeue.models.job import Job
-from django_leasequeue.validation import LONGEST_QUEUE
+from django_leasequeue.validation import MAX_QUEUE_NAME_LENGTH
 
 
-class QueueQuerySet(VerbQuerySet["Queue"]):
-    """Pauses and resumes queues. `using(alias)` chooses the database."""
+class QueueQuerySet(BaseQuerySet["Queue"]):
+    """The queryset for pausing and resuming queues. `using(alias)` selects the database."""
 
     def paused(self) -> Self:
-        """Queues that are currently paused."""
+        """Return the queues that are currently paused."""
         return self.filter(paused_at__isnull=False)
 
     @alters_data
     def pause(self, name: str, *, by: str = "", reason: str = "") -> bool:
         """Stop workers from starting jobs in this queue. Running jobs continue.
 
-        Workers see it at their next claim. Dispatches are stored and wait. `by`: who pauses it;
-        `reason`: why; both are shown to people. The queue need not have had a job yet.
+        The pause takes effect at each worker's next claim. New jobs can still be
+        dispatched, and wait. `by` (who paused the queue) and `reason` are stored for
+        display. The queue doesn't need to have any jobs.
 
-        Returns False if it was paused already: then nothing changes. Raises ValueError for an
-        invalid queue name, and TypeError for a value that is not a str.
+        Returns False and changes nothing if the queue was already paused. Raises
+        ValueError for an invalid queue name, and TypeError for a value that is not a
+        str.
         """
-        rows = self._rows()
-        with db.saying_what_to_migrate(rows):
+        rows = self._get_table()
+        with db.add_migration_hint(rows):
             return queues.pause(rows, name, by, reason)
 
     @alters_data
     def resume(self, name: str, *, by: str = "") -> bool:
-        """Let the jobs of this queue start again, and wake workers that wait for jobs.
+        """Let the jobs in this queue start again, and wake idle workers.
 
-        `by`: who resumes it, shown to people. Returns False if it was not paused: then nothing
-        changes. Raises ValueError for an invalid queue name.
+        `by` (who resumed the queue) is stored for display. Returns False and changes
+        nothing if the queue wasn't paused. Raises ValueError for an invalid queue name.
         """
-        rows = self._rows()
-        with db.saying_what_to_migrate(rows):
+        rows = self._get_table()
+        with db.add_migration_hint(rows):
             return queues.resume(rows, name, by, Job._meta.db_table)
 
 
-if TYPE_CHECKING:  # see managers.JobManager
+if TYPE_CHECKING:  # See the comment on managers.JobManager.
 
     class QueueManager(QueueQuerySet, models.Manager["Queue"]):  # type: ignore[misc]
-        """What `Queue.objects` is."""
+        """The type of `Queue.objects`, for type checkers."""
 else:
     QueueManager = models.Manager.from_queryset(QueueQuerySet, "QueueManager")
 
 
 class Queue(models.Model):
-    """A queue that was paused at least once, and whether it still is.
+    """The pause state of a queue that has been paused at least once.
 
-    Made by the first `Queue.objects.pause`, and changed only by pause and resume.
+    The row is created by the first `Queue.objects.pause()`, and only pause() and
+    resume() change it.
     """
 
-    name = ExactCharField(_("name"), max_length=LONGEST_QUEUE, primary_key=True)
-    # Set if and only if the queue is paused; by the database's clock.
+    name = ExactCharField(_("name"), max_length=MAX_QUEUE_NAME_LENGTH, primary_key=True)
+    # When the queue was paused, by the database's clock. NULL if it isn't paused.
     paused_at = UTCDateTimeField(_("paused at"), null=True)
-    # Who made the last pause, and why; kept once it is over. ExactCharField stores any character,
-    # whatever the database's own charset.
+    # Who last paused the queue, and why. Both are kept after a resume. ExactCharField
+    # can store any character, regardless of the database's default charset.
     paused_by = ExactCharField(_("paused by"), max_length=255, blank=True, default="")
     reason = ExactCharField(_("reason"), max_length=500, blank=True, default="")
-    # When the last pause was ended, and by whom; null and "" before.
+    # When and by whom the queue was last resumed. NULL and "" before the first resume.
     resumed_at = UTCDateTimeField(_("resumed at"), null=True)
     resumed_by = ExactCharField(_("resumed by"), max_length=255, blank=True, default="")
 
     objects: ClassVar[QueueManager] = QueueManager()
 
     class Meta:
-        # Claims read the table by this name.
-        db_table = db.QUEUES
+        # The raw SQL of claims refers to this table name.
+        db_table = db.QUEUE_TABLE
         verbose_name = _("queue")
         verbose_name_plural = _("queues")
         ordering = ["name"]
@@ -87,12 +90,12 @@ class Queue(models.Model):
 
     @property
     def is_paused(self) -> bool:
-        """Whether the queue is paused, so that no job of it starts."""
+        """Whether the queue is paused, so that none of its jobs start."""
         return self.paused_at is not None
 
 
 class Dashboard(Queue):
-    """Gives the dashboard an entry on the admin's start page, which lists only models."""
+    """A proxy model that adds the dashboard to the admin index, which only lists models."""
 
     class Meta:  # pyright: ignore[reportIncompatibleVariableOverride]
         proxy = True

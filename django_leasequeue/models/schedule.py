@@ -1,4 +1,4 @@
-"""The Schedule table: which tasks run by themselves, when, and which ticks are dealt with."""
+"""The Schedule model, which dispatches a task at recurring times called ticks."""
 
 import hashlib
 from collections.abc import Mapping, Sequence
@@ -13,8 +13,8 @@ from django.utils.translation import gettext_lazy as _
 from django_leasequeue import db
 from django_leasequeue.fields import ExactCharField, JSONTextField, UTCDateTimeField
 from django_leasequeue.loggers import PackageLogger
-from django_leasequeue.managers import Dispatch, _complete
-from django_leasequeue.managers.base import VerbQuerySet, alters_data, queryset_only
+from django_leasequeue.managers import Dispatch, _load_deferred_fields
+from django_leasequeue.managers.base import BaseQuerySet, alters_data, queryset_only
 from django_leasequeue.models.job import Job
 from django_leasequeue.private_api.querysets import (
     get_combinator,
@@ -28,25 +28,26 @@ from django_leasequeue.schedules.editing import ADMIN, CODE
 from django_leasequeue.schedules.warnings import schedule_warnings
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import TaskLike
-from django_leasequeue.tasks.options import LONGEST_NAME
+from django_leasequeue.tasks.options import MAX_TASK_NAME_LENGTH
 from django_leasequeue.tasks.recurrence import (
-    ALL,
-    ALLOW,
-    CAP,
-    LATEST,
-    LONGEST_EXPRESSION,
-    LONGEST_SCHEDULE,
-    NONE,
-    SKIP,
+    DEFAULT_CAP,
+    MAX_EXPRESSION_LENGTH,
+    MAX_SCHEDULE_NAME_LENGTH,
+    MISSED_ALL,
+    MISSED_LATEST,
+    MISSED_NONE,
+    OVERLAP_ALLOW,
+    OVERLAP_SKIP,
     Recurrence,
 )
 from django_leasequeue.validation import check_text
 
 logger = PackageLogger("django_leasequeue.jobs")
 
-# A schedule has left the code once no worker has confirmed it for so long. Workers do so once a
-# minute; one may miss a time, and be slow.
-GONE_AFTER = timedelta(seconds=150)
+# A schedule counts as removed from the code if no worker has confirmed its declaration
+# for this long. Workers confirm once a minute, so this allows for one missed
+# confirmation and some delay.
+DECLARATION_TIMEOUT = timedelta(seconds=150)
 _PUT_OPTIONS = [
     name
     for name in Recurrence.__dataclass_fields__
@@ -54,8 +55,8 @@ _PUT_OPTIONS = [
 ]
 
 
-class ScheduleQuerySet(VerbQuerySet["Schedule"]):
-    """Schedules: put() stores one; the other methods act on the queryset."""
+class ScheduleQuerySet(BaseQuerySet["Schedule"]):
+    """The queryset of schedules. put() stores one; the other methods act on the queryset."""
 
     @alters_data
     def put(
@@ -92,9 +93,9 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
         kwargs: dict[str, Any] | None = None,
         **options: Any,
     ) -> "Schedule":
-        """Do the work of put(), for callers that show the warnings themselves."""
-        rows = self._rows()
-        check_text("name of a schedule", name, LONGEST_SCHEDULE)
+        """Implement put() without logging warnings, for callers that display them themselves."""
+        rows = self._get_table()
+        check_text("name of a schedule", name, MAX_SCHEDULE_NAME_LENGTH)
         if not isinstance(when, Recurrence):
             raise TypeError(f"when must be cron(...) or every(...), not {when!r}.")
         if when.name not in (None, name):
@@ -110,12 +111,12 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
             options["args"] = args
         if kwargs is not None:
             options["kwargs"] = kwargs
-        columns = replace(when, **options).columns(registry.name_of(task))
-        firing.check(Schedule(name=name, **columns), rows.db)
-        if name in _declared_here():
-            raise _declared_error(name)
-        with db.saying_what_to_migrate(rows):
-            return editing.put(rows, name, columns, _refuse_declared)
+        columns = replace(when, **options).columns(registry.get_task_name(task))
+        firing.validate_schedule(Schedule(name=name, **columns), rows.db)
+        if name in _get_local_declarations():
+            raise _declared_in_code_error(name)
+        with db.add_migration_hint(rows):
+            return editing.put(rows, name, columns, _reject_if_declared_in_code)
 
     @alters_data
     async def aput(
@@ -132,7 +133,7 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
 
     @alters_data
     def create(self, **kwargs: Any) -> "Schedule":
-        """Insert a row exactly as given, unchecked. To make a schedule, use put()."""
+        """Insert a row exactly as given, without validation. Use put() to create a schedule."""
         return super().create(**kwargs)
 
     @alters_data
@@ -143,13 +144,15 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
         nothing if one of the schedules is declared in code.
         """
         for name in names:
-            check_text("name of a schedule", name, LONGEST_SCHEDULE)
+            check_text("name of a schedule", name, MAX_SCHEDULE_NAME_LENGTH)
         if not (names or is_filtered(self) or is_sliced(self) or get_combinator(self)):
             raise TypeError(
                 "Specify which schedules to remove: remove(name) or filter(...).remove()."
             )
-        rows, ids = (self.filter(name__in=names) if names else self)._chosen()
-        return editing.remove(rows, ids, _refuse_declared)
+        rows, ids = (
+            self.filter(name__in=names) if names else self
+        )._get_table_and_ids()
+        return editing.remove(rows, ids, _reject_if_declared_in_code)
 
     @alters_data
     async def aremove(self, *names: str) -> int:
@@ -163,7 +166,7 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
         `by` records who paused them. Ticks during the pause do not count as missed, so no jobs
         are created for them later.
         """
-        rows, ids = self._chosen()
+        rows, ids = self._get_table_and_ids()
         return editing.pause(rows, ids, by)
 
     @queryset_only
@@ -177,7 +180,7 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
 
         Commits in batches of at most 500, unless the caller has a transaction open.
         """
-        rows, ids = self._chosen()
+        rows, ids = self._get_table_and_ids()
         return editing.resume(rows, ids)
 
     @queryset_only
@@ -195,18 +198,20 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
     ) -> list[Dispatch]:
         """Dispatch an extra job for each of these schedules now, even for paused ones.
 
-        `args`, `kwargs`: each replaces the schedule's own, for this job alone. `by`: who runs
-        them, kept in the job's `meta["count_runs_per_file"]`. Returns one Dispatch each, in order of their
-        names. If the last job of a schedule has not finished, the Dispatch has that job, unless
-        the schedule's overlap is "allow". Raises the same errors as a dispatch, in which case
-        nothing is stored.
+        `args` and `kwargs` each replace the schedule's own, for this job only. `by`
+        names who requested the run, and is stored in the job's `meta["run_by"]`.
+
+        Returns one Dispatch per schedule, ordered by name. If a schedule's last job
+        hasn't finished, its Dispatch contains that job, unless the schedule's overlap
+        is "allow". Raises the same errors as a dispatch, in which case nothing is
+        stored.
         """
-        rows, ids = self._chosen()
+        rows, ids = self._get_table_and_ids()
         jobs: models.QuerySet[Job] = models.QuerySet(Job, using=rows.db)
         for task in db.with_ids(rows, ids).values_list("task", flat=True):
             registry.resolve(task)
-        done = firing.run_now(rows, ids, jobs, by, args, kwargs)
-        return [Dispatch(*pair) for pair in done]
+        results = firing.run_now(rows, ids, jobs, by, args, kwargs)
+        return [Dispatch(*pair) for pair in results]
 
     @queryset_only
     async def arun_now(
@@ -217,97 +222,103 @@ class ScheduleQuerySet(VerbQuerySet["Schedule"]):
         kwargs: Mapping[str, Any] | None = None,
     ) -> list[Dispatch]:
         """See run_now()."""
-        done = await sync_to_async(self.run_now)(by=by, args=args, kwargs=kwargs)
-        return await sync_to_async(_complete)(done)
+        results = await sync_to_async(self.run_now)(by=by, args=args, kwargs=kwargs)
+        return await sync_to_async(_load_deferred_fields)(results)
 
 
-if TYPE_CHECKING:  # see managers.JobManager
+if TYPE_CHECKING:  # See the comment on managers.JobManager.
 
     class ScheduleManager(ScheduleQuerySet, models.Manager["Schedule"]):  # type: ignore[misc]
-        """What `Schedule.objects` is."""
+        """The type of `Schedule.objects`, for type checkers."""
 else:
     ScheduleManager = models.Manager.from_queryset(ScheduleQuerySet, "ScheduleManager")
 
 
 class Schedule(models.Model):
-    """When a task runs by itself.
+    """A rule that dispatches a task at recurring times, called ticks.
 
-    Declared on a task and stored by workers, made by put(), or made in the admin. The ticks up to
-    `last_tick` are dealt with, each by at most one job.
+    A schedule is declared on a task and stored by workers, created with put(), or
+    created in the admin. All ticks up to `last_tick` have been processed, and each
+    created at most one job.
     """
 
     id = models.BigAutoField(primary_key=True)
-    name = ExactCharField(_("name"), max_length=LONGEST_SCHEDULE, unique=True)
+    name = ExactCharField(_("name"), max_length=MAX_SCHEDULE_NAME_LENGTH, unique=True)
     # The registered name of a task.
-    task = ExactCharField(_("task"), max_length=LONGEST_NAME)
+    task = ExactCharField(_("task"), max_length=MAX_TASK_NAME_LENGTH)
     kind = ExactCharField(
         _("kind"),
         max_length=8,
         choices=[(CRON, _("cron line")), (EVERY, _("interval"))],
         default=CRON,
     )
-    # A cron line, or seconds.
-    expression = ExactCharField(_("expression"), max_length=LONGEST_EXPRESSION)
+    # A cron expression or an interval in seconds, depending on `kind`.
+    expression = ExactCharField(_("expression"), max_length=MAX_EXPRESSION_LENGTH)
     tz = ExactCharField(_("time zone"), max_length=64, default="UTC")
     args = JSONTextField(_("arguments"), default=list, blank=True)
     kwargs = JSONTextField(_("keyword arguments"), default=dict, blank=True)
-    # Options of its dispatches: see Recurrence.options.
+    # The dispatch options for the schedule's jobs. See Recurrence.options.
     options = JSONTextField(_("options"), default=dict, blank=True)
     missed = ExactCharField(
         _("missed ticks"),
         max_length=8,
         choices=[
-            (LATEST, _("run the latest")),
-            (ALL, _("run all, up to a cap")),
-            (NONE, _("run none")),
+            (MISSED_LATEST, _("run the latest")),
+            (MISSED_ALL, _("run all, up to a cap")),
+            (MISSED_NONE, _("run none")),
         ],
-        default=LATEST,
+        default=MISSED_LATEST,
     )
-    cap = models.PositiveIntegerField(_("cap"), default=CAP)
+    cap = models.PositiveIntegerField(_("cap"), default=DEFAULT_CAP)
     overlap = ExactCharField(
         _("overlap"),
         max_length=8,
         choices=[
-            (SKIP, _("skip while the last job has not finished")),
-            (ALLOW, _("allow")),
+            (OVERLAP_SKIP, _("skip while the last job has not finished")),
+            (OVERLAP_ALLOW, _("allow")),
         ],
-        default=SKIP,
+        default=OVERLAP_SKIP,
     )
-    # Ticks lie from `starts_at` on and before `ends_at`.
+    # The schedule only fires from `starts_at` (inclusive) to `ends_at` (exclusive).
     starts_at = UTCDateTimeField(_("starts at"), null=True, blank=True)
     ends_at = UTCDateTimeField(_("ends at"), null=True, blank=True)
-    # How many jobs it makes in all, without runs by hand.
+    # The maximum total number of jobs to create, not counting manual runs.
     limit = models.PositiveIntegerField(_("limit"), null=True, blank=True)
 
-    # Who decides the columns above: "code", "admin", or "runtime" for put().
+    # Where the schedule is defined: "code", "admin", or "runtime" for put().
     origin = ExactCharField(_("origin"), max_length=8, default=ADMIN)
-    # For a schedule of the code: a digest of what is declared; those of earlier declarations, the
-    # newest last; and when a worker last confirmed that its code declares it: see confirmed().
-    # `former` also has the task's former names: see schedules/renames.py.
+    # These fields are for schedules declared in code. `digest` is a hash of the
+    # declaration. `former` lists the digests of earlier declarations, oldest first, and
+    # the task's previous names (see schedules/renames.py). `seen_at` is when a worker
+    # last confirmed that its code declares the schedule (see
+    # recently_declared_names()).
     digest = ExactCharField(_("digest"), max_length=64, default="", blank=True)
     former = JSONTextField(_("former digests"), default=list, blank=True)
     seen_at = UTCDateTimeField(_("seen at"), null=True)
-    # The module that declares it: only workers that import tasks from there, those of its own
-    # project, may decide that it has left the code. Null until a worker has stored it.
+    # The module that declares the schedule, or NULL until a worker has stored it. Only
+    # workers that import tasks from this module, and so belong to the same project, may
+    # decide that the schedule was removed from the code.
     module = ExactCharField(_("module"), max_length=255, null=True)
-    # False if it has left the code, or if the admin says so.
+    # False if the schedule was removed from the code or disabled in the admin.
     enabled = models.BooleanField(_("enabled"), default=True)
     paused_at = UTCDateTimeField(_("paused at"), null=True)
     paused_by = ExactCharField(_("paused by"), max_length=255, blank=True, default="")
 
     created_at = UTCDateTimeField(_("created at"))
-    # Only later ticks count. Moved by a change of the schedule's times, and by a resume.
+    # Only ticks after this time create jobs. Changing the schedule's times or resuming
+    # it updates this field.
     since = UTCDateTimeField(_("since"))
     last_tick = UTCDateTimeField(_("last tick"), null=True)
-    # When a worker has to look at it: at the next tick. Null if it is paused, disabled or ended.
+    # When a worker must next process the schedule. NULL if it is paused, disabled or has ended.
     next_tick = UTCDateTimeField(_("next tick"), null=True)
-    # How many jobs its ticks have made; and its last job, be it of a tick or a run by hand.
+    # The number of jobs that ticks have created, and the id of the latest job, which
+    # may be from a manual run.
     fired = models.PositiveIntegerField(_("jobs made"), default=0)
     last_job = models.BigIntegerField(_("last job"), null=True)
-    # The last tick that made no job, and why.
+    # The last tick that didn't create a job, and the reason.
     skipped_tick = UTCDateTimeField(_("skipped tick"), null=True)
     skipped_why = ExactCharField(_("why"), max_length=500, blank=True, default="")
-    # The error that keeps it from making jobs, until it is fixed; "" if there is none.
+    # The error that currently prevents the schedule from creating jobs, or "" if there is none.
     problem = ExactCharField(_("problem"), max_length=1000, blank=True, default="")
     problem_at = UTCDateTimeField(_("problem since"), null=True)
 
@@ -327,7 +338,7 @@ class Schedule(models.Model):
                 where={"next_tick__isnull": False},
                 fields=["next_tick"],
             ),
-            # Workers find the code's schedules without reading the others.
+            # Lets workers find the schedules declared in code without scanning the others.
             models.Index(
                 name="leasequeue_origin", fields=["origin", "enabled", "seen_at"]
             ),
@@ -338,7 +349,10 @@ class Schedule(models.Model):
 
     @property
     def ticks(self) -> Ticks:
-        """All its ticks, whether they count or not. Raises ValueError for a bad expression."""
+        """All times that the schedule matches, even while paused or before `since`.
+
+        Raises ValueError if the expression is invalid.
+        """
         return _make_ticks(
             self.kind,
             self.expression,
@@ -350,18 +364,18 @@ class Schedule(models.Model):
 
     @property
     def expression_text(self) -> str:
-        """Its times as text for people."""
+        """The cron expression or interval, formatted for display."""
         if self.kind == EVERY:
             return f"every {self.expression} s"
         return self.expression
 
     def warnings(self) -> list[str]:
-        """Return what is valid in its definition, but probably a mistake."""
+        """Return warnings about parts of the definition that are valid but probably mistakes."""
         return schedule_warnings(self.kind, self.expression, self.options)
 
     @property
     def state(self) -> str:
-        """One word: "disabled", "paused", "broken", "ended" or "active"."""
+        """The schedule's state: "disabled", "paused", "broken", "ended" or "active"."""
         if not self.enabled:
             return "disabled"
         if self.paused_at is not None:
@@ -371,20 +385,21 @@ class Schedule(models.Model):
         return "ended" if self.next_tick is None else "active"
 
 
-# Which schedules the code of live workers declares
+# --- Tracking which schedules are declared in the code of live workers
 
 
 class Declaration(models.Model):
-    """All schedules that one version of the code declares, if they are many.
+    """The set of schedules that one version of the code declares, if there are many.
 
-    Its workers renew this one row instead of each schedule's `seen_at`.
+    Workers running that version update this single row instead of every schedule's
+    `seen_at`.
     """
 
     id = models.BigAutoField(primary_key=True)
-    # Of `fingerprints`.
+    # A hash of `fingerprints`.
     digest = ExactCharField(max_length=64, unique=True)
     seen_at = UTCDateTimeField()
-    # The fingerprint() of each schedule, with spaces between them.
+    # The fingerprint() of each schedule, separated by spaces.
     fingerprints = models.TextField()
 
     class Meta:
@@ -395,43 +410,57 @@ class Declaration(models.Model):
 
 
 def fingerprint(name: str, digest: str) -> str:
-    """Return a short text that stands for one definition of one schedule."""
+    """Return a short hash that identifies one version of a schedule's definition."""
     return hashlib.sha256(f"{digest} {name}".encode()).hexdigest()[:16]
 
 
-def confirmed(schedules: Sequence[Schedule]) -> set[str]:
-    """Return the names of those that a worker has lately declared just as they are stored."""
+def recently_declared_names(schedules: Sequence[Schedule]) -> set[str]:
+    """Return the names of the schedules whose stored definition a worker recently confirmed."""
     if not schedules:
         return set()
     alias = str(schedules[0]._state.db)
-    since = db.database_now(alias) - GONE_AFTER
-    # `seen_at` is null in rows that were made in other ways, such as by a fixture.
-    names = {one.name for one in schedules if one.seen_at and one.seen_at >= since}
+    since = db.database_now(alias) - DECLARATION_TIMEOUT
+    # `seen_at` is NULL in rows that weren't created by a worker, such as those from a fixture.
+    names = {
+        schedule.name
+        for schedule in schedules
+        if schedule.seen_at and schedule.seen_at >= since
+    }
     if len(names) < len(schedules):
         live = Declaration.objects.using(alias).filter(seen_at__gte=since)
-        listed = set(" ".join(live.values_list("fingerprints", flat=True)).split())
+        live_fingerprints = set(
+            " ".join(live.values_list("fingerprints", flat=True)).split()
+        )
         names.update(
-            one.name for one in schedules if fingerprint(one.name, one.digest) in listed
+            schedule.name
+            for schedule in schedules
+            if fingerprint(schedule.name, schedule.digest) in live_fingerprints
         )
     return names
 
 
-def _declared_here() -> Mapping[str, Any]:
-    registry.autodiscover()  # a web process need not have imported all tasks
-    return registry.declared()
+def _get_local_declarations() -> Mapping[str, Any]:
+    registry.autodiscover()  # A web process may not have imported all task modules yet.
+    return registry.get_declared_schedules()
 
 
-def _refuse_declared(schedules: list[Schedule]) -> None:
-    """Raise ValueError if this code, or that of a live worker, declares one of these."""
-    of_code = [one for one in schedules if one.origin == CODE and one.enabled]
-    if of_code:
-        here = _declared_here()
-        names = confirmed(of_code) | {one.name for one in of_code if one.name in here}
+def _reject_if_declared_in_code(schedules: list[Schedule]) -> None:
+    """Raise ValueError if this process or a live worker declares any of the schedules in code."""
+    code_schedules = [
+        schedule
+        for schedule in schedules
+        if schedule.origin == CODE and schedule.enabled
+    ]
+    if code_schedules:
+        local_names = _get_local_declarations()
+        names = recently_declared_names(code_schedules) | {
+            schedule.name for schedule in code_schedules if schedule.name in local_names
+        }
         if names:
-            raise _declared_error(min(names))
+            raise _declared_in_code_error(min(names))
 
 
-def _declared_error(name: str) -> ValueError:
+def _declared_in_code_error(name: str) -> ValueError:
     return ValueError(
         f"The schedule {name!r} is declared in code, with @task(schedule=...). Change or remove "
         "it there, or pause it."

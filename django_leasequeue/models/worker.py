@@ -1,4 +1,4 @@
-"""Tables about workers: Worker (live ones), Duty (work for one of them), and their counts."""
+"""Models for workers, their periodic maintenance work (Duty), and their statistics."""
 
 from datetime import datetime
 from typing import TYPE_CHECKING, ClassVar, Self
@@ -12,16 +12,18 @@ from django_leasequeue.fields import ExactCharField, JSONTextField, UTCDateTimeF
 
 
 class Duty(models.Model):
-    """Work for one worker at a time: who does it, on a lease, and when it is due again.
+    """Periodic maintenance work that one worker at a time performs under a lease.
 
-    Made by the first worker that looks for it. That one worker does it saves load, and nothing
-    else depends on it: a lease that ends too early does no harm.
+    The row is created by the first worker that checks for the duty. The lease only
+    avoids duplicate work. Correctness doesn't depend on it, so a lease that expires
+    early is harmless.
     """
 
     name = ExactCharField(_("name"), max_length=50, primary_key=True)
-    # The worker that does it now; "" if none does.
+    # The name of the worker that is currently performing the duty, or "".
     holder = models.CharField(_("holder"), max_length=255, default="", blank=True)
-    # When another worker may take it, since its holder is gone or hangs.
+    # When the lease expires. Another worker may then take over, assuming that the
+    # holder died or hangs.
     held_until = UTCDateTimeField(_("held until"))
     due_at = UTCDateTimeField(_("due at"))
 
@@ -35,26 +37,26 @@ class Duty(models.Model):
 
 
 class Tally(models.Model):
-    """One minute: how many jobs ended in it, and how.
+    """The number of jobs that finished in one minute, by status.
 
-    Made by one worker a minute or so after the minute is over, see monitoring.trends; removed
-    after a day. It counts the rows that exist then, without jobs that retention has removed or
-    that were run again.
+    A worker creates the row about a minute after that minute ends (see
+    monitoring.trends), and it is deleted after a day. Jobs that were pruned or run
+    again before the count aren't included.
     """
 
-    # When the minute began.
+    # The start of the minute.
     minute = UTCDateTimeField(_("minute"), primary_key=True)
     succeeded = models.PositiveIntegerField(_("succeeded"), default=0)
     failed = models.PositiveIntegerField(_("failed"), default=0)
     cancelled = models.PositiveIntegerField(_("cancelled"), default=0)
-    # Jobs that were dispatched in it; null if they were not counted.
+    # The number of jobs dispatched in this minute, or NULL if they weren't counted.
     dispatched = models.PositiveIntegerField(_("dispatched"), null=True)
 
     class Meta:
         verbose_name = _("tally")
         verbose_name_plural = _("tallies")
         ordering = ["minute"]
-        # There is nothing that users may do with it.
+        # This model is internal, so it needs no permissions.
         default_permissions = ()
 
     def __str__(self) -> str:
@@ -65,11 +67,12 @@ class RunCount(models.Model):
     """Outcomes, wait times and run times by queue and task: see monitoring/run_counts.py."""
 
     key = ExactCharField(max_length=36, primary_key=True, default=uuid4)
-    # "draft", then "report", for what one worker adds; for sums "total", "hour" or "day".
+    # One worker's counts are inserted as "draft" and then marked as "report".
+    # Aggregated rows are "total", "hour" or "day".
     kind = ExactCharField(max_length=8, default="report")
-    # When the report was stored, or the period of the sum began.
+    # When the report was stored or, for an aggregated row, the start of its period.
     start = UTCDateTimeField()
-    # A list of [queue, task, numbers].
+    # A list of [queue, task, statistics]. See RunStats.as_dict().
     counts = JSONTextField(default=list)
 
     class Meta:
@@ -79,27 +82,33 @@ class RunCount(models.Model):
         return str(self.key)
 
 
-# Seconds after its last heartbeat for which a worker counts as live: six of its beats.
-LIVE_FOR = 60.0
-# A worker that recovers from a stall is seen again after it.
+# A worker counts as live for this many seconds after its last heartbeat, which is six
+# heartbeat intervals.
+HEARTBEAT_TIMEOUT_SECONDS = 60.0
+# When a worker recovers from a stall, its next heartbeat moves `last_seen_at` past `stalled_at`.
 _IS_STALLED = models.Q(
     stalled_at__isnull=False, stalled_at__gte=models.F("last_seen_at")
 )
 
 
 class WorkerQuerySet(models.QuerySet["Worker"]):
-    """Workers: live, silent or stalled."""
+    """The queryset of workers, with filters for live, silent and stalled ones."""
 
     def live(self) -> Self:
         """Return the workers that were seen in the last minute and have not stalled."""
-        return self.filter(~_IS_STALLED, last_seen_at__gt=db.DatabaseNow(-LIVE_FOR))
+        return self.filter(
+            ~_IS_STALLED, last_seen_at__gt=db.DatabaseNow(-HEARTBEAT_TIMEOUT_SECONDS)
+        )
 
     def silent(self) -> Self:
         """Return the workers not seen for a minute: dead, frozen, or cut off from the database.
 
-        A worker that stops in the normal way removes its row; other rows are kept for a day.
+        A worker that shuts down normally deletes its row. Other rows are kept for a
+        day.
         """
-        return self.filter(~_IS_STALLED, last_seen_at__lte=db.DatabaseNow(-LIVE_FOR))
+        return self.filter(
+            ~_IS_STALLED, last_seen_at__lte=db.DatabaseNow(-HEARTBEAT_TIMEOUT_SECONDS)
+        )
 
     def stalled(self) -> Self:
         """Return the workers that stopped claiming or storing outcomes, and did not recover.
@@ -112,37 +121,39 @@ class WorkerQuerySet(models.QuerySet["Worker"]):
 def worker_state(
     last_seen_at: datetime, stalled_at: datetime | None, unseen: float
 ) -> str:
-    """Return "live", "silent" or "stalled" for a worker that was last seen `unseen` seconds ago."""
+    """Return "live", "silent" or "stalled". `unseen` is the seconds since the last heartbeat."""
     if stalled_at is not None and stalled_at >= last_seen_at:
         return "stalled"
-    return "live" if unseen < LIVE_FOR else "silent"
+    return "live" if unseen < HEARTBEAT_TIMEOUT_SECONDS else "silent"
 
 
-if TYPE_CHECKING:  # see managers.JobManager
+if TYPE_CHECKING:  # See the comment on managers.JobManager.
 
     class WorkerManager(WorkerQuerySet, models.Manager["Worker"]):  # type: ignore[misc]
-        """What `Worker.objects` is."""
+        """The type of `Worker.objects`, for type checkers."""
 else:
     WorkerManager = models.Manager.from_queryset(WorkerQuerySet, "WorkerManager")
 
 
 class Worker(models.Model):
-    """A process that runs jobs, for people and health checks. No lease depends on this row."""
+    """A worker process, recorded for monitoring and health checks. Leases don't depend on it."""
 
-    # host:pid:random, new at every start, so that no two processes ever share it. Jobs have it.
+    # "host:pid:random", generated at each start so that it is unique. Jobs store it in
+    # `Job.worker`.
     name = ExactCharField(_("name"), max_length=255, unique=True)
     host = models.CharField(_("host"), max_length=255)
     pid = models.PositiveIntegerField(_("process id"))
-    # As given on the command line; "*" takes every queue.
+    # The queues as given on the command line. "*" means all queues.
     queues = JSONTextField(_("queues"), default=list)
     exclude = JSONTextField(_("excluded queues"), default=list)
-    # The names of the tasks it has registered: a job of any other is not run by it.
+    # The names of the worker's registered tasks. It doesn't run jobs of other tasks.
     tasks = JSONTextField(_("tasks"), default=list)
     # {"python": …, "django": …, "django_leasequeue": …, "protocol": …}
     versions = JSONTextField(_("versions"), default=dict)
     started_at = UTCDateTimeField(_("started at"))
     last_seen_at = UTCDateTimeField(_("last seen at"), db_index=True)
-    # When it was last found stalled; null if never. `last_seen_at` stands still meanwhile.
+    # When the worker was last detected as stalled, or NULL if never. `last_seen_at`
+    # isn't updated during a stall.
     stalled_at = UTCDateTimeField(_("stalled at"), null=True)
 
     objects: ClassVar[WorkerManager] = WorkerManager()

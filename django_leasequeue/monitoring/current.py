@@ -1,7 +1,7 @@
-"""Read how queues, workers, running jobs and schedules are now.
+"""Read the current state of queues, workers, running jobs and schedules.
 
-`figures` reads queues, workers and failures together. All counts are bounded, so that the cost does
-not grow with the tables.
+figures() reads queues, workers and failures together. All counts are capped, so that
+the cost doesn't grow with the size of the tables.
 """
 
 from __future__ import annotations
@@ -17,45 +17,49 @@ from django.db.models import Case, F, OuterRef, Q, QuerySet, Subquery, When
 from django_leasequeue import db
 from django_leasequeue.claim_order import CLAIM_ORDER, LANE_ORDER
 from django_leasequeue.fields import NOW
-from django_leasequeue.jobs.queues import accepts
+from django_leasequeue.jobs.queues import worker_serves_queue
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 from django_leasequeue.models.job import GroupWait
-from django_leasequeue.models.worker import LIVE_FOR, worker_state
-from django_leasequeue.monitoring.trends import AsDict, Failures, look_at_failures
+from django_leasequeue.models.worker import HEARTBEAT_TIMEOUT_SECONDS, worker_state
+from django_leasequeue.monitoring.trends import AsDict, Failures, read_failures
 from django_leasequeue.schedules import firing
 from django_leasequeue.states import GROUP_WAITS, Blocked, Status
-from django_leasequeue.validation import as_names
+from django_leasequeue.validation import as_name_tuple
 
 if TYPE_CHECKING:
     from django_leasequeue.schedules.firing import TimedSchedule
 
-# Queues with waiting jobs that are counted.
-MOST_QUEUES = 100
-# Jobs that are counted of each kind and queue; where there are more, that is told.
+# The maximum number of queues whose jobs are counted.
+MAX_QUEUES = 100
+# The cap on each job count per queue. Counts that exceed it are flagged in `QueueFigures.more`.
 MOST_COUNTED = 10_000
-# Worker processes in the figures: those seen last. All live ones are there, even if they are more.
-MOST_WORKERS = 1000
-# Running jobs that are looked at: those whose leases end first.
+# The maximum number of workers to list, most recently seen first. Live workers are
+# always listed, even beyond this limit.
+MAX_WORKERS = 1000
+# The maximum number of running jobs to read, starting with those whose leases expire first.
 MOST_RUNNING = 1000
-# Schedules that are looked at.
-MOST_SCHEDULES = 1000
-# Seconds after which a tick that no worker has dealt with is called overdue.
-LATE = 60.0
-# Seconds for which a stall is reported: long enough for a probe that runs every five minutes.
-REPORT_STALL_FOR = 600.0
+# The maximum number of schedules to read.
+MAX_SCHEDULES = 1000
+# A schedule is reported as late if its due tick hasn't been processed after this many seconds.
+LATE_AFTER_SECONDS = 60.0
+# A stall is reported for this many seconds, so that a probe that runs every five minutes sees it.
+STALL_REPORT_SECONDS = 600.0
 
 
 @dataclass(frozen=True, slots=True)
 class QueueFigures(AsDict):
-    """The current state of one queue. Counts are capped at MOST_COUNTED + 1, which stands for more.
+    """The current state of one queue. A count of MOST_COUNTED + 1 means "more than that".
 
-    - `ready`: due, and waiting only for a worker; None if the queue is paused.
+    - `ready`: jobs that are due and only wait for a worker; None if the queue is
+      paused.
     - `waiting`: pending jobs that are not `blocked`.
-    - `blocked`: those that wait for a slot of a concurrency key, a rate, a group or other jobs.
-    - `oldest_ready`: the longest wait of a ready job for a worker, in seconds; None if none is
-      ready. Time spent blocked or in a paused queue does not count.
+    - `blocked`: jobs that wait for a concurrency slot, a rate limit, a group or other
+      jobs.
+    - `oldest_ready`: the longest wait of a ready job for a worker, in seconds; None if
+      none is ready. Time spent blocked or in a paused queue does not count.
     - `workers`: live workers that serve the queue.
-    - `paused_at`, `paused_by`, `reason`: details of the pause; None and "" if it is not paused.
+    - `paused_at`, `paused_by`, `reason`: details of the pause; None and "" if it is not
+      paused.
     - `more`: the names of the counts that may be incomplete.
     """
 
@@ -75,9 +79,10 @@ class QueueFigures(AsDict):
 
 @dataclass(frozen=True, slots=True)
 class WorkerFigures(AsDict):
-    """One worker process. `unseen`: seconds since it was last seen.
+    """The state of one worker process. `unseen` is the seconds since its last heartbeat.
 
-    `stalled_at`: when it was last found stalled, or None. `since_stall`: how many seconds ago.
+    `stalled_at` is when it was last detected as stalled, and `since_stall` is the
+    number of seconds since then. Both are None if it never stalled.
     """
 
     pk: int
@@ -95,22 +100,22 @@ class WorkerFigures(AsDict):
 
     @property
     def state(self) -> str:
-        """One of "live", "silent" (not seen for a minute) and "stalled"."""
+        """The worker's state: "live", "silent" (not seen for a minute) or "stalled"."""
         return worker_state(self.last_seen_at, self.stalled_at, self.unseen)
 
     @property
     def is_live(self) -> bool:
-        """Whether it was seen in the last minute and is not stalled."""
+        """Whether the worker was seen in the last minute and is not stalled."""
         return self.state == "live"
 
     @property
     def stalled_recently(self) -> bool:
-        """Whether it was stalled in the last ten minutes, even if it has recovered."""
-        return self.since_stall is not None and self.since_stall < REPORT_STALL_FOR
+        """Whether the worker stalled in the last ten minutes, even if it has recovered."""
+        return self.since_stall is not None and self.since_stall < STALL_REPORT_SECONDS
 
     def takes(self, queue: str) -> bool:
-        """Whether it takes jobs of this queue."""
-        return accepts(self.queues, self.exclude, queue)
+        """Return whether the worker serves this queue."""
+        return worker_serves_queue(self.queues, self.exclude, queue)
 
     def as_dict(self) -> dict[str, Any]:
         """Return a JSON-serializable dict."""
@@ -131,7 +136,7 @@ class Figures(AsDict):
       able to start.
     - `stranded`: the number of running jobs held by each worker that is silent or lets its
       leases expire.
-    - `held_back`: omitted queues that are paused or have blocked jobs, up to MOST_QUEUES of each.
+    - `held_back`: omitted queues that are paused or have blocked jobs, up to MAX_QUEUES of each.
     - `takes_writes`: False if the database is read-only, so that no job can be claimed.
     """
 
@@ -152,18 +157,20 @@ class Figures(AsDict):
     @property
     def failed(self) -> int:
         """The number of failed jobs counted in the window."""
-        return sum(one.count for one in self.failures)
+        return sum(entry.count for entry in self.failures)
 
     @property
     def failed_more(self) -> bool:
         """Whether more jobs may have failed than were counted."""
-        return self.more_failures or any(one.more for one in self.failures)
+        return self.more_failures or any(entry.more for entry in self.failures)
 
     def as_dict(self) -> dict[str, Any]:
         """Return a JSON-serializable dict."""
         values = AsDict.as_dict(self)
-        del values["oldest_ready"]  # each queue has its own
-        del values["need_workers"], values["held_back"]  # for the health check only
+        # Each entry of `queues` has its own `oldest_ready`.
+        del values["oldest_ready"]
+        # These fields are only used by the health check.
+        del values["need_workers"], values["held_back"]
         return values
 
 
@@ -176,48 +183,48 @@ def figures(
     """Read a database's figures in about fifteen queries, regardless of table size.
 
     `only`: the queues to include; () means all. `most`: how many queues to list, by default
-    MOST_QUEUES.
+    MAX_QUEUES.
     """
-    only = as_names(only)
-    found, more_workers = look_at_workers(using, MOST_WORKERS)
-    live = [worker for worker in found if worker.is_live]
-    looked = queues(using, live, only, most)
-    silent = {worker.name for worker in found if worker.state == "silent"}
-    silent.update(job.worker for job in looked.running if job.lease_past)
-    stranded = Counter(job.worker for job in looked.running if job.worker in silent)
-    failed, more_failures = look_at_failures(using, window, only)
+    only = as_name_tuple(only)
+    worker_list, more_workers = read_workers(using, MAX_WORKERS)
+    live = [worker for worker in worker_list if worker.is_live]
+    snapshot = read_queues(using, live, only, most)
+    silent = {worker.name for worker in worker_list if worker.state == "silent"}
+    silent.update(job.worker for job in snapshot.running if job.lease_past)
+    stranded = Counter(job.worker for job in snapshot.running if job.worker in silent)
+    failed, more_failures = read_failures(using, window, only)
     return Figures(
         database=using,
-        takes_writes=db.takes_writes(using),
-        queues=looked.queues,
-        more_queues=looked.more,
-        workers=found,
+        takes_writes=db.accepts_writes(using),
+        queues=snapshot.queues,
+        more_queues=snapshot.omitted_count,
+        workers=worker_list,
         failures=failed,
         window=window,
         more_workers=more_workers,
         more_failures=more_failures,
-        oldest_ready=looked.oldest_ready,
-        need_workers=looked.need_workers,
+        oldest_ready=snapshot.oldest_ready,
+        need_workers=snapshot.need_workers,
         stranded=dict(stranded),
-        held_back=looked.held_back,
+        held_back=snapshot.held_back,
     )
 
 
 # --- Queues
 
-# The indexes of pending jobs that are not blocked, by whether the jobs are limited.
-_INDEXES = {False: "leasequeue_claim", True: "leasequeue_limited"}
+# The index that holds unblocked pending jobs, keyed by whether the jobs have `limits`.
+_CLAIM_INDEXES = {False: "leasequeue_claim", True: "leasequeue_limited"}
 
 
-class Looked(NamedTuple):
-    """The queues that queues() found. `more`: how many others there are.
+class QueuesSnapshot(NamedTuple):
+    """The result of read_queues(). `omitted_count` is the number of queues not in `queues`.
 
-    `oldest_ready`, `need_workers`, `held_back`: as in Figures.
-    `running`: `queue`, `worker` and `lease_past` of their running jobs.
+    `oldest_ready`, `need_workers` and `held_back` are as in Figures. `running` has a
+    row with `queue`, `worker` and `lease_past` for each running job.
     """
 
     queues: list[QueueFigures]
-    more: int
+    omitted_count: int
     oldest_ready: dict[str, float]
     need_workers: tuple[str, ...]
     running: list[Any]
@@ -225,55 +232,59 @@ class Looked(NamedTuple):
 
 
 def count_workers(workers: list[WorkerFigures], queue: str) -> int:
-    """Return how many of these workers take jobs of the queue."""
+    """Return how many of these workers serve the queue."""
     return sum(worker.takes(queue) for worker in workers)
 
 
-def queues(
+def read_queues(
     using: str,
-    live: list[WorkerFigures],
+    live_workers: list[WorkerFigures],
     only: Collection[str] = (),
-    most: int | None = None,
-) -> Looked:
-    """Look at the queues that have pending or running jobs, or are paused, by name.
+    limit: int | None = None,
+) -> QueuesSnapshot:
+    """Read the state of the queues that are paused or have pending or running jobs.
 
-    `live`: the live workers. `only`: these alone; () is the first
-    `most`, or MOST_QUEUES.
+    The queues are sorted by name. `only` restricts the result to the given queues.
+    Otherwise the first `limit` queues are listed, by default MAX_QUEUES.
     """
     rows = Job.objects.using(using).order_by()
-    lanes, line_due_in = db.lanes_and_lines(rows, sorted(set(only)) or None)
-    need_workers = {lane.queue for lane in lanes if lane.due_in <= 0}
-    stored: list[Any] = list(Queue.objects.using(using).annotate(now=NOW).order_by())
-    paused = {row.name: row for row in stored if row.is_paused}
-    held, (blocked, in_lines) = _running(rows), _blocked(rows)
-    running = Counter(job.queue for job in held)
+    lanes, line_due_in = db.get_lanes_and_line_delay(rows, sorted(set(only)) or None)
+    need_workers = {lane.queue for lane in lanes if lane.due_in_seconds <= 0}
+    queue_rows: list[Any] = list(
+        Queue.objects.using(using).annotate(now=NOW).order_by()
+    )
+    paused = {row.name: row for row in queue_rows if row.is_paused}
+    running_jobs, (blocked, in_lines) = _read_running_jobs(rows), _count_blocked(rows)
+    running = Counter(job.queue for job in running_jobs)
     if line_due_in is not None and line_due_in <= 0:
-        # Only workers wake the jobs in a line, so without one these never get into a lane.
+        # Jobs in a waiting line only become ready when a worker wakes them, so their
+        # queues need a worker too.
         need_workers |= in_lines - paused.keys()
     names = {lane.queue for lane in lanes}.union(paused, running, blocked)
     names = names.intersection(only) if only else names
-    chosen = sorted(names) if only else sorted(names)[: most or MOST_QUEUES]
-    due = [lane for lane in lanes if lane.due_in <= 0]
+    selected = sorted(names) if only else sorted(names)[: limit or MAX_QUEUES]
+    due = [lane for lane in lanes if lane.due_in_seconds <= 0]
     oldest: dict[str, float] = {}
     for lane, waited in _longest_waits(rows, due):
         oldest[lane.queue] = max(oldest.get(lane.queue, 0.0), waited)
-    for row in stored:
+    for row in queue_rows:
         if row.name in oldest and row.resumed_at is not None:
             resumed_for = max(0.0, (row.now - row.resumed_at).total_seconds())
             oldest[row.name] = min(oldest[row.name], resumed_for)
-    omitted = names.difference(chosen)
+    omitted = names.difference(selected)
     most_blocked = [name for name, _ in blocked.most_common() if name in omitted]
     held_back = {
-        *most_blocked[:MOST_QUEUES],
-        *sorted(omitted & {*paused})[:MOST_QUEUES],
+        *most_blocked[:MAX_QUEUES],
+        *sorted(omitted & {*paused})[:MAX_QUEUES],
     }
-    listed = held_back.union(chosen)
-    ready = _ready(rows, [lane for lane in due if lane.queue in listed])
-    waiting = _waiting(rows, listed, limited=False)
-    # Paused queues have no lanes that would tell whether they have limited jobs.
+    listed = held_back.union(selected)
+    ready = _count_ready(rows, [lane for lane in due if lane.queue in listed])
+    waiting = _count_waiting(rows, listed, limited=False)
+    # Lanes (queue and priority) aren't read for paused queues, so assume that those may
+    # have jobs with `limits`.
     with_limits = {lane.queue for lane in lanes if lane.limited}.union(paused)
-    waiting += _waiting(rows, listed & with_limits, limited=True)
-    found = [
+    waiting += _count_waiting(rows, listed & with_limits, limited=True)
+    queue_figures = [
         QueueFigures(
             name=name,
             paused=name in paused,
@@ -282,41 +293,41 @@ def queues(
             blocked=blocked[name],
             running=running[name],
             oldest_ready=oldest.get(name),
-            workers=count_workers(live, name),
+            workers=count_workers(live_workers, name),
             more=tuple(
-                which
-                for which, count in (
+                count_name
+                for count_name, count in (
                     ("ready", ready[name]),
                     ("waiting", waiting[name]),
-                    # These are counted of all queues together.
+                    # The cap on these two counts applies to all queues combined.
                     ("blocked", blocked.total()),
                     ("running", running.total()),
                 )
                 if count > MOST_COUNTED
             ),
-            **_pause_of(paused.get(name)),
+            **_get_pause_details(paused.get(name)),
         )
         for name in sorted(listed)
     ]
-    held = [job for job in held if job.queue in names]
-    return Looked(
-        queues=found[: len(chosen)],
-        more=len(omitted),
+    running_jobs = [job for job in running_jobs if job.queue in names]
+    return QueuesSnapshot(
+        queues=queue_figures[: len(selected)],
+        omitted_count=len(omitted),
         oldest_ready=oldest,
         need_workers=tuple(sorted(need_workers)),
-        running=held,
-        held_back=found[len(chosen) :],
+        running=running_jobs,
+        held_back=queue_figures[len(selected) :],
     )
 
 
-def _pause_of(row: Queue | None) -> dict[str, Any]:
+def _get_pause_details(row: Queue | None) -> dict[str, Any]:
     if row is None:
         return {}
     names = ("paused_at", "paused_by", "reason")
     return {name: getattr(row, name) for name in names}
 
 
-def _running(rows: QuerySet[Job]) -> list[Any]:
+def _read_running_jobs(rows: QuerySet[Job]) -> list[Any]:
     running = rows.filter(status=Status.RUNNING, processing_until__isnull=False)
     running = running.order_by("processing_until", "id")
     running = running.annotate(lease_past=Q(processing_until__lte=db.DatabaseNow()))
@@ -325,41 +336,50 @@ def _running(rows: QuerySet[Job]) -> list[Any]:
     return list(columns[: MOST_COUNTED + 1])
 
 
-def _blocked(rows: QuerySet[Job]) -> tuple[Counter[str], set[str]]:
-    """Return the number of blocked jobs by queue, and the queues that have jobs in lines."""
+def _count_blocked(rows: QuerySet[Job]) -> tuple[Counter[str], set[str]]:
+    """Return the number of blocked jobs per queue, and the queues with jobs in waiting lines."""
     order = ("concurrency_key", "queue", *CLAIM_ORDER)
-    # The key's bound lets SQLite see a range in the index.
+    # The redundant condition on `concurrency_key` makes SQLite use an index range scan.
     for_slots = rows.filter(blocked=Blocked.AWAITS_SLOT, concurrency_key__gt="")
     for_slots = for_slots.order_by(*order)
     for_slots = db.force_index(for_slots, "leasequeue_awaits_slot")
-    found = Counter(for_slots.values_list("queue", flat=True)[: MOST_COUNTED + 1])
+    blocked_by_queue = Counter(
+        for_slots.values_list("queue", flat=True)[: MOST_COUNTED + 1]
+    )
     limited = rows.filter(
         status=Status.PENDING, limits__isnull=False, blocked=Blocked.AWAITS_TURN
     ).order_by("blocked")
     limited = db.force_index(limited, "leasequeue_claim")
     in_lines = list(limited.values_list("queue", flat=True)[: MOST_COUNTED + 1])
-    found.update(in_lines)
-    # No join: SQLite would go through the jobs and look for the wait of each.
+    blocked_by_queue.update(in_lines)
+    # Use a subquery instead of a join, for which SQLite would scan the jobs and look up
+    # each one's GroupWait.
     waiting = rows.filter(
         pk=OuterRef("job_id"), blocked__in=[*GROUP_WAITS, Blocked.AWAITS_JOBS]
     )
     waits: QuerySet[GroupWait] = QuerySet(GroupWait, using=rows.db)
     for_groups = waits.annotate(queue=Subquery(waiting.values("queue")))
     queues = for_groups.order_by("job_id").values_list("queue", flat=True)
-    found.update(name for name in queues[: MOST_COUNTED + 1] if name is not None)
-    counts = Counter({name: min(n, MOST_COUNTED + 1) for name, n in found.items()})
+    blocked_by_queue.update(
+        name for name in queues[: MOST_COUNTED + 1] if name is not None
+    )
+    counts = Counter(
+        {name: min(n, MOST_COUNTED + 1) for name, n in blocked_by_queue.items()}
+    )
     return counts, set(in_lines)
 
 
-def _in_queue(name: str, solo: bool, limited: bool) -> dict[str, Any]:
+def _queue_filter(name: str, solo: bool, limited: bool) -> dict[str, Any]:
+    """Return the filter arguments that select one queue's jobs in a claim index."""
     where = {"suspect": int(solo), "queue": name}
     return {"blocked": Blocked.NO_BUT_LIMITED, **where} if limited else where
 
 
-def _due_in_lanes(lanes: list[db.Lane]) -> list[dict[str, Any]]:
+def _due_job_filters(lanes: list[db.Lane]) -> list[dict[str, Any]]:
+    """Return the filter arguments for the due jobs of each lane (queue and priority)."""
     return [
         {
-            **_in_queue(lane.queue, lane.solo, lane.limited),
+            **_queue_filter(lane.queue, lane.solo, lane.limited),
             "priority": lane.priority,
             "run_at__lte": db.DatabaseNow(),
         }
@@ -367,23 +387,25 @@ def _due_in_lanes(lanes: list[db.Lane]) -> list[dict[str, Any]]:
     ]
 
 
-def _ready(rows: QuerySet[Job], lanes: list[db.Lane]) -> Counter[str]:
+def _count_ready(rows: QuerySet[Job], lanes: list[db.Lane]) -> Counter[str]:
     by_queue: Counter[str] = Counter()
-    for limited, index in _INDEXES.items():
-        own = [lane for lane in lanes if lane.limited == limited]
-        counts = db.bounded_counts(rows, index, _due_in_lanes(own), MOST_COUNTED + 1)
-        for lane, count in zip(own, counts, strict=True):
+    for limited, index in _CLAIM_INDEXES.items():
+        matching_lanes = [lane for lane in lanes if lane.limited == limited]
+        counts = db.bounded_counts(
+            rows, index, _due_job_filters(matching_lanes), MOST_COUNTED + 1
+        )
+        for lane, count in zip(matching_lanes, counts, strict=True):
             by_queue[lane.queue] += count
     return by_queue
 
 
-def _waiting(rows: QuerySet[Job], names: set[str], limited: bool) -> Counter[str]:
-    wheres = [
-        _in_queue(name, solo, limited) for name in names for solo in (False, True)
+def _count_waiting(rows: QuerySet[Job], names: set[str], limited: bool) -> Counter[str]:
+    filters = [
+        _queue_filter(name, solo, limited) for name in names for solo in (False, True)
     ]
-    counts = db.bounded_counts(rows, _INDEXES[limited], wheres, MOST_COUNTED + 1)
+    counts = db.bounded_counts(rows, _CLAIM_INDEXES[limited], filters, MOST_COUNTED + 1)
     by_queue: Counter[str] = Counter()
-    for where, count in zip(wheres, counts, strict=True):
+    for where, count in zip(filters, counts, strict=True):
         by_queue[where["queue"]] += count
     return by_queue
 
@@ -391,23 +413,29 @@ def _waiting(rows: QuerySet[Job], names: set[str], limited: bool) -> Counter[str
 def _longest_waits(
     rows: QuerySet[Job], lanes: list[db.Lane]
 ) -> Iterator[tuple[db.Lane, float]]:
-    """Yield each of these due lanes with the longest wait of its first jobs for a worker.
+    """Yield (lane, seconds) with the longest wait for a worker in each lane (queue and priority).
 
-    The very first job need not have waited longest: it may have been blocked until a moment ago.
+    Several of each lane's first jobs are read, because the very first one may have been
+    blocked until recently.
     """
     if not lanes:
         return
     now = db.database_now(rows.db)
     unblocked = When(unblocked_at__gt=F("run_at"), then=F("unblocked_at"))
     ready_since = Case(unblocked, default=F("run_at"))
-    most = max(2, MOST_COUNTED // max(10, len(lanes)))
-    for limited, index in _INDEXES.items():
-        own = [lane for lane in lanes if lane.limited == limited]
+    jobs_per_lane = max(2, MOST_COUNTED // max(10, len(lanes)))
+    for limited, index in _CLAIM_INDEXES.items():
+        matching_lanes = [lane for lane in lanes if lane.limited == limited]
         times = db.earliest_times(
-            rows, index, _due_in_lanes(own), most, LANE_ORDER, ready_since
+            rows,
+            index,
+            _due_job_filters(matching_lanes),
+            jobs_per_lane,
+            LANE_ORDER,
+            ready_since,
         )
-        for lane, since in zip(own, times, strict=True):
-            # None if workers have emptied the lane meanwhile.
+        for lane, since in zip(matching_lanes, times, strict=True):
+            # `since` is None if workers have emptied the lane in the meantime.
             yield lane, (now - (since or now)).total_seconds()
 
 
@@ -416,38 +444,43 @@ def _longest_waits(
 
 def workers(using: str) -> list[WorkerFigures]:
     """Return the workers sorted by name, including those silent for up to a day."""
-    return look_at_workers(using)[0]
+    return read_workers(using)[0]
 
 
-def look_at_workers(
-    using: str, most: int | None = None
+def read_workers(
+    using: str, limit: int | None = None
 ) -> tuple[list[WorkerFigures], int]:
-    """Return up to `most` workers, but all live ones, and how many silent ones are left out.
+    """Return up to `limit` workers, and the number of silent workers that were omitted.
 
-    `most`: None is all. One statement, unless there are more.
+    Live workers are never omitted, and `limit=None` returns all workers. This runs one
+    query unless the limit is reached.
     """
     rows = Worker.objects.using(using).annotate(now=NOW).order_by("-last_seen_at")
-    found = _read(rows[:most])
-    if most is None or len(found) < most:
-        return found, 0
-    is_recent = Q(last_seen_at__gt=db.DatabaseNow(-LIVE_FOR))
-    is_recent |= Q(stalled_at__gt=db.DatabaseNow(-REPORT_STALL_FOR))
-    if all(worker.unseen < LIVE_FOR for worker in found):
-        found = _read(rows.filter(is_recent))
-    return found, max(0, rows.count() - len(found))
+    worker_list = _load_worker_figures(rows[:limit])
+    if limit is None or len(worker_list) < limit:
+        return worker_list, 0
+    is_recent = Q(last_seen_at__gt=db.DatabaseNow(-HEARTBEAT_TIMEOUT_SECONDS))
+    is_recent |= Q(stalled_at__gt=db.DatabaseNow(-STALL_REPORT_SECONDS))
+    if all(worker.unseen < HEARTBEAT_TIMEOUT_SECONDS for worker in worker_list):
+        worker_list = _load_worker_figures(rows.filter(is_recent))
+    return worker_list, max(0, rows.count() - len(worker_list))
 
 
-def _read(rows: QuerySet[Worker]) -> list[WorkerFigures]:
+def _load_worker_figures(rows: QuerySet[Worker]) -> list[WorkerFigures]:
     computed = ("unseen", "since_stall")
-    names = [one.name for one in fields(WorkerFigures) if one.name not in computed]
-    found = []
+    names = [
+        worker_field.name
+        for worker_field in fields(WorkerFigures)
+        if worker_field.name not in computed
+    ]
+    worker_list = []
     for values in rows.values(*names, "now"):
         now = values.pop("now")
         unseen = (now - values["last_seen_at"]).total_seconds()
         if values["stalled_at"] is not None:
             values["since_stall"] = (now - values["stalled_at"]).total_seconds()
-        found.append(WorkerFigures(**values, unseen=unseen))
-    return sorted(found, key=lambda worker: worker.name)
+        worker_list.append(WorkerFigures(**values, unseen=unseen))
+    return sorted(worker_list, key=lambda worker: worker.name)
 
 
 # --- Running jobs
@@ -455,9 +488,9 @@ def _read(rows: QuerySet[Worker]) -> list[WorkerFigures]:
 
 @dataclass(frozen=True, slots=True)
 class RunningJob(AsDict):
-    """One running job. `since`: when it was claimed; `seconds`: how long ago that was.
+    """A running job. `since` is when it was claimed, and `seconds` is how long ago that was.
 
-    `lease_past`: whether its lease has ended, so that another worker may claim it.
+    `lease_past` is whether its lease has expired, so that another worker may claim it.
     """
 
     job: int
@@ -470,25 +503,25 @@ class RunningJob(AsDict):
 
 
 def running(using: str) -> tuple[list[RunningJob], bool]:
-    """Return the running jobs, the longest first, and whether there are more than were read.
+    """Return the running jobs, longest-running first, and whether any were omitted.
 
-    One statement, through the index of the leases.
+    Runs one query, using the lease index.
     """
     rows = Job.objects.using(using)
-    held = rows.filter(status=Status.RUNNING, processing_until__isnull=False)
-    held = held.annotate(now=NOW).order_by("processing_until", "id")
+    queryset = rows.filter(status=Status.RUNNING, processing_until__isnull=False)
+    queryset = queryset.annotate(now=NOW).order_by("processing_until", "id")
     columns = ("id", "task", "queue", "worker", "last_attempted_at")
-    held = db.force_index(held, "leasequeue_lease")
-    read = list(
-        held.values_list(*columns, "processing_until", "now")[: MOST_RUNNING + 1]
+    queryset = db.force_index(queryset, "leasequeue_lease")
+    records = list(
+        queryset.values_list(*columns, "processing_until", "now")[: MOST_RUNNING + 1]
     )
-    found = []
-    for pk, task, queue, worker, claimed_at, until, now in read[:MOST_RUNNING]:
-        since = claimed_at or now  # only a row made by hand has no time of a claim
+    jobs = []
+    for pk, task, queue, worker, claimed_at, until, now in records[:MOST_RUNNING]:
+        since = claimed_at or now  # Only a manually inserted row can lack a claim time.
         seconds = max(0.0, (now - since).total_seconds())
-        found.append(RunningJob(pk, task, queue, worker, since, seconds, until <= now))
-    found.sort(key=lambda one: (one.since, one.job))
-    return found, len(read) > MOST_RUNNING
+        jobs.append(RunningJob(pk, task, queue, worker, since, seconds, until <= now))
+    jobs.sort(key=lambda job: (job.since, job.job))
+    return jobs, len(records) > MOST_RUNNING
 
 
 # --- Schedules
@@ -496,10 +529,11 @@ def running(using: str) -> tuple[list[RunningJob], bool]:
 
 @dataclass(frozen=True, slots=True)
 class ScheduleFigures(AsDict):
-    """One schedule. `state`: see Schedule.state; `late`: seconds for which a tick is overdue.
+    """The state of one schedule. For `state`, see Schedule.state.
 
-    `next_tick`: when a worker will next check it, which is its next firing unless it was
-    changed a moment ago; None if no ticks remain.
+    `late` is the number of seconds by which its next tick is overdue. `next_tick` is
+    when a worker will next check the schedule, which is its next firing time unless it
+    was just changed; None if no ticks remain.
     """
 
     pk: int
@@ -519,41 +553,48 @@ class ScheduleFigures(AsDict):
     @property
     def is_bad(self) -> bool:
         """Whether the schedule is broken or late."""
-        return self.state == "broken" or self.late > LATE
+        return self.state == "broken" or self.late > LATE_AFTER_SECONDS
 
 
-def schedules(using: str) -> tuple[list[ScheduleFigures], int]:
-    """Return the schedules, and how many are left out, of the end of their order.
+def read_schedules(using: str) -> tuple[list[ScheduleFigures], int]:
+    """Return up to MAX_SCHEDULES schedules, and the number of omitted ones.
 
-    First those that are bad, then those that fire next, then those that don't. One statement,
-    unless some are left out.
+    Broken and late schedules come first, then the others by their next tick, then those
+    without one. This runs one query unless the limit is exceeded.
     """
     rows: QuerySet[Schedule] = QuerySet(Schedule, using=using)
-    narrow = firing.read(rows.defer("args", "kwargs", "options", "former"))
-    # Any order would make the database sort the whole table.
-    read = list(narrow.order_by()[: MOST_SCHEDULES + 1])
-    left_out = 0
-    if len(read) > MOST_SCHEDULES:
-        # A broken schedule stays at the tick that failed, so it is among the first.
-        ticking = narrow.filter(next_tick__isnull=False).order_by("next_tick")
+    queryset = firing.with_read_time(rows.defer("args", "kwargs", "options", "former"))
+    # Don't order the query, because that would make the database sort the whole table.
+    records = list(queryset.order_by()[: MAX_SCHEDULES + 1])
+    omitted_count = 0
+    if len(records) > MAX_SCHEDULES:
+        # A broken schedule's `next_tick` stays at the tick that failed, so this order
+        # puts it near the top.
+        ticking = queryset.filter(next_tick__isnull=False).order_by("next_tick")
         ticking = db.force_index(ticking, "leasequeue_next_tick")
-        first = {row.pk: row for row in ticking[:MOST_SCHEDULES]}
-        others = [row for row in read if row.pk not in first]
-        read = [*first.values(), *others][:MOST_SCHEDULES]
-        left_out = max(0, rows.count() - MOST_SCHEDULES)
-    return sorted(map(_schedule_figures, read), key=_place), left_out
+        first = {row.pk: row for row in ticking[:MAX_SCHEDULES]}
+        others = [row for row in records if row.pk not in first]
+        records = [*first.values(), *others][:MAX_SCHEDULES]
+        omitted_count = max(0, rows.count() - MAX_SCHEDULES)
+    return sorted(
+        map(_schedule_figures, records), key=_schedule_sort_key
+    ), omitted_count
 
 
 def _schedule_figures(row: TimedSchedule) -> ScheduleFigures:
     tick = row.next_tick
     late = 0.0 if tick is None else max(0.0, (row.read_at - tick).total_seconds())
-    names = [one.name for one in fields(ScheduleFigures) if one.name != "late"]
+    names = [
+        schedule_field.name
+        for schedule_field in fields(ScheduleFigures)
+        if schedule_field.name != "late"
+    ]
     values = {name: getattr(row, name) for name in names}
     if row.paused_at is None:
         values["paused_by"] = ""
     return ScheduleFigures(**values, late=late)
 
 
-def _place(one: ScheduleFigures) -> Any:
-    tick = one.next_tick
-    return not one.is_bad, tick is None, tick and tick.timestamp(), one.name
+def _schedule_sort_key(schedule: ScheduleFigures) -> Any:
+    tick = schedule.next_tick
+    return not schedule.is_bad, tick is None, tick and tick.timestamp(), schedule.name

@@ -1,6 +1,7 @@
-"""Judge whether the queue is as it should be, for `checkjobs`, the health view and the dashboard.
+"""Health checks for the `checkjobs` command, the health view and the dashboard.
 
-Each check is a generator of problems below; `judged` runs them all.
+Each check is a generator that yields Problem objects, and evaluate_health() runs them
+all.
 """
 
 from collections.abc import Iterator
@@ -19,27 +20,27 @@ from django_leasequeue.monitoring.current import (
     RunningJob,
     ScheduleFigures,
     figures,
+    read_schedules,
     running,
-    schedules,
 )
-from django_leasequeue.monitoring.stuck import stuck_jobs
+from django_leasequeue.monitoring.stuck import find_stuck_jobs
 from django_leasequeue.monitoring.trends import (
-    MOST_COUNTED,
+    MAX_FAILURE_COUNT,
     AsDict,
     History,
     LastFailure,
     count_failed,
-    history,
-    last_failures,
+    read_history,
+    read_last_failures,
 )
 from django_leasequeue.schedules import firing
-from django_leasequeue.time_formats import span
-from django_leasequeue.validation import as_names, check_flag, check_queue
+from django_leasequeue.time_formats import format_duration
+from django_leasequeue.validation import as_name_tuple, check_flag, check_queue_name
 
-# Problems of one kind that are told one by one.
-MOST_TOLD = 100
-# From so many jobs on, a queue gets a warning: waiting in a pause, and blocked.
-MANY_PAUSED, MANY_BLOCKED = 100, 1000
+# The maximum number of problems of one kind that are reported individually.
+MAX_PROBLEMS_PER_KIND = 100
+# Warn when a paused queue has this many pending jobs, or when a queue has this many blocked jobs.
+PAUSED_JOBS_THRESHOLD, BLOCKED_JOBS_THRESHOLD = 100, 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,11 +75,14 @@ class Limits:
                 object.__setattr__(self, name, value)
             if isinstance(value, bool) or not isinstance(value, int | float | None):
                 raise TypeError(f"{name} must be a number or None, not {value!r}.")
-            if value is not None and not value >= 0:  # NaN would never be exceeded
+            # This form also rejects NaN, a limit that could never be exceeded.
+            if value is not None and not value >= 0:
                 raise ValueError(f"{name} must be at least 0, not {value}.")
-        object.__setattr__(self, "window", seconds(self.window, what="window"))
+        object.__setattr__(self, "window", seconds(self.window, label="window"))
         object.__setattr__(
-            self, "queues", tuple(map(check_queue, as_names(self.queues or ())))
+            self,
+            "queues",
+            tuple(map(check_queue_name, as_name_tuple(self.queues or ()))),
         )
         check_flag("need_workers", self.need_workers)
 
@@ -111,12 +115,12 @@ class Health(AsDict):
 
     @property
     def is_well(self) -> bool:
-        """Whether there is no problem."""
+        """Whether no problems were found."""
         return not self.problems
 
     @property
     def number(self) -> int:
-        """How many problems there are."""
+        """The total number of problems, including omitted ones."""
         return sum(problem.data.get("further", 1) for problem in self.problems)
 
     def as_dict(self) -> dict[str, Any]:
@@ -130,136 +134,194 @@ class Health(AsDict):
 
 def health(using: str, limits: Limits) -> Health:
     """Read the figures from the database and check them against the limits."""
-    return judged(figures(using, limits.window, limits.queues), limits)
+    return evaluate_health(figures(using, limits.window, limits.queues), limits)
 
 
-def judged(found: Figures, limits: Limits) -> Health:
-    """Judge figures by the limits.
+def evaluate_health(snapshot: Figures, limits: Limits) -> Health:
+    """Check the figures against the limits, and return the resulting Health.
 
-    Sends further queries for stuck jobs, for late schedules, and for failures if they are limited.
+    This runs additional queries for stuck jobs, late schedules and, if `max_failures`
+    is set, failed jobs.
     """
-    checks = [_read_only, _ages, _stuck, _unattended, _late, _failing, _silent, _host]
-    cautions = [_stranded, _no_worker, _paused, _blocked]
-    # A liveness probe must not restart a worker that has replaced its child, or one of another
-    # host. While a host has only stalled workers, _host() fails.
-    (checks if limits.host is None else cautions).append(_stalled)
+    checks = [
+        _check_read_only,
+        _check_ready_age,
+        _check_stuck_jobs,
+        _check_unserved_queues,
+        _check_late_schedules,
+        _check_failures,
+        _check_silent_workers,
+        _check_host,
+    ]
+    warning_checks = [
+        _check_stranded_jobs,
+        _check_no_live_worker,
+        _check_paused_queues,
+        _check_blocked_jobs,
+    ]
+    # With `host` set, stalls are only warnings: a liveness probe must not restart a
+    # worker that has already replaced its stalled child, or react to another host's
+    # stall. _check_host() still fails while all of the host's workers are stalled.
+    (checks if limits.host is None else warning_checks).append(_check_stalled_workers)
     return Health(
-        found,
-        [one for check in checks for one in _cut(check(found, limits))],
-        [one for check in cautions for one in _cut(check(found, limits))],
+        snapshot,
+        [
+            problem
+            for check in checks
+            for problem in _truncate_problems(check(snapshot, limits))
+        ],
+        [
+            problem
+            for check in warning_checks
+            for problem in _truncate_problems(check(snapshot, limits))
+        ],
     )
 
 
-def _cut(problems: Iterator[Problem]) -> list[Problem]:
-    """Return the first problems of one kind, and one that stands for the others."""
-    found = list(problems)
-    further = sum(one.data.get("further", 1) for one in found[MOST_TOLD:])
-    return [*found[:MOST_TOLD], _further(found[0].kind, further)] if further else found
+def _truncate_problems(problems: Iterator[Problem]) -> list[Problem]:
+    """Return the first MAX_PROBLEMS_PER_KIND problems, plus a summary of any others."""
+    problem_list = list(problems)
+    omitted_count = sum(
+        problem.data.get("further", 1)
+        for problem in problem_list[MAX_PROBLEMS_PER_KIND:]
+    )
+    return (
+        [
+            *problem_list[:MAX_PROBLEMS_PER_KIND],
+            _summarize_omitted(problem_list[0].kind, omitted_count),
+        ]
+        if omitted_count
+        else problem_list
+    )
 
 
-def _further(kind: str, further: int) -> Problem:
-    """Return the problem that stands for so many others of its kind."""
+def _summarize_omitted(kind: str, omitted_count: int) -> Problem:
+    """Return a Problem that reports the number of omitted problems of one kind."""
     sentence = ngettext(
         "There is %(count)d more problem like the last one.",
         "There are %(count)d more problems like the last one.",
-        further,
+        omitted_count,
     )
-    return Problem(kind, sentence % {"count": further}, {"further": further})
+    return Problem(
+        kind, sentence % {"count": omitted_count}, {"further": omitted_count}
+    )
 
 
-def _problem(kind: str, sentence: str, data: dict[str, Any], **words: Any) -> Problem:
-    """Return a problem. Its sentence is filled in with the data, and `words` where they differ."""
-    return Problem(kind, sentence % {**data, **words}, data)
+def _make_problem(
+    kind: str, sentence: str, data: dict[str, Any], **display_values: Any
+) -> Problem:
+    """Return a Problem whose sentence is formatted with `data`.
+
+    `display_values` add to or override `data` in the sentence only.
+    """
+    return Problem(kind, sentence % {**data, **display_values}, data)
 
 
-def _read_only(found: Figures, limits: Limits) -> Iterator[Problem]:
-    if not found.takes_writes:
+def _check_read_only(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
+    if not snapshot.takes_writes:
         sentence = _(
             "The database %(database)r is read-only, so no job can be claimed."
         )
-        yield _problem("read_only", sentence, {"database": found.database})
+        yield _make_problem("read_only", sentence, {"database": snapshot.database})
 
 
-def _ready(found: Figures, limits: Limits) -> list[tuple[str, float]]:
-    """Return the queues with ready jobs that are asked for, and how long the oldest waits."""
+def _get_ready_ages(snapshot: Figures, limits: Limits) -> list[tuple[str, float]]:
+    """Return (queue, wait of its oldest ready job in seconds) for each checked queue."""
     return [
         (name, age)
-        for name, age in sorted(found.oldest_ready.items())
+        for name, age in sorted(snapshot.oldest_ready.items())
         if not limits.queues or name in limits.queues
     ]
 
 
-def _ages(found: Figures, limits: Limits) -> Iterator[Problem]:
-    most = limits.max_age
-    for queue, age in _ready(found, limits):
-        if most is not None and age > most:
+def _check_ready_age(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
+    max_age = limits.max_age
+    for queue, age in _get_ready_ages(snapshot, limits):
+        if max_age is not None and age > max_age:
             sentence = _(
                 "Queue %(queue)r: the oldest ready job has waited for %(age)s; the limit is "
                 "%(limit)s."
             )
-            data = {"queue": queue, "age": age, "limit": most}
-            yield _problem("age", sentence, data, age=span(age), limit=span(most))
+            data = {"queue": queue, "age": age, "limit": max_age}
+            yield _make_problem(
+                "age",
+                sentence,
+                data,
+                age=format_duration(age),
+                limit=format_duration(max_age),
+            )
 
 
-def _stuck(found: Figures, limits: Limits) -> Iterator[Problem]:
+def _check_stuck_jobs(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
     """Yield a problem for each queue with due jobs that workers skip without a reason."""
     max_age = limits.max_age
     if max_age is None:
         return
-    for queue, ids in stuck_jobs(found.database, max_age, limits.queues).items():
-        # Workers that lag this far unblock jobs late too, and _ages() reports the queue.
-        if found.oldest_ready.get(queue, 0.0) > max_age:
+    for queue, ids in find_stuck_jobs(
+        snapshot.database, max_age, limits.queues
+    ).items():
+        # Workers with such a backlog also unblock jobs late, and _check_ready_age()
+        # already reports the queue.
+        if snapshot.oldest_ready.get(queue, 0.0) > max_age:
             continue
         sentence = _(
             "Queue %(queue)r: job %(job)s is stuck. Nothing has held it back for over "
             "%(limit)s, but no worker has made it ready."
         )
         data = {"queue": queue, "job": ids[0], "jobs": ids[:50], "limit": max_age}
-        yield _problem("stuck", sentence, data, limit=span(max_age))
+        yield _make_problem("stuck", sentence, data, limit=format_duration(max_age))
 
 
-def _unattended(found: Figures, limits: Limits) -> Iterator[Problem]:
+def _check_unserved_queues(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
     if not limits.need_workers:
         return
-    live = [worker for worker in found.workers if worker.is_live]
-    for queue in found.need_workers:
-        is_judged = not limits.queues or queue in limits.queues
-        if is_judged and not any(worker.takes(queue) for worker in live):
+    live = [worker for worker in snapshot.workers if worker.is_live]
+    for queue in snapshot.need_workers:
+        is_checked = not limits.queues or queue in limits.queues
+        if is_checked and not any(worker.takes(queue) for worker in live):
             sentence = _(
                 "Queue %(queue)r has ready jobs, but no live worker serves it. Start one with "
                 "manage.py runjobs."
             )
-            yield _problem("workers", sentence, {"queue": queue})
+            yield _make_problem("workers", sentence, {"queue": queue})
 
 
-def _late(found: Figures, limits: Limits) -> Iterator[Problem]:
-    """Schedules whose tick no worker has dealt with. Beyond MOST_TOLD they are only counted."""
-    most = limits.max_late
-    if most is None or limits.queues:
+def _check_late_schedules(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
+    """Yield a problem for each overdue schedule, up to MAX_PROBLEMS_PER_KIND, then a summary."""
+    max_late = limits.max_late
+    if max_late is None or limits.queues:
         return
-    rows = Schedule.objects.using(found.database)
-    overdue = rows.filter(next_tick__lt=db.DatabaseNow(-most)).order_by("next_tick")
+    rows = Schedule.objects.using(snapshot.database)
+    overdue = rows.filter(next_tick__lt=db.DatabaseNow(-max_late)).order_by("next_tick")
     columns = ("name", "problem", "next_tick", "read_at")
-    first = list(firing.read(overdue).values_list(*columns)[:MOST_TOLD])
+    first = list(
+        firing.with_read_time(overdue).values_list(*columns)[:MAX_PROBLEMS_PER_KIND]
+    )
     for name, problem, tick, now in first:
         late = (now - tick).total_seconds()
         sentence = _(
             "Schedule %(schedule)r: its tick is overdue by %(span)s (the limit is %(limit)s)"
         )
-        data = {"schedule": name, "late": late, "limit": most}
-        words = {"span": span(late), "limit": span(most)}
-        words["why"] = f": {problem}" if problem else "."
-        yield _problem("schedule", f"{sentence}%(why)s", data, **words)
-    if len(first) == MOST_TOLD and (further := overdue.count() - MOST_TOLD) > 0:
-        yield _further("schedule", further)
+        data = {"schedule": name, "late": late, "limit": max_late}
+        display_values = {
+            "span": format_duration(late),
+            "limit": format_duration(max_late),
+        }
+        display_values["why"] = f": {problem}" if problem else "."
+        yield _make_problem("schedule", f"{sentence}%(why)s", data, **display_values)
+    if (
+        len(first) == MAX_PROBLEMS_PER_KIND
+        and (omitted_count := overdue.count() - MAX_PROBLEMS_PER_KIND) > 0
+    ):
+        yield _summarize_omitted("schedule", omitted_count)
 
 
-def _failing(found: Figures, limits: Limits) -> Iterator[Problem]:
-    """Jobs that have failed, counted as far as the limit and beyond."""
+def _check_failures(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
+    """Yield a problem if more than `max_failures` jobs failed within the window."""
     if limits.max_failures is None:
         return
-    most = max(MOST_COUNTED, limits.max_failures) + 1
-    count = count_failed(found.database, limits.window, limits.queues, most)
+    max_count = max(MAX_FAILURE_COUNT, limits.max_failures) + 1
+    count = count_failed(snapshot.database, limits.window, limits.queues, max_count)
     if count <= limits.max_failures:
         return
     sentence = ngettext(
@@ -267,17 +329,17 @@ def _failing(found: Figures, limits: Limits) -> Iterator[Problem]:
         "%(count)d jobs failed within %(span)s; the limit is %(limit)d.",
         count,
     )
-    if count >= most:
+    if count >= max_count:
         sentence = _(
             "%(count)d jobs or more failed within %(span)s; the limit is %(limit)d."
         )
     data = {"count": count, "limit": limits.max_failures, "window": limits.window}
-    yield _problem("failures", sentence, data, span=span(limits.window))
+    yield _make_problem("failures", sentence, data, span=format_duration(limits.window))
 
 
-def _silent(found: Figures, limits: Limits) -> Iterator[Problem]:
-    silent = [worker.name for worker in found.workers if worker.state == "silent"]
-    count = len(silent) + found.more_workers
+def _check_silent_workers(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
+    silent = [worker.name for worker in snapshot.workers if worker.state == "silent"]
+    count = len(silent) + snapshot.more_workers
     if limits.max_silent is None or count <= limits.max_silent:
         return
     sentence = ngettext(
@@ -287,36 +349,38 @@ def _silent(found: Figures, limits: Limits) -> Iterator[Problem]:
     )
     data = {"workers": silent[:50], "count": count, "limit": limits.max_silent}
     names = ", ".join([*silent[:5], *(["…"] if count > 5 else [])])
-    yield _problem("silent", sentence, data, names=names)
+    yield _make_problem("silent", sentence, data, names=names)
 
 
-def _stalled(found: Figures, limits: Limits) -> Iterator[Problem]:
-    for worker in found.workers:
-        is_judged = not limits.queues or any(map(worker.takes, limits.queues))
-        if is_judged and worker.stalled_recently:
+def _check_stalled_workers(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
+    for worker in snapshot.workers:
+        is_checked = not limits.queues or any(map(worker.takes, limits.queues))
+        if is_checked and worker.stalled_recently:
             sentence = _(
                 "Worker %(worker)r was stalled %(span)s ago: it had stopped claiming jobs or "
                 "storing outcomes. The log has the stacks of its threads."
             )
             data = {"worker": worker.name, "since": worker.since_stall}
-            yield _problem(
-                "stalled", sentence, data, span=span(worker.since_stall or 0)
+            yield _make_problem(
+                "stalled", sentence, data, span=format_duration(worker.since_stall or 0)
             )
 
 
-def _host(found: Figures, limits: Limits) -> Iterator[Problem]:
+def _check_host(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
     if limits.host is None:
         return
-    if not any(one.host == limits.host and one.is_live for one in found.workers):
+    if not any(
+        worker.host == limits.host and worker.is_live for worker in snapshot.workers
+    ):
         sentence = _("No worker of host %(host)r was seen in the last minute.")
-        yield _problem("host", sentence, {"host": limits.host})
+        yield _make_problem("host", sentence, {"host": limits.host})
 
 
 # --- Warnings
 
 
-def _stranded(found: Figures, limits: Limits) -> Iterator[Problem]:
-    for worker, count in sorted(found.stranded.items()):
+def _check_stranded_jobs(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
+    for worker, count in sorted(snapshot.stranded.items()):
         sentence = ngettext(
             "Worker %(worker)r seems dead and still holds %(count)d job. Another worker can "
             "claim it once its lease has expired.",
@@ -324,46 +388,48 @@ def _stranded(found: Figures, limits: Limits) -> Iterator[Problem]:
             "claim them once their leases have expired.",
             count,
         )
-        yield _problem("stranded", sentence, {"worker": worker, "count": count})
+        yield _make_problem("stranded", sentence, {"worker": worker, "count": count})
 
 
-def _no_worker(found: Figures, limits: Limits) -> Iterator[Problem]:
-    any_live = any(worker.is_live for worker in found.workers)
-    # With ready jobs it is a problem: see _unattended().
-    if limits.need_workers and not any_live and not found.need_workers:
+def _check_no_live_worker(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
+    any_live = any(worker.is_live for worker in snapshot.workers)
+    # If there are ready jobs, _check_unserved_queues() reports a problem instead of this warning.
+    if limits.need_workers and not any_live and not snapshot.need_workers:
         sentence = _("No worker is running. Start one with manage.py runjobs.")
-        yield _problem("no_worker", sentence, {})
+        yield _make_problem("no_worker", sentence, {})
 
 
-def _paused(found: Figures, limits: Limits) -> Iterator[Problem]:
-    for queue in (*found.queues, *found.held_back):
+def _check_paused_queues(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
+    for queue in (*snapshot.queues, *snapshot.held_back):
         count = queue.waiting + queue.blocked
-        if queue.paused and count >= MANY_PAUSED:
+        if queue.paused and count >= PAUSED_JOBS_THRESHOLD:
             sentence = _(
                 "Queue %(queue)r is paused, and %(count)s jobs are waiting in it."
             )
             data = {"queue": queue.name, "count": count}
-            more = "waiting" in queue.more or "blocked" in queue.more
-            yield _problem("paused", sentence, data, count=_at_least(count, more))
+            is_capped = "waiting" in queue.more or "blocked" in queue.more
+            yield _make_problem(
+                "paused", sentence, data, count=_format_count(count, is_capped)
+            )
 
 
-def _blocked(found: Figures, limits: Limits) -> Iterator[Problem]:
-    for queue in (*found.queues, *found.held_back):
-        if not queue.paused and queue.blocked >= MANY_BLOCKED:
+def _check_blocked_jobs(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
+    for queue in (*snapshot.queues, *snapshot.held_back):
+        if not queue.paused and queue.blocked >= BLOCKED_JOBS_THRESHOLD:
             sentence = _(
                 "Queue %(queue)r: %(count)s jobs are blocked by a concurrency key, a rate "
                 "limit or other jobs."
             )
             data = {"queue": queue.name, "count": queue.blocked}
-            count = _at_least(queue.blocked, "blocked" in queue.more)
-            yield _problem("blocked", sentence, data, count=count)
+            count = _format_count(queue.blocked, "blocked" in queue.more)
+            yield _make_problem("blocked", sentence, data, count=count)
 
 
-def _at_least(count: int, more: bool) -> str:
-    return _("%(number)s or more") % {"number": count} if more else str(count)
+def _format_count(count: int, is_capped: bool) -> str:
+    return _("%(number)s or more") % {"number": count} if is_capped else str(count)
 
 
-# --- The overview: what the dashboard shows, and the metrics view tells as JSON
+# --- The overview, which the dashboard displays and the metrics view returns as JSON
 
 
 @dataclass(frozen=True, slots=True)
@@ -386,23 +452,23 @@ class Overview(AsDict):
     def as_dict(self) -> dict[str, Any]:
         """Return a JSON-serializable dict."""
         values = AsDict.as_dict(self)
-        figures, judged = values.pop("figures"), values.pop("health")
-        del judged["status"]
-        return {**figures, **judged, **values}
+        figures, health_values = values.pop("figures"), values.pop("health")
+        del health_values["status"]
+        return {**figures, **health_values, **values}
 
 
 def overview(using: str, window: float = 3600.0) -> Overview:
     """Read an Overview in about thirty queries, regardless of table size."""
-    found = figures(using, window)
-    runs, more = running(using)
-    planned, more_schedules = schedules(using)
+    snapshot = figures(using, window)
+    running_jobs, is_capped = running(using)
+    schedule_list, more_schedules = read_schedules(using)
     return Overview(
-        figures=found,
-        health=judged(found, Limits(window=window)),
-        running=runs,
-        more_running=more,
-        last_failures=last_failures(using, found.failures),
-        schedules=planned,
-        history=history(using),
+        figures=snapshot,
+        health=evaluate_health(snapshot, Limits(window=window)),
+        running=running_jobs,
+        more_running=is_capped,
+        last_failures=read_last_failures(using, snapshot.failures),
+        schedules=schedule_list,
+        history=read_history(using),
         more_schedules=more_schedules,
     )

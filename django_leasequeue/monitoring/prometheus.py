@@ -1,6 +1,6 @@
-"""Write the queue's figures in the text format of Prometheus. It needs the extra "prometheus".
+"""Export metrics in the Prometheus text format. Requires the "prometheus" extra.
 
-All figures come from the database, so every web process gives the same answer.
+All values come from the database, so every web process returns the same metrics.
 """
 
 from collections.abc import Iterator
@@ -17,11 +17,11 @@ from prometheus_client.registry import Collector
 
 from django_leasequeue import db
 from django_leasequeue.monitoring import current, run_counts
-from django_leasequeue.outcomes import NAMES
+from django_leasequeue.outcomes import OUTCOME_NAMES
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-# The gauges of each queue, by the field of QueueFigures: name and help text.
-_OF_QUEUE = {
+# Maps each QueueFigures field to the name and help text of its per-queue gauge.
+_QUEUE_GAUGES = {
     "ready": ("ready_jobs", "Jobs that are ready and waiting for a worker."),
     "waiting": ("waiting_jobs", "Pending jobs that are not blocked, due or not."),
     "blocked": ("blocked_jobs", "Jobs that are blocked by a limit or by other jobs."),
@@ -35,8 +35,8 @@ _OF_QUEUE = {
 }
 
 
-def exposition(using: str) -> bytes:
-    """Return the answer to a scrape. Raises the database's errors."""
+def render_metrics(using: str) -> bytes:
+    """Return the response body for a Prometheus scrape. Database errors propagate."""
     registry = CollectorRegistry()
     registry.register(_QueueCollector(using))
     return generate_latest(registry)
@@ -47,16 +47,20 @@ class _QueueCollector(Collector):
         self._using = using
 
     def collect(self) -> Iterator[Metric]:
-        totals = run_counts.totals(self._using)
-        workers, more = current.look_at_workers(self._using, current.MOST_WORKERS)
-        live = [worker for worker in workers if worker.is_live]
-        yield from _queues(self._using, live, {queue for queue, _ in totals})
-        yield from _runs(totals)
-        yield from _schedules(self._using)
-        yield _gauge(
-            "live_workers", "Worker processes seen in the last minute.", len(live)
+        totals = run_counts.read_totals(self._using)
+        workers, omitted_count = current.read_workers(self._using, current.MAX_WORKERS)
+        live_workers = [worker for worker in workers if worker.is_live]
+        yield from _queue_metrics(
+            self._using, live_workers, {queue for queue, _ in totals}
         )
-        silent = sum(worker.state == "silent" for worker in workers) + more
+        yield from _run_metrics(totals)
+        yield from _schedule_metrics(self._using)
+        yield _gauge(
+            "live_workers",
+            "Worker processes seen in the last minute.",
+            len(live_workers),
+        )
+        silent = sum(worker.state == "silent" for worker in workers) + omitted_count
         yield _gauge(
             "silent_workers", "Worker processes that vanished in the last day.", silent
         )
@@ -68,39 +72,39 @@ class _QueueCollector(Collector):
         yield _gauge(
             "database_writable",
             "1 if the database is writable.",
-            db.takes_writes(self._using),
+            db.accepts_writes(self._using),
         )
 
 
-def _queues(
-    using: str, live: list[current.WorkerFigures], known: set[str]
+def _queue_metrics(
+    using: str, live_workers: list[current.WorkerFigures], known_queues: set[str]
 ) -> Iterator[Metric]:
-    """Yield the gauges of queues. Those in `known` get zeros while they are empty."""
-    looked = current.queues(using, live)
-    values = {queue.name: queue.as_dict() for queue in looked.queues}
-    # If some queues were left out, a missing one need not be empty.
-    if not looked.more:
-        for queue in known - {run_counts.OTHER} - values.keys():
-            values[queue] = {"workers": current.count_workers(live, queue)}
-    for field, (name, text) in _OF_QUEUE.items():
-        family = GaugeMetricFamily(f"leasequeue_{name}", text, labels=["queue"])
+    """Yield the per-queue gauges. Empty queues in `get_known_queues` are reported with zeros."""
+    snapshot = current.read_queues(using, live_workers)
+    values = {queue.name: queue.as_dict() for queue in snapshot.queues}
+    # If some queues were omitted, a queue that isn't listed may still have jobs.
+    if not snapshot.omitted_count:
+        for queue in known_queues - {run_counts.OTHER_LABEL} - values.keys():
+            values[queue] = {"workers": current.count_workers(live_workers, queue)}
+    for field, (name, help_text) in _QUEUE_GAUGES.items():
+        family = GaugeMetricFamily(f"leasequeue_{name}", help_text, labels=["queue"])
         for queue in sorted(values):
             family.add_metric([queue], values[queue].get(field) or 0)
         yield family
     yield _gauge(
         "omitted_queues",
         "Queues that have jobs but are omitted from the per-queue gauges.",
-        looked.more,
+        snapshot.omitted_count,
     )
-    capped = sum(bool(queue.more) for queue in looked.queues)
+    capped = sum(bool(queue.more) for queue in snapshot.queues)
     yield _gauge(
         "capped_queues", "Queues that may have more jobs than were counted.", capped
     )
 
 
-def _runs(totals: run_counts.Counts) -> Iterator[Metric]:
+def _run_metrics(totals: run_counts.StatsByQueueAndTask) -> Iterator[Metric]:
     labels = ["queue", "task"]
-    bounds = [*(str(float(bound)) for bound in run_counts.BOUNDS), "+Inf"]
+    bounds = [*(str(float(bound)) for bound in run_counts.BUCKET_BOUNDS), "+Inf"]
     outcomes = CounterMetricFamily(
         "leasequeue_runs", "Finished runs.", labels=[*labels, "outcome"]
     )
@@ -111,8 +115,8 @@ def _runs(totals: run_counts.Counts) -> Iterator[Metric]:
         "leasequeue_run_seconds", "Duration of runs.", labels=labels
     )
     for pair, stats in sorted(totals.items()):
-        # Zeros too, or increase() would miss a task's first failure.
-        for name in NAMES.values():
+        # Export zero counts too, or PromQL's increase() would miss a task's first failure.
+        for name in OUTCOME_NAMES.values():
             outcomes.add_metric([*pair, name], stats.outcomes[name])
         for family, histogram in ((wait, stats.wait), (run, stats.run)):
             buckets = list(zip(bounds, accumulate(histogram.counts), strict=True))
@@ -120,16 +124,17 @@ def _runs(totals: run_counts.Counts) -> Iterator[Metric]:
     yield from (outcomes, wait, run)
 
 
-def _schedules(using: str) -> Iterator[Metric]:
-    # No label for the name: a project may have a schedule for each customer.
-    found, _ = current.schedules(using)
-    late = sum(one.late > current.LATE for one in found)
-    broken = sum(one.state == "broken" for one in found)
+def _schedule_metrics(using: str) -> Iterator[Metric]:
+    # There is no label for the schedule's name, because a project may have one schedule
+    # per customer.
+    schedules, _ = current.read_schedules(using)
+    late = sum(schedule.late > current.LATE_AFTER_SECONDS for schedule in schedules)
+    broken = sum(schedule.state == "broken" for schedule in schedules)
     yield _gauge(
         "late_schedules", "Schedules that are more than a minute overdue.", late
     )
     yield _gauge("broken_schedules", "Schedules that can't create jobs.", broken)
 
 
-def _gauge(name: str, text: str, value: float) -> Metric:
-    return GaugeMetricFamily(f"leasequeue_{name}", text, value)
+def _gauge(name: str, help_text: str, value: float) -> Metric:
+    return GaugeMetricFamily(f"leasequeue_{name}", help_text, value)

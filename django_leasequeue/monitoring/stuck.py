@@ -1,10 +1,10 @@
 """Find stuck jobs: due jobs that claims skip although nothing holds them back.
 
-Claims skip a job that is marked as blocked, and another process has to remove the mark. If that
-never happens, the job is never ready, and no other check reports it. So this module ignores the
-bookkeeping of workers, and decides from the jobs, slots and starts whether each wait has a reason.
-
-A reason counts if it held at any time after the cutoff, which leaves workers time to react.
+Claims skip a job that is marked as blocked, and another process has to unblock it. If
+that never happens, the job never becomes ready and no other check reports it. This
+module therefore ignores the workers' bookkeeping, and uses the jobs, concurrency slots
+and rate windows to decide whether each job has a reason to wait. A reason counts if it
+applied at any time after the cutoff, which gives workers time to react.
 """
 
 from collections import defaultdict
@@ -16,20 +16,20 @@ from django.db.models import Model, OuterRef, Q, QuerySet, Subquery
 
 from django_leasequeue import db
 from django_leasequeue.claim_order import CLAIM_ORDER
-from django_leasequeue.concurrency import Limit, limits_of, lines, slots
-from django_leasequeue.concurrency.window import Window, to_micros
+from django_leasequeue.concurrency import Limit, get_limits, lines, slots
+from django_leasequeue.concurrency.window import RateWindow, to_micros
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.states import GROUP_WAITS, Blocked, Status
 from django_leasequeue.workflows import dependencies
 from django_leasequeue.workflows.dependencies import UNFINISHED
 
-# Rows that one query reads of an index, and such queries for each index.
+# The number of rows per query when sampling an index, and the maximum number of queries per index.
 PAGE_SIZE, MAX_PAGES = 250, 4
-# Rows that are read at each end of the job table.
-TABLE_END_SIZE = 2000
+# The number of oldest rows, and of newest rows, that are sampled from the job table.
+TABLE_END_SAMPLE_SIZE = 2000
 
 
-def stuck_jobs(
+def find_stuck_jobs(
     using: str, seconds: float, queues: Collection[str] = ()
 ) -> dict[str, list[int]]:
     """Return the ids of jobs that have been stuck for over `seconds`, by queue.
@@ -40,12 +40,13 @@ def stuck_jobs(
     rows: QuerySet[Job] = QuerySet(Job, using=using).order_by()
     now = db.database_now(using)
     cutoff = now - timedelta(seconds=min(seconds, now.timestamp()))
-    stuck = _unrecovered(rows, cutoff)
-    if ids := _sample(rows):
-        overdue = _blocked_since(rows, ids, cutoff)
-        suspects = _without_reason(rows, list(overdue), cutoff, now)
-        # Read again, since a job may have started while its reasons were read.
-        stuck += _blocked_since(rows, suspects, cutoff) if suspects else ()
+    stuck = _find_unrecovered_jobs(rows, cutoff)
+    if ids := _sample_blocked_jobs(rows):
+        overdue = _filter_blocked_since(rows, ids, cutoff)
+        candidates = _find_needlessly_blocked(rows, list(overdue), cutoff, now)
+        # Check the jobs again, because one may have started while its reasons to wait
+        # were being read.
+        stuck += _filter_blocked_since(rows, candidates, cutoff) if candidates else ()
     if not stuck:
         return {}
     was_paused = Q(paused_at__isnull=False) | Q(resumed_at__gt=cutoff)
@@ -59,8 +60,8 @@ def stuck_jobs(
     return dict(by_queue)
 
 
-def _unrecovered(rows: QuerySet[Job], cutoff: datetime) -> list[Any]:
-    """Return running jobs whose lease ended before the cutoff, and whose worker is gone."""
+def _find_unrecovered_jobs(rows: QuerySet[Job], cutoff: datetime) -> list[Any]:
+    """Return the running jobs whose lease expired before the cutoff and whose worker is gone."""
     expired = rows.filter(status=Status.RUNNING, processing_until__lte=cutoff)
     columns = expired.order_by("processing_until", "id").values_list(
         "pk", "queue", "worker", named=True
@@ -69,44 +70,59 @@ def _unrecovered(rows: QuerySet[Job], cutoff: datetime) -> list[Any]:
     jobs = list(columns[:PAGE_SIZE])
     if not jobs:
         return []
-    # A live worker can't renew a lease while its task has locked the job's row.
+    # Ignore the jobs of live workers, which can't renew a lease while the task has
+    # locked the job's row.
     live = set(Worker.objects.using(rows.db).live().values_list("name", flat=True))
     return [job for job in jobs if job.worker not in live]
 
 
-# Choosing the jobs to check
+# --- Choosing the jobs to check
 
 
-def _sample(rows: QuerySet[Job]) -> set[int]:
-    """Return the ids of the first jobs that wait for each key, line and group, and some others."""
+def _sample_blocked_jobs(rows: QuerySet[Job]) -> set[int]:
+    """Return the ids of a sample of the blocked jobs.
+
+    The sample has the first jobs that wait for each concurrency key, waiting line and
+    group, and the blocked jobs among the oldest and newest rows.
+    """
     for_slots = rows.filter(blocked=Blocked.AWAITS_SLOT)
     for_slots = for_slots.order_by("concurrency_key", "queue", *CLAIM_ORDER)
-    for_slots = db.force_index(for_slots, slots.INDEX)
-    ids = _first_of_each(for_slots, "concurrency_key", "pk", "")
-    places = slots.places_of(rows).order_by("line", *lines.ORDER)
-    places = db.force_index(places, lines.INDEX)
-    ids |= _first_of_each(places, "line", "job", -1)
-    waits = dependencies.waits(rows).order_by("group", "job_id")
-    ids |= _first_of_each(waits, "group", "job_id", dependencies.FOLLOWERS, "gte")
-    # No index finds a job whose row in those tables is missing. But such a job starts among the
-    # newest and, as retention removes the others, ends up among the oldest.
+    for_slots = db.force_index(for_slots, slots.AWAITS_SLOT_INDEX)
+    ids = _sample_ids_per_key(for_slots, "concurrency_key", "pk", "")
+    places = slots.line_entries_queryset(rows).order_by("line", *lines.ENTRY_ORDERING)
+    places = db.force_index(places, lines.ENTRY_INDEX)
+    ids |= _sample_ids_per_key(places, "line", "job", -1)
+    waits = dependencies.get_group_waits(rows).order_by("group", "job_id")
+    ids |= _sample_ids_per_key(
+        waits, "group", "job_id", dependencies.FOLLOWER_WAIT_LABEL, "gte"
+    )
+    # No index finds a blocked job whose WaitingJob or GroupWait row is missing. But
+    # such a job starts among the newest rows and, as other jobs are pruned, ends up
+    # among the oldest.
     for order in ("pk", "-pk"):
         end = rows.filter(pk__gt=0).order_by(order).values_list("pk", "blocked")
-        ids.update(pk for pk, blocked in end[:TABLE_END_SIZE] if blocked != Blocked.NO)
+        ids.update(
+            pk for pk, blocked in end[:TABLE_END_SAMPLE_SIZE] if blocked != Blocked.NO
+        )
     return ids
 
 
-def _first_of_each(
-    ordered: QuerySet[Model], key: str, job: str, start: str | int, lookup: str = "gt"
+def _sample_ids_per_key(
+    ordered: QuerySet[Model],
+    key: str,
+    job_column: str,
+    start: str | int,
+    lookup: str = "gt",
 ) -> set[int]:
-    """Return the column `job` of a few pages of rows that are ordered by `key`.
+    """Return the job ids from a few pages of a queryset that is ordered by `key`.
 
-    Each page starts at a new key, so that one long wait doesn't hide all others.
+    Each page starts at a new key, so that one key with many waiting jobs doesn't hide
+    the others.
     """
     ids: set[int] = set()
     for _ in range(MAX_PAGES):
-        rest = ordered.filter(**{f"{key}__{lookup}": start})
-        page = list(rest.values_list(key, job)[:PAGE_SIZE])
+        remaining = ordered.filter(**{f"{key}__{lookup}": start})
+        page = list(remaining.values_list(key, job_column)[:PAGE_SIZE])
         ids.update(pk for _, pk in page)
         if len(page) < PAGE_SIZE:
             break
@@ -114,19 +130,21 @@ def _first_of_each(
     return ids
 
 
-def _is_due(at: datetime) -> Q:
-    """Return the condition that a job is pending, was due at that time, and has not expired."""
+def _due_condition(at: datetime) -> Q:
+    """Return a Q object for pending jobs that were due at the given time and haven't expired."""
     has_expired = Q(started_at__isnull=True, expires_at__lte=db.DatabaseNow())
     return Q(status=Status.PENDING, run_at__lte=at) & ~has_expired
 
 
-def _blocked_since(rows: QuerySet[Job], ids: Iterable[int], cutoff: datetime) -> Any:
-    """Return those of these jobs that have been due, but hidden from claims, since the cutoff."""
+def _filter_blocked_since(
+    rows: QuerySet[Job], ids: Iterable[int], cutoff: datetime
+) -> Any:
+    """Return the given jobs that have been due but blocked ever since the cutoff."""
     is_ready = Q(blocked=Blocked.NO) | Q(
         blocked=Blocked.NO_BUT_LIMITED, limits__isnull=False
     )
     is_recent = Q(created_at__gt=cutoff) | Q(unblocked_at__gt=cutoff)
-    condition = _is_due(cutoff) & ~is_ready & ~is_recent
+    condition = _due_condition(cutoff) & ~is_ready & ~is_recent
     jobs = db.with_ids(rows, ids).filter(db.without_index(condition, using=rows.db))
     return jobs.values_list(
         *("pk", "queue", "blocked", "concurrency_key", "concurrency_limit", "limits"),
@@ -134,82 +152,97 @@ def _blocked_since(rows: QuerySet[Job], ids: Iterable[int], cutoff: datetime) ->
     )
 
 
-# Checking their reasons to wait
+# --- Checking whether blocked jobs have a reason to wait
 
 
-def _without_reason(
+def _find_needlessly_blocked(
     rows: QuerySet[Job], jobs: list[Any], cutoff: datetime, now: datetime
 ) -> set[int]:
-    """Return the ids of those of these blocked jobs that nothing has held back since the cutoff."""
+    """Return the ids of the blocked jobs that have had no reason to wait since the cutoff."""
     followers = {
         job.pk for job in jobs if job.blocked in (Blocked.AWAITS_JOBS, *GROUP_WAITS)
     }
-    held = _awaiting_jobs(rows, followers, cutoff) if followers else set()
+    justified_ids = (
+        _find_awaiting_dependencies(rows, followers, cutoff) if followers else set()
+    )
     limited = [
         job for job in jobs if job.blocked in (Blocked.AWAITS_SLOT, Blocked.AWAITS_TURN)
     ]
-    limits = {job.pk: limits_of(job) for job in limited}
-    used_up = _used_up(rows, set().union(*limits.values()), cutoff)
-    held.update(pk for pk, own in limits.items() if used_up.intersection(own))
-    free = [job for job in limited if job.pk not in held]
+    limits = {job.pk: get_limits(job) for job in limited}
+    used_up = _find_exhausted_limits(rows, set().union(*limits.values()), cutoff)
+    justified_ids.update(
+        pk for pk, job_limits in limits.items() if used_up.intersection(job_limits)
+    )
+    free = [job for job in limited if job.pk not in justified_ids]
     if ids := [job.pk for job in free if job.blocked == Blocked.AWAITS_SLOT]:
-        held |= _behind_others_for_slot(rows, ids)
+        justified_ids |= _find_queued_for_slot(rows, ids)
     if ids := [job.pk for job in free if job.blocked == Blocked.AWAITS_TURN]:
-        held |= _waiting_in_line(rows, ids, cutoff, now)
-    return {job.pk for job in jobs} - held
+        justified_ids |= _find_waiting_in_line(rows, ids, cutoff, now)
+    return {job.pk for job in jobs} - justified_ids
 
 
-def _awaiting_jobs(rows: QuerySet[Job], ids: set[int], cutoff: datetime) -> set[int]:
-    """Return the jobs that wait for a job or a group that was unfinished at the cutoff."""
-    table = dependencies.table(rows)
+def _find_awaiting_dependencies(
+    rows: QuerySet[Job], ids: set[int], cutoff: datetime
+) -> set[int]:
+    """Return the ids of the jobs that wait for a job or group still unfinished at the cutoff."""
+    table = dependencies.get_dependencies(rows)
     was_open = Q(predecessor__status__in=UNFINISHED) | Q(
         predecessor__finished_at__gt=cutoff
     )
     open_dependencies = table.filter(db.without_index(was_open, using=rows.db))
-    # From the newest on, since these mostly end last.
+    # Search from the newest dependency, because newer jobs usually finish last.
     newest_open = db.first_match(open_dependencies, "pk", "-job_id", "-id")
     pairs = db.with_ids(rows, ids).values_list("pk", newest_open)
-    held = {pk for pk, dependency in pairs if dependency is not None}
+    justified_ids = {pk for pk, dependency in pairs if dependency is not None}
 
     was_open = Q(status__in=UNFINISHED) | Q(finished_at__gt=cutoff)
     open_members = rows.filter(db.without_index(was_open, using=rows.db))
     open_members = db.force_index(open_members, "leasequeue_group")
     newest_open = db.first_match(open_members, "group", "-group", "-id")
-    for waits in (table, dependencies.waits(rows)):
-        for_groups = waits.filter(job_id__in=ids - held).exclude(group=None)
-        found = list(for_groups.values_list("pk", "job_id", "group"))
-        # One row of each group, so that no group is read twice.
-        distinct = waits.filter(pk__in={group: pk for pk, _, group in found}.values())
+    for waits in (table, dependencies.get_group_waits(rows)):
+        for_groups = waits.filter(job_id__in=ids - justified_ids).exclude(group=None)
+        group_waits = list(for_groups.values_list("pk", "job_id", "group"))
+        # Select one row per group, so that each group is only searched once.
+        distinct = waits.filter(
+            pk__in={group: pk for pk, _, group in group_waits}.values()
+        )
         open_member = dict(distinct.values_list("group", newest_open))
-        held.update(job for _, job, group in found if open_member.get(group))
-    return held
+        justified_ids.update(
+            job for _, job, group in group_waits if open_member.get(group)
+        )
+    return justified_ids
 
 
-def _used_up(rows: QuerySet[Job], limits: set[Limit], cutoff: datetime) -> set[Limit]:
-    """Return the limits that may have been used up at some time since the cutoff."""
+def _find_exhausted_limits(
+    rows: QuerySet[Job], limits: set[Limit], cutoff: datetime
+) -> set[Limit]:
+    """Return the limits that may have been exhausted at some point since the cutoff."""
     rates = {limit for limit in limits if limit.per is not None}
     keys = limits - rates
     used_up = set()
     if rates:
-        stored = db.with_ids(slots.lines_of(rows), {rate.line for rate in rates})
+        stored = db.with_ids(slots.lines_queryset(rows), {rate.line for rate in rates})
         at = to_micros(cutoff)
         windows = {
-            pk: Window(starts, per, at)
+            pk: RateWindow(starts, per, at)
             for pk, starts, per in stored.values_list("pk", "starts", "per")
             if per is not None
         }
         for rate in rates:
-            # A start after the cutoff closes the window too.
-            if rate.line in windows and windows[rate.line].opens_at(rate.limit) > at:
+            # Job starts after the cutoff also count towards exhausting the rate limit.
+            if (
+                rate.line in windows
+                and windows[rate.line].next_start_at(rate.limit) > at
+            ):
                 used_up.add(rate)
     if keys:
-        taken = slots.slots_of(rows).filter(key__in={key.key for key in keys})
+        taken = slots.slots_queryset(rows).filter(key__in={key.key for key in keys})
         holders, active = {}, set()
         for name, pairs, used_at in taken.values_list("key", "holders", "used_at"):
-            holders[name] = {pk for pk, _ in slots.read_holders(pairs)}
+            holders[name] = {pk for pk, _ in slots.parse_holders(pairs)}
             if used_at > cutoff:
                 active.add(name)
-        running = _running_since(rows, set().union(*holders.values()), cutoff)
+        running = _find_running_since(rows, set().union(*holders.values()), cutoff)
         for key in keys:
             in_use = len(running.intersection(holders.get(key.key, ())))
             if key.key in active or in_use >= key.limit:
@@ -217,8 +250,10 @@ def _used_up(rows: QuerySet[Job], limits: set[Limit], cutoff: datetime) -> set[L
     return used_up
 
 
-def _running_since(rows: QuerySet[Job], ids: set[int], cutoff: datetime) -> set[int]:
-    """Return those of these jobs that have run at some time since the cutoff."""
+def _find_running_since(
+    rows: QuerySet[Job], ids: set[int], cutoff: datetime
+) -> set[int]:
+    """Return the ids of the given jobs that were running at some point since the cutoff."""
     columns = ("pk", "status", "finished_at", "run_started_at", "run_seconds")
     running = set()
     for pk, status, ended, started, seconds in db.with_ids(rows, ids).values_list(
@@ -231,44 +266,48 @@ def _running_since(rows: QuerySet[Job], ids: set[int], cutoff: datetime) -> set[
     return running
 
 
-def _behind_others_for_slot(rows: QuerySet[Job], ids: list[int]) -> set[int]:
-    """Return the jobs that are not the first of their queue to wait for their key."""
+def _find_queued_for_slot(rows: QuerySet[Job], ids: list[int]) -> set[int]:
+    """Return the ids of the jobs that aren't first in their queue to wait for their key."""
     waiting = rows.filter(
         blocked=Blocked.AWAITS_SLOT,
         concurrency_key=OuterRef("concurrency_key"),
         queue=OuterRef("queue"),
     )
-    # All columns of the index are named, or MySQL would sort.
+    # Order by all columns of the index, or MySQL would do a filesort.
     waiting = waiting.order_by("blocked", "concurrency_key", "queue", *CLAIM_ORDER)
     first = Subquery(waiting.values("pk")[:1])
     pairs = db.with_ids(rows, ids).values_list("pk", first)
     return {pk for pk, first_pk in pairs if first_pk not in (pk, None)}
 
 
-def _waiting_in_line(
+def _find_waiting_in_line(
     rows: QuerySet[Job], ids: list[int], cutoff: datetime, now: datetime
 ) -> set[int]:
-    """Return the jobs that are behind another job in a line, or whose line is about to advance."""
-    places = slots.places_of(rows)
+    """Return the ids of the jobs that have a reason to remain in a waiting line.
+
+    Such a job is either behind another job, or its line is about to be processed.
+    """
+    places = slots.line_entries_queryset(rows)
     same_line = places.filter(line=OuterRef("line"), queue=OuterRef("queue"))
-    same_line = same_line.order_by("line", *lines.ORDER)
-    still_waits = _is_due(now) & Q(
+    same_line = same_line.order_by("line", *lines.ENTRY_ORDERING)
+    still_waits = _due_condition(now) & Q(
         blocked__in=[Blocked.NO_BUT_LIMITED, Blocked.AWAITS_TURN]
     )
     job = rows.filter(db.without_index(still_waits, using=rows.db), pk=OuterRef("job"))
     valid = same_line.filter(queue=Subquery(job.values("queue")[:1]))
-    line = slots.lines_of(rows).filter(pk=OuterRef("line"))
-    found = places.filter(job__in=ids).values_list(
+    line = slots.lines_queryset(rows).filter(pk=OuterRef("line"))
+    entries = places.filter(job__in=ids).values_list(
         "job",
         Subquery(same_line.values("job")[:1]),
         Subquery(valid.values("job")[:1]),
         Subquery(line.values("wake_at")),
     )
     next_poll = now + timedelta(microseconds=lines.MAX_POLL_INTERVAL)
-    held = set()
-    for pk, first, first_valid, wake_at in found:
-        # Jobs that have left keep their places until the line is polled.
+    justified_ids = set()
+    for pk, first, first_valid, wake_at in entries:
+        # Jobs that no longer wait keep their entries until the line is next polled, so
+        # allow for that delay.
         expected_by = now if first == pk else next_poll
         if wake_at and (first_valid != pk or cutoff < wake_at <= expected_by):
-            held.add(pk)
-    return held
+            justified_ids.add(pk)
+    return justified_ids

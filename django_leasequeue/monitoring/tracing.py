@@ -1,7 +1,7 @@
-"""Make OpenTelemetry spans of dispatches and runs, by its conventions for messaging.
+"""Create OpenTelemetry spans for dispatches and runs, following the messaging conventions.
 
-It needs the extra "opentelemetry", so other modules reach it through `conf.tracer`, and only with
-the setting TRACING. Arguments and results of jobs never go into a span.
+This requires the "opentelemetry" extra, so other modules only access it through
+`conf.tracer`, when TRACING is on. Job arguments and results are never added to spans.
 """
 
 import json
@@ -18,7 +18,13 @@ from opentelemetry.trace import SpanKind, StatusCode
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.loggers import PackageLogger, in_worker_thread
-from django_leasequeue.outcomes import NAMES, Failed, Outcome, RetryLater, Snoozed
+from django_leasequeue.outcomes import (
+    OUTCOME_NAMES,
+    Failed,
+    Outcome,
+    RetryLater,
+    Snoozed,
+)
 from django_leasequeue.tasks.job_spec import PreparedJob
 from django_leasequeue.worker import output
 
@@ -26,17 +32,18 @@ logger = PackageLogger("django_leasequeue.tracing")
 _tracer = trace.get_tracer("django_leasequeue")
 
 
-def suppressed() -> AbstractContextManager[None]:
-    """Return a block in which instrumented libraries, such as drivers, make no spans."""
-    return _attached(context.set_value("suppress_instrumentation", True))
+def suppress_instrumentation() -> AbstractContextManager[None]:
+    """Return a context manager that stops instrumented libraries from creating spans."""
+    return _use_context(context.set_value("suppress_instrumentation", True))
 
 
 def flush(seconds: float) -> None:
-    """Have the SDK export the spans that it still holds, and wait for at most `seconds`."""
+    """Make the SDK export its buffered spans, with a timeout of `seconds`."""
     force_flush = getattr(trace.get_tracer_provider(), "force_flush", None)
     if force_flush is not None:
         output.flush(seconds)
-        # The SDK's own timeout does not interrupt an export to a silent collector.
+        # Flush in a thread, because the SDK's own timeout doesn't interrupt an export
+        # to an unresponsive collector.
         thread = threading.Thread(
             target=force_flush, name="leasequeue-spans", daemon=True
         )
@@ -45,91 +52,96 @@ def flush(seconds: float) -> None:
 
 
 def dispatch(batch: list[PreparedJob], store: Callable[[], list[Any]]) -> list[Any]:
-    """Call `store()` in a span, whose context each of the jobs gets into its row."""
-    queue = _common(batch, "queue")
-    attributes = _attributes("send", queue, _common(batch, "task"))
+    """Call `store()` inside a producer span, and attach the span's context to each job."""
+    queue = _get_common_value(batch, "queue")
+    attributes = _span_attributes("send", queue, _get_common_value(batch, "task"))
     if len(batch) > 1:
         attributes["messaging.batch.message_count"] = len(batch)
     with _send_span(f"send {queue}" if queue else "send", attributes) as span:
         headers: dict[str, str] = {}
-        with _errors_logged():
+        with _log_errors():
             propagate.inject(headers)
         if headers:
             stored = {"headers": headers, "sent_at": time.time_ns() / 1e9}
             size = len(json.dumps(stored))
-            for one in batch:
-                one.trace_context = stored
-                one.size += size
+            for prepared in batch:
+                prepared.trace_context = stored
+                prepared.size += size
         try:
-            done = store()
+            results = store()
         except Exception as error:
             span.set_status(StatusCode.ERROR)
             span.set_attribute(
                 "error.type", f"{type(error).__module__}.{type(error).__qualname__}"
             )
             raise
-        if len(done) == 1:
-            [(job, outcome)] = done
+        if len(results) == 1:
+            [(job, outcome)] = results
             span.set_attribute("messaging.message.id", str(job.pk))
             span.set_attribute("leasequeue.outcome", outcome.value)
-        return done
+        return results
 
 
 @contextmanager
 def _send_span(name: str, attributes: dict[str, Any]) -> Iterator[trace.Span]:
-    """Run the block in a new span. It records no exception, which may quote arguments."""
+    """Run the block in a new producer span.
+
+    Exceptions aren't recorded on the span, because their messages may contain job
+    arguments.
+    """
     span: trace.Span = trace.INVALID_SPAN
-    with _errors_logged():
+    with _log_errors():
         span = _tracer.start_span(name, kind=SpanKind.PRODUCER, attributes=attributes)
     try:
-        with _attached(trace.set_span_in_context(span)):
+        with _use_context(trace.set_span_in_context(span)):
             yield span
     finally:
         if in_worker_thread():
-            # A schedule's tick, whose transaction must not wait for the exporter.
+            # A worker is firing a schedule. End the span in the background, so that its
+            # transaction doesn't wait for the exporter.
             output.end_span(_end_span, span, time.time_ns())
         else:
             _end_span(span, None)
 
 
 def _end_span(span: trace.Span, at: int | None) -> None:
-    with _errors_logged():
+    with _log_errors():
         span.end(at)
 
 
 def start_run(job: ClaimedJob) -> "RunSpan | None":
-    """Start the span of a run, and make it the current one; None if that fails."""
-    with _errors_logged():
+    """Start the span for a run and make it current. Return None if that fails."""
+    with _log_errors():
         return RunSpan(job)
     return None  # type: ignore[unreachable]
 
 
 class RunSpan:
-    """The span of one run.
+    """The OpenTelemetry span of one run.
 
-    It is as long as the run, but is ended only once the outcome is stored or refused, which
-    decides its status.
+    The span's duration is that of the run, but it is only ended after the outcome has
+    been stored or refused, because that determines its status.
     """
 
     def __init__(self, job: ClaimedJob) -> None:
-        self._job, self._began = job, time.time_ns()
+        self._job, self._start_ns = job, time.time_ns()
         parent, sent_at = _read_context(job)
         sender = trace.get_current_span(parent).get_span_context()
-        if max(self._began / 1e9 - sent_at, 0) >= conf.trace_link_after:
+        if max(self._start_ns / 1e9 - sent_at, 0) >= conf.trace_link_after:
             parent = trace.set_span_in_context(trace.INVALID_SPAN, parent)
         self._span = _tracer.start_span(
             f"process {job.queue}",
             parent,
             SpanKind.CONSUMER,
             {
-                **_attributes("process", job.queue, job.task),
+                **_span_attributes("process", job.queue, job.task),
                 "messaging.message.id": str(job.id),
                 "messaging.client.id": job.worker,
                 "leasequeue.attempt": job.attempts + 1,
-                "leasequeue.wait_seconds": job.waited or 0.0,
+                "leasequeue.wait_seconds": job.wait_seconds or 0.0,
             },
             links=[trace.Link(sender)] if sender.is_valid else [],
-            start_time=self._began,
+            start_time=self._start_ns,
         )
         if job.recoveries:
             self._span.add_event("recovered", {"leasequeue.recoveries": job.recoveries})
@@ -137,19 +149,20 @@ class RunSpan:
         self._token = context.attach(self._context)
 
     def leave(self) -> None:
-        """Stop being the current span. Call it in the thread or coroutine of the run."""
+        """Restore the previous current span. Call this in the run's thread or coroutine."""
         context.detach(self._token)
 
     def current(self) -> AbstractContextManager[None]:
-        """Return a block whose spans are children of this one, for callbacks."""
-        return _attached(self._context)
+        """Return a context manager that makes this span current, for running callbacks."""
+        return _use_context(self._context)
 
     def end(self, outcome: Outcome) -> None:
-        """End the span of a run whose outcome is stored. Never waits."""
+        """End the span after the run's outcome was stored. This never blocks."""
         events: dict[str, dict[str, Any]] = {}
         error_type = None
         if isinstance(outcome, Failed | RetryLater):
-            # From the stored error, in which hidden arguments are redacted.
+            # Use the stored error instead of the exception, because hidden arguments
+            # are redacted in it.
             error_type = outcome.error.get("exception_class", "_OTHER")
             events["exception"] = {
                 "exception.type": error_type,
@@ -159,18 +172,18 @@ class RunSpan:
         if isinstance(outcome, RetryLater | Snoozed):
             name = "retry" if isinstance(outcome, RetryLater) else "snooze"
             events[name] = {"leasequeue.delay_seconds": outcome.delay.total_seconds()}
-        output.end_span(self._end, NAMES[type(outcome)], error_type, events)
+        output.end_span(self._end, OUTCOME_NAMES[type(outcome)], error_type, events)
 
-    def lose(self, why: str) -> None:
-        """End the span of a run whose outcome was refused. Never waits."""
-        events = {"lease_lost": {"leasequeue.reason": why}}
+    def lose(self, reason: str) -> None:
+        """End the span of a run that lost its lease. This never blocks."""
+        events = {"lease_lost": {"leasequeue.reason": reason}}
         output.end_span(self._end, "lost", "lease_lost", events)
 
     def _end(
         self, outcome: str, error_type: str | None, events: dict[str, dict[str, Any]]
     ) -> None:
-        at = self._began + int((self._job.seconds or 0) * 1e9)
-        with _errors_logged():
+        at = self._start_ns + int((self._job.run_seconds or 0) * 1e9)
+        with _log_errors():
             self._span.set_attribute("leasequeue.outcome", outcome)
             if error_type is not None:
                 self._span.set_attribute("error.type", error_type)
@@ -181,7 +194,10 @@ class RunSpan:
 
 
 def _read_context(job: ClaimedJob) -> tuple[Context, float]:
-    """Return the context of a job's dispatch and its time; an empty one if the row has none."""
+    """Return the trace context and timestamp of the job's dispatch.
+
+    Return an empty context and 0.0 if the job has no valid trace context.
+    """
     try:
         stored = json.loads(job.trace_context or "")
         return propagate.extract(stored["headers"], Context()), float(stored["sent_at"])
@@ -189,7 +205,9 @@ def _read_context(job: ClaimedJob) -> tuple[Context, float]:
         return Context(), 0.0
 
 
-def _attributes(operation: str, queue: str | None, task: str | None) -> dict[str, Any]:
+def _span_attributes(
+    operation: str, queue: str | None, task: str | None
+) -> dict[str, Any]:
     attributes = {
         "messaging.system": "leasequeue",
         "messaging.operation.name": operation,
@@ -200,14 +218,14 @@ def _attributes(operation: str, queue: str | None, task: str | None) -> dict[str
     return {name: value for name, value in attributes.items() if value is not None}
 
 
-def _common(batch: list[PreparedJob], column: str) -> str | None:
-    """Return the value that all these jobs have in a column; None if they differ."""
-    values = {one.values[column] for one in batch}
+def _get_common_value(batch: list[PreparedJob], column: str) -> str | None:
+    """Return the value that all the jobs share in a column, or None if they differ."""
+    values = {job.values[column] for job in batch}
     return values.pop() if len(values) == 1 else None
 
 
 @contextmanager
-def _attached(current: Context) -> Iterator[None]:
+def _use_context(current: Context) -> Iterator[None]:
     token = context.attach(current)
     try:
         yield
@@ -216,8 +234,8 @@ def _attached(current: Context) -> Iterator[None]:
 
 
 @contextmanager
-def _errors_logged() -> Iterator[None]:
-    """Log an error of the project's sampler, propagator or span processor, and go on."""
+def _log_errors() -> Iterator[None]:
+    """Log and suppress exceptions from the project's sampler, propagator or span processor."""
     try:
         yield
     except Exception:

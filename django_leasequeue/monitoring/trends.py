@@ -1,8 +1,9 @@
-"""Count what failed lately by queue and task, and what ended in each minute of the last day.
+"""Count recent failures by queue and task, and finished jobs per minute for the charts.
 
-A chart that counted ended jobs itself would read a day's jobs for each look: a million take
-PostgreSQL half a second, and MySQL four. So a worker counts each minute once, when it is over
-(`tally`), and the charts read these counts (`history`).
+Counting finished jobs on every chart request would scan a day's jobs: for a million
+jobs, that takes 0.5 s on PostgreSQL and 4 s on MySQL. Instead, a worker counts each
+minute once after it ends (record_tallies()), and the charts read the stored counts
+(read_history()).
 """
 
 from collections import Counter, defaultdict
@@ -21,34 +22,35 @@ from django_leasequeue.states import FINAL, Status
 
 # --- Failures
 
-# Failures that are counted of each queue and task, and such pairs that are looked at.
-MOST_COUNTED = 1000
-MOST_KINDS = 1000
-# More than there are.
-_ALL_KINDS = 2**31 - 1
-# Such pairs in one statement of a count that may end early.
-_PART = 200
-# Pairs of which the newest failure is told.
-MOST_LAST = 20
+# The cap on the failure count of each (queue, task) pair, and the maximum number of
+# pairs to check.
+MAX_FAILURE_COUNT = 1000
+MAX_FAILURE_PAIRS = 1000
+# A limit that is high enough to include all (queue, task) pairs.
+_NO_PAIR_LIMIT = 2**31 - 1
+# The number of (queue, task) pairs per query in count_failed(), which can stop between queries.
+_PAIRS_PER_QUERY = 200
+# The maximum number of (queue, task) pairs whose latest failure is reported.
+MAX_LAST_FAILURES = 20
 
 
 class AsDict:
-    """Base of figures that programs read, too."""
+    """A mixin that adds as_dict() to the monitoring dataclasses."""
 
     __slots__ = ()
 
     def as_dict(self) -> dict[str, Any]:
-        """Return it as values of JSON."""
+        """Return the fields, except `pk`, as a JSON-serializable dict."""
         return {
-            one.name: _plain(getattr(self, one.name))
-            for one in fields(cast(Any, self))
-            if one.name != "pk"
+            data_field.name: _to_json_value(getattr(self, data_field.name))
+            for data_field in fields(cast(Any, self))
+            if data_field.name != "pk"
         }
 
 
-def _plain(value: Any) -> Any:
+def _to_json_value(value: Any) -> Any:
     if isinstance(value, list):
-        return [_plain(one) for one in value]
+        return [_to_json_value(item) for item in value]
     if isinstance(value, AsDict):
         return value.as_dict()
     return value.isoformat() if isinstance(value, datetime) else value
@@ -56,9 +58,9 @@ def _plain(value: Any) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class Failures(AsDict):
-    """The permanently failed jobs of one task in one queue, counted up to MOST_COUNTED.
+    """The number of permanently failed jobs of one task in one queue.
 
-    `more`: whether there are more.
+    `count` is capped at 1,000, and `more` is whether there are more.
     """
 
     queue: str
@@ -68,88 +70,98 @@ class Failures(AsDict):
 
 
 def failures(using: str, window: float) -> list[Failures]:
-    """Return what failed in the last `window` seconds, most failures first.
+    """Return the failure counts of the last `window` seconds, highest first.
 
-    Counts existing rows, so jobs that RETENTION removes at once are not counted. Two
-    statements, and one more for every 200 pairs of queue and task.
+    Only existing rows are counted, so jobs that RETENTION removes immediately are
+    missing. Runs two queries, plus one for every 200 pairs of queue and task.
     """
-    return look_at_failures(using, window)[0]
+    return read_failures(using, window)[0]
 
 
-def look_at_failures(
+def read_failures(
     using: str, window: float, only: Collection[str] = ()
 ) -> tuple[list[Failures], bool]:
-    """Return what failures() does, and whether some pairs of queue and task were not looked at.
+    """Return the result of failures(), and whether any (queue, task) pairs were skipped.
 
-    `only`: of these queues alone, and of them all pairs; () is the first MOST_KINDS.
+    `only` restricts the result to the given queues, with all their tasks. Otherwise the
+    first MAX_FAILURE_PAIRS pairs are checked.
     """
-    return _failures_by_kind(using, _within(window), only)
+    return _count_failures_by_pair(using, _finished_within(window), only)
 
 
 def failures_between(
     using: str, since: datetime, until: datetime, only: Collection[str] = ()
 ) -> tuple[list[Failures], bool]:
-    """Return what look_at_failures() does, of the time from `since` to before `until`."""
-    ended = {"finished_at__gte": since, "finished_at__lt": until}
-    return _failures_by_kind(using, ended, only)
+    """Like read_failures(), but for the period from `since` to `until` (exclusive)."""
+    time_filter = {"finished_at__gte": since, "finished_at__lt": until}
+    return _count_failures_by_pair(using, time_filter, only)
 
 
-def _within(window: float) -> dict[str, Any]:
+def _finished_within(window: float) -> dict[str, Any]:
     return {"finished_at__gt": db.DatabaseNow(-window)}
 
 
-def _failures_by_kind(
-    using: str, ended: dict[str, Any], only: Collection[str]
+def _count_failures_by_pair(
+    using: str, time_filter: dict[str, Any], only: Collection[str]
 ) -> tuple[list[Failures], bool]:
-    kinds = _kinds(using, only, _ALL_KINDS if only else MOST_KINDS + 1)
-    more = not only and len(kinds) > MOST_KINDS
+    pairs = _get_failed_pairs(
+        using, only, _NO_PAIR_LIMIT if only else MAX_FAILURE_PAIRS + 1
+    )
+    more = not only and len(pairs) > MAX_FAILURE_PAIRS
     if more:
-        kinds = kinds[:MOST_KINDS]
-    counts = _failures_of(using, kinds, ended, MOST_COUNTED + 1)
-    found = [
-        Failures(*kind, min(count, MOST_COUNTED), count > MOST_COUNTED)
-        for kind, count in zip(kinds, counts, strict=True)
+        pairs = pairs[:MAX_FAILURE_PAIRS]
+    counts = _query_failure_counts(using, pairs, time_filter, MAX_FAILURE_COUNT + 1)
+    results = [
+        Failures(*pair, min(count, MAX_FAILURE_COUNT), count > MAX_FAILURE_COUNT)
+        for pair, count in zip(pairs, counts, strict=True)
         if count
     ]
-    return sorted(found, key=lambda one: (-one.count, one.queue, one.task)), more
+    return sorted(results, key=lambda item: (-item.count, item.queue, item.task)), more
 
 
-def count_failed(using: str, window: float, only: Collection[str], most: int) -> int:
-    """Return how many jobs failed in the last `window` seconds, of whichever task.
+def count_failed(using: str, window: float, only: Collection[str], limit: int) -> int:
+    """Return the total number of jobs that failed in the last `window` seconds.
 
-    `only`: in these queues alone; () is all. From `most` on there may be more.
+    `only` restricts the count to the given queues; () means all. Counting stops at
+    `limit`, so a result of `limit` or more is a lower bound.
     """
-    kinds, total = _kinds(using, only, _ALL_KINDS), 0
-    for start in range(0, len(kinds), _PART):
-        part = kinds[start : start + _PART]
-        total += sum(_failures_of(using, part, _within(window), most))
-        if total >= most:
+    pairs, total = _get_failed_pairs(using, only, _NO_PAIR_LIMIT), 0
+    for start in range(0, len(pairs), _PAIRS_PER_QUERY):
+        batch = pairs[start : start + _PAIRS_PER_QUERY]
+        total += sum(
+            _query_failure_counts(using, batch, _finished_within(window), limit)
+        )
+        if total >= limit:
             break
     return total
 
 
-def _kinds(using: str, only: Collection[str], limit: int) -> list[tuple[str, str]]:
-    kinds = db.finished_kinds(Job._meta.db_table, Status.FAILED, limit, using)
-    return [kind for kind in kinds if not only or kind[0] in only]
+def _get_failed_pairs(
+    using: str, only: Collection[str], limit: int
+) -> list[tuple[str, str]]:
+    pairs = db.finished_queue_task_pairs(
+        Job._meta.db_table, Status.FAILED, limit, using
+    )
+    return [pair for pair in pairs if not only or pair[0] in only]
 
 
-def _failures_of(
-    using: str, kinds: list[tuple[str, str]], ended: dict[str, Any], most: int
+def _query_failure_counts(
+    using: str, pairs: list[tuple[str, str]], time_filter: dict[str, Any], limit: int
 ) -> list[int]:
-    wheres = [
-        {"status": Status.FAILED, "queue": queue, "task": task, **ended}
-        for queue, task in kinds
+    filters = [
+        {"status": Status.FAILED, "queue": queue, "task": task, **time_filter}
+        for queue, task in pairs
     ]
     rows = Job.objects.using(using).order_by()
-    return db.bounded_counts(rows, "leasequeue_finished", wheres, most)
+    return db.bounded_counts(rows, "leasequeue_finished", filters, limit)
 
 
 @dataclass(frozen=True, slots=True)
 class LastFailure(AsDict):
-    """The newest job of a queue and task that failed; `ago`: seconds since then.
+    """The most recently failed job of a queue and task. `ago` is the seconds since it failed.
 
-    `exception_class`: "" if nothing is known of the error. Its message is left out: it may
-    quote arguments, which not every user may see.
+    `exception_class` is "" if the error is unknown. The error message is omitted,
+    because it may contain arguments that not every user is allowed to see.
     """
 
     queue: str
@@ -160,45 +172,47 @@ class LastFailure(AsDict):
     exception_class: str
 
 
-def last_failures(using: str, kinds: list[Failures]) -> list[LastFailure]:
-    """Return the newest failure of each of the first MOST_LAST of these, the newest first.
+def read_last_failures(using: str, failure_counts: list[Failures]) -> list[LastFailure]:
+    """Return the latest failed job for each of the first MAX_LAST_FAILURES entries.
 
-    Two statements.
+    The result is sorted newest first. Runs two queries.
     """
     rows = Job.objects.using(using).order_by()
-    wheres = [
-        {"status": Status.FAILED, "queue": one.queue, "task": one.task}
-        for one in kinds[:MOST_LAST]
+    filters = [
+        {"status": Status.FAILED, "queue": item.queue, "task": item.task}
+        for item in failure_counts[:MAX_LAST_FAILURES]
     ]
     order = ("-finished_at", "-pk")
-    newest = db.first_keys(rows, "leasequeue_finished", wheres, 1, order)
+    newest = db.first_pks(rows, "leasequeue_finished", filters, 1, order)
     ids = [pk for keys in newest for pk in keys]
     failed = rows.filter(pk__in=ids, status=Status.FAILED).annotate(now=NOW)
-    read: Any = failed.values_list(
+    records: Any = failed.values_list(
         "queue", "task", "pk", "finished_at", "now", "errors"
     )
-    found = []
-    for queue, task, pk, at, now, errors in read:
+    results = []
+    for queue, task, pk, at, now, errors in records:
         ago = max(0.0, (now - at).total_seconds())
         name = last_error(errors)["exception_class"]
-        found.append(LastFailure(queue, task, pk, at, ago, name))
-    return sorted(found, key=lambda one: (one.ago, -one.job))
+        results.append(LastFailure(queue, task, pk, at, ago, name))
+    return sorted(results, key=lambda item: (item.ago, -item.job))
 
 
-# --- Charts: the last hour by minutes, and the last day by quarters of an hour
+# --- Charts: the last hour in 1-minute bars, and the last day in 15-minute bars
 
-QUARTER = timedelta(minutes=15)
-MINUTES, QUARTERS = 60, 96
-# Within so long a worker has counted a minute. If none has, the chart shows a gap.
-_PATIENCE = timedelta(minutes=3)
+QUARTER_HOUR = timedelta(minutes=15)
+HOUR_CHART_BARS, DAY_CHART_BARS = 60, 96
+# Workers normally count a minute within this time. After that, the chart shows the
+# missing minutes as a gap.
+_MAX_TALLY_DELAY = timedelta(minutes=3)
 
 
 @dataclass(frozen=True, slots=True)
 class Bar(AsDict):
-    """The jobs that ended in one bar of a chart, from `start` on.
+    """The job counts for one bar of a chart, whose period begins at `start`.
 
-    `counted`: False if no worker has counted any of that time. `dispatched`: the jobs that
-    arrived in it; None if they were not counted for all its minutes.
+    `counted` is False if no worker has counted any minute of the period. `dispatched`
+    is the number of jobs dispatched in it, or None if that count is missing for some
+    minutes.
     """
 
     start: datetime
@@ -223,85 +237,93 @@ class History(AsDict):
     day: list[Bar]
 
 
-def history(using: str) -> History:
-    """Read the tallies, some 1,500 narrow rows at the most. Two statements."""
+def read_history(using: str) -> History:
+    """Build the hour and day charts from at most about 1,500 Tally rows. Runs two queries."""
     now = db.database_now(using)
     rows: QuerySet[Tally] = QuerySet(Tally, using=using)
-    lasting = rows.filter(minute__gte=now - _RETENTION, minute__lt=now).order_by(
+    recent = rows.filter(minute__gte=now - _TALLY_RETENTION, minute__lt=now).order_by(
         "minute"
     )
-    read = list(
-        lasting.values_list("minute", "succeeded", "failed", "cancelled", "dispatched")
+    records = list(
+        recent.values_list("minute", "succeeded", "failed", "cancelled", "dispatched")
     )
-    until = read[-1][0] + MINUTE if read else None
-    end = whole_minute(now)
-    if until is not None and end - until <= _PATIENCE:
+    until = records[-1][0] + MINUTE if records else None
+    end = floor_to_minute(now)
+    if until is not None and end - until <= _MAX_TALLY_DELAY:
         end = until
-    last_quarter = end - (end - datetime.min.replace(tzinfo=end.tzinfo)) % QUARTER
+    last_quarter = end - (end - datetime.min.replace(tzinfo=end.tzinfo)) % QUARTER_HOUR
     if last_quarter == end:
-        last_quarter -= QUARTER
+        last_quarter -= QUARTER_HOUR
     return History(
         until=until,
-        hour=_bars(read, end - MINUTES * MINUTE, MINUTE, MINUTES),
-        day=_bars(read, last_quarter - (QUARTERS - 1) * QUARTER, QUARTER, QUARTERS),
+        hour=_build_bars(
+            records, end - HOUR_CHART_BARS * MINUTE, MINUTE, HOUR_CHART_BARS
+        ),
+        day=_build_bars(
+            records,
+            last_quarter - (DAY_CHART_BARS - 1) * QUARTER_HOUR,
+            QUARTER_HOUR,
+            DAY_CHART_BARS,
+        ),
     )
 
 
-def _bars(
-    read: list[tuple[datetime, int, int, int, int | None]],
+def _build_bars(
+    records: list[tuple[datetime, int, int, int, int | None]],
     start: datetime,
     step: timedelta,
     count: int,
 ) -> list[Bar]:
     sums: dict[int, list[Any]] = {}
-    for minute, *numbers in read:
-        number = (minute - start) // step
-        known = sums.setdefault(number, [0, 0, 0, 0])
-        sums[number] = [
+    for minute, *numbers in records:
+        bar_index = (minute - start) // step
+        subtotal = sums.setdefault(bar_index, [0, 0, 0, 0])
+        sums[bar_index] = [
             None if a is None or b is None else a + b
-            for a, b in zip(known, numbers, strict=True)
+            for a, b in zip(subtotal, numbers, strict=True)
         ]
     return [
         Bar(start + n * step, n in sums, *sums.get(n, (0, 0, 0))) for n in range(count)
     ]
 
 
-# --- The tally: what workers count
+# --- Recording the per-minute counts (Tally rows), which workers do
 
 MINUTE = timedelta(minutes=1)
-# How long a write of one of a minute's jobs may be under way when it is over.
-_GRACE = timedelta(seconds=10)
-# Minutes that are counted at once, the newest; each for so many pairs of queue and task, at
-# so many looks into the index in all.
-_MOST_MINUTES, _MOST_KINDS, _MOST_LOOKS = 60, 1000, 1000
-# More of one queue and task in one minute are not counted.
-_MOST_COUNTED = 10_000_000
-# Jobs that are read at once to count arrivals. If there are more, their number stays unknown.
-_MOST_ARRIVALS = 500_000
-# How long a minute's row is kept: a day, and what a chart may begin before it.
-_RETENTION = timedelta(hours=25)
+# Wait this long after a minute ends before counting it, so that writes in progress can commit.
+_COMMIT_GRACE_PERIOD = timedelta(seconds=10)
+# Limits for one call of record_tallies(): the minutes to count (newest first), the
+# (queue, task) pairs per status, and the total number of index lookups.
+_MAX_TALLY_MINUTES, _MAX_TALLY_PAIRS, _MAX_INDEX_LOOKUPS = 60, 1000, 1000
+# The cap on the count of one queue and task in one minute.
+_MAX_COUNT_PER_MINUTE = 10_000_000
+# The maximum number of jobs to scan when counting dispatches. Beyond it, the count is left NULL.
+_MAX_DISPATCHES_SCANNED = 500_000
+# Tally rows are kept for a day, plus a margin because the day chart may start slightly earlier.
+_TALLY_RETENTION = timedelta(hours=25)
 
 
-def tally(jobs: QuerySet[Job], tallies: QuerySet[Tally]) -> int:
-    """Count the minutes that are over and not counted yet; return how many these were.
+def record_tallies(jobs: QuerySet[Job], tallies: QuerySet[Tally]) -> int:
+    """Create a Tally for each completed minute that has none, and return how many there were.
 
-    Of the last hour only: if older ones are not counted, no worker was running, so that hardly any
-    job ended then. Several workers may do it at once: all count the same, and the first row stays.
+    Only the last hour is considered. If older minutes are missing, no worker was
+    running, so hardly any jobs finished then. Concurrent calls are safe: they compute
+    the same counts, and the first inserted row wins.
     """
     now = db.database_now(jobs.db)
-    minutes = _to_count(tallies, now)
+    minutes = _get_uncounted_minutes(tallies, now)
     if not minutes:
         return 0
-    kinds = [
+    status_keys = [
         (status, queue, task)
         for status in sorted(FINAL)
-        for queue, task in db.finished_kinds(
-            jobs.model._meta.db_table, status, _MOST_KINDS, jobs.db
+        for queue, task in db.finished_queue_task_pairs(
+            jobs.model._meta.db_table, status, _MAX_TALLY_PAIRS, jobs.db
         )
     ]
-    minutes = minutes[-max(1, _MOST_LOOKS // max(1, len(kinds))) :]
-    counts = _count_minutes(jobs, kinds, minutes)
-    arrivals = _count_arrivals(jobs, minutes)
+    minutes = minutes[-max(1, _MAX_INDEX_LOOKUPS // max(1, len(status_keys))) :]
+    counts = _count_minutes(jobs, status_keys, minutes)
+    arrivals = _count_dispatches(jobs, minutes)
     tallies.bulk_create(
         [
             tallies.model(
@@ -315,20 +337,21 @@ def tally(jobs: QuerySet[Job], tallies: QuerySet[Tally]) -> int:
         ],
         ignore_conflicts=True,
     )
-    tallies.filter(minute__lt=now - _RETENTION).delete()
+    tallies.filter(minute__lt=now - _TALLY_RETENTION).delete()
     return len(minutes)
 
 
-def whole_minute(instant: datetime) -> datetime:
-    """Return when the minute of an instant began."""
-    return instant.replace(second=0, microsecond=0)
+def floor_to_minute(value: datetime) -> datetime:
+    """Round a datetime down to the start of its minute."""
+    return value.replace(second=0, microsecond=0)
 
 
-def _to_count(tallies: QuerySet[Tally], now: datetime) -> list[datetime]:
-    """Return the minutes that are to be counted, by when they began, oldest first."""
-    end = whole_minute(now - _GRACE)
-    start = end - _MOST_MINUTES * MINUTE
-    # A row of the future, from when the server's clock was ahead, must not stop the count.
+def _get_uncounted_minutes(tallies: QuerySet[Tally], now: datetime) -> list[datetime]:
+    """Return the start times of the minutes that still need counting, oldest first."""
+    end = floor_to_minute(now - _COMMIT_GRACE_PERIOD)
+    start = end - _MAX_TALLY_MINUTES * MINUTE
+    # Ignore rows in the future, written while the server's clock was ahead. They would
+    # stop the counting.
     counted = tallies.filter(minute__lt=end).order_by("-minute")
     last = counted.values_list("minute", flat=True).first()
     if last is not None:
@@ -337,10 +360,12 @@ def _to_count(tallies: QuerySet[Tally], now: datetime) -> list[datetime]:
 
 
 def _count_minutes(
-    jobs: QuerySet[Job], kinds: list[tuple[Status, str, str]], minutes: list[datetime]
+    jobs: QuerySet[Job],
+    status_keys: list[tuple[Status, str, str]],
+    minutes: list[datetime],
 ) -> dict[datetime, Counter[Status]]:
-    asked = [(minute, kind) for minute in minutes for kind in kinds]
-    wheres = [
+    lookups = [(minute, key) for minute in minutes for key in status_keys]
+    filters = [
         {
             "status": status,
             "queue": queue,
@@ -348,32 +373,34 @@ def _count_minutes(
             "finished_at__gte": minute,
             "finished_at__lt": minute + MINUTE,
         }
-        for minute, (status, queue, task) in asked
+        for minute, (status, queue, task) in lookups
     ]
     numbers = db.bounded_counts(
-        jobs.order_by(), "leasequeue_finished", wheres, _MOST_COUNTED
+        jobs.order_by(), "leasequeue_finished", filters, _MAX_COUNT_PER_MINUTE
     )
     counts: dict[datetime, Counter[Status]] = defaultdict(Counter)
-    for (minute, (status, _, _)), number in zip(asked, numbers, strict=True):
+    for (minute, (status, _, _)), number in zip(lookups, numbers, strict=True):
         counts[minute][status] += number
     return counts
 
 
-def _count_arrivals(
+def _count_dispatches(
     jobs: QuerySet[Job], minutes: list[datetime]
 ) -> dict[datetime, int]:
     """Return how many jobs were dispatched in each of these consecutive minutes.
 
-    `created_at` has no index, but ids rise with it. So only the newest jobs are read.
+    `created_at` has no index, but ids increase with it, so only the newest range of ids
+    is read.
     """
     start = minutes[0]
-    # Ids of concurrent dispatches are not quite in the order of their times.
-    before = start - _GRACE
+    # Allow a margin, because the ids of concurrent dispatches aren't strictly in
+    # `created_at` order.
+    before = start - _COMMIT_GRACE_PERIOD
     newest = jobs.order_by("-pk").values_list("pk", "created_at").first()
     if newest is None or newest[1] < before:
         return dict.fromkeys(minutes, 0)
-    [(low, _)] = db.key_ranges(jobs, "created_at", [before])
-    if newest[0] - low >= _MOST_ARRIVALS:
+    [(low, _)] = db.find_pk_boundaries(jobs, "created_at", [before])
+    if newest[0] - low >= _MAX_DISPATCHES_SCANNED:
         return {}
     whens = [When(created_at__lt=at + MINUTE, then=n) for n, at in enumerate(minutes)]
     new = jobs.filter(pk__range=(low, newest[0]), created_at__gte=start).order_by()

@@ -1,4 +1,7 @@
-"""Access to the internals of Django's connections. `driver` is the DB-API connection inside one."""
+"""Access to the internals of Django's database connections.
+
+A "driver" is the DB-API connection that Django's connection wraps.
+"""
 
 from collections.abc import Callable
 from types import FrameType
@@ -19,9 +22,10 @@ def overwrite_attributes(connection: Any, /, **values: Any) -> None:
 
 
 def get_execute_wrappers(connection: Any) -> list[Callable[..., Any]]:
-    """Return the connection's own list of execute wrappers, starting with the outermost.
+    """Return the connection's mutable list of execute wrappers, outermost first.
 
-    Insert a wrapper at the start, because execute_wrapper() pops the last one when its block ends.
+    Insert new wrappers at the start, because execute_wrapper() pops the last one when
+    its block ends.
     """
     return connection.execute_wrappers
 
@@ -32,15 +36,16 @@ def calls_execute_wrappers(frame: FrameType) -> bool:
 
 
 def get_isolation_level(connection: Any) -> Any:
-    """Return the level that Django has read from the settings on connecting. SQLite has none."""
+    """Return the isolation level that Django read from the settings, or None on SQLite."""
     if connection.vendor in ("postgresql", "mysql"):
         return connection.isolation_level
     return None
 
 
 def set_isolation_level(connection: Any, level: Any) -> None:
-    """Set the value of get_isolation_level(). The session's level doesn't change."""
-    # On PostgreSQL the attribute may be missing until the connection is opened.
+    """Set Django's `isolation_level` attribute, without changing the session's actual level."""
+    # Don't use overwrite_attributes(): on PostgreSQL the attribute may be missing until
+    # the connection is opened.
     connection.isolation_level = level
 
 
@@ -50,12 +55,12 @@ def has_had_errors(connection: Any) -> bool:
 
 
 def detach_driver(connection: Any) -> None:
-    """Make the connection count as closed and free of errors, but leave its driver open."""
+    """Mark Django's connection as closed and error-free, but leave the driver connection open."""
     overwrite_attributes(connection, connection=None, errors_occurred=False)
 
 
 def extend_max_age(connection: Any, seconds: float) -> None:
-    """Postpone the time from which close_old_connections() closes the connection."""
+    """Delay by `seconds` the time at which close_old_connections() closes the connection."""
     connection.close_at += seconds
 
 
@@ -73,14 +78,14 @@ def wrap_cursor(connection: Any, driver_cursor: Any) -> Any:
 
 
 def copy_without_pool(connection: Any) -> Any:
-    """Return a closed connection with its own copy of the settings, and without a pool."""
+    """Return an unopened copy of the connection that has its own settings and uses no pool."""
     other = connection.copy()
     other.settings_dict["OPTIONS"].pop("pool", None)
     return other
 
 
 def get_driver_factory(connection: Any) -> Callable[..., Any]:
-    """Return the method that connect() calls with the parameters to open a driver."""
+    """Return get_new_connection(), which Django calls to open the driver connection."""
     return connection.get_new_connection
 
 
@@ -89,17 +94,20 @@ def set_driver_factory(connection: Any, factory: Callable[[Any], Any]) -> None:
 
 
 def open_driver(connection: Any) -> Any:
-    """Return a new driver connection, which Django neither sets up nor keeps."""
+    """Open and return a new driver connection, which Django neither initializes nor tracks."""
     return get_driver_factory(connection)(connection.get_connection_params())
 
 
 def has_custom_connect(connection: Any) -> bool:
-    """Return whether a third-party backend overrides the method that opens the driver."""
+    """Return whether a third-party backend overrides get_new_connection()."""
     return not get_driver_factory(type(connection)).__module__.startswith("django.")
 
 
 def get_error_connection(error: Error) -> Any:
-    """Return the connection that has raised an error, or None. Only the traceback refers to it."""
+    """Return the connection that raised a database error, or None if it is unknown.
+
+    The error has no reference to its connection, so the traceback is searched.
+    """
     traceback = error.__traceback__
     while traceback is not None:
         raiser: Any = traceback.tb_frame.f_locals.get("self")

@@ -17,7 +17,7 @@ def has_receivers(signal: Signal, sender: type | None = None) -> bool:
 
 
 def get_loaded_user(request: Any) -> Any:
-    """Return the request's user if that needs no query, or else None."""
+    """Return request.user if it is already loaded, or None if it would need a query."""
     user = getattr(request, "user", None)
     if isinstance(user, LazyObject) and user.__dict__["_wrapped"] is empty:
         # Only `await request.auser()` sets this attribute.
@@ -26,7 +26,7 @@ def get_loaded_user(request: Any) -> Any:
 
 
 def add_lazy_connections(handler: Any) -> None:
-    """Add a lazy object to a handler such as `caches` for each alias that is still unused."""
+    """Give each unused alias of a handler, such as `caches`, a lazily created connection."""
     for alias in handler:
         if not hasattr(handler._connections, alias):
             set_lazy_connection(handler, alias)
@@ -38,9 +38,9 @@ def set_lazy_connection(handler: Any, alias: str) -> None:
 
 
 def get_context_executors() -> MutableMapping[Any, Executor]:
-    """Return asgiref's own mapping from a ThreadSensitiveContext to its executor.
+    """Return asgiref's mutable mapping from each ThreadSensitiveContext to its executor.
 
-    In that context, sync_to_async() submits its calls to the executor.
+    Within such a context, sync_to_async() submits its calls to that executor.
     """
     executors: Any = SyncToAsync.context_to_thread_executor
     return executors

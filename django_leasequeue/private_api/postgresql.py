@@ -9,20 +9,20 @@ from typing import Any
 
 
 def get_configured_pool(connection: Any) -> Any:
-    """Return the pool from which a connection takes its drivers, or None."""
+    """Return the psycopg pool that is configured for the connection, or None."""
     return connection.pool if connection.vendor == "postgresql" else None
 
 
-def get_lending_pool(connection: Any, driver: Any) -> Any:
-    """Return the pool from which the driver is checked out, or None."""
-    # Only a driver that has come from a pool has the attribute.
+def get_owning_pool(connection: Any, driver: Any) -> Any:
+    """Return the pool from which the driver connection is checked out, or None."""
+    # Only a driver connection that comes from a pool has the `_pool` attribute.
     if driver is None or get_configured_pool(connection) is None:
         return None
     return driver._pool
 
 
 def get_pools_by_alias() -> dict[str, Any]:
-    """Return Django's own dictionary of the pools."""
+    """Return Django's mutable dictionary of connection pools, keyed by database alias."""
     module = sys.modules.get("django.db.backends.postgresql.base")
     # The backend may be unused, or another thread may be importing it.
     backend = getattr(module, "DatabaseWrapper", None)
@@ -30,7 +30,7 @@ def get_pools_by_alias() -> dict[str, Any]:
 
 
 def configure_session(connection: Any, driver: Any) -> None:
-    """Set the time zone and the role of the settings, as Django does when its pool connects."""
+    """Set the session's time zone and role, as Django does when its pool opens a connection."""
     connection._configure_connection(driver)
 
 
@@ -55,7 +55,7 @@ def uses_psycopg3() -> bool:
 
 
 def get_message_lists(driver: Any) -> dict[str, list[Any] | deque[Any]]:
-    """Return the driver's own lists of handlers and undelivered messages, by name."""
+    """Return the driver's mutable lists of handlers and undelivered messages, by name."""
     if not hasattr(driver, "pgconn"):  # psycopg2
         return {"notices": driver.notices, "notifies": driver.notifies}
     lists = {

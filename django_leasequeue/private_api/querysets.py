@@ -61,7 +61,7 @@ def has_distinct_fields(queryset: QuerySet[Model, object]) -> bool:
 
 
 def get_combinator(queryset: QuerySet[Model, object]) -> str | None:
-    """Return "union", "intersection" or "difference" if that method has created the queryset."""
+    """Return "union", "intersection" or "difference" for a combined queryset, or else None."""
     return queryset.query.combinator
 
 
@@ -71,7 +71,7 @@ def get_ordering(queryset: QuerySet[Model, object]) -> tuple[Any, ...]:
 
 
 def get_explicit_alias(queryset: Any) -> str | None:
-    """Return the alias that was passed to using(). Unlike QuerySet.db, never ask the routers."""
+    """Return the alias passed to using(), or None. Unlike QuerySet.db, this ignores routers."""
     return queryset._db
 
 

@@ -64,7 +64,10 @@ def set_needs_rollback(connection: Any, value: bool) -> None:
 
 
 def will_commit_on_exit(connection: Any) -> bool:
-    """Return whether an atomic block is open that Django commits, so autocommit was on before."""
+    """Return whether Django will commit when the outermost open atomic block exits.
+
+    This means that autocommit was on when the block was entered.
+    """
     return connection.in_atomic_block and connection.commit_on_exit
 
 
@@ -75,9 +78,10 @@ def is_test_case_block(connection: Any, index: int) -> bool:
 
 
 def get_commit_hooks(connection: Any) -> list[Any]:
-    """Return the connection's own list with one entry for each pending on_commit() callback.
+    """Return the connection's mutable list with an entry for each pending on_commit() callback.
 
-    Django replaces the list when it rolls back or commits, so don't keep it.
+    Django replaces the list when it rolls back or commits, so don't keep a reference to
+    it.
     """
     return connection.run_on_commit
 
@@ -89,8 +93,8 @@ def get_commit_callbacks(connection: Any) -> list[object]:
 
 @contextmanager
 def sqlite_begin_immediate(connection: Any) -> Iterator[None]:
-    """Make an atomic block that starts in this block take SQLite's write lock at its start."""
-    # Connecting reads the mode from the settings.
+    """Make atomic() use BEGIN IMMEDIATE within this block, which takes SQLite's write lock."""
+    # Connect first, because connecting resets `transaction_mode` from the settings.
     connection.ensure_connection()
     configured = connection.transaction_mode
     if configured != "EXCLUSIVE":

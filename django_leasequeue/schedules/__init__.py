@@ -15,7 +15,8 @@ __all__ = ["Declared", "Firing", "Line", "declare", "lines", "preview"]
 
 
 def __getattr__(name: str) -> Any:
-    # These names need the models, but @task imports this package before the apps are loaded.
+    # Import lazily: these names need the models, but @task imports this package before
+    # the apps are loaded.
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     module = "declarations" if name in ("Declared", "declare") else "listing"

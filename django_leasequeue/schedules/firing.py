@@ -1,8 +1,9 @@
-"""Schedules make jobs: at their ticks, or now because a person wants it.
+"""Create the jobs of schedules, either when a tick (due time) arrives or on a manual run.
 
-At a tick, the schedule's row moves on and the job is stored in one transaction. The worker that
-locks the row does it, and others pass it over. If that worker dies in between, neither has
-happened, and another worker makes the job. Schedules that are due together share a transaction.
+For each tick, one transaction advances the schedule's row and stores the job. The
+worker that locks the row does this, and other workers skip the row. If that worker dies
+midway, both changes are rolled back and another worker creates the job. Schedules that
+are due together share a transaction.
 """
 
 from __future__ import annotations
@@ -17,37 +18,37 @@ from django.db.models import Q, QuerySet
 
 from django_leasequeue import clock, db, signals
 from django_leasequeue.concurrency import Concurrency, Rate, from_json
-from django_leasequeue.dedup import FLAGS, Dedup, DispatchOutcome, as_dedup
+from django_leasequeue.dedup import DEDUP_FLAGS, Dedup, DispatchOutcome, as_dedup
 from django_leasequeue.exceptions import DedupConflict
 from django_leasequeue.fields import NOW
 from django_leasequeue.jobs import dispatch, duplicates
-from django_leasequeue.jobs.queues import fitting
-from django_leasequeue.origins import LONGEST_ORIGIN
+from django_leasequeue.jobs.queues import fit_to_column
+from django_leasequeue.origins import MAX_ORIGIN_LENGTH
 from django_leasequeue.storable_text import clean_text
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import DedupKey, JobSpec, PreparedJob, prepare_job
-from django_leasequeue.tasks.recurrence import SKIP, Due, due
+from django_leasequeue.tasks.recurrence import OVERLAP_SKIP, DueTicks, get_due_ticks
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job, Schedule
 
     class TimedSchedule(Schedule):
-        """For type checkers: a schedule annotated with the database's time at the read."""
+        """For type checkers: a Schedule annotated with the database's time when it was read."""
 
         read_at: datetime
 
 
-# Seconds for which the dispatch of a schedule's jobs is repeated through passing trouble.
-RERUN_FOR = 5.0
-# Seconds for which the note of a problem is repeated through it.
-SCHEDULE_RERUN_FOR = 10.0
-# Seconds after which the rest of many ticks is left to another transaction: this one locks a row,
-# on SQLite the whole database, and would be ended if it took too long.
-_LONG = 0.5
-_MISSED = "It was missed, and those are not run."
-# The prefix of entries in a schedule's `former` that are names of its task, not digests.
-FORMER_TASK = "task:"
-_OPTIONS = (
+# How long to retry dispatching a schedule's jobs after transient database errors.
+RETRY_SECONDS = 5.0
+# How long to retry recording a schedule's problem after transient database errors.
+RECORD_PROBLEM_RETRY_SECONDS = 10.0
+# After this long, any remaining ticks are left to another transaction. This one locks a
+# row (on SQLite, the whole database) and would be aborted if it took too long.
+_MAX_TRANSACTION_SECONDS = 0.5
+_MISSED_REASON = "It was missed, and those are not run."
+# Entries of Schedule.former with this prefix are former task names rather than digests.
+FORMER_TASK_PREFIX = "task:"
+_VALID_OPTIONS = (
     "queue",
     "priority",
     "max_attempts",
@@ -62,149 +63,161 @@ _OPTIONS = (
 
 
 class ScheduledTick:
-    """A tick before its job is made: what receivers of `before_schedule` may change."""
+    """A tick that is about to become a job. Receivers of `before_schedule` may modify it."""
 
     def __init__(self, schedule: Schedule, at: datetime) -> None:
-        #: When it is due, an aware datetime in UTC, however late it is by now.
+        #: When the tick was due, as an aware datetime in UTC, regardless of how late it is fired.
         self.at = at
-        #: The arguments of the job.
+        #: The job's arguments.
         self.args: list[Any] = deepcopy(schedule.args)
         self.kwargs: dict[str, Any] = deepcopy(schedule.kwargs)
         self.declined: str | None = None
 
     def decline(self, reason: str) -> None:
-        """Let this tick make no job; the reason is kept with the schedule."""
+        """Create no job for this tick. The reason is stored on the schedule."""
         self.declined = reason or "Declined."
 
 
 class TickResult(NamedTuple):
-    """What became of the ticks of a schedule that was due.
+    """The result of firing a schedule's due ticks.
 
-    If there were many, some may be left: then the schedule is due again at once.
+    If there were many ticks, some may remain, in which case the schedule is immediately
+    due again.
     """
 
     schedule: TimedSchedule
     jobs: list[Job]
-    # Why the last tick without a job made none; "" if each made one.
+    # The reason for the last tick that created no job, or "" if every tick created one.
     skipped_why: str
 
 
-class _Overtaken(Exception):
-    """Another process has dealt with the tick: this transaction is rolled back."""
+class _TickAlreadyHandled(Exception):
+    """Raised to roll back the transaction when another process has already handled the tick."""
 
 
 def make_due_jobs(
     rows: QuerySet[Schedule], jobs: QuerySet[Job], pk: int
 ) -> TickResult | None:
-    """Make the jobs of a schedule's ticks that have passed; None if there is nothing to do.
+    """Create the jobs for a schedule's due ticks.
 
-    `rows`, `jobs`: of whole tables. None also if another process is doing it. Raises
-    UnknownTask, ValueError or TypeError for what the schedule's row asks for, what receivers
-    raise, and the database's errors; then nothing has changed.
+    `rows` and `jobs` are unfiltered querysets. Returns None if nothing is due or
+    another process is handling the schedule. Raises UnknownTask, ValueError or
+    TypeError for an invalid schedule; errors from receivers and the database propagate.
+    Nothing is changed if an exception is raised.
     """
     try:
-        return db.retry_transient(rows.db, RERUN_FOR, _make_due, rows, jobs, pk)
-    except _Overtaken:
+        return db.retry_transient(
+            rows.db, RETRY_SECONDS, _make_due_jobs, rows, jobs, pk
+        )
+    except _TickAlreadyHandled:
         return None
 
 
-def _make_due(
+def _make_due_jobs(
     rows: QuerySet[Schedule], jobs: QuerySet[Job], pk: int
 ) -> TickResult | None:
     with db.write_transaction(jobs):
-        found = db.lock_available(read(rows.filter(pk=pk)))
-        if not found:
+        locked = db.lock_available(with_read_time(rows.filter(pk=pk)))
+        if not locked:
             return None
-        [schedule] = found
+        [schedule] = locked
         now = schedule.read_at
         if schedule.next_tick is None or schedule.next_tick > now:
             return None
-        passed = _passed_ticks(schedule)
-        if passed.passed is None:
-            same = rows.filter(pk=pk, next_tick=schedule.next_tick)
-            same.update(next_tick=next_tick(schedule, now))
+        due_ticks = _get_due_ticks(schedule)
+        if due_ticks.latest_tick is None:
+            unchanged = rows.filter(pk=pk, next_tick=schedule.next_tick)
+            unchanged.update(next_tick=next_tick(schedule, now))
             return TickResult(schedule, [], "")
-        fired, left = _make_jobs(schedule, jobs, passed.ticks)
-        if left:
-            last = passed.ticks[-left - 1]
-            _write(rows, schedule, fired, last)
+        fired, remaining = _make_jobs(schedule, jobs, due_ticks.ticks)
+        if remaining:
+            last = due_ticks.ticks[-remaining - 1]
+            _advance_schedule(rows, schedule, fired, last)
             return fired
-        if passed.missed:
-            fired = fired._replace(skipped_why=_MISSED)
-            schedule.skipped_tick = passed.passed
-        _write(rows, schedule, fired, passed.passed)
+        if due_ticks.missed:
+            fired = fired._replace(skipped_why=_MISSED_REASON)
+            schedule.skipped_tick = due_ticks.latest_tick
+        _advance_schedule(rows, schedule, fired, due_ticks.latest_tick)
         return fired
 
 
-def _passed_ticks(schedule: TimedSchedule) -> Due:
-    """Return the ticks that are due. Raises UnknownTask, or ValueError for a bad expression."""
+def _get_due_ticks(schedule: TimedSchedule) -> DueTicks:
+    """Return the ticks that are due. Raise UnknownTask, or ValueError for an invalid expression."""
     now = schedule.read_at
-    coming = next_tick(schedule, now)
-    if coming is None or coming > now:
-        return Due([], None, False)
+    upcoming = next_tick(schedule, now)
+    if upcoming is None or upcoming > now:
+        return DueTicks([], None, False)
     registry.get(schedule.task)
-    since = counted_from(schedule)
-    return due(schedule.ticks, since, now, schedule.missed, schedule.cap)
+    since = get_handled_until(schedule)
+    return get_due_ticks(schedule.ticks, since, now, schedule.missed, schedule.cap)
 
 
 def _make_jobs(
     schedule: TimedSchedule, jobs: QuerySet[Job], ticks: list[datetime]
 ) -> tuple[TickResult, int]:
-    """Make the jobs of these ticks, at least of the first; return also how many ticks are left."""
-    made: list[Job] = []
+    """Create jobs for these ticks until time runs out, always handling at least the first.
+
+    Returns the result and the number of ticks that remain.
+    """
+    created: list[Job] = []
     skipped = ""
-    ends = clock.now() + _LONG
-    for place, tick in enumerate(ticks):
+    deadline = clock.now() + _MAX_TRANSACTION_SECONDS
+    for index, tick in enumerate(ticks):
         if schedule.limit is not None and schedule.fired >= schedule.limit:
             break
-        if place and clock.now() > ends:
-            return TickResult(schedule, made, skipped), len(ticks) - place
-        job, why = _make_job(schedule, jobs, tick)
-        made += _count(schedule, tick, job, why).jobs
-        skipped = why or skipped
-    return TickResult(schedule, made, skipped), 0
+        if index and clock.now() > deadline:
+            return TickResult(schedule, created, skipped), len(ticks) - index
+        job, reason = _make_job(schedule, jobs, tick)
+        created += _record_tick(schedule, tick, job, reason).jobs
+        skipped = reason or skipped
+    return TickResult(schedule, created, skipped), 0
 
 
-def _count(
-    schedule: TimedSchedule, tick: datetime, job: Job | None, why: str
+def _record_tick(
+    schedule: TimedSchedule, tick: datetime, job: Job | None, reason: str
 ) -> TickResult:
-    """Note in the instance what one tick came to: a job, a reason against a new one, or both."""
+    """Record a tick's outcome on the schedule instance: its job, its skip reason, or both."""
     if job is not None:
         schedule.fired += 1
         schedule.last_job = job.pk
-    if why:
+    if reason:
         schedule.skipped_tick = tick
-    return TickResult(schedule, [] if job is None else [job], why)
+    return TickResult(schedule, [] if job is None else [job], reason)
 
 
 def _make_job(
     schedule: Schedule, jobs: QuerySet[Job], tick: datetime
 ) -> tuple[Job | None, str]:
-    coming = ScheduledTick(schedule, tick)
-    signals.before_schedule.send(type(schedule), schedule=schedule, tick=coming)
-    if coming.declined is not None:
-        return None, coming.declined
-    return store(jobs, prepared_job(schedule, coming.args, coming.kwargs, tick, {}))
+    scheduled_tick = ScheduledTick(schedule, tick)
+    signals.before_schedule.send(type(schedule), schedule=schedule, tick=scheduled_tick)
+    if scheduled_tick.declined is not None:
+        return None, scheduled_tick.declined
+    return store_scheduled_job(
+        jobs,
+        prepare_scheduled_job(
+            schedule, scheduled_tick.args, scheduled_tick.kwargs, tick, {}
+        ),
+    )
 
 
-def _write(
-    rows: QuerySet[Schedule], schedule: Schedule, fired: TickResult, passed: datetime
+def _advance_schedule(
+    rows: QuerySet[Schedule], schedule: Schedule, fired: TickResult, last_tick: datetime
 ) -> None:
-    """Record that all ticks up to `passed` are dealt with, unless another process has done so."""
-    columns = _after_ticks(rows, fired, passed)
-    earlier = Q(last_tick__isnull=True) | Q(last_tick__lt=passed)
+    """Save that ticks up to `last_tick` are handled, or raise if another process already did."""
+    columns = _get_columns_after_ticks(rows, fired, last_tick)
+    earlier = Q(last_tick__isnull=True) | Q(last_tick__lt=last_tick)
     if not rows.filter(earlier, pk=schedule.pk).update(**columns):
-        raise _Overtaken
+        raise _TickAlreadyHandled
 
 
-def _after_ticks(
-    rows: QuerySet[Schedule], fired: TickResult, passed: datetime
+def _get_columns_after_ticks(
+    rows: QuerySet[Schedule], fired: TickResult, last_tick: datetime
 ) -> dict[str, Any]:
-    """Return the columns of a schedule whose ticks up to `passed` are dealt with."""
+    """Return the column values for a schedule whose ticks up to `last_tick` are handled."""
     schedule = fired.schedule
-    schedule.last_tick = passed
+    schedule.last_tick = last_tick
     columns = {
-        "last_tick": passed,
+        "last_tick": last_tick,
         "next_tick": next_tick(schedule, schedule.read_at),
         "fired": schedule.fired,
         "last_job": schedule.last_job,
@@ -213,84 +226,96 @@ def _after_ticks(
     }
     if fired.skipped_why:
         columns["skipped_tick"] = schedule.skipped_tick
-        columns["skipped_why"] = fitting(rows, "skipped_why", fired.skipped_why)
+        columns["skipped_why"] = fit_to_column(rows, "skipped_why", fired.skipped_why)
     return columns
 
 
-# Many schedules that are due together
+# Firing many due schedules in one batch
 
 
 class BatchResult(NamedTuple):
-    """What became of the schedules of a batch, by id. Those not named were locked or not due."""
+    """The results of a batch, by schedule id. Schedules that are absent were locked or not due."""
 
-    done: dict[int, TickResult]
-    # Unchanged, since their rows ask for what can't be done.
-    broken: dict[int, Exception]
-    # Unchanged, and left to make_due_jobs(): they have several ticks to run, share a dedup id, or
-    # would have to wait for its holder.
-    left: list[int]
+    fired: dict[int, TickResult]
+    # Schedules that weren't fired because their definitions are invalid.
+    errors: dict[int, Exception]
+    # Schedules that are left to make_due_jobs(), because they have several ticks to
+    # run, share a dedup id, or would have to wait for the job that holds their dedup
+    # id.
+    unbatched: list[int]
 
 
-def make_batch(
+def make_due_jobs_in_batch(
     rows: QuerySet[Schedule], jobs: QuerySet[Job], ids: list[int]
 ) -> BatchResult:
-    """Make the due jobs of these schedules in one transaction, by a fixed number of statements.
+    """Create the due jobs of these schedules in one transaction, with a fixed number of queries.
 
-    It does not send `before_schedule`. Raises what dispatch_many() raises; then nothing has
-    changed, and make_due_jobs() finds out which schedule is the cause.
+    This doesn't send `before_schedule`. Errors from dispatch_many() propagate and leave
+    everything unchanged; make_due_jobs() can then identify the schedule that caused
+    them.
     """
-    return db.retry_transient(rows.db, RERUN_FOR, _make_batch, rows, jobs, ids)
+    return db.retry_transient(
+        rows.db, RETRY_SECONDS, _make_due_jobs_in_batch, rows, jobs, ids
+    )
 
 
-def _make_batch(
+def _make_due_jobs_in_batch(
     rows: QuerySet[Schedule], jobs: QuerySet[Job], ids: list[int]
 ) -> BatchResult:
     result = BatchResult({}, {}, [])
     changes: dict[int, dict[str, Any]] = {}
-    # By dedup id, or by the schedule's id for a job without one.
+    # Keyed by dedup key, or by the schedule's id if the job has no dedup id.
     planned: dict[DedupKey | int, tuple[TimedSchedule, datetime, PreparedJob]] = {}
 
     def record(
-        schedule: TimedSchedule, tick: datetime, job: Job | None, why: str
+        schedule: TimedSchedule, tick: datetime, job: Job | None, reason: str
     ) -> None:
-        fired = result.done[schedule.pk] = _count(schedule, tick, job, why)
-        changes[schedule.pk] = _after_ticks(rows, fired, tick)
+        fired = result.fired[schedule.pk] = _record_tick(schedule, tick, job, reason)
+        changes[schedule.pk] = _get_columns_after_ticks(rows, fired, tick)
 
     with db.write_transaction(jobs):
-        chosen = db.with_ids(rows, ids, next_tick__lte=db.DatabaseNow())
-        for one in db.lock_available(read(chosen.order_by("pk"))):
+        due_rows = db.with_ids(rows, ids, next_tick__lte=db.DatabaseNow())
+        for row in db.lock_available(with_read_time(due_rows.order_by("pk"))):
             try:
-                ticks, last, _ = _passed_ticks(one)
+                ticks, last, _ = _get_due_ticks(row)
                 prepared = (
-                    prepared_job(one, one.args, one.kwargs, last, {}) if ticks else None
+                    prepare_scheduled_job(row, row.args, row.kwargs, last, {})
+                    if ticks
+                    else None
                 )
             except Error:
-                raise  # from a task's dedup function: the transaction may be unusable
+                # A dedup callable's query failed, possibly breaking the transaction.
+                raise
             except Exception as error:
-                result.broken[one.pk] = error
+                result.errors[row.pk] = error
                 continue
             if last is None:
-                result.done[one.pk] = TickResult(one, [], "")
-                changes[one.pk] = {"next_tick": next_tick(one, one.read_at)}
+                result.fired[row.pk] = TickResult(row, [], "")
+                changes[row.pk] = {"next_tick": next_tick(row, row.read_at)}
             elif prepared is None:
-                record(one, last, None, _MISSED)
+                record(row, last, None, _MISSED_REASON)
             elif len(ticks) > 1 or prepared.key in planned:
-                result.left.append(one.pk)
+                result.unbatched.append(row.pk)
             else:
-                planned[prepared.key or one.pk] = (one, last, prepared)
-        for key in _lock_holders(jobs, [plan[-1] for plan in planned.values()]):
-            result.left.append(planned.pop(key)[0].pk)
+                planned[prepared.key or row.pk] = (row, last, prepared)
+        for key in _lock_dedup_holders(jobs, [plan[-1] for plan in planned.values()]):
+            result.unbatched.append(planned.pop(key)[0].pk)
         stored = dispatch.dispatch_many(jobs, [plan[-1] for plan in planned.values()])
-        for (one, tick, prepared), answer in zip(planned.values(), stored, strict=True):
-            record(one, tick, *_job_and_reason(prepared, *answer))
-        db.update_each(rows, changes)
+        for (row, tick, prepared), dispatched in zip(
+            planned.values(), stored, strict=True
+        ):
+            record(row, tick, *_job_and_reason(prepared, *dispatched))
+        db.bulk_update_by_id(rows, changes)
     return result
 
 
-def _lock_holders(jobs: QuerySet[Job], batch: list[PreparedJob]) -> list[DedupKey]:
-    """Lock the holders that these dispatches need; return the dedup ids of those that are busy.
+def _lock_dedup_holders(
+    jobs: QuerySet[Job], batch: list[PreparedJob]
+) -> list[DedupKey]:
+    """Lock the jobs that hold this batch's dedup ids. Return the keys that couldn't be locked.
 
-    A batch must not wait for one job, since no other worker can take its schedules meanwhile.
+    A batch must not wait for a single job's lock, since no other worker can fire its
+    schedules in the meantime.
     """
     if not db.has_row_locks(jobs):
         return []
@@ -305,7 +330,7 @@ def _lock_holders(jobs: QuerySet[Job], batch: list[PreparedJob]) -> list[DedupKe
     return [key for pk, key in needed.items() if pk not in locked]
 
 
-# Runs by hand
+# Manual runs
 
 
 def run_now(
@@ -316,14 +341,14 @@ def run_now(
     args: Sequence[Any] | None,
     kwargs: Mapping[str, Any] | None,
 ) -> list[tuple[Job, DispatchOutcome]]:
-    """Dispatch a job of each of these schedules, all or none; return (job, outcome) of each.
+    """Atomically dispatch one job for each of these schedules. Return (job, outcome) pairs.
 
-    `args`, `kwargs`: None for the schedule's own.
-    Outside a transaction it is repeated through passing trouble for 5 s. Raises what a
-    dispatch raises.
+    If `args` or `kwargs` is None, the schedule's own value is used. Outside a
+    transaction, transient errors are retried for 5 seconds. Raises the same errors as a
+    dispatch.
     """
     return db.retry_transient(
-        rows.db, RERUN_FOR, _run_now, rows, ids, jobs, by, args, kwargs
+        rows.db, RETRY_SECONDS, _run_now, rows, ids, jobs, by, args, kwargs
     )
 
 
@@ -336,90 +361,93 @@ def _run_now(
     kwargs: Mapping[str, Any] | None,
 ) -> list[tuple[Job, DispatchOutcome]]:
     meta = {"run_by": by} if by else {}
-    known = clean_text(by, LONGEST_ORIGIN)
-    done = []
+    origin = clean_text(by, MAX_ORIGIN_LENGTH)
+    results = []
     with db.write_transaction(jobs):
-        # Schedules are locked before jobs, as by a tick, so that the two can't deadlock.
+        # Lock schedules before jobs, in the same order as a tick does, to avoid deadlocks.
         locked = db.lock_rows(db.with_ids(rows, ids))
-        for schedule in sorted(locked, key=lambda one: one.name):
-            prepared = prepared_job(
+        for schedule in sorted(locked, key=lambda row: row.name):
+            prepared = prepare_scheduled_job(
                 schedule,
                 schedule.args if args is None else args,
                 schedule.kwargs if kwargs is None else kwargs,
                 None,
                 meta,
             )
-            prepared.dispatched_by = prepared.dispatched_by or known or None
+            prepared.dispatched_by = prepared.dispatched_by or origin or None
             job, outcome = dispatch.dispatch(jobs, prepared)
-            done.append((job, outcome))
+            results.append((job, outcome))
             if outcome is DispatchOutcome.ADDED:
                 rows.filter(pk=schedule.pk).update(last_job=job.pk)
-    return done
+    return results
 
 
-# The job that a schedule makes: what its row asks for, checked, and stored
+# Building, validating and storing a schedule's job
 
 
-def check(schedule: Schedule, using: str | None = None) -> None:
-    """Raise the error that would keep a schedule from making jobs; see prepared_job().
+def validate_schedule(schedule: Schedule, using: str | None = None) -> None:
+    """Raise the error that would prevent a schedule from creating jobs, if there is one.
 
-    `using`: its database, by default the one that schedules are written to.
+    `using` is the schedule's database alias. It defaults to the router's choice for
+    writes.
     """
-    if isinstance(dedup := _options(schedule.options).get("dedup"), dict):
-        Dedup(**dedup)  # prepared_job() tolerates flags that are not booleans
-    prepared = prepared_job(schedule, schedule.args, schedule.kwargs, None, {})
-    if prepared.sqlite_problem:
+    if isinstance(dedup := _clean_options(schedule.options).get("dedup"), dict):
+        Dedup(**dedup)  # Stricter than prepare_scheduled_job() about flags.
+    prepared = prepare_scheduled_job(schedule, schedule.args, schedule.kwargs, None, {})
+    if prepared.sqlite_error:
         model = type(schedule)
         rows: QuerySet[Schedule] = QuerySet(
             model, using=using or router.db_for_write(model)
         )
         if not db.has_row_locks(rows):
-            raise ValueError(prepared.sqlite_problem)
+            raise ValueError(prepared.sqlite_error)
 
 
-def prepared_job(
+def prepare_scheduled_job(
     schedule: Schedule,
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
     tick: datetime | None,
     meta: dict[str, Any],
 ) -> PreparedJob:
-    """Return the checked job of a schedule, or raise what a dispatch raises before it writes."""
-    options = _options(schedule.options)
+    """Return a schedule's validated job, or raise the validation errors of a dispatch."""
+    options = _clean_options(schedule.options)
     dedup = options.pop("dedup", None)
-    # Earlier releases stored any value as a flag, and any number of seconds as `expires`.
+    # Be lenient, since earlier releases stored any value as a flag and any number of
+    # seconds as `expires`.
     if isinstance(dedup, dict):
-        flags: dict[str, Any] = {name: bool(dedup.get(name)) for name in FLAGS}
+        flags: dict[str, Any] = {name: bool(dedup.get(name)) for name in DEDUP_FLAGS}
         dedup = Dedup(**dedup | flags)
     dedup = as_dedup(dedup)
     if (expires := options.get("expires")) is not None:
-        options["expires"] = timedelta(seconds=clock.seconds(expires, what="expires"))
+        options["expires"] = timedelta(seconds=clock.seconds(expires, label="expires"))
     options["concurrency"] = from_json(Concurrency, options.get("concurrency"))
     options["rate"] = from_json(Rate, options.get("rate"))
     task = registry.get(schedule.task)
     task.bind(args, kwargs)
     if dedup is None:
         dedup = task.dedup_for(args, kwargs)
-    if dedup is None and schedule.overlap == SKIP:
-        dedup = Dedup(_overlap_id(schedule))
+    if dedup is None and schedule.overlap == OVERLAP_SKIP:
+        dedup = Dedup(_get_overlap_dedup_id(schedule))
     meta = {**(options.pop("meta", None) or {}), **meta}
     spec = JobSpec(schedule.task, args, kwargs, meta=meta, dedup=dedup, **options)
     prepared = prepare_job(spec)
-    prepared.made_by = {"schedule": schedule.name, "tick": tick}
+    prepared.schedule_columns = {"schedule": schedule.name, "tick": tick}
     if tick is not None:
-        prepared.dispatched_by = None  # the row names its schedule
+        prepared.dispatched_by = None  # The row already names its schedule.
         if isinstance(prepared.expires, timedelta):
-            # A tick that was missed for longer is too late as well.
+            # Count from the tick, so that a job for a long-missed tick is already expired.
             prepared.expires = tick + prepared.expires
     return prepared
 
 
-def _overlap_id(schedule: Schedule) -> str:
-    """Return the dedup id that keeps a schedule's jobs from overlapping.
+def _get_overlap_dedup_id(schedule: Schedule) -> str:
+    """Return the dedup id that prevents a schedule's jobs from overlapping.
 
-    After a rename it is the former id, for as long as the last job holds that.
+    After a rename, the former id is used for as long as the schedule's last job holds
+    it.
     """
-    former = [f"schedule:{name}" for name in former_tasks(schedule)]
+    former = [f"schedule:{name}" for name in get_former_task_names(schedule)]
     if former and schedule.last_job is not None:
         job_model = db.get_sibling_model(type(schedule), "Job")
         jobs: QuerySet[Job] = QuerySet(job_model, using=schedule._state.db)
@@ -431,32 +459,35 @@ def _overlap_id(schedule: Schedule) -> str:
     return f"schedule:{schedule.name}"
 
 
-def former_tasks(schedule: Schedule) -> list[str]:
+def get_former_task_names(schedule: Schedule) -> list[str]:
     """Return the names that a schedule's task had before it was renamed."""
     return [
-        entry.removeprefix(FORMER_TASK)
+        entry.removeprefix(FORMER_TASK_PREFIX)
         for entry in schedule.former
-        if entry.startswith(FORMER_TASK)
+        if entry.startswith(FORMER_TASK_PREFIX)
     ]
 
 
-def _options(options: object) -> dict[str, Any]:
+def _clean_options(options: object) -> dict[str, Any]:
     if not isinstance(options, dict):
         raise TypeError(f"Options must be an object, not {type(options).__name__}.")
     for name in options:
-        if name not in _OPTIONS:
+        if name not in _VALID_OPTIONS:
             raise TypeError(
-                f"A schedule has no option {name!r}. There are {', '.join(_OPTIONS)}."
+                f"A schedule has no option {name!r}. There are {', '.join(_VALID_OPTIONS)}."
             )
     if not isinstance(options.get("meta") or {}, dict):
         raise TypeError(f"meta must be a dict, not {type(options['meta']).__name__}.")
     return dict(options)
 
 
-def store(jobs: QuerySet[Job], prepared: PreparedJob) -> tuple[Job | None, str]:
-    """Store the job in the transaction at hand; return it, and "" or why it is not a new one.
+def store_scheduled_job(
+    jobs: QuerySet[Job], prepared: PreparedJob
+) -> tuple[Job | None, str]:
+    """Store a tick's job in the current transaction, and return (job, reason).
 
-    Instead of a job it returns None if the tick made none.
+    The reason is "" for a new job, and otherwise explains why none was added. The job
+    is None if the tick was skipped.
     """
     try:
         with transaction.atomic(using=jobs.db):
@@ -464,7 +495,7 @@ def store(jobs: QuerySet[Job], prepared: PreparedJob) -> tuple[Job | None, str]:
     except DedupConflict as error:
         return None, str(error)
     except IntegrityError as error:
-        if not db.is_violation(error, jobs.model, "schedule", "tick"):
+        if not db.is_unique_violation(error, jobs.model, "schedule", "tick"):
             raise
         return None, "A job already exists for this tick."
     return _job_and_reason(prepared, job, outcome)
@@ -476,51 +507,55 @@ def _job_and_reason(
     if outcome is DispatchOutcome.ADDED:
         return job, ""
     if outcome is DispatchOutcome.SKIPPED:
-        return None, f"Job {job.pk} holds the dedup id {prepared.rules.id!r}."
+        return None, f"Job {job.pk} holds the dedup id {prepared.required_dedup.id!r}."
     is_rerun = outcome is DispatchOutcome.RERUN
-    done = "asked to run again" if is_rerun else outcome.value
-    return job, f"Job {job.pk}, which holds the dedup id, was {done}."
+    action = "asked to run again" if is_rerun else outcome.value
+    return job, f"Job {job.pk}, which holds the dedup id, was {action}."
 
 
-# A schedule's row: its next tick, and its problem
+# Reading and updating a schedule's next tick and problem
 
 
-def read(rows: QuerySet[Schedule]) -> QuerySet[Schedule, TimedSchedule]:
-    """Return the rows, each with the database's time at which it was read, `read_at`."""
+def with_read_time(rows: QuerySet[Schedule]) -> QuerySet[Schedule, TimedSchedule]:
+    """Annotate the schedules with `read_at`, the database's current time."""
     return cast("QuerySet[Schedule, TimedSchedule]", rows.annotate(read_at=NOW))
 
 
 def next_tick(schedule: Schedule, now: datetime) -> datetime | None:
-    """Return the next tick that has not been dealt with, past or to come; None if there is none.
+    """Return the next unhandled tick, which may be in the past, or None if there is none.
 
-    For a row that can't be read it is `now`, so that a worker looks at it and reports that.
+    For an invalid schedule, return `now`, so that a worker picks it up and reports the
+    problem.
     """
     is_over = schedule.limit is not None and schedule.fired >= schedule.limit
     if not schedule.enabled or schedule.paused_at is not None or is_over:
         return None
     try:
-        return next(schedule.ticks.after(counted_from(schedule)), None)
+        return next(schedule.ticks.after(get_handled_until(schedule)), None)
     except ValueError:
         return now
 
 
-def counted_from(schedule: Schedule) -> datetime:
-    """Return the time after which no tick has been dealt with."""
+def get_handled_until(schedule: Schedule) -> datetime:
+    """Return the time after which the schedule's ticks are still unhandled."""
     return max(schedule.since, schedule.last_tick or schedule.since)
 
 
-def note_problem(rows: QuerySet[Schedule], pk: int, problem: str) -> bool:
-    """Store what keeps a schedule from making jobs; return False if the row says so already.
+def record_problem(rows: QuerySet[Schedule], pk: int, problem: str) -> bool:
+    """Store why a schedule can't create jobs. Return False if that problem is already stored.
 
-    Also returns False if the schedule is no longer due. The failed tick's lock is released by now,
-    so another worker may have made its job, or a user may have changed the schedule.
+    Also returns False if the schedule is no longer due. The failed tick's lock has been
+    released by now, so another worker may have created the job, or a user may have
+    changed the schedule.
     """
     columns = {
-        "problem": fitting(rows, "problem", problem),
+        "problem": fit_to_column(rows, "problem", problem),
         "problem_at": db.DatabaseNow(),
     }
     still_due = db.with_ids(rows, [pk], next_tick__lte=db.DatabaseNow())
-    another = still_due.exclude(problem=columns["problem"])
+    with_other_problem = still_due.exclude(problem=columns["problem"])
     return bool(
-        db.retry_transient(rows.db, SCHEDULE_RERUN_FOR, another.update, **columns)
+        db.retry_transient(
+            rows.db, RECORD_PROBLEM_RETRY_SECONDS, with_other_problem.update, **columns
+        )
     )

@@ -13,38 +13,39 @@ from django_leasequeue.schedules.cron import Ticks
 
 
 class Line(NamedTuple):
-    """One schedule in a list. `state`: see Schedule.state; times in UTC; `last_job`: an id.
+    """A summary of one schedule, as yielded by lines().
 
-    `next_firing`: None while a problem keeps it from making jobs.
+    `state` is Schedule.state, times are in UTC, and `last_job` is a job id.
+    `next_firing` is None while a problem prevents the schedule from creating jobs.
     """
 
     name: str
     task: str
-    # As in "*/10 * * * *" or "every 600 s".
+    # For example, "*/10 * * * *" or "every 600 s".
     expression: str
     tz: str
     state: str
     next_firing: datetime | None
     last_tick: datetime | None
     last_job: int | None
-    # The last tick that made no job, and why.
+    # The last tick that created no job, and the reason.
     skipped_tick: datetime | None
     skipped_why: str
     problem: str
 
 
 def lines(using: str) -> Iterator[Line]:
-    """Yield a line of each schedule, by name."""
+    """Yield a summary of each schedule, ordered by name."""
     rows: QuerySet[Schedule] = QuerySet(Schedule, using=using)
-    for row in firing.read(rows.order_by("name")):
-        coming = firing.next_tick(row, row.read_at)
+    for row in firing.with_read_time(rows.order_by("name")):
+        upcoming = firing.next_tick(row, row.read_at)
         yield Line(
             name=row.name,
             task=row.task,
             expression=row.expression_text,
             tz=row.tz,
             state=row.state,
-            next_firing=None if row.problem else coming,
+            next_firing=None if row.problem else upcoming,
             last_tick=row.last_tick,
             last_job=row.last_job,
             skipped_tick=row.skipped_tick,
@@ -54,7 +55,9 @@ def lines(using: str) -> Iterator[Line]:
 
 
 class Firing(NamedTuple):
-    """A tick to come: in UTC, in the schedule's zone, and whether its clock changes that day."""
+    """An upcoming tick: its time in UTC and in the schedule's zone, and whether DST
+    changes that day.
+    """
 
     at: datetime
     local: datetime
@@ -62,12 +65,12 @@ class Firing(NamedTuple):
 
 
 def preview(ticks: Ticks, zone: str, after: datetime, count: int) -> Iterator[Firing]:
-    """Yield the next `count` firings. Raises ValueError for a zone that is not known."""
-    found = cron.find_zone(zone)
+    """Yield the next `count` firings. Raises ValueError for an unknown time zone."""
+    zone_info = cron.find_zone(zone)
     for tick in islice(ticks.after(after), count):
         try:
-            local = tick.astimezone(found)
-            changes = cron.changes_that_day(tick, found)
-        except OverflowError:  # the end of the calendar
+            local = tick.astimezone(zone_info)
+            changes = cron.offset_changes_on_day(tick, zone_info)
+        except OverflowError:  # Past datetime.max.
             return
         yield Firing(tick, local, changes)

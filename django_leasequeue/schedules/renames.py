@@ -1,7 +1,8 @@
-"""Keep the row of a declared schedule when its task is renamed, or the rename is rolled back.
+"""Keep a declared schedule's row when its task is renamed, or when that rename is rolled back.
 
-Old and new code share that one row, so each tick has one job. New code finds the row by the task's
-aliases. Old code doesn't know the new name, so the row records its former task names.
+Old and new code share the same row, so each tick creates only one job. New code finds
+the row through the task's aliases. Old code doesn't know the new name, so the row
+records its former task names.
 """
 
 from __future__ import annotations
@@ -14,44 +15,51 @@ from django.db.models import QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.schedules import editing, firing
-from django_leasequeue.schedules.firing import FORMER_TASK, former_tasks
+from django_leasequeue.schedules.firing import FORMER_TASK_PREFIX, get_former_task_names
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Schedule
 
-# The columns by which a worker decides what to do with a row.
-COMPARED = ("name", "task", "origin", "enabled", "digest", "seen_at")
-compared_values = attrgetter(*COMPARED)
+# The columns that a worker bases its decision on. They are compared again after
+# locking, to detect concurrent changes.
+COMPARED_COLUMNS = ("name", "task", "origin", "enabled", "digest", "seen_at")
+compared_values = attrgetter(*COMPARED_COLUMNS)
 
 
-def shared_name(
+def get_compatible_task_name(
     task: TaskOptions, known_by_workers: Collection[Collection[str]]
 ) -> str:
-    """Return the task's name, or an alias while a live worker knows the task only by that."""
+    """Return the task's name, or an alias while a live worker knows the task only by that alias."""
     for alias in task.aliases:
-        if any(alias in known and task.name not in known for known in known_by_workers):
+        if any(
+            alias in task_names and task.name not in task_names
+            for task_names in known_by_workers
+        ):
             return alias
     return task.name
 
 
 def is_for_task(schedule: Schedule, task: TaskOptions) -> bool:
-    """Whether a schedule runs this task, under its current, a former or a later name."""
+    """Return whether a schedule runs this task under its current, a former or a newer name."""
     if schedule.task in (task.name, *task.aliases):
         return True
-    return task.name in former_tasks(schedule) and not registry.find(schedule.task)
+    return task.name in get_former_task_names(schedule) and not registry.find(
+        schedule.task
+    )
 
 
 def rename(
-    rows: QuerySet[Schedule], found: Sequence[Schedule], name: str, task: str
+    rows: QuerySet[Schedule], schedules: Sequence[Schedule], name: str, task: str
 ) -> bool:
-    """Merge these rows into one schedule with this name and task, keeping its state.
+    """Merge these rows into one schedule with the given name and task, preserving its state.
 
-    `found` has several rows if an earlier release has stored the schedule under both names.
-    Returns False, and changes nothing, if a row is locked or has changed since it was read.
+    `schedules` has several rows if an earlier release stored the schedule under both
+    names. Returns False without changing anything if a row is locked or has changed
+    since it was read.
     """
-    expected = {row.pk: compared_values(row) for row in found}
+    expected = {row.pk: compared_values(row) for row in schedules}
     with editing.write_transaction(rows):
         locked = db.lock_available(db.with_ids(rows, expected).order_by("pk"))
         if {row.pk: compared_values(row) for row in locked} != expected:
@@ -61,8 +69,8 @@ def rename(
         kept, *duplicates = sorted(current, key=attrgetter("created_at", "pk"))
         former = list(kept.former)
         for row in current:
-            if row.task != task and row.task not in former_tasks(kept):
-                former.append(FORMER_TASK + row.task)
+            if row.task != task and row.task not in get_former_task_names(kept):
+                former.append(FORMER_TASK_PREFIX + row.task)
         columns = {"name": name, "task": task, "former": former, "seen_at": now}
         for duplicate in duplicates:
             columns |= _merge_state(kept, duplicate)
@@ -70,17 +78,17 @@ def rename(
         columns |= {"problem": "", "problem_at": None}
         columns["next_tick"] = firing.next_tick(kept, now)
         if others := expected.keys() - {kept.pk}:
-            db.delete(db.with_ids(rows, others))
-        db.update_each(rows, {kept.pk: columns})
+            db.delete_rows(db.with_ids(rows, others))
+        db.bulk_update_by_id(rows, {kept.pk: columns})
     return True
 
 
 def _merge_state(kept: Schedule, duplicate: Schedule) -> dict[str, Any]:
-    """Copy a duplicate's pause and later ticks to the kept instance; return the changed columns."""
+    """Copy a duplicate's pause and later last tick to `kept`, and return the changed columns."""
     names = []
     if duplicate.paused_at and not kept.paused_at:
         names += ["paused_at", "paused_by"]
-    if duplicate.last_tick and duplicate.last_tick > firing.counted_from(kept):
+    if duplicate.last_tick and duplicate.last_tick > firing.get_handled_until(kept):
         names += ["last_tick", "last_job"]
     for name in names:
         setattr(kept, name, getattr(duplicate, name))

@@ -1,6 +1,7 @@
-"""The thread of a child process that stores declared schedules and makes the jobs of due ones.
+"""The scheduler thread, which stores declared schedules and creates jobs for those that are due.
 
-It runs in the child because only there the tasks are known. No error in it stops the worker.
+It runs in a worker's child process, because only children import the tasks. An error in
+this thread never stops the worker.
 """
 
 import random
@@ -15,35 +16,45 @@ from django_leasequeue import clock, db, signals, storable_text
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.models import Job, Schedule
-from django_leasequeue.models.schedule import GONE_AFTER
+from django_leasequeue.models.schedule import DECLARATION_TIMEOUT
 from django_leasequeue.private_api.framework import has_receivers
 from django_leasequeue.schedules import firing
-from django_leasequeue.schedules.declarations import DECLARE_EVERY, Declared, Declarer
-from django_leasequeue.tasks.errors import message_of
+from django_leasequeue.schedules.declarations import (
+    DECLARE_INTERVAL_SECONDS,
+    Declared,
+    Declarer,
+)
+from django_leasequeue.tasks.errors import safe_str
 from django_leasequeue.worker.database import DatabaseRetry
-from django_leasequeue.worker.liveness import ProjectCode
+from django_leasequeue.worker.liveness import UserCodeBlock
 from django_leasequeue.worker.log import logger
-from django_leasequeue.worker.run.connection_threads import keep_clients
-from django_leasequeue.worker.statement_timeout import TimeLimit
+from django_leasequeue.worker.run.connection_threads import share_backend_clients
+from django_leasequeue.worker.statement_timeout import StatementTimeout
 from django_leasequeue.worker.threads import BackgroundThread
 
-# Seconds between two looks: while there are schedules, and while there are none.
-_LOOK_EVERY, _LOOK_FOR_ANY_EVERY = 5.0, 30.0
-# Seconds until a schedule is looked at again whose row another worker has locked, which grow
-# up to the second number, or that has a problem.
-_BUSY, _LONG_BUSY, _BROKEN = 0.05, 1.0, 30.0
-# Schedules that one statement reads: if they can share a transaction, and if each needs its own.
-_MOST, _MOST_UNBATCHED = 100, 20
-# Seconds between two looks while work is left.
-_AT_ONCE = 0.001
-# Names that one line of the log lists.
-_MOST_NAMED = 20
-# If a tick has no job by then, there is no worker that knows its task.
-_UNKNOWN_AFTER = timedelta(minutes=1)
+# The polling intervals when there are active schedules, and when there are none.
+_POLL_SECONDS, _IDLE_POLL_SECONDS = 5.0, 30.0
+# How long to wait before retrying a schedule. The delay for a row locked by another
+# worker grows from the minimum to the maximum. The third value applies to schedules
+# that have a problem.
+_MIN_LOCK_BACKOFF_SECONDS, _MAX_LOCK_BACKOFF_SECONDS, _BROKEN_RETRY_SECONDS = (
+    0.05,
+    1.0,
+    30.0,
+)
+# How many schedules to read per query, when they can share a transaction and when each
+# needs its own.
+_BATCH_SIZE, _UNBATCHED_READ_LIMIT = 100, 20
+# The delay between polls while more work is waiting.
+_MIN_POLL_SECONDS = 0.001
+# The maximum number of schedule names in one log message.
+_MAX_LOGGED_NAMES = 20
+# If a tick still has no job after this long, assume that no worker knows its task.
+_UNKNOWN_TASK_GRACE_PERIOD = timedelta(minutes=1)
 
 
-class _Seen(NamedTuple):
-    """What a look reads of a schedule."""
+class _PolledSchedule(NamedTuple):
+    """The columns of a schedule that a poll reads."""
 
     pk: int
     name: str
@@ -53,186 +64,226 @@ class _Seen(NamedTuple):
     read_at: datetime
 
     @property
-    def due_in(self) -> float:
-        """Seconds from the look to the tick; 0 or less if it is due."""
+    def seconds_until_due(self) -> float:
+        """Seconds from the poll until the next tick; zero or negative if it is due."""
         return (self.next_tick - self.read_at).total_seconds()
 
 
 class Scheduler(BackgroundThread):
-    """Makes the jobs of schedules in a thread of its own, from `start()` to `close()`.
+    """A background thread that creates the jobs of schedules, from `start()` until `close()`.
 
-    Every worker has one and there is no leader: the first that comes to a tick makes its job, see
-    firing.py. The thread sleeps until the next tick, but no longer than a change by others
-    may stay unseen. No job holds up a tick.
+    Every worker runs one and there is no leader: the first to reach a tick creates its
+    job; see firing.py. The thread sleeps until the next tick, but wakes up periodically
+    to notice changes made by other processes. Running jobs never delay a tick.
     """
 
     def __init__(self, database: str) -> None:
         super().__init__("leasequeue-ticker")
         self._database = database
         self._outage = DatabaseRetry("check schedules", database)
-        self._bounded = TimeLimit(database)
-        self._began = clock.now()
+        self._statement_timeout = StatementTimeout(database)
+        self._started_at = clock.now()
         self._declarer = Declarer(database)
-        self._declare_at = 0.0
-        # Schedules with a problem, and when to look at each again, by `clock.now()`.
-        self._set_aside: dict[int, float] = {}
-        # Those that another worker has locked, and how long each was left alone.
-        self._busy: dict[int, float] = {}
-        # In a backlog, the locked ones that looks leave out: until that time, and for as long
-        # after it as the looks find nothing but more locked ones.
-        self._passed_over: set[int] = set()
-        self._pass_over_until = 0.0
+        self._next_declare_at = 0.0
+        # Maps the id of each schedule that has a problem to the clock.now() time of its
+        # next retry.
+        self._broken_until: dict[int, float] = {}
+        # Maps the id of each schedule locked by another worker to its current backoff delay.
+        self._lock_backoff: dict[int, float] = {}
+        # Locked schedules that polls skip while there is a backlog. They are skipped
+        # until _skip_locked_until, and beyond that for as long as polls find only more
+        # locked schedules.
+        self._skipped_locked_ids: set[int] = set()
+        self._skip_locked_until = 0.0
         # The names of schedules whose problems have been logged.
-        self._logged: set[str] = set()
+        self._logged_problems: set[str] = set()
         self._rows: QuerySet[Schedule] = QuerySet(Schedule, using=database)
         self._jobs: QuerySet[Job] = QuerySet(Job, using=database)
 
     def work(self) -> None:
-        keep_clients()
+        share_backend_clients()
         try:
-            pause = random.uniform(0, 0.5)  # workers that start together
+            pause = random.uniform(0, 0.5)  # Stagger workers that start together.
             while not self._stop.wait(pause):
                 with self._outage:
-                    pause = self.turn()
-                pause = self._outage.pause or pause
+                    pause = self.run_once()
+                pause = self._outage.retry_delay or pause
         finally:
             connections.close_all()
 
-    def turn(self) -> float:
-        """Do what is due; return the seconds until there is more. Raises what stops it."""
+    def run_once(self) -> float:
+        """Sync declarations and fire due schedules. Return the seconds until the next call.
+
+        Errors that prevent all progress, such as a database outage, propagate.
+        """
         now = clock.now()
-        if now >= self._declare_at:
-            lasting = now - self._began > GONE_AFTER.total_seconds()
-            with self._bounded:
-                done = self._declarer.step(lasting=lasting)
-            if done is not None:
-                self._declare_at = now + (_LONG_BUSY if done.busy else DECLARE_EVERY)
-                self._log_declared(done)
-                if done.changed:
-                    self._set_aside.clear()  # the change may have fixed them
-        self._set_aside = {
-            pk: until for pk, until in self._set_aside.items() if until > now
+        if now >= self._next_declare_at:
+            lasting = now - self._started_at > DECLARATION_TIMEOUT.total_seconds()
+            with self._statement_timeout:
+                changes = self._declarer.step(lasting=lasting)
+            if changes is not None:
+                self._next_declare_at = now + (
+                    _MAX_LOCK_BACKOFF_SECONDS
+                    if changes.busy
+                    else DECLARE_INTERVAL_SECONDS
+                )
+                self._log_declared(changes)
+                if changes.changed:
+                    self._broken_until.clear()  # The change may have fixed them.
+        self._broken_until = {
+            pk: until for pk, until in self._broken_until.items() if until > now
         }
-        pause = self._look()
-        if now >= self._declare_at:
-            return _AT_ONCE  # the declarer has more steps
+        pause = self._poll()
+        if now >= self._next_declare_at:
+            return _MIN_POLL_SECONDS  # The declarer has more steps to run.
         if pause is None:
-            connections[self._database].close()  # it would be idle for long
-            return random.uniform(0.8, 1) * _LOOK_FOR_ANY_EVERY
+            connections[self._database].close()  # Avoid a long-idle connection.
+            return random.uniform(0.8, 1) * _IDLE_POLL_SECONDS
         return pause
 
-    def _look(self) -> float | None:
-        """Make the jobs that are due; return the seconds to sleep, None if nothing ticks."""
-        # What a receiver writes is committed or rolled back with its own tick alone.
+    def _poll(self) -> float | None:
+        """Fire the due schedules. Return the seconds to sleep, or None if no schedule is active."""
+        # Don't batch if there are receivers, since a receiver's writes must commit or
+        # roll back with its own tick only.
         in_batch = not has_receivers(signals.before_schedule, Schedule)
-        most = _MOST if in_batch else _MOST_UNBATCHED
-        found = self._read(most)
-        due = [one for one in found if one.due_in <= 0]
+        limit = _BATCH_SIZE if in_batch else _UNBATCHED_READ_LIMIT
+        schedules = self._read_schedules(limit)
+        due = [schedule for schedule in schedules if schedule.seconds_until_due <= 0]
         busy = (
             self._fire_batch(due) if in_batch and len(due) > 1 else self._fire_each(due)
         )
-        was_busy, self._busy = self._busy, {}
-        if len(due) >= most:
-            # More are due: the next look goes on behind the locked ones.
-            self._passed_over.update(busy)
-            if len(busy) < len(due) and clock.now() > self._pass_over_until:
-                self._passed_over.clear()
-                self._pass_over_until = clock.now() + _LONG_BUSY
-            return _AT_ONCE
-        pauses = [one.due_in for one in found if one.due_in > 0]
-        if self._passed_over:
-            self._passed_over.clear()
-            pauses.append(_LONG_BUSY / 2)
-        if self._set_aside:
-            pauses.append(min(self._set_aside.values()) - clock.now())
-        for one in due:
-            if one.pk in busy:
-                wait = min(2 * was_busy.get(one.pk, _BUSY / 2), _LONG_BUSY)
-                self._busy[one.pk] = wait
+        was_busy, self._lock_backoff = self._lock_backoff, {}
+        if len(due) >= limit:
+            # More schedules are due, so the next poll skips the locked ones to reach them.
+            self._skipped_locked_ids.update(busy)
+            if len(busy) < len(due) and clock.now() > self._skip_locked_until:
+                self._skipped_locked_ids.clear()
+                self._skip_locked_until = clock.now() + _MAX_LOCK_BACKOFF_SECONDS
+            return _MIN_POLL_SECONDS
+        pauses = [
+            schedule.seconds_until_due
+            for schedule in schedules
+            if schedule.seconds_until_due > 0
+        ]
+        if self._skipped_locked_ids:
+            self._skipped_locked_ids.clear()
+            pauses.append(_MAX_LOCK_BACKOFF_SECONDS / 2)
+        if self._broken_until:
+            pauses.append(min(self._broken_until.values()) - clock.now())
+        for schedule in due:
+            if schedule.pk in busy:
+                wait = min(
+                    2 * was_busy.get(schedule.pk, _MIN_LOCK_BACKOFF_SECONDS / 2),
+                    _MAX_LOCK_BACKOFF_SECONDS,
+                )
+                self._lock_backoff[schedule.pk] = wait
                 pauses.append(random.uniform(wait / 2, wait))
-            elif one.pk not in self._set_aside:
-                pauses.append(0.0)  # its next tick may be the first of all
+            elif schedule.pk not in self._broken_until:
+                pauses.append(0.0)  # Its next tick may now be the earliest.
         if not pauses:
             return None
-        return max(_AT_ONCE, min(*pauses, _LOOK_EVERY))
+        return max(_MIN_POLL_SECONDS, min(*pauses, _POLL_SECONDS))
 
-    def _read(self, most: int) -> list[_Seen]:
-        """Return the schedules with the earliest ticks; in a backlog, first those due last.
+    def _read_schedules(self, limit: int) -> list[_PolledSchedule]:
+        """Return the schedules with the earliest ticks, preceded in a backlog by the latest due.
 
-        So a tick that is due now does not wait for the backlog, and the oldest are not starved.
+        This way a tick that has just become due doesn't wait for the backlog, and the
+        oldest ticks aren't starved.
         """
-        ticking = self._rows.filter(next_tick__isnull=False)
-        ticking = db.but_for(ticking, [*self._set_aside, *self._passed_over])
-        ticking = db.force_index(ticking, "leasequeue_next_tick")
-        rows = firing.read(ticking).values_list(*_Seen._fields)
-        with self._bounded:
-            found = [_Seen(*row) for row in rows.order_by("next_tick")[:most]]
-            if len(found) < most or found[-1].due_in > 0:
-                return found
+        active = self._rows.filter(next_tick__isnull=False)
+        active = db.exclude_ids(
+            active, [*self._broken_until, *self._skipped_locked_ids]
+        )
+        active = db.force_index(active, "leasequeue_next_tick")
+        rows = firing.with_read_time(active).values_list(*_PolledSchedule._fields)
+        with self._statement_timeout:
+            schedules = [
+                _PolledSchedule(*row) for row in rows.order_by("next_tick")[:limit]
+            ]
+            if len(schedules) < limit or schedules[-1].seconds_until_due > 0:
+                return schedules
             latest = rows.filter(next_tick__lte=DatabaseNow()).order_by("-next_tick")
-            found[:0] = [_Seen(*row) for row in latest[:most]]
-        return list({one.pk: one for one in found}.values())
+            schedules[:0] = [_PolledSchedule(*row) for row in latest[:limit]]
+        return list({schedule.pk: schedule for schedule in schedules}.values())
 
-    def _fire_batch(self, due: list[_Seen]) -> set[int]:
-        """Make the jobs of these schedules together; return the ids of those that were locked."""
-        seen = {one.pk: one for one in due}
+    def _fire_batch(self, due: list[_PolledSchedule]) -> set[int]:
+        """Fire these schedules in one transaction, and return the ids of those that were locked."""
+        unhandled = {schedule.pk: schedule for schedule in due}
         try:
-            with self._bounded:
+            with self._statement_timeout:
                 batch = copy_context().run(
-                    firing.make_batch, self._rows, self._jobs, list(seen)
+                    firing.make_due_jobs_in_batch,
+                    self._rows,
+                    self._jobs,
+                    list(unhandled),
                 )
         except BaseException:
-            # One by one, a bad schedule stops only itself, and an outage is raised.
+            # Fall back to firing them one by one, so that a bad schedule affects only
+            # itself and an outage is raised.
             logger.debug("A batch of schedules failed.", exc_info=True)
             return self._fire_each(due)
-        for pk, fired in batch.done.items():
-            del seen[pk]
-            self._log(fired)
-        for pk, error in batch.broken.items():
-            self._set_broken_aside(seen.pop(pk), error)
-        left = [seen.pop(one.pk) for one in due if one.pk in batch.left]
-        return self._fire_each(left) | set(seen)
+        for pk, fired in batch.fired.items():
+            del unhandled[pk]
+            self._log_fired(fired)
+        for pk, error in batch.errors.items():
+            self._handle_broken_schedule(unhandled.pop(pk), error)
+        unbatched = [
+            unhandled.pop(schedule.pk)
+            for schedule in due
+            if schedule.pk in batch.unbatched
+        ]
+        return self._fire_each(unbatched) | set(unhandled)
 
-    def _fire_each(self, due: list[_Seen]) -> set[int]:
-        """Make the jobs of each in its own transaction; return the ids of the locked ones."""
+    def _fire_each(self, due: list[_PolledSchedule]) -> set[int]:
+        """Fire each schedule in its own transaction, and return the ids of those that
+        were locked.
+        """
         busy = set()
-        for one in due:
+        for schedule in due:
             if self._stop.is_set():
                 break
             try:
-                with self._bounded, ProjectCode():
-                    # In a copy of the context: receivers may set a language, and the like.
+                with self._statement_timeout, UserCodeBlock():
+                    # Run in a copy of the context, since receivers may change context
+                    # variables such as the active language.
                     fired = copy_context().run(
-                        firing.make_due_jobs, self._rows, self._jobs, one.pk
+                        firing.make_due_jobs, self._rows, self._jobs, schedule.pk
                     )
-            except BaseException as error:  # a receiver may raise even SystemExit
-                if isinstance(error, Error) and self._bounded.is_away(error):
+            except BaseException as error:  # Receivers may even raise SystemExit.
+                if isinstance(error, Error) and self._statement_timeout.is_outage(
+                    error
+                ):
                     raise
-                self._set_broken_aside(one, error)
+                self._handle_broken_schedule(schedule, error)
                 continue
             if fired is None:
-                busy.add(one.pk)
+                busy.add(schedule.pk)
             else:
-                self._log(fired)
+                self._log_fired(fired)
         return busy
 
-    def _set_broken_aside(self, one: _Seen, error: BaseException) -> None:
+    def _handle_broken_schedule(
+        self, schedule: _PolledSchedule, error: BaseException
+    ) -> None:
+        """Record why a schedule failed to fire, and skip the schedule for a while."""
         if not isinstance(error, UnknownTask):
-            text = storable_text.clean_text(message_of(error), 900)
-            self._note(one, f"{type(error).__name__}: {text}")
-        # Until then, a worker with newer code may know the task.
-        elif -one.due_in > _UNKNOWN_AFTER.total_seconds():
-            self._note(one, f"No worker that looked at it knows the task {one.task}.")
-        self._set_aside[one.pk] = clock.now() + _BROKEN
+            text = storable_text.clean_text(safe_str(error), 900)
+            self._report_problem(schedule, f"{type(error).__name__}: {text}")
+        # Don't report an unknown task immediately, since a worker with newer code may know it.
+        elif -schedule.seconds_until_due > _UNKNOWN_TASK_GRACE_PERIOD.total_seconds():
+            self._report_problem(
+                schedule, f"No worker that looked at it knows the task {schedule.task}."
+            )
+        self._broken_until[schedule.pk] = clock.now() + _BROKEN_RETRY_SECONDS
 
-    def _note(self, one: _Seen, problem: str) -> None:
+    def _report_problem(self, schedule: _PolledSchedule, problem: str) -> None:
         """Store a schedule's problem in its row, and log it once."""
-        name = one.name
-        if problem != one.problem:
-            with self._bounded:
-                firing.note_problem(self._rows, one.pk, problem)
-        if name not in self._logged:
-            self._logged.add(name)
+        name = schedule.name
+        if problem != schedule.problem:
+            with self._statement_timeout:
+                firing.record_problem(self._rows, schedule.pk, problem)
+        if name not in self._logged_problems:
+            self._logged_problems.add(name)
             logger.warning(
                 "Schedule %s can't create jobs: %s",
                 name,
@@ -240,8 +291,8 @@ class Scheduler(BackgroundThread):
                 extra={"schedule": name, "problem": problem},
             )
 
-    def _log(self, fired: firing.TickResult) -> None:
-        self._logged.discard(fired.schedule.name)
+    def _log_fired(self, fired: firing.TickResult) -> None:
+        self._logged_problems.discard(fired.schedule.name)
         for job in fired.jobs:
             logger.info(
                 "Schedule %s created job %s.",
@@ -257,19 +308,19 @@ class Scheduler(BackgroundThread):
                 extra={"schedule": fired.schedule.name},
             )
 
-    def _log_declared(self, done: Declared) -> None:
-        for name in done.clashing:
-            if name not in self._logged:
-                self._logged.add(name)
+    def _log_declared(self, changes: Declared) -> None:
+        for name in changes.clashing:
+            if name not in self._logged_problems:
+                self._logged_problems.add(name)
                 logger.warning(
                     "The code declares a schedule %s, but a schedule of that name was created in "
                     "the admin or by put() and takes precedence.",
                     name,
                     extra={"schedule": name},
                 )
-        for word, names in done._asdict().items():
-            if names and word not in ("clashing", "busy"):
-                listed = ", ".join(sorted(names)[:_MOST_NAMED])
-                if len(names) > _MOST_NAMED:
-                    listed += f" and {len(names) - _MOST_NAMED:,} more"
-                logger.info("Schedules %s: %s.", word, listed)
+        for action, names in changes._asdict().items():
+            if names and action not in ("clashing", "busy"):
+                listed = ", ".join(sorted(names)[:_MAX_LOGGED_NAMES])
+                if len(names) > _MAX_LOGGED_NAMES:
+                    listed += f" and {len(names) - _MAX_LOGGED_NAMES:,} more"
+                logger.info("Schedules %s: %s.", action, listed)

@@ -1,4 +1,4 @@
-"""Find what is valid in a schedule, but probably does not do what its author meant.
+"""Detect schedule definitions that are valid but probably don't do what their author intended.
 
 These are warnings rather than errors, because existing schedules must keep running.
 """
@@ -9,33 +9,33 @@ from typing import Any
 
 from django.utils.translation import gettext as _
 
-from django_leasequeue.dedup import FLAGS
+from django_leasequeue.dedup import DEDUP_FLAGS
 from django_leasequeue.schedules.cron import CRON
 
-# The values of each field: second, minute, hour, day of month, month, day of week.
-_RANGES = (range(60), range(60), range(24), range(1, 32), range(1, 13), range(7))
-_STEP = re.compile(r"(?P<start>[^-/]+)(?:-(?P<end>[^/]+))?/(?P<step>[0-9]+)")
+# The valid values of each cron field: second, minute, hour, day of month, month, day of week.
+_FIELD_RANGES = (range(60), range(60), range(24), range(1, 32), range(1, 13), range(7))
+_STEP_RE = re.compile(r"(?P<start>[^-/]+)(?:-(?P<end>[^/]+))?/(?P<step>[0-9]+)")
 _MONTHS = "JAN FEB MAR APR MAY JUN JUL AUG SEP OCT NOV DEC"
 _WEEKDAYS = "SUN MON TUE WED THU FRI SAT"
-_NUMBERS = {name: number for number, name in enumerate(_MONTHS.split(), 1)} | {
+_NUMBERS_BY_NAME = {name: number for number, name in enumerate(_MONTHS.split(), 1)} | {
     name: number for number, name in enumerate(_WEEKDAYS.split())
 }
-# The ranges of days in which each weekday occurs for the first to the fourth time.
-_WEEKS = ("1-7", "8-14", "15-21", "22-28")
+# The days of the month on which a weekday's first, second, third and fourth occurrences fall.
+_NTH_WEEK_DAY_RANGES = ("1-7", "8-14", "15-21", "22-28")
 
 
 def schedule_warnings(kind: str, expression: str, options: Any = None) -> list[str]:
-    """Return warnings about a schedule's columns, which need not be valid."""
-    found = list(_cron_warnings(expression)) if kind == CRON else []
+    """Return warnings about a schedule's column values, which may be invalid."""
+    messages = list(_cron_warnings(expression)) if kind == CRON else []
     dedup = options.get("dedup") if isinstance(options, dict) else None
     if isinstance(dedup, dict):
         text = _("The dedup option %(name)s is %(value)s, which counts as true.")
-        found += [
+        messages += [
             text % {"name": name, "value": repr(dedup[name])}
-            for name in FLAGS
+            for name in DEDUP_FLAGS
             if dedup.get(name) and dedup[name] != 1
         ]
-    return found
+    return messages
 
 
 def _cron_warnings(expression: str) -> Iterator[str]:
@@ -46,7 +46,7 @@ def _cron_warnings(expression: str) -> Iterator[str]:
         return
     for index, field in enumerate(fields):
         for term in field.split(","):
-            if text := _step_warning(term, _RANGES[index], is_weekday=index == 5):
+            if text := _step_warning(term, _FIELD_RANGES[index], is_weekday=index == 5):
                 yield text % {"term": term}
     second, minute, hour, day, _month, weekday = fields
     for smaller, larger in ((second, minute), (minute, hour)):
@@ -56,18 +56,18 @@ def _cron_warnings(expression: str) -> Iterator[str]:
                 "a row. To fire once, write 0 instead of *."
             )
             yield text % {"term": larger}
-    if day in _WEEKS and re.fullmatch("[0-7]|[A-Z]{3}", weekday):
+    if day in _NTH_WEEK_DAY_RANGES and re.fullmatch("[0-7]|[A-Z]{3}", weekday):
         text = _(
             "This fires on each of the days %(days)s and also on every %(weekday)s. For one "
             "day a month, write * as the day of month and %(nth)s as the day of week."
         )
-        nth = f"{weekday}#{_WEEKS.index(day) + 1}"
+        nth = f"{weekday}#{_NTH_WEEK_DAY_RANGES.index(day) + 1}"
         yield text % {"days": day, "weekday": weekday, "nth": nth}
 
 
 def _step_warning(term: str, values: range, *, is_weekday: bool) -> str | None:
-    """Return the warning, still to be formatted, for a step that is not the interval it seems."""
-    match = _STEP.fullmatch(term)
+    """Return a warning template if a cron step doesn't produce the interval that it suggests."""
+    match = _STEP_RE.fullmatch(term)
     if match is None or (step := int(match["step"])) <= 1:
         return None
     start, end = match["start"], match["end"]
@@ -75,12 +75,12 @@ def _step_warning(term: str, values: range, *, is_weekday: bool) -> str | None:
         return _(
             "The step in %(term)s does not skip weeks or months. For an interval, use every()."
         )
-    first = values[0] if start == "*" else _number(start)
-    last = values[-1] if end is None else _number(end)
+    first = values[0] if start == "*" else _parse_field_value(start)
+    last = values[-1] if end is None else _parse_field_value(end)
     is_cycle = end is None or last - first + 1 >= len(values)
     # A small remainder at the end of a cycle, as with */7, is often intended.
     max_step = min(last - first, len(values) // 2) if is_cycle else last - first
-    # */60 fires once in 60 minutes, as it says.
+    # A step of the full range is fine: */60 really does fire once every 60 minutes.
     if step <= max_step or step == len(values):
         return None
     return _(
@@ -89,5 +89,5 @@ def _step_warning(term: str, values: range, *, is_weekday: bool) -> str | None:
     )
 
 
-def _number(text: str) -> int:
-    return int(text) if text.isdecimal() else _NUMBERS.get(text, 0)
+def _parse_field_value(text: str) -> int:
+    return int(text) if text.isdecimal() else _NUMBERS_BY_NAME.get(text, 0)

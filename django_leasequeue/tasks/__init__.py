@@ -1,1 +1,1 @@
-"""Tasks: the decorator, its options and their arguments."""
+"""Task definitions: the @task decorator, task options and argument serialization."""

@@ -1,4 +1,4 @@
-"""@task, which makes a function a task; and Task, with its dispatch(), using() and spec()."""
+"""The @task decorator and the Task class, which provides dispatch(), using() and spec()."""
 
 from collections.abc import Callable, Set
 from contextlib import suppress
@@ -21,10 +21,10 @@ from asgiref.sync import markcoroutinefunction
 from django.apps import apps
 
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.job_spec import NO_OPTIONS, OPTIONS, JobSpec
+from django_leasequeue.tasks.job_spec import DEFAULT_OPTION_VALUES, OPTIONS, JobSpec
 from django_leasequeue.tasks.keywords import TaskKeywords, UsingKeywords
 from django_leasequeue.tasks.options import TaskOptions
-from django_leasequeue.user_code import here
+from django_leasequeue.user_code import get_definition_site
 
 if TYPE_CHECKING:
     from django_leasequeue.managers import Dispatch, JobQuerySet
@@ -33,29 +33,30 @@ _TASK_OPTIONS = TaskOptions.__dataclass_fields__.keys() - {
     "name",
     "func",
     "module",
-    "place",
+    "definition_site",
     "adapter",
     "inherits_timeout",
 }
-# Of these a dispatch has at most one.
-_TIME = frozenset({"delay", "run_at"})
+# These options are mutually exclusive: a dispatch may set only one of them.
+_START_TIME_OPTIONS = frozenset({"delay", "run_at"})
 
-# Methods that tasks have in other job queues, each with the hint for a caller who tries it here.
-_METHODS_ELSEWHERE = dict.fromkeys(
+# Task methods of other job queues (Celery, RQ, ...), mapped to the hint that is added
+# to the AttributeError when someone calls them here.
+_OTHER_LIBRARY_METHOD_HINTS = dict.fromkeys(
     ("adelay", "aenqueue", "delay", "delay_on_commit", "enqueue", "send"),
     "Its dispatch() stores a job with these arguments.",
 ) | dict.fromkeys(
     ("apply_async", "configure", "enqueue_at", "enqueue_in", "schedule"),
     "using(delay=60, queue='mail').dispatch(...) stores a job with options.",
 )
-# Options that tasks have in other job queues, each with the name of the option here.
-_OPTIONS_ELSEWHERE = {
+# Task options of other job queues, mapped to their equivalents here for "Did you mean" hints.
+_OTHER_LIBRARY_OPTION_NAMES = {
     "autoretry_for": "retry_on",
     "bind": "takes_context",
     "countdown": "delay",
     "depends_on": "after",
     "eta": "run_at",
-    "max_retries": "max_attempts",  # larger by one, since it counts the first run
+    "max_retries": "max_attempts",  # One higher, as it counts the first run.
     "rate_limit": "rate",
     "retries": "max_attempts",
     "time_limit": "timeout",
@@ -67,15 +68,17 @@ C = TypeVar("C")
 
 
 class Task(Generic[P, R]):
-    """A function that can also be dispatched. Calling it runs the function directly.
+    """A function that can be dispatched as a job. Calling it runs the function directly.
 
-    `P`: the parameters that a dispatch takes; `R`: what a call returns, which for an `async def` is
-    the coroutine. The task also has the function's attributes, such as those of an admin action.
+    `P` is the function's parameters and `R` its return type (a coroutine for an `async
+    def`). Other attributes, such as those of an admin action, are looked up on the
+    function.
     """
 
     def __init__(self, options: TaskOptions) -> None:
         self.options = options
-        # Without the function's other attributes: one called `dispatch` would hide the method.
+        # Don't copy the function's __dict__: an attribute named `dispatch` would shadow
+        # the method.
         update_wrapper(self, options.func, updated=())
         if options.is_async:
             markcoroutinefunction(self)
@@ -84,18 +87,19 @@ class Task(Generic[P, R]):
         return self.options.func(*args, **kwargs)
 
     def __reduce__(self) -> str | tuple[Any, ...]:
-        """Pickle and copy it as Python does a function: by its name."""
+        """Pickle and copy the task by its qualified name, as Python does for functions."""
         path: str = getattr(self, "__qualname__", "")
-        found: Any = None
-        # It may have been made by a call of task(), or inside a function.
+        resolved: Any = None
+        # The lookup can fail if the task was created by calling task() directly, or
+        # inside a function.
         with suppress(AttributeError, ImportError):
-            found = reduce(getattr, path.split("."), import_module(self.__module__))
-        if found is self:
+            resolved = reduce(getattr, path.split("."), import_module(self.__module__))
+        if resolved is self:
             return path
-        module = registry.module_of(self.options)
+        module = registry.get_task_module(self.options)
         return _registered, (type(self), module, self.name)
 
-    if not TYPE_CHECKING:  # type checkers would accept any attribute
+    if not TYPE_CHECKING:  # Otherwise type checkers would accept any attribute.
 
         def __getattr__(self, name: str) -> Any:
             options = self.__dict__.get("options")
@@ -103,7 +107,9 @@ class Task(Generic[P, R]):
                 return getattr(options.func, name)
             except AttributeError:
                 hint = (
-                    f" {_METHODS_ELSEWHERE[name]}" if name in _METHODS_ELSEWHERE else ""
+                    f" {_OTHER_LIBRARY_METHOD_HINTS[name]}"
+                    if name in _OTHER_LIBRARY_METHOD_HINTS
+                    else ""
                 )
                 message = f"A task has no attribute {name!r}.{hint}"
                 raise AttributeError(message) from None
@@ -117,30 +123,31 @@ class Task(Generic[P, R]):
         return self.options.name
 
     def using(self, **options: Unpack[UsingKeywords]) -> "BoundTask[P]":
-        """Return the task with options for its dispatches: see `Job.objects.dispatch`.
+        """Return the task with options for its dispatches; see `Job.objects.dispatch`.
 
-        Also `database`: the alias of the database in which the job is stored. The returned
-        object has using() too, which adds further options.
-        Raises TypeError for an option that does not exist.
+        The additional option `database` is the alias of the database that stores the
+        job. The returned object also has a using() method, which adds further options.
+
+        Raises TypeError for an unknown option.
         """
         return BoundTask(self, **options)
 
     def dispatch(self, *args: P.args, **kwargs: P.kwargs) -> "Dispatch":
         """Store a job with these arguments; see `Job.objects.dispatch`."""
-        return _jobs().dispatch(self, args, kwargs)
+        return _get_job_queryset().dispatch(self, args, kwargs)
 
     async def adispatch(self, *args: P.args, **kwargs: P.kwargs) -> "Dispatch":
-        """See dispatch()."""
-        return await _jobs().adispatch(self, args, kwargs)
+        """Asynchronous version of dispatch()."""
+        return await _get_job_queryset().adispatch(self, args, kwargs)
 
     def spec(self, *args: P.args, **kwargs: P.kwargs) -> JobSpec:
         """Return a JobSpec with these arguments, for `dispatch_many`."""
-        # Quicker than the constructor, which fills in each default.
-        return tuple.__new__(JobSpec, (self, args, kwargs) + NO_OPTIONS)  # noqa: RUF005
+        # This is faster than JobSpec(), which fills in the defaults one by one.
+        return tuple.__new__(JobSpec, (self, args, kwargs) + DEFAULT_OPTION_VALUES)  # noqa: RUF005
 
 
-def _jobs(database: str | None = None) -> "JobQuerySet":
-    # The model by name, since a task may be defined before models can be imported.
+def _get_job_queryset(database: str | None = None) -> "JobQuerySet":
+    # Look up the model lazily, since a task may be defined before models can be imported.
     try:
         jobs: JobQuerySet = apps.get_model("leasequeue", "Job").objects
     except LookupError as error:
@@ -149,14 +156,20 @@ def _jobs(database: str | None = None) -> "JobQuerySet":
     return jobs.using(database) if database else jobs
 
 
-def _registered(kind: type[Task[..., Any]], module: str, name: str) -> Task[..., Any]:
-    """Return the task for a pickled one that its module does not have under its name."""
+def _registered(
+    task_class: type[Task[..., Any]], module: str, name: str
+) -> Task[..., Any]:
+    """Unpickle a task that isn't an attribute of its module, by looking it up in the registry."""
     import_module(module)
-    return kind(registry.get(name))
+    return task_class(registry.get(name))
 
 
 class ContextTask(Task[P, R], Generic[C, P, R]):
-    """A task that takes the run's context: a call passes it first, a dispatch does not."""
+    """A task whose first parameter is the run's context.
+
+    A direct call must pass the context. A dispatch omits it, since the worker supplies
+    it.
+    """
 
     def __call__(  # type: ignore[override]
         self, context: C, /, *args: P.args, **kwargs: P.kwargs
@@ -165,35 +178,43 @@ class ContextTask(Task[P, R], Generic[C, P, R]):
 
 
 class BoundTask(Generic[P]):
-    """A task with options for its next dispatches."""
+    """A task together with dispatch options, as returned by Task.using()."""
 
     def __init__(self, task: Task[P, Any], /, **options: Unpack[UsingKeywords]) -> None:
         dispatch_options: dict[str, Any] = {**options}
         self._database: str | None = dispatch_options.pop("database", None)
         self._task, self._options = task, dispatch_options
-        _check(f"{task.name} has no dispatch option", dispatch_options, OPTIONS)
+        _reject_unknown_options(
+            f"{task.name} has no dispatch option", dispatch_options, OPTIONS
+        )
 
     def __repr__(self) -> str:
         return f"{self._task.name}.using(...)"
 
     def using(self, **options: Unpack[UsingKeywords]) -> "BoundTask[P]":
-        """Return the task with these options added; they replace earlier ones of the same name.
+        """Return a copy with these options added, replacing earlier options of the same name.
 
-        A `delay` also replaces a `run_at`, and the other way round.
+        `delay` also replaces an earlier `run_at`, and vice versa.
         """
-        time = _TIME if _TIME.intersection(options) else frozenset[str]()
-        earlier = {key: self._options[key] for key in self._options.keys() - time}
+        replaced = (
+            _START_TIME_OPTIONS
+            if _START_TIME_OPTIONS.intersection(options)
+            else frozenset[str]()
+        )
+        earlier = {key: self._options[key] for key in self._options.keys() - replaced}
         database = options.get("database") or self._database
         merged: Any = {**earlier, **options, "database": database}
         return BoundTask(self._task, **merged)
 
     def dispatch(self, *args: P.args, **kwargs: P.kwargs) -> "Dispatch":
         """Store a job with these arguments; see `Job.objects.dispatch`."""
-        return _jobs(self._database).dispatch(self._task, args, kwargs, **self._options)
+        return _get_job_queryset(self._database).dispatch(
+            self._task, args, kwargs, **self._options
+        )
 
     async def adispatch(self, *args: P.args, **kwargs: P.kwargs) -> "Dispatch":
-        """See dispatch()."""
-        return await _jobs(self._database).adispatch(
+        """Asynchronous version of dispatch()."""
+        return await _get_job_queryset(self._database).adispatch(
             self._task, args, kwargs, **self._options
         )
 
@@ -258,34 +279,45 @@ def task(
         raise TypeError(
             f"@task takes its options by name, such as @task(queue='mail'), not {function!r}."
         )
-    _check("@task has no option", options, _TASK_OPTIONS)
+    _reject_unknown_options("@task has no option", options, _TASK_OPTIONS)
 
     def decorate(func: Callable[..., Any]) -> Task[..., Any]:
         if name is None and not hasattr(func, "__qualname__"):
             raise TypeError(
                 f"{func!r} has no usable name, so pass one to @task: name='shop.send'."
             )
-        made = TaskOptions(
+        task_options = TaskOptions(
             name=name or f"{func.__module__}.{func.__qualname__}",
             func=func,
-            place=here(),
+            definition_site=get_definition_site(),
             **options,
         )
-        registry.register(made)
-        return ContextTask(made) if made.takes_context else Task(made)
+        registry.register(task_options)
+        return (
+            ContextTask(task_options)
+            if task_options.takes_context
+            else Task(task_options)
+        )
 
     return decorate if function is None else decorate(function)
 
 
-def _check(what: str, options: dict[str, Any], known: Set[str]) -> None:
-    for option in options.keys() - known:
-        meant = _OPTIONS_ELSEWHERE.get(option)
-        close = [meant] if meant in known else get_close_matches(option, known, n=1)
-        hint = (
-            f"Did you mean {close[0]!r}?"
-            if close
-            else f"Valid choices are {', '.join(sorted(known))}."
+def _reject_unknown_options(
+    message_prefix: str, options: dict[str, Any], valid_names: Set[str]
+) -> None:
+    """Raise TypeError, with a suggestion, if an option isn't in `valid_names`."""
+    for option in options.keys() - valid_names:
+        equivalent = _OTHER_LIBRARY_OPTION_NAMES.get(option)
+        suggestions = (
+            [equivalent]
+            if equivalent in valid_names
+            else get_close_matches(option, valid_names, n=1)
         )
-        if meant in close and meant == "max_attempts":
+        hint = (
+            f"Did you mean {suggestions[0]!r}?"
+            if suggestions
+            else f"Valid choices are {', '.join(sorted(valid_names))}."
+        )
+        if equivalent in suggestions and equivalent == "max_attempts":
             hint += " It includes the first run."
-        raise TypeError(f"{what} {option}. {hint}")
+        raise TypeError(f"{message_prefix} {option}. {hint}")

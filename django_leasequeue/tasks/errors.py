@@ -1,4 +1,4 @@
-"""What is stored and shown of exceptions: bounded text that every database takes."""
+"""Format exceptions and tracebacks as size-limited strings that every database can store."""
 
 import contextlib
 import traceback
@@ -9,12 +9,12 @@ from typing import Any
 
 from django_leasequeue.storable_text import clean_text
 
-# The longest texts, in characters and in bytes of ASCII JSON. Enough for a message that quotes its
-# SQL and for a traceback of a hundred frames; ten entries in one statement stay below half a
-# megabyte.
-MESSAGE = 2_000, 8_000
-TRACEBACK = 16_000, 32_000
-NAME = 255
+# Size limits, as (characters, bytes of ASCII JSON). They leave room for a message that
+# quotes its SQL and for a traceback of a hundred frames, while ten error entries in one
+# statement stay below half a megabyte.
+MESSAGE_SIZE_LIMITS = 2_000, 8_000
+TRACEBACK_SIZE_LIMITS = 16_000, 32_000
+MAX_NAME_LENGTH = 255
 
 
 def describe_error(
@@ -24,249 +24,273 @@ def describe_error(
     worker: str,
     at: datetime,
     started_at: datetime | None = None,
-    cleaned: Callable[[str], str] = str,
+    redact: Callable[[str], str] = str,
 ) -> dict[str, Any]:
-    """Return an exception as an entry of a job's errors: JSON values, safe to store.
+    """Return a JSON-serializable entry for Job.errors that describes the exception.
 
-    `at`: when it happened; `started_at`: when its run was claimed; aware datetimes.
-    `cleaned`: removes from a text what people may not see.
-    Never raises because of the exception, and keeps no reference to it. Keys:
-    exception_class ("module.Class"), message, traceback, attempt, at (ISO format, UTC),
-    worker, and started_at if it is known.
+    `at` is when the error occurred and `started_at` is when the run was claimed; both
+    are aware datetimes. `redact` removes sensitive values from a string.
+
+    This never raises because of the exception, and keeps no reference to it. The keys
+    are exception_class ("module.Class"), message, traceback, attempt, at (ISO format,
+    UTC), worker and, if given, started_at.
     """
     entry = {
-        "exception_class": clean_text(class_name(type(exc)), NAME),
-        "message": clean_text(cleaned(message_of(exc)), *MESSAGE),
-        "traceback": clean_text(traceback_of(exc, cleaned), *TRACEBACK),
+        "exception_class": clean_text(class_name(type(exc)), MAX_NAME_LENGTH),
+        "message": clean_text(redact(safe_str(exc)), *MESSAGE_SIZE_LIMITS),
+        "traceback": clean_text(format_traceback(exc, redact), *TRACEBACK_SIZE_LIMITS),
         "attempt": attempt,
         "at": at.astimezone(UTC).isoformat(),
-        "worker": clean_text(worker, NAME),
+        "worker": clean_text(worker, MAX_NAME_LENGTH),
     }
     if started_at is not None:
         entry["started_at"] = started_at.astimezone(UTC).isoformat()
     return entry
 
 
-# A traceback as text of bounded length
+# Formatting a traceback with a bounded length
 #
-# The standard library formats every cause and every frame before anything can be cut, and runs
-# the exception's own code in places. Here a long chain, a deep stack and a wide group are cut
-# first. Exceptions are code of the task's author: their methods may raise anything, SystemExit
-# included, and that must not reach the worker.
+# The standard library formats every cause and every frame before the result can be
+# truncated, and it calls the exception's own methods. The functions below truncate long
+# chains, deep stacks and large exception groups first. Exception classes are user code:
+# their methods may raise anything, including SystemExit, and that must not propagate to
+# the worker.
 
-# Causes that are kept: the latest say where the error surfaced, the first ones why.
-LATEST_CAUSES, FIRST_CAUSES = 5, 3
-# Frames kept of each exception: the way in, and the place where it happened.
-OUTER_FRAMES, INNER_FRAMES = 15, 25
-GROUP_MEMBERS, GROUP_DEPTH = 5, 2
-MESSAGE_CHARS = 1_000
-NOTES = 10
-BECAUSE = "\nThe above exception was the direct cause of the following exception:\n\n"
-_DURING = "\nDuring handling of the above exception, another exception occurred:\n\n"
+# How many exceptions to keep from each end of a long chain. The latest show where the
+# error surfaced, and the earliest show its root cause.
+MAX_LATEST_CAUSES, MAX_EARLIEST_CAUSES = 5, 3
+# How many frames to keep from each end of a long traceback. The outer frames show the
+# entry point, and the inner frames show where the exception was raised.
+MAX_OUTER_FRAMES, MAX_INNER_FRAMES = 15, 25
+MAX_GROUP_MEMBERS, MAX_GROUP_DEPTH = 5, 2
+MAX_TRACEBACK_MESSAGE_LENGTH = 1_000
+MAX_NOTES = 10
+CAUSE_SEPARATOR = (
+    "\nThe above exception was the direct cause of the following exception:\n\n"
+)
+_CONTEXT_SEPARATOR = (
+    "\nDuring handling of the above exception, another exception occurred:\n\n"
+)
 
 
-def class_name(kind: type) -> str:
-    """Return "module.Class" of a class."""
+def class_name(cls: type) -> str:
+    """Return the dotted path of a class, as "module.Class"."""
     try:
-        return f"{kind.__module__}.{kind.__qualname__}"
-    except Exception:  # a metaclass may answer with anything
-        return type.__repr__(kind)
+        return f"{cls.__module__}.{cls.__qualname__}"
+    except Exception:  # A metaclass can make attribute access raise.
+        return type.__repr__(cls)
 
 
-def message_of(value: object) -> str:
-    """Return str(value), or a text that says why there is none."""
+def safe_str(value: object) -> str:
+    """Return str(value), or a placeholder message if that raises."""
     try:
         return str.__str__(str(value))
-    except BaseException as error:  # its __str__ may raise even SystemExit
+    except BaseException as error:  # __str__() may even raise SystemExit.
         return f"(no text: its __str__ raised {class_name(type(error))})"
 
 
-def traceback_of(exc: BaseException, cleaned: Callable[[str], str] = str) -> str:
-    """Return the traceback as Python prints it, with long parts cut.
+def format_traceback(exc: BaseException, redact: Callable[[str], str] = str) -> str:
+    """Format the traceback as Python does, truncating long parts.
 
-    `cleaned`: removes from the exceptions' texts what people may not see.
+    `redact` removes sensitive values from exception messages and notes.
     """
     try:
-        return "".join(_chain(exc, GROUP_DEPTH, cleaned))
-    except BaseException as error:  # as in message_of, in any attribute
+        return "".join(_format_chain(exc, MAX_GROUP_DEPTH, redact))
+    except BaseException as error:  # Any attribute access may raise, even SystemExit.
         return f"(no traceback: reading it raised {class_name(type(error))})"
 
 
-def _chain(
-    exc: BaseException, depth: int, cleaned: Callable[[str], str]
+def _format_chain(
+    exc: BaseException, depth: int, redact: Callable[[str], str]
 ) -> Iterator[str]:
-    links = links_of(exc)
-    cut = len(links) - LATEST_CAUSES - FIRST_CAUSES
-    for place in reversed(range(len(links))):
-        if LATEST_CAUSES <= place < LATEST_CAUSES + cut:
-            if place == LATEST_CAUSES:
-                yield f"\n… ({cut:,} exceptions between these cut) …\n\n"
+    chain = get_exception_chain(exc)
+    omitted = len(chain) - MAX_LATEST_CAUSES - MAX_EARLIEST_CAUSES
+    for index in reversed(range(len(chain))):
+        if MAX_LATEST_CAUSES <= index < MAX_LATEST_CAUSES + omitted:
+            if index == MAX_LATEST_CAUSES:
+                yield f"\n… ({omitted:,} exceptions between these cut) …\n\n"
             continue
-        error, joint = links[place]
-        yield from _one(error, depth, cleaned)
-        yield joint
+        error, separator = chain[index]
+        yield from _format_exception(error, depth, redact)
+        yield separator
 
 
-def links_of(exc: BaseException) -> list[tuple[BaseException, str]]:
-    """Return the exception and its causes, latest first, each with the text that follows it."""
-    links, seen, joint = [], set(), ""
+def get_exception_chain(exc: BaseException) -> list[tuple[BaseException, str]]:
+    """Return (exception, separator) pairs for an exception and its causes, latest first.
+
+    The separator is the message that Python prints after that exception in a traceback.
+    """
+    chain, seen, separator = [], set(), ""
     error: BaseException | None = exc
     while error is not None and id(error) not in seen:
         seen.add(id(error))
-        links.append((error, joint))
+        chain.append((error, separator))
         if error.__cause__ is not None:
-            error, joint = error.__cause__, BECAUSE
+            error, separator = error.__cause__, CAUSE_SEPARATOR
         elif error.__suppress_context__:
             error = None
         else:
-            error, joint = error.__context__, _DURING
-    return links
+            error, separator = error.__context__, _CONTEXT_SEPARATOR
+    return chain
 
 
-def _one(
-    exc: BaseException, depth: int, cleaned: Callable[[str], str]
+def _format_exception(
+    exc: BaseException, depth: int, redact: Callable[[str], str]
 ) -> Iterator[str]:
     if exc.__traceback__ is not None:
         yield "Traceback (most recent call last):\n"
-        yield from _frames(exc.__traceback__)
-    message = clean_text(cleaned(message_of(exc)), MESSAGE_CHARS)
+        yield from _format_frames(exc.__traceback__)
+    message = clean_text(redact(safe_str(exc)), MAX_TRACEBACK_MESSAGE_LENGTH)
     name = class_name(type(exc))
     yield f"{name}: {message}\n" if message else f"{name}\n"
-    for note in notes_of(exc):
-        yield f"{clean_text(cleaned(note), MESSAGE_CHARS)}\n"
+    for note in get_notes(exc):
+        yield f"{clean_text(redact(note), MAX_TRACEBACK_MESSAGE_LENGTH)}\n"
     if isinstance(exc, BaseExceptionGroup):
-        yield from _members(exc, depth, cleaned)
+        yield from _format_group_members(exc, depth, redact)
 
 
-def notes_of(exc: BaseException) -> list[str]:
-    """Return the exception's first notes."""
+def get_notes(exc: BaseException) -> list[str]:
+    """Return up to MAX_NOTES of the exception's notes, as strings."""
     notes = getattr(exc, "__notes__", ())
     if not isinstance(notes, list | tuple):
         return []
-    return [message_of(note) for note in list(notes)[:NOTES]]
+    return [safe_str(note) for note in list(notes)[:MAX_NOTES]]
 
 
-def steps_of(start: TracebackType | None) -> Iterator[TracebackType]:
-    """Yield the steps of a traceback, the outermost first."""
-    while start is not None:
-        yield start
-        start = start.tb_next
+def iter_traceback(tb: TracebackType | None) -> Iterator[TracebackType]:
+    """Yield the entries of a traceback, outermost first."""
+    while tb is not None:
+        yield tb
+        tb = tb.tb_next
 
 
-def _frames(start: TracebackType) -> Iterator[str]:
-    steps = list(steps_of(start))
+def _format_frames(tb: TracebackType) -> Iterator[str]:
+    entries = list(iter_traceback(tb))
     try:
-        cut = len(steps) - OUTER_FRAMES - INNER_FRAMES
-        if cut <= 0:
-            yield from traceback.format_tb(start)
+        omitted = len(entries) - MAX_OUTER_FRAMES - MAX_INNER_FRAMES
+        if omitted <= 0:
+            yield from traceback.format_tb(tb)
         else:
-            yield from traceback.format_tb(start, limit=OUTER_FRAMES)
-            yield f"  … ({cut:,} frames cut) …\n"
-            yield from traceback.format_tb(steps[-INNER_FRAMES])
-    except Exception as error:  # a module's loader, asked for its source, may raise
+            yield from traceback.format_tb(tb, limit=MAX_OUTER_FRAMES)
+            yield f"  … ({omitted:,} frames cut) …\n"
+            yield from traceback.format_tb(entries[-MAX_INNER_FRAMES])
+    except Exception as error:  # A module's loader may raise when reading source.
         yield f"  (the frames can't be shown: {class_name(type(error))})\n"
 
 
-def _members(
-    group: BaseExceptionGroup, depth: int, cleaned: Callable[[str], str]
+def _format_group_members(
+    group: BaseExceptionGroup, depth: int, redact: Callable[[str], str]
 ) -> Iterator[str]:
     members = group.exceptions
-    shown = members[:GROUP_MEMBERS] if depth else ()
+    shown = members[:MAX_GROUP_MEMBERS] if depth else ()
     for number, member in enumerate(shown, 1):
-        text = "".join(_chain(member, depth - 1, cleaned))
+        text = "".join(_format_chain(member, depth - 1, redact))
         yield f"  ---- {number} of {len(members)} ----\n"
         yield "".join(f"  {line}" for line in text.splitlines(keepends=True))
     if len(members) > len(shown):
         yield f"  … ({len(members) - len(shown):,} exceptions of the group cut) …\n"
 
 
-# Tracebacks without variables, for the log and for error trackers
+# Tracebacks without local variables, for logging and error trackers
 #
-# A tracker tells failures apart by the frames of their tracebacks, and shows the variables in
-# each. Frames made here name a file, a line and a function, and hold no variable.
+# Error trackers such as Sentry group failures by the frames of their tracebacks, and
+# display each frame's variables. The synthetic frames created below have a file, a line
+# and a function name, but no variables.
 
 
-def _template() -> Iterator[None]:
-    yield  # a generator has a frame before it runs, and without a caller
+def _template_generator() -> Iterator[None]:
+    yield  # A generator has a frame before it starts, and that frame has no caller.
 
 
-# The code of frames that are made here. Its table of lines, in CPython's own format, knows no line
-# and no column, so that a traceback shows the line that it was made with.
-_FRAME = _template.__code__.replace(
-    co_linetable=b"\xff" * len(_template.__code__.co_code)
+# The code object for synthetic frames. Its line table (in CPython's internal format)
+# has no line or column information, so a traceback shows the line number that it was
+# constructed with.
+_SYNTHETIC_FRAME_CODE = _template_generator.__code__.replace(
+    co_linetable=b"\xff" * len(_template_generator.__code__.co_code)
 )
 
 
-def step_at(
+def build_traceback_entry(
     code: CodeType,
     line: int,
-    module: dict[str, Any],
-    following: TracebackType | None = None,
+    module_globals: dict[str, Any],
+    tb_next: TracebackType | None = None,
 ) -> TracebackType:
-    """Return the traceback of a line in a function, which is not called.
+    """Build a traceback entry that points to a line of a function, without calling it.
 
-    `module`: the function's globals; `following`: the frames within it.
+    `module_globals` is the function's globals, and `tb_next` is the traceback of the
+    inner frames.
     """
-    named = _FRAME.replace(
+    frame_code = _SYNTHETIC_FRAME_CODE.replace(
         co_filename=code.co_filename,
         co_name=code.co_name,
         co_qualname=code.co_qualname,
         co_firstlineno=code.co_firstlineno,
     )
-    # Python finds the source's lines by these.
+    # Python uses these globals to find the source lines.
     keys = ("__name__", "__loader__")
-    known: dict[str, Any] = {key: module[key] for key in keys if key in module}
-    frame = FunctionType(named, known)().gi_frame
-    # 0, the first instruction: Django's error reports fail on -1, which means an unknown one.
-    return TracebackType(following, frame, 0, line)
+    frame_globals: dict[str, Any] = {
+        key: module_globals[key] for key in keys if key in module_globals
+    }
+    frame = FunctionType(frame_code, frame_globals)().gi_frame
+    # Use 0 for tb_lasti, because Django's error reports fail on -1 (unknown instruction).
+    return TracebackType(tb_next, frame, 0, line)
 
 
-def step_of_name(name: str, following: TracebackType | None) -> TracebackType:
-    """Return the traceback for a function of which only the dotted name is known."""
+def build_traceback_entry_for_name(
+    name: str, tb_next: TracebackType | None
+) -> TracebackType:
+    """Build a traceback entry for a function when only its dotted name is known."""
     module, _, function = name.rpartition(".")
-    code = _template.__code__.replace(
+    code = _template_generator.__code__.replace(
         co_filename=f"<{name}>",
         co_name=function,
         co_qualname=function,
         co_firstlineno=1,
     )
-    return step_at(code, 1, {"__name__": module}, following)
+    return build_traceback_entry(code, 1, {"__name__": module}, tb_next)
 
 
-def without_variables(start: TracebackType | None) -> TracebackType | None:
-    """Return a traceback without its variables; of very many frames, the outer and inner ones."""
-    steps = list(steps_of(start))
-    if len(steps) > OUTER_FRAMES + INNER_FRAMES:
-        steps = [*steps[:OUTER_FRAMES], *steps[-INNER_FRAMES:]]
-    made: TracebackType | None = None
-    for step in reversed(steps):
-        frame = step.tb_frame
-        made = step_at(frame.f_code, step.tb_lineno, frame.f_globals, made)
-    return made
+def traceback_without_locals(tb: TracebackType | None) -> TracebackType | None:
+    """Return a copy of a traceback without local variables.
 
-
-def forget_variables(error: BaseException) -> None:
-    """Take the variables out of the tracebacks of an error, and of all that led to it.
-
-    Variables may hold much memory, or objects that are closed only once nothing refers to them,
-    such as a cursor in the middle of its rows.
+    Only the outermost and innermost frames of a very long traceback are kept.
     """
-    left: list[BaseException | None] = [error]
+    entries = list(iter_traceback(tb))
+    if len(entries) > MAX_OUTER_FRAMES + MAX_INNER_FRAMES:
+        entries = [*entries[:MAX_OUTER_FRAMES], *entries[-MAX_INNER_FRAMES:]]
+    stripped: TracebackType | None = None
+    for entry in reversed(entries):
+        frame = entry.tb_frame
+        stripped = build_traceback_entry(
+            frame.f_code, entry.tb_lineno, frame.f_globals, stripped
+        )
+    return stripped
+
+
+def clear_traceback_locals(error: BaseException) -> None:
+    """Remove local variables from the tracebacks of an exception and all chained exceptions.
+
+    The variables may hold a lot of memory, or objects that are only closed when their
+    last reference goes away, such as a partly read cursor.
+    """
+    pending: list[BaseException | None] = [error]
     seen = set[int]()
-    # Exceptions are the project's code: reading them may raise anything.
+    # Exception classes are user code, so reading their attributes may raise anything.
     with contextlib.suppress(BaseException):
-        while left:
-            one = left.pop()
-            if one is None or id(one) in seen:
+        while pending:
+            exc = pending.pop()
+            if exc is None or id(exc) in seen:
                 continue
-            seen.add(id(one))
-            # Not frame.clear(), which would end a coroutine that goes on elsewhere.
-            set_traceback(one, without_variables(one.__traceback__))
-            left += [one.__cause__, one.__context__]
-            if isinstance(one, BaseExceptionGroup):
-                left += one.exceptions
+            seen.add(id(exc))
+            # Don't use frame.clear(), which would close a coroutine that is still in
+            # use elsewhere.
+            set_traceback(exc, traceback_without_locals(exc.__traceback__))
+            pending += [exc.__cause__, exc.__context__]
+            if isinstance(exc, BaseExceptionGroup):
+                pending += exc.exceptions
 
 
-def set_traceback(error: BaseException, start: TracebackType | None) -> None:
-    """Give an error this traceback, even if its class overrides with_traceback()."""
-    BaseException.with_traceback(error, start)
+def set_traceback(error: BaseException, tb: TracebackType | None) -> None:
+    """Set the exception's traceback, even if its class overrides with_traceback()."""
+    BaseException.with_traceback(error, tb)

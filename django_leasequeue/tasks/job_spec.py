@@ -1,4 +1,4 @@
-"""What a caller asks for in a dispatch (JobSpec), and its check before anything is written."""
+"""JobSpec, which describes a job to dispatch, and its validation before anything is written."""
 
 import json
 from collections.abc import Callable, Mapping, Sequence
@@ -24,7 +24,7 @@ from django_leasequeue.concurrency import (
     as_concurrencies,
     as_rates,
     limit_columns,
-    of_queue,
+    queue_concurrency,
 )
 from django_leasequeue.conf import conf
 from django_leasequeue.dedup import Dedup, as_dedup
@@ -36,7 +36,7 @@ from django_leasequeue.tasks.options import (
     TaskOptions,
     check_priority,
 )
-from django_leasequeue.validation import check_queue, check_text, check_whole
+from django_leasequeue.validation import check_integer, check_queue_name, check_text
 
 if TYPE_CHECKING:
     from django.db.models import QuerySet
@@ -46,76 +46,80 @@ if TYPE_CHECKING:
     from django_leasequeue.managers import Dispatch
     from django_leasequeue.models import Job
 
-#: What a job can be made of: a task, of either decorator, or the registered name of one.
+#: A task created by this package's or Django's @task, or the registered name of a task.
 TaskLike: TypeAlias = "HasOptions | DjangoTask[..., Any] | str"
-Followed: TypeAlias = "int | Job | Dispatch | TaskResult[..., Any] | JobSpec | Group"
-#: What a job can follow.
-After: TypeAlias = "Followed | Sequence[Followed] | QuerySet[Job] | None"
+PredecessorLike: TypeAlias = (
+    "int | Job | Dispatch | TaskResult[..., Any] | JobSpec | Group"
+)
+#: The accepted values of the `after` option: the jobs that must finish first.
+After: TypeAlias = "PredecessorLike | Sequence[PredecessorLike] | QuerySet[Job] | None"
 # (queue, dedup id)
 DedupKey: TypeAlias = tuple[str, str]
-LONGEST_GROUP = 255
-AT_ONCE = timedelta(0)
+MAX_GROUP_LENGTH = 255
+NO_DELAY = timedelta(0)
 _NO_LIMITS = limit_columns([])
-# The integers that a JSON column stores unchanged on every database: MySQL makes floats of
-# others, or refuses them.
-_STORED_IN_JSON = range(-(2**63), 2**64)
+# The range of integers that a JSON column stores unchanged on every database. MySQL
+# converts larger ones to floats or rejects them.
+_JSON_INTEGER_RANGE = range(-(2**63), 2**64)
 
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """All jobs that are dispatched with this label: `after=Group("import:7")`."""
+    """A reference to all jobs dispatched with a group label: `after=Group("import:7")`."""
 
     label: str
 
     def __post_init__(self) -> None:
-        check_text("The label of a Group", self.label, LONGEST_GROUP)
+        check_text("The label of a Group", self.label, MAX_GROUP_LENGTH)
 
 
 @dataclass(frozen=True)
-class Stored:
-    """The mark of an option of JobSpec that is stored in the Job field of the same name.
+class StoredOption:
+    """An annotation for JobSpec options that are stored in the Job field of the same name.
 
-    `clean` takes a value other than None, and returns what to store or raises TypeError or
-    ValueError. It must return a copy of a mutable value, since the caller may go on changing it.
+    `clean` takes a value other than None and returns the value to store, or raises
+    TypeError or ValueError. It must copy mutable values, since the caller may modify
+    them later.
     """
 
     clean: Callable[[Any], Any]
 
 
 def _clean_group(group: str) -> str:
-    return check_text("group", group, LONGEST_GROUP)
+    return check_text("group", group, MAX_GROUP_LENGTH)
 
 
 def _clean_max_attempts(max_attempts: int) -> int:
-    check_whole("max_attempts", max_attempts)
+    check_integer("max_attempts", max_attempts)
     return max_attempts
 
 
 def _clean_meta(meta: Mapping[str, Any]) -> Any:
     text = serialization.dump(
         _as_dict("meta", meta),
-        what="meta",
+        label="meta",
         max_bytes=conf.max_argument_bytes,
-        integers=_STORED_IN_JSON,
+        integers=_JSON_INTEGER_RANGE,
     )
     return serialization.load(text)
 
 
 class JobSpec(NamedTuple):
-    """One job for `dispatch_many`; the arguments are those of `Job.objects.dispatch`."""
+    """A job to pass to `dispatch_many`. The fields are the arguments of `Job.objects.dispatch`."""
 
     task: TaskLike
     args: Sequence[Any] = ()
     kwargs: Mapping[str, Any] | None = None
-    # The options of a dispatch. dispatch(), using() and the backend for django.tasks derive theirs
-    # from these fields. Add new ones at the end, since callers may pass them by position.
-    queue: Annotated[str | None, Stored(check_queue)] = None
-    priority: Annotated[int | None, Stored(check_priority)] = None
+    # The remaining fields are the dispatch options. dispatch(), using() and the
+    # django.tasks backend derive their options from them. Add new fields at the end,
+    # since callers may pass them by position.
+    queue: Annotated[str | None, StoredOption(check_queue_name)] = None
+    priority: Annotated[int | None, StoredOption(check_priority)] = None
     delay: Duration | None = None
     run_at: datetime | None = None
-    group: Annotated[str | None, Stored(_clean_group)] = None
-    max_attempts: Annotated[int | None, Stored(_clean_max_attempts)] = None
-    meta: Annotated[Mapping[str, Any] | None, Stored(_clean_meta)] = None
+    group: Annotated[str | None, StoredOption(_clean_group)] = None
+    max_attempts: Annotated[int | None, StoredOption(_clean_max_attempts)] = None
+    meta: Annotated[Mapping[str, Any] | None, StoredOption(_clean_meta)] = None
     dedup: str | Dedup | None = None
     after_group: str | None = None
     concurrency: Concurrencies | None = None
@@ -126,105 +130,112 @@ class JobSpec(NamedTuple):
     rate: Rates | None = None
 
 
-# What a dispatch takes beside the task and its arguments.
+# The names of the dispatch options.
 OPTIONS = frozenset(JobSpec._fields) - {"task", "args", "kwargs"}
 _STORED_OPTIONS = {
     name: mark
     for name, annotation in JobSpec.__annotations__.items()
     for mark in get_args(annotation)
-    if isinstance(mark, Stored)
+    if isinstance(mark, StoredOption)
 }
-# What follows the task and its arguments in a spec without options.
-NO_OPTIONS = JobSpec("")[3:]
-# Options of a dispatch that callers put among the task's own arguments by mistake.
-_MISPLACED = OPTIONS | {"database"}
+# The default values of all options, that is, of the JobSpec fields after task, args and kwargs.
+DEFAULT_OPTION_VALUES = JobSpec("")[3:]
+# Dispatch options that callers might pass as task arguments by mistake.
+_USING_OPTIONS = OPTIONS | {"database"}
 
 
-class Place(NamedTuple):
-    """A job of the same batch, which has no id yet: the number of its spec."""
+class BatchIndex(NamedTuple):
+    """A reference, by index, to a job in the same batch that has no id yet."""
 
-    number: int
+    position: int
 
 
-class Follows(NamedTuple):
-    """A checked `after`: ids of jobs, labels of groups and places in the batch, in order."""
+class Dependencies(NamedTuple):
+    """The validated `after` option: job ids, group labels and batch indexes, in the given order."""
 
-    predecessors: list[int | str | Place]
+    predecessors: list[int | str | BatchIndex]
     even_if_failed: bool
-    # The Job objects behind the ids, or their identities: see jobs/identity.py.
+    # The Job instances (or their identities) that the ids came from; see jobs/identity.py.
     instances: Sequence[Any] = ()
 
 
 @dataclass(slots=True)
 class PreparedJob:
-    """A checked spec, ready to be stored."""
+    """A validated JobSpec, ready to be inserted."""
 
-    # By column. A stored option that was not given, and has no default in the task, is absent.
-    # "limits" is JSON text or None: text is immutable, so the jobs of a series can share it.
+    # Values by column name. An option is absent if it wasn't passed and the task has no
+    # default for it. "limits" is a JSON string or None; strings are immutable, so the
+    # jobs of a Series can share it.
     values: dict[str, Any]
-    # The JSON of args and kwargs, as it goes into the row.
-    texts: dict[str, str]
-    # From the database's now; without effect if there is a `run_at`.
+    # The serialized "args" and "kwargs", as they are written to the row.
+    arguments_json: dict[str, str]
+    # The delay from the database's current time. It is ignored if `run_at` is set.
     delay: timedelta
     run_at: datetime | None
     dedup: Dedup | None
-    # Length of its JSON, by which batches are divided.
+    # The length of the job's JSON, which is used to split large batches.
     size: int
-    # Of a schedule's job, the columns that name the schedule and the tick.
-    made_by: dict[str, Any] | None = None
-    # The group whose jobs have to end first.
+    # The `schedule` and `tick` column values, if a schedule created the job.
+    schedule_columns: dict[str, Any] | None = None
+    # The label of the group whose jobs must finish before this job starts.
     after_group: str | None = None
-    # The spec's `after`, unchecked. A list is a copy, since the caller may go on changing it.
+    # The spec's `after` option, not yet validated. A list is copied, since the caller
+    # may modify it later.
     after: After = None
-    # What has to succeed first; set by workflows/after.py.
-    follows: Follows | None = None
-    # Whether it cancels older pending jobs of its concurrency key.
+    # The jobs that must succeed before this job starts. Set by workflows/after.py.
+    follows: Dependencies | None = None
+    # Whether this job cancels older pending jobs with the same concurrency key.
     supersedes: bool = False
-    # The origin of the dispatch, if it is known.
+    # The code that dispatched the job, as returned by current_origin(), if known.
     dispatched_by: str | None = None
-    # The column of that name: None unless the dispatch gave one, 0 for no limit.
+    # The value for Job.timeout: None if the dispatch didn't set it, or 0 for no limit.
     timeout: float | None = None
-    # When it expires; a timedelta counts from the database's now.
+    # When the job expires. A timedelta is relative to the database's current time.
     expires: datetime | timedelta | None = None
-    # Why SQLite can't take it, if so.
-    sqlite_problem: str | None = None
-    # The column of that name; set by monitoring/tracing.py.
+    # The error message to raise if the database is SQLite and can't run this job safely.
+    sqlite_error: str | None = None
+    # The value for Job.trace_context. Set by monitoring/tracing.py.
     trace_context: dict[str, Any] | None = None
 
     @property
     def expires_at(self) -> datetime | db.DatabaseNow | None:
-        """The value or expression for the column of that name."""
+        """The value or database expression for Job.expires_at."""
         when = self.expires
         return db.DatabaseNow(when) if isinstance(when, timedelta) else when
 
     @property
     def limits(self) -> list[dict[str, Any]] | None:
-        """The value for the column of that name, as a new list."""
+        """The value for Job.limits, as a new list."""
         text = self.values["limits"]
         return None if text is None else json.loads(text)
 
     @property
-    def is_one_row(self) -> bool:
-        """Whether nothing is written with its row: no wait, expiry check or cancel of others."""
+    def is_single_insert(self) -> bool:
+        """Whether storing the job takes only an INSERT.
+
+        Dependencies, an expiry time and superseding other jobs each require additional
+        writes.
+        """
         waits = self.after_group is not None or self.follows is not None
         return not waits and self.expires is None and not self.supersedes
 
     @property
-    def rules(self) -> Dedup:
-        """The dedup id and its rules, for callers that know that there is one."""
+    def required_dedup(self) -> Dedup:
+        """The job's Dedup, for callers that already know that it isn't None."""
         assert self.dedup is not None
         return self.dedup
 
     @property
     def key(self) -> DedupKey | None:
-        """(queue, dedup id), of which one job may hold each; None without an id."""
+        """The (queue, dedup id) pair, which only one job can hold, or None without a dedup id."""
         return None if self.dedup is None else (self.values["queue"], self.dedup.id)
 
 
 def prepare_job(spec: JobSpec) -> PreparedJob:
-    """Check a spec against its task and the limits of every database; return what to store.
+    """Validate a spec against its task and the limits of all databases, and return a PreparedJob.
 
-    Raises TypeError or ValueError naming what is wrong, UnknownTask or UndiscoverableTask.
+    Raises TypeError or ValueError for an invalid value, and UnknownTask or
+    UndiscoverableTask for an invalid task.
     """
     if not isinstance(spec, JobSpec):
         raise TypeError(
@@ -234,7 +245,7 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
     registry.check_discoverable(task)
     max_bytes = conf.max_argument_bytes
     args_text, kwargs_text = dump_arguments(spec, task, max_bytes)
-    # Copies, as a worker will see them.
+    # Deserialize the arguments to get copies that match what a worker will receive.
     args, kwargs = serialization.load_each([args_text, kwargs_text])
     stored = {
         name: option.clean(value)
@@ -249,9 +260,9 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         dedup = as_dedup(spec.dedup)
     elif task.dedup is not None:
         dedup = task.dedup_for(args, kwargs)
-        # The task's function may have changed them in place.
+        # Reload the arguments, since the task's dedup callable may have mutated them.
         args, kwargs = serialization.load_each([args_text, kwargs_text])
-    limits, supersedes = _limits(spec, task, queue, args, kwargs)
+    limits, supersedes = _resolve_limits(spec, task, queue, args, kwargs)
     values = {
         "task": task.name,
         "queue": queue,
@@ -262,7 +273,7 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         **stored,
         **limits,
     }
-    delay, run_at = when_due(spec.delay, spec.run_at)
+    delay, run_at = clean_start_time(spec.delay, spec.run_at)
     size = len(args_text) + len(kwargs_text)
     for value in stored.values():
         if isinstance(value, (list, dict)):
@@ -272,7 +283,7 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         timeout = check_time_limit("timeout", spec.timeout) or 0.0
     expires = task.expires if spec.expires is INHERIT else spec.expires
     if isinstance(spec.expires, (int, float)):
-        delay_seconds(spec.expires, what="expires")
+        delay_seconds(spec.expires, label="expires")
     return PreparedJob(
         values,
         {"args": args_text, "kwargs": kwargs_text},
@@ -280,45 +291,49 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         run_at,
         dedup,
         size,
-        after_group=_after_group(spec),
+        after_group=_clean_after_group(spec),
         after=list(spec.after) if isinstance(spec.after, list) else spec.after,
         supersedes=supersedes,
         dispatched_by=current_origin(),
         timeout=timeout,
-        expires=None if expires is None else when_expired(expires, run_at or delay),
-        sqlite_problem=sqlite_problem(task, queue, timeout) if task.atomic else None,
+        expires=None if expires is None else clean_expires(expires, run_at or delay),
+        sqlite_error=get_sqlite_timeout_error(task, queue, timeout)
+        if task.atomic
+        else None,
     )
 
 
 def dump_arguments(spec: JobSpec, task: TaskOptions, max_bytes: int) -> tuple[str, str]:
-    """Check the arguments of a spec; return the JSON of its args and of its kwargs."""
-    if type(spec.args) is tuple and type(spec.kwargs) is dict:  # as a call gives them
+    """Validate a spec's arguments and return its args and kwargs as JSON strings."""
+    if type(spec.args) is tuple and type(spec.kwargs) is dict:  # The usual case.
         args, kwargs = [*spec.args], spec.kwargs
     else:
         args, kwargs = _as_list(spec.args), _as_dict("kwargs", spec.kwargs)
     try:
         task.bind(args, kwargs)
     except TypeError as error:
-        _refuse_misplaced(task, kwargs, error)
+        _reject_misplaced_options(task, kwargs, error)
         raise
     args_text = serialization.flat_json(args)
     if args_text is None or len(args_text) > max_bytes:
         args_text = serialization.dump(
-            args, what="args", max_bytes=max_bytes, names=task.positional
+            args, label="args", max_bytes=max_bytes, names=task.positional_names
         )
     if not kwargs:
         return args_text, "{}"
-    return args_text, serialization.dump(kwargs, what="kwargs", max_bytes=max_bytes)
+    return args_text, serialization.dump(kwargs, label="kwargs", max_bytes=max_bytes)
 
 
-def _refuse_misplaced(
+def _reject_misplaced_options(
     task: TaskOptions, kwargs: dict[str, Any], error: TypeError
 ) -> None:
-    """Raise a TypeError with a hint if options of the dispatch are among the arguments."""
+    """Raise a TypeError that suggests using() if dispatch options were passed as task arguments."""
     parameters = task.signature.parameters
-    takes_any = any(one.kind is one.VAR_KEYWORD for one in parameters.values())
-    misplaced = kwargs.keys() & _MISPLACED - parameters.keys()
-    if misplaced and not takes_any:
+    has_var_keyword = any(
+        parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()
+    )
+    misplaced = kwargs.keys() & _USING_OPTIONS - parameters.keys()
+    if misplaced and not has_var_keyword:
         names = " and ".join(map(repr, sorted(misplaced)))
         raise TypeError(
             f"{error} To set {names} for the dispatch, call using()."
@@ -326,7 +341,7 @@ def _refuse_misplaced(
 
 
 def _as_list(args: Sequence[Any]) -> list[Any]:
-    # The usual classes first: to ask an abstract one takes a while.
+    # Check for tuple and list first, because isinstance() with an ABC is slow.
     if type(args) not in (tuple, list) and (
         isinstance(args, (str, bytes)) or not isinstance(args, Sequence)
     ):
@@ -334,15 +349,15 @@ def _as_list(args: Sequence[Any]) -> list[Any]:
     return list(args)
 
 
-def _as_dict(what: str, value: Mapping[str, Any] | None) -> dict[str, Any]:
+def _as_dict(name: str, value: Mapping[str, Any] | None) -> dict[str, Any]:
     if value is None:
         return {}
     if type(value) is not dict and not isinstance(value, Mapping):
-        raise TypeError(f"{what} must be a dict, not {type(value).__name__}.")
+        raise TypeError(f"{name} must be a dict, not {type(value).__name__}.")
     return dict(value)
 
 
-def _after_group(spec: JobSpec) -> str | None:
+def _clean_after_group(spec: JobSpec) -> str | None:
     if spec.after_group is None:
         return None
     if spec.after_group == spec.group:
@@ -350,7 +365,7 @@ def _after_group(spec: JobSpec) -> str | None:
             f"A job of group {spec.group!r} can't wait for that group: it would wait for "
             "itself."
         )
-    return check_text("after_group", spec.after_group, LONGEST_GROUP)
+    return check_text("after_group", spec.after_group, MAX_GROUP_LENGTH)
 
 
 def _check_even_if_failed(spec: JobSpec) -> None:
@@ -364,25 +379,26 @@ def _check_even_if_failed(spec: JobSpec) -> None:
         )
 
 
-def _limits(
+def _resolve_limits(
     spec: JobSpec,
     task: TaskOptions,
     queue: str,
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
 ) -> tuple[dict[str, Any], bool]:
-    """Return the columns of the job's limits, and whether it supersedes older jobs.
+    """Return the job's limit columns, and whether the job supersedes older jobs.
 
-    Concurrency keys are those of the dispatch, else of the task, else of the queue. Rates are those
-    of the dispatch, else of the task, and always those of the queue.
+    Concurrency keys come from the dispatch, falling back to the task and then to the
+    queue. Rates come from the dispatch, falling back to the task; the queue's rates
+    always apply in addition.
     """
     keys: Sequence[Concurrency] = ()
     if spec.concurrency is not None:
         keys = as_concurrencies(spec.concurrency)
     elif task.concurrency is not None:
-        keys = task.keys_for(args, kwargs)
+        keys = task.concurrency_keys_for(args, kwargs)
     if not keys and (limit := conf.concurrency(queue)) is not None:
-        keys = [of_queue(queue, limit)]
+        keys = [queue_concurrency(queue, limit)]
     rates: Sequence[Rate] = ()
     if spec.rate is not None:
         rates = as_rates(spec.rate)
@@ -391,46 +407,53 @@ def _limits(
     queue_rates = conf.rates(queue)
     if not (keys or rates or queue_rates):
         return _NO_LIMITS, False
-    limits = [*map(Limit.of, keys), *map(Limit.of, rates), *queue_rates]
+    limits = [
+        *map(Limit.from_option, keys),
+        *map(Limit.from_option, rates),
+        *queue_rates,
+    ]
     columns = limit_columns(limits)
     if columns["limits"] is not None:
         columns["limits"] = json.dumps(columns["limits"])
     return columns, bool(keys) and keys[0].supersedes
 
 
-def when_due(
+def clean_start_time(
     delay: Duration | None, run_at: datetime | None
 ) -> tuple[timedelta, datetime | None]:
-    """Return (delay, run_at), of which the caller may give one, checked."""
+    """Validate the mutually exclusive options `delay` and `run_at`, and return both normalized."""
     if run_at is None and delay is None:
-        return AT_ONCE, None
+        return NO_DELAY, None
     if run_at is not None and delay is not None:
         raise ValueError("Pass delay or run_at, not both.")
     if run_at is not None:
         if not isinstance(run_at, datetime):
             raise TypeError(f"run_at must be a datetime, not {type(run_at).__name__}.")
         try:
-            return AT_ONCE, UTCDateTimeField().to_python(run_at)
+            return NO_DELAY, UTCDateTimeField().to_python(run_at)
         except OverflowError:
             raise ValueError(f"run_at {run_at} does not exist in UTC.") from None
-    wait = 0 if delay is None else delay_seconds(delay, what="delay")
+    wait = 0 if delay is None else delay_seconds(delay, label="delay")
     return timedelta(seconds=wait), None
 
 
-def when_expired(
-    expires: Duration | datetime, due: datetime | timedelta = AT_ONCE
+def clean_expires(
+    expires: Duration | datetime, due: datetime | timedelta = NO_DELAY
 ) -> datetime | timedelta:
-    """Return `expires`, checked, as an instant or a time from now. `due`: run_at, or the delay."""
+    """Validate `expires` and return it as a datetime, or as a timedelta from now.
+
+    `due` is the job's run_at or delay. The job must not expire before it is due.
+    """
     if isinstance(expires, datetime):
         try:
-            at = UTCDateTimeField().to_python(expires)
+            expires_at = UTCDateTimeField().to_python(expires)
         except OverflowError:
             raise ValueError(f"expires {expires} does not exist in UTC.") from None
-        if isinstance(due, datetime) and at <= due:
+        if isinstance(due, datetime) and expires_at <= due:
             raise ValueError(
                 "expires must be after run_at, or the job could never start."
             )
-        return at
+        return expires_at
     within = timedelta(seconds=check_time_limit("expires", expires) or 0)
     if isinstance(due, timedelta) and within <= due:
         raise ValueError(
@@ -440,15 +463,20 @@ def when_expired(
     return within
 
 
-def sqlite_problem(task: TaskOptions, queue: str, of_job: float | None) -> str | None:
-    """Return the problem if a dispatch lets an atomic task run for longer than a lease lasts."""
-    timeout = task.timeout_in(queue, of_job)
-    if timeout == task.timeout_in(task.queue):
-        return None  # the system check E202 covers the task's usual limit
-    most = conf.lease(queue) - conf.safety_buffer(queue)
-    if timeout is not None and timeout < most:
+def get_sqlite_timeout_error(
+    task: TaskOptions, queue: str, job_timeout: float | None
+) -> str | None:
+    """Return an error message if the dispatch lets an atomic task run longer than its lease.
+
+    SQLite can't renew a lease while an atomic task holds the write lock.
+    """
+    timeout = task.get_timeout(queue, job_timeout)
+    if timeout == task.get_timeout(task.queue):
+        return None  # System check E202 covers the task's default timeout.
+    limit = conf.lease(queue) - conf.safety_buffer(queue)
+    if timeout is not None and timeout < limit:
         return None
     return (
         f"On SQLite no lease can be renewed while the atomic task {task.name!r} runs. Pass a "
-        f"timeout below {most:g} seconds, which is LEASE - SAFETY_BUFFER of the queue {queue!r}."
+        f"timeout below {limit:g} seconds, which is LEASE - SAFETY_BUFFER of the queue {queue!r}."
     )

@@ -1,7 +1,8 @@
-"""The options of @task and of a dispatch by name and type, for type checkers.
+"""TypedDicts that describe the options of @task and dispatch() to type checkers.
 
-TaskOptions and JobSpec declare them for run time. Type checkers can't derive keyword arguments from
-those classes, so the names and types are repeated here, and test_keywords.py compares the two.
+TaskOptions and JobSpec define these options at runtime. Type checkers can't derive
+keyword arguments from those classes, so the names and types are repeated here.
+test_keywords.py checks that the two match.
 """
 
 import inspect
@@ -22,7 +23,7 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 class RunKeywords(TypedDict, total=False):
-    """How the jobs of a task are run: options of both decorators."""
+    """Options that control how jobs are run, accepted by this package's @task and by Django's."""
 
     max_attempts: int | None
     max_recoveries: int | None
@@ -46,7 +47,7 @@ class RunKeywords(TypedDict, total=False):
 
 
 class TaskKeywords(RunKeywords, total=False):
-    """What @task takes beside `takes_context`, which changes the task's own type."""
+    """The keyword arguments of @task, except `takes_context`, which changes the return type."""
 
     name: str | None
     queue: str
@@ -54,7 +55,7 @@ class TaskKeywords(RunKeywords, total=False):
 
 
 class JobKeywords(TypedDict, total=False):
-    """The options of a dispatch that @task doesn't have, and that django.tasks takes unchanged."""
+    """Dispatch options that @task doesn't have. The django.tasks backend accepts them unchanged."""
 
     group: str | None
     after: After
@@ -64,7 +65,7 @@ class JobKeywords(TypedDict, total=False):
 
 
 class DjangoKeywords(RunKeywords, JobKeywords, total=False):
-    """What @django.tasks.task takes for a task of the backend, beside `takes_context`."""
+    """The keyword arguments of @django.tasks.task with this backend, except `takes_context`."""
 
     queue_name: str
     priority: int
@@ -72,7 +73,7 @@ class DjangoKeywords(RunKeywords, JobKeywords, total=False):
 
 
 class DispatchKeywords(JobKeywords, total=False):
-    """What a dispatch takes beside the task and its arguments."""
+    """The options accepted by `Job.objects.dispatch`."""
 
     queue: str | None
     priority: int | None
@@ -87,13 +88,16 @@ class DispatchKeywords(JobKeywords, total=False):
 
 
 class UsingKeywords(DispatchKeywords, total=False):
-    """What using() of a task takes."""
+    """The options accepted by Task.using()."""
 
     database: str | None
 
 
-def lists_options(function: Function) -> Function:
-    """List the options of a dispatch in place of `**options`, for help() and the manual."""
+def expand_options_signature(function: Function) -> Function:
+    """Replace `**options` in the function's signature with the dispatch options.
+
+    This makes help() and the documentation list the options individually.
+    """
     signature = inspect.signature(function)
     *parameters, _ = signature.parameters.values()
     parameters += [
@@ -106,7 +110,7 @@ def lists_options(function: Function) -> Function:
 
 
 def unexpected_option_error(function_name: str, names: Iterable[str]) -> TypeError:
-    """Return the error that Python would raise for the first name that is not an option."""
+    """Return the TypeError that Python would raise for the first unknown option in `names`."""
     name = next(name for name in names if name not in OPTIONS)
     message = f"{function_name}() got an unexpected keyword argument {name!r}"
     if matches := get_close_matches(name, JobSpec._fields, n=1):

@@ -1,6 +1,6 @@
-"""TaskOptions: a task's function, its options, and the arguments that it takes.
+"""TaskOptions, which holds a task's function, options and signature.
 
-Every option is checked when the task is made.
+All options are validated when the task is defined.
 """
 
 import inspect
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 from asgiref.sync import iscoroutinefunction
 
 from django_leasequeue import user_code
-from django_leasequeue.backoff import problem_with
+from django_leasequeue.backoff import get_backoff_error
 from django_leasequeue.clock import INHERIT, Expires, Timeout, check_time_limit
 from django_leasequeue.concurrency import (
     Concurrencies,
@@ -23,67 +23,70 @@ from django_leasequeue.concurrency import (
     Rates,
     as_concurrencies,
     as_rates,
-    check_format,
-    filled_in,
+    validate_key_format,
+    with_formatted_key,
 )
 from django_leasequeue.conf import conf
-from django_leasequeue.conf.settings import read as read_retention
+from django_leasequeue.conf.settings import parse_retention as read_retention
 from django_leasequeue.dedup import Dedup, as_dedup
-from django_leasequeue.hooks import CALLBACKS, Callback, check_callback
+from django_leasequeue.hooks import CALLBACK_OPTIONS, Callback, check_callback
 from django_leasequeue.outcomes import Outcome
 from django_leasequeue.tasks.recurrence import Recurrence
-from django_leasequeue.tasks.redaction import Redact, Redaction, as_redact
-from django_leasequeue.user_code import Place
+from django_leasequeue.tasks.redaction import Redact, Redaction, normalize_redact
+from django_leasequeue.user_code import DefinitionSite
 from django_leasequeue.validation import (
     check_flag,
-    check_queue,
+    check_integer,
+    check_queue_name,
     check_text,
-    check_whole,
 )
 
 if TYPE_CHECKING:
     from django_leasequeue.jobs.claimed_job import ClaimedJob
 
-LONGEST_NAME = 255
+MAX_TASK_NAME_LENGTH = 255
 # Django's own bounds for a task's priority (django.tasks.base).
-LOWEST_PRIORITY, HIGHEST_PRIORITY = -100, 100
-# What becomes of a run that took longer than its timeout: a failed attempt like any other,
-# or the end of the job.
-ON_TIMEOUT = ("retry", "fail")
-# What a signal's send_robust() returns: each receiver with its answer or its exception.
-Answers = list[tuple[Any, Any]]
+MIN_PRIORITY, MAX_PRIORITY = -100, 100
+# The choices for `on_timeout`: "retry" treats a timeout like any other failed attempt,
+# and "fail" fails the job permanently.
+ON_TIMEOUT_CHOICES = ("retry", "fail")
+# The return type of Signal.send_robust(): (receiver, response or exception) pairs.
+SignalResponses = list[tuple[Any, Any]]
 
 
 class TaskAdapter(Protocol):
-    """What a run does besides for a task that another decorator made, such as Django's.
+    """Hooks that a worker calls for tasks defined with another framework, such as django.tasks.
 
-    The class is in `backend`. `using`: the job's database alias.
+    The implementation is backend.lease_queue.DjangoTaskAdapter. `using` is the job's
+    database alias.
     """
 
     def value_to_store(self, value: Any) -> Any:
-        """Return a task's returned value as it is to be stored, or raise UnsupportedResult."""
+        """Convert a task's return value for storage, or raise UnsupportedResult."""
         ...
 
-    def result_of(self, job: "ClaimedJob", using: str | None) -> Any:
-        """Return the running job as a result object of that interface."""
+    def get_task_result(self, job: "ClaimedJob", using: str | None) -> Any:
+        """Return the other framework's result object for the running job."""
         ...
 
-    def started(self, job: "ClaimedJob", using: str | None) -> Answers:
-        """Tell the receivers that the job is about to run."""
+    def send_started(self, job: "ClaimedJob", using: str | None) -> SignalResponses:
+        """Send the framework's signal that the job is about to run."""
         ...
 
-    def is_told(self, outcome: Outcome) -> bool:
-        """Whether there is anything to tell once this outcome is stored."""
+    def is_final_outcome(self, outcome: Outcome) -> bool:
+        """Return whether send_finished() should be called once this outcome is stored."""
         ...
 
-    def ended(self, job: "ClaimedJob", outcome: Outcome, using: str | None) -> Answers:
-        """Tell the receivers that the job has ended."""
+    def send_finished(
+        self, job: "ClaimedJob", outcome: Outcome, using: str | None
+    ) -> SignalResponses:
+        """Send the framework's signal that the job has finished."""
         ...
 
 
 @dataclass(frozen=True, kw_only=True)
 class TaskOptions:
-    """A registered function and its options; None means the queue's or the global setting."""
+    """A task's function and options. Options that are None fall back to the settings."""
 
     name: str
     func: Callable[..., Any]
@@ -92,23 +95,25 @@ class TaskOptions:
     max_attempts: int | None = None
     max_recoveries: int | None = None
     backoff: Callable[[int], Any] | None = None
-    # The task's own, in seconds; None is no limit. Left out, it reads None too, and
-    # `inherits_timeout` is set: see timeout_in().
+    # The task's timeout in seconds, or None for no limit. If the option is omitted,
+    # this is also None, but `inherits_timeout` is True; see get_timeout().
     timeout: float | None = field(default=cast(Any, INHERIT))
     inherits_timeout: bool = field(default=False, init=False)
     on_timeout: str = "retry"
-    # Seconds from its dispatch within which a job has to start; None for any time.
+    # A job must start within this many seconds of its dispatch. None means that it never expires.
     expires: float | None = None
     atomic: bool = False
     takes_context: bool = False
     dedup: str | Dedup | Callable[..., str | Dedup | None] | None = None
-    # The key is a format over the arguments. As text alone it has the limit 1.
+    # Keys are format strings that are filled in with the task's arguments. A plain
+    # string implies a limit of 1.
     concurrency: Concurrencies | None = None
-    # One Rate or several, whose keys are formats, too.
+    # One or more Rates. Their keys are format strings that are filled in with the
+    # task's arguments.
     rate: Rates | None = None
-    # One Recurrence or several; kept as a tuple, each with a name.
+    # One or more Recurrences, normalized to a tuple in which each has a name.
     schedule: Any = ()
-    # As the setting RETENTION; for statuses that it does not name, the queue's rules hold.
+    # This has the format of the RETENTION setting. Statuses that it omits use the queue's rules.
     retention: Any = field(default_factory=dict, hash=False)
     aliases: tuple[str, ...] = ()
     retry_on: tuple[type[BaseException], ...] = ()
@@ -116,49 +121,54 @@ class TaskOptions:
     on_success: Callback | None = None
     on_failure: Callback | None = None
     on_retry: Callback | None = None
-    # What people may not see: names of parameters, or a function of a name and a value.
+    # The values to hide when a job is displayed: parameter names, or a function that
+    # takes a name and a value.
     redact: Redact | None = None
     # The module that has to be imported for the task to be registered.
     module: str = field(default="")
-    # Where it was registered.
-    place: Place = field(default=Place(), repr=False, compare=False)
-    # What a run does besides if another decorator made the task, such as Django's; None if
-    # this package's did.
+    # The module and line at which the task was defined.
+    definition_site: DefinitionSite = field(
+        default=DefinitionSite(), repr=False, compare=False
+    )
+    # Hooks for a task defined with another framework, such as django.tasks. None for
+    # tasks defined with this package's @task.
     adapter: TaskAdapter | None = field(default=None, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         for option in ("retry_on", "discard_on", "aliases"):
-            # One, or a sequence of them; isinstance() wants a tuple.
+            # Accept a single value or a sequence, and store a tuple, as isinstance() requires.
             value: Any = getattr(self, option)
-            is_one = isinstance(value, str | type)
-            self._set(option, (value,) if is_one else tuple(value))
+            is_single = isinstance(value, str | type)
+            self._set(option, (value,) if is_single else tuple(value))
         for name in (self.name, *self.aliases):
-            check_text("task name", name, LONGEST_NAME)
+            check_text("task name", name, MAX_TASK_NAME_LENGTH)
         check_flag("atomic", self.atomic)
         check_flag("takes_context", self.takes_context)
-        check_queue(self.queue)
+        check_queue_name(self.queue)
         check_priority(self.priority)
-        self._check_runs()
+        self._check_run_options()
         retention = read_retention(f"The retention of {self.name!r}", self.retention)
         self._set("retention", retention)
-        self._set("schedule", as_schedules(self.name, self.schedule, self.bind))
-        self._check_keys()
+        self._set("schedule", normalize_schedules(self.name, self.schedule, self.bind))
+        self._check_dedup_and_limits()
         if self.redact is not None:
-            # Only then is the signature read: some builtin functions have none.
-            self._set("redact", as_redact(self.name, self.redact, self.signature))
-        self._check_endings()
+            # Read the signature only when it's needed, since some built-in functions have none.
+            self._set(
+                "redact", normalize_redact(self.name, self.redact, self.signature)
+            )
+        self._check_outcome_options()
 
     def _set(self, option: str, value: Any) -> None:
         # The dataclass is frozen, so a plain assignment would raise.
         object.__setattr__(self, option, value)
 
-    def _check_runs(self) -> None:
-        """Check how often the task is tried, and for how long."""
+    def _check_run_options(self) -> None:
+        """Validate the options for attempts, recoveries, backoff, time limits and context."""
         if self.max_attempts is not None:
-            check_whole("max_attempts", self.max_attempts)
+            check_integer("max_attempts", self.max_attempts)
         if self.max_recoveries is not None:
-            check_whole("max_recoveries", self.max_recoveries, least=0)
-        if self.backoff is not None and (problem := problem_with(self.backoff)):
+            check_integer("max_recoveries", self.max_recoveries, minimum=0)
+        if self.backoff is not None and (problem := get_backoff_error(self.backoff)):
             raise TypeError(f"The backoff of {self.name!r} {problem}.")
         if cast(Timeout, self.timeout) is INHERIT:
             self._set("inherits_timeout", True)
@@ -170,15 +180,15 @@ class TaskOptions:
                 "a timedelta. Give a datetime to a single dispatch: using(expires=...)."
             )
         self._set("expires", check_time_limit("expires", self.expires))
-        if self.on_timeout not in ON_TIMEOUT:
+        if self.on_timeout not in ON_TIMEOUT_CHOICES:
             raise ValueError(
                 f"on_timeout must be 'retry' or 'fail', not {self.on_timeout!r}."
             )
         if self.takes_context:
-            _ = self.signature  # which raises if there is no parameter
+            _ = self.signature  # Raises if the context has no parameter.
 
-    def _check_keys(self) -> None:
-        """Check the dedup id and the limits."""
+    def _check_dedup_and_limits(self) -> None:
+        """Validate the dedup, concurrency and rate options."""
         if not callable(self.dedup):
             as_dedup(self.dedup)
         if not isinstance(self.concurrency, str | Concurrency | list | tuple | None):
@@ -190,13 +200,15 @@ class TaskOptions:
         self._set("concurrency", keys[0] if len(keys) == 1 else keys or None)
         self._set("rate", self.rates or None)
         for key in keys:
-            check_format(self.name, key, self.signature)
+            validate_key_format(self.name, key, self.signature)
         for rate in self.rates:
-            check_format(self.name, rate, self.signature)
+            validate_key_format(self.name, rate, self.signature)
 
-    def _check_endings(self) -> None:
-        """Check what is done about the outcome of a run."""
-        for option in CALLBACKS:
+    def _check_outcome_options(self) -> None:
+        """Validate the callbacks, `retry_on` and `discard_on`, and that an atomic task
+        isn't async.
+        """
+        for option in CALLBACK_OPTIONS:
             check_callback(option, getattr(self, option))
         if self.atomic and self.is_async:
             raise TypeError(
@@ -205,13 +217,18 @@ class TaskOptions:
                 "synchronous function, or drop atomic=True."
             )
         for option in ("retry_on", "discard_on"):
-            for kind in getattr(self, option):
-                if not (isinstance(kind, type) and issubclass(kind, BaseException)):
-                    raise TypeError(f"{option} takes exception classes, not {kind!r}.")
+            for exception_class in getattr(self, option):
+                if not (
+                    isinstance(exception_class, type)
+                    and issubclass(exception_class, BaseException)
+                ):
+                    raise TypeError(
+                        f"{option} takes exception classes, not {exception_class!r}."
+                    )
 
     @cached_property
     def redaction(self) -> Redaction | None:
-        """What people may see of its jobs' arguments and results; None if they may see all."""
+        """The Redaction for this task's arguments and results, or None if nothing is hidden."""
         if self.redact is None:
             return None
         return Redaction(self.redact, self.signature)
@@ -224,8 +241,8 @@ class TaskOptions:
 
     @cached_property
     def signature(self) -> inspect.Signature:
-        """The parameters that a dispatch has to match: the function's, without the context."""
-        signature = user_code.read(self.func)
+        """The function's signature without the context parameter, which a dispatch must match."""
+        signature = user_code.get_signature(self.func)
         if not self.takes_context:
             return signature
         parameters = list(signature.parameters.values())
@@ -236,27 +253,28 @@ class TaskOptions:
         return signature.replace(parameters=parameters[1:])
 
     @cached_property
-    def positional(self) -> list[str]:
+    def positional_names(self) -> list[str]:
         """The names of the parameters that can be given by position, in order."""
-        return user_code.positional(self.signature)
+        return user_code.get_positional_names(self.signature)
 
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        """Raise TypeError, naming the task, unless the arguments fit the function."""
+        """Raise a TypeError that names the task if the arguments don't match its signature."""
         try:
             self.signature.bind(*args, **kwargs)
         except TypeError as error:
-            parameters = user_code.shown(self.signature)
+            parameters = user_code.format_signature(self.signature)
             raise TypeError(
                 f"Arguments don't fit {self.name}{parameters}: {error}."
             ) from None
 
-    def timeout_in(self, queue: str, of_job: float | None = None) -> float | None:
-        """Return the seconds that a run in this queue may take; None for no limit.
+    def get_timeout(self, queue: str, job_timeout: float | None = None) -> float | None:
+        """Return the timeout in seconds for a run in this queue, or None for no limit.
 
-        The nearest wins: the job's column `timeout`, the task, the queue, the project.
+        The most specific value wins: the job's `timeout` column, then the task's
+        option, the queue's setting and the global setting.
         """
-        if of_job is not None:
-            return of_job or None
+        if job_timeout is not None:
+            return job_timeout or None
         return conf.timeout(queue) if self.inherits_timeout else self.timeout
 
     @property
@@ -265,93 +283,100 @@ class TaskOptions:
         return (self.dedup, self.concurrency, self.rate) != (None, None, None)
 
     def dedup_for(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Dedup | None:
-        """Return the task's own dedup id for these arguments, if it has one."""
+        """Return the Dedup that the task's `dedup` option gives for these arguments, or None."""
         dedup = self.dedup(*args, **kwargs) if callable(self.dedup) else self.dedup
         return as_dedup(dedup)
 
     @cached_property
     def concurrency_keys(self) -> tuple[Concurrency, ...]:
-        """The task's own concurrency keys, as formats over the arguments."""
+        """The task's concurrency limits, with their keys still unformatted."""
         return as_concurrencies(self.concurrency)
 
     @cached_property
     def rates(self) -> tuple[Rate, ...]:
-        """The task's own rates, with their keys as formats over the arguments."""
+        """The task's rate limits, with their keys still unformatted."""
         return as_rates(self.rate)
 
-    def keys_for(
+    def concurrency_keys_for(
         self, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> list[Concurrency]:
-        """Return the task's own concurrency keys for these arguments."""
+        """Return the task's concurrency limits, with their keys formatted from these arguments."""
         return [
-            filled_in(one, self.name, self.signature, args, kwargs)
-            for one in self.concurrency_keys
+            with_formatted_key(key, self.name, self.signature, args, kwargs)
+            for key in self.concurrency_keys
         ]
 
     def rates_for(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Rate]:
-        """Return the task's own rates for these arguments."""
+        """Return the task's rate limits, with their keys formatted from these arguments."""
         return [
-            filled_in(one, self.name, self.signature, args, kwargs)
-            for one in self.rates
+            with_formatted_key(rate, self.name, self.signature, args, kwargs)
+            for rate in self.rates
         ]
 
     def limits_for(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Limit]:
-        """Return all of the task's own limits for these arguments."""
-        keys, rates = self.keys_for(args, kwargs), self.rates_for(args, kwargs)
-        return [*map(Limit.of, keys), *map(Limit.of, rates)]
+        """Return the task's concurrency and rate limits for these arguments, as Limit objects."""
+        keys, rates = (
+            self.concurrency_keys_for(args, kwargs),
+            self.rates_for(args, kwargs),
+        )
+        return [*map(Limit.from_option, keys), *map(Limit.from_option, rates)]
 
 
 class HasOptions(Protocol):
-    """An object that has `options`, and so is a task here."""
+    """The protocol for tasks: any object with an `options` attribute can be dispatched."""
 
     @property
     def options(self) -> TaskOptions:
-        """The function and its options."""
+        """The task's function and options."""
         ...
 
 
-# Checks of single options, of a task or of a dispatch, and the forms in which they are kept
+# Validation and normalization of individual task and dispatch options
 
 
 def check_priority(value: int) -> int:
-    """Return the priority; raise unless it is a whole number within Django's bounds."""
+    """Return the priority, or raise if it isn't an integer within Django's bounds."""
     if isinstance(value, bool) or not isinstance(value, int):
         raise TypeError(f"priority must be an int, not {type(value).__name__}.")
-    if not LOWEST_PRIORITY <= value <= HIGHEST_PRIORITY:
+    if not MIN_PRIORITY <= value <= MAX_PRIORITY:
         raise ValueError(
-            f"priority must be between {LOWEST_PRIORITY} and {HIGHEST_PRIORITY}, not {value}."
+            f"priority must be between {MIN_PRIORITY} and {MAX_PRIORITY}, not {value}."
         )
     return value
 
 
-def as_schedules(
+def normalize_schedules(
     task: str,
     schedule: Any,
-    bind: Callable[[Sequence[Any], Mapping[str, Any]], None],
+    check_arguments: Callable[[Sequence[Any], Mapping[str, Any]], None],
 ) -> tuple[Recurrence, ...]:
-    """Return the schedules of a task, given as None, one or several, each with a name.
+    """Normalize a task's `schedule` option to a tuple of named Recurrences.
 
-    `bind` raises TypeError for arguments that don't fit the task. Raises TypeError or
-    ValueError, naming task or schedule.
+    The option may be None, one Recurrence or several. `check_arguments` must raise
+    TypeError for arguments that don't match the task. Raises TypeError or ValueError
+    with the name of the task or schedule.
     """
-    listed = () if schedule is None else schedule
-    if isinstance(listed, Recurrence):
-        listed = (listed,)
-    if not isinstance(listed, list | tuple) or not all(
-        isinstance(one, Recurrence) for one in listed
+    recurrences = () if schedule is None else schedule
+    if isinstance(recurrences, Recurrence):
+        recurrences = (recurrences,)
+    if not isinstance(recurrences, list | tuple) or not all(
+        isinstance(recurrence, Recurrence) for recurrence in recurrences
     ):
         raise TypeError(
             f"The schedule of {task!r} must be cron(...), every(...) or a list of these, not "
             f"{schedule!r}."
         )
-    found = {one.name or task: one.called(task) for one in listed}
-    if len(found) < len(listed):
+    by_name = {
+        recurrence.name or task: recurrence.with_default_name(task)
+        for recurrence in recurrences
+    }
+    if len(by_name) < len(recurrences):
         raise ValueError(
             f"Two schedules of {task!r} have the same name. Give each its own name=."
         )
-    for one in found.values():
+    for recurrence in by_name.values():
         try:
-            bind(one.args, one.kwargs)
+            check_arguments(recurrence.args, recurrence.kwargs)
         except TypeError as error:
-            raise TypeError(f"Schedule {one.name!r}: {error}") from None
-    return tuple(found.values())
+            raise TypeError(f"Schedule {recurrence.name!r}: {error}") from None
+    return tuple(by_name.values())

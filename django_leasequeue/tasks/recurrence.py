@@ -1,4 +1,7 @@
-"""When a task runs by itself: cron(...), every(...), and which missed ticks are run."""
+"""Recurrence rules for periodic tasks, cron() and every(), and the handling of missed ticks.
+
+A tick is a time at which a schedule is due.
+"""
 
 import json
 from collections import deque
@@ -23,29 +26,32 @@ from django_leasequeue.concurrency import (
 from django_leasequeue.dedup import Dedup, as_dedup
 from django_leasequeue.schedules.cron import CRON, EVERY, Ticks, make_ticks
 from django_leasequeue.tasks import serialization
-from django_leasequeue.validation import LARGEST, check_text, check_whole
+from django_leasequeue.validation import MAX_INTEGER, check_integer, check_text
 
-LONGEST_SCHEDULE = 255
-LONGEST_EXPRESSION = 255
-SKIP, ALLOW = "skip", "allow"
-OVERLAP = (SKIP, ALLOW)
-LATEST, ALL, NONE = "latest", "all", "none"
-MISSED = (LATEST, ALL, NONE)
-# How many jobs `missed="all"` makes at the most: the default, and the largest cap.
-CAP, LARGEST_CAP = 100, 1000
-# Workers are late by milliseconds, and by seconds while they restart. A tick that is later than
-# this was missed.
-TOO_LATE = timedelta(minutes=1)
+MAX_SCHEDULE_NAME_LENGTH = 255
+MAX_EXPRESSION_LENGTH = 255
+OVERLAP_SKIP, OVERLAP_ALLOW = "skip", "allow"
+OVERLAP_CHOICES = (OVERLAP_SKIP, OVERLAP_ALLOW)
+MISSED_LATEST, MISSED_ALL, MISSED_NONE = "latest", "all", "none"
+MISSED_CHOICES = (MISSED_LATEST, MISSED_ALL, MISSED_NONE)
+# The default and the maximum for `cap`, which limits how many jobs `missed="all"` creates.
+DEFAULT_CAP, MAX_CAP = 100, 1000
+# A tick counts as missed once it is this late. Workers are normally late by
+# milliseconds, or by seconds during a restart.
+MISSED_TICK_THRESHOLD = timedelta(minutes=1)
 _EPOCH = datetime(2000, 1, 1, tzinfo=UTC)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Recurrence:
-    """What `cron` and `every` return. The options are those of `cron`."""
+    """A rule for running a task periodically, as returned by `cron` and `every`.
+
+    See `cron` for the options.
+    """
 
     kind: str
     text: str
-    # IANA name; the project's TIME_ZONE unless given.
+    # An IANA time zone name. Defaults to the TIME_ZONE setting.
     tz: str | None = None
     name: str | None = None
     args: Sequence[Any] = ()
@@ -60,42 +66,42 @@ class Recurrence:
     dedup: str | Dedup | None = None
     concurrency: Concurrencies | None = None
     rate: Rates | None = None
-    missed: str = LATEST
-    cap: int = CAP
-    overlap: str = SKIP
+    missed: str = MISSED_LATEST
+    cap: int = DEFAULT_CAP
+    overlap: str = OVERLAP_SKIP
     starts: datetime | None = None
     ends: datetime | None = None
     limit: int | None = None
 
     def __post_init__(self) -> None:
         if self.name is not None:
-            check_text("name of a schedule", self.name, LONGEST_SCHEDULE)
-        check_text("expression", self.text, LONGEST_EXPRESSION)
-        _choice("missed", self.missed, MISSED)
-        _choice("overlap", self.overlap, OVERLAP)
-        _whole("cap", self.cap, LARGEST_CAP)
+            check_text("name of a schedule", self.name, MAX_SCHEDULE_NAME_LENGTH)
+        check_text("expression", self.text, MAX_EXPRESSION_LENGTH)
+        _check_choice("missed", self.missed, MISSED_CHOICES)
+        _check_choice("overlap", self.overlap, OVERLAP_CHOICES)
+        _check_positive_int("cap", self.cap, MAX_CAP)
         if self.limit is not None:
-            _whole("limit", self.limit, LARGEST)
+            _check_positive_int("limit", self.limit, MAX_INTEGER)
         if not isinstance(self.args, list | tuple):
             raise TypeError(
                 f"args must be a list or tuple, not {type(self.args).__name__}."
             )
         object.__setattr__(self, "args", tuple(self.args))
-        for what in ("kwargs", "meta"):
-            value = getattr(self, what)
+        for name in ("kwargs", "meta"):
+            value = getattr(self, name)
             if value is not None and not isinstance(value, dict):
-                raise TypeError(f"{what} must be a dict, not {type(value).__name__}.")
-        for what in ("starts", "ends"):
-            _check_instant(what, getattr(self, what))
+                raise TypeError(f"{name} must be a dict, not {type(value).__name__}.")
+        for name in ("starts", "ends"):
+            _check_aware_datetime(name, getattr(self, name))
         if self.starts and self.ends and self.starts >= self.ends:
             raise ValueError("starts must be before ends.")
-        # Raises for values that are no JSON, such as callables: arguments that are computed for
-        # each tick are set by a receiver of before_schedule.
-        for what in ("args", "kwargs", "meta"):
-            value = getattr(self, what)
-            value = list(value) if what == "args" else value or {}
-            serialization.dump(value, what=what, max_bytes=LARGEST)
-        self._time_limits()
+        # Reject values that aren't JSON-serializable, such as callables. To compute
+        # arguments for each tick, use a receiver of the before_schedule signal.
+        for name in ("args", "kwargs", "meta"):
+            value = getattr(self, name)
+            value = list(value) if name == "args" else value or {}
+            serialization.dump(value, label=name, max_bytes=MAX_INTEGER)
+        self._clean_time_limits()
         _dedup_as_json(self.dedup)
         if self.concurrency is not None:
             keys = as_concurrencies(from_json(Concurrency, self.concurrency))
@@ -106,18 +112,18 @@ class Recurrence:
 
     @property
     def zone(self) -> str:
-        """The time zone whose clock counts."""
+        """The name of the time zone in which the rule is evaluated."""
         if self.tz is not None:
             return self.tz
         return settings.TIME_ZONE if self.kind == CRON else "UTC"
 
-    def called(self, name: str) -> "Recurrence":
-        """Return the recurrence with this name, unless it has one."""
+    def with_default_name(self, name: str) -> "Recurrence":
+        """Return a copy with this name, or self if the recurrence already has a name."""
         return self if self.name else replace(self, name=name)
 
     @property
     def options(self) -> dict[str, Any]:
-        """The options of its dispatches, as JSON."""
+        """The dispatch options for the schedule's jobs, as a JSON-serializable dict."""
         options = {
             "queue": self.queue,
             "priority": self.priority,
@@ -129,10 +135,10 @@ class Recurrence:
             "rate": _limits_as_json(self.rate),
         }
         chosen = {key: value for key, value in options.items() if value is not None}
-        return chosen | self._time_limits()
+        return chosen | self._clean_time_limits()
 
-    def _time_limits(self) -> dict[str, float | None]:
-        """Return `timeout` and `expires` in seconds, checked, as far as they are given."""
+    def _clean_time_limits(self) -> dict[str, float | None]:
+        """Validate `timeout` and `expires`, and return those that are set, in seconds."""
         limits = {"timeout": self.timeout, "expires": self.expires}
         return {
             name: check_time_limit(name, value)
@@ -141,13 +147,13 @@ class Recurrence:
         }
 
     def columns(self, task: str) -> dict[str, Any]:
-        """Return the columns of a schedule's row that the code decides."""
+        """Return the Schedule field values that this recurrence defines."""
         return {
             "task": task,
             "kind": self.kind,
             "expression": self.text,
             "tz": self.zone,
-            # As they will be read from the row.
+            # Round-trip through JSON so that the values equal those read from the database.
             "args": json.loads(json.dumps(list(self.args))),
             "kwargs": json.loads(json.dumps(self.kwargs)),
             "options": self.options,
@@ -196,11 +202,12 @@ def every(
     seconds: float = 0,
     **options: Any,
 ) -> Recurrence:
-    """Run a task at an interval: `every(minutes=10)`. Options as for `cron`, without `tz`.
+    """Run a task at an interval: `every(minutes=10)`. Accepts the options of `cron`, except `tz`.
 
-    Counted from `starts`, or else from the time at which the schedule was first stored: tick n
-    is n intervals after that, however late any run was. The interval must be a whole number of
-    seconds, at least one. Pass it by keyword; a positional argument raises TypeError.
+    Intervals are counted from `starts`, or by default from when the schedule was first
+    stored. The nth tick is n intervals after that time, even if earlier runs were late.
+    The interval must be a whole number of seconds, and at least one second. Pass it by
+    keyword; a positional argument raises TypeError.
     """
     if positional:
         raise TypeError(
@@ -228,79 +235,89 @@ def _dedup_as_json(dedup: str | Dedup | None) -> Any:
     rules = as_dedup(dedup)
     if rules is None:
         return None
-    found = asdict(rules) | {"ttl": rules.window and rules.window.total_seconds()}
-    return {key: value for key, value in found.items() if value}
+    data = asdict(rules) | {"ttl": rules.window and rules.window.total_seconds()}
+    return {key: value for key, value in data.items() if value}
 
 
 def _limits_as_json(limits: Any) -> Any:
     if limits is None:
         return None
-    found = [asdict(one) for one in limits]
-    # Workers of 0.1.0 read a single concurrency key, but no list.
-    return found[0] if len(found) == 1 else found
+    data = [asdict(limit) for limit in limits]
+    # Store a single limit without a list, because 0.1.0 workers can't read a list of
+    # concurrency keys.
+    return data[0] if len(data) == 1 else data
 
 
-def _choice(what: str, value: Any, known: tuple[str, ...]) -> None:
-    if value not in known:
+def _check_choice(name: str, value: Any, choices: tuple[str, ...]) -> None:
+    if value not in choices:
         raise ValueError(
-            f"{what} must be one of {', '.join(map(repr, known))}, not {value!r}."
+            f"{name} must be one of {', '.join(map(repr, choices))}, not {value!r}."
         )
 
 
-def _whole(what: str, value: Any, most: int) -> None:
-    check_whole(what, value, most=most, bounds=f"1 to {most:,}, not {value}")
+def _check_positive_int(name: str, value: Any, maximum: int) -> None:
+    check_integer(
+        name, value, maximum=maximum, range_description=f"1 to {maximum:,}, not {value}"
+    )
 
 
-def _check_instant(what: str, value: Any) -> None:
+def _check_aware_datetime(name: str, value: Any) -> None:
     if value is None:
         return
     if not isinstance(value, datetime):
-        raise TypeError(f"{what} must be a datetime, not {type(value).__name__}.")
+        raise TypeError(f"{name} must be a datetime, not {type(value).__name__}.")
     if value.utcoffset() is None:
-        raise ValueError(f"{what} must be an aware datetime, and {value!r} is naive.")
+        raise ValueError(f"{name} must be an aware datetime, and {value!r} is naive.")
     try:
         value.astimezone(UTC)
     except OverflowError:
-        raise ValueError(f"{what} {value} does not exist in UTC.") from None
+        raise ValueError(f"{name} {value} does not exist in UTC.") from None
 
 
-# Which of the ticks that have passed are run
+# Choosing which past ticks to run
 
 
-class Due(NamedTuple):
-    """The ticks to run, oldest first, and the last one that has passed, run or not."""
+class DueTicks(NamedTuple):
+    """The ticks to run, oldest first, and the latest past tick, whether or not it is run."""
 
     ticks: list[datetime]
-    passed: datetime | None
-    # Whether the last one that has passed came too late to be run.
+    latest_tick: datetime | None
+    # True if the latest tick is skipped because it is too late.
     missed: bool
 
 
-def due(ticks: Ticks, since: datetime, now: datetime, rule: str, cap: int) -> Due:
-    """Return which ticks after `since` are to be run at `now`.
+def get_due_ticks(
+    ticks: Ticks, since: datetime, now: datetime, missed_policy: str, cap: int
+) -> DueTicks:
+    """Return the ticks between `since` (exclusive) and `now` that should be run.
 
-    `rule`: "latest" runs the last of those that have passed, "all" the last `cap` of them,
-    "none" the last unless it is more than a minute late.
+    `missed_policy` is the schedule's `missed` option. "latest" runs the most recent
+    tick, "all" runs the most recent `cap` ticks, and "none" runs the most recent tick
+    unless it is over a minute late.
     """
-    found = _newest(ticks, since, now, cap if rule == ALL else 1)
-    if not found:
-        return Due([], None, False)
-    if rule == NONE and now - found[-1] > TOO_LATE:
-        return Due([], found[-1], True)
-    return Due(found, found[-1], False)
+    latest = _get_latest_ticks(
+        ticks, since, now, cap if missed_policy == MISSED_ALL else 1
+    )
+    if not latest:
+        return DueTicks([], None, False)
+    if missed_policy == MISSED_NONE and now - latest[-1] > MISSED_TICK_THRESHOLD:
+        return DueTicks([], latest[-1], True)
+    return DueTicks(latest, latest[-1], False)
 
 
-def _newest(ticks: Ticks, since: datetime, now: datetime, count: int) -> list[datetime]:
+def _get_latest_ticks(
+    ticks: Ticks, since: datetime, now: datetime, count: int
+) -> list[datetime]:
     """Return the last `count` ticks after `since` and up to `now`.
 
-    It searches further and further back, so that a year of missed minutes costs no more than an
-    hour of them.
+    The search window grows backwards from `now`, so catching up after a year of missed
+    ticks costs no more than after an hour.
     """
     window = timedelta(minutes=1)
     while True:
         start = max(since, now - window)
-        passed = takewhile(lambda tick: tick <= now, ticks.after(start))
-        found = deque(passed, maxlen=count)
-        if len(found) == count or start == since:
-            return list(found)
+        past_ticks = takewhile(lambda tick: tick <= now, ticks.after(start))
+        latest = deque(past_ticks, maxlen=count)
+        if len(latest) == count or start == since:
+            return list(latest)
         window *= 4

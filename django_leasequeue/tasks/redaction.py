@@ -1,8 +1,8 @@
-"""What people may see of a job's arguments and results: the task option `redact`.
+"""Hide sensitive job arguments and results, as configured by the task option `redact`.
 
-The job's row keeps everything, since the task needs it; hidden values are left out where the job
-is shown. From errors, whose texts may quote an argument, they are removed before these are
-stored.
+The job's row keeps the real values, since the task needs them. They are replaced when
+the job is displayed. Error messages may quote an argument, so hidden values are removed
+from errors before they are stored.
 """
 
 import inspect
@@ -13,56 +13,62 @@ from typing import Any
 from django_leasequeue import user_code
 from django_leasequeue.fields import read_json
 
-# Shown instead of a hidden value.
+# The placeholder that is displayed instead of a hidden value.
 HIDDEN = "[hidden]"
-# Names the result among the arguments; no parameter can have this name.
-RESULT = "return"
-# Shorter texts are not searched for in errors, where they would be found by chance.
-SHORTEST = 4
+# The name by which `redact` refers to the task's result. As a keyword, it can't clash
+# with a parameter name.
+RESULT_NAME = "return"
+# Shorter values aren't removed from error messages, because they would match by coincidence.
+MIN_SECRET_LENGTH = 4
 
-# Names of parameters, or a function of a name and a value that returns what to show.
+# The `redact` option: parameter names, or a function that takes a name and a value and
+# returns the value to display.
 Redact = tuple[str, ...] | Callable[[str, Any], Any]
 
 
-def as_redact(task: str, value: Any, signature: inspect.Signature) -> Redact | None:
-    """Return the option as it is kept; None if nothing is hidden.
+def normalize_redact(
+    task: str, value: Any, signature: inspect.Signature
+) -> Redact | None:
+    """Validate and normalize the `redact` option. Return None if nothing is hidden.
 
-    Raises TypeError for a value of another kind, ValueError for a name that is no parameter.
+    Raises TypeError for a value of the wrong type, and ValueError for a name that isn't
+    a parameter.
     """
     if value is None:
         return None
     if callable(value):
-        _check_call(task, value)
+        _check_redact_function(task, value)
         function: Redact = value
         return function
     names = (value,) if isinstance(value, str) else value
     if not isinstance(names, Iterable) or isinstance(names, Mapping | bytes):
-        raise TypeError(_wrong(task, value))
+        raise TypeError(_invalid_redact_message(task, value))
     names = tuple(names)
     if not all(isinstance(name, str) for name in names):
-        raise TypeError(_wrong(task, value))
-    known = {*signature.parameters, RESULT}
-    kinds = {one.kind for one in signature.parameters.values()}
+        raise TypeError(_invalid_redact_message(task, value))
+    valid_names = {*signature.parameters, RESULT_NAME}
+    kinds = {parameter.kind for parameter in signature.parameters.values()}
     for name in names:
-        # With **kwargs any name is valid, and this one would hide nothing.
+        # Catch "a,b" explicitly. If the task takes **kwargs, it would pass as a valid
+        # name and hide nothing.
         if "," in name:
-            several = [part.strip() for part in name.split(",")]
+            suggestion = [part.strip() for part in name.split(",")]
             raise ValueError(
-                f"redact of {task!r} takes a list for several names: {several}, not {name!r}."
+                f"redact of {task!r} takes a list for several names: {suggestion}, not {name!r}."
             )
-        if name not in known and inspect.Parameter.VAR_KEYWORD not in kinds:
+        if name not in valid_names and inspect.Parameter.VAR_KEYWORD not in kinds:
             raise ValueError(
                 f"redact of {task!r} names {name!r}, which is not one of its parameters: "
-                f"{', '.join(sorted(known))}."
+                f"{', '.join(sorted(valid_names))}."
             )
     return names or None
 
 
-def _check_call(task: str, function: Callable[..., Any]) -> None:
+def _check_redact_function(task: str, function: Callable[..., Any]) -> None:
     try:
-        user_code.read(function).bind("name", None)
+        user_code.get_signature(function).bind("name", None)
     except ValueError:
-        pass  # some functions that are written in C have no signature
+        pass  # Some functions implemented in C have no signature.
     except TypeError as error:
         raise TypeError(
             f"redact of {task!r} is called with the name and the value of an argument. "
@@ -70,7 +76,7 @@ def _check_call(task: str, function: Callable[..., Any]) -> None:
         ) from None
 
 
-def _wrong(task: str, value: Any) -> str:
+def _invalid_redact_message(task: str, value: Any) -> str:
     return (
         f"redact of {task!r} takes names of parameters, such as ['password'], or a function "
         f"of a name and a value, not {value!r}."
@@ -78,107 +84,133 @@ def _wrong(task: str, value: Any) -> str:
 
 
 class Redaction:
-    """What one task hides. `redact` is None if that is everything."""
+    """Applies a task's `redact` option to job data. If `redact` is None, everything is hidden."""
 
     def __init__(
         self, redact: Redact | None, signature: inspect.Signature | None = None
     ) -> None:
         self._redact = redact
         parameters = list(signature.parameters.values()) if signature else []
-        self._positional = user_code.positional(signature) if signature else []
-        self._named = {one.kind: one.name for one in parameters}
+        self._positional_names = (
+            user_code.get_positional_names(signature) if signature else []
+        )
+        self._names_by_kind = {
+            parameter.kind: parameter.name for parameter in parameters
+        }
 
-    def shown(self, values: Mapping[str, Any]) -> dict[str, Any]:
-        """Return columns of a job as people may see them; only arguments and results change."""
-        return {name: self._column(name, value) for name, value in values.items()}
+    def redact_columns(self, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a copy of a job's column values with the arguments and result redacted."""
+        return {
+            name: self._redact_column(name, value) for name, value in values.items()
+        }
 
-    def result(self, value: Any) -> Any:
-        """Return a result, of the job or one of its steps, as people may see it."""
-        return None if value is None else self._seen(RESULT, value)
+    def redact_result(self, value: Any) -> Any:
+        """Return the redacted result of a job or a step."""
+        return None if value is None else self._redact_value(RESULT_NAME, value)
 
-    def head_of_result(self, head: str, is_whole: bool) -> str:
-        """Return the beginning of a result's JSON as people may see it.
+    def redact_result_json(self, result_json: str, is_complete: bool) -> str:
+        """Redact a result's JSON, which may have been truncated.
 
-        A function can't judge a result that was cut, so such a one is hidden. Names can.
+        A `redact` function needs the complete value, so a truncated result is hidden
+        entirely. A list of names works either way.
         """
         if isinstance(self._redact, tuple):
-            return HIDDEN if RESULT in self._redact else head
-        seen = self.result(read_json(head)) if is_whole else HIDDEN
-        return HIDDEN if seen == HIDDEN else json.dumps(seen)
+            return HIDDEN if RESULT_NAME in self._redact else result_json
+        redacted = self.redact_result(read_json(result_json)) if is_complete else HIDDEN
+        return HIDDEN if redacted == HIDDEN else json.dumps(redacted)
 
-    def without(self, args: Any, kwargs: Any) -> Callable[[str], str]:
-        """Return a function that removes from a text what is hidden of these arguments."""
-        words: set[str] = set()
-        for name, value in (*self._by_place(args), *self._by_name(kwargs)):
-            seen = self._seen(name, value)
-            if seen != value:
-                words |= set(_texts(value)) - set(_texts(seen))
-        # The longest first, of which another may be a part.
-        found = sorted(words, key=len, reverse=True)
+    def get_message_redactor(self, args: Any, kwargs: Any) -> Callable[[str], str]:
+        """Return a function that removes the hidden values among these arguments from a string."""
+        secrets: set[str] = set()
+        for name, value in (
+            *self._name_positional_args(args),
+            *self._keyword_items(kwargs),
+        ):
+            redacted = self._redact_value(name, value)
+            if redacted != value:
+                secrets |= set(_iter_string_forms(value)) - set(
+                    _iter_string_forms(redacted)
+                )
+        # Replace the longest strings first, since they may contain shorter ones.
+        longest_first = sorted(secrets, key=len, reverse=True)
 
-        def cleaned(text: str) -> str:
-            for word in found:
-                text = text.replace(word, HIDDEN)
+        def redact_message(text: str) -> str:
+            for secret in longest_first:
+                text = text.replace(secret, HIDDEN)
             return text
 
-        return cleaned
+        return redact_message
 
-    def _column(self, column: str, value: Any) -> Any:
+    def _redact_column(self, column: str, value: Any) -> Any:
         if value is None:
             return None
         if column in ("args", "next_args"):
             if not isinstance(value, list):
                 return HIDDEN
-            return [self._seen(*one) for one in self._by_place(value)]
+            return [
+                self._redact_value(*item) for item in self._name_positional_args(value)
+            ]
         if column in ("kwargs", "next_kwargs"):
             if not isinstance(value, dict):
                 return HIDDEN
-            return {name: self._seen(name, one) for name, one in value.items()}
-        return self.result(value) if column == "result" else value
+            return {
+                name: self._redact_value(name, item) for name, item in value.items()
+            }
+        return self.redact_result(value) if column == "result" else value
 
-    def _by_place(self, args: Any) -> Iterator[tuple[str, Any]]:
-        rest = self._named.get(inspect.Parameter.VAR_POSITIONAL, "")
-        for place, value in enumerate(args if isinstance(args, list) else ()):
-            few = place < len(self._positional)
-            yield self._positional[place] if few else rest, value
+    def _name_positional_args(self, args: Any) -> Iterator[tuple[str, Any]]:
+        var_positional_name = self._names_by_kind.get(
+            inspect.Parameter.VAR_POSITIONAL, ""
+        )
+        for index, value in enumerate(args if isinstance(args, list) else ()):
+            has_parameter = index < len(self._positional_names)
+            yield (
+                self._positional_names[index] if has_parameter else var_positional_name,
+                value,
+            )
 
     @staticmethod
-    def _by_name(kwargs: Any) -> Iterable[tuple[str, Any]]:
+    def _keyword_items(kwargs: Any) -> Iterable[tuple[str, Any]]:
         return kwargs.items() if isinstance(kwargs, dict) else ()
 
-    def _seen(self, name: str, value: Any) -> Any:
-        if self._redact is None or not name:  # "": the function has no such parameter
+    def _redact_value(self, name: str, value: Any) -> Any:
+        if self._redact is None or not name:  # "" means no matching parameter.
             return HIDDEN
         if isinstance(self._redact, tuple):
-            return HIDDEN if self._is_named(name) else value
+            return HIDDEN if self._is_hidden_name(name) else value
         try:
-            seen = self._redact(name, value)
-            json.dumps(seen)
+            redacted = self._redact(name, value)
+            json.dumps(redacted)
         except Exception:
             return HIDDEN
-        return seen
+        return redacted
 
-    def _is_named(self, name: str) -> bool:
+    def _is_hidden_name(self, name: str) -> bool:
         assert isinstance(self._redact, tuple)
         if name in self._redact:
             return True
-        # A name that **options takes is hidden if `options` is.
-        rest = self._named.get(inspect.Parameter.VAR_KEYWORD)
-        is_rest = name not in (*self._named.values(), *self._positional, RESULT)
-        return is_rest and rest in self._redact
+        # An argument collected by a **kwargs parameter is hidden if that parameter is
+        # listed in `redact`.
+        var_keyword_name = self._names_by_kind.get(inspect.Parameter.VAR_KEYWORD)
+        is_extra_keyword = name not in (
+            *self._names_by_kind.values(),
+            *self._positional_names,
+            RESULT_NAME,
+        )
+        return is_extra_keyword and var_keyword_name in self._redact
 
 
-# For a task whose rule is not known.
-CLOSED = Redaction(None)
+# Hides everything. Used when a task's `redact` option can't be determined.
+REDACT_ALL = Redaction(None)
 
 
-def arguments(
+def get_arguments_by_name(
     signature: inspect.Signature | None, args: Any, kwargs: Any
 ) -> dict[str, Any] | None:
-    """Return the arguments by the names of their parameters; None if they don't fit.
+    """Map the arguments to their parameter names. Return None if they don't match the signature.
 
-    Those of `*args` are a list under `"*args"`, those of `**kwargs` are there by their own names.
-    Arguments that a dispatch left to the function's defaults are not there.
+    Extra positional arguments are listed under "*args", and extra keyword arguments
+    appear under their own names. Default values aren't included.
     """
     if signature is None or not isinstance(args, list) or not isinstance(kwargs, dict):
         return None
@@ -186,27 +218,29 @@ def arguments(
         bound = signature.bind_partial(*args, **kwargs).arguments
     except TypeError:
         return None
-    found: dict[str, Any] = {}
+    by_name: dict[str, Any] = {}
     for name, value in bound.items():
         kind = signature.parameters[name].kind
         if kind is inspect.Parameter.VAR_POSITIONAL:
-            found[f"*{name}"] = list(value)
+            by_name[f"*{name}"] = list(value)
         elif kind is inspect.Parameter.VAR_KEYWORD:
-            found.update(value)
+            by_name.update(value)
         else:
-            found[name] = value
-    return found
+            by_name[name] = value
+    return by_name
 
 
-def _texts(value: Any) -> Iterator[str]:
-    """Yield how the parts of a value may stand in a text: as they are, and quoted."""
+def _iter_string_forms(value: Any) -> Iterator[str]:
+    """Yield the forms, raw and escaped, in which parts of a value may appear in an
+    error message.
+    """
     if isinstance(value, dict | list):
-        for one in value:
-            # A KeyError quotes a key.
-            yield from _texts(one)
+        for item in value:
+            # Include dict keys, since a KeyError's message quotes the key.
+            yield from _iter_string_forms(item)
             if isinstance(value, dict):
-                yield from _texts(value[one])
+                yield from _iter_string_forms(value[item])
         return
     text = "" if value is None or isinstance(value, bool) else str(value)
-    if len(text) >= SHORTEST:
+    if len(text) >= MIN_SECRET_LENGTH:
         yield from (text, repr(text)[1:-1], json.dumps(text)[1:-1])

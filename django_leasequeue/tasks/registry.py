@@ -1,7 +1,7 @@
-"""The tasks that this process knows, by name; and the import of the modules that define them.
+"""The registry of tasks by name, and the discovery of the modules that define them.
 
-A web process imports only modules that its code uses. Where a name is unknown, all modules of
-tasks are imported before the answer is no.
+A web process only imports the modules that its code uses. A lookup that fails therefore
+imports all task modules and tries again before it reports an unknown task.
 """
 
 import contextlib
@@ -19,97 +19,111 @@ from django.utils.module_loading import module_has_submodule
 
 from django_leasequeue import user_code
 from django_leasequeue.conf import conf
-from django_leasequeue.conf.settings import Rules
+from django_leasequeue.conf.settings import RetentionRules
 from django_leasequeue.exceptions import UndiscoverableTask, UnknownTask
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.recurrence import Recurrence
-from django_leasequeue.tasks.redaction import CLOSED, Redaction
-from django_leasequeue.user_code import without_exit
+from django_leasequeue.tasks.redaction import REDACT_ALL, Redaction
+from django_leasequeue.user_code import exit_as_import_error
 
-# Functions that are called with each imported module of tasks, and may register more of them.
+# Callbacks that are called with each discovered task module and may register more tasks from it.
 module_hooks: list[Callable[[ModuleType], None]] = []
-# Modules whose tasks every process knows after Django's setup, workers included: models, or an
-# app's ready(), import them.
-known_from_setup: set[str] = set()
+# Task modules that were imported during django.setup(), by a models module or an
+# AppConfig.ready(). Every process imports these, including workers.
+modules_imported_during_setup: set[str] = set()
 _tasks: dict[str, TaskOptions] = {}
 
 
 def register(options: TaskOptions) -> None:
-    """Make a task known under its name and aliases.
+    """Register a task under its name and aliases.
 
-    Raises ValueError if another function has one of them. The same function may register
-    again, as after the reload of its module, and replaces its former options.
+    Raises ValueError if another function already uses one of the names. The same
+    function may be registered again, for example after its module is reloaded, which
+    replaces its options.
     """
     for name in (options.name, *options.aliases):
-        known = _tasks.get(name)
-        if known is not None and _differ(known, options):
+        existing = _tasks.get(name)
+        if existing is not None and _are_different_functions(existing, options):
             raise ValueError(
-                f"Two tasks have the name {name!r}: {_two(known, options)}. "
+                f"Two tasks have the name {name!r}: {_describe_conflict(existing, options)}. "
                 + (
                     "Give one of them another name=."
                     if options.adapter is None
                     else "Rename one of them."
                 )
             )
-    wanted = {schedule.name for schedule in options.schedule}
-    for rival in _tasks.values() if wanted else ():
-        for schedule in rival.schedule:
-            if schedule.name in wanted and _differ(rival, options):
+    schedule_names = {schedule.name for schedule in options.schedule}
+    for other_task in _tasks.values() if schedule_names else ():
+        for schedule in other_task.schedule:
+            if schedule.name in schedule_names and _are_different_functions(
+                other_task, options
+            ):
                 raise ValueError(
                     f"Two tasks declare a schedule named {schedule.name!r}: "
-                    f"{_two(rival, options)}. Give one of them another name=."
+                    f"{_describe_conflict(other_task, options)}. Give one of them another name=."
                 )
     for name in (options.name, *options.aliases):
         _tasks[name] = options
-    if user_code.in_setup():
-        known_from_setup.add(module_of(options))
+    if user_code.is_django_setup_running():
+        modules_imported_during_setup.add(get_task_module(options))
 
 
-def _differ(known: TaskOptions, options: TaskOptions) -> bool:
-    """Whether these are two functions, and not one whose module was loaded again."""
-    if known.func is options.func:
+def _are_different_functions(existing: TaskOptions, options: TaskOptions) -> bool:
+    """Return True for two distinct functions, and False for one whose module was reloaded."""
+    if existing.func is options.func:
         return False
-    if _identity(known) != _identity(options):
+    if _get_function_path(existing) != _get_function_path(options):
         return True
-    # Lambdas, and functions that another function returns, have one name for several of them.
-    one, other = known.place, options.place
-    if one.module and other.module and one.module != other.module:
+    # Lambdas and closures can share a qualified name, so compare where they were defined.
+    old_site, new_site = existing.definition_site, options.definition_site
+    if old_site.module and new_site.module and old_site.module != new_site.module:
         return True
-    return one.once is not None and one.once is other.once
+    return (
+        old_site.import_marker is not None
+        and old_site.import_marker is new_site.import_marker
+    )
 
 
-def _identity(options: TaskOptions) -> str:
+def _get_function_path(options: TaskOptions) -> str:
     func = options.func
-    # A callable object, such as a partial, has no name of its own.
+    # Callable objects such as partials have no __qualname__.
     name = getattr(func, "__qualname__", type(func).__qualname__)
     return f"{func.__module__}.{name}"
 
 
-def _two(known: TaskOptions, options: TaskOptions) -> str:
-    """Name two functions, with their lines if they have the same name."""
-    one, other = _identity(known), _identity(options)
-    if one != other:
-        return f"{one} and {other}"
-    text = f"{one}, defined twice"
-    places = [at.place for at in (known, options) if at.place.module]
-    if len({place.module for place in places}) > 1:
-        text += ", in " + " and ".join(f"{at.module}:{at.line}" for at in places)
-    elif places:
-        text += f", in lines {places[0].line} and {places[-1].line}"
-    if "<locals>" in one:
+def _describe_conflict(existing: TaskOptions, options: TaskOptions) -> str:
+    """Describe two conflicting functions, including line numbers if their names are the same."""
+    first, second = _get_function_path(existing), _get_function_path(options)
+    if first != second:
+        return f"{first} and {second}"
+    text = f"{first}, defined twice"
+    sites = [
+        item.definition_site
+        for item in (existing, options)
+        if item.definition_site.module
+    ]
+    if len({site.module for site in sites}) > 1:
+        text += ", in " + " and ".join(f"{item.module}:{item.line}" for item in sites)
+    elif sites:
+        text += f", in lines {sites[0].line} and {sites[-1].line}"
+    if "<locals>" in first:
         text += " (functools.wraps lets a decorator keep the names of functions)"
     return text
 
 
-# Tasks by name
+# Looking up tasks by name
 
 
 def resolve(task: Any) -> TaskOptions:
-    """Return the options of a task, or of the registered name of one.
+    """Return the TaskOptions for a task or a registered task name.
 
-    Raises UnknownTask for a name that is not registered, TypeError for anything else.
+    Raises UnknownTask for an unregistered name, and TypeError for any other object.
     """
-    options = _named(task) if isinstance(task, str) else getattr(task, "options", None)
+    options = (
+        _get_or_discover(task)
+        if isinstance(task, str)
+        else getattr(task, "options", None)
+    )
     if not isinstance(options, TaskOptions):
         if hasattr(task, "using") and hasattr(task, "spec"):
             raise TypeError(
@@ -123,15 +137,16 @@ def resolve(task: Any) -> TaskOptions:
     return options
 
 
-def name_of(task: Any) -> str:
-    """Return the name of a task, for a row that stores none of its options.
+def get_task_name(task: Any) -> str:
+    """Return a task's name, for a row that stores only the name and not the task's options.
 
-    Raises what resolve() raises, and TypeError if using() has changed a task of Django's.
+    Raises the same errors as resolve(), and TypeError for a django.tasks task whose
+    options were changed with using(), since the changes would be lost.
     """
     options = resolve(task)
-    known = _tasks.get(options.name, options)
+    registered = _tasks.get(options.name, options)
     for name in ("queue", "priority", "max_attempts", "dedup"):
-        if options.adapter and getattr(options, name) != getattr(known, name):
+        if options.adapter and getattr(options, name) != getattr(registered, name):
             raise TypeError(
                 f"using() has changed the {name} of {options.name!r}. Pass the task itself, and "
                 f"{name}= as a keyword argument."
@@ -139,31 +154,35 @@ def name_of(task: Any) -> str:
     return options.name
 
 
-def _named(name: str) -> TaskOptions:
+def _get_or_discover(name: str) -> TaskOptions:
     try:
         return get(name)
     except UnknownTask:
-        # A web process imports only the modules that its code uses.
+        # The task's module may not have been imported yet, as is common in a web process.
         autodiscover()
     try:
         return get(name)
     except UnknownTask:
-        raise UnknownTask(name, _closest(name)) from None
+        raise UnknownTask(name, _get_closest_name(name)) from None
 
 
-def _closest(name: str) -> str | None:
-    """Return the task whose name is most like this one, if any is."""
-    # The functions' own names decide first, since many tasks have similar modules.
-    lasts: dict[str, list[str]] = {}
-    for known in names():
-        lasts.setdefault(known.rpartition(".")[2], []).append(known)
-    for last in get_close_matches(name.rpartition(".")[2], lasts, n=1):
-        return get_close_matches(name, lasts[last], n=1, cutoff=0)[0]
+def _get_closest_name(name: str) -> str | None:
+    """Return the registered task name most similar to `name`, or None."""
+    # Match on the function name first, since many tasks have similar module paths.
+    by_function_name: dict[str, list[str]] = {}
+    for task_name in names():
+        by_function_name.setdefault(task_name.rpartition(".")[2], []).append(task_name)
+    for function_name in get_close_matches(
+        name.rpartition(".")[2], by_function_name, n=1
+    ):
+        return get_close_matches(name, by_function_name[function_name], n=1, cutoff=0)[
+            0
+        ]
     return None
 
 
 def get(name: str) -> TaskOptions:
-    """Return the task of this name or alias; raises UnknownTask."""
+    """Return the task with this name or alias, or raise UnknownTask."""
     try:
         return _tasks[name]
     except KeyError:
@@ -171,37 +190,37 @@ def get(name: str) -> TaskOptions:
 
 
 def find(name: str) -> TaskOptions | None:
-    """Return the task that a job's row names; None if this process can't import it."""
+    """Return the task with this name, or None if this process can't import it."""
     if name not in _tasks:
-        # A module of the project may raise anything here.
+        # Importing user code may raise any exception.
         with contextlib.suppress(Exception):
             autodiscover()
     return _tasks.get(name)
 
 
 def names() -> list[str]:
-    """Return the names of all registered tasks, without aliases, in order."""
+    """Return the sorted names of all registered tasks, excluding aliases."""
     return sorted({options.name for options in _tasks.values()})
 
 
 def all_names() -> list[str]:
-    """Return the names of all registered tasks, and their aliases."""
+    """Return the sorted names of all registered tasks, including aliases."""
     return sorted(_tasks)
 
 
-def declared() -> dict[str, tuple[TaskOptions, Recurrence]]:
-    """Return the schedules that tasks declare, by name, each with its task."""
+def get_declared_schedules() -> dict[str, tuple[TaskOptions, Recurrence]]:
+    """Return {schedule name: (task, recurrence)} for all schedules declared with @task."""
     return {
-        one.name: (options, one)
+        recurrence.name: (options, recurrence)
         for options in map(get, names())
-        for one in options.schedule
+        for recurrence in options.schedule
     }
 
 
 def load() -> list[str]:
-    """Import all tasks there are, for a worker, and return their names.
+    """Import all task modules for a worker, and return the task names.
 
-    Raises ImproperlyConfigured if there is none, and whatever an import raises.
+    Raises ImproperlyConfigured if there are no tasks. Import errors propagate.
     """
     autodiscover()
     if not _tasks:
@@ -213,61 +232,62 @@ def load() -> list[str]:
     return names()
 
 
-def retention(name: str, queue: str) -> Rules:
-    """Return how long finished jobs of a task are kept in a queue, by status.
+def get_retention(name: str, queue: str) -> RetentionRules:
+    """Return the retention rules, by status, for a task's finished jobs in a queue.
 
-    For a name that is not registered any more, the queue's rules hold.
+    If the task is no longer registered, the queue's rules apply.
     """
     task = _tasks.get(name)
     return conf.retention(queue) | (task.retention if task else {})
 
 
-def redaction(name: str) -> Redaction | None:
-    """Return what people may see of the jobs of a task; None if all.
+def get_redaction(name: str) -> Redaction | None:
+    """Return the Redaction for a task's jobs, or None if nothing is hidden.
 
-    A name that is not registered any more has no rule. If the project's tasks can't be
-    imported, so that the rule is unknown, people may see nothing.
+    Nothing is hidden for a task that is no longer registered. If the task modules can't
+    be imported, the task's `redact` option is unknown, so everything is hidden.
     """
-    task = _known_anywhere(name)
+    task = _find_or_redact_all(name)
     return task.redaction if isinstance(task, TaskOptions) else task
 
 
-def redaction_of_known(name: str) -> Redaction | None:
-    """Return the same in a worker, which has imported all tasks."""
+def get_registered_redaction(name: str) -> Redaction | None:
+    """Like get_redaction(), but without autodiscovery, for workers that have imported all tasks."""
     task = _tasks.get(name)
     return task.redaction if task else None
 
 
-def redacting() -> list[str]:
-    """Return the names and aliases of all tasks that hide something, in order."""
+def get_redacted_task_names() -> list[str]:
+    """Return the sorted names and aliases of all tasks that have a `redact` option."""
     with contextlib.suppress(Exception):
         autodiscover()
     return sorted(name for name, task in _tasks.items() if task.redact is not None)
 
 
-def signature(name: str) -> inspect.Signature | None:
-    """Return the parameters of a task, None if it can't be found."""
-    task = _known_anywhere(name)
+def get_signature(name: str) -> inspect.Signature | None:
+    """Return a task's signature, or None if the task can't be found."""
+    task = _find_or_redact_all(name)
     return task.signature if isinstance(task, TaskOptions) else None
 
 
-def _known_anywhere(name: str) -> TaskOptions | Redaction | None:
+def _find_or_redact_all(name: str) -> TaskOptions | Redaction | None:
+    """Return the task or None, running autodiscovery if needed; REDACT_ALL if that fails."""
     if name not in _tasks:
-        # A web process imports only the modules that its code uses.
+        # The task's module may not have been imported yet, as is common in a web process.
         try:
             autodiscover()
         except Exception:
-            return _tasks.get(name, CLOSED)
+            return _tasks.get(name, REDACT_ALL)
     return _tasks.get(name)
 
 
-# The modules that define tasks
+# Discovering task modules
 
 
 def autodiscover() -> None:
-    """Import every module in which tasks may be: see task_modules().
+    """Import all modules that may define tasks; see task_modules().
 
-    An app need not have a `tasks` module; an error inside one is raised as it is.
+    Apps without a `tasks` module are skipped. Errors raised by an import propagate.
     """
     for name in app_modules():
         import_tasks(name)
@@ -276,9 +296,9 @@ def autodiscover() -> None:
 
 
 def app_modules() -> list[str]:
-    """Return the `tasks` modules and packages that exist in installed apps.
+    """Return the names of the `tasks` modules and packages that exist in installed apps.
 
-    Without this package's own, which defines no tasks.
+    django_leasequeue.tasks is excluded, since it defines no tasks.
     """
     return [
         f"{app.name}.tasks"
@@ -288,7 +308,7 @@ def app_modules() -> list[str]:
 
 
 def task_modules() -> list[str]:
-    """Return the modules and packages in which workers look for tasks."""
+    """Return the names of the modules and packages that workers search for tasks."""
     return [
         *(f"{app.name}.tasks" for app in apps.get_app_configs()),
         *conf.task_modules,
@@ -296,48 +316,51 @@ def task_modules() -> list[str]:
 
 
 def import_tasks(name: str) -> None:
-    """Import a module, and all modules in it if it is a package."""
-    modules = [_imported(name)]
+    """Import a module and, if it is a package, all of its submodules."""
+    modules = [_import_module(name)]
     path = getattr(modules[0], "__path__", ())
-    for found in pkgutil.walk_packages(path, f"{name}."):
-        modules.append(_imported(found.name))
-    for adopt in module_hooks:
+    for module_info in pkgutil.walk_packages(path, f"{name}."):
+        modules.append(_import_module(module_info.name))
+    for hook in module_hooks:
         for module in modules:
-            adopt(module)
+            hook(module)
 
 
-def _imported(name: str) -> ModuleType:
-    with without_exit(name):
+def _import_module(name: str) -> ModuleType:
+    with exit_as_import_error(name):
         return importlib.import_module(name)
 
 
 def check_discoverable(options: TaskOptions) -> None:
     """Raise UndiscoverableTask if workers don't import the module that defines the task."""
-    module = module_of(options)
+    module = get_task_module(options)
     if not is_discoverable(module):
         raise UndiscoverableTask(options.name, module)
 
 
-def module_of(options: TaskOptions) -> str:
+def get_task_module(options: TaskOptions) -> str:
     """Return the module that has to be imported for the task to be registered."""
-    return options.module or options.place.module or options.func.__module__
+    return options.module or options.definition_site.module or options.func.__module__
 
 
 def is_discoverable(module: str) -> bool:
-    """Whether workers of this project import a module of that name."""
-    return f"{module}.".startswith(_prefixes()) or module in known_from_setup
+    """Return whether this project's workers import the given module."""
+    return (
+        f"{module}.".startswith(_get_module_prefixes())
+        or module in modules_imported_during_setup
+    )
 
 
-# The installed apps, the setting, and the prefixes that follow from both.
-_found: tuple[dict[str, Any], tuple[str, ...], tuple[str, ...]] | None = None
+# The cache for _get_module_prefixes(): (app configs, TASK_MODULES, resulting prefixes).
+_prefix_cache: tuple[dict[str, Any], tuple[str, ...], tuple[str, ...]] | None = None
 
 
-def _prefixes() -> tuple[str, ...]:
-    """Return task_modules(), each with a dot at its end; cached until apps or settings change."""
-    global _found
-    # Django makes a new dict when other apps are installed, as in a test.
-    installed, listed, found = apps.app_configs, conf.task_modules, _found
-    if found is None or found[0] is not installed or found[1] != listed:
+def _get_module_prefixes() -> tuple[str, ...]:
+    """Return task_modules() with a dot appended to each, cached until apps or settings change."""
+    global _prefix_cache
+    # Django replaces app_configs with a new dict when INSTALLED_APPS changes, as it can in tests.
+    installed, configured, cached = apps.app_configs, conf.task_modules, _prefix_cache
+    if cached is None or cached[0] is not installed or cached[1] != configured:
         prefixes = tuple(f"{module}." for module in task_modules())
-        found = _found = (installed, listed, prefixes)
-    return found[2]
+        cached = _prefix_cache = (installed, configured, prefixes)
+    return cached[2]

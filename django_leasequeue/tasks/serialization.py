@@ -1,12 +1,13 @@
-"""Arguments and results as JSON text that every database stores and every worker reads.
+"""Serialize arguments and results as JSON that every database can store and every worker can read.
 
-What dump() accepts comes back from load() equal and of the same type: None, bool, int, float, str,
-list, and dict with str keys. A subclass would come back as its base, so it is refused. The one
-exception is SafeString, which comes back as str: it is what rendering a template returns, and
-`str()` does not turn it into plain text.
+Any value that dump() accepts is returned by load() with the same value and type. The
+supported types are None, bool, int, float, str, list, and dict with str keys.
+Subclasses are rejected, because they would be loaded as their base class. The one
+exception is SafeString, which is loaded as str: rendering a template returns one, and
+`str()` doesn't convert it to a plain string.
 
-A result is converted where no data is lost, such as a tuple to a list: unlike a dispatch, the task
-has done its work by the time the value could be refused.
+Results are converted where that loses no data, for example from a tuple to a list,
+because the task has already done its work by the time its result could be rejected.
 """
 
 import datetime
@@ -28,57 +29,62 @@ from django.http import HttpRequest
 from django.utils.functional import LazyObject, Promise
 from django.utils.safestring import SafeString
 
-from django_leasequeue.storable_text import breaks_databases
+from django_leasequeue.storable_text import find_unstorable_character
 
-# Larger values are checked before they are encoded, since a small value may refer to one long text
+# Size limits for the fast path in flat_json(). Larger values are validated before they
+# are encoded, since a value that is small in memory may refer to one long string
 # thousands of times.
-MOST = 100
-LONGEST = 10_000
-# MySQL's JSON functions read no deeper. The encoder and the parser recurse, and Python allows about
-# 1,000 frames in all.
+MAX_FLAT_ITEMS = 100
+MAX_FLAT_STRING_LENGTH = 10_000
+# This is the nesting limit of MySQL's JSON functions. It also keeps the recursive
+# encoder and parser well within Python's limit of about 1,000 frames.
 MAX_DEPTH = 100
-# A worker's Python refuses to parse a longer number by default, even if this process allows it.
+# By default Python won't parse longer integers, so a worker could fail even if this
+# process has raised its own limit.
 MAX_DIGITS = sys.int_info.default_max_str_digits
-_TOO_LONG = 10**MAX_DIGITS
+_INTEGER_BOUND = 10**MAX_DIGITS
 
 
 def dump(
     value: Any,
     *,
-    what: str,
+    label: str,
     max_bytes: int,
     names: Sequence[str] = (),
     integers: range | None = None,
     convert: bool = False,
 ) -> str:
-    """Return the value as ASCII JSON text without spaces; keys keep their order.
+    """Serialize a value as compact ASCII JSON, preserving the order of keys.
 
-    `what` names the value in messages: "kwargs" gives "kwargs.order[2].id". `names`: the names of
-    its first positions, for the arguments of a call. `integers`: the range that is accepted, at
-    least all of 63 bits and the sign; by default any. `convert`: whether to accept the
-    classes that _converted() maps to a JSON type.
-    Raise TypeError for a value of another type, ValueError for one that some database
-    or worker would refuse: NaN, infinities, NUL, lone surrogates, numbers above
-    `MAX_DIGITS` digits, nesting deeper than `MAX_DEPTH`, text longer than `max_bytes`.
+    - `label` names the value in error messages: "kwargs" gives "kwargs.order[2].id".
+    - `names` lists the parameter names if the value is a list of positional arguments.
+    - `integers` is the range of accepted integers, which must cover signed 64-bit
+      values. By default there is no range.
+    - `convert` also accepts the classes that _get_json_type() maps to a JSON type.
+
+    Raises TypeError for an unsupported type. Raises ValueError for a value that some
+    database or worker would reject: NaN, infinities, NUL, lone surrogates, integers
+    with more than MAX_DIGITS digits, nesting deeper than MAX_DEPTH, or JSON longer than
+    `max_bytes`.
     """
     text = flat_json(value)
     if text is None:
-        _check(value, what, max_bytes, names, integers, convert)
+        _validate(value, label, max_bytes, names, integers, convert)
         try:
             text = _encode(value)
         except ValueError as error:
-            # This process allows fewer digits than the default.
-            raise ValueError(f"{what}: {error}") from None
+            # This process has lowered its integer digit limit below the default.
+            raise ValueError(f"{label}: {error}") from None
     if len(text) > max_bytes:
-        raise _too_large(what, max_bytes)
+        raise _too_large_error(label, max_bytes)
     return text
 
 
 def load(text: str) -> Any:
-    """Return the value of JSON text; raise ValueError if it is none."""
+    """Deserialize a JSON string. Raise ValueError if it is invalid."""
     try:
         try:
-            # Twice as fast, but accepts no space around the value.
+            # raw_decode() is twice as fast as decode(), but doesn't skip surrounding whitespace.
             value, end = _decoder.raw_decode(text)
             if end == len(text):
                 return value
@@ -90,258 +96,278 @@ def load(text: str) -> Any:
 
 
 def load_each(texts: Sequence[str]) -> list[Any]:
-    """Return the values of texts that dump() has made, far quicker than one by one."""
+    """Deserialize several strings from dump() in one call, which is much faster than one by one."""
     return load(f"[{','.join(texts)}]")
 
 
 def try_dump_result(value: Any, max_bytes: int) -> tuple[str | None, str | None]:
-    """Return (JSON text, None) for a returned value, or (None, why it is not kept)."""
+    """Return (JSON, None) for a task's return value, or (None, reason) if it can't be stored."""
     try:
-        return dump(value, what="result", max_bytes=max_bytes, convert=True), None
+        return dump(value, label="result", max_bytes=max_bytes, convert=True), None
     except (TypeError, ValueError) as error:
         return None, str(error)
 
 
-def _refuse_constant(name: str) -> None:
+def _reject_constant(name: str) -> None:
     raise ValueError(f"The text holds {name}, which is not valid in JSON.")
 
 
 _encode = json.JSONEncoder(
     ensure_ascii=True, check_circular=False, allow_nan=False, separators=(",", ":")
 ).encode
-_decoder = json.JSONDecoder(parse_constant=_refuse_constant)
+_decoder = json.JSONDecoder(parse_constant=_reject_constant)
 
 
-# The check of any value
+# Full validation of arbitrary values
 
 
-class _Place(NamedTuple):
-    """A value's place in the arguments: under `key` in the container at `parent`."""
+class _JsonPath(NamedTuple):
+    """The location of a nested value: under `key` in the container located at `parent`."""
 
-    parent: "_Place | None"
+    parent: "_JsonPath | None"
     key: str | int | None
-    container: int  # id of the value itself, if it is a container
+    container_id: int  # id() of the value, if it is a container
     depth: int
 
 
-# A value, the place of the container it is in, and its key there.
-_ToDo = tuple[Any, _Place | None, str | int | None]
+# A value awaiting validation: (value, path of its container, key in that container).
+_PendingValue = tuple[Any, _JsonPath | None, str | int | None]
 
 
-def _check(
+def _validate(
     root: Any,
-    what: str,
+    label: str,
     max_bytes: int,
     names: Sequence[str],
     integers: range | None,
     convert: bool,
 ) -> None:
-    """Raise TypeError or ValueError, naming the place, for what dump() refuses."""
-    # Without recursion, so that nesting of any depth gets a good message. `size` is never above
-    # the length of the text: a small value that refers to one list a thousand times, on forty
-    # levels, is refused before it is encoded.
+    """Raise TypeError or ValueError, with the path of the value, for anything dump() rejects."""
+    # Iterate instead of recursing, so that nesting of any depth gets a clear error
+    # message. `size` is a lower bound on the length of the JSON. It rejects a value
+    # that would expand enormously, such as one list referenced a thousand times on each
+    # of forty levels, before it is encoded.
     size = 0
-    todo: list[_ToDo] = [(root, None, None)]
-    while todo:
-        value, parent, key = todo.pop()
-        kind = _converted(type(value)) if convert else type(value)
+    stack: list[_PendingValue] = [(root, None, None)]
+    while stack:
+        value, parent, key = stack.pop()
+        value_type = _get_json_type(type(value)) if convert else type(value)
         try:
-            if kind is list or kind is dict:
-                place = _Place(
+            if value_type is list or value_type is dict:
+                path_node = _JsonPath(
                     parent, key, id(value), parent.depth + 1 if parent else 1
                 )
-                if place.depth > MAX_DEPTH:
-                    raise ValueError(_too_deep(place))
-                size += 2 if kind is list else _check_keys(value, convert)
-                todo += _children(value, place)
+                if path_node.depth > MAX_DEPTH:
+                    raise ValueError(_too_deep_message(path_node))
+                size += 2 if value_type is list else _check_keys(value, convert)
+                stack += _iter_children(value, path_node)
             else:
-                size += _check_scalar(value, kind, integers)
+                size += _check_scalar(value, value_type, integers)
         except (TypeError, ValueError) as error:
-            where = _where(_Place(parent, key, 0, 0), what, names)
-            raise type(error)(f"{where} {error}") from None
+            location = _format_path(_JsonPath(parent, key, 0, 0), label, names)
+            raise type(error)(f"{location} {error}") from None
         if size > max_bytes:
-            raise _too_large(what, max_bytes)
+            raise _too_large_error(label, max_bytes)
 
 
-def _converted(kind: type) -> type:
-    """Return the JSON type that values of this class are encoded as without loss, else the class.
+def _get_json_type(value_type: type) -> type:
+    """Return the JSON type that this class can be losslessly encoded as, or else the class itself.
 
-    Not every subclass: a QueryDict or a form's ErrorList would be encoded without some of its data.
+    Not all subclasses qualify: a QueryDict or a form's ErrorList would lose some of its
+    data.
     """
-    if kind is tuple or (issubclass(kind, tuple) and hasattr(kind, "_fields")):
+    if value_type is tuple or (
+        issubclass(value_type, tuple) and hasattr(value_type, "_fields")
+    ):
         return list
-    if kind is OrderedDict or kind is defaultdict or kind is Counter:
+    if value_type is OrderedDict or value_type is defaultdict or value_type is Counter:
         return dict
-    if Enum in kind.__mro__ and issubclass(kind, (str, int)):
-        return str if issubclass(kind, str) else int
-    return kind
+    if Enum in value_type.__mro__ and issubclass(value_type, (str, int)):
+        return str if issubclass(value_type, str) else int
+    return value_type
 
 
-def _check_scalar(value: Any, kind: type, integers: range | None) -> int:
-    """Return the least length of the value's text; raise with the end of a sentence."""
-    if kind is str or kind is SafeString:
-        broken = breaks_databases(value)
-        if broken:
-            raise ValueError(f"holds {broken}, which some databases can't store.")
+def _check_scalar(value: Any, value_type: type, integers: range | None) -> int:
+    """Validate a scalar and return a lower bound on the length of its JSON.
+
+    Error messages omit their subject; the caller prepends the path of the value.
+    """
+    if value_type is str or value_type is SafeString:
+        bad_char = find_unstorable_character(value)
+        if bad_char:
+            raise ValueError(f"holds {bad_char}, which some databases can't store.")
         return len(value) + 2
-    if kind is int:
-        if not -_TOO_LONG < value < _TOO_LONG:
+    if value_type is int:
+        if not -_INTEGER_BOUND < value < _INTEGER_BOUND:
             raise ValueError(f"is a number of more than {MAX_DIGITS:,} digits.")
         if integers is not None and value not in integers:
             raise ValueError(
                 "is an integer that some databases can't store in JSON: pass it as a string."
             )
-    elif kind is float:
+    elif value_type is float:
         if not math.isfinite(value):
             raise ValueError(f"is {value}, which is not valid in JSON.")
-    elif value is not None and kind is not bool:
-        raise TypeError(f"is {describe_type(kind)}: {suggestion_for(kind)}.")
+    elif value is not None and value_type is not bool:
+        raise TypeError(
+            f"is {describe_type(value_type)}: {suggestion_for(value_type)}."
+        )
     return 1
 
 
 def _check_keys(container: dict[str, Any], convert: bool) -> int:
-    """Return the least length of the text of the braces, keys and colons."""
+    """Validate a dict's keys and return the minimum JSON length of its braces, keys and colons."""
     size = 2
     for key in container:
-        kind = _converted(type(key)) if convert else type(key)
-        if kind is not str and kind is not SafeString:
-            raise TypeError(f"has a key {describe_type(kind)}: keys must be strings.")
-        broken = breaks_databases(key)
-        if broken:
+        value_type = _get_json_type(type(key)) if convert else type(key)
+        if value_type is not str and value_type is not SafeString:
+            raise TypeError(
+                f"has a key {describe_type(value_type)}: keys must be strings."
+            )
+        bad_char = find_unstorable_character(key)
+        if bad_char:
             raise ValueError(
-                f"has the key {_shown(key)} with {broken}, which some databases can't store."
+                f"has the key {_format_key(key)} with {bad_char}, which some databases can't store."
             )
         size += len(key) + 3
     return size
 
 
-def _children(container: list[Any] | dict[Any, Any], place: _Place) -> Iterator[_ToDo]:
-    # Backwards, since the last of `todo` is checked first: so the first fault is reported.
+def _iter_children(
+    container: list[Any] | dict[Any, Any], path_node: _JsonPath
+) -> Iterator[_PendingValue]:
+    # Yield in reverse order because the caller uses a stack, so that the first invalid
+    # value is the one reported.
     if isinstance(container, dict):
         for key in reversed(container):
-            yield container[key], place, key
+            yield container[key], path_node, key
     else:
         for index in reversed(range(len(container))):
-            yield container[index], place, index
+            yield container[index], path_node, index
 
 
-def _too_deep(place: _Place) -> str:
-    above = place.parent
-    while above:
-        if above.container == place.container:
+def _too_deep_message(path_node: _JsonPath) -> str:
+    ancestor = path_node.parent
+    while ancestor:
+        if ancestor.container_id == path_node.container_id:
             return "contains a circular reference."
-        above = above.parent
+        ancestor = ancestor.parent
     return f"is nested deeper than {MAX_DEPTH} levels."
 
 
-def _too_large(what: str, max_bytes: int) -> ValueError:
+def _too_large_error(label: str, max_bytes: int) -> ValueError:
     return ValueError(
-        f"{what} is longer than the {max_bytes:,} bytes of JSON that are allowed: "
+        f"{label} is longer than the {max_bytes:,} bytes of JSON that are allowed: "
         "store the data elsewhere and use its id."
     )
 
 
-def _where(place: _Place, what: str, names: Sequence[str]) -> str:
-    steps, first = [], None
-    while place.parent:
-        key = place.key
+def _format_path(path_node: _JsonPath, label: str, names: Sequence[str]) -> str:
+    steps, top_level_key = [], None
+    while path_node.parent:
+        key = path_node.key
         is_name = type(key) is str and key.isidentifier()
-        steps.append(f".{key}" if is_name else f"[{_shown(key)}]")
-        first, place = key, place.parent
-    path = _shortened(what + "".join(reversed(steps)))
-    if type(first) is int and first < len(names):
-        return f"Argument {names[first]!r} ({path})"
+        steps.append(f".{key}" if is_name else f"[{_format_key(key)}]")
+        top_level_key, path_node = key, path_node.parent
+    path = _truncate_middle(label + "".join(reversed(steps)))
+    if type(top_level_key) is int and top_level_key < len(names):
+        return f"Argument {names[top_level_key]!r} ({path})"
     return path
 
 
-def _shown(key: object) -> str:
-    return _shortened(ascii(key))
+def _format_key(key: object) -> str:
+    return _truncate_middle(ascii(key))
 
 
-def _shortened(text: str) -> str:
+def _truncate_middle(text: str) -> str:
     return text if len(text) <= 120 else f"{text[:60]}…{text[-50:]}"
 
 
-# The common case, a list or dict of a few plain scalars
+# Fast path for the common case: a small list or dict of plain scalars
 #
-# To check nested values one by one, and to set up Python's encoder, takes longer than all else
-# that a dispatch does.
+# Validating nested values one by one and setting up Python's JSON encoder would take
+# longer than the rest of a dispatch.
 
 
-class _NotPlainError(Exception):
-    """The value has to be checked in full, and perhaps refused with a good message."""
+class _NeedsValidationError(Exception):
+    """The fast path can't encode this value, so it needs full validation."""
 
 
 def flat_json(value: Any) -> str | None:
-    """Return the ASCII JSON text of a plain value without nested ones; None for any other.
+    """Return ASCII JSON for a simple scalar or a small, flat list or dict; otherwise None.
 
-    None does not mean that the value is wrong.
+    None doesn't mean that the value is invalid, only that it needs full validation.
     """
-    kind = type(value)
+    value_type = type(value)
     try:
-        if kind is list and len(value) <= MOST:
-            return f"[{','.join([_TEXT[type(one)](one) for one in value])}]"
-        if kind is dict and len(value) <= MOST:
-            return _dict(value)
-        return _TEXT[kind](value)
-    except (KeyError, _NotPlainError):
+        if value_type is list and len(value) <= MAX_FLAT_ITEMS:
+            return (
+                f"[{','.join([_SCALAR_ENCODERS[type(item)](item) for item in value])}]"
+            )
+        if value_type is dict and len(value) <= MAX_FLAT_ITEMS:
+            return _encode_flat_dict(value)
+        return _SCALAR_ENCODERS[value_type](value)
+    except (KeyError, _NeedsValidationError):
         return None
 
 
-def _dict(value: dict[str, Any]) -> str:
-    pairs = [f"{_key(key)}:{_TEXT[type(one)](one)}" for key, one in value.items()]
+def _encode_flat_dict(value: dict[str, Any]) -> str:
+    pairs = [
+        f"{_encode_key(key)}:{_SCALAR_ENCODERS[type(item)](item)}"
+        for key, item in value.items()
+    ]
     return f"{{{','.join(pairs)}}}"
 
 
-def _key(key: Any) -> str:
+def _encode_key(key: Any) -> str:
     if type(key) is not str:
-        raise _NotPlainError
-    return _text(key)
+        raise _NeedsValidationError
+    return _encode_str(key)
 
 
-def _text(value: str) -> str:
-    if len(value) > LONGEST or breaks_databases(value):
-        raise _NotPlainError
+def _encode_str(value: str) -> str:
+    if len(value) > MAX_FLAT_STRING_LENGTH or find_unstorable_character(value):
+        raise _NeedsValidationError
     return _quoted(value)
 
 
-def _number(value: int) -> str:
+def _encode_int(value: int) -> str:
     if not -(2**63) <= value < 2**63:
-        raise _NotPlainError
+        raise _NeedsValidationError
     return str(value)
 
 
-# By exact class: a subclass is checked in full.
-_TEXT: dict[type, Callable[[Any], str]] = {
-    int: _number,
-    str: _text,
+# Encoders by exact type. Subclasses aren't found here, so they get full validation.
+_SCALAR_ENCODERS: dict[type, Callable[[Any], str]] = {
+    int: _encode_int,
+    str: _encode_str,
     bool: {True: "true", False: "false"}.__getitem__,
     type(None): {None: "null"}.__getitem__,
 }
 
 
-# What the errors suggest instead of a value
+# Hints for error messages about unsupported types
 
 
-def suggestion_for(kind: type) -> str:
-    """Return what to use instead of a value of this class, as the end of a sentence."""
+def suggestion_for(value_type: type) -> str:
+    """Return a hint, such as "use str(value)", on what to pass instead of this type."""
     for classes, hint in _HINTS:
-        if issubclass(kind, classes):
+        if issubclass(value_type, classes):
             return hint
-    if is_dataclass(kind):
+    if is_dataclass(value_type):
         return "use dataclasses.asdict(value)"
-    return _OTHERWISE
+    return _DEFAULT_HINT
 
 
-def describe_type(kind: type) -> str:
-    """Return "of type Order", or a better description of lazy texts."""
-    if issubclass(kind, Promise):
+def describe_type(value_type: type) -> str:
+    """Describe a type for an error message: "of type Order", or "a lazy string"."""
+    if issubclass(value_type, Promise):
         return "a lazy string"
-    return f"of type {kind.__qualname__}"
+    return f"of type {value_type.__qualname__}"
 
 
-# What to use instead of a value that JSON has no form for. The first class that fits decides. The
-# value itself is not read: that could run a query (a lazy user) or anything else.
+# Hints on what to pass instead of a type that JSON doesn't support. The first matching
+# class wins. Only the type is inspected, because reading the value could have side
+# effects, such as the query of a lazy request.user.
 _HINTS = (
     (Enum, "use its .value"),
     (Promise, "use str(value)"),
@@ -365,4 +391,4 @@ _HINTS = (
     (dict, "use dict(value); JSON would not preserve its type"),
 )
 
-_OTHERWISE = "use only None, bool, int, float, str, list, and dict with str keys"
+_DEFAULT_HINT = "use only None, bool, int, float, str, list, and dict with str keys"

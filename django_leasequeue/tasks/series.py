@@ -1,4 +1,4 @@
-"""Prepare the specs of dispatch_many(), checking options once for each series of like specs."""
+"""Prepare the specs of dispatch_many(), validating options once for consecutive similar specs."""
 
 from collections.abc import Iterable
 from datetime import datetime, timedelta
@@ -12,7 +12,7 @@ from django_leasequeue.dedup import Dedup
 from django_leasequeue.origins import current_origin
 from django_leasequeue.tasks import registry, serialization
 from django_leasequeue.tasks.job_spec import (
-    NO_OPTIONS,
+    DEFAULT_OPTION_VALUES,
     Group,
     JobSpec,
     PreparedJob,
@@ -37,55 +37,57 @@ _get_fields = attrgetter(*PreparedJob.__dataclass_fields__)
 
 
 class Series(NamedTuple):
-    """Jobs that follow each other in a batch, and differ only in their arguments."""
+    """Consecutive jobs in a batch that differ only in their arguments."""
 
     first: PreparedJob
-    # The JSON texts of all jobs, beginning with the first.
+    # The serialized arguments of every job in the series, including the first.
     args: list[str]
     kwargs: list[str]
 
     @classmethod
     def from_job(cls, first: PreparedJob) -> "Series":
         """Return a series of one job."""
-        return cls(first, [first.texts["args"]], [first.texts["kwargs"]])
+        return cls(
+            first, [first.arguments_json["args"]], [first.arguments_json["kwargs"]]
+        )
 
     def jobs(self) -> list[PreparedJob]:
-        """Return each job as prepare_job() would."""
+        """Return a PreparedJob for every job in the series."""
         return [self.first, *map(self.job_with, self.args[1:], self.kwargs[1:])]
 
     def job_with(self, args_text: str, kwargs_text: str) -> PreparedJob:
-        """Return a job like the first, with other arguments."""
+        """Return a copy of the first job with different arguments."""
         args, kwargs = serialization.load_each([args_text, kwargs_text])
-        job = PreparedJob(*_get_fields(self.first))  # a fifth of the time of replace()
+        job = PreparedJob(*_get_fields(self.first))  # 5x faster than replace().
         job.values = job.values | {"args": args, "kwargs": kwargs}
-        job.texts = {"args": args_text, "kwargs": kwargs_text}
+        job.arguments_json = {"args": args_text, "kwargs": kwargs_text}
         job.size = len(args_text) + len(kwargs_text)
         return job
 
 
 def prepare_batch(specs: Iterable[JobSpec]) -> tuple[list[JobSpec], list[Series]]:
-    """Check specs as prepare_job() does; return them as a list, and their jobs in series.
+    """Validate specs as prepare_job() does. Return the specs as a list, and their jobs as Series.
 
-    The options of a series are checked once. Each spec is checked before the next is requested,
-    since a generator may change and reuse its lists and dicts.
+    The options are validated once per series. Each spec is validated before the next is
+    requested, since a generator may modify and reuse its lists and dicts.
     """
-    listed: list[JobSpec] = []
+    spec_list: list[JobSpec] = []
     batch: list[Series] = []
     max_bytes = conf.max_argument_bytes
     # The task of the last series, or None if no further spec may join that series.
     task: TaskOptions | None = None
-    options = NO_OPTIONS
+    options = DEFAULT_OPTION_VALUES
     for spec in specs:
         try:
             if (
                 task is not None
                 and type(spec) is JobSpec
-                and spec.task is listed[-1].task
+                and spec.task is spec_list[-1].task
                 # Options are compared by identity: True equals 1, but is not a valid priority.
                 # The defaults equal only themselves, and == is faster.
                 and (
                     spec[3:] == options
-                    if options is NO_OPTIONS
+                    if options is DEFAULT_OPTION_VALUES
                     else all(map(is_, spec[3:], options))
                 )
             ):
@@ -103,14 +105,18 @@ def prepare_batch(specs: Iterable[JobSpec]) -> tuple[list[JobSpec], list[Series]
                 task = registry.resolve(spec.task)
                 if not _can_share(spec, task, prepared):
                     task = None
-                options = NO_OPTIONS if spec[3:] == NO_OPTIONS else spec[3:]
+                options = (
+                    DEFAULT_OPTION_VALUES
+                    if spec[3:] == DEFAULT_OPTION_VALUES
+                    else spec[3:]
+                )
         except Exception as error:
             error.add_note(
-                f"In spec {len(listed)} of dispatch_many; nothing was stored."
+                f"In spec {len(spec_list)} of dispatch_many; nothing was stored."
             )
             raise
-        listed.append(spec)
-    return listed, batch
+        spec_list.append(spec)
+    return spec_list, batch
 
 
 def _can_share(spec: JobSpec, task: TaskOptions, prepared: PreparedJob) -> bool:
@@ -121,6 +127,6 @@ def _can_share(spec: JobSpec, task: TaskOptions, prepared: PreparedJob) -> bool:
     """
     if task.has_keys_from_arguments:
         return False
-    columns = prepared.values | {"args": None, "kwargs": None}  # Each job has its own.
+    columns = prepared.values | {"args": None, "kwargs": None}  # These aren't shared.
     values = (*spec[3:], *columns.values())
     return all(isinstance(value, _IMMUTABLE_TYPES) for value in values)

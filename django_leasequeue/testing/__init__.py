@@ -1,4 +1,4 @@
-"""Help a project test its tasks: jobs are run in the test's own thread. See docs/testing.md."""
+"""Utilities for testing tasks, which run jobs in the test's own thread. See docs/testing.md."""
 
 from django_leasequeue.testing.assertions import (
     assert_dispatched,

@@ -1,4 +1,4 @@
-"""Let a test see which jobs were dispatched, and whether a task may safely run twice."""
+"""Test helpers that check which jobs were dispatched and whether a task is idempotent."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -11,23 +11,23 @@ from django.db import connections, models, router
 from django.test import TestCase
 
 from django_leasequeue.jobs.queues import QueueSelection
-from django_leasequeue.jobs.wait import result_of
+from django_leasequeue.jobs.wait import get_result_or_raise
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.testing.faults import simulate_crash
 from django_leasequeue.testing.run_jobs import InlineWorker
-from django_leasequeue.validation import as_names, check_flag, check_whole
+from django_leasequeue.validation import as_name_tuple, check_flag, check_integer
 
 
-class Captured(list[Job]):
-    """The jobs that a block has dispatched, oldest first; filled at its end."""
+class CapturedJobs(list[Job]):
+    """The jobs dispatched in a capture_jobs() block, oldest first. Filled when the block exits."""
 
 
 @contextmanager
 def capture_jobs(
     *, on_commit: bool = True, using: str | None = None
-) -> Iterator[Captured]:
+) -> Iterator[CapturedJobs]:
     """Yield a list that is filled, when the block ends, with the jobs dispatched in it.
 
     A TestCase never commits, so this calls the block's `transaction.on_commit` callbacks at its
@@ -36,7 +36,7 @@ def capture_jobs(
     """
     check_flag("on_commit", on_commit)
     alias = using or router.db_for_write(Job)
-    jobs, captured = Job.objects.using(alias), Captured()
+    jobs, captured = Job.objects.using(alias), CapturedJobs()
     before = set(jobs.values_list("pk", flat=True))
     with TestCase.captureOnCommitCallbacks(using=alias, execute=on_commit):
         yield captured
@@ -68,44 +68,51 @@ def assert_dispatched(
     if isinstance(args, str):
         raise TypeError(f"args must be a list or tuple, such as [{args!r}], not str.")
     if times is not None:
-        check_whole("times", times, least=0)
-    known = (options.name, *options.aliases)
+        check_integer("times", times, minimum=0)
+    task_names = (options.name, *options.aliases)
     if jobs is None:
         jobs = Job.objects.using(using or router.db_for_write(Job)).order_by("pk")
-    mine = [job for job in jobs if job.task in known]
-    found = [
+    task_jobs = [job for job in jobs if job.task in task_names]
+    matches = [
         job
-        for job in mine
+        for job in task_jobs
         if all(getattr(job, name) == value for name, value in columns.items())
     ]
     if args is not None or kwargs is not None:
         options.bind(args or (), kwargs or {})
-        wanted = _bound(options, args or (), kwargs or {})
-        found = [
-            job for job in found if _bound(options, job.args, job.kwargs) == wanted
+        expected = _bind_arguments(options, args or (), kwargs or {})
+        matches = [
+            job
+            for job in matches
+            if _bind_arguments(options, job.args, job.kwargs) == expected
         ]
-    if len(found) != times if times is not None else not found:
-        often = "" if times is None else f" {times} times but {len(found)}"
+    if len(matches) != times if times is not None else not matches:
+        count_text = "" if times is None else f" {times} times but {len(matches)}"
         raise AssertionError(
-            f"{options.name} was not dispatched{often}{_told(args, kwargs, columns)}. Its jobs "
-            "are:\n" + ("\n".join(map(_line, mine)) or "none")
+            f"{options.name} was not dispatched{count_text}"
+            f"{_describe_criteria(args, kwargs, columns)}. Its jobs "
+            "are:\n" + ("\n".join(map(_describe_job, task_jobs)) or "none")
         )
-    return found[-1] if found else None
+    return matches[-1] if matches else None
 
 
 def _check_columns(columns: Mapping[str, Any]) -> None:
     for name in columns:
         if not hasattr(Job, name):
-            known = sorted(field.name for field in Job._meta.concrete_fields)
-            close = get_close_matches(name, known, n=1)
+            column_names = sorted(field.name for field in Job._meta.concrete_fields)
+            suggestions = get_close_matches(name, column_names, n=1)
             hint = (
-                f"Did you mean {close[0]!r}?" if close else f"Its columns are {known}."
+                f"Did you mean {suggestions[0]!r}?"
+                if suggestions
+                else f"Its columns are {column_names}."
             )
             raise TypeError(f"A job has no column {name!r}. {hint}")
 
 
-def _bound(options: TaskOptions, args: Any, kwargs: Any) -> dict[str, Any] | None:
-    """Return the arguments by name; None if the code has changed and they don't fit."""
+def _bind_arguments(
+    options: TaskOptions, args: Any, kwargs: Any
+) -> dict[str, Any] | None:
+    """Return the arguments by parameter name, or None if they don't match the task's signature."""
     try:
         bound = options.signature.bind(*args, **kwargs)
     except TypeError:
@@ -117,23 +124,25 @@ def _bound(options: TaskOptions, args: Any, kwargs: Any) -> dict[str, Any] | Non
     }
 
 
-def _told(args: Any, kwargs: Any, columns: Mapping[str, Any]) -> str:
-    wanted = {"args": args, "kwargs": kwargs, **columns}
-    parts = [f"{name}={value!r}" for name, value in wanted.items() if value is not None]
+def _describe_criteria(args: Any, kwargs: Any, columns: Mapping[str, Any]) -> str:
+    expected = {"args": args, "kwargs": kwargs, **columns}
+    parts = [
+        f"{name}={value!r}" for name, value in expected.items() if value is not None
+    ]
     return f" with {', '.join(parts)}" if parts else ""
 
 
-def _line(job: Job) -> str:
+def _describe_job(job: Job) -> str:
     return (
         f"  job {job.pk}: args={job.args!r}, kwargs={job.kwargs!r}, queue={job.queue!r}, "
         f"dedup_id={job.dedup_id!r}, {job.status}"
     )
 
 
-# --- Whether a task may run twice
+# --- Idempotency checks
 
-# By model, the values of each row by its key.
-Rows = dict[str, dict[Any, dict[str, Any]]]
+# A snapshot of the database: {model label: {primary key: {column: value}}}.
+DatabaseSnapshot = dict[str, dict[Any, dict[str, Any]]]
 
 
 def assert_idempotent(
@@ -153,24 +162,28 @@ def assert_idempotent(
     as "shop.Order" or "shop.Order.updated_at". Other jobs stay as they are.
     """
     alias = using or router.db_for_write(Job)
-    ignored = frozenset(as_names(ignore))
+    ignored = frozenset(as_name_tuple(ignore))
     pk = Job.objects.using(alias).dispatch(task, args, kwargs).job.pk
     options = registry.resolve(task)
     worker = InlineWorker(alias, QueueSelection())
-    before = _state(ignored)
+    before = _take_snapshot(ignored)
     with simulate_crash(after="run", task=task):
         worker.run(worker.claim(pk))
-    between = _state(ignored)
+    after_first_run = _take_snapshot(ignored)
     worker.run(worker.claim(pk))
     job = Job.objects.using(alias).get(pk=pk)
-    if worker.ran[-1].word != "succeeded":
-        result_of(job)
+    if worker.runs[-1].word != "succeeded":
+        get_result_or_raise(job)
         raise AssertionError(
-            f"{options.name} does not succeed the second time: {worker.ran[-1].word}."
+            f"{options.name} does not succeed the second time: {worker.runs[-1].word}."
         )
-    # Of an atomic task the first run is undone, and the second is the first.
-    was, now = (before, between) if options.atomic else (between, _state(ignored))
-    differences = _differences(was, now)
+    # An atomic task's first run is rolled back, so check that it left no changes behind.
+    expected_state, actual_state = (
+        (before, after_first_run)
+        if options.atomic
+        else (after_first_run, _take_snapshot(ignored))
+    )
+    differences = _describe_differences(expected_state, actual_state)
     if differences:
         raise AssertionError(
             f"A second run of {options.name} changed the effects of the first:\n"
@@ -179,8 +192,9 @@ def assert_idempotent(
     return job
 
 
-def _state(ignored: frozenset[str]) -> Rows:
-    state: Rows = {}
+def _take_snapshot(ignored: frozenset[str]) -> DatabaseSnapshot:
+    """Return a snapshot of the project's tables and the mail outbox."""
+    state: DatabaseSnapshot = {}
     tables = {
         alias: set(connections[alias].introspection.table_names())
         for alias in {router.db_for_write(model) for model in apps.get_models()}
@@ -193,7 +207,7 @@ def _state(ignored: frozenset[str]) -> Rows:
             continue
         alias = router.db_for_write(model)
         if model._meta.db_table in tables.get(alias, ()):
-            state[name] = _rows(model, alias, ignored)
+            state[name] = _read_rows(model, alias, ignored)
     state["mail"] = dict(
         enumerate(
             {name: getattr(message, name, None) for name in ("to", "subject")}
@@ -203,7 +217,7 @@ def _state(ignored: frozenset[str]) -> Rows:
     return state
 
 
-def _rows(
+def _read_rows(
     model: type[models.Model], alias: str, ignored: frozenset[str]
 ) -> dict[Any, dict[str, Any]]:
     columns = [
@@ -215,7 +229,9 @@ def _rows(
     return {row["pk"]: row for row in rows}
 
 
-def _differences(before: Rows, after: Rows) -> list[str]:
+def _describe_differences(
+    before: DatabaseSnapshot, after: DatabaseSnapshot
+) -> list[str]:
     lines = []
     for name in sorted(before.keys() | after.keys()):
         old, new = before.get(name, {}), after.get(name, {})

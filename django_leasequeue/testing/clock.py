@@ -1,4 +1,4 @@
-"""Let a test move the clock of jobs, which is the database's as this package's SQL reads it."""
+"""Let a test advance the database time that this package's SQL sees."""
 
 import re
 from collections.abc import Iterator
@@ -11,33 +11,33 @@ from django.db import connections, router
 from django_leasequeue.clock import Duration, seconds
 from django_leasequeue.models import Job
 
-# What `db.DatabaseNow` is in each database's SQL, without its own delta.
-_NOW = re.compile(r"STATEMENT_TIMESTAMP\(\)|UTC_TIMESTAMP\(6\)|'now'")
-# By connection, of which each thread has its own.
-_moving: dict[Any, "Clock"] = {}
+# Matches the SQL for the current time that `db.DatabaseNow` generates on each backend.
+_NOW_SQL_PATTERN = re.compile(r"STATEMENT_TIMESTAMP\(\)|UTC_TIMESTAMP\(6\)|'now'")
+# The active Clock of each connection. Connections are per thread, so clocks are too.
+_active_clocks: dict[Any, "Clock"] = {}
 
 
 class Clock:
-    """How far a test has moved the clock of the database `using`: see moving_clock()."""
+    """A test clock for the database `using`, which can be moved forward. See moving_clock()."""
 
     def __init__(self, using: str) -> None:
         self.using = using
-        #: How far it is ahead of the real one.
+        #: The offset of this clock from the real time.
         self.ahead = timedelta(0)
 
     def move(self, by: Duration) -> None:
-        """Let so much time go by, in seconds or as a timedelta."""
-        self.ahead += timedelta(seconds=seconds(by, what="by"))
+        """Advance the clock by a number of seconds or a timedelta."""
+        self.ahead += timedelta(seconds=seconds(by, label="by"))
 
     def __call__(
         self, execute: Any, sql: Any, params: Any, many: bool, context: Any
     ) -> Any:
-        """Send a statement that sees the moved time: see connection.execute_wrapper()."""
+        """Execute a statement with the current time shifted. See connection.execute_wrapper()."""
         if self.ahead:
-            sql = _NOW.sub(self._moved, str(sql))
+            sql = _NOW_SQL_PATTERN.sub(self._add_offset, str(sql))
         return execute(sql, params, many, context)
 
-    def _moved(self, now: re.Match[str]) -> str:
+    def _add_offset(self, now: re.Match[str]) -> str:
         micros = self.ahead // timedelta(microseconds=1)
         if now[0].startswith("STATEMENT"):
             return f"({now[0]} + interval '{micros} microseconds')"
@@ -56,12 +56,12 @@ def moving_clock(*, using: str | None = None) -> Iterator[Clock]:
     """
     alias = using or router.db_for_write(Job)
     connection = connections[alias]
-    if connection in _moving:
-        yield _moving[connection]
+    if connection in _active_clocks:
+        yield _active_clocks[connection]
         return
-    clock = _moving[connection] = Clock(alias)
+    clock = _active_clocks[connection] = Clock(alias)
     try:
         with connection.execute_wrapper(clock):
             yield clock
     finally:
-        del _moving[connection]
+        del _active_clocks[connection]

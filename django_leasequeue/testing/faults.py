@@ -1,51 +1,53 @@
-"""Make a test's runs meet what workers meet in production: a crash, or a lost lease."""
+"""Simulate production faults in tests: a worker crash or a lost lease."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
 from django_leasequeue.tasks import registry
-from django_leasequeue.validation import check_whole
+from django_leasequeue.validation import check_integer
 
-# Points of a run at which a fault can happen, beside the names of steps.
+# The points of a run at which a fault can be injected, in addition to step names.
 START, RUN = "start", "run"
-_active: list["Fault"] = []
+_active_faults: list["Fault"] = []
 
 
-class WorkerDies(BaseException):
-    """Raised in a task at the point where its worker is to die: code that handles errors
-    does not take it for one."""
+class SimulatedCrash(BaseException):
+    """Raised in a task to simulate the death of its worker.
+
+    It is a BaseException, so that the task's `except Exception` doesn't catch it.
+    """
 
 
 class Fault:
-    """A fault that is to happen to runs: see simulate_crash() and simulate_lost_lease()."""
+    """A fault to inject into runs. See simulate_crash() and simulate_lost_lease()."""
 
     def __init__(self, kind: str, after: str, task: Any, times: int) -> None:
-        check_whole("times", times, least=0)
+        check_integer("times", times, minimum=0)
         self.kind, self.after, self.times = kind, after, times
         self.task = None if task is None else registry.resolve(task).name
-        #: To how many runs it has happened.
+        #: The number of runs into which the fault has been injected.
         self.happened = 0
-        # The points that runs of the task have reached, in order.
-        self._points: dict[str, None] = {}
+        # The points that runs of the task have reached, as an ordered set.
+        self._reached_points: dict[str, None] = {}
 
     def __str__(self) -> str:
         return f"{self.kind} after {self.after!r}"
 
-    def strikes(self, point: str, task: str) -> bool:
-        """Whether the fault happens at this point of a run; if so, count it."""
+    def try_trigger(self, point: str, task: str) -> bool:
+        """Return whether the fault is injected at this point of a run, and count it if so."""
         if self.task is not None and self.task != task:
             return False
-        self._points[point] = None
+        self._reached_points[point] = None
         if point != self.after or self.happened >= self.times:
             return False
         self.happened += 1
         return True
 
     @property
-    def passed(self) -> str:
-        """The points that runs have reached, as a text for the error message."""
-        points = ", ".join(map(repr, self._points))
+    def reached_points_message(self) -> str:
+        """A description of the points that runs have reached, for the error message."""
+        points = ", ".join(map(repr, self._reached_points))
         return f"The runs reached {points}" if points else "There was no matching run"
 
 
@@ -61,7 +63,7 @@ def simulate_crash(*, after: str = RUN, task: Any = None, times: int = 1) -> Any
     The job then runs again, as after a real crash. Committed writes and recorded steps are
     kept. The test fails at the end of the block if the crash did not happen.
     """
-    return _simulated(Fault("a crash", after, task, times))
+    return _activate_fault(Fault("a crash", after, task, times))
 
 
 def simulate_lost_lease(*, after: str = START, task: Any = None, times: int = 1) -> Any:
@@ -71,26 +73,27 @@ def simulate_lost_lease(*, after: str = START, task: Any = None, times: int = 1)
     and the outcome is discarded. The job then runs again. The arguments are those of
     simulate_crash().
     """
-    return _simulated(Fault("a lost lease", after, task, times))
+    return _activate_fault(Fault("a lost lease", after, task, times))
 
 
 @contextmanager
-def _simulated(fault: Fault) -> Iterator[Fault]:
-    _active.append(fault)
+def _activate_fault(fault: Fault) -> Iterator[Fault]:
+    _active_faults.append(fault)
     try:
         yield fault
     finally:
-        _active.remove(fault)
+        _active_faults.remove(fault)
     if fault.happened < fault.times:
         raise AssertionError(
             f"Expected {fault} {fault.times} time(s), but it happened {fault.happened} time(s): "
-            f"run_jobs() did not reach that point often enough in the block. {fault.passed}."
+            "run_jobs() did not reach that point often enough in the block. "
+            f"{fault.reached_points_message}."
         )
 
 
-def fault_at(point: str, task: str) -> Fault | None:
-    """Return what is to happen at this point of a run, if anything is."""
-    for fault in _active:
-        if fault.strikes(point, task):
+def trigger_fault_at(point: str, task: str) -> Fault | None:
+    """Return the fault to inject at this point of a run, or None."""
+    for fault in _active_faults:
+        if fault.try_trigger(point, task):
             return fault
     return None

@@ -1,7 +1,8 @@
-"""Run jobs inside a test: claimed, run and settled as by a worker, in the test's own thread.
+"""Run jobs in a test's own thread, with the same claim, run and settle steps as a worker.
 
-A TestCase keeps a transaction open, in which all of this happens. So the end of this file calls
-what tasks give to on_commit(), and repairs the transaction after an error of the database.
+In a TestCase all of this happens inside the test's transaction. The helpers at the end
+of this module therefore run the on_commit() callbacks of tasks, and repair the
+transaction after a database error.
 """
 
 import asyncio
@@ -26,14 +27,14 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobFailed, UnknownTask
 from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.lease_guard import own_row
+from django_leasequeue.jobs.lease_guard import row_with_claim_token
 from django_leasequeue.jobs.queues import (
     QueueSelection,
     unknown_queue_message,
     unknown_queues,
 )
 from django_leasequeue.jobs.settle import SettleResult
-from django_leasequeue.jobs.wait import result_of
+from django_leasequeue.jobs.wait import get_result_or_raise
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.outcomes import Outcome
 from django_leasequeue.private_api.transactions import (
@@ -51,23 +52,24 @@ from django_leasequeue.validation import check_flag
 from django_leasequeue.worker.child.runs import Run
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.run import atomic, callbacks, runner
-from django_leasequeue.worker.run.callbacks import call_all
-from django_leasequeue.worker.run.connection_threads import keep_clients
-from django_leasequeue.worker.run.steps import StepQuestions
+from django_leasequeue.worker.run.callbacks import run_callbacks
+from django_leasequeue.worker.run.connection_threads import share_backend_clients
+from django_leasequeue.worker.run.steps import BaseStepStore
 
 P = ParamSpec("P")
 T = TypeVar("T")
-# The name of the worker in the rows of its jobs.
-WORKER = "test"
-#: The word for a run whose worker was made to die, beside those of worker.log.
+# The worker name that is stored on the jobs that a test runs.
+WORKER_NAME = "test"
+#: The outcome label of a simulated crash, in addition to the labels in worker.log.
 CRASHED = "crashed"
 
 
 class Ran(NamedTuple):
-    """One run. `job`: its row afterwards, None if it was removed as it ended.
+    """A run that run_jobs() executed. `job` is the job's row afterwards, or None if deleted.
 
-    `word`: "succeeded", "failed", "to be retried", "snoozed", "cancelled", "given back", "lost"
-    (the lease was lost), or "crashed" (the worker crashed).
+    `word` is the outcome: "succeeded", "failed", "to be retried", "snoozed",
+    "cancelled", "given back", "lost" (the lease was lost), or "crashed" (the worker
+    crashed).
     """
 
     job_id: int
@@ -107,132 +109,144 @@ def run_jobs(
     check_flag("raises", raises)
     alias = using or router.db_for_write(Job)
     registry.autodiscover()
-    selection = QueueSelection.parse(_listed(queues), _listed(exclude))
+    selection = QueueSelection.parse(_join_names(queues), _join_names(exclude))
     _check_queues(selection, alias)
     worker = InlineWorker(alias, selection)
     with moving_clock(using=alias) as clock:
-        ends = clock.ahead + timedelta(seconds=seconds(through, what="through"))
-        worker.ticks = Ticks(alias) if schedules else None
-        while (job := worker.next(clock, ends)) is not None:
-            if len(worker.ran) >= limit:
+        max_offset = clock.ahead + timedelta(seconds=seconds(through, label="through"))
+        worker.scheduler = InlineScheduler(alias) if schedules else None
+        while (job := worker.claim_next(clock, max_offset)) is not None:
+            if len(worker.runs) >= limit:
                 raise AssertionError(
                     f"Jobs are still due after {limit} runs; the next is a job of {job.task}. "
                     "Does each run dispatch another?"
                 )
             worker.run(job)
-        clock.ahead = ends
-    failed = [one.job for one in worker.ran if one.word == "failed" and one.job]
+        clock.ahead = max_offset
+    failed = [run.job for run in worker.runs if run.word == "failed" and run.job]
     if raises and failed:
-        _raise(failed[0])
-    return worker.ran
+        _raise_job_failure(failed[0])
+    return worker.runs
 
 
-def _listed(names: str | Iterable[str]) -> str:
+def _join_names(names: str | Iterable[str]) -> str:
     return names if isinstance(names, str) else ",".join(names)
 
 
 def _check_queues(selection: QueueSelection, using: str) -> None:
     if selection.accepts_all:
         return
-    unknown = unknown_queues(selection.named, Job.objects.using(using))
-    if len(unknown) == len(selection.named):
+    unknown = unknown_queues(selection.named_queues, Job.objects.using(using))
+    if len(unknown) == len(selection.named_queues):
         raise ValueError(" ".join(map(unknown_queue_message, unknown)))
 
 
 class InlineWorker:
-    """A worker that claims and runs one job after another in the thread that calls it."""
+    """A worker that claims and runs jobs one at a time in the calling thread."""
 
     def __init__(self, using: str, selection: QueueSelection) -> None:
-        self.ran: list[Ran] = []
-        self.ticks: Ticks | None = None
+        self.runs: list[Ran] = []
+        self.scheduler: InlineScheduler | None = None
         self._using, self._selection = using, selection
         self._jobs = Job.objects.using(using)
 
-    def next(self, clock: Clock, ends: timedelta) -> ClaimedJob | None:
-        """Return the next job; moves the clock until one is due, to `ends` at the latest."""
+    def claim_next(self, clock: Clock, max_offset: timedelta) -> ClaimedJob | None:
+        """Claim the next job, advancing the clock up to `max_offset` until one is due.
+
+        Return None if no job becomes due by then.
+        """
         while True:
-            tick_in = None if self.ticks is None else apart(self.ticks.fire)
-            due_in = [] if tick_in is None else [tick_in]
+            next_tick_delay = (
+                None
+                if self.scheduler is None
+                else call_isolated(self.scheduler.create_due_jobs)
+            )
+            delays = [] if next_tick_delay is None else [next_tick_delay]
             moved = False
             for solo in (False, True):
                 claim = self._jobs.claim(
-                    self._selection, 1, uuid4(), WORKER, alone=solo
+                    self._selection, 1, uuid4(), WORKER_NAME, alone=solo
                 )
                 if claim.jobs:
                     return claim.jobs[0]
-                while claim.more_expired and expiry.sweep(self._jobs.all()):
+                while claim.more_expired and expiry.sweep_expired_jobs(
+                    self._jobs.all()
+                ):
                     pass
                 moved |= claim.moved_lines
-                if claim.due_in is not None:
-                    due_in.append(claim.due_in)
+                if claim.seconds_until_due is not None:
+                    delays.append(claim.seconds_until_due)
             if moved or self._jobs.start_after_groups().started:
                 continue
-            if (check_in := expiry.next_check_in(self._jobs)) is not None:
-                due_in.append(check_in)
-            # Databases that count milliseconds may call a job due a little late.
-            wait = timedelta(seconds=max(min(due_in, default=0), 0) + 0.002)
-            if not due_in or clock.ahead + wait > ends:
+            if (
+                expiry_check_delay := expiry.seconds_until_next_check(self._jobs)
+            ) is not None:
+                delays.append(expiry_check_delay)
+            # Add 2 ms, since a database with millisecond precision may see a job as due
+            # slightly late.
+            wait = timedelta(seconds=max(min(delays, default=0), 0) + 0.002)
+            if not delays or clock.ahead + wait > max_offset:
                 return None
             clock.move(wait)
 
     def claim(self, pk: int) -> ClaimedJob:
-        """Return the pending job of this id, claimed."""
-        job: ClaimedJob | None = self._jobs.claim_job(pk, uuid4(), WORKER)
+        """Claim and return the pending job with this primary key."""
+        job: ClaimedJob | None = self._jobs.claim_job(pk, uuid4(), WORKER_NAME)
         if job is None:
             raise AssertionError(f"Job {pk} is not pending, so it can't be run.")
         return job
 
     def run(self, job: ClaimedJob) -> None:
-        """Run a job, and store what became of it."""
+        """Run a claimed job, store its outcome and call its callbacks."""
         try:
             task = registry.get(job.task)
         except UnknownTask:
             task = None
-        context = _Context(job, task, Event())
-        context.database, context.step_store = self._using, InlineSteps(self._using)
-        context.on_progress = partial(self._note_progress, job)
+        context = _FaultInjectingContext(job, task, Event())
+        context.database, context.step_store = self._using, InlineStepStore(self._using)
+        context.on_progress = partial(self._store_progress, job)
         run = Run(job, task, context, started_at=now())
-        word = apart(self._run, run)
+        label = call_isolated(self._run, run)
         if run.stored is not None:
-            apart(self._call_back, run, run.stored)
+            call_isolated(self._run_callbacks, run, run.stored)
         row = self._jobs.filter(pk=job.id).first()
-        self.ran.append(Ran(job.id, job.task, word, row))
+        self.runs.append(Ran(job.id, job.task, label, row))
 
-    def _note_progress(self, job: ClaimedJob, text: str) -> None:
+    def _store_progress(self, job: ClaimedJob, text: str) -> None:
         self._jobs.progress(job, text)
 
     def _run(self, run: Run) -> str:
-        with committing():
+        with simulate_commit():
             return self._run_and_settle(run)
 
-    def _call_back(self, run: Run, stored: Outcome) -> None:
-        with committing(), repairing_transactions():
-            call_all(run.job, run.task, stored, self._using)
+    def _run_callbacks(self, run: Run, stored: Outcome) -> None:
+        with simulate_commit(), repair_broken_transactions():
+            run_callbacks(run.job, run.task, stored, self._using)
 
     def _run_and_settle(self, run: Run) -> str:
         job, context = run.job, run.context
-        assert isinstance(context, _Context)
+        assert isinstance(context, _FaultInjectingContext)
         settled: SettleResult | None = None
-        context.reach(faults.START, stop=False)
+        context.inject_fault(faults.START, raise_on_crash=False)
         outcome: Outcome | None = None
-        if not context.is_dead:
-            begin = partial(self._begin, run)
+        if not context.has_crashed:
+            begin = partial(self._send_started, run)
             job.began_at = run.started_at
             if run.task is not None and run.task.atomic:
-                # On the jobs' database the task has an atomic block of its own.
-                with repairing_transactions(but=self._using):
+                # Skip the job's database, on which the task has its own atomic block.
+                with repair_broken_transactions(skip_alias=self._using):
                     outcome, settled = atomic.run_and_settle(
                         job,
                         context,
                         using=self._using,
-                        settle=self._settle_now(context),
+                        settle=self._make_atomic_settle(context),
                         begin=begin,
                     )
             else:
-                with repairing_transactions():
+                with repair_broken_transactions():
                     outcome = runner.run(job, context, begin)
-                context.reach(faults.RUN, stop=False)
-        if context.is_dead or outcome is None:
+                context.inject_fault(faults.RUN, raise_on_crash=False)
+        if context.has_crashed or outcome is None:
             self._jobs.release(
                 job.token, [job.id], death="as the test asked", alone=True
             )
@@ -240,60 +254,65 @@ class InlineWorker:
         job.end_run()
         if settled is None:
             settled = self._jobs.settle([(job, outcome)])[0]
-        return callbacks.run_ended(run, outcome, settled)
+        return callbacks.record_run_end(run, outcome, settled)
 
-    def _begin(self, run: Run) -> None:
-        with repairing_transactions():
-            callbacks.started(run.job, run.task, self._using)
+    def _send_started(self, run: Run) -> None:
+        with repair_broken_transactions():
+            callbacks.send_job_started(run.job, run.task, self._using)
 
-    def _settle_now(
-        self, context: "_Context"
+    def _make_atomic_settle(
+        self, context: "_FaultInjectingContext"
     ) -> Callable[[ClaimedJob, Outcome], SettleResult]:
         def settle(job: ClaimedJob, outcome: Outcome) -> SettleResult:
-            context.reach(faults.RUN, stop=True)
+            context.inject_fault(faults.RUN, raise_on_crash=True)
             job.end_run()
             return self._jobs.settle([(job, outcome)], with_writes=True)[0]
 
         return settle
 
 
-def apart(call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Call in a copy of the test's context, without its language and time zone; return the result.
+def call_isolated(call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    """Call a function in a copy of the test's context, with the default language and time zone.
 
-    A worker's thread has those of the settings. What the call sets in the context is gone after it.
+    This matches a worker's thread. Context variables that the call sets are discarded
+    afterwards.
     """
 
-    def as_in_a_worker() -> T:
+    def call_with_defaults() -> T:
         translation.deactivate()
         timezone.deactivate()
         return call(*args, **kwargs)
 
-    keep_clients()
-    return copy_context().run(as_in_a_worker)
+    share_backend_clients()
+    return copy_context().run(call_with_defaults)
 
 
-class _Context(JobContext):
-    """A run's context that lets simulated faults happen."""
+class _FaultInjectingContext(JobContext):
+    """A JobContext that injects simulated faults."""
 
-    is_dead = False
+    has_crashed = False
 
-    def reach(self, point: str, *, stop: bool) -> None:
-        """Let a fault happen if one is due at this point; `stop`: whether a crash ends the task."""
-        fault = faults.fault_at(point, self._job.task)
+    def inject_fault(self, point: str, *, raise_on_crash: bool) -> None:
+        """Inject the fault for this point of the run, if any.
+
+        If `raise_on_crash` is true, a simulated crash aborts the task by raising
+        SimulatedCrash.
+        """
+        fault = faults.trigger_fault_at(point, self._job.task)
         if fault is None:
             return
         if fault.kind == "a crash":
-            self.is_dead = True
-            if stop:
-                raise faults.WorkerDies
+            self.has_crashed = True
+            if raise_on_crash:
+                raise faults.SimulatedCrash
         else:
-            rows = own_row(Job.objects.using(self.database), self._job)
+            rows = row_with_claim_token(Job.objects.using(self.database), self._job)
             rows.update(processing_until=DatabaseNow(-1))
             self.lose("as the test asked")
 
     def step(self, name: str, func: Any, /, *args: Any, **kwargs: Any) -> Any:
         value = super().step(name, func, *args, **kwargs)
-        self.reach(name, stop=True)
+        self.inject_fault(name, raise_on_crash=True)
         return value
 
     async def astep(
@@ -305,13 +324,13 @@ class _Context(JobContext):
         **kwargs: Any,
     ) -> Any:
         value = await super().astep(name, func, *args, **kwargs)
-        await sync_to_async(self.reach)(name, stop=True)
+        await sync_to_async(self.inject_fault)(name, raise_on_crash=True)
         return value
 
 
-def _raise(job: Job) -> None:
+def _raise_job_failure(job: Job) -> None:
     try:
-        result_of(job)
+        get_result_or_raise(job)
     except JobFailed as error:
         if error.traceback:
             error.add_note(error.traceback)
@@ -319,17 +338,18 @@ def _raise(job: Job) -> None:
     assert job.status != Status.FAILED
 
 
-class InlineSteps(StepQuestions):
-    """Records steps by the test's own connection, in its transaction.
+class InlineStepStore(BaseStepStore):
+    """A step store that uses the test's own connection and transaction.
 
-    At once, or for an async task as soon as the event loop comes to it.
+    Queries run immediately, or for an async task as soon as the event loop schedules
+    them.
     """
 
     def __init__(self, database: str) -> None:
         self.database = database
-        self._asking: set[asyncio.Task[None]] = set()
+        self._pending_tasks: set[asyncio.Task[None]] = set()
 
-    def _ask(self, call: Callable[[], Any]) -> Future[Any]:
+    def _submit(self, call: Callable[[], Any]) -> Future[Any]:
         future: Future[Any] = Future()
 
         def answer() -> None:
@@ -343,17 +363,18 @@ class InlineSteps(StepQuestions):
         except RuntimeError:
             answer()
             return future
-        # In the thread whose connections are the test's.
+        # sync_to_async() runs the query in the test's thread, which owns the connection.
         task = loop.create_task(sync_to_async(answer)())
-        self._asking.add(task)
-        task.add_done_callback(self._asking.discard)
+        self._pending_tasks.add(task)
+        task.add_done_callback(self._pending_tasks.discard)
         return future
 
 
-class Ticks:
-    """Stores the schedules that the code declares, and makes the jobs of those that are due.
+class InlineScheduler:
+    """Stores the schedules declared in code, and creates the jobs of schedules that are due.
 
-    As workers do in the background, but an error of a schedule is raised.
+    Workers do the same in the background. Unlike a worker, this class raises a
+    schedule's errors.
     """
 
     def __init__(self, using: str) -> None:
@@ -361,10 +382,10 @@ class Ticks:
         self._rows: QuerySet[Schedule] = QuerySet(Schedule, using=using)
         self._jobs: QuerySet[Job] = QuerySet(Job, using=using)
 
-    def fire(self) -> float | None:
-        """Make the jobs that are due; return the seconds until the next tick, None without."""
+    def create_due_jobs(self) -> float | None:
+        """Create the jobs that are due; return the seconds until the next tick, or None if none."""
         ticking = self._rows.filter(next_tick__isnull=False).order_by("next_tick", "pk")
-        while (first := firing.read(ticking).first()) and first.next_tick:
+        while (first := firing.with_read_time(ticking).first()) and first.next_tick:
             wait = (first.next_tick - first.read_at).total_seconds()
             if wait > 0:
                 return wait
@@ -372,19 +393,20 @@ class Ticks:
         return None
 
 
-# --- The transactions that a test has open
+# --- Helpers for the test's open transactions
 
 
 @contextmanager
-def committing() -> Iterator[None]:
-    """Call at the block's end what was given to on_commit() in it, as a commit would.
+def simulate_commit() -> Iterator[None]:
+    """Run the block's on_commit() callbacks when it exits, as a real commit would.
 
-    For databases on which the test has a transaction open. Each is called once: if the test
-    captures on_commit() around the block, it does not find them.
+    This applies to databases on which the test has an open transaction. Each callback
+    runs only once: a captureOnCommitCallbacks() around the block does not see it.
     """
     with ExitStack() as earlier, ExitStack() as commits:
-        for connection in _in_transactions():
-            # Set aside, since a job's deferred writes would move them: see jobs/deferred.py.
+        for connection in _connections_in_atomic_block():
+            # Set earlier callbacks aside, since a job's deferred writes would reorder
+            # them. See jobs/deferred.py.
             hooks = get_commit_hooks(connection)
             earlier.callback(_restore_commit_hooks, connection, hooks.copy())
             hooks.clear()
@@ -393,42 +415,44 @@ def committing() -> Iterator[None]:
             )
             commits.enter_context(captured)
         yield
-        with repairing_transactions():
+        with repair_broken_transactions():
             commits.close()
 
 
 @contextmanager
-def repairing_transactions(but: str | None = None) -> Iterator[None]:
-    """Roll the test's transactions back to the block's begin if they are broken at its end.
+def repair_broken_transactions(skip_alias: str | None = None) -> Iterator[None]:
+    """Roll the test's transactions back to the start of the block if the block breaks them.
 
-    An error of the database, in a task, a callback or what they gave to on_commit(), breaks them.
-    In production it would undo no more than its own statement, or the task's own transaction.
-    What was given to on_commit() in the block is then not called. A transaction that was broken
-    before stays so. `but`: an alias to leave alone.
+    A database error in a task, a callback or an on_commit() callback breaks the test's
+    transaction. In production it would only undo its own statement, or the task's own
+    transaction. After a rollback the block's on_commit() callbacks are discarded. A
+    transaction that was already broken stays broken. `skip_alias` is a database to
+    leave alone.
     """
-    marks = [
-        (one, one.savepoint(), len(get_commit_hooks(one)))
-        for one in _in_transactions()
-        if one.alias != but and not needs_rollback(one)
+    savepoints = [
+        (conn, conn.savepoint(), len(get_commit_hooks(conn)))
+        for conn in _connections_in_atomic_block()
+        if conn.alias != skip_alias and not needs_rollback(conn)
     ]
     yield
-    for connection, mark, registered in marks:
+    for connection, savepoint_id, hook_count in savepoints:
         if not needs_rollback(connection):
             try:
-                connection.savepoint_commit(mark)
+                connection.savepoint_commit(savepoint_id)
                 continue
             except DatabaseError:
-                pass  # PostgreSQL's, after an error that Django was not told of
+                # PostgreSQL aborted the transaction after an error that Django didn't see.
+                pass
         set_needs_rollback(connection, False)
-        connection.savepoint_rollback(mark)
-        del get_commit_hooks(connection)[registered:]
+        connection.savepoint_rollback(savepoint_id)
+        del get_commit_hooks(connection)[hook_count:]
 
 
 def _restore_commit_hooks(connection: Any, hooks: list[Any]) -> None:
     get_commit_hooks(connection)[:] = hooks
 
 
-def _in_transactions() -> list[Any]:
+def _connections_in_atomic_block() -> list[Any]:
     return [
         connection
         for connection in connections.all(initialized_only=True)

@@ -1,6 +1,6 @@
-"""Runs jobs: the supervisor, its child processes, and what happens in one run.
+"""The worker: the supervisor, its child processes, and the execution of a job.
 
-Here is run_job(), which runs one job in the caller's process.
+This module defines run_job(), which runs one job in the caller's process.
 """
 
 import contextlib
@@ -24,24 +24,24 @@ def run_job(job_id: int, *, using: str | None = None) -> str:
     JobNotRunnable if the job is not pending, RuntimeError inside a transaction or with
     autocommit off, and TypeError if the id is not an int.
     """
-    # Here, since this module may be imported before the models can be.
+    # Imported here because this module may be imported before the models are loaded.
     from django_leasequeue.worker import in_process
 
     return in_process.run(job_id, using)
 
 
-def run_at_once(job_id: int, using: str) -> str | None:
-    """Run a job that was dispatched just now, if it is due: for the setting IMMEDIATE.
+def run_immediately(job_id: int, using: str) -> str | None:
+    """Run a newly dispatched job if it is due. This implements the IMMEDIATE setting.
 
-    Returns how that has ended, as run_job() does. None if the job was not run, as in a
-    transaction that is still open, such as that of a TestCase.
+    Return the outcome label, as run_job() does. Return None if the job was not run, for
+    example because a transaction is still open, as in a TestCase.
     """
     from django_leasequeue.models import Job
 
     if db.in_transaction(connections[using]):
         return None
     if Job.objects.using(using).due().filter(pk=job_id).exists():
-        # A worker may have been quicker.
+        # A worker may have claimed the job first.
         with contextlib.suppress(JobNotRunnable):
             return run_job(job_id, using=using)
     return None

@@ -1,4 +1,4 @@
-"""A bounded queue of calls with its own thread, for code that may block for ever."""
+"""A bounded queue of function calls with its own thread, for code that may block forever."""
 
 import contextlib
 import sys
@@ -12,32 +12,34 @@ from typing import Any
 
 from django_leasequeue import clock
 
-# Waiting calls beyond which new ones are dropped. Important ones are dropped at twice as many.
-MAX_CALLS = 10_000
-# Seconds between two calls of `periodic`.
-PERIOD = 1.0
+# New calls are dropped when this many are queued. The limit for important calls is twice as high.
+MAX_QUEUED_CALLS = 10_000
+# Seconds between two calls of the `periodic` function of a CallQueue.
+PERIODIC_INTERVAL_SECONDS = 1.0
 
 
 class CallQueue:
-    """Makes calls in order in one thread, each in a copy of its caller's context.
+    """A queue of function calls that a background thread executes in order.
 
-    The calls must not raise. `periodic` is called in the same thread about once a second, and
-    when the thread ends.
+    Each call runs in a copy of its caller's context and must not raise. `periodic` is
+    called in the same thread about once a second, and when the thread exits.
     """
 
     def __init__(self, name: str, periodic: Callable[[], None]) -> None:
         self._periodic = periodic
-        # A call stays here until it has returned.
+        # A call stays in the queue until it has returned.
         self._calls: deque[tuple[Context, Callable[..., Any], tuple[Any, ...]]] = (
             deque()
         )
         self._wakeups: SimpleQueue[None] = SimpleQueue()
-        # When the current call began, by `clock.now()`; None between calls.
-        self._began_at: float | None = None
+        # The `clock.now()` time at which the current call started, or None between calls.
+        self._call_started_at: float | None = None
         self._is_closed = False
-        #: How many calls were dropped so far.
-        self.dropped = 0
-        self._thread = threading.Thread(target=self._work, name=name, daemon=True)
+        #: The number of calls that were dropped because the queue was full.
+        self.dropped_count = 0
+        self._thread = threading.Thread(
+            target=self._process_calls, name=name, daemon=True
+        )
         self._thread.start()
 
     def __len__(self) -> int:
@@ -45,8 +47,8 @@ class CallQueue:
 
     @property
     def busy_seconds(self) -> float:
-        """How long the current call has taken so far; 0 between calls."""
-        began_at = self._began_at
+        """The duration of the current call so far, or 0 if no call is running."""
+        began_at = self._call_started_at
         return 0.0 if began_at is None else clock.now() - began_at
 
     def put(
@@ -54,10 +56,13 @@ class CallQueue:
     ) -> None:
         """Queue a call, or drop it if the queue is full.
 
-        Never waits and takes no lock, so a time limit may interrupt the caller at any line.
+        This never blocks and takes no lock, so a JobTimeout may safely interrupt it at
+        any line.
         """
-        if len(self._calls) >= (2 * MAX_CALLS if important else MAX_CALLS):
-            self.dropped += 1
+        if len(self._calls) >= (
+            2 * MAX_QUEUED_CALLS if important else MAX_QUEUED_CALLS
+        ):
+            self.dropped_count += 1
         else:
             self._append(function, args)
 
@@ -66,7 +71,8 @@ class CallQueue:
 
         Gives up after `seconds`, or once a single call has taken `max_call_seconds`.
         """
-        # A handler may run a job, with IMMEDIATE, and must not wait for itself.
+        # With the IMMEDIATE setting a log handler may run a job. The queue's thread
+        # then gets here and must not wait for itself.
         if not self._calls or threading.current_thread() is self._thread:
             return True
         if self.busy_seconds >= max_call_seconds:
@@ -76,10 +82,12 @@ class CallQueue:
         self._append(done.release, ())
         deadline = clock.now() + seconds
         while True:
-            left = min(deadline - clock.now(), max_call_seconds - self.busy_seconds)
-            if done.acquire(timeout=max(left, 0)):
+            remaining = min(
+                deadline - clock.now(), max_call_seconds - self.busy_seconds
+            )
+            if done.acquire(timeout=max(remaining, 0)):
                 return True
-            if left <= 0:
+            if remaining <= 0:
                 return False
 
     def format_stack(self) -> str:
@@ -88,30 +96,30 @@ class CallQueue:
         return "".join(traceback.format_stack(frame)).rstrip() if frame else ""
 
     def close(self) -> None:
-        """End the thread after the queued calls, and wait a moment for that."""
+        """Stop the thread after the queued calls, and wait briefly for it to exit."""
         self._is_closed = True
         self._wakeups.put(None)
         if threading.current_thread() is not self._thread:
-            self._thread.join(PERIOD)
+            self._thread.join(PERIODIC_INTERVAL_SECONDS)
 
     def _append(self, function: Callable[..., Any], args: tuple[Any, ...]) -> None:
         self._calls.append((copy_context(), function, args))
         if self._wakeups.empty():
             self._wakeups.put(None)
 
-    def _work(self) -> None:
-        periodic_at = clock.now() + PERIOD
+    def _process_calls(self) -> None:
+        periodic_at = clock.now() + PERIODIC_INTERVAL_SECONDS
         while self._calls or not self._is_closed:
             if self._calls:
-                self._began_at = clock.now()
+                self._call_started_at = clock.now()
                 self._call_next()
-                self._began_at = None
+                self._call_started_at = None
             else:
                 with contextlib.suppress(Empty):
-                    self._wakeups.get(timeout=PERIOD)
+                    self._wakeups.get(timeout=PERIODIC_INTERVAL_SECONDS)
             if clock.now() >= periodic_at:
                 self._periodic()
-                periodic_at = clock.now() + PERIOD
+                periodic_at = clock.now() + PERIODIC_INTERVAL_SECONDS
         self._periodic()
 
     def _call_next(self) -> None:

@@ -1,4 +1,4 @@
-"""What a task sees of its own run: JobContext, the first argument of tasks that take it."""
+"""JobContext, the object that gives a task access to its own run."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from django_leasequeue.jobs.lease_guard import check_claim
 from django_leasequeue.outcomes import Outcome
 from django_leasequeue.tasks import serialization
 from django_leasequeue.tasks.options import TaskOptions
-from django_leasequeue.worker.error_redaction import redactor
+from django_leasequeue.worker.error_redaction import get_redactor
 from django_leasequeue.worker.run import transaction_renewal
 from django_leasequeue.worker.run.steps import Steps
 from django_leasequeue.worker.run.timeout import NO_TIME_LIMIT, RunTimeLimit
@@ -34,19 +34,20 @@ if TYPE_CHECKING:
 else:
     try:
         from django.tasks import TaskContext as DjangoContext
-    except ImportError:  # came with Django 6.0
+    except ImportError:  # django.tasks was added in Django 6.0.
         DjangoContext = object
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-# The text of a progress report is short, since each rewrites the row. The rest is for the numbers.
-_PROGRESS_BYTES = 4096
-_TEXT_BYTES = 3500
+# Progress reports are kept small because each one rewrites the job's row. The
+# difference between the two limits leaves room for the numbers.
+_MAX_PROGRESS_BYTES = 4096
+_MAX_PROGRESS_TEXT_BYTES = 3500
 
 
-def _ignore(text: str) -> None:
-    """Store no progress: for a run without a worker."""
+def _discard_progress(text: str) -> None:
+    """Discard a progress report. This is the default for a run without a worker."""
 
 
 class JobContext(DjangoContext):
@@ -55,32 +56,35 @@ class JobContext(DjangoContext):
     May be used from any thread. From Django 6.0 on it is a django.tasks.TaskContext.
     """
 
-    # A TaskContext is frozen, and compared by its task_result, which most runs never make.
+    # Django's TaskContext is frozen and compared by its task_result, which most runs
+    # never create. Restore the default behavior.
     __setattr__ = object.__setattr__
     __delattr__ = object.__delattr__
     __eq__ = object.__eq__
     __hash__ = object.__hash__
 
-    # Defaults that most runs leave as they are, so they are set once, on the class.
-    #: Takes the JSON text of what the task says. For the worker, not for tasks.
-    on_progress: Callable[[str], None] = staticmethod(_ignore)
-    #: Where steps are recorded. For the worker, not for tasks.
+    # The following attributes are internal to the worker. Most runs never change them,
+    # so their defaults are set on the class.
+    #
+    # Called with the JSON string of each progress report.
+    on_progress: Callable[[str], None] = staticmethod(_discard_progress)
+    #: Internal: the store that reads and records the job's steps.
     step_store: Any = None
-    #: The alias of the job's database; None: as routed. For the worker, not for tasks.
+    #: Internal: the alias of the job's database, or None to use the router.
     database: str | None = None
-    #: The task's connection to that, once it has one. For the worker, not for tasks.
+    #: Internal: the task's connection to the job's database, once it has opened one.
     connection: Any = None
-    #: Whether the run has ended because that was out of reach. For the worker, not for tasks.
+    #: Internal: whether the run failed because the job's database was unreachable.
     lost_database = False
-    #: Why the run no longer counts, once it was told. For the worker, not for tasks.
+    #: Internal: why the lease was lost, once lose() has been called.
     told_why: str | None = None
-    #: Whether the task has ended without success. For the worker, not for tasks.
+    #: Internal: whether the task has ended without success.
     has_ended = False
-    #: Whether an atomic task's transaction has written the job's success, so that the run needs
-    #: its lease no more. For the worker, not for tasks.
+    #: Internal: whether an atomic task's transaction has written the job's success. The
+    #: run no longer needs its lease after that.
     is_settled = False
-    #: That success, once it is committed. For the worker, not for tasks.
-    committed: Outcome | None = None
+    #: Internal: the outcome of an atomic task, once its transaction has committed.
+    committed_outcome: Outcome | None = None
     _cancel_requested = False
 
     def __init__(
@@ -90,13 +94,13 @@ class JobContext(DjangoContext):
         stopping: Event | Callable[[], bool],
         limit: RunTimeLimit | None = None,
     ) -> None:
-        #: The options of the task; None if this process does not know it.
+        #: The task's options, or None if the task is not registered in this process.
         self.task = task
-        #: The run's time limit. For the worker, not for tasks.
+        #: Internal: the run's time limit.
         self.limit = limit or NO_TIME_LIMIT
         if limit is None and task is not None:
-            # Without a worker nothing interrupts the run.
-            self.limit = RunTimeLimit(task.timeout_in(job.queue, job.timeout))
+            # Without a worker the deadline is tracked, but nothing interrupts the run.
+            self.limit = RunTimeLimit(task.get_timeout(job.queue, job.timeout))
         self._job = job
         self._is_stopping = stopping.is_set if isinstance(stopping, Event) else stopping
 
@@ -112,18 +116,19 @@ class JobContext(DjangoContext):
     def task_result(self) -> Any:
         """The job as a django.tasks.TaskResult, for tasks defined with Django's decorator.
 
-        Its times and workers are read from the job's row when one of them is asked for.
+        The result's timestamps and worker ids are read from the job's row on first
+        access.
         """
-        made = self.__dict__.get("_made_result")
-        if made is None:
+        result = self.__dict__.get("_made_result")
+        if result is None:
             if self.task is None or self.task.adapter is None:
                 raise AttributeError(
                     "Only tasks of django.tasks have a task_result. Read this job with "
                     f"Job.objects.get(pk={self.job_id})."
                 )
-            made = self.task.adapter.result_of(self._job, self.database)
-            made = self.__dict__.setdefault("_made_result", made)
-        return made
+            result = self.task.adapter.get_task_result(self._job, self.database)
+            result = self.__dict__.setdefault("_made_result", result)
+        return result
 
     @property
     def queue(self) -> str:
@@ -137,25 +142,27 @@ class JobContext(DjangoContext):
 
     @property
     def recoveries(self) -> int:
-        """How many workers were lost while they ran the job; 0 is the usual case."""
+        """The number of times that a worker was lost while running this job, usually 0."""
         return self._job.recoveries
 
     @property
     def fence(self) -> tuple[int, int]:
-        """(job id, number of its claim): rises with every claim of the job.
+        """A fencing token, (job id, claim number), that increases with every claim of the job.
 
-        Hand it to outside systems that keep the highest they saw and refuse lower ones:
-        it stops a run that does not know yet that its lease is lost. After a failover that lost
-        commits, the same fence can be handed out again, even for another job.
+        Pass it to external systems that store the highest token they have seen and
+        reject lower ones. This stops a run that has not yet noticed that its lease is
+        lost. After a database failover that lost commits, the same token can be issued
+        again, even for another job.
         """
         return self._job.fence
 
     @property
     def idempotency_key(self) -> str:
-        """A key for external services that recognise repeated requests: 32 hex digits.
+        """A key of 32 hex digits for external services that deduplicate requests.
 
-        It is the same for all attempts and recoveries of a round, as long as the arguments are. No
-        other job has it, even if the database hands out this job's id again.
+        The key is the same for all attempts and recoveries of a round, as long as the
+        arguments don't change. No other job has the same key, even if the database
+        reuses this job's id.
         """
         return self._job.idempotency_key
 
@@ -166,9 +173,10 @@ class JobContext(DjangoContext):
 
     @property
     def deadline(self) -> float | None:
-        """When the run times out, on the clock of django_leasequeue.clock.now().
+        """The django_leasequeue.clock.now() time at which the run times out.
 
-        Be done by then: a success that comes later counts as timed out. None: no timeout.
+        A task that returns after the deadline counts as timed out. None if there is no
+        timeout.
         """
         return self.limit.deadline
 
@@ -179,18 +187,19 @@ class JobContext(DjangoContext):
 
     @property
     def lease_lost(self) -> bool:
-        """Whether this run no longer counts, since another worker may have the job."""
+        """Whether the run has lost its lease, so that another worker may be running the job."""
         return self.lost_why is not None
 
     @property
     def lost_why(self) -> str | None:
-        """Why this run no longer counts; None as long as it does."""
+        """The reason why the run has lost its lease, or None while it holds the lease."""
         if self.is_settled:
             return None
-        # Computed here, too: after a suspend, or while another thread holds the interpreter, the
-        # task's thread may run before the one that hears from the supervisor.
+        # Also check the lease against the clock. After a system suspend, or after
+        # another thread has held the GIL, the task's thread may run before the thread
+        # that receives the supervisor's messages.
         is_held = self.told_why is not None or self._job.is_held
-        if not is_held and not transaction_renewal.may_last(self._job, self):
+        if not is_held and not transaction_renewal.may_still_own_job(self._job, self):
             self.lose("it could not be renewed in time")
         return self.told_why
 
@@ -200,13 +209,13 @@ class JobContext(DjangoContext):
         return self._cancel_requested
 
     def check(self) -> None:
-        """Raise JobRunAborted if the lease is lost, JobCancelled if cancellation was requested.
+        """Raise JobRunAborted if the lease is lost, or JobCancelled if cancellation was requested.
 
-        Cheap: call it before side effects.
+        This check is cheap, so call it before side effects.
         """
-        why = self.lost_why
-        if why is not None:
-            raise JobRunAborted(self.job_id, why)
+        reason = self.lost_why
+        if reason is not None:
+            raise JobRunAborted(self.job_id, reason)
         if self._cancel_requested:
             raise JobCancelled(self.job_id)
 
@@ -220,41 +229,44 @@ class JobContext(DjangoContext):
         Redacted arguments and unstorable characters are removed from the text, and a long text
         is shortened. Raises TypeError if `done` or `total` is not a number.
         """
-        text = redactor(self._job)(str(text))
-        said = {
-            "done": _plain_number(done),
-            "total": _plain_number(total),
-            "text": storable_text.clean_text(text, _TEXT_BYTES, _TEXT_BYTES),
+        text = get_redactor(self._job)(str(text))
+        report = {
+            "done": _to_json_number(done),
+            "total": _to_json_number(total),
+            "text": storable_text.clean_text(
+                text, _MAX_PROGRESS_TEXT_BYTES, _MAX_PROGRESS_TEXT_BYTES
+            ),
         }
         self.on_progress(
-            serialization.dump(said, what="progress", max_bytes=_PROGRESS_BYTES)
+            serialization.dump(report, label="progress", max_bytes=_MAX_PROGRESS_BYTES)
         )
 
     def predecessors(self) -> list[Predecessor]:
-        """Read `id`, `status` and `result` of the jobs that this one follows.
+        """Return the `id`, `status` and `result` of the jobs that this job was dispatched after.
 
-        They come in the order of `after`, and by id within a group. A predecessor may have been
-        changed manually since this job became ready. This method then raises Snooze while the
-        predecessor runs again, or NoResult if it no longer has a result, unless
-        `even_if_failed` was given.
+        They are in the order of `after`, and ordered by id within a group. A
+        predecessor may have been changed manually since this job became ready. This
+        method then raises Snooze while the predecessor runs again, or NoResult if it no
+        longer has a result, unless `even_if_failed` was given.
 
-        Raises ResultNotStored if a predecessor has succeeded but its return value was dropped, and
-        JobRunAborted if the job is no longer this run's.
+        Raises ResultNotStored if a predecessor has succeeded but its return value was
+        dropped, and JobRunAborted if this run no longer owns the job.
         """
         model = apps.get_model("leasequeue", "Job")
         using = self.database or router.db_for_write(model)
         rows: QuerySet[Job] = QuerySet(model, using=using)
         try:
-            found = predecessors(rows, self.job_id)
+            jobs = predecessors(rows, self.job_id)
         except (NoResult, Snooze):
             self._check_claim(rows)
             raise
-        # After the reads: a failover right before them can give the id to another job.
+        # Check after the reads, because a failover just before them can give the id to
+        # another job.
         self._check_claim(rows)
-        return found
+        return jobs
 
     def _check_claim(self, rows: QuerySet[Job]) -> None:
-        """Raise JobRunAborted, and mark the lease as lost, unless the row is this run's."""
+        """Mark the lease as lost and raise JobRunAborted if this run no longer owns the job."""
         if self.is_settled:
             return
         try:
@@ -264,15 +276,15 @@ class JobContext(DjangoContext):
             raise error from None
 
     async def apredecessors(self) -> list[Predecessor]:
-        """See predecessors()."""
+        """Async version of predecessors()."""
         return await sync_to_async(self.predecessors)()
 
     def results(self) -> list[Any]:
-        """Read what the jobs that this one follows have returned; see predecessors()."""
-        return [one.result for one in self.predecessors()]
+        """Return the return values of this job's predecessors. See predecessors()."""
+        return [predecessor.result for predecessor in self.predecessors()]
 
     async def aresults(self) -> list[Any]:
-        """See results()."""
+        """Async version of results()."""
         return await sync_to_async(self.results)()
 
     def step(
@@ -303,33 +315,34 @@ class JobContext(DjangoContext):
 
     @property
     def _steps(self) -> Steps:
-        made = self.__dict__.get("_made_steps")
-        if made is None:
+        cached = self.__dict__.get("_made_steps")
+        if cached is None:
             steps = Steps(self, self._job, self.step_store)
-            # If two threads come here at once, both get the same object.
-            made = self.__dict__.setdefault("_made_steps", steps)
-        return made
+            # setdefault() gives concurrent threads the same Steps object.
+            cached = self.__dict__.setdefault("_made_steps", steps)
+        return cached
 
     def end(self) -> Steps | None:
-        """Refuse steps from now on; return those of the task, if it has taken any.
+        """Reject further steps, and return the run's Steps, or None if the task used none.
 
-        Called once it has ended without success. For the worker, not for tasks.
+        The worker calls this once the task has ended without success. Tasks must not
+        call it.
         """
         self.has_ended = True
         return self.__dict__.get("_made_steps")
 
     def cancel(self) -> None:
-        """Tell the run that its job is to be cancelled. For the worker, not for tasks."""
+        """Record that cancellation of the job was requested. Only the worker calls this."""
         self._cancel_requested = True
 
     def lose(self, why: str) -> None:
-        """Tell the run that its lease is lost. For the worker, not for tasks."""
+        """Record that the run has lost its lease. Only the worker calls this."""
         if self.told_why is None and not self.is_settled:
             self.told_why = why
 
 
-def _plain_number(value: Any) -> Any:
-    """Return a Decimal, a NumPy number and the like as JSON has it; None for NaN and infinity."""
+def _to_json_number(value: Any) -> Any:
+    """Convert a Decimal, NumPy number or similar to int or float, and NaN or infinity to None."""
     if type(value) is int or not hasattr(value, "__float__"):
         return value
     if hasattr(value, "__index__"):

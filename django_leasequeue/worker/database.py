@@ -21,118 +21,131 @@ from django_leasequeue.conf import conf
 from django_leasequeue.models import Job
 from django_leasequeue.worker import liveness
 from django_leasequeue.worker.log import logger, plural
-from django_leasequeue.worker.run.connections import distrust_idle
-from django_leasequeue.worker.statement_timeout import TimeLimit, lift_time_limit
+from django_leasequeue.worker.run.connections import invalidate_idle_connections
+from django_leasequeue.worker.statement_timeout import (
+    StatementTimeout,
+    remove_statement_timeout,
+)
 
-# --- Outages
+# --- Retries during database outages
 
-_FIRST_PAUSE = 0.1
-# Long enough to leave a server that starts up alone, short enough that work goes on within
-# seconds of its return.
-_LONGEST_PAUSE = 5.0
-# Between two lines about the same outage, in seconds.
-_LOG_EVERY = 60.0
+_INITIAL_BACKOFF_SECONDS = 0.1
+# The maximum is long enough not to overload a server that is starting up, and short
+# enough for work to resume within seconds of its return.
+_MAX_BACKOFF_SECONDS = 5.0
+# The same outage is logged at most once in this interval.
+_LOG_INTERVAL_SECONDS = 60.0
 
 
 class DatabaseRetry:
-    """Growing, jittered pauses while statements fail, and few lines in the log.
+    """Exponential backoff with jitter and rate-limited logging for failing statements.
 
-    `doing`: what fails, as in "Cannot … now". For one thread, whose connection it closes. As a
-    block around the statements it raises none of their errors, but sets `pause`.
+    `action` describes the operation in log messages, as in "Cannot <action>". An
+    instance belongs to one thread, and closes that thread's connection after a failure.
+    Used as a context manager, it suppresses the block's exception and sets
+    `retry_delay`.
     """
 
-    def __init__(self, doing: str, database: str) -> None:
-        self.doing, self.database = doing, database
-        self._failures = 0
+    def __init__(self, action: str, database: str) -> None:
+        self.action, self.database = action, database
+        self._failure_count = 0
         self._logged_at = 0.0
-        # After a block: seconds to wait before the next try; 0 if it has worked.
-        self.pause = 0.0
+        # Seconds to wait before retrying the last `with` block, or 0 if the block succeeded.
+        self.retry_delay = 0.0
 
     def __enter__(self) -> None:
-        self.pause = 0.0
+        self.retry_delay = 0.0
 
     def __exit__(self, _: object, error: BaseException | None, trace: object) -> bool:
         if error is None:
-            self.worked()
+            self.record_success()
         elif isinstance(error, Exception):
-            self.pause = self.failed(error)
+            self.retry_delay = self.record_failure(error)
         return isinstance(error, Exception)
 
-    def failed(self, error: Exception) -> float:
-        """Note a failure; return the seconds to wait before the next try."""
-        self._failures += 1
+    def record_failure(self, error: Exception) -> float:
+        """Record a failure, and return the seconds to wait before the next attempt."""
+        self._failure_count += 1
         connection = connections[self.database]
         is_transient = db.is_transient(error, connection)
         if is_transient:
-            logger.debug("Failed to %s, will retry: %s", self.doing, error)
+            logger.debug("Failed to %s, will retry: %s", self.action, error)
         else:
-            self._log(error)
-        # A connection that is broken says so at its first use only; a new one is cheap.
+            self._log_failure(error)
+        # A broken connection is only detected when it is next used, and reconnecting is cheap.
         with contextlib.suppress(Exception):
             connection.close()
-        pause = min(_FIRST_PAUSE * 2 ** min(self._failures - 1, 16), _LONGEST_PAUSE)
+        pause = min(
+            _INITIAL_BACKOFF_SECONDS * 2 ** min(self._failure_count - 1, 16),
+            _MAX_BACKOFF_SECONDS,
+        )
         return random.uniform(pause / 2, pause) / (10 if is_transient else 1)
 
-    def worked(self) -> None:
-        """Note that the statement got through."""
-        # With DEBUG on, Django keeps every statement of the thread's connections.
+    def record_success(self) -> None:
+        """Reset the backoff after a successful statement, and log the end of an outage."""
+        # With DEBUG on, Django would otherwise accumulate the queries of this thread's
+        # connections.
         reset_queries()
         if self._logged_at:
             logger.warning(
                 "The database is available again, after %s to %s.",
-                plural(self._failures, "try", "tries"),
-                self.doing,
+                plural(self._failure_count, "try", "tries"),
+                self.action,
                 extra={"database": self.database},
             )
-        self._failures, self._logged_at = 0, 0.0
+        self._failure_count, self._logged_at = 0, 0.0
 
-    def _log(self, error: Exception) -> None:
+    def _log_failure(self, error: Exception) -> None:
         now = clock.now()
-        if self._logged_at and now - self._logged_at < _LOG_EVERY:
+        if self._logged_at and now - self._logged_at < _LOG_INTERVAL_SECONDS:
             return
         self._logged_at = now
         logger.log(
             logging.WARNING,
             "Cannot %s, retrying until it succeeds: %s: %s",
-            self.doing,
+            self.action,
             type(error).__name__,
             str(error).strip(),
-            extra={"database": self.database, "failures": self._failures},
+            extra={"database": self.database, "failures": self._failure_count},
         )
 
 
-class EssentialRetry(DatabaseRetry):
-    """Retries claims or settles, and reports a stall if this process causes the failures.
+class StallReportingRetry(DatabaseRetry):
+    """A DatabaseRetry that reports a stall if this process itself causes the failures.
 
-    A database outage ends by itself. But a process must be replaced if it has run out of file
-    descriptors or memory, or if a hook of the project raises for every statement.
+    It is used for claiming jobs and storing outcomes. A database outage ends by itself.
+    But a process must be replaced if it has run out of file descriptors or memory, or
+    if a hook in user code raises for every statement.
     """
 
-    def __init__(self, doing: str, database: str) -> None:
-        super().__init__(doing, database)
-        # For how long all tries have failed because of this process, and when the last one did.
+    def __init__(self, action: str, database: str) -> None:
+        super().__init__(action, database)
+        # How long every attempt has failed because of this process, and the time of the
+        # last failure.
         self._failing_seconds = 0.0
         self._failed_at: float | None = None
 
-    def failed(self, error: Exception) -> float:
+    def record_failure(self, error: Exception) -> float:
         connection: Any = connections[self.database]
         if isinstance(error, Error | connection.Database.Error) and _can_open_file():
-            self._reset()
+            self._clear_stall()
         else:
             now = clock.now()
             if self._failed_at is not None:
-                # A longer gap is time in which the thread didn't try.
-                self._failing_seconds += min(now - self._failed_at, _LONGEST_PAUSE)
+                # Cap the interval, because a longer gap means that the thread wasn't retrying.
+                self._failing_seconds += min(
+                    now - self._failed_at, _MAX_BACKOFF_SECONDS
+                )
             self._failed_at = now
             if conf.stall_timeout and self._failing_seconds >= conf.stall_timeout:
                 liveness.set_failing(True)
-        return super().failed(error)
+        return super().record_failure(error)
 
-    def worked(self) -> None:
-        self._reset()
-        super().worked()
+    def record_success(self) -> None:
+        self._clear_stall()
+        super().record_success()
 
-    def _reset(self) -> None:
+    def _clear_stall(self) -> None:
         if self._failed_at is not None:
             self._failing_seconds, self._failed_at = 0.0, None
             liveness.set_failing(False)
@@ -147,9 +160,9 @@ def _can_open_file() -> bool:
     return True
 
 
-# --- What must hold before a worker starts
+# --- Checks before a worker starts
 
-IN_TRANSACTION = (
+IN_TRANSACTION_MESSAGE = (
     "can't be called in a transaction: jobs run on other connections, which can't see "
     "uncommitted data. In a test, use run_jobs() of django_leasequeue.testing, which runs jobs "
     "in the test's transaction. Or use a TransactionTestCase, where runjobs needs --in-process."
@@ -157,15 +170,16 @@ IN_TRANSACTION = (
 
 
 def missing_migrations(database: str) -> list[str]:
-    """Return the names of this app's migrations that the database lacks.
+    """Return the names of this app's migrations that are not applied to the database.
 
-    The list is empty if the database does not answer, since the worker then waits for it. It is
-    also empty for a test database that Django has created from the models, without migrations.
+    The list is empty if the database is unreachable, since the worker then waits for
+    it. It is also empty for a test database that Django has created from the models,
+    without migrations.
     """
     label = Job._meta.app_label
     connection = connections[database]
     try:
-        with TimeLimit(database):
+        with StatementTimeout(database):
             executor = MigrationExecutor(connection)
             applied = executor.loader.applied_migrations
             if not any(app == label for app, _ in applied) and _has_all_columns(
@@ -179,7 +193,7 @@ def missing_migrations(database: str) -> list[str]:
         connection.close()
         return []
     finally:
-        lift_time_limit(database)
+        remove_statement_timeout(database)
     targets = [key for key in executor.loader.graph.leaf_nodes() if key[0] == label]
     plan = executor.migration_plan(targets)
     return [migration.name for migration, _ in plan if migration.app_label == label]
@@ -201,47 +215,53 @@ def _has_all_columns(connection: Any) -> bool:
     return True
 
 
-class DatabaseReach:
-    """Whether tasks of this process can reach the jobs' database, as far as it knows.
+class DatabaseReachability:
+    """Tracks whether the tasks of this process can reach the job database.
 
-    While they can't, no job is started: each would fail for the outage. The worker's own
-    connections are others than the tasks', and may work while there is none for a task.
+    No job is started while it is unreachable, since each would fail. The worker and the
+    tasks use separate connections, so the worker's may still work while a task can't
+    get one.
 
-    It is lost with the first run or claim that fails for it, and found by the next claim that
-    works. May be used in any thread.
+    A run or claim that fails with a connection error marks the database as unreachable,
+    and the next successful claim clears that. This class is thread-safe.
     """
 
     def __init__(self, database: str) -> None:
         self._database = database
-        # A new object for each loss; None if a claim has worked since the last one.
-        self._loss: object | None = None
-        # The loss that was known at the last look.
-        self._looked_at: object | None = None
+        # A new sentinel object for each reported outage, or None if a claim has succeeded since.
+        self._outage: object | None = None
+        # The value of `_outage` at the last check_connection().
+        self._checked_outage: object | None = None
 
     @property
-    def is_lost(self) -> bool:
-        """Whether tasks would meet an error, as far as is known."""
-        return self._loss is not None
+    def is_unreachable(self) -> bool:
+        """Whether the database is currently believed to be unreachable for tasks."""
+        return self._outage is not None
 
-    def lose(self) -> None:
-        """Note that a run has failed for it."""
-        self._loss = object()
-        # Idle connections may lead to a server that is gone, or no longer the primary one, and
-        # those of other aliases to the same.
-        distrust_idle()
+    def mark_unreachable(self) -> None:
+        """Record that a run has failed because the database was unreachable."""
+        self._outage = object()
+        # Idle connections may point to a server that is down or no longer the primary.
+        # Other aliases may use the same server, so discard theirs too.
+        invalidate_idle_connections()
 
-    def saw(self, error: Exception) -> None:
-        """Note an error of one of the worker's own statements."""
-        if db.comes_of_outage(error, self._database):
-            self.lose()
+    def record_error(self, error: Exception) -> None:
+        """Mark the database as unreachable if an error of a worker statement indicates
+        an outage.
+        """
+        if db.is_caused_by_outage(error, self._database):
+            self.mark_unreachable()
 
-    def look(self) -> None:
-        """Raise the database's error if it was lost and still is. To be called before a claim."""
-        self._looked_at = self._loss
-        if self._loss is not None:
+    def check_connection(self) -> None:
+        """If the database is marked as unreachable, try to connect and raise on failure.
+
+        Call this before each claim.
+        """
+        self._checked_outage = self._outage
+        if self._outage is not None:
             db.try_to_connect(self._database)
 
-    def found(self) -> None:
-        """Note that a claim has worked. A loss since the last look still counts."""
-        if self._loss is self._looked_at:
-            self._loss = None
+    def mark_reachable(self) -> None:
+        """Record a successful claim. An outage reported since check_connection() is not cleared."""
+        if self._outage is self._checked_outage:
+            self._outage = None

@@ -1,4 +1,4 @@
-"""Counts what became of a worker's jobs, and shows the progress of a drain."""
+"""Count the outcomes of a worker's runs, and display the progress of `runjobs --drain`."""
 
 import contextlib
 import logging
@@ -10,70 +10,71 @@ from typing import Any, TextIO
 from django.db.models import Count, Min, Q, QuerySet
 
 from django_leasequeue import clock
-from django_leasequeue.jobs.obstacles import State, in_state
+from django_leasequeue.jobs.obstacles import PendingState, in_state
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue
-from django_leasequeue.time_formats import local_time
+from django_leasequeue.time_formats import format_local_time
 from django_leasequeue.worker import output
 from django_leasequeue.worker.log import (
     FAILED,
-    WORDS,
+    OUTCOME_LABELS,
+    escape_for_terminal,
     is_terminal,
     logger,
+    logs_to_terminal,
     plural,
-    reaches_terminal,
-    safe,
 )
 from django_leasequeue.worker.options import WorkerOptions
 
-# Seconds between two lines where there is no terminal.
-_LINE_EVERY = 5.0
-# Seconds between two drawings, so that thousands of short jobs a second are no slower for it.
-_DRAW_EVERY = 0.1
+# Interval between progress lines when the output is not a terminal.
+_LINE_INTERVAL_SECONDS = 5.0
+# Limit how often the bar is redrawn, so that it doesn't slow down thousands of short
+# jobs a second.
+_REDRAW_INTERVAL_SECONDS = 0.1
 
 
-class Display:
-    """Shows how far a drain has come; this one shows nothing, for a worker that runs on."""
+class ProgressDisplay:
+    """Base class for progress displays. It shows no progress, as for a worker without --drain."""
 
     def show(self, counts: Counter[str]) -> None:
-        """Show the counts, after more jobs have ended."""
+        """Update the display after more runs have ended."""
 
-    def say(self, text: str) -> None:
-        """Show a line beside the progress."""
+    def print_message(self, text: str) -> None:
+        """Print a message without disturbing the progress display."""
         print(text, file=sys.stderr, flush=True)
 
-    def close(self, counts: Counter[str], left: str) -> None:
-        """Show the end of a drain. `left`: a sentence about the jobs that still wait, or ""."""
+    def close(self, counts: Counter[str], remaining: str) -> None:
+        """Show the final counts. `remaining` is a sentence about the jobs still pending, or ""."""
 
 
-class ProgressLines(Display):
-    """A plain line now and then, and one at the end."""
+class ProgressLines(ProgressDisplay):
+    """A display that prints a plain progress line periodically, and a summary at the end."""
 
     def __init__(self, total: int, stream: TextIO) -> None:
-        self._total, self._stream, self._said_at = total, stream, clock.now()
-        self.say(f"Draining: {plural(total, 'job is', 'jobs are')} due.")
+        self._total, self._stream, self._printed_at = total, stream, clock.now()
+        self.print_message(f"Draining: {plural(total, 'job is', 'jobs are')} due.")
 
     def show(self, counts: Counter[str]) -> None:
-        if clock.now() - self._said_at >= _LINE_EVERY:
-            self._said_at = clock.now()
-            self.say(f"So far: {listed(counts)}.")
+        if clock.now() - self._printed_at >= _LINE_INTERVAL_SECONDS:
+            self._printed_at = clock.now()
+            self.print_message(f"So far: {format_counts(counts)}.")
 
-    def say(self, text: str) -> None:
+    def print_message(self, text: str) -> None:
         print(text, file=self._stream, flush=True)
 
-    def close(self, counts: Counter[str], left: str) -> None:
-        ended = f"Drained: {listed(counts) or 'nothing was due'}."
+    def close(self, counts: Counter[str], remaining: str) -> None:
+        summary = f"Drained: {format_counts(counts) or 'nothing was due'}."
         if self._total and not counts:
-            # Stopped before the first end, or other workers had them.
-            ended = "This worker finished no jobs."
-        self.say(f"{ended} {left}".rstrip())
+            # The worker was stopped before any run ended, or other workers took the jobs.
+            summary = "This worker finished no jobs."
+        self.print_message(f"{summary} {remaining}".rstrip())
 
 
-class ProgressBar(Display):
-    """A bar on a terminal. `total`: how many jobs are due at the start, each of which is a run."""
+class ProgressBar(ProgressDisplay):
+    """A progress bar for terminals. `total` is the number of jobs that are due at the start."""
 
     def __init__(self, total: int, stream: TextIO) -> None:
-        # Not at the top: most workers draw no bar, and rich takes long to import.
+        # Imported lazily because rich is slow to import and most workers draw no bar.
         from rich import progress
         from rich.console import Console
 
@@ -86,108 +87,126 @@ class ProgressBar(Display):
             progress.TimeRemainingColumn(),
             progress.TextColumn("{task.fields[counts]}", markup=False),
             console=Console(file=stream, highlight=False),
-            # A thread of its own would draw on when the terminal is gone.
+            # rich's refresh thread would keep drawing after the terminal has closed.
             auto_refresh=False,
             redirect_stdout=False,
             redirect_stderr=False,
         )
         self._task = self._bar.add_task("", total=total, counts="")
         self._bar.start()
-        # It would stay hidden after an end at once.
+        # rich hides the cursor, which would stay hidden if the process exited abruptly.
         self._bar.console.show_cursor(True)
 
     def show(self, counts: Counter[str]) -> None:
-        self._set(counts)
-        if clock.now() - self._drawn_at >= _DRAW_EVERY:
+        self._update_bar(counts)
+        if clock.now() - self._drawn_at >= _REDRAW_INTERVAL_SECONDS:
             self._drawn_at = clock.now()
             self._bar.refresh()
 
-    def say(self, text: str) -> None:
+    def print_message(self, text: str) -> None:
         self._bar.console.print(text, markup=False)
 
-    def close(self, counts: Counter[str], left: str) -> None:
+    def close(self, counts: Counter[str], remaining: str) -> None:
         self._total = counts.total()
-        self._set(counts)
+        self._update_bar(counts)
         self._bar.refresh()
         self._bar.stop()
-        if left:
-            self._stream.write(f"{left}\n")
+        if remaining:
+            self._stream.write(f"{remaining}\n")
 
-    def _set(self, counts: Counter[str]) -> None:
-        # Retries, and jobs that jobs dispatched, come on top.
+    def _update_bar(self, counts: Counter[str]) -> None:
+        # Retries and newly dispatched jobs can raise the count above the initial total.
         done = counts.total()
         total = max(self._total, done)
-        self._bar.update(self._task, completed=done, total=total, counts=listed(counts))
+        self._bar.update(
+            self._task, completed=done, total=total, counts=format_counts(counts)
+        )
 
 
 class DrainProgress:
-    """Counts how runs ended, by the words in `log.WORDS`. May be used in any thread."""
+    """Thread-safe counters of run outcomes, keyed by the labels in `log.OUTCOME_LABELS`."""
 
-    def __init__(self, display: Display | None = None) -> None:
+    def __init__(self, display: ProgressDisplay | None = None) -> None:
         self.counts: Counter[str] = Counter()
         self._lock = threading.Lock()
-        self._display, self._shows_counts = display or Display(), display is not None
+        self._display, self._shows_counts = (
+            display or ProgressDisplay(),
+            display is not None,
+        )
 
-    def add(self, word: str, number: int = 1) -> None:
-        """Count runs that ended so."""
+    def add(self, label: str, number: int = 1) -> None:
+        """Add `number` runs with this outcome label to the counts."""
         with self._lock:
-            self.counts[word] += number
+            self.counts[label] += number
             if self._shows_counts:
-                output.show(self._display.show, self.counts.copy())
+                output.write_to_console(self._display.show, self.counts.copy())
 
-    def tell(self, what: str, follows: str = "", **facts: Any) -> None:
-        """Log a change of state, and what follows from it for the user who waits.
+    def report_state_change(
+        self, message: str, consequence: str = "", **extra: Any
+    ) -> None:
+        """Log a change of the worker's state, and its consequence for a user who is waiting.
 
-        `follows` is shown on a terminal as well, wherever the log goes.
+        If `consequence` is given, the message is also shown on the terminal, even if
+        the log goes elsewhere.
         """
-        text = f"{what} {follows}".strip()
-        logger.info("%s", text, extra=facts)
+        text = f"{message} {consequence}".strip()
+        logger.info("%s", text, extra=extra)
         with contextlib.suppress(OSError):
             if (
-                follows
+                consequence
                 and is_terminal(sys.stderr)
-                and not reaches_terminal(logging.INFO)
+                and not logs_to_terminal(logging.INFO)
             ):
-                output.show(self._display.say, text)
+                output.write_to_console(self._display.print_message, text)
 
-    def close(self, left: str = "") -> None:
-        """Show the end. `left`: a sentence about the jobs that still wait, or ""."""
-        output.show(self._display.close, self.counts, safe(left))
+    def close(self, remaining: str = "") -> None:
+        """Show the final counts. `remaining` is a sentence about the jobs still pending, or ""."""
+        output.write_to_console(
+            self._display.close, self.counts, escape_for_terminal(remaining)
+        )
 
     @property
     def failed(self) -> int:
-        """How many jobs failed for good."""
+        """The number of jobs that have failed permanently."""
         return self.counts[FAILED]
 
 
-def drain_display(total: int, stream: TextIO | None = None) -> Display:
-    """Return a display for the stream, stderr unless given: a bar on a terminal, else lines."""
-    shown = stream or sys.stderr
-    return ProgressBar(total, shown) if shown.isatty() else ProgressLines(total, shown)
-
-
-def listed(counts: Counter[str]) -> str:
-    """Return the counts as text, in the order of `log.WORDS`."""
-    return ", ".join(f"{counts[word]} {word}" for word in WORDS if counts[word])
-
-
-def due_jobs(options: WorkerOptions) -> int:
-    """Return how many jobs are due in the queues that the worker takes now."""
-    jobs: QuerySet[Job] = Job.objects.using(options.database).filter(
-        in_state(State.READY)
+def create_progress_display(
+    total: int, stream: TextIO | None = None
+) -> ProgressDisplay:
+    """Return a progress bar if the stream (default stderr) is a terminal, otherwise plain lines."""
+    target = stream or sys.stderr
+    return (
+        ProgressBar(total, target) if target.isatty() else ProgressLines(total, target)
     )
-    return jobs.filter(_selected(options.selection) & ~_paused(options)).count()
+
+
+def format_counts(counts: Counter[str]) -> str:
+    """Format the counts as "3 succeeded, 1 failed", in the order of `log.OUTCOME_LABELS`."""
+    return ", ".join(
+        f"{counts[label]} {label}" for label in OUTCOME_LABELS if counts[label]
+    )
+
+
+def count_due_jobs(options: WorkerOptions) -> int:
+    """Return the number of due jobs in the unpaused queues that the worker serves."""
+    jobs: QuerySet[Job] = Job.objects.using(options.database).filter(
+        in_state(PendingState.READY)
+    )
+    return jobs.filter(
+        _selected_queues_filter(options.selection) & ~_paused_queues_filter(options)
+    ).count()
 
 
 def describe_remaining(options: WorkerOptions) -> str:
-    """Return a sentence about the jobs that still wait, "" if there are none."""
-    selected = _selected(options.selection)
-    paused = selected & _paused(options)
+    """Return a sentence that summarizes the pending jobs, or "" if there are none."""
+    selected = _selected_queues_filter(options.selection)
+    paused = selected & _paused_queues_filter(options)
     active = selected & ~paused
-    ready = in_state(State.READY)
-    later = in_state(State.SCHEDULED) | in_state(State.RETRYING)
+    ready = in_state(PendingState.READY)
+    later = in_state(PendingState.SCHEDULED) | in_state(PendingState.RETRYING)
     pending: QuerySet[Job] = Job.objects.using(options.database).pending()
-    numbers = pending.aggregate(
+    counts = pending.aggregate(
         due=Count("pk", filter=active & ready),
         later=Count("pk", filter=active & later),
         held_back=Count("pk", filter=active & ~ready & ~later),
@@ -195,31 +214,35 @@ def describe_remaining(options: WorkerOptions) -> str:
         others=Count("pk", filter=~selected),
         next_at=Min("run_at", filter=active & later),
     )
-    next_at, names = numbers["next_at"], ""
-    if numbers["paused"]:
-        held = pending.filter(paused).order_by("queue").values_list("queue", flat=True)
-        names = ", ".join(held.distinct())
-    words = {
+    next_at, names = counts["next_at"], ""
+    if counts["paused"]:
+        paused_queues = (
+            pending.filter(paused).order_by("queue").values_list("queue", flat=True)
+        )
+        names = ", ".join(paused_queues.distinct())
+    descriptions = {
         "due": "due",
-        "later": f"not due yet (the next at {next_at and local_time(next_at)})",
+        "later": f"not due yet (the next at {next_at and format_local_time(next_at)})",
         "held_back": "blocked by a limit or by other jobs",
         "paused": f"in paused queues ({names})",
         "others": "in queues that this worker does not serve",
     }
-    total = sum(numbers[kind] for kind in words)
-    parts = [f"{numbers[kind]} {words[kind]}" for kind in words if numbers[kind]]
+    total = sum(counts[kind] for kind in descriptions)
+    parts = [
+        f"{counts[kind]} {descriptions[kind]}" for kind in descriptions if counts[kind]
+    ]
     return (
         f"Still waiting: {plural(total, 'job')}: {', '.join(parts)}." if total else ""
     )
 
 
-def _paused(options: WorkerOptions) -> Q:
+def _paused_queues_filter(options: WorkerOptions) -> Q:
     paused = Queue.objects.using(options.database).paused()
     return Q(queue__in=list(paused.values_list("name", flat=True)))
 
 
-def _selected(selection: QueueSelection) -> Q:
+def _selected_queues_filter(selection: QueueSelection) -> Q:
     excluded = Q(queue__in=sorted(selection.exclude))
     if selection.accepts_all:
         return ~excluded
-    return Q(queue__in=selection.named) & ~excluded
+    return Q(queue__in=selection.named_queues) & ~excluded

@@ -1,6 +1,6 @@
-"""Remove the values that a task hides with `redact` from its exceptions.
+"""Remove the argument values that a task lists in `redact` from its exceptions.
 
-These values must reach neither the log, nor error trackers, nor the job's row.
+These values must not reach the log, error trackers or the job's row.
 """
 
 import inspect
@@ -13,107 +13,121 @@ from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.storable_text import clean_text
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.errors import (
-    BECAUSE,
-    FIRST_CAUSES,
-    GROUP_DEPTH,
-    GROUP_MEMBERS,
-    LATEST_CAUSES,
-    MESSAGE_CHARS,
+    CAUSE_SEPARATOR,
+    MAX_EARLIEST_CAUSES,
+    MAX_GROUP_DEPTH,
+    MAX_GROUP_MEMBERS,
+    MAX_LATEST_CAUSES,
+    MAX_TRACEBACK_MESSAGE_LENGTH,
+    build_traceback_entry,
+    build_traceback_entry_for_name,
     class_name,
-    links_of,
-    message_of,
-    notes_of,
+    format_traceback,
+    get_exception_chain,
+    get_notes,
+    iter_traceback,
+    safe_str,
     set_traceback,
-    step_at,
-    step_of_name,
-    steps_of,
-    traceback_of,
-    without_variables,
+    traceback_without_locals,
 )
 
 
 class WithoutHidden(Exception):
-    """The copy of an error whose task hides something.
+    """A copy of an exception without the task's redacted argument values.
 
-    It has the name of the error's class, its texts without what is hidden, its causes and
-    members in the same way, and its traceback without variables.
+    The copy has the original's class name. Redacted values are removed from its
+    message, notes, causes and group members, and its traceback has no local variables.
     """
 
     def __str__(self) -> str:
-        return str(self.args[0])  # that of a group would add how many members it has
+        # ExceptionGroup.__str__() would append the number of sub-exceptions.
+        return str(self.args[0])
 
 
-def redactor(job: ClaimedJob) -> Callable[[str], str]:
-    """Return a function that removes from a text the arguments that the job's task hides."""
-    redaction = registry.redaction_of_known(job.task)
+def get_redactor(job: ClaimedJob) -> Callable[[str], str]:
+    """Return a function that removes the job's redacted argument values from a string."""
+    redaction = registry.get_registered_redaction(job.task)
     if redaction is None:
         return str
-    return redaction.without(read_json(job.args), read_json(job.kwargs))
+    return redaction.get_message_redactor(read_json(job.args), read_json(job.kwargs))
 
 
-def loggable(job: ClaimedJob, error: BaseException) -> BaseException:
-    """Return the error, or a copy without what the job's task hides."""
-    if registry.redaction_of_known(job.task) is None:
+def redact_error(job: ClaimedJob, error: BaseException) -> BaseException:
+    """Return a redacted copy of the error, or the error itself if the task redacts nothing."""
+    if registry.get_registered_redaction(job.task) is None:
         return error
-    cleaned = redactor(job)
+    redact = get_redactor(job)
     try:
-        return _copy(error, cleaned, GROUP_DEPTH)
-    except BaseException:  # the project's code, as in traceback_of
-        return WithoutHidden(traceback_of(error, cleaned))
+        return _copy_error_chain(error, redact, MAX_GROUP_DEPTH)
+    # Copying runs user code such as __str__(), which may raise anything.
+    except BaseException:
+        return WithoutHidden(format_traceback(error, redact))
 
 
 def add_task_frame(name: str, error: BaseException) -> None:
-    """Add the task's function to the traceback of an error, if it is not there.
+    """Add a frame for the task's function to the error's traceback, unless it has one.
 
-    It is missing if the worker made the error, as for a run that was killed, or if it came from
-    a commit. By these frames trackers tell the failures of one task from those of another.
+    The frame is missing if the worker created the error, as for a killed run, or if a
+    commit raised it. Error trackers group by frames, and need this one to distinguish
+    the failures of different tasks.
     """
     try:
         function = inspect.unwrap(registry.get(name).func)
     except (UnknownTask, ValueError):
         function = None
-    code, found = getattr(function, "__code__", None), error.__traceback__
+    code, original_traceback = getattr(function, "__code__", None), error.__traceback__
     if code is None:
-        set_traceback(error, step_of_name(name, found))
-    elif all(step.tb_frame.f_code is not code for step in steps_of(found)):
-        known = getattr(function, "__globals__", {})
-        set_traceback(error, step_at(code, code.co_firstlineno, known, found))
+        set_traceback(error, build_traceback_entry_for_name(name, original_traceback))
+    elif all(
+        step.tb_frame.f_code is not code for step in iter_traceback(original_traceback)
+    ):
+        task_globals = getattr(function, "__globals__", {})
+        set_traceback(
+            error,
+            build_traceback_entry(
+                code, code.co_firstlineno, task_globals, original_traceback
+            ),
+        )
 
 
-def _copy(
-    error: BaseException, cleaned: Callable[[str], str], depth: int
+def _copy_error_chain(
+    error: BaseException, redact: Callable[[str], str], depth: int
 ) -> WithoutHidden:
-    """Return a copy of an error with its causes, and of a group with members `depth` deep."""
-    links = links_of(error)
-    if len(links) > LATEST_CAUSES + FIRST_CAUSES:
-        links = [*links[:LATEST_CAUSES], *links[-FIRST_CAUSES:]]
+    """Return a redacted copy of an error and its causes, with groups nested up to `depth`."""
+    links = get_exception_chain(error)
+    if len(links) > MAX_LATEST_CAUSES + MAX_EARLIEST_CAUSES:
+        links = [*links[:MAX_LATEST_CAUSES], *links[-MAX_EARLIEST_CAUSES:]]
     previous: WithoutHidden | None = None
-    joint = ""
-    for link, following in reversed(links):
-        copy = _copy_of_one(link, cleaned, depth)
-        if joint == BECAUSE:
+    separator = ""
+    for link, next_separator in reversed(links):
+        copy = _copy_single_error(link, redact, depth)
+        if separator == CAUSE_SEPARATOR:
             copy.__cause__ = previous
         else:
             copy.__context__ = previous
-        previous, joint = copy, following
+        previous, separator = copy, next_separator
     assert previous is not None
     return previous
 
 
-def _copy_of_one(
-    error: BaseException, cleaned: Callable[[str], str], depth: int
+def _copy_single_error(
+    error: BaseException, redact: Callable[[str], str], depth: int
 ) -> WithoutHidden:
-    """Return a copy of an error without its causes."""
+    """Return a redacted copy of an error without its `__cause__` and `__context__`."""
     module, _, name = class_name(type(error)).rpartition(".")
     namespace = {"__module__": module, "__doc__": WithoutHidden.__doc__}
     bases: tuple[type, ...] = (WithoutHidden,)
-    arguments: list[Any] = [clean_text(cleaned(message_of(error)), MESSAGE_CHARS)]
+    arguments: list[Any] = [
+        clean_text(redact(safe_str(error)), MAX_TRACEBACK_MESSAGE_LENGTH)
+    ]
     if isinstance(error, BaseExceptionGroup) and depth:
-        members = error.exceptions[:GROUP_MEMBERS]
-        arguments.append([_copy(member, cleaned, depth - 1) for member in members])
+        members = error.exceptions[:MAX_GROUP_MEMBERS]
+        arguments.append(
+            [_copy_error_chain(member, redact, depth - 1) for member in members]
+        )
         bases = (WithoutHidden, ExceptionGroup)
     copy: WithoutHidden = type(name, bases, namespace)(*arguments)
-    for note in notes_of(error):
-        copy.add_note(clean_text(cleaned(note), MESSAGE_CHARS))
-    set_traceback(copy, without_variables(error.__traceback__))
+    for note in get_notes(error):
+        copy.add_note(clean_text(redact(note), MAX_TRACEBACK_MESSAGE_LENGTH))
+    set_traceback(copy, traceback_without_locals(error.__traceback__))
     return copy

@@ -1,9 +1,10 @@
-"""Runs jobs in this process, without a supervisor and children.
+"""Run jobs in the current process, without a supervisor and child processes.
 
-InProcess is `runjobs --in-process`, for debuggers and Windows; OneJobWorker runs a single job,
-for `runjobs --job` and run_job(). A job that ends the process or holds the interpreter is not
-survived here: its lease ends. One that goes on after its timeout can't be killed: it runs to its
-end, and has timed out.
+InProcessWorker implements `runjobs --in-process`, for debuggers and Windows.
+OneJobWorker runs a single job, for `runjobs --job` and run_job(). These workers don't
+survive a job that exits the process or holds the GIL: its lease expires. A job that
+keeps running after its timeout can't be killed, so it runs to completion and is then
+recorded as timed out.
 """
 
 import contextlib
@@ -25,114 +26,121 @@ from django_leasequeue import clock, db
 from django_leasequeue.conf import conf
 from django_leasequeue.exceptions import JobNotRunnable
 from django_leasequeue.jobs.claim import Claim
-from django_leasequeue.jobs.claimed_job import ClaimedJob, new_token, terms_of
+from django_leasequeue.jobs.claimed_job import (
+    ClaimedJob,
+    group_by_lease_terms,
+    new_token,
+)
 from django_leasequeue.jobs.queues import shortest_lease
 from django_leasequeue.jobs.why import why_not_runnable
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker import output
 from django_leasequeue.worker.child import watchdog
-from django_leasequeue.worker.child.claimer import Claims
-from django_leasequeue.worker.child.loop import Loop
+from django_leasequeue.worker.child.claimer import JobSource
+from django_leasequeue.worker.child.loop import WorkerLoop
 from django_leasequeue.worker.child.runs import HeldRuns
-from django_leasequeue.worker.database import IN_TRANSACTION
+from django_leasequeue.worker.database import IN_TRANSACTION_MESSAGE
 from django_leasequeue.worker.drain import DrainProgress
-from django_leasequeue.worker.liveness import all_watched
+from django_leasequeue.worker.liveness import active_watches
 from django_leasequeue.worker.log import RELEASED, logger
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.run import middleware
 from django_leasequeue.worker.sleeping import Wakeup
-from django_leasequeue.worker.statement_timeout import TimeLimit
+from django_leasequeue.worker.statement_timeout import StatementTimeout
 from django_leasequeue.worker.stopping import (
-    GIVING_BACK,
-    GRACE,
-    Level,
-    Stop,
-    handled,
-    stopper,
-    what_follows,
+    EXIT_GRACE_SECONDS,
+    RELEASE_TIMEOUT_SECONDS,
+    StopLevel,
+    StopState,
+    create_stop_handler,
+    describe_graceful_stop,
+    handle_stop_signals,
 )
 from django_leasequeue.worker.supervisor.heartbeat import Heartbeat, worker_name
 from django_leasequeue.worker.supervisor.lease_keeper import LeaseKeeper
 from django_leasequeue.worker.supervisor.lease_table import LeaseTable
 
-# Seconds after which a signal is handled that did not end the wait for the loop.
-_LOOK_EVERY = 0.5
-# Seconds for which a row that is locked is tried again, when one job is to be claimed.
-_PATIENCE = 2.0
-_PAUSE = 0.05
+# The main thread wakes up at this interval to handle signals that did not interrupt its wait.
+_SIGNAL_POLL_SECONDS = 0.5
+# How long OneJobWorker retries the claim while the job's row is locked, and the delay
+# between tries.
+_CLAIM_RETRY_SECONDS = 2.0
+_CLAIM_RETRY_DELAY_SECONDS = 0.05
 
 
-class InProcess:
-    """A worker of one process. `stop.request()`, from another thread, ends it.
+class InProcessWorker:
+    """A single-process worker. Call `stop.request()` from another thread to stop it.
 
-    It is its own SupervisorLink: the keeper of its leases is a thread beside the loop. `shown`:
-    whether it has a row among the workers.
+    It acts as its own SupervisorLink, and renews its leases in a separate thread. If
+    `register` is true, it has a row in the Worker table.
     """
 
-    gives_back, is_supervised = True, False
-    # What claims the jobs; None for the usual Claimer.
-    claimer: Claims | None = None
+    releases_jobs, is_supervised = True, False
+    # The object that claims jobs, or None to use the default Claimer.
+    claimer: JobSource | None = None
 
     def __init__(
-        self, options: WorkerOptions, progress: DrainProgress, shown: bool = True
+        self, options: WorkerOptions, progress: DrainProgress, register: bool = True
     ) -> None:
         self._options = replace(options, suspects="between")
-        self.most_held = options.most_held
+        self.max_held_jobs = options.max_held_jobs
         self._progress = progress
         self._wakeup = Wakeup()
-        self.stop = Stop(self._wakeup.wake)
+        self.stop = StopState(self._wakeup.wake)
         self._running = HeldRuns()
         self._leases = LeaseTable(shortest_lease(options.selection))
         self.name = worker_name()
-        self._heartbeat = Heartbeat(options) if shown else None
-        # The command reads these, as it does those of a Supervisor.
+        self._heartbeat = Heartbeat(options) if register else None
+        # The runjobs command reads these attributes, which a Supervisor also has.
         self.gave_up, self.database_answers = False, True
         self._keeper = LeaseKeeper(
             options.database, self._leases, self, self._heartbeat
         )
 
     def run(self) -> int:
-        """Work until stopped or done; return how many jobs and callbacks still ran."""
+        """Run until stopped or drained; return the number of unfinished jobs and callbacks."""
         name = self.name
-        with handled(stopper(self.stop)) as take_signals:
+        with handle_stop_signals(create_stop_handler(self.stop)) as reinstall_handlers:
             tasks = registry.load()
-            middleware.loaded()
-            take_signals()
+            middleware.load_middleware()
+            reinstall_handlers()
             if self._heartbeat is not None:
-                self._heartbeat.enter(name, os.getpid(), tasks)
+                self._heartbeat.register(name, os.getpid(), tasks)
             self._keeper.start()
             logger.info("Worker %s is running jobs in this process.", name)
             try:
-                with self._watchdog():
-                    left = self._work()
+                with self._watch_for_stalls():
+                    unfinished = self._run_loop()
             finally:
-                self._keeper.give_back(None, None)
-                self.database_answers = self._keeper.close(GIVING_BACK)
-            logger.info("Worker %s has stopped: %s.", name, self.stop.why or "done")
-        return left
+                self._keeper.release_jobs(None, None)
+                self.database_answers = self._keeper.close(RELEASE_TIMEOUT_SECONDS)
+            logger.info("Worker %s has stopped: %s.", name, self.stop.reason or "done")
+        return unfinished
 
-    def _watchdog(self) -> contextlib.AbstractContextManager[None]:
-        """Return a block in which stalls are logged, and shown in the worker's row."""
+    def _watch_for_stalls(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context manager that logs stalls and records them in the worker's row."""
         if self._heartbeat is None:
             return contextlib.nullcontext()
-        changed = partial(self._heartbeat.set_stalled, self.name)
-        report = watchdog.LogStalls(self.name, changed)
-        # An earlier worker in this process may have left threads behind.
-        return watchdog.watching(self._options.database, report, ignored=all_watched())
+        on_change = partial(self._heartbeat.set_stalled, self.name)
+        report = watchdog.StallLogger(self.name, on_change)
+        # Ignore any threads that an earlier worker in this process has left behind.
+        return watchdog.run_watchdog(
+            self._options.database, report, ignored=active_watches()
+        )
 
-    def _work(self) -> int:
-        """Run the loop; return how many jobs and callbacks still ran.
+    def _run_loop(self) -> int:
+        """Run the job loop; return the number of unfinished jobs and callbacks.
 
-        In a thread of its own, so that the caller keeps its connections, and handles signals
-        whatever the database does. If the loop still waits for the database at the end of a stop,
-        this returns without it.
+        The loop runs in a separate thread, so that the caller keeps its connections and
+        can handle signals even if the database hangs. If the loop is still waiting for
+        the database when the shutdown timeout is over, this method returns without it.
         """
         done: Future[int] = Future()
 
         def run() -> None:
             try:
-                loop = Loop(
+                loop = WorkerLoop(
                     self._options,
                     self.name,
                     self,
@@ -147,25 +155,26 @@ class InProcess:
 
         threading.Thread(target=run, name="leasequeue-loop", daemon=True).start()
         seconds, stop_is_shown = self._options.shutdown_timeout, False
-        # Python calls signal handlers in this thread, and only between two of its steps.
-        while not wait([done], _LOOK_EVERY).done:
-            if self.stop.asked and not stop_is_shown:
+        # Python runs signal handlers only in the main thread, between bytecodes, so
+        # wait in short intervals.
+        while not wait([done], _SIGNAL_POLL_SECONDS).done:
+            if self.stop.is_requested and not stop_is_shown:
                 stop_is_shown = True
                 runs = self._running.unfinished()
                 running = sum(run.started_at is not None for run in runs)
-                self._progress.tell(
-                    f"Worker {self.name} is stopping: {self.stop.why}.",
-                    what_follows(self.stop, running, seconds),
+                self._progress.report_state_change(
+                    f"Worker {self.name} is stopping: {self.stop.reason}.",
+                    describe_graceful_stop(self.stop, running, seconds),
                     running=running,
                 )
-            if clock.now() >= self.stop.ends_at(seconds) + GRACE:
+            if clock.now() >= self.stop.get_deadline(seconds) + EXIT_GRACE_SECONDS:
                 return 1
         return done.result()
 
     def _ignore(self, *args: Any, **kwargs: Any) -> None:
-        """Do nothing: only a supervisor has to know."""
+        """Ignore a notification that only matters to a worker with a supervisor."""
 
-    # SupervisorLink: called by the loop.
+    # The SupervisorLink interface, called by the job loop.
 
     started = began = ended = retiring = solo_due = _ignore
 
@@ -175,24 +184,25 @@ class InProcess:
 
     def claimed(self, token: UUID, jobs: list[ClaimedJob]) -> None:
         if jobs:
-            self._keeper.claimed(token, terms_of(jobs))
+            self._keeper.claimed(token, group_by_lease_terms(jobs))
         else:
-            self._leases.unused(token)
+            self._leases.remove_token(token)
 
-    def finished(self, token: UUID, ids: list[int], word: str) -> None:
-        self._leases.finished(token, ids)
-        self._progress.add(word, len(ids))
+    def finished(self, token: UUID, ids: list[int], outcome_label: str) -> None:
+        self._leases.remove_jobs(token, ids)
+        self._progress.add(outcome_label, len(ids))
 
     def idle(self) -> None:
         if self._options.drain:
-            self.stop.request(Level.GRACEFUL, "nothing is due")
+            self.stop.request(StopLevel.GRACEFUL, "nothing is due")
 
-    # KeeperEvents: called by the keeper, in its thread.
+    # The KeeperEvents interface, called in the thread that renews the leases.
 
     settled = released = _ignore
 
     def is_stopped(self, child: None) -> bool:
-        return False  # else the keeper's own thread would not run either
+        # If this process were suspended, the calling thread would not run either.
+        return False
 
     def renewed(self, child: None, token: UUID, ids: set[int], at: float) -> None:
         self._running.renewed(token, ids, at)
@@ -204,61 +214,65 @@ class InProcess:
         self._running.cancel(token, ids)
 
 
-class OneJobWorker(InProcess):
-    """A worker that runs the job `options.job` and ends. It claims that itself, once."""
+class OneJobWorker(InProcessWorker):
+    """A worker that claims and runs only the job with the id `options.job`, and then exits."""
 
     def __init__(self, options: WorkerOptions) -> None:
-        # Not shown among the workers, since it runs no other job.
-        super().__init__(options, DrainProgress(), shown=False)
+        # This worker gets no row in the Worker table, since it runs no other jobs.
+        super().__init__(options, DrainProgress(), register=False)
         self.claimer = self
-        # Why the job could not be claimed.
-        self._problem: Exception | None = None
+        # The exception that prevented the claim, which run() re-raises.
+        self._claim_error: Exception | None = None
 
     def run(self) -> int:
-        """Run the job; return how many jobs and callbacks still ran at the end.
+        """Run the job; return the number of jobs and callbacks that were unfinished at the end.
 
         Raises JobNotRunnable, or the database's error if the job could not be claimed.
         """
-        left = super().run()
-        if self._problem is not None:
-            raise self._problem
-        return left
+        unfinished = super().run()
+        if self._claim_error is not None:
+            raise self._claim_error
+        return unfinished
 
     @property
-    def word(self) -> str:
-        """How the run has ended: see `log`."""
+    def outcome_label(self) -> str:
+        """The label of the run's outcome, one of `log.OUTCOME_LABELS`."""
         return next(iter(self._progress.counts), RELEASED)
 
-    # Claims: called by the loop.
+    # The Claims interface, called by the job loop.
 
     def claim(
-        self, limit: int, solo: bool = False, at_once: int | None = None
+        self, limit: int, solo: bool = False, free_capacity: int | None = None
     ) -> Claim | None:
         token = new_token()
         self.announce(token)
         try:
-            with TimeLimit(self._options.database):
-                claim = self._claim_it(token)
+            with StatementTimeout(self._options.database):
+                claim = self._claim_job(token)
         except Exception as error:
-            self._problem = error
+            self._claim_error = error
             if isinstance(error, Error):
-                # The claim may have taken it. If this fails, the lease ends by itself.
-                with contextlib.suppress(Exception), TimeLimit(self._options.database):
+                # The claim may have succeeded despite the error. If the release fails
+                # too, the lease expires by itself.
+                with (
+                    contextlib.suppress(Exception),
+                    StatementTimeout(self._options.database),
+                ):
                     Job.objects.using(self._options.database).release(token)
             self.claimed(token, [])
-            self.stop.request(Level.GRACEFUL, "the job could not be claimed")
+            self.stop.request(StopLevel.GRACEFUL, "the job could not be claimed")
             return None
         self.claimed(token, claim.jobs)
         return claim
 
     def close(self) -> None:
-        """Do nothing: there is but one claim."""
+        """Do nothing, since this worker holds no resources for further claims."""
 
-    def _claim_it(self, token: UUID) -> Claim:
+    def _claim_job(self, token: UUID) -> Claim:
         pk, database = self._options.job, self._options.database
         assert pk is not None
         rows: QuerySet[Job] = QuerySet(Job, using=database)
-        ends = clock.now() + _PATIENCE
+        deadline = clock.now() + _CLAIM_RETRY_SECONDS
         while True:
             job = Job.objects.using(database).claim_job(pk, token, self.name)
             if job is not None:
@@ -268,20 +282,20 @@ class OneJobWorker(InProcess):
                 cause = why_not_runnable(rows, pk)
             if cause is not None:
                 raise JobNotRunnable(pk, cause.sentence.removesuffix("."))
-            if clock.now() >= ends:
+            if clock.now() >= deadline:
                 raise JobNotRunnable(pk, "Another transaction has locked the job")
-            time.sleep(_PAUSE)
+            time.sleep(_CLAIM_RETRY_DELAY_SECONDS)
 
 
 def run(job_id: int, using: str | None) -> str:
-    """See jobs.run_job."""
+    """Implement django_leasequeue.worker.run_job(), which documents the behavior."""
     if isinstance(job_id, bool) or not hasattr(job_id, "__index__"):
-        kind = type(job_id).__name__
-        raise TypeError(f"job_id must be an int, such as job.pk, not {kind}.")
+        type_name = type(job_id).__name__
+        raise TypeError(f"job_id must be an int, such as job.pk, not {type_name}.")
     job_id = index(job_id)
     database = using or router.db_for_write(Job)
     if db.in_transaction(connections[database]):
-        raise RuntimeError(f"run_job() {IN_TRANSACTION}")
+        raise RuntimeError(f"run_job() {IN_TRANSACTION_MESSAGE}")
     options = WorkerOptions(
         queues="*",
         exclude="",
@@ -293,10 +307,10 @@ def run(job_id: int, using: str | None) -> str:
         stop_after=1,
         job=job_id,
     )
-    single = OneJobWorker(options)
-    with output.deferred():
+    worker = OneJobWorker(options)
+    with output.queued_output():
         try:
-            single.run()
+            worker.run()
         finally:
-            output.flush(single.stop.seconds_left(options.shutdown_timeout))
-    return single.word
+            output.flush(worker.stop.seconds_left(options.shutdown_timeout))
+    return worker.outcome_label

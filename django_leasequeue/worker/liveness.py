@@ -1,11 +1,12 @@
 """Record the progress of the worker's own threads, for the watchdog in child/watchdog.py.
 
-A thread is Watched while it runs the worker's code, and must then call step() regularly. The
-watch is Paused while the thread waits for work, and while it runs ProjectCode, which may take any
-length of time.
+A thread has a ThreadWatch while it runs the worker's code, and must then call
+record_progress() regularly. The watch is suspended in a PauseWatch block while the
+thread waits for work, and in a UserCodeBlock while it runs user code, which may take
+any length of time.
 
-Nothing here takes a lock or reads a clock: it runs for every job, and must keep working when
-another thread hangs while holding a lock.
+Nothing here takes a lock or reads a clock: it runs for every job, and must keep working
+when another thread hangs while holding a lock.
 """
 
 import asyncio
@@ -16,20 +17,24 @@ from contextvars import ContextVar
 from mmap import mmap
 from typing import Any, Self
 
-_watched: set["Watched"] = set()
-_current: ContextVar["Watched | None"] = ContextVar("leasequeue_watched", default=None)
-_open_project_code: set["ProjectCode"] = set()
-# Byte 0 says whether any ProjectCode block is open. A child shares it with its supervisor.
-_project_code_flag: bytearray | mmap = bytearray(1)
+_active_watches: set["ThreadWatch"] = set()
+_current_watch: ContextVar["ThreadWatch | None"] = ContextVar(
+    "leasequeue_watched", default=None
+)
+_open_user_code_blocks: set["UserCodeBlock"] = set()
+# Byte 0 is 1 while any UserCodeBlock is open. A child process shares this memory with
+# its supervisor.
+_user_code_flag: bytearray | mmap = bytearray(1)
 
 
-class Watched:
-    """Work of the current thread that must make progress, from start() to stop().
+class ThreadWatch:
+    """Marks the current thread as one that must make progress, from start() to stop().
 
-    Call these two without `finally` to have the death of the thread reported as a stall. The
-    `with` statement stops the watch after an exception too.
+    If start() and stop() are called without `finally`, the death of the thread is
+    reported as a stall. The `with` statement stops the watch after an exception too.
 
-    `runs`: the runs that the work is for. `task`: the asyncio task that does the work, if any.
+    `runs` are the runs that the thread is working for. `task` is the asyncio task that
+    does the work, if any.
     """
 
     def __init__(
@@ -37,31 +42,31 @@ class Watched:
     ) -> None:
         self.runs = runs
         self.thread = threading.current_thread()
-        self.steps = 0
+        self.progress_count = 0
         self.is_paused = False
-        # Whether the thread's retries count as a stall: see database.EssentialRetry.
+        # Whether the thread's retries count as a stall. See database.StallReportingRetry.
         self.is_failing = False
-        # Seconds that a step may take in addition to STALL_TIMEOUT.
+        # Seconds that the thread may go without progress in addition to STALL_TIMEOUT.
         self.extra_seconds = 0.0
-        self._ident = threading.get_ident()
+        self._thread_id = threading.get_ident()
         self._tasks = [] if task is None else [task]
-        self._outer: Watched | None = None
+        self._outer_watch: ThreadWatch | None = None
 
     def start(self) -> Self:
-        """Start watching."""
-        self._outer = _current.get()
-        _current.set(self)
-        _watched.add(self)
+        """Register this watch with the watchdog and make it the thread's current watch."""
+        self._outer_watch = _current_watch.get()
+        _current_watch.set(self)
+        _active_watches.add(self)
         return self
 
     def stop(self) -> None:
-        """Stop watching."""
-        _watched.discard(self)
-        _current.set(self._outer)
+        """Unregister this watch and restore the thread's previous watch."""
+        _active_watches.discard(self)
+        _current_watch.set(self._outer_watch)
 
-    def step(self) -> None:
-        """Record progress."""
-        self.steps += 1
+    def record_progress(self) -> None:
+        """Increment the counter that shows the watchdog that the thread is not stalled."""
+        self.progress_count += 1
 
     __enter__ = start
 
@@ -70,7 +75,7 @@ class Watched:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether no progress is expected right now."""
+        """Whether the thread is legitimately waiting, so that no progress is expected."""
         if self.is_paused or not self._tasks:
             return self.is_paused
         # A suspended coroutine may be waiting for an event loop that another job blocks.
@@ -79,11 +84,11 @@ class Watched:
         )
 
 
-class WatchedEventLoop(Watched):
-    """The thread of the event loop, which only the project code of a running job may block.
+class EventLoopWatch(ThreadWatch):
+    """Watches the event loop's thread, which only the user code of a running job may block.
 
-    A coroutine or callback that a finished task has left behind can block it too, and then no
-    `async def` job starts or ends.
+    A coroutine or callback that a finished task has left behind can block the loop too,
+    and then no `async def` job starts or ends.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -93,92 +98,101 @@ class WatchedEventLoop(Watched):
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the loop has answered the last ping, or a job may block it. Pings it again."""
+        """Whether the loop has answered the last ping, or a running job may be blocking it.
+
+        Reading this property sends the next ping.
+        """
         if self._has_answered:
             self._has_answered = False
-            with contextlib.suppress(RuntimeError):  # closed since the caller found it
-                self._loop.call_soon_threadsafe(self._answer)
+            # The loop may have been closed in the meantime.
+            with contextlib.suppress(RuntimeError):
+                self._loop.call_soon_threadsafe(self._answer_ping)
             return True
-        return any(one.is_paused and one.thread is self.thread for one in all_watched())
+        return any(
+            watch.is_paused and watch.thread is self.thread
+            for watch in active_watches()
+        )
 
-    def _answer(self) -> None:
+    def _answer_ping(self) -> None:
         self._has_answered = True
 
 
-class Paused:
-    """A block in which the current thread need not make progress."""
+class PauseWatch:
+    """A context manager that suspends stall detection for the current thread."""
 
     __slots__ = ("_watched",)
 
     def __enter__(self) -> None:
-        watched = _current.get()
-        # Other threads may run in a copy of the watched thread's context.
+        watched = _current_watch.get()
+        # Compare thread ids, because other threads may run in a copy of the watched
+        # thread's context.
         if (
             watched
             and not watched.is_paused
-            and watched._ident == threading.get_ident()
+            and watched._thread_id == threading.get_ident()
         ):
             watched.is_paused = True
-            self._watched: Watched | None = watched
+            self._watched: ThreadWatch | None = watched
         else:
             self._watched = None
 
     def __exit__(self, kind: object, error: Any, trace: object) -> None:
         if (watched := self._watched) is None:
             return
-        # The runner awaits an `async def` task in an asyncio task of its own.
+        # The runner awaits an `async def` task in a separate asyncio task, so watch that one too.
         if watched._tasks and (task := _current_task()) is not None:
             watched._tasks.append(task)
-        watched.steps += 1
+        watched.progress_count += 1
         watched.is_paused = False
 
 
-class ProjectCode(Paused):
-    """A block that runs a task, middleware, a callback or signal receivers.
+class UserCodeBlock(PauseWatch):
+    """A context manager around user code: a task, middleware, a callback or signal receivers.
 
-    Such code may hold the GIL and so stop all threads, which the supervisor must not take for a
-    stall.
+    User code may hold the GIL and so block all threads. The supervisor must not mistake
+    that for a stall.
     """
 
     __slots__ = ()
 
     def __enter__(self) -> None:
-        Paused.__enter__(self)
-        _open_project_code.add(self)
-        _project_code_flag[0] = 1
+        PauseWatch.__enter__(self)
+        _open_user_code_blocks.add(self)
+        _user_code_flag[0] = 1
 
     def __exit__(self, kind: object, error: Any, trace: object) -> None:
-        _open_project_code.discard(self)
-        # No call between the test and the write, so the GIL can't pass to another thread.
-        _project_code_flag[0] = 1 if _open_project_code else 0
-        Paused.__exit__(self, kind, error, trace)
+        _open_user_code_blocks.discard(self)
+        # There is no call between the test and the write, so no other thread can run in between.
+        _user_code_flag[0] = 1 if _open_user_code_blocks else 0
+        PauseWatch.__exit__(self, kind, error, trace)
 
 
-def all_watched() -> set[Watched]:
-    """Return everything that is being watched in this process."""
-    return _watched.copy()
+def active_watches() -> set[ThreadWatch]:
+    """Return all active watches in this process."""
+    return _active_watches.copy()
 
 
 def current_runs() -> Sequence[object]:
-    """Return the runs that the current thread works for."""
-    watched = _current.get()
+    """Return the runs that the current thread is working for."""
+    watched = _current_watch.get()
     return () if watched is None else watched.runs
 
 
 def set_failing(is_failing: bool) -> None:
-    """Record whether the current thread counts as stalled although it takes steps."""
-    if (watched := _current.get()) is not None:
+    """Set whether the current thread counts as stalled even though it records progress."""
+    if (watched := _current_watch.get()) is not None:
         watched.is_failing = is_failing
 
 
-def share_project_code_flag(memory: mmap) -> None:
-    """Keep in the first byte of `memory` whether project code is running in this process."""
-    global _project_code_flag
-    _project_code_flag = memory
+def share_user_code_flag(memory: mmap) -> None:
+    """Store the flag that user code is running in the first byte of the shared `memory`."""
+    global _user_code_flag
+    _user_code_flag = memory
 
 
 def _current_task() -> asyncio.Task[Any] | None:
     try:
         return asyncio.current_task()
-    except RuntimeError:  # the garbage collector is closing an abandoned coroutine
+    # The garbage collector is closing an abandoned coroutine, outside any event loop.
+    except RuntimeError:
         return None

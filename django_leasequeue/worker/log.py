@@ -1,4 +1,4 @@
-"""Writes the worker's log: one line for each change of state, with the facts in `extra`.
+"""The worker's logging: one record per state change, with structured data in `extra`.
 
 Control characters are escaped for terminals, so that a message cannot forge a log line.
 """
@@ -27,20 +27,20 @@ from django_leasequeue.outcomes import (
     Succeeded,
 )
 from django_leasequeue.tasks.errors import (
-    message_of,
-    traceback_of,
+    format_traceback,
+    safe_str,
 )
 
-# The words under which runs are counted by how they ended.
+# Outcome labels, which are used in log messages and to count runs.
 SUCCEEDED = "succeeded"
 FAILED = "failed"
 RETRIED = "to be retried"
 SNOOZED = "snoozed"
 CANCELLED = "cancelled"
 RELEASED = "given back"
-# The outcome was refused, since the job was no longer this worker's.
+# The outcome was not stored because this worker no longer owned the job.
 LOST = "lost"
-_WORD_OF: dict[type[Outcome], str] = {
+_LABEL_BY_OUTCOME_TYPE: dict[type[Outcome], str] = {
     Succeeded: SUCCEEDED,
     Failed: FAILED,
     RetryLater: RETRIED,
@@ -48,13 +48,14 @@ _WORD_OF: dict[type[Outcome], str] = {
     Cancelled: CANCELLED,
     Released: RELEASED,
 }
-WORDS = (*_WORD_OF.values(), LOST)
+OUTCOME_LABELS = (*_LABEL_BY_OUTCOME_TYPE.values(), LOST)
 
 
 class _WorkerLogger(PackageLogger):
     """The worker's logger, which neither waits for handlers nor raises their errors.
 
-    It queues lines in the threads of jobs too, so that a hung handler keeps no job from running.
+    It also queues the records that are logged in job threads, so that a hung handler
+    can't block jobs.
     """
 
     def write(self, line: LogLine) -> None:
@@ -65,40 +66,46 @@ class _WorkerLogger(PackageLogger):
 
 
 def try_write(write: Callable[[], None]) -> None:
-    """Call a function that writes a line, and report its error on stderr instead of raising.
+    """Call a logging function, and print its exception to stderr instead of raising it.
 
-    The handlers of `logging` don't raise, but others may, such as one that writes to a database.
+    The standard library's handlers don't raise, but others may, such as one that writes
+    to a database.
     """
     try:
         write()
     except BaseException as error:
-        # A task's exception may be formatted here, whose code may raise even SystemExit.
+        # repr() may run the code of a task's exception, which can raise anything, even SystemExit.
         with contextlib.suppress(BaseException):
             print(f"A log record was lost: {error!r}", file=sys.stderr)
 
 
-# Control characters, formats such as turns of direction, halves of surrogate pairs, and the
-# separators of lines and paragraphs.
-_UNSAFE = frozenset({"Cc", "Cf", "Cs", "Zl", "Zp"})
-# Types of arguments that need no escaping.
-_NUMBERS = (int, float)
-# The levels at which outcomes are logged, if not INFO.
-_LEVELS: dict[type, int] = {Failed: logging.ERROR, RetryLater: logging.WARNING}
-# The loggers to which Django writes what jobs and receivers of signals raise.
-_DJANGOS = ("django.tasks", "django.dispatch")
-# For stderr, if the project has no handler or its handlers hang.
+# Unicode categories to escape: control characters, format characters such as
+# bidirectional overrides, lone surrogates, and line and paragraph separators.
+_UNSAFE_UNICODE_CATEGORIES = frozenset({"Cc", "Cf", "Cs", "Zl", "Zp"})
+# Log arguments of these types need no escaping.
+_NUMBER_TYPES = (int, float)
+# The log level for each outcome type. All other outcomes are logged at INFO.
+_OUTCOME_LOG_LEVELS: dict[type, int] = {
+    Failed: logging.ERROR,
+    RetryLater: logging.WARNING,
+}
+# The loggers to which Django writes the exceptions of tasks and signal receivers.
+_DJANGO_LOGGER_NAMES = ("django.tasks", "django.dispatch")
+# The format for stderr, which is used if the project has no log handler or its handlers hang.
 FORMATTER = logging.Formatter("%(asctime)s %(levelname)s [%(process)d] %(message)s")
 logger = _WorkerLogger("django_leasequeue.worker")
 
 
-def safe(text: object, encoding: str = "utf-8", *, lines: bool = False) -> str:
-    r"""Return the text with characters that a terminal would obey written out, such as \x1b.
+def escape_for_terminal(
+    text: object, encoding: str = "utf-8", *, lines: bool = False
+) -> str:
+    r"""Return the text with terminal control characters escaped, such as ESC as \x1b.
 
-    `encoding`: that of the terminal; what it can't show is written out, too. `lines`: whether
-    line breaks and tabs stay as they are.
+    An error message, a queue name or an argument may contain escape sequences that move
+    the cursor or paste into the shell, or marks that reverse the direction of the text.
 
-    An error's message, a queue's name or an argument may hold escape sequences that move the
-    cursor or paste into the shell, and marks that turn the direction of writing.
+    Characters that the terminal's `encoding` can't represent are escaped too. If
+    `lines` is true, line breaks and tabs are kept.
     """
     allowed = "\n\t" if lines else ""
     text = str(text)
@@ -107,77 +114,84 @@ def safe(text: object, encoding: str = "utf-8", *, lines: bool = False) -> str:
     if not text.isprintable():
         text = "".join(
             char
-            if char in allowed or unicodedata.category(char) not in _UNSAFE
-            else _escaped(char)
+            if char in allowed
+            or unicodedata.category(char) not in _UNSAFE_UNICODE_CATEGORIES
+            else _escape_char(char)
             for char in text
         )
     return text.encode(encoding, "backslashreplace").decode(encoding)
 
 
-def _escaped(char: str) -> str:
+def _escape_char(char: str) -> str:
     return char.encode("unicode_escape", "surrogatepass").decode("ascii")
 
 
-def make_safe(record: logging.LogRecord) -> bool:
-    """Escape the control characters in a record. A filter that lets each record pass.
+def escape_log_record(record: logging.LogRecord) -> bool:
+    """Escape the control characters in a log record. This filter accepts every record.
 
-    Names and errors are texts of other people. Only what is written as a line is changed: the
-    record's `extra`, and the exception itself, stay as they are.
+    Names and error messages are untrusted input. Only the formatted output is changed:
+    the record's `extra` and the exception object stay as they are.
     """
     args = record.args if isinstance(record.args, tuple) else ()
     for value in args:
-        # Most texts are printable, and the check must cost next to nothing for them.
-        if (type(value) is str and value.isprintable()) or type(value) in _NUMBERS:
+        # Fast path: most arguments are printable strings or numbers, which need no escaping.
+        if (type(value) is str and value.isprintable()) or type(value) in _NUMBER_TYPES:
             continue
-        record.args = tuple(map(_shown, args))
+        record.args = tuple(map(_escape_log_argument, args))
         break
     error = record.exc_info[1] if record.exc_info else None
     if error is not None:
-        # Formatters use this text as it is. It is indented, so no line looks like one of the log.
-        record.exc_text = indent(safe(traceback_of(error), lines=True).rstrip(), "  ")
+        # Formatters use exc_text unchanged. Indent it, so that none of its lines can
+        # look like a log record.
+        record.exc_text = indent(
+            escape_for_terminal(format_traceback(error), lines=True).rstrip(), "  "
+        )
     return True
 
 
-def _shown(value: Any) -> Any:
-    return value if type(value) in _NUMBERS else safe(message_of(value))
+def _escape_log_argument(value: Any) -> Any:
+    return (
+        value if type(value) in _NUMBER_TYPES else escape_for_terminal(safe_str(value))
+    )
 
 
-logger.logger.addFilter(make_safe)
+logger.logger.addFilter(escape_log_record)
 
 
-def log_about(
+def log_job_message(
     write: Callable[..., None],
     job: ClaimedJob,
     text: str,
     *args: Any,
     error: BaseException | None = None,
-    **facts: Any,
+    **fields: Any,
 ) -> None:
-    """Write a line about one job, by `write`, such as logger.warning.
+    """Log a message about a job by calling `write`, a method such as logger.warning.
 
-    `text`: what follows "Job 7 (shop.tasks.send)". `facts`: more for the line's `extra`.
+    `text` is appended to a prefix like "Job 7 (shop.tasks.send)". Further keyword
+    arguments are added to the record's `extra`.
     """
-    about = {"job_id": job.id, "task": job.task, "queue": job.queue}
-    about |= {"worker": job.worker, **facts}
+    extra = {"job_id": job.id, "task": job.task, "queue": job.queue}
+    extra |= {"worker": job.worker, **fields}
     text = f"Job %s (%s){text}"
-    # The line is that of this function's caller.
-    write(text, job.id, job.task, *args, exc_info=error, extra=about, stacklevel=2)
+    # stacklevel=2 attributes the record to this function's caller.
+    write(text, job.id, job.task, *args, exc_info=error, extra=extra, stacklevel=2)
 
 
 def configure(verbosity: int) -> Callable[[], None]:
-    """Set up the log of a worker: to stderr unless the project has configured logging.
+    """Log to stderr unless the project has configured logging; return an undo function.
 
-    `verbosity`: 0 shows warnings, 1 each change of state, 2 and above everything. Returns
-    a function that undoes it.
+    A `verbosity` of 0 shows warnings, 1 shows every state change, and 2 or more shows
+    everything.
     """
-    # A project that configures logging itself may do so once this package is imported, which
-    # disables the loggers that are there.
+    # A project may configure logging after this package is imported, which disables
+    # existing loggers.
     logger.logger.disabled = False
     undo = ExitStack()
-    for name in _DJANGOS:
+    for name in _DJANGO_LOGGER_NAMES:
         django_logger = logging.getLogger(name)
-        django_logger.addFilter(make_safe)
-        undo.callback(django_logger.removeFilter, make_safe)
+        django_logger.addFilter(escape_log_record)
+        undo.callback(django_logger.removeFilter, escape_log_record)
     package = logging.getLogger("django_leasequeue")
     if package.hasHandlers():
         return undo.close
@@ -191,8 +205,8 @@ def configure(verbosity: int) -> Callable[[], None]:
     return undo.close
 
 
-def reaches_terminal(level: int) -> bool:
-    """Whether lines of this level are written to a terminal."""
+def logs_to_terminal(level: int) -> bool:
+    """Return whether log records of this level are written to a terminal."""
     if not logger.isEnabledFor(level):
         return False
     source: logging.Logger | None = logger.logger
@@ -205,107 +219,121 @@ def reaches_terminal(level: int) -> bool:
 
 
 def is_terminal(stream: Any) -> bool:
-    """Whether a stream is one; it may be missing, closed, or any object that has write()."""
+    """Return whether the stream is a terminal. It may be None, closed, or lack isatty()."""
     try:
         return stream.isatty()
     except (AttributeError, ValueError):
         return False
 
 
-def plural(number: int, one: str, many: str = "") -> str:
-    """Return "1 job" or "2 jobs"; `many`: the plural, `one` and an s unless given."""
-    return f"{number} {one if number == 1 else many or f'{one}s'}"
+def plural(number: int, singular: str, plural_form: str = "") -> str:
+    """Return a count with its noun, such as "1 job" or "2 jobs".
+
+    `plural_form` defaults to `singular` followed by "s".
+    """
+    return f"{number} {singular if number == 1 else plural_form or f'{singular}s'}"
 
 
-def word_for(outcome: Outcome) -> str:
-    """Return the word under which an outcome is counted."""
-    return _WORD_OF[type(outcome)]
+def get_outcome_label(outcome: Outcome) -> str:
+    """Return the label of an outcome, such as "succeeded"."""
+    return _LABEL_BY_OUTCOME_TYPE[type(outcome)]
 
 
 def log_start(job: ClaimedJob) -> None:
-    """Write the line for a job whose task is about to be called."""
+    """Log that a job's task is about to be called."""
     if not logger.isEnabledFor(logging.INFO):
         return
-    log_about(logger.info, job, " starts", attempt=job.attempts + 1, waited=job.waited)
-
-
-def log_outcome(
-    job: ClaimedJob, outcome: Outcome, seconds: float, ended_as: Outcome | None = None
-) -> None:
-    """Write the line for an outcome that is stored; `seconds`: how long the run took.
-
-    `ended_as`: the run's own outcome, which differs if the job was cancelled instead.
-    """
-    level = _LEVELS.get(type(outcome), logging.INFO)
-    if not logger.isEnabledFor(level):
-        return
-    word, more = word_for(outcome), ""
-    facts: dict[str, Any] = {}
-    if isinstance(outcome, Failed | RetryLater):
-        facts["exception_class"] = outcome.error.get("exception_class")
-    if isinstance(outcome, RetryLater | Snoozed):
-        facts["retry_in"] = outcome.delay.total_seconds()
-    exception: BaseException | None = None
-    match outcome:
-        case Failed(error, exception=exception):
-            more = f": {_brief(error)}"
-        case RetryLater(delay, error):
-            more = f", in {delay.total_seconds():.1f} s: {_brief(error)}"
-            if error.get("traceback"):
-                more += f" (traceback: manage.py jobs show {job.id})"
-        case Snoozed(delay):
-            more = f", for {delay.total_seconds():.1f} s"
-        case Cancelled(reason=str(reason)):
-            more = " by its own task" + (f": {first_line(reason)}" if reason else "")
-        case Cancelled() if isinstance(ended_as, Failed | RetryLater):
-            more = f"; its run had failed: {_brief(ended_as.error)}"
-        case _:
-            pass
-    log_about(
-        partial(logger.log, level),
-        job,
-        " %s after %.3f s%s",
-        "is to be retried" if word == RETRIED else word,
-        seconds,
-        more,
-        error=exception,
-        outcome=word,
-        seconds=seconds,
-        attempt=job.attempts + 1,
-        waited=job.waited,
-        **facts,
+    log_job_message(
+        logger.info, job, " starts", attempt=job.attempts + 1, waited=job.wait_seconds
     )
 
 
-def log_lost(job: ClaimedJob, outcome: Outcome, holder: str | None, why: str) -> None:
-    """Write the line for an outcome that was refused because the lease is another's."""
+def log_outcome(
+    job: ClaimedJob,
+    outcome: Outcome,
+    seconds: float,
+    original_outcome: Outcome | None = None,
+) -> None:
+    """Log a stored outcome. `seconds` is the duration of the run.
+
+    `original_outcome` is the outcome that the run produced. It differs from the stored
+    one if the job was cancelled instead.
+    """
+    level = _OUTCOME_LOG_LEVELS.get(type(outcome), logging.INFO)
+    if not logger.isEnabledFor(level):
+        return
+    label, details = get_outcome_label(outcome), ""
+    extra: dict[str, Any] = {}
+    if isinstance(outcome, Failed | RetryLater):
+        extra["exception_class"] = outcome.error.get("exception_class")
+    if isinstance(outcome, RetryLater | Snoozed):
+        extra["retry_in"] = outcome.delay.total_seconds()
+    exception: BaseException | None = None
+    match outcome:
+        case Failed(error, exception=exception):
+            details = f": {_summarize_error(error)}"
+        case RetryLater(delay, error):
+            details = f", in {delay.total_seconds():.1f} s: {_summarize_error(error)}"
+            if error.get("traceback"):
+                details += f" (traceback: manage.py jobs show {job.id})"
+        case Snoozed(delay):
+            details = f", for {delay.total_seconds():.1f} s"
+        case Cancelled(reason=str(reason)):
+            details = " by its own task" + (f": {first_line(reason)}" if reason else "")
+        case Cancelled() if isinstance(original_outcome, Failed | RetryLater):
+            details = (
+                f"; its run had failed: {_summarize_error(original_outcome.error)}"
+            )
+        case _:
+            pass
+    log_job_message(
+        partial(logger.log, level),
+        job,
+        " %s after %.3f s%s",
+        "is to be retried" if label == RETRIED else label,
+        seconds,
+        details,
+        error=exception,
+        outcome=label,
+        seconds=seconds,
+        attempt=job.attempts + 1,
+        waited=job.wait_seconds,
+        **extra,
+    )
+
+
+def log_discarded_outcome(
+    job: ClaimedJob, outcome: Outcome, holder: str | None, why: str
+) -> None:
+    """Log an outcome that was discarded because the run had lost its lease."""
     text = (
         ': this run ended as "%s", but its outcome is discarded, since %s. %s ran it; the '
         "row is left as %s wrote it."
     )
-    words = word_for(outcome), why, job.worker, holder or "nobody"
-    log_about(logger.warning, job, text, *words, outcome=LOST, holder=holder)
+    args = get_outcome_label(outcome), why, job.worker, holder or "nobody"
+    log_job_message(logger.warning, job, text, *args, outcome=LOST, holder=holder)
 
 
-def log_refused(job: ClaimedJob, outcome: Outcome, error: Exception) -> None:
-    """Write the line for an outcome of which only the plainest form could be stored."""
-    word = word_for(outcome)
+def log_rejected_details(job: ClaimedJob, outcome: Outcome, error: Exception) -> None:
+    """Log an outcome that was stored without its details, which the database rejected."""
+    label = get_outcome_label(outcome)
     text = " %s, but the database rejected the details: %s. The outcome was stored without them."
-    log_about(logger.warning, job, text, word, error, error=error, outcome=word)
+    log_job_message(logger.warning, job, text, label, error, error=error, outcome=label)
 
 
-def log_not_stored(job: ClaimedJob, outcome: Outcome, error: Exception) -> None:
-    """Write the line for an outcome that the database takes in no form."""
-    word = word_for(outcome)
+def log_rejected_outcome(job: ClaimedJob, outcome: Outcome, error: Exception) -> None:
+    """Log an outcome that the database rejected even without its details."""
+    label = get_outcome_label(outcome)
     text = (
         " %s, but the database rejected the update of its row: %s: %s. The update is retried "
         "until the lease expires; then the job runs again."
     )
-    words = word, type(error).__name__, str(error).strip()
-    log_about(logger.error, job, text, *words, outcome=word)
+    args = label, type(error).__name__, str(error).strip()
+    log_job_message(logger.error, job, text, *args, outcome=label)
 
 
-def _brief(error: dict[str, object]) -> str:
+def _summarize_error(error: dict[str, object]) -> str:
+    """Return the error's class and the first line of its message, cut to 300 characters."""
     lines = str(error.get("message", "")).splitlines()
     text = f"{error.get('exception_class', '')}: {lines[0] if lines else ''}"
     return text if len(text) <= 300 else f"{text[:300]}…"

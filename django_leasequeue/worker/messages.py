@@ -1,13 +1,16 @@
-"""Carries messages between a supervisor and its child processes.
+"""Communication between a supervisor and its child processes.
 
-SupervisorLink is what a process that runs jobs reports to the keeper of its leases. In a child
-it is PipeToSupervisor; with --in-process the keeper is a thread of the same process. Messages
-are JSON objects, one a line, over a pipe in each direction. Which jobs a child has called stands
-in memory that both share, so that it is known whatever ends the child: see StartedJobs. A stalled
-child may be unable to use its pipe, so its watchdog reports through a WatchdogFile.
+A process that runs jobs uses the SupervisorLink interface to report to the lease
+keeper, the thread that renews its leases. In a child, the implementation is
+PipeToSupervisor; with --in-process, the keeper runs in the same process. Messages are
+JSON objects, one per line, sent over one pipe in each direction. The jobs that a child
+has started are recorded in shared memory (StartedJobs), so the supervisor knows them
+however the child dies. A stalled child may be unable to use its pipe, so its watchdog
+reports through a WatchdogFile.
 
-A supervisor starts its next child from the files of a newer release if they were installed
-meanwhile. So messages keep their names and keys, and the memory its layout.
+If a newer release is installed while a supervisor runs, its next child uses the new
+code. Message names, message keys and the shared memory layout must therefore stay
+compatible.
 """
 
 import contextlib
@@ -26,49 +29,53 @@ from typing import Any, Protocol
 from uuid import UUID
 
 from django_leasequeue import clock
-from django_leasequeue.jobs.claimed_job import ClaimedJob, terms_of
+from django_leasequeue.jobs.claimed_job import ClaimedJob, group_by_lease_terms
 from django_leasequeue.tasks.options import TaskOptions
-from django_leasequeue.worker.liveness import Paused
-from django_leasequeue.worker.run.outcome_rules import wait_after_timeout
+from django_leasequeue.worker.liveness import PauseWatch
+from django_leasequeue.worker.run.outcome_rules import retry_delay_after_timeout
 
 # --- Shared memory
 
-# A token and the id of a job; zeros in an unused line.
-_LINE = struct.Struct("=16sq")
+# One entry of StartedJobs: a claim token and a job id. An unused entry is all zeros.
+_ENTRY_STRUCT = struct.Struct("=16sq")
 
 
 class StartedJobs:
-    """The jobs that a child has called, in memory that outlives it.
+    """A shared memory table of the jobs that a child process has started.
 
-    There is a line for each job that the child may hold. It is written as the job starts, and by
-    no other job before the outcome is stored. That costs no system call, and the supervisor reads
-    it once the child is dead.
+    The table has one entry for each job that the child may hold. An entry is written
+    when a job starts and isn't reused until that job's outcome is stored. Writing needs
+    no system call, and the supervisor can still read the table after the child has
+    died.
     """
 
     def __init__(self, descriptor: int) -> None:
         self._memory = mmap.mmap(descriptor, 0)
-        # The supervisor decides how many there are, and it may be of another release.
-        self.lines = len(self._memory) // _LINE.size
+        # Derive the capacity from the size: the supervisor chose it, and may run another release.
+        self.capacity = len(self._memory) // _ENTRY_STRUCT.size
 
     @classmethod
-    def make(cls, lines: int) -> tuple["StartedJobs", int]:
-        """Return new shared memory, and its descriptor for the other process."""
-        descriptor = _anonymous_file()
+    def create(cls, capacity: int) -> tuple["StartedJobs", int]:
+        """Create the shared memory; return it and a file descriptor for the child."""
+        descriptor = _create_anonymous_file()
         try:
-            os.ftruncate(descriptor, lines * _LINE.size)
+            os.ftruncate(descriptor, capacity * _ENTRY_STRUCT.size)
             return cls(descriptor), descriptor
         except BaseException:
             os.close(descriptor)
             raise
 
-    def write(self, line: int, token: UUID, job_id: int) -> None:
-        """Note that a job's task is about to be called."""
-        _LINE.pack_into(self._memory, line * _LINE.size, token.bytes, job_id)
+    def write(self, index: int, token: UUID, job_id: int) -> None:
+        """Record in entry `index` that a job's task is about to be called."""
+        _ENTRY_STRUCT.pack_into(
+            self._memory, index * _ENTRY_STRUCT.size, token.bytes, job_id
+        )
 
     def read(self) -> set[tuple[UUID, int]]:
-        """Return the last job of each line, by token and id, whether it is held or not."""
+        """Return the (token, job id) in each entry, including jobs that have finished."""
         return {
-            (UUID(bytes=token), pk) for token, pk in _LINE.iter_unpack(self._memory[:])
+            (UUID(bytes=token), pk)
+            for token, pk in _ENTRY_STRUCT.iter_unpack(self._memory[:])
         }
 
     def close(self) -> None:
@@ -76,13 +83,17 @@ class StartedJobs:
         self._memory.close()
 
 
-# A job in one claim: its token and its id.
+# Identifies one run of a job: (claim token, job id).
 JobKey = tuple[UUID, int]
 
 
 @dataclass(frozen=True, slots=True)
 class Stall:
-    """Threads that make no progress. `jobs`: those they were working on; None if unknown."""
+    """A report about threads of a worker that have stopped making progress.
+
+    `jobs` contains the jobs that those threads were working on, or is None if they are
+    unknown.
+    """
 
     threads: str
     stacks: str
@@ -90,25 +101,27 @@ class Stall:
 
 
 class WatchdogFile:
-    """An anonymous file through which a child's watchdog reports to the supervisor, without locks.
+    """An anonymous file that a child's watchdog uses to report to the supervisor without locks.
 
-    The first two bytes are shared memory: whether project code is running, and a tick counter
-    that is 0 while nothing is watched. JSON lines follow: a stall, and then at each tick the jobs
-    with unstored outcomes. On `stacks_signal()`, faulthandler appends its text instead.
+    The first two bytes are shared memory: a flag that is set while user code runs, and
+    a tick counter that is 0 while the watchdog is inactive. JSON lines follow: first a
+    stall report and then, on every tick, the jobs whose outcomes aren't stored yet.
+    When the child receives `stacks_signal()`, faulthandler appends a stack dump
+    instead.
     """
 
-    _HEADER = 2
+    _HEADER_SIZE = 2
 
     def __init__(self, descriptor: int) -> None:
         self.descriptor = descriptor
-        self.memory = mmap.mmap(descriptor, self._HEADER)
+        self.memory = mmap.mmap(descriptor, self._HEADER_SIZE)
 
     @classmethod
-    def make(cls) -> "WatchdogFile":
-        """Return a new file, for a child that is about to start."""
-        descriptor = _anonymous_file()
+    def create(cls) -> "WatchdogFile":
+        """Create the file for a child that is about to be started."""
+        descriptor = _create_anonymous_file()
         try:
-            os.write(descriptor, bytes(cls._HEADER))
+            os.write(descriptor, bytes(cls._HEADER_SIZE))
             return cls(descriptor)
         except BaseException:
             os.close(descriptor)
@@ -119,14 +132,14 @@ class WatchdogFile:
         self.memory.close()
         os.close(self.descriptor)
 
-    # For the child.
+    # Methods called by the child.
 
     def tick(self, is_watching: bool) -> None:
-        """Show that Python code still runs, or that no more ticks are to be expected."""
+        """Advance the counter to show that Python code still runs, or zero it if not watching."""
         self.memory[1] = self.ticks % 255 + 1 if is_watching else 0
 
     def write_stall(self, stall: Stall) -> None:
-        """Report a stall."""
+        """Append a stall report for the supervisor to read."""
         jobs = list(stall.jobs or ())
         self._write({"threads": stall.threads, "stacks": stall.stacks, "jobs": jobs})
 
@@ -137,112 +150,124 @@ class WatchdogFile:
     def _write(self, record: dict[str, Any]) -> None:
         os.write(self.descriptor, json.dumps(record, default=str).encode() + b"\n")
 
-    # For the supervisor.
+    # Methods called by the supervisor.
 
     @property
-    def runs_project_code(self) -> bool:
+    def is_running_user_code(self) -> bool:
         """Whether the child is running a task, middleware, a callback or a receiver."""
         return bool(self.memory[0])
 
     @property
     def ticks(self) -> int:
-        """A number that changes at each tick of the watchdog; 0 if it is not watching."""
+        """A counter that changes on every watchdog tick, or 0 if the watchdog is inactive."""
         return self.memory[1]
 
     def read_text(self) -> str:
         """Return everything that the child has appended."""
-        size = os.fstat(self.descriptor).st_size - self._HEADER
-        return os.pread(self.descriptor, size, self._HEADER).decode(errors="replace")
+        size = os.fstat(self.descriptor).st_size - self._HEADER_SIZE
+        return os.pread(self.descriptor, size, self._HEADER_SIZE).decode(
+            errors="replace"
+        )
 
     def read_stall(self) -> Stall | None:
         """Return the stall that the child has reported, if any."""
-        for record in self._records("stacks"):
-            return Stall(record["threads"], record["stacks"], _job_keys(record["jobs"]))
+        for record in self._read_records("stacks"):
+            return Stall(
+                record["threads"], record["stacks"], _parse_job_keys(record["jobs"])
+            )
         return None
 
     def read_unstored(self) -> set[JobKey]:
-        """Return the jobs of the last write_unstored()."""
-        records = self._records("unstored")
-        return _job_keys(records[-1]["unstored"]) if records else set()
+        """Return the jobs passed to the most recent write_unstored() call."""
+        records = self._read_records("unstored")
+        return _parse_job_keys(records[-1]["unstored"]) if records else set()
 
-    def _records(self, key: str) -> list[dict[str, Any]]:
+    def _read_records(self, key: str) -> list[dict[str, Any]]:
         records = []
         for line in self.read_text().splitlines():
-            # Skip a line that is still being written, and the text of faulthandler.
+            # Skip lines that aren't JSON: partly written records and faulthandler output.
             with contextlib.suppress(ValueError):
                 records.append(json.loads(line))
         return [record for record in records if key in record]
 
 
 def stacks_signal() -> int:
-    """Return the signal on which a child writes the stacks of its threads to its WatchdogFile."""
-    # Projects use SIGUSR1 and SIGUSR2 themselves, but macOS has no real-time signals.
+    """Return the signal that makes a child dump its thread stacks to its WatchdogFile."""
+    # Prefer a real-time signal, since projects may use SIGUSR1 and SIGUSR2. macOS has none.
     return getattr(signal, "SIGRTMAX", None) or signal.SIGUSR2
 
 
-def _job_keys(pairs: list[list[Any]]) -> set[JobKey]:
+def _parse_job_keys(pairs: list[list[Any]]) -> set[JobKey]:
     return {(UUID(token), job_id) for token, job_id in pairs}
 
 
-def _anonymous_file() -> int:
+def _create_anonymous_file() -> int:
     if hasattr(os, "memfd_create"):
         return os.memfd_create("leasequeue-board")
     with tempfile.TemporaryFile() as file:
         return os.dup(file.fileno())
 
 
-# --- What a child reports
+# --- Reports from a child to its supervisor
 
-# Updates a run with a time limit: the seconds by which to postpone the kill, and the run's
-# database sessions as (alias, id).
+# A callback that updates the supervisor about a run that has a timeout. Its arguments
+# are the seconds by which to postpone killing the child, and the run's database
+# sessions as (alias, id).
 UpdateRun = Callable[[float, list[tuple[str, int]]], None]
 
 
 class SupervisorLink(Protocol):
-    """What a process that runs jobs reports, so that their leases are renewed."""
+    """The interface through which a process reports its jobs so that their leases are renewed."""
 
     def announce(self, token: UUID) -> bool:
-        """Report a token before the claim that uses it, so that no claimed job can be lost.
+        """Register a token before claiming with it, so that a crash can't lose claimed jobs.
 
-        Returns whether the report arrived; otherwise the worker must not claim now.
+        Return whether the report was delivered. If it wasn't, the worker must not claim
+        yet.
         """
         ...
 
     def claimed(self, token: UUID, jobs: list[ClaimedJob]) -> None:
-        """Report which jobs a claim returned; without any the token is forgotten."""
+        """Report the jobs claimed with a token. An empty list unregisters the token."""
 
-    def started(self, job: ClaimedJob, line: int) -> None:
-        """Report that a job is about to be run: from now on it may end the process.
+    def started(self, job: ClaimedJob, index: int) -> None:
+        """Report that a job is about to run, so that a crash can be attributed to it.
 
-        `line`: a number below `most_held`, its own until its outcome is stored.
+        `index` is a number below `max_held_jobs`, reserved for the job until its
+        outcome is stored.
         """
 
     def began(
         self, job: ClaimedJob, task: TaskOptions, deadline: float
     ) -> UpdateRun | None:
-        """Report that a task with a timeout is about to be called; `deadline`: see RunTimeLimit.
+        """Report that a task with a timeout is about to be called.
 
-        Return the function that updates this report, or None without a supervisor.
+        See RunTimeLimit for `deadline`. Return a function that updates this report, or
+        None if there is no supervisor.
         """
 
     def ended(self, job: ClaimedJob) -> None:
-        """Report that this call is over, before anything is done with its result."""
+        """Report that a task with a timeout has ended, before its result is processed."""
 
-    def finished(self, token: UUID, ids: list[int], word: str) -> None:
-        """Report that jobs are held no more; `word`: what became of their runs, see log.WORDS."""
+    def finished(self, token: UUID, ids: list[int], outcome_label: str) -> None:
+        """Report that this process no longer holds these jobs.
+
+        `outcome_label` is the label under which their runs are counted, such as
+        "succeeded".
+        """
 
     def idle(self) -> None:
-        """Report that nothing runs here and that the last claim found nothing due."""
+        """Report that no job is running here and that the last claim found none due."""
 
     def retiring(self, after_timeout: bool) -> None:
-        """Report that this process claims no more and ends once its jobs have."""
+        """Report that this process has stopped claiming and will exit when its jobs finish."""
 
     def solo_due(self) -> None:
-        """Report that solo jobs are due, which this process leaves to another."""
+        """Report that jobs that need a process of their own (solo jobs) are due."""
 
     @property
-    def most_held(self) -> int:
-        """How many jobs this process may hold."""
+    def max_held_jobs(self) -> int:
+        """The maximum number of jobs that this process may hold at a time."""
         ...
 
     @property
@@ -251,75 +276,81 @@ class SupervisorLink(Protocol):
         ...
 
     @property
-    def gives_back(self) -> bool:
-        """Whether the keeper gives back the jobs that this process leaves behind."""
+    def releases_jobs(self) -> bool:
+        """Whether the lease keeper releases the jobs still held when this process exits."""
         ...
 
 
 # --- Pipes
 
 Message = dict[str, Any]
-# Messages kept while the other side does not read; beyond that the oldest is dropped. What must
-# not be lost is sent with a wait.
-_LONGEST_BACKLOG = 10_000
+# Maximum number of messages buffered while the other process isn't reading. Beyond
+# that, the oldest is dropped, so messages that must not be lost are sent with `wait`.
+_MAX_BUFFERED_MESSAGES = 10_000
 
 
 class Sender:
-    """The writing end of a pipe. It never blocks for longer than `send()` says."""
+    """The writing end of a message pipe. It blocks only as long as `send()` is asked to wait."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
         self._lock = threading.Lock()
-        self._backlog: deque[bytes] = deque(maxlen=_LONGEST_BACKLOG)
-        # The end of a line of which the pipe took a part; never dropped from the backlog.
-        self._rest = b""
-        self._open = self._heard = True
+        self._backlog: deque[bytes] = deque(maxlen=_MAX_BUFFERED_MESSAGES)
+        # The remainder of a partly written message. Unlike the backlog, it is never dropped.
+        self._partial_line = b""
+        self._is_open = self._has_reader = True
         os.set_blocking(descriptor, False)
 
     def send(self, message: Message, wait: float = 0) -> bool:
-        """Put a message into the pipe, after those still waiting, in order.
+        """Write a message to the pipe, after any messages that are still buffered.
 
-        `wait`: seconds to wait while the pipe is full. Returns whether the message is in the
-        pipe. Otherwise it stays in the backlog, for the next call, or the pipe is closed.
+        Wait up to `wait` seconds if the pipe is full. Return True if the message was
+        written. Otherwise, either it stays buffered until the next call or the pipe is
+        closed.
         """
         line = json.dumps(message, separators=(",", ":")).encode() + b"\n"
         with self._lock:
             self._backlog.append(line)
-            if self._write():
+            if self._flush():
                 return True
         deadline = clock.now() + wait
-        while self._open and self._heard and (left := deadline - clock.now()) > 0:
-            # Without the lock, and paused: a stopped reader must not look like a stall here.
-            with Paused():
-                select.select([], [self._descriptor], [], left)
+        while (
+            self._is_open
+            and self._has_reader
+            and (remaining := deadline - clock.now()) > 0
+        ):
+            # Wait without the lock and with stall detection paused, so that a stopped
+            # reader doesn't make this process look stalled.
+            with PauseWatch():
+                select.select([], [self._descriptor], [], remaining)
             with self._lock:
-                if self._write():
+                if self._flush():
                     return True
         return False
 
     def close(self) -> None:
-        """Close the pipe; what still waits is dropped."""
+        """Close the pipe and discard any buffered messages."""
         with self._lock:
-            if self._open:
-                self._open = False
+            if self._is_open:
+                self._is_open = False
                 os.close(self._descriptor)
 
-    def _write(self) -> bool:
-        while self._open and (self._rest or self._backlog):
-            line = self._rest or self._backlog[0]
+    def _flush(self) -> bool:
+        while self._is_open and (self._partial_line or self._backlog):
+            line = self._partial_line or self._backlog[0]
             try:
                 written = os.write(self._descriptor, line)
             except BlockingIOError:
                 return False
             except OSError:
-                # The other side is gone, which this one notices where it reads.
-                self._heard, self._rest = False, b""
+                # The other process has exited. That is handled where its pipe is read.
+                self._has_reader, self._partial_line = False, b""
                 self._backlog.clear()
             else:
-                if not self._rest:
+                if not self._partial_line:
                     self._backlog.popleft()
-                self._rest = line[written:]
-        return self._open and self._heard
+                self._partial_line = line[written:]
+        return self._is_open and self._has_reader
 
 
 class Receiver:
@@ -327,116 +358,118 @@ class Receiver:
 
     def __init__(self, descriptor: int) -> None:
         self.descriptor = descriptor
-        self.ended = False
-        self._rest = b""
+        self.at_eof = False
+        self._partial_line = b""
 
     def read(self) -> list[Message]:
-        """Return the messages that are there; sets `ended` if there will be no more.
+        """Return the available messages, and set `at_eof` if the pipe has been closed.
 
-        Blocks only if the descriptor does.
+        This blocks only if the file descriptor is in blocking mode.
         """
         try:
             data = os.read(self.descriptor, 65536)
         except BlockingIOError:
             return []
-        self.ended = not data
-        *lines, self._rest = (self._rest + data).split(b"\n")
+        self.at_eof = not data
+        *lines, self._partial_line = (self._partial_line + data).split(b"\n")
         return [json.loads(line) for line in lines]
 
     def __iter__(self) -> Iterator[Message]:
         """Yield messages until the other side closes the pipe."""
-        while not self.ended:
+        while not self.at_eof:
             yield from self.read()
 
 
-# Seconds to wait for room in the pipe. It is full only if the supervisor does not read, and then
-# it doesn't renew either.
-_SEND_WAIT = 1.0
+# Seconds to wait when the pipe is full. That only happens if the supervisor isn't
+# reading, in which case it isn't renewing leases either.
+_SEND_TIMEOUT_SECONDS = 1.0
 
 
 class PipeToSupervisor:
-    """The SupervisorLink of a child: a pipe, and the memory of StartedJobs."""
+    """The SupervisorLink of a child process, which uses a pipe and a StartedJobs table."""
 
     is_supervised = True
 
-    def __init__(self, sender: Sender, board: StartedJobs, drain: bool) -> None:
-        self._sender, self._board, self._drain = sender, board, drain
-        # False once the supervisor is gone.
-        self.gives_back = True
+    def __init__(self, sender: Sender, started_jobs: StartedJobs, drain: bool) -> None:
+        self._sender, self._started_jobs, self._drain = sender, started_jobs, drain
+        # Set to False when the supervisor exits, since it then can't release this child's jobs.
+        self.releases_jobs = True
 
     @property
-    def most_held(self) -> int:
-        return self._board.lines
+    def max_held_jobs(self) -> int:
+        return self._started_jobs.capacity
 
     def announce(self, token: UUID) -> bool:
-        return self._sender.send({"do": "announce", "token": token.hex}, _SEND_WAIT)
+        return self._sender.send(
+            {"do": "announce", "token": token.hex}, _SEND_TIMEOUT_SECONDS
+        )
 
     def claimed(self, token: UUID, jobs: list[ClaimedJob]) -> None:
-        for term, ids in terms_of(jobs).items():
+        for term, ids in group_by_lease_terms(jobs).items():
             self._sender.send(
                 {"do": "claimed", "token": token.hex, "term": term, "ids": ids}
             )
         if not jobs:
             self._sender.send({"do": "unused", "token": token.hex})
 
-    def started(self, job: ClaimedJob, line: int) -> None:
-        self._board.write(line, job.token, job.id)
+    def started(self, job: ClaimedJob, index: int) -> None:
+        self._started_jobs.write(index, job.token, job.id)
 
     def began(self, job: ClaimedJob, task: TaskOptions, deadline: float) -> UpdateRun:
-        """See SupervisorLink.
+        """Report that a task with a timeout is about to be called.
 
-        The message also says when the job is to run again if this process is killed at the
-        timeout: the supervisor knows neither the task's options nor its backoff.
+        The message includes the retry delay to use if this process is killed at the
+        timeout, because the supervisor doesn't know the task's options or backoff.
         """
-        wait = wait_after_timeout(job, task)
+        wait = retry_delay_after_timeout(job, task)
         message = {
             "do": "began",
             "token": job.token.hex,
             "id": job.id,
-            "timeout": task.timeout_in(job.queue, job.timeout),
+            "timeout": task.get_timeout(job.queue, job.timeout),
             "deadline": deadline,
             "wait": None if wait is None else wait.total_seconds(),
         }
-        self._sender.send(message, _SEND_WAIT)
+        self._sender.send(message, _SEND_TIMEOUT_SECONDS)
 
         def update(postponed: float, sessions: list[tuple[str, int]]) -> None:
-            # The deadline itself moves, so that supervisors of earlier releases wait too.
-            later = {"deadline": deadline + postponed, "postponed": postponed}
-            self._sender.send({**message, **later, "sessions": sessions})
+            # Move the deadline too, because older supervisors ignore the "postponed" key.
+            changes = {"deadline": deadline + postponed, "postponed": postponed}
+            self._sender.send({**message, **changes, "sessions": sessions})
 
         return update
 
     def ended(self, job: ClaimedJob) -> None:
         self._sender.send({"do": "ended", "token": job.token.hex, "id": job.id})
 
-    def finished(self, token: UUID, ids: list[int], word: str) -> None:
+    def finished(self, token: UUID, ids: list[int], outcome_label: str) -> None:
         self._sender.send(
-            {"do": "finished", "token": token.hex, "ids": ids, "word": word}
+            {"do": "finished", "token": token.hex, "ids": ids, "word": outcome_label}
         )
 
     def idle(self) -> None:
-        """See SupervisorLink. It only matters to a drain."""
+        """Report that this child is idle. The supervisor only needs to know when draining."""
         if self._drain:
             self._sender.send({"do": "idle"})
 
     def retiring(self, after_timeout: bool) -> None:
-        """See SupervisorLink. Another child may take this one's place."""
+        """Report that this child has stopped claiming, so that a replacement can start."""
         message = {"do": "retiring", "after_timeout": after_timeout}
-        self._sender.send(message, _SEND_WAIT)
+        self._sender.send(message, _SEND_TIMEOUT_SECONDS)
 
     def solo_due(self) -> None:
         self._sender.send({"do": "suspects"})
 
     def ready(self, name: str, tasks: list[str]) -> None:
-        """Report that the first claim is about to be made, and which tasks this child has."""
+        """Report this child's worker name and registered tasks, before its first claim."""
         self._sender.send({"do": "tasks", "names": tasks})
-        # The names may be more than the pipe holds.
-        self._sender.send({"do": "ready", "name": name}, _SEND_WAIT)
+        # Wait for space, since the list of task names may have filled the pipe.
+        self._sender.send({"do": "ready", "name": name}, _SEND_TIMEOUT_SECONDS)
 
     def changed(self, path: str) -> None:
-        """Report that a file of the project's code has changed."""
+        """Report that a source file of the project has changed."""
         self._sender.send({"do": "changed", "path": path[-1000:]})
 
     def leaving(self) -> None:
-        """Report that this child ends as it was told to, even if jobs still run."""
-        self._sender.send({"do": "leaving"}, _SEND_WAIT)
+        """Report that this child is exiting deliberately, even if some jobs are still running."""
+        self._sender.send({"do": "leaving"}, _SEND_TIMEOUT_SECONDS)

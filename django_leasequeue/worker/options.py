@@ -1,24 +1,26 @@
-"""The options of a worker, from its command line to each of its child processes.
+"""The options of a worker, which are passed from its command line to each child process.
 
-A child imports this file even if Django can't be set up, so it imports no models.
+A child imports this module even if Django can't be set up, so it must not import
+models.
 """
 
 import json
 from dataclasses import asdict, dataclass, fields
 
-from django_leasequeue.conf.settings import MOST
+from django_leasequeue.conf.settings import MAX_WORKER_SIZES
 from django_leasequeue.jobs.queues import QueueSelection
 
-# What a process does about solo jobs, each of which was running when a worker was lost: leave
-# them to another, run only them, or run one between others whenever nothing else runs.
+# How a process handles solo jobs, which were running when a worker was lost and must
+# now run alone. "leave" leaves them to another process, "only" runs nothing else, and
+# "between" runs one whenever no other job is running.
 SOLO_CHOICES = ("leave", "only", "between")
-# Jobs of one claim, which holds their rows locked for as long as it takes.
-LARGEST_CLAIM = 1000
-_LIMITS = ("stop_after", "max_jobs", "max_memory")
+# Maximum number of jobs per claim. A claim keeps their rows locked until it commits.
+MAX_CLAIM_SIZE = 1000
+_OPTIONAL_LIMIT_FIELDS = ("stop_after", "max_jobs", "max_memory")
 
 
-class WrongOption(ValueError):
-    """An option makes no sense. `problem` is the rest of a sentence that begins with `name`."""
+class InvalidOption(ValueError):
+    """A worker option has an invalid value. The message is `name` followed by `problem`."""
 
     def __init__(self, name: str, problem: str) -> None:
         self.name, self.problem = name, problem
@@ -27,60 +29,63 @@ class WrongOption(ValueError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerOptions:
-    """The options that a worker or a child runs with.
+    """The options of a worker or of one of its child processes.
 
-    Raises WrongOption for one that makes no sense, ValueError for queues that don't.
+    Raises InvalidOption for an invalid value, and ValueError for an invalid queue
+    selection.
     """
 
-    # Comma-separated names, as for QueueSelection.parse.
+    # Comma-separated queue names, in the format of QueueSelection.parse().
     queues: str
     exclude: str
-    # The database's alias.
+    # The alias of the job database.
     database: str
     processes: int
-    # Jobs at once in each process: in threads, and beside them those of `async def` tasks.
+    # The number of concurrent jobs per process: sync tasks in threads, plus `async def` tasks.
     threads: int
     async_tasks: int
-    # Seconds that running jobs have left after a stop was asked for.
+    # Seconds that running jobs get to finish after a shutdown is requested.
     shutdown_timeout: float
-    # Whether to end once nothing is due.
+    # Whether to exit once no job is due.
     drain: bool = False
-    # How many jobs to start before the end; None for no end. In a child: its own share.
+    # Exit after starting this many jobs; None means no limit. A child gets its share of the total.
     stop_after: int | None = None
-    # After how many jobs, and with how many MiB of memory, a child is replaced by a fresh one;
-    # None for never. In a child, `max_jobs` is its own number.
+    # A child process is replaced after this many jobs, or when it uses this many MiB of
+    # memory. None means no limit. Each child is passed its own value of `max_jobs`.
     max_jobs: int | None = None
     max_memory: int | None = None
-    # What to do about solo jobs: see SOLO_CHOICES. The name stays, as that of the report in
-    # messages.py: a supervisor may start a child of a newer release.
+    # How to handle solo jobs: see SOLO_CHOICES. Don't rename this field or the matching
+    # message in messages.py, since a supervisor may start a child of a newer release.
     suspects: str = "leave"
-    # The id of the one job to run, whatever its queue; None for those of the queues.
+    # The id of a single job to run regardless of its queue, or None to serve the queues.
     job: int | None = None
-    # Whether to start anew when the code changes.
+    # Whether to restart when the code changes.
     reload: bool = False
     verbosity: int = 1
 
     def __post_init__(self) -> None:
-        for name in ("processes", "threads", "async_tasks", *_LIMITS):
+        for name in ("processes", "threads", "async_tasks", *_OPTIONAL_LIMIT_FIELDS):
             number = getattr(self, name)
             if number is not None and number < 1:
-                raise WrongOption(name, f"must be at least 1, not {number}.")
-            most = MOST.get(name.upper())
-            if number is not None and most is not None and number > most:
-                raise WrongOption(name, f"must be at most {most:,}, not {number:,}.")
+                raise InvalidOption(name, f"must be at least 1, not {number}.")
+            maximum = MAX_WORKER_SIZES.get(name.upper())
+            if number is not None and maximum is not None and number > maximum:
+                raise InvalidOption(
+                    name, f"must be at most {maximum:,}, not {number:,}."
+                )
         if not self.shutdown_timeout >= 0:
-            raise WrongOption(
+            raise InvalidOption(
                 "shutdown_timeout",
                 f"must be 0 or more seconds, not {self.shutdown_timeout:g}.",
             )
         if self.suspects not in SOLO_CHOICES:
-            raise WrongOption("suspects", f"must be one of {SOLO_CHOICES}.")
+            raise InvalidOption("suspects", f"must be one of {SOLO_CHOICES}.")
         for name in ("queues", "exclude"):
             text = getattr(self, name)
             try:
                 text.encode()
             except UnicodeEncodeError:
-                raise WrongOption(name, f"is not valid UTF-8: {text!r}.") from None
+                raise InvalidOption(name, f"is not valid UTF-8: {text!r}.") from None
         QueueSelection.parse(self.queues, self.exclude)
 
     @property
@@ -89,18 +94,22 @@ class WorkerOptions:
         return QueueSelection.parse(self.queues, self.exclude)
 
     @property
-    def most_held(self) -> int:
-        """How many jobs a process may hold, from their claim until their outcome is stored."""
-        return self.threads + self.async_tasks + 4 * LARGEST_CLAIM
+    def max_held_jobs(self) -> int:
+        """The maximum number of jobs that a process may have claimed but not yet stored."""
+        return self.threads + self.async_tasks + 4 * MAX_CLAIM_SIZE
 
     def to_json(self) -> str:
-        """Return the options as text, for a child's environment."""
+        """Serialize the options, to pass them to a child in an environment variable."""
         return json.dumps(asdict(self))
 
     @classmethod
     def from_json(cls, text: str) -> "WorkerOptions":
-        """Return the options that `to_json` wrote."""
-        known = {field.name for field in fields(cls)}
+        """Deserialize the output of to_json(), ignoring unknown fields."""
+        field_names = {field.name for field in fields(cls)}
         return cls(
-            **{key: value for key, value in json.loads(text).items() if key in known}
+            **{
+                key: value
+                for key, value in json.loads(text).items()
+                if key in field_names
+            }
         )

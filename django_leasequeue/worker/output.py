@@ -1,11 +1,12 @@
-"""Writes a worker's log, spans and progress in separate threads, since any of them may block.
+"""Write a worker's logs, spans and progress in separate threads, since any of them may block.
 
-Inside deferred() the worker's threads only queue their output. Three threads write it:
+Inside queued_output() the worker's threads only queue their output. Three threads write
+it:
 
 - the log thread calls the project's record factory, filters and handlers;
 - the span thread ends spans, which calls the project's span processors;
-- the console thread shows a drain's progress. It also reports when one of the other two hangs,
-  and copies warnings and errors to stderr if the log thread doesn't write them.
+- the console thread shows a drain's progress. It also reports when one of the other two
+  hangs, and copies warnings and errors to stderr if the log thread doesn't write them.
 
 All handlers share one thread because error trackers hook into Logger.callHandlers().
 """
@@ -29,26 +30,35 @@ from django.db import connections
 from django_leasequeue import clock, loggers
 from django_leasequeue.loggers import LogLine
 from django_leasequeue.private_api.framework import set_lazy_connection
-from django_leasequeue.worker.call_queue import MAX_CALLS, CallQueue
-from django_leasequeue.worker.log import FORMATTER, logger, make_safe, plural, try_write
+from django_leasequeue.worker.call_queue import MAX_QUEUED_CALLS, CallQueue
+from django_leasequeue.worker.log import (
+    FORMATTER,
+    escape_log_record,
+    logger,
+    plural,
+    try_write,
+)
 from django_leasequeue.worker.run import transaction_renewal
 
-# Seconds after which a handler or exporter counts as hung. Sending a mail can take several.
-HUNG_SECONDS = 10.0
-# Seconds to wait for the output at the end of a worker that has no time left.
+# Seconds after which a log handler or span exporter counts as hung. Sending an email
+# can take several seconds.
+HANG_THRESHOLD_SECONDS = 10.0
+# Minimum time to wait for queued output at exit, even if the shutdown timeout is used up.
 _MIN_FLUSH_SECONDS = 1.0
-# Seconds for the last words on stderr, and for each other step before an exit.
-_LAST_WORDS_SECONDS, _EXIT_STEP_SECONDS = 0.5, 1.0
-# A job waits this long for the log before it starts, but not for a call that is slow.
-_MAX_START_SECONDS, _SLOW_CALL_SECONDS = 0.5, 0.1
-# Each such wait switches threads twice, which costs as much as an empty job. So only this many
-# jobs wait in each window of this many seconds.
-_MAX_WAITS, _WINDOW_SECONDS = 50, 0.1
-# Queued lines or spans beyond which every job waits.
+# How long to wait for the final messages on stderr, and for each other cleanup step before exit.
+_EXIT_MESSAGE_SECONDS, _EXIT_STEP_SECONDS = 0.5, 1.0
+# Before it starts, a job waits for queued output for up to the first value. It stops
+# waiting when a single handler call takes longer than the second.
+_MAX_START_DELAY_SECONDS, _SLOW_CALL_SECONDS = 0.5, 0.1
+# Waiting for the log thread costs two thread switches, as much as an empty job. So only
+# a limited number of jobs wait in each time window.
+_MAX_WAITS_PER_WINDOW, _WINDOW_SECONDS = 50, 0.1
+# If more log records or spans than this are queued, every job waits for them before it starts.
 _MAX_BACKLOG = 200
-# Seconds between two warnings about dropped output.
-_DROPPED_INTERVAL = 60.0
-# Loggers of other packages that a statement, a signal, a warning or an event loop reaches.
+# Minimum interval between two warnings about dropped output.
+_DROP_WARNING_INTERVAL_SECONDS = 60.0
+# Loggers of other packages that the worker's threads can trigger through a query, a
+# signal, a warning or the event loop.
 _FOREIGN_LOGGERS = (
     "asyncio",
     "django.db.backends",
@@ -61,28 +71,33 @@ _FOREIGN_LOGGERS = (
 
 
 @dataclass(slots=True)
-class _Warning:
-    """A line of level WARNING or above. `line` is None once the handlers have it."""
+class _PendingWarning:
+    """A queued record of level WARNING or above. `line` is None once it has been handled."""
 
     line: LogLine | None
     queued_at: float
 
 
-class _Output:
-    """The three threads, shared by all workers of this process."""
+class _OutputThreads:
+    """The log, span and console threads, which all workers of this process share."""
 
     def __init__(self) -> None:
-        self._warnings: deque[_Warning] = deque(maxlen=2 * MAX_CALLS)
-        # Replaces the variables of a caller's context that the log thread must not share.
-        self._overrides = Context()
+        self._pending_warnings: deque[_PendingWarning] = deque(
+            maxlen=2 * MAX_QUEUED_CALLS
+        )
+        # Context variables that the log thread sets, so that it doesn't share them with
+        # the caller.
+        self._context_overrides = Context()
         self.lines = CallQueue("leasequeue-log", _close_connections)
-        self.lines.put(_call_quietly, self._overrides.run, _set_overrides)
+        self.lines.put(
+            _call_ignoring_errors, self._context_overrides.run, _set_context_overrides
+        )
         self.spans = CallQueue("leasequeue-spans", _close_connections)
         self.foreign_loggers = [logging.getLogger(name) for name in _FOREIGN_LOGGERS]
-        self._hung: set[CallQueue] = set()
+        self._hung_queues: set[CallQueue] = set()
         self._reported_drops = {self.lines: 0, self.spans: 0}
         self._report_drops_at = self._window_ends_at = 0.0
-        self._waits = 0
+        self._wait_count = 0
         self._was_flushed = True
         self.console = CallQueue("leasequeue-console", self._monitor)
 
@@ -90,8 +105,8 @@ class _Output:
         if line.level < logging.WARNING:
             self.lines.put(self._write, line.write)
             return
-        warning = _Warning(line, clock.now())
-        self._warnings.append(warning)
+        warning = _PendingWarning(line, clock.now())
+        self._pending_warnings.append(warning)
         self.lines.put(self._write, line.write, warning, important=True)
 
     def put_record(self, record: logging.LogRecord) -> None:
@@ -100,35 +115,40 @@ class _Output:
 
         self.lines.put(self._write, handle, important=record.levelno >= logging.WARNING)
 
-    def catch_up(self) -> None:
+    def wait_for_backlog(self) -> None:
         if self.lines and (len(self.lines) > _MAX_BACKLOG or self._may_wait()):
-            self.lines.wait(_MAX_START_SECONDS, _SLOW_CALL_SECONDS)
+            self.lines.wait(_MAX_START_DELAY_SECONDS, _SLOW_CALL_SECONDS)
         if len(self.spans) > _MAX_BACKLOG:
-            self.spans.wait(_MAX_START_SECONDS, _SLOW_CALL_SECONDS)
+            self.spans.wait(_MAX_START_DELAY_SECONDS, _SLOW_CALL_SECONDS)
 
     def _may_wait(self) -> bool:
-        # No lock: a miscount only adds or saves a wait.
+        """Return whether another job may wait for the log in the current time window."""
+        # No lock is needed: a miscount only adds or skips one wait.
         if (now := clock.now()) >= self._window_ends_at:
-            self._window_ends_at, self._waits = now + _WINDOW_SECONDS, 0
-        self._waits += 1
-        return self._waits <= _MAX_WAITS
+            self._window_ends_at, self._wait_count = now + _WINDOW_SECONDS, 0
+        self._wait_count += 1
+        return self._wait_count <= _MAX_WAITS_PER_WINDOW
 
     def flush(self, seconds: float) -> bool:
-        # A worker's end has several flushes, whose minimums must not add up.
+        # A worker flushes several times at exit. Don't grant the minimum again after a
+        # flush has timed out.
         minimum = _MIN_FLUSH_SECONDS if self._was_flushed else 0
         deadline = clock.now() + max(seconds, minimum)
         self._report_drops()
-        # The log comes after the spans, since an exporter's errors are logged.
+        # Flush the log after the spans, since an exporter's errors are logged.
         queues = self.spans, self.lines, self.console
-        done = [one.wait(deadline - clock.now(), HUNG_SECONDS) for one in queues]
+        done = [
+            queue.wait(deadline - clock.now(), HANG_THRESHOLD_SECONDS)
+            for queue in queues
+        ]
         self._was_flushed = all(done)
         return self._was_flushed
 
     def finish(self) -> bool:
         is_flushed = self.flush(0)
-        if self.lines.dropped or not is_flushed:
-            self.console.put(self._print_last_words, important=True)
-            self.console.wait(_LAST_WORDS_SECONDS, HUNG_SECONDS)
+        if self.lines.dropped_count or not is_flushed:
+            self.console.put(self._print_exit_messages, important=True)
+            self.console.wait(_EXIT_MESSAGE_SECONDS, HANG_THRESHOLD_SECONDS)
         return is_flushed
 
     def close(self) -> None:
@@ -136,9 +156,9 @@ class _Output:
             queue.close()
 
     def _write(
-        self, write: Callable[[], None], warning: _Warning | None = None
+        self, write: Callable[[], None], warning: _PendingWarning | None = None
     ) -> None:
-        for variable, value in self._overrides.items():
+        for variable, value in self._context_overrides.items():
             variable.set(value)
         try_write(write)
         if warning is not None:
@@ -146,58 +166,65 @@ class _Output:
 
     def _monitor(self) -> None:
         """Report hung threads and dropped output. Called in the console thread."""
-        if _active is not self:
-            return  # The logger would call the hung handler in this thread.
+        if _active_output is not self:
+            # Output is no longer queued, so logging would call the hung handler in this thread.
+            return
         for queue, culprit, consequence in (
             (self.lines, "A log handler", "Warnings and errors are copied to stderr"),
             (self.spans, "A span processor", "Spans are not exported"),
         ):
-            if queue.busy_seconds < HUNG_SECONDS:
-                self._hung.discard(queue)
-            elif queue not in self._hung:
-                self._hung.add(queue)
-                # Not an argument, whose line breaks would be escaped.
+            if queue.busy_seconds < HANG_THRESHOLD_SECONDS:
+                self._hung_queues.discard(queue)
+            elif queue not in self._hung_queues:
+                self._hung_queues.add(queue)
+                # The stack goes into the format string, since line breaks in a log
+                # argument are escaped.
                 stack = queue.format_stack().replace("%", "%%")
                 text = f"%s has not returned for %g s. %s until it does.\n{stack}"
-                logger.warning(text, culprit, HUNG_SECONDS, consequence)
+                logger.warning(text, culprit, HANG_THRESHOLD_SECONDS, consequence)
         if clock.now() >= self._report_drops_at:
             self._report_drops()
-        is_hung = self.lines in self._hung
-        self._copy_warnings(inf if is_hung else clock.now() - HUNG_SECONDS)
+        is_hung = self.lines in self._hung_queues
+        self._copy_warnings_to_stderr(
+            inf if is_hung else clock.now() - HANG_THRESHOLD_SECONDS
+        )
 
     def _report_drops(self) -> None:
         for queue, noun in ((self.lines, "log line"), (self.spans, "span")):
-            if count := queue.dropped - self._reported_drops[queue]:
+            if count := queue.dropped_count - self._reported_drops[queue]:
                 self._reported_drops[queue] += count
-                self._report_drops_at = clock.now() + _DROPPED_INTERVAL
+                self._report_drops_at = clock.now() + _DROP_WARNING_INTERVAL_SECONDS
                 text = "Dropped %s because too many were waiting to be written."
                 logger.warning(text, plural(count, noun), extra={"dropped": count})
 
-    def _print_last_words(self) -> None:
-        self._copy_warnings(inf)
+    def _print_exit_messages(self) -> None:
+        self._copy_warnings_to_stderr(inf)
         for queue, name in (
             (self.lines, "log handler"),
             (self.spans, "span processor"),
         ):
             if len(queue):
-                _print(
+                _print_to_stderr(
                     f"The worker is exiting without waiting any longer for a {name}."
                 )
 
-    def _copy_warnings(self, queued_before: float) -> None:
-        """Print the older warnings and errors that the handlers still don't have."""
-        while self._warnings and self._warnings[0].queued_at <= queued_before:
-            if (line := self._warnings.popleft().line) is not None:
+    def _copy_warnings_to_stderr(self, queued_before: float) -> None:
+        """Print to stderr the unhandled warnings and errors queued before the given time."""
+        while (
+            self._pending_warnings
+            and self._pending_warnings[0].queued_at <= queued_before
+        ):
+            if (line := self._pending_warnings.popleft().line) is not None:
                 # An argument's __str__() may raise anything.
                 with contextlib.suppress(BaseException):
                     record = line.plain_record()
-                    make_safe(record)
-                    _print(FORMATTER.format(record))
+                    escape_log_record(record)
+                    _print_to_stderr(FORMATTER.format(record))
 
 
-def _set_overrides() -> None:
-    # A connection that a handler opens is not the connection of the job that logged.
-    transaction_renewal.enter(None)
+def _set_context_overrides() -> None:
+    # A connection that a log handler opens must not be mistaken for that of the job that logged.
+    transaction_renewal.set_current_run(None)
     # The cache clients in a job's context aren't thread-safe.
     for alias in caches:
         set_lazy_connection(caches, alias)
@@ -206,79 +233,92 @@ def _set_overrides() -> None:
 def _close_connections() -> None:
     """Close the connections that handlers or exporters have opened in this thread."""
     for connection in connections.all(initialized_only=True):
-        _call_quietly(connection.close)
+        _call_ignoring_errors(connection.close)
 
 
-def _print(text: str) -> None:
-    # stderr may be missing or closed, or its reader gone.
+def _print_to_stderr(text: str) -> None:
+    # stderr may be missing, closed or a broken pipe.
     with contextlib.suppress(Exception):
         sys.stderr.write(f"{text}\n")
         sys.stderr.flush()
 
 
-def _divert(record: logging.LogRecord) -> bool:
-    """A logger's filter that moves records from the worker's threads to the log thread."""
-    if (output := _active) is None or not loggers.in_worker_thread():
+def _divert_to_log_thread(record: logging.LogRecord) -> bool:
+    """A logging filter that moves records from the worker's threads to the log thread."""
+    if (output := _active_output) is None or not loggers.in_worker_thread():
         return True
     output.put_record(record)
     return False
 
 
 _lock = threading.Lock()
-# How many deferred() blocks are open, and their threads.
-_users = 0
-_active: _Output | None = None
-# Threads that still had work when the last block ended. The next block uses them again, so a hung
-# handler doesn't cost more threads and another wait with each run_job().
-_unfinished: _Output | None = None
+# The number of open queued_output() blocks, and the output threads that they share.
+_open_block_count = 0
+_active_output: _OutputThreads | None = None
+# Output threads that were still busy when the last block ended. The next block reuses
+# them, so that a hung handler doesn't cost more threads and another wait for each
+# run_job() call.
+_unfinished_output: _OutputThreads | None = None
 
 
 @contextlib.contextmanager
-def deferred() -> Iterator[None]:
-    """Return a block in which a worker's output is queued. Blocks may nest or overlap.
+def queued_output() -> Iterator[None]:
+    """Queue the worker's output within the `with` block. Blocks may nest or overlap.
 
-    The last one to end waits only briefly for the output: call flush() first to wait longer.
+    The last block to exit waits only briefly for the output. Call flush() first to wait
+    longer.
     """
-    global _users, _active, _unfinished
+    global _open_block_count, _active_output, _unfinished_output
     with _lock:
-        if _active is None:
-            _active, _unfinished = _unfinished or _Output(), None
-            loggers.enqueue = _active.put_line
-            for other in _active.foreign_loggers:
-                # Before the project's filters, and in a new list, as other threads may be logging.
-                other.filters = [_divert, *other.filters]
-        output = _active
-        _users += 1
+        if _active_output is None:
+            _active_output, _unfinished_output = (
+                _unfinished_output or _OutputThreads(),
+                None,
+            )
+            loggers.enqueue = _active_output.put_line
+            for foreign_logger in _active_output.foreign_loggers:
+                # Insert the filter before the project's filters. Build a new list,
+                # since other threads may be logging.
+                foreign_logger.filters = [
+                    _divert_to_log_thread,
+                    *foreign_logger.filters,
+                ]
+        output = _active_output
+        _open_block_count += 1
     try:
         yield
     finally:
         is_finished = False
         try:
-            # The output of other blocks may be queued, and the last of them waits for it.
-            is_finished = _users == 1 and finish()
+            # Only the last open block waits, since the queues may hold the output of other blocks.
+            is_finished = _open_block_count == 1 and finish()
         finally:  # A signal may interrupt the wait.
-            _leave(output, is_finished)
+            _exit_block(output, is_finished)
 
 
-def _leave(output: _Output, is_finished: bool) -> None:
-    global _users, _active, _unfinished
+def _exit_block(output: _OutputThreads, is_finished: bool) -> None:
+    global _open_block_count, _active_output, _unfinished_output
     with _lock:
-        _users -= 1
-        if _users:
+        _open_block_count -= 1
+        if _open_block_count:
             return
-        _active = loggers.enqueue = None
-        _unfinished = None if is_finished else output
-        for other in output.foreign_loggers:
-            other.filters = [one for one in other.filters if one is not _divert]
+        _active_output = loggers.enqueue = None
+        _unfinished_output = None if is_finished else output
+        for foreign_logger in output.foreign_loggers:
+            foreign_logger.filters = [
+                log_filter
+                for log_filter in foreign_logger.filters
+                if log_filter is not _divert_to_log_thread
+            ]
     if is_finished:
         output.close()
 
 
 def _after_fork() -> None:
-    """Write at once in a forked process, which has none of the threads."""
-    global _lock, _users, _active, _unfinished
-    _lock, _users = threading.Lock(), 0
-    _active = _unfinished = loggers.enqueue = None
+    """Switch to direct output in a forked process, which doesn't inherit the threads."""
+    global _lock, _open_block_count, _active_output, _unfinished_output
+    _lock, _open_block_count = threading.Lock(), 0
+    _active_output = _unfinished_output = loggers.enqueue = None
 
 
 if hasattr(os, "register_at_fork"):  # Not on Windows.
@@ -287,53 +327,55 @@ if hasattr(os, "register_at_fork"):  # Not on Windows.
 
 def end_span(end: Callable[..., None], *args: Any) -> None:
     """Call a function that ends a span, in the span thread if there is one."""
-    if (output := _active) is None:
+    if (output := _active_output) is None:
         end(*args)
     else:
-        output.spans.put(_call_quietly, end, *args)
+        output.spans.put(_call_ignoring_errors, end, *args)
 
 
-def show(write: Callable[..., None], *args: Any) -> None:
+def write_to_console(write: Callable[..., None], *args: Any) -> None:
     """Call a function that writes to the terminal, in the console thread if there is one."""
-    if (output := _active) is None:
+    if (output := _active_output) is None:
         with contextlib.suppress(OSError):  # The terminal may be gone.
             write(*args)
     else:
-        output.console.put(_call_quietly, write, *args)
+        output.console.put(_call_ignoring_errors, write, *args)
 
 
-def _call_quietly(function: Callable[..., None], *args: Any) -> None:
+def _call_ignoring_errors(function: Callable[..., None], *args: Any) -> None:
     with contextlib.suppress(BaseException):
         function(*args)
 
 
-def catch_up() -> None:
-    """Wait briefly for the queued output, before a job starts.
+def wait_for_backlog() -> None:
+    """Wait briefly for the queued output before a job starts.
 
-    So quick jobs can't outrun a working handler until lines are dropped. Up to 500 jobs a second,
-    a job's first line also precedes those of its task and survives a crash.
+    This keeps fast jobs from filling the queue until log records are dropped. At up to
+    500 jobs a second, it also ensures that a job's first record is written before those
+    of its task and survives a crash.
     """
-    if (output := _active) is not None:
-        output.catch_up()
+    if (output := _active_output) is not None:
+        output.wait_for_backlog()
 
 
 def flush(seconds: float) -> bool:
-    """Wait for the queued output; return whether it is written.
+    """Wait for the queued output, and return whether all of it was written.
 
-    Waits for `seconds`, or a moment if no time is left, but not for a thread that hangs.
+    Wait for up to `seconds`, or briefly if no time is left. Don't wait for a hung
+    thread.
     """
-    output = _active
+    output = _active_output
     return output is None or output.flush(seconds)
 
 
 def finish() -> bool:
-    """Wait briefly for the queued output at the end of a worker; return whether it is written.
+    """Wait briefly for the queued output at exit, and return whether all of it was written.
 
-    Otherwise the remaining warnings and errors are copied to stderr.
+    If it was not, copy the remaining warnings and errors to stderr.
     """
-    if (output := _active) is None or output.finish():
+    if (output := _active_output) is None or output.finish():
         return True
-    # The usual exit handler would wait for the lock of the handler that hangs.
+    # logging's own atexit handler would wait forever for the lock of the hung log handler.
     for handler in (logging.shutdown, shut_down_logging):
         atexit.unregister(handler)
     atexit.register(shut_down_logging)
@@ -342,13 +384,13 @@ def finish() -> bool:
 
 def shut_down_logging() -> None:
     """Flush and close the log handlers, waiting only briefly for them."""
-    call_briefly(logging.shutdown)
+    call_with_exit_timeout(logging.shutdown)
 
 
-def call_briefly(function: Callable[[], None]) -> None:
-    """Call a function that may block in a new thread, and wait only briefly for it."""
+def call_with_exit_timeout(function: Callable[[], None]) -> None:
+    """Call a possibly blocking function in a new thread, and wait only briefly for it."""
     thread = threading.Thread(target=function, name="leasequeue-exit", daemon=True)
-    # Threads may be used up, and Python 3.12 starts none in an exit handler.
+    # The system may be out of threads, and Python 3.12 can't start one in an atexit handler.
     with contextlib.suppress(RuntimeError):
         thread.start()
         thread.join(_EXIT_STEP_SECONDS)

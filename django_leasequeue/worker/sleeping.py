@@ -5,61 +5,64 @@ import random
 import socket
 from queue import Empty, SimpleQueue
 
-from django_leasequeue.worker.liveness import Paused
+from django_leasequeue.worker.liveness import PauseWatch
 
-# The sleep while jobs are due that this worker didn't get, as when another worker is about to
-# claim them: doubled each time, since nothing wakes this one if the other does not.
-_FIRST_PAUSE, _LONGEST_PAUSE = 0.01, 0.2
+# Backoff for when jobs are due but this worker claimed none, for example because
+# another worker is claiming them. This worker must poll again, since nothing wakes it
+# if the other claim fails.
+_INITIAL_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS = 0.01, 0.2
 
 
 class Wakeup:
-    """A sleep that other threads can end.
+    """A sleep that other threads can interrupt.
 
-    `wake()` may be called from any thread and from a signal handler: SimpleQueue.put() is
-    reentrant, where the lock inside threading.Event is not.
+    `wake()` may be called from any thread and from a signal handler, because
+    SimpleQueue.put() is reentrant. The lock inside threading.Event is not.
     """
 
     def __init__(self) -> None:
-        self._calls: SimpleQueue[None] = SimpleQueue()
+        self._wakeups: SimpleQueue[None] = SimpleQueue()
 
     def wake(self) -> None:
-        """End the present sleep, or else the next one at once."""
-        self._calls.put(None)
+        """Interrupt the current sleep, or make the next one return immediately."""
+        self._wakeups.put(None)
 
     def sleep(self, seconds: float) -> bool:
-        """Sleep for so long at the most; return whether it was ended by `wake()`."""
+        """Sleep for up to `seconds`, and return whether `wake()` interrupted the sleep."""
         try:
-            with Paused():
-                self._calls.get(timeout=max(seconds, 0))
+            with PauseWatch():
+                self._wakeups.get(timeout=max(seconds, 0))
         except Empty:
             return False
-        # The caller looks once for all calls made so far.
-        while not self._calls.empty():
-            self._calls.get()
+        # Discard further wakeups: the caller's next poll covers all of them.
+        while not self._wakeups.empty():
+            self._wakeups.get()
         return True
 
 
 class SelfPipe:
-    """Wakes a thread that waits in a selector, by making `descriptor` readable.
+    """Wakes a thread that waits in a selector, by making `read_fd` readable.
 
-    `wake()` may be called from any thread and from a signal handler. A byte written to
-    `waking` does the same. The two ends are sockets, since Windows can't select on a pipe.
+    `wake()` may be called from any thread and from a signal handler. Writing a byte to
+    `write_fd` has the same effect. The two ends are sockets, since Windows can't select
+    on a pipe.
     """
 
     def __init__(self) -> None:
         self._reader, self._writer = socket.socketpair()
         for end in (self._reader, self._writer):
             end.setblocking(False)
-        self.descriptor, self.waking = self._reader.fileno(), self._writer.fileno()
+        self.read_fd, self.write_fd = self._reader.fileno(), self._writer.fileno()
 
     def wake(self) -> None:
-        """Make the descriptor readable."""
-        # A full socket is readable already, and nothing waits for a closed one.
+        """Make `read_fd` readable."""
+        # Errors are harmless: a full socket is already readable, and nothing waits on a
+        # closed one.
         with contextlib.suppress(OSError):
             self._writer.send(b"!")
 
     def clear(self) -> None:
-        """Make the descriptor unreadable again, until the next call."""
+        """Drain the socket, so that it is not readable until the next wake()."""
         with contextlib.suppress(BlockingIOError):
             while self._reader.recv(4096):
                 pass
@@ -70,27 +73,30 @@ class SelfPipe:
         self._reader.close()
 
 
-class Pace:
-    """How long to sleep after a claim that found nothing."""
+class PollBackoff:
+    """Computes how long to sleep after a claim that returned no jobs."""
 
     def __init__(self) -> None:
-        self._misses = 0
+        self._empty_claim_count = 0
 
-    def found(self) -> None:
-        """Note that the last claim returned jobs."""
-        self._misses = 0
+    def reset(self) -> None:
+        """Reset the backoff after a claim has returned jobs."""
+        self._empty_claim_count = 0
 
-    def pause(self, due_in: float | None, interval: float) -> float:
-        """Return the seconds to sleep, `interval` at the most.
+    def next_delay(self, seconds_until_due: float | None, interval: float) -> float:
+        """Return the seconds to sleep before the next poll, at most `interval`.
 
-        `due_in`: seconds until the next job is due, None if none waits. Jitter only ever
-        shortens a full interval, so that many idle workers don't look at the same time.
+        `seconds_until_due` is the time until the next job is due, or None if no job is
+        pending. Jitter keeps idle workers from polling at the same time, and only ever
+        shortens the interval.
         """
-        if due_in is not None and due_in <= 0:
-            self._misses += 1
-            doubled = _FIRST_PAUSE * 2 ** min(self._misses - 1, 10)
-            return min(doubled, _LONGEST_PAUSE, interval) * random.uniform(0.5, 1)
-        self._misses = 0
-        if due_in is not None and due_in < interval:
-            return due_in
+        if seconds_until_due is not None and seconds_until_due <= 0:
+            self._empty_claim_count += 1
+            doubled = _INITIAL_BACKOFF_SECONDS * 2 ** min(
+                self._empty_claim_count - 1, 10
+            )
+            return min(doubled, _MAX_BACKOFF_SECONDS, interval) * random.uniform(0.5, 1)
+        self._empty_claim_count = 0
+        if seconds_until_due is not None and seconds_until_due < interval:
+            return seconds_until_due
         return interval * random.uniform(0.8, 1)

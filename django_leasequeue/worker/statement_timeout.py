@@ -1,9 +1,9 @@
 """Limit how long the worker's own database calls may take.
 
-Behind a broken line a driver may wait for hours: neither end is told. So each call gets some
-seconds, well below the shortest lease, and then its connection is cut. On the server's side the
-session ends as soon, so that a worker whose machine has vanished does not keep rows locked.
-Tasks' connections are the project's own and are left alone.
+After a network failure a driver may wait for hours, since neither side is notified. So
+each call has a timeout well below the shortest lease, after which its socket is shut
+down. The server gets similar timeouts, so that a worker whose machine has vanished does
+not keep rows locked. The connections of tasks are not affected.
 """
 
 import contextlib
@@ -22,30 +22,33 @@ from django.db.backends.signals import connection_created
 from django_leasequeue import clock, db
 from django_leasequeue.jobs.queues import QueueSelection, shortest_lease
 
-# The part of the shortest lease that a call may take, so that there is time for a second renewal,
-# and the bounds of that, in seconds.
-_PART = 6
-_SHORTEST, _LONGEST = 1.0, 30.0
-# After so many times as long the server ends a statement whose worker is gone.
-_ABANDONED = 2
-# After so many times as long it ends a session that sends nothing.
-_UNUSED = 4
-# How PostgreSQL's driver finds out that the line of a session is dead which only listens.
+# The timeout is the shortest lease divided by this number, which leaves time for a
+# second renewal. It is clamped to the bounds below.
+_LEASE_DIVISOR = 6
+_MIN_TIMEOUT_SECONDS, _MAX_TIMEOUT_SECONDS = 1.0, 30.0
+# The server aborts a statement after this multiple of the timeout, in case its worker has died.
+_SERVER_TIMEOUT_FACTOR = 2
+# The server closes an idle session after this multiple of the timeout.
+_IDLE_TIMEOUT_FACTOR = 4
+# TCP keepalives let the PostgreSQL driver detect a dead connection that only waits for
+# notifications.
 _KEEPALIVES = {"keepalives_idle": 10, "keepalives_interval": 5, "keepalives_count": 3}
-# Seconds between two looks for calls that are over their time.
-_LOOK_EVERY = 0.5
-# The calls that are under way: their connections, and when to cut each.
-_calls: dict[int, tuple[Any, float]] = {}
-_prepared: weakref.WeakKeyDictionary[Any, float] = weakref.WeakKeyDictionary()
+# Interval at which the watchdog thread checks for overdue calls.
+_CHECK_INTERVAL_SECONDS = 0.5
+# The connection and deadline of each call in progress, keyed by the id of its StatementTimeout.
+_active_calls: dict[int, tuple[Any, float]] = {}
+_connection_timeouts: weakref.WeakKeyDictionary[Any, float] = (
+    weakref.WeakKeyDictionary()
+)
 _lock = threading.Lock()
-_watching = False
+_watchdog_started = False
 
 
-class TimeLimit:
-    """A block of statements on this thread's connection to `database`, with a time limit.
+class StatementTimeout:
+    """A context manager that limits the duration of queries on this thread's connection.
 
-    One that takes too long fails with the error of a lost connection. Does nothing on SQLite,
-    whose files answer, and in a transaction of the caller's.
+    A block that takes too long fails with a lost-connection error. This does nothing on
+    SQLite, which has no network connection, or inside the caller's transaction.
     """
 
     def __init__(self, database: str) -> None:
@@ -58,31 +61,31 @@ class TimeLimit:
         if connection.vendor == "sqlite" or connection.in_atomic_block:
             return
         if self._seconds is None:
-            self._seconds = _patience()
-        if connection not in _prepared:
-            _prepare(connection, self._seconds)
+            self._seconds = _get_timeout_seconds()
+        if connection not in _connection_timeouts:
+            _configure_timeouts(connection, self._seconds)
         elif clock.now() - self._used_at > self._seconds:
-            # The server may have ended it by now, see _limit_session.
+            # The server may have closed the idle session by now. See _set_session_timeouts().
             connection.close()
-        _watch()
-        due_at = clock.now() + self._seconds
+        _start_watchdog()
+        deadline = clock.now() + self._seconds
         with _lock:
-            _calls[id(self)] = connection, due_at
+            _active_calls[id(self)] = connection, deadline
 
     def __exit__(self, *_: object) -> None:
         with _lock:
-            _calls.pop(id(self), None)
+            _active_calls.pop(id(self), None)
         self._used_at = clock.now()
 
-    def is_away(self, error: Error) -> bool:
-        """Whether the database, not what it was sent, is the likely cause of its error.
+    def is_outage(self, error: Error) -> bool:
+        """Return whether the error is probably due to an outage rather than to the statement.
 
-        An error that does not say so itself counts if the server no longer answers.
+        If the error itself is inconclusive, test whether the server still responds.
         """
         connection = connections[self._database]
         if db.is_transient(error, connection):
             return True
-        # A full disk, or a server that is read-only after a failover, refuses them all.
+        # A full disk, or a server that is read-only after a failover, rejects every write.
         if db.is_unwritable(error, connection):
             return True
         connection.close()
@@ -94,103 +97,113 @@ class TimeLimit:
         return False
 
 
-def longest_statement() -> float:
-    """Return the seconds within which the server ends a statement whose client has gone."""
-    return _ABANDONED * _patience()
+def max_statement_seconds() -> float:
+    """Return the seconds after which the server aborts a statement whose client has died."""
+    return _SERVER_TIMEOUT_FACTOR * _get_timeout_seconds()
 
 
-def _patience() -> float:
+def _get_timeout_seconds() -> float:
     try:
         lease = shortest_lease(QueueSelection())
     except ImproperlyConfigured:
-        # The system checks report the wrong setting, and may be what calls this.
-        return _LONGEST
-    return min(max(lease / _PART, _SHORTEST), _LONGEST)
+        # The system checks report the invalid setting, and may themselves be calling
+        # this function.
+        return _MAX_TIMEOUT_SECONDS
+    return min(max(lease / _LEASE_DIVISOR, _MIN_TIMEOUT_SECONDS), _MAX_TIMEOUT_SECONDS)
 
 
-def lift_time_limit(database: str) -> None:
-    """Give this thread's connection back without limits, for other uses of the thread."""
+def remove_statement_timeout(database: str) -> None:
+    """Restore the normal settings of this thread's connection, so that other code can use it."""
     connection = connections[database]
-    if connection in _prepared and not connection.in_atomic_block:
-        del _prepared[connection]
-        # Before: by its settings a connection knows whether it belongs to a pool.
+    if connection in _connection_timeouts and not connection.in_atomic_block:
+        del _connection_timeouts[connection]
+        # Close first, because close() reads the settings to find out whether the
+        # connection is pooled.
         connection.close()
         connection.settings_dict = connections.settings[database]
 
 
-def _prepare(connection: Any, seconds: float) -> None:
-    """Have this thread's connection opened anew, with time limits."""
-    usual = connection.settings_dict
-    # The wrapper's own copy: other threads, which are the tasks', share the original.
-    options = {**usual.get("OPTIONS", {})}
-    # A pool is for the tasks. This one is kept, and has limits that theirs must not have.
+def _configure_timeouts(connection: Any, seconds: float) -> None:
+    """Close this thread's connection and configure it to reopen with timeouts."""
+    original_settings = connection.settings_dict
+    # Copy the options, because the task threads share the original dictionary.
+    options = {**original_settings.get("OPTIONS", {})}
+    # Bypass the pool. This connection is long-lived and has timeouts that tasks must not inherit.
     options.pop("pool", None)
     limits = {"connect_timeout": max(int(seconds), 2)}
     if connection.vendor == "mysql":
-        # Its driver keeps the socket to itself while a statement is under way.
+        # The MySQL driver doesn't expose its socket during a statement, so use the
+        # driver's own timeouts.
         limits |= {"read_timeout": int(seconds), "write_timeout": int(seconds)}
     else:
         limits |= _KEEPALIVES
-    # Before: by its settings a connection knows whether it belongs to a pool.
+    # Close first, because close() reads the settings to find out whether the connection is pooled.
     connection.close()
-    connection.settings_dict = {**usual, "OPTIONS": {**limits, **options}}
-    connection_created.connect(_limit_session)
-    _prepared[connection] = seconds
+    connection.settings_dict = {**original_settings, "OPTIONS": {**limits, **options}}
+    connection_created.connect(_set_session_timeouts)
+    _connection_timeouts[connection] = seconds
 
 
-def _limit_session(connection: Any, **_: Any) -> None:
-    """Tell the server how long to wait for this worker: for a lock, and in a transaction."""
-    seconds = _prepared.get(connection)
+def _set_session_timeouts(connection: Any, **_: Any) -> None:
+    """Set the server-side timeouts of a new worker connection. Receives connection_created."""
+    seconds = _connection_timeouts.get(connection)
     if seconds is None:
         return
     if connection.vendor == "mysql":
         sql = "SET SESSION wait_timeout = %s, innodb_lock_wait_timeout = %s"
         with connection.cursor() as cursor:
-            cursor.execute(sql, [int(_UNUSED * seconds), max(int(seconds), 1)])
+            cursor.execute(
+                sql, [int(_IDLE_TIMEOUT_FACTOR * seconds), max(int(seconds), 1)]
+            )
     elif not connection.settings_dict.get("DISABLE_SERVER_SIDE_CURSORS"):
-        # Projects behind a pooler that shares sessions disable these cursors, as Django's docs
-        # ask for.
+        # Skip this behind a transaction pooler, which shares sessions between clients.
+        # Django's documentation requires DISABLE_SERVER_SIDE_CURSORS for such a setup.
         limits = {
             "lock_timeout": seconds,
-            # The server does not notice by itself that a statement's client has gone.
-            "statement_timeout": _ABANDONED * seconds,
-            "idle_in_transaction_session_timeout": _ABANDONED * seconds,
-            # The project's own may be shorter than an idle worker's pauses.
-            "idle_session_timeout": _UNUSED * seconds,
+            # The server doesn't notice by itself that the client of a running statement has died.
+            "statement_timeout": _SERVER_TIMEOUT_FACTOR * seconds,
+            "idle_in_transaction_session_timeout": _SERVER_TIMEOUT_FACTOR * seconds,
+            # Override the project's value, which may be shorter than an idle worker's
+            # poll interval.
+            "idle_session_timeout": _IDLE_TIMEOUT_FACTOR * seconds,
         }
-        if db.set_on_own_session(
+        if db.set_parameters_if_direct(
             connection,
             {name: f"{int(value * 1000)}ms" for name, value in limits.items()},
         ):
-            db.prepare_statements(connection)
+            db.enable_prepared_statements(connection)
 
 
-def _watch() -> None:
-    global _watching
+def _start_watchdog() -> None:
+    global _watchdog_started
     with _lock:
-        if not _watching:
+        if not _watchdog_started:
             name = "leasequeue-watchdog"
-            threading.Thread(target=_cut_overdue, name=name, daemon=True).start()
-            _watching = True
+            threading.Thread(
+                target=_abort_overdue_calls, name=name, daemon=True
+            ).start()
+            _watchdog_started = True
 
 
-def _cut_overdue() -> None:
+def _abort_overdue_calls() -> None:
     pause = threading.Event()
     while True:
-        pause.wait(_LOOK_EVERY)
+        pause.wait(_CHECK_INTERVAL_SECONDS)
         now = clock.now()
         with _lock:
-            overdue = [key for key, (_, due_at) in _calls.items() if due_at <= now]
-            to_cut = [_calls.pop(key)[0] for key in overdue]
-        for connection in to_cut:
-            _cut(connection)
+            overdue = [
+                key for key, (_, deadline) in _active_calls.items() if deadline <= now
+            ]
+            overdue_connections = [_active_calls.pop(key)[0] for key in overdue]
+        for connection in overdue_connections:
+            _shut_down_socket(connection)
 
 
-def _cut(connection: Any) -> None:
-    """Shut the socket down under the thread that waits for it, which then gets an error."""
-    # It may be about to be opened, or be closed by now.
+def _shut_down_socket(connection: Any) -> None:
+    """Shut down the connection's socket, so that the thread waiting on it gets an error."""
+    # The connection may not be open yet, or may already be closed.
     with contextlib.suppress(Exception):
         descriptor = connection.connection.fileno()
-        # os.dup() refuses a socket on Windows. shutdown() ignores the family and the type.
+        # os.dup() doesn't accept a socket on Windows. shutdown() ignores the family and the type.
         with socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as duplicate:
             duplicate.shutdown(socket.SHUT_RDWR)

@@ -10,7 +10,7 @@ from math import inf
 from django_leasequeue import clock
 
 # A terminal sends SIGHUP when it closes. Windows has SIGBREAK instead, for Ctrl-Break.
-STOPPING = tuple(
+STOP_SIGNALS = tuple(
     getattr(signal, name)
     for name in ("SIGTERM", "SIGINT", "SIGHUP", "SIGBREAK")
     if hasattr(signal, name)
@@ -18,142 +18,148 @@ STOPPING = tuple(
 
 
 @contextmanager
-def handled(
-    handle: Callable[[signal.Signals], None], waking: int | None = None
+def handle_stop_signals(
+    handle: Callable[[signal.Signals], None], wakeup_fd: int | None = None
 ) -> Iterator[Callable[[], None]]:
-    """Call `handle` for each signal in STOPPING; restore the former handlers at the end.
+    """Call `handle` for each of the STOP_SIGNALS, and restore the previous handlers on exit.
 
-    Yields a function that sets the handlers again, for after the import of modules that may
-    have set their own.
+    Yield a function that reinstalls the handlers. Call it after importing modules that
+    may have installed their own.
 
-    `waking`: a descriptor to which a byte is written for each, for a main thread that waits
-    for others without an end. Python calls handlers between two steps of that thread alone,
-    so a signal which comes just before the wait, or to another thread, would not end it.
+    If `wakeup_fd` is given, a byte is written to it for each signal. A main thread that
+    waits without a timeout needs this: Python only runs handlers between that thread's
+    bytecodes, so a signal that arrives just before the wait, or in another thread,
+    would not interrupt it.
 
-    SIGINT and SIGHUP stay ignored if they were: nohup ignores SIGHUP on behalf of what it
-    starts, and a shell SIGINT for its background. SIGTERM is how a service is stopped, so it
-    is heard even if the program that started this one ignores or blocks it.
+    SIGINT and SIGHUP stay ignored if they already are, since nohup ignores SIGHUP and a
+    shell ignores SIGINT for background jobs. SIGTERM is how services are stopped, so it
+    is handled even if the parent process ignored or blocked it.
 
-    Only the main thread may set handlers: in any other nothing is changed, and the caller stops
-    the worker by `Stop.request()`.
+    Only the main thread can set handlers. In any other thread nothing is changed, and
+    the caller must stop the worker with `StopState.request()`.
     """
     if threading.current_thread() is not threading.main_thread():
         yield lambda: None
         return
     numbers = [
         number
-        for number in STOPPING
+        for number in STOP_SIGNALS
         if number == signal.SIGTERM or signal.getsignal(number) is not signal.SIG_IGN
     ]
 
-    def take() -> None:
+    def install_handlers() -> None:
         for number in numbers:
             signal.signal(number, lambda number, _: handle(signal.Signals(number)))
 
     with ExitStack() as undo:
         for number in numbers:
-            former = signal.getsignal(number)
-            # None is one that was not set from Python, which can't set it again either.
-            undo.callback(signal.signal, number, former or signal.SIG_DFL)
-        take()
-        if hasattr(signal, "pthread_sigmask"):  # Windows blocks none
+            previous_handler = signal.getsignal(number)
+            # getsignal() returns None for a handler that was not set from Python, which
+            # can't be restored.
+            undo.callback(signal.signal, number, previous_handler or signal.SIG_DFL)
+        install_handlers()
+        if hasattr(signal, "pthread_sigmask"):  # Windows has no signal masks.
             mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
             undo.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
-        if waking is not None:
-            writes_to = signal.set_wakeup_fd(waking, warn_on_full_buffer=False)
-            undo.callback(signal.set_wakeup_fd, writes_to)
-        yield take
+        if wakeup_fd is not None:
+            previous_fd = signal.set_wakeup_fd(wakeup_fd, warn_on_full_buffer=False)
+            undo.callback(signal.set_wakeup_fd, previous_fd)
+        yield install_handlers
 
 
-class Level(IntEnum):
-    """How urgent a stop is; it only ever grows."""
+class StopLevel(IntEnum):
+    """The urgency of a stop request. A worker's level never decreases."""
 
-    NO = 0
-    # Claim nothing more, give back what has not started, let running jobs finish.
+    NONE = 0
+    # Stop claiming, release the jobs that have not started, and let running jobs finish.
     GRACEFUL = 1
-    # Give everything back and go.
-    AT_ONCE = 2
+    # Release all jobs and exit immediately.
+    IMMEDIATE = 2
 
 
-class Stop:
-    """The stop of one worker, asked for by signals, by the supervisor or by a drain's end.
+class StopState:
+    """The shutdown state of a worker, set by a signal, the supervisor or the end of a drain.
 
-    `wake` is called when the level has risen. Takes no lock, so a signal handler may use it.
+    `wake` is called when the level rises. No method takes a lock, so signal handlers
+    may call them.
     """
 
     def __init__(self, wake: Callable[[], None]) -> None:
-        self.level = Level.NO
-        self.why = ""
-        # When the first request came, by `clock.now()`.
-        self.since = 0.0
-        self._at_once_since = 0.0
-        # Why this process is to be replaced; "" if it is not.
-        self.retires = ""
+        self.level = StopLevel.NONE
+        self.reason = ""
+        # The `clock.now()` time of the first stop request.
+        self.requested_at = 0.0
+        self._immediate_requested_at = 0.0
+        # The reason why this process is to be replaced, or "" if it is not.
+        self.retire_reason = ""
         self._wake = wake
 
-    def request(self, level: Level, why: str) -> None:
-        """Raise the level to `level`; a lower or equal one changes nothing."""
+    def request(self, level: StopLevel, reason: str) -> None:
+        """Raise the stop level to `level`. A lower or equal level has no effect."""
         if level <= self.level:
             return
-        if self.level is Level.NO:
-            self.since = clock.now()
-        self.level, self.why = level, why
-        if level is Level.AT_ONCE:
-            self._at_once_since = clock.now()
+        if self.level is StopLevel.NONE:
+            self.requested_at = clock.now()
+        self.level, self.reason = level, reason
+        if level is StopLevel.IMMEDIATE:
+            self._immediate_requested_at = clock.now()
         self._wake()
 
-    def retire(self, why: str) -> None:
-        """Have it claim nothing more and end once its jobs have, however long they take."""
-        self.retires = why
+    def retire(self, reason: str) -> None:
+        """Make the process stop claiming and exit once its jobs finish, however long they take."""
+        self.retire_reason = reason
         self._wake()
 
-    def ends_at(self, seconds: float) -> float:
-        """Return when running jobs have to end, by `clock.now()`; `seconds`: their time to end."""
+    def get_deadline(self, seconds: float) -> float:
+        """Return the `clock.now()` time by which jobs must end, given a timeout of `seconds`."""
         match self.level:
-            case Level.NO:
+            case StopLevel.NONE:
                 return inf
-            case Level.GRACEFUL:
-                return self.since + seconds
-            case Level.AT_ONCE:
-                return self._at_once_since
+            case StopLevel.GRACEFUL:
+                return self.requested_at + seconds
+            case StopLevel.IMMEDIATE:
+                return self._immediate_requested_at
 
     def seconds_left(self, seconds: float) -> float:
-        """Return how much of the shutdown timeout `seconds` is left; all of it before a stop."""
-        return min(self.ends_at(seconds) - clock.now(), seconds)
+        """Return the remaining part of the shutdown timeout `seconds`, or all of it
+        before a stop.
+        """
+        return min(self.get_deadline(seconds) - clock.now(), seconds)
 
     @property
-    def asked(self) -> bool:
-        """Whether any stop was asked for."""
-        return self.level is not Level.NO
+    def is_requested(self) -> bool:
+        """Whether a stop of any level has been requested."""
+        return self.level is not StopLevel.NONE
 
 
-def stopper(stop: Stop) -> Callable[[signal.Signals], None]:
-    """Return a handler under which a first signal stops gracefully, a second at once."""
+def create_stop_handler(stop: StopState) -> Callable[[signal.Signals], None]:
+    """Return a signal handler: the first signal stops gracefully, the second immediately."""
 
     def handle(number: signal.Signals) -> None:
-        level = Level.AT_ONCE if stop.asked else Level.GRACEFUL
+        level = StopLevel.IMMEDIATE if stop.is_requested else StopLevel.GRACEFUL
         stop.request(level, number.name)
 
     return handle
 
 
-# Seconds that a process has to end after the shutdown timeout, or when told to leave at once.
-# Then it is killed, or its loop left alone.
-GRACE = 2.0
-# Seconds to give jobs back after that. Then the worker ends, whether the database answers or
-# not: Kubernetes allows 30 s in all, of which jobs have 25 by default.
-GIVING_BACK = 2.0
+# Seconds that a process gets to exit after the shutdown timeout or an immediate stop.
+# After that it is killed, or an in-process worker abandons its loop thread.
+EXIT_GRACE_SECONDS = 2.0
+# Seconds for releasing jobs after the grace period. The worker then exits even if the
+# database is unreachable: Kubernetes allows 30 s in total, of which jobs get 25 s by
+# default.
+RELEASE_TIMEOUT_SECONDS = 2.0
 
 
-def what_follows(stop: Stop, running: int, seconds: float) -> str:
-    """Return what a graceful stop means to jobs that run; "" if none does.
+def describe_graceful_stop(stop: StopState, running: int, seconds: float) -> str:
+    """Return a message about what a graceful stop means for running jobs, or "" if none run.
 
-    `seconds`: how long they have to end.
+    `seconds` is the shutdown timeout.
     """
-    if stop.level is not Level.GRACEFUL or not running:
+    if stop.level is not StopLevel.GRACEFUL or not running:
         return ""
     jobs = "1 running job has" if running == 1 else f"{running} running jobs have"
-    second = "Ctrl-C" if stop.why == "SIGINT" else "signal"
+    second = "Ctrl-C" if stop.reason == "SIGINT" else "signal"
     return (
         f"{jobs} {seconds:g} s to finish. A second {second} stops the worker immediately, and "
         "unfinished jobs will run again later."

@@ -16,9 +16,10 @@ from django_leasequeue.worker.log import logger
 
 @contextmanager
 def untraced() -> Iterator[None]:
-    """Return a block for the worker's own statements.
+    """Mark the `with` block as the worker's own code.
 
-    No spans are made of them, and the log thread writes whatever they log.
+    Its queries create no tracing spans, and its log records are passed to the log
+    thread.
     """
     no_spans: AbstractContextManager[None] = contextlib.nullcontext()
     # With --reload, threads start even if the settings can't be loaded.
@@ -30,15 +31,15 @@ def untraced() -> Iterator[None]:
 
 
 def call_untraced(target: Callable[..., None], *args: Any) -> None:
-    """Call the function of one of the worker's own threads: see untraced()."""
+    """Call `target` inside untraced(). This is the entry point of the worker's own threads."""
     with untraced():
         target(*args)
 
 
 class BackgroundThread:
-    """Does its `work()` in a thread of its own, from `start()` to `close()`.
+    """Base class that runs `work()` in a daemon thread, from `start()` to `close()`.
 
-    For work beside the jobs, for which the end of the worker does not wait long.
+    It is meant for housekeeping, which the worker waits for only briefly at exit.
     """
 
     def __init__(self, name: str) -> None:
@@ -48,42 +49,42 @@ class BackgroundThread:
         )
 
     def work(self) -> None:
-        """Work until `_stop` is set, and close the thread's connections."""
+        """Run until `_stop` is set, then close the thread's database connections."""
         raise NotImplementedError
 
     def start(self) -> None:
-        """Start the thread."""
         self._thread.start()
 
     def stop(self) -> None:
-        """Have the thread end after its present step."""
+        """Ask the thread to exit after its current iteration."""
         self._stop.set()
 
     def close(self, seconds: float | None = None) -> None:
-        """Have the thread end, and wait for that, for `seconds` at the most if they are given."""
+        """Stop the thread and wait for it to exit, for up to `seconds` if given."""
         self.stop()
         if self._thread.ident is not None:
             self._thread.join(seconds)
 
 
-# EX_SOFTWARE of sysexits.h
-EXIT_CODE = 70
+# The exit status after an essential thread has failed: EX_SOFTWARE in sysexits.h.
+THREAD_FAILURE_EXIT_CODE = 70
 
 
-def essential_thread(
+def create_essential_thread(
     target: Callable[..., None], *args: Any, name: str
 ) -> threading.Thread:
-    """Return a daemon thread, not started yet, that ends the process if `target` raises.
+    """Return an unstarted daemon thread that exits the process if `target` raises.
 
-    The end of a process is noticed; one that works on without its settler or its keeper looks
-    sound, while its outcomes are never stored or its leases end.
+    A process that exits is noticed. A process that has lost the thread that stores
+    outcomes or renews leases would look healthy, while its outcomes are never stored or
+    its leases expire.
     """
     return threading.Thread(
-        target=_guarded, args=(target, *args), name=name, daemon=True
+        target=_call_or_exit, args=(target, *args), name=name, daemon=True
     )
 
 
-def _guarded(target: Callable[..., None], *args: Any) -> None:
+def _call_or_exit(target: Callable[..., None], *args: Any) -> None:
     try:
         call_untraced(target, *args)
     except BaseException:
@@ -94,27 +95,27 @@ def _guarded(target: Callable[..., None], *args: Any) -> None:
                 exc_info=True,
             )
         finally:
-            exit_worker(EXIT_CODE)
+            exit_worker(THREAD_FAILURE_EXIT_CODE)
 
 
 def exit_worker(status: int) -> NoReturn:
-    """End a worker's process though threads still run, after a bounded wait for its output."""
+    """Exit the worker process without joining its threads, after briefly flushing its output."""
     try:
         output.finish()
-        output.call_briefly(_flush_streams)
+        output.call_with_exit_timeout(_flush_streams)
         output.shut_down_logging()
     finally:
         os._exit(status)
 
 
 def exit_now(status: int) -> NoReturn:
-    """End a forked process at once; only stdout and stderr are flushed."""
+    """Exit a forked process immediately, flushing only stdout and stderr."""
     _flush_streams()
     os._exit(status)
 
 
 def _flush_streams() -> None:
     for stream in (sys.stdout, sys.stderr):
-        # It may be missing or closed, or its reader gone.
+        # The stream may be missing, closed or a broken pipe.
         with contextlib.suppress(Exception):
             stream.flush()

@@ -1,4 +1,8 @@
-"""The option `after` of a dispatch: what it may name, its check, and chain()."""
+"""Validation of the `after` dispatch option, and chain().
+
+A follower is a job dispatched with `after`. The jobs that it waits for are its
+predecessors.
+"""
 
 from __future__ import annotations
 
@@ -17,48 +21,50 @@ from django_leasequeue.private_api.querysets import (
 )
 from django_leasequeue.tasks.job_spec import (
     After,
-    Follows,
+    BatchIndex,
+    Dependencies,
     Group,
     JobSpec,
-    Place,
     PreparedJob,
 )
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-_IDS = range(1, 2**63)
+_JOB_ID_RANGE = range(1, 2**63)
 
 
 # A node of a batch's dependency graph: a job id, a group label, or a job of the batch.
-_Node = int | str | Place
+_Node = int | str | BatchIndex
 
 
 class _ChainedAfter(list[Any]):
-    """The `after` that chain() gives a spec. It lets an outer chain() recognise an inner one."""
+    """The `after` list that chain() sets on a spec, so that an outer chain() can recognize it."""
 
-    # The specs of the stage before, which are the first items of the list.
+    # The specs of the previous stage. They are also the first items of the list.
     stage: Sequence[JobSpec] = ()
-    # The specs of which this one is a copy.
+    # The specs that this spec was copied from.
     originals: Sequence[JobSpec] = ()
 
 
 def chain(*stages: JobSpec | Sequence[JobSpec]) -> list[JobSpec]:
-    """Return specs for `dispatch_many` in which each stage follows the stage before it.
+    """Return specs for `dispatch_many` in which each stage waits for the previous one.
 
-    A stage is a spec, or a list of specs whose jobs run side by side. An empty list is skipped.
-    A chain within a stage is joined by its first and its last stage.
+    A stage is a spec, or a list of specs whose jobs run in parallel. Empty lists are
+    skipped. A chain nested in a stage is connected through its first and last stages.
     """
     specs: list[JobSpec] = []
     previous: list[JobSpec] = []
-    # Specs are immutable, so they are copied. An `after` that names one then means its copy.
+    # Specs are immutable, so chain() copies them. This maps id(original) to the copy,
+    # so that an `after` that refers to an original can be redirected.
     copies: dict[int, JobSpec] = {}
     for stage in stages:
         current: list[JobSpec] = []
-        # By identity: the specs of this stage, and those of them that an inner chain continues.
+        # The id() of each spec in this stage, and of those that have a successor in a
+        # nested chain.
         in_stage: set[int] = set()
         continued: set[int] = set()
-        for spec in _listed(stage):
+        for spec in _as_list(stage):
             if not isinstance(spec, JobSpec):
                 raise TypeError(
                     f"chain() takes specs and lists of specs, not {type(spec).__name__}: create "
@@ -68,101 +74,107 @@ def chain(*stages: JobSpec | Sequence[JobSpec]) -> list[JobSpec]:
                 spec.after if isinstance(spec.after, _ChainedAfter) else _ChainedAfter()
             )
             inner_stage = [
-                copies[id(one)] for one in inner.stage if id(one) in in_stage
+                copies[id(item)] for item in inner.stage if id(item) in in_stage
             ]
             continued.update(map(id, inner_stage))
             originals = [spec, *inner.originals]
             copy = spec
             if previous:
-                own = [copies.get(id(one), one) for one in _listed(spec.after)]
-                after = _ChainedAfter(own if inner_stage else [*previous, *own])
+                explicit = [copies.get(id(item), item) for item in _as_list(spec.after)]
+                after = _ChainedAfter(
+                    explicit if inner_stage else [*previous, *explicit]
+                )
                 after.stage, after.originals = inner_stage or previous, originals
                 copy = spec._replace(after=after)
             copies.update(dict.fromkeys(map(id, originals), copy))
             in_stage.add(id(spec))
             current.append(copy)
         specs += current
-        previous = [one for one in current if id(one) not in continued] or previous
+        previous = [item for item in current if id(item) not in continued] or previous
     return specs
 
 
 def prepare_followers(
     specs: list[JobSpec], prepared: list[PreparedJob], using: str
 ) -> None:
-    """Check the `after` of each spec, and set `follows` of its prepared job.
+    """Validate each spec's `after` option and set `follows` on its prepared job.
 
-    `using`: the database of the dispatch. Raises TypeError or ValueError.
+    `using` is the alias of the database that stores the jobs. Raises TypeError or
+    ValueError.
     """
-    # By identity: two equal specs are two jobs.
-    earlier: defaultdict[int, list[Place]] = defaultdict(list)
-    # Many specs may share one queryset.
-    read = cache(partial(_read_from_primary, using=using))
-    for number, (spec, job) in enumerate(zip(specs, prepared, strict=True)):
+    # Keyed by id(), because two equal specs are still two jobs.
+    earlier_specs: defaultdict[int, list[BatchIndex]] = defaultdict(list)
+    # Cache the results, since many specs may share one queryset.
+    evaluate_queryset = cache(partial(_read_from_primary, using=using))
+    for index, (spec, job) in enumerate(zip(specs, prepared, strict=True)):
         try:
-            job.follows = _follows(spec, job.after, earlier, read, using)
+            job.follows = _resolve_after(
+                spec, job.after, earlier_specs, evaluate_queryset, using
+            )
         except (TypeError, ValueError) as error:
             if len(specs) > 1:
-                error.add_note(
-                    f"In spec {number} of dispatch_many; nothing was stored."
-                )
+                error.add_note(f"In spec {index} of dispatch_many; nothing was stored.")
             raise
-        earlier[id(spec)].append(Place(number))
-    _refuse_superseding(prepared, _in_order(specs, prepared))
+        earlier_specs[id(spec)].append(BatchIndex(index))
+    _reject_self_superseding(prepared, _sort_topologically(specs, prepared))
 
 
-def _in_order(specs: list[JobSpec], prepared: list[PreparedJob]) -> list[_Node]:
-    """Return the batch's places and groups, each after those that it waits for.
+def _sort_topologically(
+    specs: list[JobSpec], prepared: list[PreparedJob]
+) -> list[_Node]:
+    """Return the batch's jobs and groups in topological order, dependencies first.
 
-    Raises ValueError if jobs wait for each other. Only groups make that possible.
+    Raises ValueError for a dependency cycle, which can only arise through groups.
     """
     if all(spec.group is None for spec in specs):
-        return list(map(Place, range(len(specs))))
-    waits: TopologicalSorter[_Node] = TopologicalSorter()
-    for number, (spec, job) in enumerate(zip(specs, prepared, strict=True)):
-        waits.add(Place(number))
+        return list(map(BatchIndex, range(len(specs))))
+    sorter: TopologicalSorter[_Node] = TopologicalSorter()
+    for index, (spec, job) in enumerate(zip(specs, prepared, strict=True)):
+        sorter.add(BatchIndex(index))
         if spec.group is not None:
-            waits.add(spec.group, Place(number))
+            sorter.add(spec.group, BatchIndex(index))
         if job.after_group is not None:
-            waits.add(Place(number), job.after_group)
+            sorter.add(BatchIndex(index), job.after_group)
         if job.follows is not None:
-            waits.add(Place(number), *job.follows.predecessors)
+            sorter.add(BatchIndex(index), *job.follows.predecessors)
     try:
-        return list(waits.static_order())
+        return list(sorter.static_order())
     except CycleError as error:
-        label = next(one for one in error.args[1] if isinstance(one, str))
+        label = next(node for node in error.args[1] if isinstance(node, str))
         raise ValueError(
             f"These jobs would wait for each other, through group {label!r}. Give the jobs "
             "that come after that group another label."
         ) from None
 
 
-def _refuse_superseding(prepared: list[PreparedJob], order: list[_Node]) -> None:
-    """Raise ValueError if a job would be cancelled because its workflow supersedes itself.
+def _reject_self_superseding(prepared: list[PreparedJob], order: list[_Node]) -> None:
+    """Raise ValueError if a workflow would cancel itself by superseding one of its own jobs.
 
-    That is so if a job and a later one that supersedes it are both among the job itself and its
-    direct and indirect predecessors. One workflow of a batch may supersede another.
+    This happens if a job's direct and indirect predecessors, together with the job
+    itself, include both some job and a later one that supersedes it. One workflow in a
+    batch may still supersede another.
     """
-    superseding = _superseding(prepared)
-    contested = {prepared[number].values["concurrency_key"] for number in superseding}
+    superseding = _find_superseding_jobs(prepared)
+    contested = {prepared[index].values["concurrency_key"] for index in superseding}
     if not contested:
         return
-    # For a place or a group, by key: the first job with that key that it depends on, and the last
-    # one that supersedes, or -1.
+    # For each job or group, by concurrency key: the lowest index of a job with that key
+    # that it depends on, and the highest index of such a job that supersedes (or -1).
     spans: defaultdict[_Node, dict[str, tuple[int, int]]] = defaultdict(dict)
 
-    def extend(node: _Node, more: dict[str, tuple[int, int]]) -> None:
-        for key, (first, last) in more.items():
-            known = spans[node].get(key, (first, last))
-            spans[node][key] = min(first, known[0]), max(last, known[1])
+    def extend(node: _Node, new_spans: dict[str, tuple[int, int]]) -> None:
+        for key, (first, last) in new_spans.items():
+            span = spans[node].get(key, (first, last))
+            spans[node][key] = min(first, span[0]), max(last, span[1])
 
-    for place in (one for one in order if isinstance(one, Place)):
-        job, number = prepared[place.number], place.number
+    for job_node in (item for item in order if isinstance(item, BatchIndex)):
+        job, index = prepared[job_node.position], job_node.position
         if (key := job.values["concurrency_key"]) in contested:
-            extend(place, {key: (number, number if number in superseding else -1)})
+            extend(job_node, {key: (index, index if index in superseding else -1)})
         if job.follows is not None and not job.follows.even_if_failed:
             for predecessor in job.follows.predecessors:
-                extend(place, spans[predecessor])
-        for key, (first, last) in spans[place].items():
+                extend(job_node, spans[predecessor])
+        for key, (first, last) in spans[job_node].items():
             if first < last:
                 raise ValueError(
                     f"Spec {last} of dispatch_many would supersede spec {first} and thereby "
@@ -170,99 +182,100 @@ def _refuse_superseding(prepared: list[PreparedJob], order: list[_Node]) -> None
                     "only for the first job of a chain."
                 )
         if "group" in job.values:
-            extend(job.values["group"], spans[place])
+            extend(job.values["group"], spans[job_node])
 
 
-def _superseding(prepared: list[PreparedJob]) -> set[int]:
-    """Return the numbers of the jobs that supersede an earlier job of the batch."""
-    found, keys, dedup_ids = set(), set(), set()
-    for number, job in enumerate(prepared):
+def _find_superseding_jobs(prepared: list[PreparedJob]) -> set[int]:
+    """Return the indexes of the jobs that supersede an earlier job in the batch."""
+    indexes, keys, dedup_ids = set(), set(), set()
+    for index, job in enumerate(prepared):
         is_duplicate = job.key is not None and job.key in dedup_ids
         key = job.values["concurrency_key"]
         if job.supersedes and key in keys and not is_duplicate:
-            found.add(number)
+            indexes.add(index)
         keys.add(key)
         dedup_ids.add(job.key)
-    return found
+    return indexes
 
 
-def _follows(
+def _resolve_after(
     spec: JobSpec,
     after: After,
-    earlier: dict[int, list[Place]],
-    read: Callable[[QuerySet[Job, object]], list[object]],
+    earlier_specs: dict[int, list[BatchIndex]],
+    evaluate_queryset: Callable[[QuerySet[Job, object]], list[object]],
     using: str,
-) -> Follows | None:
+) -> Dependencies | None:
+    """Resolve a spec's `after` option to Dependencies, or None if it names no jobs."""
     if spec.after is not None and spec.after_group is not None:
         raise ValueError(
             "Pass after or after_group, not both. after=[job, Group(label)] waits for a "
             "job and a group."
         )
-    predecessors: list[int | str | Place] = []
+    predecessors: list[int | str | BatchIndex] = []
     instances = []
-    named: list[object] = []
-    for one in _listed(after):
-        named += read(one) if isinstance(one, QuerySet) else [one]
-    for one in named:
-        if isinstance(one, JobSpec):
-            if id(one) not in earlier:
+    items: list[object] = []
+    for item in _as_list(after):
+        items += evaluate_queryset(item) if isinstance(item, QuerySet) else [item]
+    for item in items:
+        if isinstance(item, JobSpec):
+            if id(item) not in earlier_specs:
                 raise ValueError(
                     "after names a spec that is not dispatched before this one. Pass both "
                     "to one dispatch_many(), the predecessor first."
                 )
-            predecessors += earlier[id(one)]
-        elif isinstance(one, Group):
-            if one.label == spec.group:
+            predecessors += earlier_specs[id(item)]
+        elif isinstance(item, Group):
+            if item.label == spec.group:
                 raise ValueError(
                     f"A job of group {spec.group!r} can't follow that group: it would wait "
                     "for itself."
                 )
-            predecessors.append(one.label)
+            predecessors.append(item.label)
         else:
-            job = getattr(one, "job", one) if isinstance(one, tuple) else one
-            predecessors.append(_job_id(job, using))
+            job = getattr(item, "job", item) if isinstance(item, tuple) else item
+            predecessors.append(_get_job_id(job, using))
             if isinstance(job, Model):
                 instances.append(job)
             elif identity := getattr(
                 job, "job_identity", None
-            ):  # a result of enqueue()
+            ):  # A TaskResult from enqueue().
                 instances.append(identity)
     if not predecessors:
         return None
-    return Follows(predecessors, bool(spec.even_if_failed), instances)
+    return Dependencies(predecessors, bool(spec.even_if_failed), instances)
 
 
 def _read_from_primary(jobs: QuerySet[Job, object], using: str) -> list[object]:
-    """Evaluate a queryset where its rows are written: a replica may lack some of them."""
+    """Evaluate a queryset on the primary database, since a replica may be missing rows."""
     cached = get_cached_results(jobs)
     if cached and all(
-        isinstance(one, Model) and one._state.db == using for one in cached
+        isinstance(row, Model) and row._state.db == using for row in cached
     ):
         return list(cached)
     alias = get_explicit_alias(jobs)
     if alias != using:
-        # Without a router, the hint keeps a queryset of another database there.
+        # If no router decides, the instance hint keeps the queryset on its explicit database.
         hint = jobs.model()
         hint._state.db = alias
         alias = router.db_for_write(jobs.model, instance=hint)
     return list(jobs.using(alias))
 
 
-def _listed(value: Any) -> list[Any]:
+def _as_list(value: Any) -> list[Any]:
     if value is None:
         return []
-    # A JobSpec and a Dispatch are named tuples, but each means one job.
+    # JobSpec and Dispatch are named tuples, but each represents a single job.
     is_many = isinstance(value, list) or type(value) is tuple
     return list(value) if is_many else [value]
 
 
-def _job_id(value: Any, using: str) -> int:
-    """Return the id of a Job or of a result of enqueue(), or the id itself."""
+def _get_job_id(value: Any, using: str) -> int:
+    """Return the job id for a Job, a TaskResult from enqueue() or an integer."""
     if isinstance(value, Model) and _is_job(value):
         _check_database(value, using)
         value = value.pk
     elif type(value).__module__ == "django_leasequeue.backend.results":
-        # Not by isinstance(): Django 5.2 can't import the backend.
+        # Avoid isinstance(), because the backend can't be imported on Django 5.2.
         value = int(value.id)  # pyright: ignore[reportAttributeAccessIssue]
     if type(value) is not int:
         hint = f" For a group, pass Group({value!r})." if isinstance(value, str) else ""
@@ -270,7 +283,7 @@ def _job_id(value: Any, using: str) -> int:
             "after takes a job, its id, a spec, a Group, or a list of these, not "
             f"{type(value).__name__}.{hint}"
         )
-    if value not in _IDS:
+    if value not in _JOB_ID_RANGE:
         raise ValueError(f"after names {value}, which can't be the id of a job.")
     return value
 
@@ -281,10 +294,10 @@ def _is_job(row: Model) -> TypeGuard[Job]:
 
 
 def _check_database(job: Job, using: str) -> None:
-    # Where it is written: it may have been read from a replica.
-    home = job._rows().db
-    if using not in (home, job._state.db):
+    # Use the job's write database, since the instance may have been read from a replica.
+    write_alias = job._get_table().db
+    if using not in (write_alias, job._state.db):
         raise ValueError(
-            f"after names job {job.pk} of database {home!r}. Dispatch its follower there, "
+            f"after names job {job.pk} of database {write_alias!r}. Dispatch its follower there, "
             f"not in {using!r}."
         )

@@ -1,12 +1,13 @@
-"""Groups: let jobs that wait for a group start once none of its jobs is pending or runs.
+"""Start jobs that wait for a group once none of the group's jobs is pending or running.
 
-No settle checks that: the last two settles of a group don't see each other, and a group for
-which no job waits is to cost nothing. Instead, a process that has ended jobs looks after its
-commit, and so does a caller that made a job wait: of two that miss each other, the later look
-sees both. Workers also look every few seconds, for jobs that ended in other ways, or by a
-process that died before its look.
+This isn't checked in the transaction that stores a job's outcome, because the last two
+such transactions of a group can't see each other, and because a group that no job waits
+for should cost nothing. Instead, a process checks after committing outcomes, and so
+does a caller after committing a waiting job. If two transactions miss each other, the
+later check sees both. Workers also check every few seconds, to cover jobs that finished
+in other ways and processes that died before their check.
 
-The same look checks jobs that were dispatched with `after`: see followers.py.
+The same check handles jobs that were dispatched with `after`; see followers.py.
 """
 
 from __future__ import annotations
@@ -22,109 +23,130 @@ from django.db import connections
 from django.db.models import Count, Max, Min, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.jobs.row_updates import unblocked
+from django_leasequeue.jobs.row_updates import unblocked_expression
 from django_leasequeue.states import FINAL, GROUP_WAITS, Blocked, Status
-from django_leasequeue.tasks.job_spec import LONGEST_GROUP
+from django_leasequeue.tasks.job_spec import MAX_GROUP_LENGTH
 from django_leasequeue.validation import check_text
 from django_leasequeue.workflows import dependencies, followers
-from django_leasequeue.workflows.dependencies import FOLLOWERS, UNFINISHED, waits
-from django_leasequeue.workflows.followers import Backlog
+from django_leasequeue.workflows.dependencies import (
+    FOLLOWER_WAIT_LABEL,
+    UNFINISHED,
+    get_group_waits,
+)
+from django_leasequeue.workflows.followers import FollowerBacklog
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# Groups in one look; the next look goes on from there.
-GROUPS = 500
-# Jobs that start in one transaction.
-ROWS = 500
-# Seconds for which each statement or transaction is repeated through passing trouble.
-RERUN_FOR = 5.0
-# Seconds that a caller spends on followers after its commit; workers find the rest.
-CALLER_SECONDS = 1.0
-# Followers that the summary of a group names.
-MOST_FOLLOWERS = 100
+# The maximum number of groups per check. The next check continues with the remaining groups.
+MAX_GROUPS = 500
+# The maximum number of jobs to start in one transaction.
+BATCH_SIZE = 500
+# How long to retry a statement or transaction after transient database errors.
+RETRY_SECONDS = 5.0
+# How long a caller spends checking followers after its commit. Workers handle any that remain.
+MAX_ON_COMMIT_SECONDS = 1.0
+# The maximum number of followers listed in a group's summary.
+MAX_SUMMARY_FOLLOWERS = 100
 
 
-class GroupCheck(NamedTuple):
-    """What a look has done: how many jobs may start now, and whether others still wait."""
+class DependencyCheckResult(NamedTuple):
+    """The result of a check: how many jobs were unblocked, and whether others are still waiting."""
 
     started: int
-    others_wait: bool
+    has_waiting_jobs: bool
 
 
 @dataclass(slots=True)
-class GroupState:
-    """What earlier looks have found: by group, the id of one unfinished job.
+class DependencyCheckState:
+    """State that is kept between dependency checks.
 
-    Only the first look at a group reads past its finished jobs. Later ones check that job, and
-    search again once it has ended.
+    `unfinished` maps each group to the id of one unfinished job. Only the first check
+    of a group has to scan past its finished jobs. Later checks read just that job, and
+    search again once it has finished.
     """
 
     unfinished: dict[str, int] = field(default_factory=dict)
-    # The last group of the previous look; "" to begin with the first group.
-    last: str = ""
-    # What is to be checked of followers, and for how many seconds a look does that.
-    backlog: Backlog = field(default_factory=Backlog)
-    seconds: float = inf
-    # Whether the last look found that followers wait.
+    # The last group covered by the previous check, or "" to start from the first group.
+    last_group: str = ""
+    # The followers that remain to be checked, and how long one check may spend on them.
+    backlog: FollowerBacklog = field(default_factory=FollowerBacklog)
+    max_follower_seconds: float = inf
+    # Whether the last check found any waiting followers.
     has_followers: bool = False
 
 
-def start(rows: QuerySet[Job], seen: GroupState | None = None) -> GroupCheck:
-    """Let jobs start whose group is done; a group without jobs is done, too.
+def start_ready_jobs(
+    rows: QuerySet[Job], state: DependencyCheckState | None = None
+) -> DependencyCheckResult:
+    """Unblock jobs whose group has finished. An empty group counts as finished.
 
-    Several processes may look at once: each job is started once. Raises the database's error.
-    Without `seen` all followers are checked, else those of its backlog.
+    Several processes may call this concurrently; each job is still started only once.
+    If `state` is given, only the followers in its backlog are checked, otherwise all of
+    them. Database errors propagate.
     """
-    seen = GroupState(backlog=Backlog(is_sweeping=True)) if seen is None else seen
-    groups = db.retry_transient(rows.db, RERUN_FOR, _groups, rows, seen)
-    # Followers first: one that is cancelled may be the last job of a group.
+    state = (
+        DependencyCheckState(backlog=FollowerBacklog(is_sweeping=True))
+        if state is None
+        else state
+    )
+    groups = db.retry_transient(rows.db, RETRY_SECONDS, _get_next_groups, rows, state)
+    # Check followers first, since a cancelled follower may be the last unfinished job of a group.
     started = waiting = 0
-    if seen.has_followers:
-        started = followers.check(rows, seen.backlog, seen.seconds)
+    if state.has_followers:
+        started = followers.process_backlog(
+            rows, state.backlog, state.max_follower_seconds
+        )
     else:
-        seen.backlog = Backlog()
+        state.backlog = FollowerBacklog()
     if not groups:
-        return GroupCheck(started, others_wait=seen.has_followers)
-    alive = db.retry_transient(
-        rows.db, RERUN_FOR, _unfinished_among, rows, seen.unfinished
+        return DependencyCheckResult(started, has_waiting_jobs=state.has_followers)
+    still_unfinished = db.retry_transient(
+        rows.db, RETRY_SECONDS, _get_still_unfinished, rows, state.unfinished
     )
     for group in groups:
-        if seen.unfinished.get(group) not in alive:
-            started += _start(rows, group, seen)
-        waiting += group in seen.unfinished
-    return GroupCheck(started, waiting > 0 or bool(seen.last) or seen.has_followers)
+        if state.unfinished.get(group) not in still_unfinished:
+            started += _start_group_waiters(rows, group, state)
+        waiting += group in state.unfinished
+    return DependencyCheckResult(
+        started, waiting > 0 or bool(state.last_group) or state.has_followers
+    )
 
 
 def start_on_commit(
     rows: QuerySet[Job], *, ended: Iterable[int] = (), waiting: Iterable[int] = ()
 ) -> None:
-    """Call start() after the commit of the caller's transaction; else a worker's look does it.
+    """Call start_ready_jobs() when the caller's transaction commits, with workers as a fallback.
 
-    `ended`: jobs that the caller has cancelled or removed. `waiting`: followers that it has added.
+    `ended` lists the jobs that the caller cancelled or deleted, and `waiting` the
+    followers that it added.
     """
-    backlog = Backlog(ended=set(ended), followers={*waiting, *ended})
-    seen = GroupState(backlog=backlog, seconds=CALLER_SECONDS)
-    db.on_commit(partial(start, rows, seen), using=rows.db)
+    backlog = FollowerBacklog(ended=set(ended), followers={*waiting, *ended})
+    state = DependencyCheckState(
+        backlog=backlog, max_follower_seconds=MAX_ON_COMMIT_SECONDS
+    )
+    db.on_commit(partial(start_ready_jobs, rows, state), using=rows.db)
 
 
-def _groups(rows: QuerySet[Job], seen: GroupState) -> list[str]:
-    """Return the next groups for which jobs wait; forget groups for which none does."""
-    groups = _awaited(rows.db, seen.last)
-    seen.has_followers = FOLLOWERS in groups
-    groups = [group for group in groups if group != FOLLOWERS]
-    if not seen.last and len(groups) < GROUPS:
-        seen.unfinished = {
-            group: pk for group, pk in seen.unfinished.items() if group in groups
+def _get_next_groups(rows: QuerySet[Job], state: DependencyCheckState) -> list[str]:
+    """Return the next batch of groups that jobs wait for, and drop other groups from `state`."""
+    groups = _select_awaited_labels(rows.db, state.last_group)
+    state.has_followers = FOLLOWER_WAIT_LABEL in groups
+    groups = [group for group in groups if group != FOLLOWER_WAIT_LABEL]
+    if not state.last_group and len(groups) < MAX_GROUPS:
+        state.unfinished = {
+            group: pk for group, pk in state.unfinished.items() if group in groups
         }
-    seen.last = groups[-1] if len(groups) == GROUPS else ""
+    state.last_group = groups[-1] if len(groups) == MAX_GROUPS else ""
     return groups
 
 
-def _awaited(using: str, after: str) -> list[str]:
-    """Return in order the next labels that jobs wait for, and "" first if a wait has that label.
+def _select_awaited_labels(using: str, after: str) -> list[str]:
+    """Return the next sorted batch of awaited group labels, preceded by "" if followers
+    are waiting.
 
-    One statement, which reads one of the rows with "", however many there are.
+    This takes one statement, which reads only one of the rows labelled "", however many
+    there are.
     """
     connection = connections[using]
     label = connection.ops.quote_name("group")
@@ -132,97 +154,118 @@ def _awaited(using: str, after: str) -> list[str]:
         cursor.execute(
             f"SELECT label FROM (SELECT MIN({label}) AS label FROM leasequeue_groupwait) lowest"
             f" WHERE label = '' UNION ALL SELECT label FROM (SELECT DISTINCT {label} AS label"
-            f" FROM leasequeue_groupwait WHERE {label} > %s ORDER BY 1 LIMIT {GROUPS}) later"
+            f" FROM leasequeue_groupwait WHERE {label} > %s ORDER BY 1 LIMIT {MAX_GROUPS}) later"
             " ORDER BY 1",
             [after],
         )
-        return [found for (found,) in cursor.fetchall()]
+        return [awaited_label for (awaited_label,) in cursor.fetchall()]
 
 
-def _unfinished_among(rows: QuerySet[Job], known: dict[str, int]) -> set[int]:
-    if not known:
+def _get_still_unfinished(
+    rows: QuerySet[Job], ids_by_group: dict[str, int]
+) -> set[int]:
+    if not ids_by_group:
         return set()
-    asked = db.with_ids(rows, known.values(), status__in=UNFINISHED)
-    return set(asked.order_by().values_list("pk", flat=True))
+    jobs = db.with_ids(rows, ids_by_group.values(), status__in=UNFINISHED)
+    return set(jobs.order_by().values_list("pk", flat=True))
 
 
-def _start(rows: QuerySet[Job], group: str, seen: GroupState) -> int:
-    """Start the jobs that wait for this group if it is done; else remember one of its jobs."""
+def _start_group_waiters(
+    rows: QuerySet[Job], group: str, state: DependencyCheckState
+) -> int:
+    """Start the jobs waiting for this group if it has finished, or else remember an
+    unfinished job.
+    """
     started = 0
     while True:
-        number, more = db.retry_transient(rows.db, RERUN_FOR, _pass, rows, group, seen)
-        started += number
-        if not more:
+        count, has_more = db.retry_transient(
+            rows.db, RETRY_SECONDS, _start_batch, rows, group, state
+        )
+        started += count
+        if not has_more:
             return started
 
 
-def _pass(rows: QuerySet[Job], group: str, seen: GroupState) -> tuple[int, bool]:
-    seen.unfinished.pop(group, None)
-    mine = waits(rows).filter(group=group).order_by("job_id")
-    # Read before the group is, so that jobs dispatched together with these are seen.
-    ids = list(mine.values_list("pk", flat=True)[:ROWS])
-    pk = _newest_unfinished(rows, group) if ids else None
+def _start_batch(
+    rows: QuerySet[Job], group: str, state: DependencyCheckState
+) -> tuple[int, bool]:
+    """Start one batch of a group's waiting jobs. Return (number started, whether more
+    may remain).
+    """
+    state.unfinished.pop(group, None)
+    group_waits = get_group_waits(rows).filter(group=group).order_by("job_id")
+    # Read the waiting jobs before the group, so that group members dispatched in the
+    # same transaction are visible.
+    ids = list(group_waits.values_list("pk", flat=True)[:BATCH_SIZE])
+    pk = _get_newest_unfinished_id(rows, group) if ids else None
     if pk is not None:
-        seen.unfinished[group] = pk
+        state.unfinished[group] = pk
     if pk is not None or not ids:
         return 0, False
     with db.write_transaction(rows):
-        parts = db.apart_if_refused(db.with_ids(rows, ids), partial(_unblock, rows))
-        locked = {pk for free, _ in parts for pk in free}
-        over = locked | _gone(rows, set(ids) - locked)
-        if over:
-            db.delete(waits(rows).filter(pk__in=over))
-    return sum(number for _, number in parts), len(ids) == ROWS and bool(locked)
+        parts = db.change_with_row_fallback(
+            db.with_ids(rows, ids), partial(_unblock, rows)
+        )
+        locked = {pk for locked_ids, _ in parts for pk in locked_ids}
+        resolved = locked | _get_deleted_ids(rows, set(ids) - locked)
+        if resolved:
+            db.delete_rows(get_group_waits(rows).filter(pk__in=resolved))
+    return sum(count for _, count in parts), len(ids) == BATCH_SIZE and bool(locked)
 
 
-def _unblock(rows: QuerySet[Job], found: QuerySet[Job]) -> tuple[list[int], int]:
-    """Let these jobs start; return those that were not locked, and how many of them had waited.
+def _unblock(rows: QuerySet[Job], jobs: QuerySet[Job]) -> tuple[list[int], int]:
+    """Unblock these jobs. Return the ids that could be locked, and how many of them were waiting.
 
-    Locked rows are left for the next look.
+    Rows locked by another transaction are left for the next check.
     """
-    locked = db.lock_available(found.order_by("pk").values_list("pk", flat=True))
+    locked = db.lock_available(jobs.order_by("pk").values_list("pk", flat=True))
     if not locked:
         return locked, 0
     waiting = {"blocked__in": GROUP_WAITS, "status": Status.PENDING}
     return locked, db.with_ids(rows, locked, **waiting).update(
-        blocked=unblocked(), unblocked_at=db.DatabaseNow()
+        blocked=unblocked_expression(), unblocked_at=db.DatabaseNow()
     )
 
 
-def start_left_behind(rows: QuerySet[Job]) -> None:
-    """Let limited jobs start whose group a process of release 0.1.0 has found done.
+def unblock_jobs_left_by_old_workers(rows: QuerySet[Job]) -> None:
+    """Unblock jobs with concurrency or rate limits whose group a 0.1.0 process found finished.
 
-    Such a process removes the row of GroupWait, but leaves the job's `blocked` as it is.
+    Such a process deletes the GroupWait row, but doesn't update the job's `blocked`
+    column.
     """
-    left = rows.filter(
+    still_blocked = rows.filter(
         status=Status.PENDING,
         limits__isnull=False,
         blocked=Blocked.LIMITED_AWAITS_GROUP,
         group_wait__isnull=True,
     ).order_by()
-    while ids := list(left.values_list("pk", flat=True)[:ROWS]):
-        parts = db.apart_if_refused(db.with_ids(rows, ids), partial(_unblock, rows))
-        if not any(number for _, number in parts):
+    while ids := list(still_blocked.values_list("pk", flat=True)[:BATCH_SIZE]):
+        parts = db.change_with_row_fallback(
+            db.with_ids(rows, ids), partial(_unblock, rows)
+        )
+        if not any(count for _, count in parts):
             return
 
 
-def _gone(rows: QuerySet[Job], ids: set[int]) -> set[int]:
-    """Return those of these jobs that have no row any more."""
-    # By a read: a condition of the delete would, on InnoDB, wait for locked rows of jobs.
+def _get_deleted_ids(rows: QuerySet[Job], ids: set[int]) -> set[int]:
+    """Return the ids among `ids` whose jobs no longer exist."""
+    # Use a separate SELECT. On InnoDB, a condition in the DELETE would wait for locked job rows.
     if not ids:
         return ids
-    there = rows.filter(pk__in=ids).order_by().values_list("pk", flat=True)
-    return ids.difference(there)
+    existing = rows.filter(pk__in=ids).order_by().values_list("pk", flat=True)
+    return ids.difference(existing)
 
 
-def _newest_unfinished(rows: QuerySet[Job], group: str) -> int | None:
-    # From the newest on, since these mostly end last.
-    found = rows.filter(group=group, status__in=UNFINISHED).order_by("-pk")
-    return next(iter(found.values_list("pk", flat=True)[:1]), None)
+def _get_newest_unfinished_id(rows: QuerySet[Job], group: str) -> int | None:
+    # Pick the newest job, since it usually finishes last.
+    jobs = rows.filter(group=group, status__in=UNFINISHED).order_by("-pk")
+    return next(iter(jobs.values_list("pk", flat=True)[:1]), None)
 
 
-class Summary(NamedTuple):
-    """How far a group is. `followers`: id, task and status of the first jobs that come after it."""
+class GroupSummary(NamedTuple):
+    """A group's progress. `followers` has the id, task and status of the first jobs
+    waiting for it.
+    """
 
     counts: dict[str, int]
     total: int
@@ -232,22 +275,24 @@ class Summary(NamedTuple):
     followers: list[tuple[int, str, str]]
 
 
-def summary(rows: QuerySet[Job], label: str) -> Summary:
-    """Count the jobs of a group, through its index. Raises ValueError for an impossible label."""
-    check_text("group", label, LONGEST_GROUP)
+def summary(rows: QuerySet[Job], label: str) -> GroupSummary:
+    """Summarize a group's jobs, using the group index. Raise ValueError for an invalid label."""
+    check_text("group", label, MAX_GROUP_LENGTH)
     statuses = rows.filter(group=label).order_by().values_list("status")
     statuses = db.force_index(statuses, "leasequeue_group")
-    found = list(statuses.annotate(Count("pk"), Min("created_at"), Max("finished_at")))
-    counts = dict.fromkeys(Status.values, 0) | {row[0]: row[1] for row in found}
-    ids = dependencies.followers_of(rows, None, label, MOST_FOLLOWERS)
-    waiting = waits(rows).filter(group=label).order_by("job_id")
-    ids += waiting.values_list("pk", flat=True)[:MOST_FOLLOWERS]
+    status_rows = list(
+        statuses.annotate(Count("pk"), Min("created_at"), Max("finished_at"))
+    )
+    counts = dict.fromkeys(Status.values, 0) | {row[0]: row[1] for row in status_rows}
+    ids = dependencies.get_follower_ids(rows, None, label, MAX_SUMMARY_FOLLOWERS)
+    waiting = get_group_waits(rows).filter(group=label).order_by("job_id")
+    ids += waiting.values_list("pk", flat=True)[:MAX_SUMMARY_FOLLOWERS]
     after = db.with_ids(rows, ids).order_by("pk").values_list("pk", "task", "status")
-    return Summary(
+    return GroupSummary(
         counts,
         total=sum(counts.values()),
         ended=sum(counts[status] for status in FINAL),
-        first_dispatch=min((row[2] for row in found), default=None),
-        last_end=max((row[3] for row in found if row[3]), default=None),
-        followers=list(after[:MOST_FOLLOWERS]),
+        first_dispatch=min((row[2] for row in status_rows), default=None),
+        last_end=max((row[3] for row in status_rows if row[3]), default=None),
+        followers=list(after[:MAX_SUMMARY_FOLLOWERS]),
     )

@@ -28,9 +28,9 @@ from tests.admin.pages import (
     search_results,
 )
 from tests.support.factories import JobFactory, make_worker
-from tests.support.helpers import failing
+from tests.support.helpers import failing_statements
 from tests.support.processes import ROOT
-from tests.support.scheduling import a_schedule
+from tests.support.scheduling import create_schedule
 
 MARKUP = "<script>alert('&')</script>"
 custom_site = admin.AdminSite(name="backstage")
@@ -237,7 +237,7 @@ def test_jobs_in_routed_database(admin_client, settings):
 def test_missing_column_shows_database_error_page(admin_client, caplog):
     """An outdated schema shows Django's database error page and logs the error."""
     error = ProgrammingError("no such column: leasequeue_job.shiny")
-    with failing(error, times=2, match="leasequeue_job"):
+    with failing_statements(error, times=2, match="leasequeue_job"):
         response = admin_client.get(JOBS, follow=True)
     assert response.status_code == 200
     assert "database installation" in response.content.decode()
@@ -258,7 +258,7 @@ def test_no_form_loads_related_table(admin_client):
     job = JobFactory(failed=True)
     make_worker()
     Queue.objects.pause("mail")
-    schedule = a_schedule()
+    schedule = create_schedule()
     for model in (Job, Queue, Schedule, Worker):
         url = f"/admin/leasequeue/{model._meta.model_name}/"
         pk = quote(model.objects.values_list("pk", flat=True)[0])
@@ -288,7 +288,7 @@ def test_no_form_loads_related_table(admin_client):
         JobFactory(schedule=schedule.name, tick=tick)
     for number in range(5):
         make_worker(name=f"w{number}")
-        a_schedule(name=f"s{number}")
+        create_schedule(name=f"s{number}")
     assert [len(page_queries(admin_client, url)) for url in pages] == before
     html = page(admin_client, pages[1])
     assert html.count("/leasequeue/job/") < 15

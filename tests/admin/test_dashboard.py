@@ -19,7 +19,7 @@ from django_leasequeue.admin import JobAdmin, dashboard
 from django_leasequeue.db import DatabaseNow, database_now
 from django_leasequeue.models import Job, Queue, RunCount, Schedule, Tally
 from django_leasequeue.monitoring import current, run_counts
-from django_leasequeue.monitoring.trends import whole_minute
+from django_leasequeue.monitoring.trends import floor_to_minute
 from django_leasequeue.states import Blocked
 from django_leasequeue.views import MetricsView
 from tests.admin.pages import JOBS, QUEUES, WORKERS, page, page_queries
@@ -127,7 +127,7 @@ def test_queue_table_and_summary_tiles(admin_client):
 
 
 def test_each_count_links_to_matching_jobs(admin_client):
-    before = whole_minute(database_now("default")) - timedelta(minutes=2)
+    before = floor_to_minute(database_now("default")) - timedelta(minutes=2)
     JobFactory(succeeded=True, created_at=before, finished_at=before)
     JobFactory(
         succeeded=True, created_at=DatabaseNow(9000), finished_at=DatabaseNow(9000)
@@ -239,9 +239,9 @@ def test_wait_and_run_times(admin_client):
     slow, quick = run_counts.RunStats(), run_counts.RunStats()
     slow.add("succeeded", 2, 200)
     quick.add("succeeded", 20, 0.04)
-    run_counts.Report("default", {("default", "slow"): slow}).send()
+    run_counts.RunCountReport("default", {("default", "slow"): slow}).send()
     RunCount.objects.update(start=DatabaseNow(-9000))
-    run_counts.Report("default", {("default", "quick"): quick}).send()
+    run_counts.RunCountReport("default", {("default", "quick"): quick}).send()
     assert section_rows(page(admin_client, DASHBOARD), "times") == [
         "slow - / - - / - 1.8 s / 2.4 s 3 minutes / 5 minutes",
         "quick 20 s / 29 s 62 ms / 96 ms 20 s / 29 s 62 ms / 96 ms",
@@ -287,7 +287,7 @@ def test_charts(admin_client):
     A placeholder is shown until a worker has recorded counts.
     """
     assert page(admin_client, DASHBOARD).count("No data yet") == 4
-    before = whole_minute(database_now("default")) - timedelta(minutes=2)
+    before = floor_to_minute(database_now("default")) - timedelta(minutes=2)
     Tally.objects.create(minute=before, succeeded=1234, failed=5)
     html = page(admin_client, DASHBOARD)
     assert strip_tags(html).count("1,234 succeeded, 5 failed, 0 cancelled.") == 4
@@ -298,9 +298,9 @@ def test_charts(admin_client):
 
 
 def test_truncated_tables_show_omitted_count(admin_client, monkeypatch):
-    monkeypatch.setattr(current, "MOST_QUEUES", 1)
+    monkeypatch.setattr(current, "MAX_QUEUES", 1)
     for name in ("WORKERS", "SCHEDULES", "FAILING"):
-        monkeypatch.setattr(dashboard, f"MOST_{name}", 1)
+        monkeypatch.setattr(dashboard, f"MAX_{name}", 1)
     monkeypatch.setattr(current, "MOST_COUNTED", 2)
     monkeypatch.setattr(dashboard, "MOST_COUNTED", 2)
     for name in ("a", "b", "c"):

@@ -10,7 +10,7 @@ from tests.admin.actions import grant_permissions
 from tests.admin.pages import create_step, field_text, get_job_page, page
 from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, temporary_task
-from tests.support.scheduling import a_schedule
+from tests.support.scheduling import create_schedule
 
 # Every value that the tests search for contains a hyphen, so that it can't match a CSRF
 # token or a number by accident.
@@ -141,7 +141,9 @@ def test_malformed_values_are_hidden_without_permission(client, user):
 
 def test_schedule_arguments_are_hidden_like_job_arguments(client, user):
     """A schedule's arguments are hidden, except from users who may edit them."""
-    schedule = a_schedule(every(hours=1, args=["4111-1111"], kwargs={"to": "zo-e"}))
+    schedule = create_schedule(
+        every(hours=1, args=["4111-1111"], kwargs={"to": "zo-e"})
+    )
     Schedule.objects.update(
         task=TASK_NAME, options={"meta": {"tenant": "ac-me"}}, origin="admin"
     )
@@ -160,7 +162,7 @@ def test_schedule_arguments_are_hidden_like_job_arguments(client, user):
 
 
 def test_schedule_arguments_cannot_be_filtered_on(client, user):
-    a_schedule(every(hours=1, args=["4111-1111"]))
+    create_schedule(every(hours=1, args=["4111-1111"]))
     grant_permissions(user, "view_schedule")
     for name in ("args", "kwargs", "options"):
         url = f"/admin/leasequeue/schedule/?{name}__contains=4111"

@@ -41,8 +41,8 @@ def test_group_page_shows_progress(client, user):
 
 
 def test_group_page_notes_truncated_followers(client, user, monkeypatch):
-    monkeypatch.setattr(groups, "MOST_FOLLOWERS", 2)
-    monkeypatch.setattr(job_page, "NAMED", 1)
+    monkeypatch.setattr(groups, "MAX_SUMMARY_FOLLOWERS", 2)
+    monkeypatch.setattr(job_page, "MAX_LINKED_JOBS", 1)
     for number in range(3):
         job = add.using(after=[Group(LABEL), Group("g")]).dispatch(1, 2).job
         assert ("Followed by (the first 2)" in get_group_page(client).text) == bool(

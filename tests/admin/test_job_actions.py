@@ -16,7 +16,7 @@ from django.urls import path
 from django_leasequeue.admin import JobAdmin, job_actions
 from django_leasequeue.jobs import batching
 from django_leasequeue.models import Job, Worker
-from django_leasequeue.time_formats import local_time
+from django_leasequeue.time_formats import format_local_time
 from tests.admin.actions import (
     confirm_action,
     confirmation_rows,
@@ -30,7 +30,7 @@ from tests.admin.actions import (
 )
 from tests.admin.pages import JOBS, get_job_page, page
 from tests.support.factories import JobFactory
-from tests.support.helpers import failing
+from tests.support.helpers import failing_statements
 from tests.support.job_rows import row, temporary_task
 
 MARKUP = "<script>alert('&')</script>"
@@ -169,7 +169,7 @@ def test_change_several_jobs(admin_client):
     for job in waiting:
         after = row(job)
         assert (after["queue"], after["args"]) == ("mail", job.args)
-        assert local_time(after["run_at"]).startswith("2049-07-01 08:00:00")
+        assert format_local_time(after["run_at"]).startswith("2049-07-01 08:00:00")
     assert log_entries() == [(job.pk, "Changed.") for job in waiting]
     descriptions = [
         event.words for event in waiting[0].timeline() if event.kind == "changed"
@@ -216,7 +216,7 @@ def test_change_single_job(admin_client):
 @pytest.mark.parametrize(
     ("sent", "says"),
     [
-        ({"priority": "101"}, "priority must lie between -100 and 100"),
+        ({"priority": "101"}, "priority must be between -100 and 100"),
         ({"args": "[1]"}, "fit tests.tasks.add"),
         ({"args": "[1"}, "Enter a valid JSON."),
         ({"run_at": "soon"}, "Enter a valid date/time."),
@@ -354,8 +354,8 @@ def test_action_on_missing_job(admin_client):
 
 def test_select_across_is_limited(admin_client, monkeypatch):
     """Selecting all jobs acts on a limited number and says that more remain."""
-    monkeypatch.setattr(job_actions, "MOST", 5)
-    monkeypatch.setattr(batching, "ROWS", 2)
+    monkeypatch.setattr(job_actions, "MAX_JOBS_PER_ACTION", 5)
+    monkeypatch.setattr(batching, "BATCH_SIZE", 2)
     jobs = JobFactory.create_batch(7)
     done_before = JobFactory(succeeded=True)
     everything = {"select_across": "1", "url": f"{JOBS}?status__exact=pending"}
@@ -437,9 +437,11 @@ def test_database_error_during_action_is_reported(admin_client, caplog):
     write = f"UPDATE {connection.ops.quote_name('leasequeue_job')}"
     with (
         pytest.MonkeyPatch.context() as patch,
-        failing(OperationalError("as the test asked"), times=99, match=write),
+        failing_statements(
+            OperationalError("as the test asked"), times=99, match=write
+        ),
     ):
-        patch.setattr("django_leasequeue.jobs.batching.RERUN_FOR", 0.0)
+        patch.setattr("django_leasequeue.jobs.batching.RETRY_SECONDS", 0.0)
         html = confirm_action(admin_client, html)
     assert "3 jobs may not have been changed because of a database error" in html
     assert "as the test asked" in caplog.text

@@ -8,7 +8,7 @@ import pytest
 from django_leasequeue.admin import JobAdmin, base, job_range
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Queue
-from django_leasequeue.time_formats import local_time
+from django_leasequeue.time_formats import format_local_time
 from tests.admin.pages import (
     JOBS,
     NOON,
@@ -84,7 +84,7 @@ def test_timing_column(admin_client):
         assert text in cell, (text, cell)
         at = job.finished_at or job.last_attempted_at or job.run_at
         assert f'<time datetime="{at.isoformat()}" title="' in cell
-        assert local_time(at) in cell
+        assert format_local_time(at) in cell
         job.delete()
 
 
@@ -105,7 +105,7 @@ def test_list_shows_errors_workers_and_states(admin_client):
     html = page(admin_client, JOBS)
     for text in (
         r"Declined: &lt;no&gt;\u202e…<",
-        f"failed {local_time(NOON)}",
+        f"failed {format_local_time(NOON)}",
         "gone (not seen for a minute)",
         "cancel requested",
         f"{worker.name} (alive)",
@@ -211,7 +211,7 @@ def test_viewing_jobs_only_reads(admin_client, query):
 
 def test_list_is_capped_at_newest_rows(admin_client, monkeypatch):
     """Rows beyond the cap are neither counted nor paginated; a note says there are more."""
-    monkeypatch.setattr(base, "MOST", 5)
+    monkeypatch.setattr(base, "MAX_LISTED_JOBS", 5)
     monkeypatch.setattr(JobAdmin, "list_per_page", 2)
     jobs = [job.pk for job in JobFactory.create_batch(5)][::-1]
     assert "Only the newest" not in page(admin_client, JOBS)
@@ -266,12 +266,12 @@ def test_filter_by_queue(admin_client):
 
 
 def test_queue_names_are_distinct_sorted_and_limited(monkeypatch):
-    assert job_range.queues(Job.objects.all()) == []
+    assert job_range.get_queue_names(Job.objects.all()) == []
     for queue in ("c", "a", "b", "a", "c"):
         JobFactory(queue=queue)
-    assert job_range.queues(Job.objects.all()) == ["a", "b", "c"]
-    monkeypatch.setattr(job_range, "MOST_QUEUES", 2)
-    assert job_range.queues(Job.objects.all()) == ["a", "b"]
+    assert job_range.get_queue_names(Job.objects.all()) == ["a", "b", "c"]
+    monkeypatch.setattr(job_range, "MAX_QUEUES", 2)
+    assert job_range.get_queue_names(Job.objects.all()) == ["a", "b"]
 
 
 @pytest.mark.django_db(transaction=True)

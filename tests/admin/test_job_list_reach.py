@@ -18,20 +18,20 @@ from tests.admin.pages import (
     page_queries,
 )
 from tests.support.factories import JobFactory
-from tests.support.many_jobs import analyze, multiply
-from tests.support.query_plans import watched
+from tests.support.many_jobs import analyze, insert_copies
+from tests.support.query_plans import capture_query_plans
 
 SMALL_LIMITS = {
-    (job_range, "NEXT"): 100,
-    (base, "MOST"): 100,
-    (job_range, "ENTRIES"): 100,
+    (job_range, "MAX_SCANNED_ROWS"): 100,
+    (base, "MAX_LISTED_JOBS"): 100,
+    (job_range, "MAX_INDEX_ENTRIES"): 100,
 }
 
 
 @pytest.fixture
 def small_scan_limit(monkeypatch):
     """Limit the list to scanning two jobs when no index applies."""
-    monkeypatch.setattr(job_range, "NEXT", 2)
+    monkeypatch.setattr(job_range, "MAX_SCANNED_ROWS", 2)
 
 
 # --- Indexed filters find jobs of any age
@@ -64,7 +64,7 @@ def test_index_read_limit_keeps_most_recently_finished_jobs(
     admin_client, small_scan_limit, monkeypatch
 ):
     """The list shows the scanned jobs plus the last finished ones per queue and task."""
-    monkeypatch.setattr(job_range, "ENTRIES", 4)
+    monkeypatch.setattr(job_range, "MAX_INDEX_ENTRIES", 4)
     ages = (timedelta(hours=hours) for hours in (9, 8, 7, 6))
     many = [JobFactory(failed=True, finished_at=DatabaseNow(-age)) for age in ages]
     one = JobFactory(failed=True, queue="mail")
@@ -84,14 +84,14 @@ def test_index_read_limit_keeps_most_recently_finished_jobs(
 
 def test_group_larger_than_list_limit(admin_client, monkeypatch):
     """Other filters apply only to the group's scanned jobs, and the page says so."""
-    monkeypatch.setattr(base, "MOST", 2)
+    monkeypatch.setattr(base, "MAX_LISTED_JOBS", 2)
     old = JobFactory(group="import", failed=True)
     last, _ = JobFactory.create_batch(2, group="import")
     query = "?group=import&status__exact=failed"
     html = page(admin_client, JOBS + query)
     assert f"Searched 2 jobs, down to job {last.pk}." in html
     assert listed_ids(admin_client, query) == []
-    further = admin_client.get(JOBS + query).context["cl"].further
+    further = admin_client.get(JOBS + query).context["cl"].continue_url
     assert listed_ids(admin_client, further) == [old.pk]
     assert "Searched" not in page(admin_client, JOBS + further)
 
@@ -104,7 +104,7 @@ def test_every_job_is_reachable_by_continuation_links(
     admin_client, small_scan_limit, monkeypatch, order
 ):
     """The links cover all jobs, both with an unindexed filter and with no filter."""
-    monkeypatch.setattr(base, "MOST", 3)
+    monkeypatch.setattr(base, "MAX_LISTED_JOBS", 3)
     monkeypatch.setattr(JobAdmin, "list_per_page", 2)
     jobs = [job.pk for job in JobFactory.create_batch(7, max_attempts=4)]
     expected = jobs if order else jobs[::-1]
@@ -113,7 +113,7 @@ def test_every_job_is_reachable_by_continuation_links(
         while url:
             changelist = admin_client.get(JOBS + url).context["cl"]
             seen.append([job.pk for job in changelist.result_list])
-            url = changelist.further
+            url = changelist.continue_url
         assert seen == [expected[n : n + 2] for n in range(0, 7, step)]
 
 
@@ -282,8 +282,8 @@ def test_date_hierarchy_is_hidden_without_jobs(admin_client):
 
 @pytest.mark.django_db
 def test_key_ranges():
-    """key_ranges() handles gaps in the ids and times before, between and after all jobs."""
-    assert db.key_ranges(
+    """find_pk_boundaries() handles gaps in the ids and times before, between and after all jobs."""
+    assert db.find_pk_boundaries(
         Job.objects.all(), "created_at", [parse_utc("2026-01-01")]
     ) == [(0, 0)]
     start = parse_utc("2026-01-01")
@@ -293,7 +293,9 @@ def test_key_ranges():
     ]
     instants = [start + timedelta(minutes=30 * n - 30) for n in range(18)]
     for instant in instants:
-        [(low, high)] = db.key_ranges(Job.objects.all(), "created_at", [instant])
+        [(low, high)] = db.find_pk_boundaries(
+            Job.objects.all(), "created_at", [instant]
+        )
         before = [
             pk for i, pk in enumerate(jobs) if start + timedelta(hours=i) < instant
         ]
@@ -355,10 +357,10 @@ def test_no_list_scans_whole_table(admin_client, monkeypatch):
     few = {url: len(page_queries(admin_client, url)) for url in urls}
     monkeypatch.setattr(JobAdmin, "list_per_page", 3)
     for kind, count in zip(kinds, (2_000, 1_000, 50, 500, 1_000, 500), strict=True):
-        multiply(kind, count, using="default")
+        insert_copies(kind, count, using="default")
     analyze("default")
     for url in urls:
-        with watched("default") as seen:
+        with capture_query_plans("default") as seen:
             page(admin_client, url)
         # A few extra queries run when the list is truncated or an index has more
         # entries than the limit.
@@ -367,5 +369,7 @@ def test_no_list_scans_whole_table(admin_client, monkeypatch):
         for statement in seen:
             # For a group, PostgreSQL may scan all jobs newer than the group's (1,500
             # here) until VACUUM has updated the visibility map.
-            assert statement.touched <= 1_700, (url, statement)
-            assert connection.vendor != "postgresql" or not statement.scans, statement
+            assert statement.rows_read <= 1_700, (url, statement)
+            assert connection.vendor != "postgresql" or not statement.has_full_scan, (
+                statement
+            )

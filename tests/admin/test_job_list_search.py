@@ -43,8 +43,8 @@ def test_search_matches_arguments(admin_client):
 
 def test_search_stops_at_time_limit(admin_client, monkeypatch):
     """After a timeout, the list and "select all" actions warn that more jobs may match."""
-    monkeypatch.setattr(search, "STEP", 2)
-    monkeypatch.setattr(job_search, "SECONDS", 3600)
+    monkeypatch.setattr(search, "SEARCH_BATCH_SIZE", 2)
+    monkeypatch.setattr(job_search, "TIME_BUDGET_SECONDS", 3600)
     far, _, _, _, near = (
         JobFactory(args=[word]) for word in ("needle", "a", "b", "c", "needle")
     )
@@ -66,7 +66,7 @@ def test_search_stops_at_time_limit(admin_client, monkeypatch):
 
 
 def test_confirmation_lists_tasks_and_notes_truncation(admin_client, monkeypatch):
-    monkeypatch.setattr(base, "MOST", 2)
+    monkeypatch.setattr(base, "MAX_LISTED_JOBS", 2)
     job, *_ = JobFactory.create_batch(3, group="import", queue="mail")
     for query in ("?q=impor", "?queue=mail"):
         html = request_action(
@@ -167,7 +167,7 @@ def test_search_follows_list_order(admin_client, monkeypatch, order, first):
     while url:
         changelist = admin_client.get(JOBS + url).context["cl"]
         seen.append([job.pk for job in changelist.result_list])
-        url = changelist.further
+        url = changelist.continue_url
     expected = jobs if first == 0 else jobs[::-1]
     assert seen == [expected[:2], expected[2:4], expected[4:]]
 

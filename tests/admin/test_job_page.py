@@ -18,7 +18,7 @@ from django_leasequeue import Dedup, time_formats
 from django_leasequeue.admin import JobAdmin, WorkerAdmin, display, job_page
 from django_leasequeue.concurrency import slots
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.dedup import holds, with_window
+from django_leasequeue.dedup import annotate_dedup_state, holds_dedup_id
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.outcomes import Succeeded
 from tests.admin.pages import (
@@ -111,7 +111,7 @@ def test_steps_of_current_round(admin_client):
 
 
 def test_only_newest_steps_are_listed(admin_client, monkeypatch):
-    monkeypatch.setattr(job_page, "MOST", 2)
+    monkeypatch.setattr(job_page, "MAX_SHOWN_STEPS", 2)
     job = JobFactory(succeeded=True)
     for name in ("eins", "zwei", "drei"):
         create_step(job, name=name)
@@ -211,11 +211,11 @@ def test_dedup_holder_description(admin_client, dedup, end, words):
         Job.objects.filter(pk=job.pk).update(dedup_until=DatabaseNow(-1))
     job.refresh_from_db()
     html = get_job_page(admin_client, job)
-    until = job.dedup_until and time_formats.local_time(job.dedup_until)
+    until = job.dedup_until and time_formats.format_local_time(job.dedup_until)
     assert field_text(html, "dedup_holder") == words.format(end=until)
     assert (field_text(html, "dedup_id"), field_text(html, "suppressed")) == ("k", "0")
-    annotated_job = with_window(Job.objects.all()).get()
-    assert holds(annotated_job) is not words.startswith("no job")
+    annotated_job = annotate_dedup_state(Job.objects.all()).get()
+    assert holds_dedup_id(annotated_job) is not words.startswith("no job")
 
 
 def test_suppressed_dispatches_are_shown(admin_client):
@@ -225,7 +225,7 @@ def test_suppressed_dispatches_are_shown(admin_client):
     job.refresh_from_db()
     html = get_job_page(admin_client, job)
     assert field_text(html, "suppressed") == "2"
-    last = time_formats.local_time(job.last_suppressed_at)
+    last = time_formats.format_local_time(job.last_suppressed_at)
     assert field_text(html, "last_suppressed_at") == last
 
 
@@ -315,7 +315,7 @@ def test_unknown_task_and_status(admin_client):
     """The page renders for a removed task and for a status from a newer release."""
     job = JobFactory(task="shop.gone")
     assert field_text(get_job_page(admin_client, job), "task_link") == "shop.gone"
-    assert display.badge("paused<b>") == (
+    assert display.status_badge("paused<b>") == (
         '<span class="leasequeue-status leasequeue-unknown">paused&lt;b&gt;</span>'
     )
     job.status, job.read_at = "paused", NOON
@@ -359,14 +359,14 @@ def test_timeline_shows_short_run_in_milliseconds(admin_client):
 def test_times_use_activated_time_zone():
     """Middleware may have activated the user's own time zone."""
     with timezone.override("Asia/Kathmandu"):
-        assert time_formats.local_time(NOON) == "2026-07-01 17:45:07 +0545"
+        assert time_formats.format_local_time(NOON) == "2026-07-01 17:45:07 +0545"
 
 
 def test_local_time_handles_datetime_max():
     """Converting to the local time zone must not overflow."""
     with timezone.override("Asia/Tokyo"):
         last = datetime.max.replace(tzinfo=UTC)
-        assert time_formats.local_time(last).startswith("9999-12-31 23:59:59")
+        assert time_formats.format_local_time(last).startswith("9999-12-31 23:59:59")
 
 
 @pytest.mark.parametrize(
@@ -386,7 +386,7 @@ def test_age(past, text):
     A negative age, possible if the database's clock goes back after a failover, is
     shown as zero.
     """
-    assert f">{text}</time>" in display.age(NOON, NOON + past)
+    assert f">{text}</time>" in display.render_age(NOON, NOON + past)
 
 
 # --- The timeline
@@ -475,7 +475,7 @@ def test_related_jobs(admin_client):
     )
     JobFactory(group="g&h", failed=True)
     waiting = add.using(after_group="g&h").dispatch(1, 2).job
-    with mock.patch.object(slots, "holders", return_value=[job.pk, after.pk]):
+    with mock.patch.object(slots, "get_holder_ids", return_value=[job.pk, after.pk]):
         html = get_job_page(admin_client, job)
     text = field_text(html, "neighbours")
     assert text == (
@@ -492,7 +492,7 @@ def test_related_jobs(admin_client):
 
 
 def test_large_group_counts_only_newest_jobs(admin_client, monkeypatch):
-    monkeypatch.setattr(job_page, "COUNTED", 2)
+    monkeypatch.setattr(job_page, "MAX_COUNTED_JOBS", 2)
     jobs = JobFactory.create_batch(3, group="g", succeeded=True)
     text = field_text(get_job_page(admin_client, jobs[0]), "neighbours")
     assert text == "group: g (of the newest 2: Succeeded 2) · progress"

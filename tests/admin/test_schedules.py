@@ -13,11 +13,18 @@ from django_leasequeue.admin import base
 from django_leasequeue.admin.schedule_form import ScheduleForm
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Schedule
-from django_leasequeue.time_formats import local_time
+from django_leasequeue.time_formats import format_local_time
 from tests.admin.pages import field_text, page, page_queries
 from tests.support.factories import JobFactory
 from tests.support.job_rows import row
-from tests.support.scheduling import HALF, STEP, a_schedule, database_now, nth, tick
+from tests.support.scheduling import (
+    HALF_INTERVAL,
+    INTERVAL,
+    create_schedule,
+    database_now,
+    fire_schedule,
+    nth_tick,
+)
 
 SCHEDULES = "/admin/leasequeue/schedule/"
 MARKUP = "<b>&'\"</b>"
@@ -87,7 +94,7 @@ def test_adding_schedule_shows_upcoming_ticks(admin_client):
         for local, here, _ in table
     )
     before = database_now()
-    tick(schedule)
+    fire_schedule(schedule)
     assert Schedule.objects.get().next_tick > before
 
 
@@ -119,8 +126,8 @@ def test_schedule_with_extreme_dates_renders_in_any_time_zone(admin_client, sett
     settings.TIME_ZONE = "Pacific/Kiritimati"
     first, last = datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC)
     rule = every(hours=1, args=[1, 2], starts=first, ends=last)
-    schedule = a_schedule(rule, ago=STEP + HALF)
-    assert tick(schedule).jobs
+    schedule = create_schedule(rule, ago=INTERVAL + HALF_INTERVAL)
+    assert fire_schedule(schedule).jobs
     for origin in ("code", "admin"):
         Schedule.objects.update(origin=origin)
         assert "9999-12-31" in page(admin_client, schedule_url(schedule))
@@ -131,7 +138,7 @@ def test_times_are_local(admin_client, settings, use_tz):
     """Submitting the displayed local time leaves the schedule's start unchanged."""
     settings.USE_TZ = use_tz
     rule = every(hours=1, args=[1, 2], starts=datetime(2026, 7, 1, 12, tzinfo=UTC))
-    schedule = a_schedule(rule, origin="admin")
+    schedule = create_schedule(rule, origin="admin")
     html = page(admin_client, schedule_url(schedule))
     shown = dict(re.findall(r'name="(starts_at_\d)" value="(.*?)"', html))
     assert shown == {"starts_at_0": "2026-07-01", "starts_at_1": "09:30:00"}
@@ -197,7 +204,7 @@ def test_dedup_option_accepts_string_or_object(admin_client):
     ],
 )
 def test_invalid_schedule_is_rejected(admin_client, values, why):
-    a_schedule(name="taken")
+    create_schedule(name="taken")
     assert why in form_errors(add_schedule(admin_client, **values)), values
     assert Schedule.objects.count() == 1
 
@@ -212,7 +219,9 @@ def test_form_subclass_can_exclude_fields(db):
 
 
 def test_editing_keeps_fields_written_by_workers(admin_client):
-    schedule = a_schedule(ago=STEP + HALF, problem="x", fired=5, last_job=7)
+    schedule = create_schedule(
+        ago=INTERVAL + HALF_INTERVAL, problem="x", fired=5, last_job=7
+    )
     before = Schedule.objects.get()
     html = admin_client.post(
         schedule_url(schedule),
@@ -230,7 +239,7 @@ def test_editing_keeps_fields_written_by_workers(admin_client):
         "",
     )
     assert (after.created_at, after.since) == (before.created_at, before.since)
-    [job] = tick(schedule).jobs  # The tick that was already due still fires.
+    [job] = fire_schedule(schedule).jobs  # The tick that was already due still fires.
     assert (job.args, job.queue) == ([3, 4], "mail")
     admin_client.post(
         schedule_url(schedule),
@@ -286,18 +295,18 @@ def test_disable_and_enable_schedule(admin_client):
     add_schedule(admin_client)
     schedule = Schedule.objects.get()
     admin_client.post(schedule_url(schedule), schedule_form_data(enabled=""))
-    tick(schedule)
+    fire_schedule(schedule)
     assert Schedule.objects.get().state == "disabled"
     assert Schedule.objects.get().next_tick is None
     admin_client.post(schedule_url(schedule), schedule_form_data())
     before = database_now()
-    tick(schedule)
+    fire_schedule(schedule)
     assert Schedule.objects.get().next_tick > before
 
 
 def test_schedules_defined_in_code_are_read_only(admin_client):
     code = {"origin": "code", "seen_at": DatabaseNow()}
-    schedule = a_schedule(cron("0 3 * * *", args=[1, 2]), **code)
+    schedule = create_schedule(cron("0 3 * * *", args=[1, 2]), **code)
     html = page(admin_client, schedule_url(schedule))
     assert 'name="_save"' not in html and "deletelink" not in html
     assert field_text(html, "expression") == "0 3 * * *"
@@ -323,16 +332,18 @@ def test_schedules_defined_in_code_are_read_only(admin_client):
 
 
 def test_broken_schedule_shows_problem_instead_of_past_tick(admin_client):
-    schedule = a_schedule(ago=STEP + HALF, problem="No such task.")
+    schedule = create_schedule(ago=INTERVAL + HALF_INTERVAL, problem="No such task.")
     assert "No such task." in field_text(
         page(admin_client, schedule_url(schedule)), "next_firing"
     )
     html = page(admin_client, SCHEDULES)
-    assert "No such task." in html and local_time(nth(schedule, 1)) not in html
+    assert (
+        "No such task." in html and format_local_time(nth_tick(schedule, 1)) not in html
+    )
 
 
 def test_pause_resume_and_run_now_actions(admin_client):
-    a, b = a_schedule(name="a"), a_schedule(name="b", args=[1])
+    a, b = create_schedule(name="a"), create_schedule(name="b", args=[1])
     assert "2 schedules paused." in run_action(admin_client, "pause", a, b)
     assert Schedule.objects.get(name="a").paused_by == "admin"
     assert "0 schedules paused." in run_action(admin_client, "pause", a)
@@ -355,8 +366,8 @@ def test_pause_resume_and_run_now_actions(admin_client):
 
 
 def test_last_jobs_are_linked(admin_client):
-    schedule = a_schedule(ago=STEP + HALF)
-    [job] = tick(schedule).jobs
+    schedule = create_schedule(ago=INTERVAL + HALF_INTERVAL)
+    [job] = fire_schedule(schedule).jobs
     manual_job = JobFactory(schedule="s")
     JobFactory(schedule="other")
     Schedule.objects.update(last_job=manual_job.pk)
@@ -367,12 +378,12 @@ def test_last_jobs_are_linked(admin_client):
     [link] = re.findall(r'href="([^"]*\?schedule=[^"]*)"', html)
     rows = admin_client.get(link).context["cl"].result_list
     assert {linked_job.pk for linked_job in rows} == {job.pk, manual_job.pk}
-    assert local_time(nth(schedule, 1)) in html
+    assert format_local_time(nth_tick(schedule, 1)) in html
     assert len(page_queries(admin_client, SCHEDULES)) < 8
 
 
 def test_invalid_rows_render_with_markup_escaped(admin_client):
-    bad = a_schedule(
+    bad = create_schedule(
         name=MARKUP,
         expression=MARKUP,
         tz="Mars",
@@ -386,20 +397,20 @@ def test_invalid_rows_render_with_markup_escaped(admin_client):
 
 @pytest.mark.parametrize("origin", ["code", "admin"])
 def test_bidi_override_in_arguments_is_escaped(admin_client, origin):
-    schedule = a_schedule(every(hours=1, args=["a\u202eb", 2]), origin=origin)
+    schedule = create_schedule(every(hours=1, args=["a\u202eb", 2]), origin=origin)
     html = page(admin_client, schedule_url(schedule))
     assert "\u202e" not in html and r"a\u202eb" in html
 
 
 def test_list_count_is_not_capped(admin_client, monkeypatch):
-    monkeypatch.setattr(base, "MOST", 1)
-    a_schedule(name="a")
-    a_schedule(name="b")
+    monkeypatch.setattr(base, "MAX_LISTED_JOBS", 1)
+    create_schedule(name="a")
+    create_schedule(name="b")
     assert admin_client.get(SCHEDULES).context["cl"].result_count == 2
 
 
 def test_schedule_permissions(client, django_user_model):
-    schedule = a_schedule(every(hours=1, args=[1, 2]))
+    schedule = create_schedule(every(hours=1, args=[1, 2]))
     user = django_user_model.objects.create_user("ann", password="x", is_staff=True)
     client.force_login(user)
     page(client, SCHEDULES, 403)

@@ -11,7 +11,7 @@ from tests.admin.pages import create_step, page
 from tests.admin.pseudo_language import untranslated_strings, use_pseudo_language
 from tests.browser.pages import crawl
 from tests.support.factories import JobFactory, make_worker
-from tests.support.scheduling import a_schedule
+from tests.support.scheduling import create_schedule
 
 # Matches text that needs no translation: the fixture data (which starts with "data"),
 # time zones, and technical values such as "Id", raw column values and JSON literals.
@@ -102,7 +102,7 @@ def sample_rows(admin_user):
             {"paused_by": "data", "kind": "cron", "expression": "0 6 1 * *"},
         )
     ):
-        schedule = a_schedule(name=f"data{number}")
+        schedule = create_schedule(name=f"data{number}")
         Schedule.objects.filter(pk=schedule.pk).update(**changes)
 
 

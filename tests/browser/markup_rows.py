@@ -5,7 +5,7 @@ import itertools
 from django_leasequeue.models import Job, Queue, Schedule
 from tests.admin.pages import create_step
 from tests.support.factories import JobFactory, make_worker
-from tests.support.scheduling import a_schedule
+from tests.support.scheduling import create_schedule
 
 SCRIPT = "<script>window.ran = 1</script>"
 HANDLER = '"><img src=x onerror="window.ran = 1">'
@@ -55,9 +55,9 @@ def create_rows():
     for name in (MARKUP, "mail"):
         Queue.objects.pause(name, by=MARKUP, reason=MARKUP)
     Queue.objects.resume("mail", by=MARKUP)
-    broken = a_schedule(name=MARKUP)
+    broken = create_schedule(name=MARKUP)
     Schedule.objects.filter(pk=broken.pk).update(
         problem=MARKUP, skipped_why=MARKUP, paused_by=MARKUP, last_job=job.pk
     )
-    a_schedule(name="nightly")
+    create_schedule(name="nightly")
     return Job.objects.order_by("pk")

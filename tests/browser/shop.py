@@ -119,7 +119,7 @@ def _create_statistics(rng):
         stats = counts["default", task] = run_counts.RunStats()
         for n in range(1, 20):
             stats.add("succeeded", n / 10, typical_seconds * n / 10)
-    run_counts.Report("default", counts).send()
+    run_counts.RunCountReport("default", counts).send()
 
 
 def _create_schedule(task, rule, **values):

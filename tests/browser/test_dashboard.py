@@ -6,7 +6,7 @@ from selenium.webdriver.common.keys import Keys
 from django_leasequeue.admin import dashboard
 from django_leasequeue.db import database_now
 from django_leasequeue.models import Tally
-from django_leasequeue.monitoring.trends import MINUTE, whole_minute
+from django_leasequeue.monitoring.trends import MINUTE, floor_to_minute
 from tests.admin.pages import JOBS
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually
@@ -17,8 +17,8 @@ DASHBOARD = f"{JOBS}dashboard/"
 @pytest.fixture
 def dashboard_page(visitor, monkeypatch):
     """Open the dashboard with a short refresh interval and enough queues to scroll."""
-    monkeypatch.setattr(dashboard, "EVERY", 0.05)
-    before = whole_minute(database_now("default")) - MINUTE
+    monkeypatch.setattr(dashboard, "REFRESH_SECONDS", 0.05)
+    before = floor_to_minute(database_now("default")) - MINUTE
     Tally.objects.create(minute=before, succeeded=5)
     for number in range(30):
         JobFactory(queue=f"queue {number:02}")

@@ -14,6 +14,10 @@ def extend_time_limits(monkeypatch):
     Tests that need a timeout set their own limit.
     """
     for name, module in list(sys.modules.items()):
-        for limit in ("RERUN_FOR", "TIME_LIMIT"):
+        for limit in (
+            "RETRY_SECONDS",
+            "PROGRESS_RETRY_SECONDS",
+            "DISPATCH_TIMEOUT_SECONDS",
+        ):
             if name.startswith("django_leasequeue.") and hasattr(module, limit):
                 monkeypatch.setattr(module, limit, DEADLINE)

@@ -10,7 +10,7 @@ from django_leasequeue.outcomes import Succeeded
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, new_connection
 from tests.support.job_rows import claim
-from tests.support.many_jobs import multiply
+from tests.support.many_jobs import insert_copies
 
 BATCH, BATCHES, RENEWALS = 250, 8, 2
 
@@ -33,7 +33,7 @@ def old_snapshot():
 
 def run_batch():
     """Create a batch of jobs with sizeable arguments, then claim, renew and settle them."""
-    multiply(JobFactory(args=["x" * 500]), BATCH - 1, using="default")
+    insert_copies(JobFactory(args=["x" * 500]), BATCH - 1, using="default")
     jobs = claim(BATCH)
     assert len(jobs) == BATCH
     for _ in range(RENEWALS):

@@ -9,8 +9,21 @@ from django_leasequeue.jobs import dedup_takeover, duplicates
 from django_leasequeue.models import Job
 from tests.support.callers import caller
 from tests.support.factories import JobFactory
-from tests.support.helpers import DEADLINE, failing, in_thread, paused, run_together
-from tests.support.job_rows import claim, claim_under_way, ids, lock_wait, locked, row
+from tests.support.helpers import (
+    DEADLINE,
+    failing_statements,
+    in_thread,
+    paused,
+    run_together,
+)
+from tests.support.job_rows import (
+    claim,
+    ids,
+    lock_timeout_error,
+    locked,
+    pause_during_claim,
+    row,
+)
 from tests.tasks import add
 
 requires_row_locks = pytest.mark.skipif(
@@ -45,7 +58,7 @@ def test_locked_row_is_skipped():
 def test_job_being_claimed_runs_unchanged():
     """change() neither waits for the claim nor modifies the job during it."""
     job = JobFactory()
-    with claim_under_way() as pause, in_thread(claim) as worker:
+    with pause_during_claim() as pause, in_thread(claim) as worker:
         pause.wait()
         assert change(job, args=[3, 4], queue="mail") == {"busy": {job.pk}}
         pause.resume()
@@ -119,7 +132,7 @@ def test_change_waits_for_uncommitted_dispatch(end):
 def test_job_is_busy_if_conflicting_dispatch_never_commits(monkeypatch):
     """The conflicting job is reported as busy, and the other jobs are moved."""
     for module in (change_module, dedup_takeover):
-        monkeypatch.setattr(module, "RERUN_FOR", 0.2)
+        monkeypatch.setattr(module, "RETRY_SECONDS", 0.2)
     job, other = dispatch("default").job, JobFactory()
     options = {"innodb_lock_wait_timeout": 1} if connection.vendor == "mysql" else {}
     with caller() as rival, caller(**options) as changer:
@@ -135,10 +148,10 @@ def test_job_is_busy_if_conflicting_dispatch_never_commits(monkeypatch):
 
 @requires_row_locks
 def test_lock_wait_timeout_is_reported_as_busy(monkeypatch):
-    monkeypatch.setattr(change_module, "RERUN_FOR", 0.0)
+    monkeypatch.setattr(change_module, "RETRY_SECONDS", 0.0)
     job = JobFactory()
     write = f"UPDATE {connection.ops.quote_name('leasequeue_job')}"
-    with failing(lock_wait, match=write, times=99) as refused:
+    with failing_statements(lock_timeout_error, match=write, times=99) as refused:
         assert change(job, queue="mail") == {"busy": {job.pk}}
     assert refused and row(job)["queue"] == "default"
 

@@ -26,7 +26,14 @@ from tests.support.helpers import (
     run_together,
     together,
 )
-from tests.support.job_rows import claim, claim_under_way, ids, isolation, locked, row
+from tests.support.job_rows import (
+    claim,
+    ids,
+    isolation,
+    locked,
+    pause_during_claim,
+    row,
+)
 from tests.tasks import add
 
 requires_no_row_locks = pytest.mark.skipif(
@@ -69,14 +76,14 @@ class ObservedClaim:
 
 def set_recovery_batch_size(count, monkeypatch):
     """Set how many expired leases one claim may recover."""
-    monkeypatch.setattr(recovery, "_MAX_RECOVERED", count)
+    monkeypatch.setattr(recovery, "_MAX_RECOVERED_JOBS", count)
 
 
 def pause_with_rows_locked(trait):
     """Pause the first claim or recovery that gets rows while it holds their locks."""
     if trait == "expired":
         return paused(db, "lock_available", after=True)
-    return claim_under_way()
+    return pause_during_claim()
 
 
 def claim_all(number, limit=3):
@@ -211,7 +218,7 @@ def test_claim_returns_nothing_if_another_worker_was_faster(trait, caplog):
     """
     expired = trait == "expired"
     JobFactory.create_batch(3, **({trait: True} if expired else {}))
-    step = (db, "apart_if_refused" if expired else "unwritable_jobs")
+    step = (db, "change_with_row_fallback" if expired else "unwritable_job_ids")
     with paused(*step) as pause, in_thread(claim) as first:
         pause.wait()
         second = claim()
@@ -344,7 +351,7 @@ def test_claim_takes_no_gap_locks(level):
         with isolation(level):
             return claim(1, expired=False)
 
-    with claim_under_way() as pause, in_thread(work) as worker:
+    with pause_during_claim() as pause, in_thread(work) as worker:
         pause.wait()
         with in_thread(
             lambda: Job.objects.dispatch_many(
@@ -390,7 +397,7 @@ def test_lease_renewed_after_poll_is_not_recovered():
     Fails if recovery relies on its earlier, unlocked read.
     """
     job = JobFactory(expired=True)
-    with paused(db, "apart_if_refused") as pause, in_thread(claim) as worker:
+    with paused(db, "change_with_row_fallback") as pause, in_thread(claim) as worker:
         pause.wait()
         Job.objects.filter(pk=job.pk).update(processing_until=DatabaseNow(300))
         pause.resume()

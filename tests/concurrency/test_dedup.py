@@ -11,20 +11,20 @@ from django_leasequeue import Dedup, db
 from django_leasequeue import dedup as dedup_module
 from django_leasequeue.db import DatabaseNow, locks
 from django_leasequeue.jobs import duplicates, insert
-from django_leasequeue.jobs.settle import Verdict
+from django_leasequeue.jobs.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from tests.support.callers import caller
 from tests.support.factories import JobFactory
 from tests.support.helpers import (
     DEADLINE,
-    DEPTH,
+    REPEAT_FACTOR,
     eventually,
     in_thread,
     paused,
     together,
 )
-from tests.support.job_rows import claim, claim_under_way, row
+from tests.support.job_rows import claim, pause_during_claim, row
 from tests.tasks import add
 
 requires_row_locks = pytest.mark.skipif(
@@ -56,7 +56,7 @@ def finish(job):
 
 def test_concurrent_dispatches_add_one_job_per_dedup_id():
     """Of 32 concurrent callers, one adds the job and the others get that job back."""
-    rounds, callers = 20 * DEPTH, 32
+    rounds, callers = 20 * REPEAT_FACTOR, 32
     gate = threading.Barrier(callers)
 
     def dispatch_in_each_round(_):
@@ -78,7 +78,7 @@ def test_concurrent_dispatches_add_one_job_per_dedup_id():
 
 def test_concurrent_takeovers_add_one_job_per_dedup_id():
     """If the previous holder has finished, exactly one caller takes over its dedup id."""
-    rounds, callers = 10 * DEPTH, 16
+    rounds, callers = 10 * REPEAT_FACTOR, 16
     gate = threading.Barrier(callers)
     former = [create_holder(succeeded=True, dedup_id=f"k{n}") for n in range(rounds)]
 
@@ -178,7 +178,7 @@ def test_slow_caller_does_not_block_running_holder(rules, many):
         renewal = in_background(lambda: Job.objects.renew(job.token))
         assert renewal.renewed == {job.id}
         assert row(first)["processing_until"] > ends
-        assert in_background(lambda: finish(job)) is Verdict.WRITTEN
+        assert in_background(lambda: finish(job)) is SettleStatus.WRITTEN
         slow.commit()
     after = row(first)
     assert after["status"] == "succeeded"
@@ -198,7 +198,7 @@ def test_rerun_in_transaction_longer_than_lease_loses_run(settings):
         assert slow.do(dispatch, Dedup("k", rerun=True)).outcome == "rerun"
         past = Job.objects.filter(pk=first.pk, processing_until__lt=DatabaseNow())
         eventually(past.exists)
-        assert finish(job) is Verdict.LOST
+        assert finish(job) is SettleStatus.LOST
         assert claim() == []
         slow.commit()
     (again,) = claim()
@@ -210,7 +210,7 @@ def test_rerun_in_transaction_longer_than_lease_loses_run(settings):
 def test_no_lock_remains_on_holder_claimed_meanwhile(many):
     """A worker claims the holder after the caller reads it but before it locks it."""
     first = dispatch("k").job
-    with caller() as slow, paused(dedup_module, "holds") as pause:
+    with caller() as slow, paused(dedup_module, "holds_dedup_id") as pause:
         slow.begin()
         if many:
             future = slow.start(
@@ -225,7 +225,7 @@ def test_no_lock_remains_on_holder_claimed_meanwhile(many):
         done = done[0] if many else done
         assert (done.job.pk, done.outcome) == (first.pk, "skipped")
         assert Job.objects.renew(job.token).renewed == {job.id}
-        assert finish(job) is Verdict.WRITTEN
+        assert finish(job) is SettleStatus.WRITTEN
         slow.commit()
 
 
@@ -233,9 +233,9 @@ def test_no_lock_remains_on_holder_claimed_meanwhile(many):
 @pytest.mark.parametrize("many", [False, True], ids=["one", "many"])
 def test_no_lock_remains_on_holder_being_claimed(many, monkeypatch):
     """The caller waits for the claim's transaction and then finds the job running."""
-    monkeypatch.setattr(locks, "UNQUEUED", 60)
+    monkeypatch.setattr(locks, "NOWAIT_RETRY_SECONDS", 60)
     first = dispatch("k").job
-    with caller() as worker, caller() as slow, claim_under_way() as pause:
+    with caller() as worker, caller() as slow, pause_during_claim() as pause:
         claimed = worker.start(claim, 1)
         pause.wait()
         slow.begin()
@@ -251,7 +251,7 @@ def test_no_lock_remains_on_holder_being_claimed(many, monkeypatch):
         done = done[0] if many else done
         assert (done.job.pk, done.outcome) == (first.pk, "skipped")
         assert Job.objects.renew(job.token).renewed == {job.id}
-        assert finish(job) is Verdict.WRITTEN
+        assert finish(job) is SettleStatus.WRITTEN
         slow.commit()
 
 
@@ -303,7 +303,7 @@ def test_slow_caller_does_not_block_other_jobs(work):
             pairs = [(one, Succeeded("3")) for one in [running, *others, *more]]
             return [one.verdict for one in Job.objects.settle(pairs)][1:]
 
-        assert set(in_background(everybody_else)) == {Verdict.WRITTEN}
+        assert set(in_background(everybody_else)) == {SettleStatus.WRITTEN}
         slow.commit()
     statuses = Job.objects.filter(dedup_id__startswith="other")
     assert statuses.filter(status="succeeded").count() == 15
@@ -356,7 +356,7 @@ def test_dispatch_is_not_lost_if_holder_finishes_before_update(asked, inside):
             other.begin()
         future = other.start(dispatch, asked, 3, 4)
         pause.wait()
-        assert finish(job) is Verdict.WRITTEN
+        assert finish(job) is SettleStatus.WRITTEN
         pause.resume()
         done = future.result(DEADLINE)
         if inside:
@@ -417,7 +417,7 @@ def test_concurrent_replaces_keep_arguments_and_key_consistent(many):
 def test_dedup_id_taken_between_read_and_takeover():
     """Two callers read a finished holder; the slower one gets the faster one's job."""
     former = create_holder(succeeded=True, dedup_id="k")
-    with caller() as other, paused(dedup_module, "holds", after=True) as pause:
+    with caller() as other, paused(dedup_module, "holds_dedup_id", after=True) as pause:
         future = other.start(dispatch, "k")
         pause.wait()
         winner = dispatch("k")
@@ -432,7 +432,7 @@ def test_dedup_id_taken_between_read_and_takeover():
 def test_holder_deleted_between_read_and_takeover():
     """The dedup id is free, so the dispatch adds a job without raising DoesNotExist."""
     former = create_holder(succeeded=True, dedup_id="k")
-    with caller() as other, paused(dedup_module, "holds", after=True) as pause:
+    with caller() as other, paused(dedup_module, "holds_dedup_id", after=True) as pause:
         future = other.start(dispatch, "k")
         pause.wait()
         Job.objects.filter(pk=former.pk).delete()
@@ -478,7 +478,7 @@ def test_locking_holder_by_primary_key_avoids_deadlock(broken, monkeypatch):
 
 def test_no_dispatch_is_lost_between_runs():
     """Every dispatch with rerun=True is followed by a run that starts after it."""
-    callers, each = 6, 25 * DEPTH
+    callers, each = 6, 25 * REPEAT_FACTOR
     asked = []
     seen = []
     done = threading.Event()
@@ -489,7 +489,7 @@ def test_no_dispatch_is_lost_between_runs():
             for job in claim():
                 seen.append(len(asked))
                 # settle() returns BUSY while a dispatch has the row locked.
-                assert eventually(lambda job=job: finish(job) is Verdict.WRITTEN)
+                assert eventually(lambda job=job: finish(job) is SettleStatus.WRITTEN)
 
     def ask(_):
         outcomes = set()
@@ -518,8 +518,8 @@ def test_no_dispatch_is_lost_between_runs():
 def test_batches_in_opposite_order_do_not_deadlock(kind, inside, monkeypatch):
     """Both batches succeed, with one job per dedup id and job ids in batch order."""
     # Use small chunks, because two single statements would rarely overlap.
-    monkeypatch.setattr("django_leasequeue.jobs.insert.ROWS", 2)
-    rounds, size = 3 * DEPTH, 24
+    monkeypatch.setattr("django_leasequeue.jobs.insert.MAX_ROWS_PER_INSERT", 2)
+    rounds, size = 3 * REPEAT_FACTOR, 24
     gate = threading.Barrier(2)
     deadlocks = []
 
@@ -598,7 +598,7 @@ def test_batch_does_not_wait_for_unrelated_locked_rows(state, inside):
 @pytest.mark.parametrize("inside", [False, True], ids=["alone", "in transactions"])
 def test_second_batch_waits_for_half_inserted_first_batch(inside, monkeypatch):
     """A batch in reverse order starts when the first has taken half of the dedup ids."""
-    monkeypatch.setattr(insert, "ROWS", 50)
+    monkeypatch.setattr(insert, "MAX_ROWS_PER_INSERT", 50)
     innodb = connection.vendor == "mysql"
     half = (db, "update_in_order") if innodb else (insert, "_insert_chunk")
     specs = [add.using(dedup=f"k{k}").spec(1, k) for k in range(100)]

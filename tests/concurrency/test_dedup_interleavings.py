@@ -17,11 +17,11 @@ from django.db import connection, transaction
 from django_leasequeue import Dedup
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import duplicates
-from django_leasequeue.jobs.settle import Verdict
+from django_leasequeue.jobs.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from tests.support.factories import JobFactory
-from tests.support.helpers import DEPTH
+from tests.support.helpers import REPEAT_FACTOR
 from tests.support.interleavings import Actor, explore
 from tests.support.job_rows import claim
 from tests.tasks import add
@@ -30,9 +30,9 @@ pytestmark = pytest.mark.skipif(
     settings.DATABASE not in ("postgres", "mysql"), reason="two databases are enough"
 )
 
-# By default each scenario runs a few random interleavings. If DEPTH isn't 1, it runs
+# By default each scenario runs a few random interleavings. If REPEAT_FACTOR isn't 1, it runs
 # all of them (thousands).
-MAX_INTERLEAVINGS = 6 if DEPTH == 1 else None
+MAX_INTERLEAVINGS = 6 if REPEAT_FACTOR == 1 else None
 NOTHING = "nothing"
 PLAIN = {}
 RERUN = {"rerun": True, "replace": True}
@@ -70,7 +70,10 @@ SCENARIOS = [
 
 @pytest.fixture
 def actors():
-    both = [Actor("dispatch"), Actor("rival", passing=is_prune_discovery_query)]
+    both = [
+        Actor("dispatch"),
+        Actor("rival", should_skip_stop=is_prune_discovery_query),
+    ]
     yield both
     for actor in both:
         actor.close()
@@ -92,7 +95,7 @@ def test_every_interleaving_is_serializable(
 ):
     """A dispatch races with another call that uses the same dedup id or its job."""
     # Don't let a caller time out while the test holds the other one paused.
-    monkeypatch.setattr(duplicates, "COUNTING", 60)
+    monkeypatch.setattr(duplicates, "COUNTER_LOCK_WAIT_SECONDS", 60)
     settings.LEASEQUEUE = {"RETENTION": 0}
 
     def prepare():
@@ -158,7 +161,7 @@ def prepare_calls(scene, inside):
 def settle(job):
     while True:
         (done,) = Job.objects.settle([(job, Succeeded("7"))])
-        if done.verdict is not Verdict.BUSY:
+        if done.verdict is not SettleStatus.BUSY:
             return done.verdict
 
 

@@ -13,11 +13,11 @@ from django.db import connection, transaction
 from django_leasequeue import Dedup
 from django_leasequeue.db import deletes
 from django_leasequeue.jobs import dedup_pass
-from django_leasequeue.jobs.settle import Verdict
+from django_leasequeue.jobs.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from tests.support.callers import caller
-from tests.support.helpers import DEADLINE, DEPTH, paused
+from tests.support.helpers import DEADLINE, REPEAT_FACTOR, paused
 from tests.support.interleavings import Actor, explore
 from tests.support.job_rows import claim
 from tests.tasks import add
@@ -67,7 +67,7 @@ def test_removal_skips_holder_with_locked_index_entry(name):
         view.begin()
         view.do(Job.objects.count)
         finish(running_holder())
-        with paused(dedup_pass, "_winner_is_hidden") as lost:
+        with paused(dedup_pass, "_needs_locking_read") as lost:
             done = view.start(rerun)
             lost.wait()
             with paused(deletes, "lock_dedup_entries") as locked:
@@ -104,10 +104,12 @@ def test_no_interleaving_fails_or_loses_dispatch(work):
 
     try:
         view.thread.submit(use_repeatable_read).result(DEADLINE)
-        orders = islice(explore([view, worker], prepare), 8 * DEPTH**3)
+        orders = islice(explore([view, worker], prepare), 8 * REPEAT_FACTOR**3)
         for (outcome, worker_result), schedule in orders:
             assert outcome in ("added", "rerun"), schedule
-            assert worker_result in (0, 1, Verdict.WRITTEN, Verdict.BUSY), schedule
+            assert worker_result in (0, 1, SettleStatus.WRITTEN, SettleStatus.BUSY), (
+                schedule
+            )
             [job] = Job.objects.exclude(status="succeeded")
             assert (job.next_args or job.args) == [3, 4], schedule
     finally:

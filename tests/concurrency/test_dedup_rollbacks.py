@@ -9,16 +9,16 @@ from django.db import OperationalError, connection, transaction
 
 from django_leasequeue import db
 from django_leasequeue.models import Job
-from tests.support.helpers import DEADLINE, DEPTH, together
+from tests.support.helpers import DEADLINE, REPEAT_FACTOR, together
 from tests.tasks import add
 
 pytestmark = pytest.mark.skipif(
     settings.DATABASE == "sqlite", reason="no row locks: a writer is alone"
 )
 
-CALLERS, IDS = 64, 100 * DEPTH
+CALLERS, IDS = 64, 100 * REPEAT_FACTOR
 # The average number of callers that dispatch each dedup id.
-CALLERS_PER_ID = 6 if DEPTH == 1 else 2
+CALLERS_PER_ID = 6 if REPEAT_FACTOR == 1 else 2
 
 
 class DeliberateRollback(Exception):
@@ -57,7 +57,7 @@ def test_one_job_per_dedup_id_despite_rollbacks():
             del remaining[: len(batch)]
         return committed, rolled_back, retries
 
-    results = together(CALLERS, call, timeout=6 * DEADLINE * max(1, DEPTH / 10))
+    results = together(CALLERS, call, timeout=6 * DEADLINE * max(1, REPEAT_FACTOR / 10))
     jobs = {job.dedup_id: job.pk for job in Job.objects.all()}
     assert len(jobs) == Job.objects.count()
     results_by_id = defaultdict(list)

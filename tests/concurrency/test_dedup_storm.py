@@ -9,10 +9,16 @@ from django.db.models import Count
 from django.db.models.functions import Coalesce
 
 from django_leasequeue import Dedup
-from django_leasequeue.jobs.settle import Verdict
+from django_leasequeue.jobs.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
-from tests.support.helpers import DEADLINE, DEPTH, eventually, in_thread, together
+from tests.support.helpers import (
+    DEADLINE,
+    REPEAT_FACTOR,
+    eventually,
+    in_thread,
+    together,
+)
 from tests.support.job_rows import claim
 from tests.tasks import add
 
@@ -65,7 +71,7 @@ def test_dedup_under_heavy_contention(dispatch):
     retries these automatically.
     """
     # Each batch dispatches every dedup id, so fewer batches are needed.
-    calls_per_thread = (10 if dispatch is dispatch_batch else 30) * DEPTH
+    calls_per_thread = (10 if dispatch is dispatch_batch else 30) * REPEAT_FACTOR
     stop = threading.Event()
     deadlocks, lost, ran = [], Counter(), Counter()
     error_recorder = record_conflicts(deadlocks, lost)
@@ -83,7 +89,9 @@ def test_dedup_under_heavy_contention(dispatch):
                 for job in claim(2):
                     ran[job.id] += 1
                     # settle() returns BUSY while a dispatch has the row locked.
-                    assert eventually(lambda job=job: settle(job) is Verdict.WRITTEN)
+                    assert eventually(
+                        lambda job=job: settle(job) is SettleStatus.WRITTEN
+                    )
 
     def watch():
         seen = 0

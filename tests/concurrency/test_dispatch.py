@@ -31,9 +31,9 @@ def test_concurrent_batches_get_their_own_ids(step, monkeypatch):
 
     Fails on MySQL if ids are assumed to be consecutive from the first one.
     """
-    monkeypatch.setattr(insert, "ROWS", 20)
+    monkeypatch.setattr(insert, "MAX_ROWS_PER_INSERT", 20)
     # On MySQL, full chunks are then inserted with JSON_TABLE and the last one with VALUES.
-    monkeypatch.setattr("django_leasequeue.db.inserts._MANY_ROWS", 20)
+    monkeypatch.setattr("django_leasequeue.db.inserts._MIN_JSON_TABLE_ROWS", 20)
 
     def dispatch(number):
         if not connection.features.can_return_rows_from_bulk_insert:
@@ -113,12 +113,12 @@ def test_holder_hidden_by_callers_snapshot(many):
             return Job.objects.dispatch_many([add.using(dedup="k").spec(1, 2)])[0]
         return Job.objects.dispatch(add, [1, 2], dedup="k")
 
-    with isolation("repeatable read", finds_hidden=True):
+    with isolation("repeatable read", read_past_snapshot=True):
         with transaction.atomic():
             assert not Job.objects.exists()  # This takes the snapshot.
             with in_thread(dispatch) as rival:
                 winner = rival.result().job
-            if db.locking_read_is_fresh(connection):
+            if db.locking_read_bypasses_snapshot(connection):
                 result = dispatch()
                 assert (result.job.id, result.added) == (winner.id, False)
             else:

@@ -29,7 +29,7 @@ def call_with_advanced_clock(call, seconds=HOUR):
 
 
 def sweep():
-    return expiry.sweep(Job.objects.all())
+    return expiry.sweep_expired_jobs(Job.objects.all())
 
 
 def test_claim_with_earlier_clock_starts_only_replacement_job():
@@ -115,7 +115,7 @@ def test_lost_connection_leaves_no_partial_changes(monkeypatch):
 
     expire(job := dispatch(expires=HOUR).job)
     with monkeypatch.context() as patch:
-        patch.setattr(expiry, "plan_checks", lose_connection)
+        patch.setattr(expiry, "schedule_checks", lose_connection)
         for call in (sweep, lambda: dispatch(None, expires=HOUR)):
             with pytest.raises(DatabaseError):
                 call()

@@ -7,14 +7,14 @@ from django.db import connection
 
 from django_leasequeue import Group, chain, db
 from django_leasequeue.exceptions import JobGone
-from django_leasequeue.jobs.settle import Verdict
+from django_leasequeue.jobs.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Succeeded
 from django_leasequeue.states import Blocked
 from django_leasequeue.workflows import dependencies, followers, groups
 from tests.support.factories import JobFactory
 from tests.support.helpers import in_thread, paused, together
-from tests.support.job_rows import claim, ids, locked, row, settle_through
+from tests.support.job_rows import claim, ids, locked, row, settle_with_retry
 from tests.tasks import add
 
 requires_row_locks = pytest.mark.skipif(
@@ -35,7 +35,9 @@ def settle(claimed):
 
 def check_followers(*ended):
     """Check the followers of the jobs with these ids and return how many were unblocked."""
-    state = groups.GroupState(backlog=followers.Backlog(ended=set(ended)))
+    state = groups.DependencyCheckState(
+        backlog=followers.FollowerBacklog(ended=set(ended))
+    )
     return Job.objects.start_after_groups(state).started
 
 
@@ -62,7 +64,7 @@ def test_concurrent_last_settles_start_follower_once(group):
     job, claimed = dispatch_follower(group or jobs), claim()
 
     def end(number):
-        settle_through(claimed[number], Succeeded("7"))
+        settle_with_retry(claimed[number], Succeeded("7"))
         return check_followers(claimed[number].id)
 
     assert sum(together(4, end)) == 1
@@ -73,7 +75,7 @@ def test_late_check_does_not_start_cancelled_follower():
     job = dispatch_follower(first := JobFactory())
     settle(*claim())
     with run_paused_at(
-        followers, "_links_after", lambda: check_followers(first.pk)
+        followers, "_get_downstream_links", lambda: check_followers(first.pk)
     ) as late:
         job.cancel()
     assert (late.result(), row(job)["status"]) == (0, "cancelled")
@@ -83,7 +85,9 @@ def test_late_check_does_not_cancel_retried_follower():
     job = dispatch_follower(first := JobFactory())
     last = dispatch_follower(job)
     Job.objects.settle([(*claim(), Failed({"message": "as asked"}))])
-    with run_paused_at(followers, "_links_after", lambda: check_followers(first.pk)):
+    with run_paused_at(
+        followers, "_get_downstream_links", lambda: check_followers(first.pk)
+    ):
         check_followers(first.pk)
         Job.objects.all().retry()
     assert row(job)["blocked"] == row(last)["blocked"] == Blocked.AWAITS_JOBS
@@ -95,7 +99,7 @@ def test_late_check_does_not_cancel_retried_follower():
 def test_prune_keeps_job_that_gains_follower_after_selection(settings, group):
     settings.LEASEQUEUE = {"RETENTION": 0}
     first = JobFactory(succeeded=True, group="g")
-    with run_paused_at(db, "remove", Job.objects.prune):
+    with run_paused_at(db, "delete_jobs", Job.objects.prune):
         dispatch_follower(group or first)
     assert row(first)
 
@@ -129,8 +133,8 @@ def test_zero_retention_keeps_predecessor_of_uncommitted_follower(settings, grou
     first, other = JobFactory(group="g"), JobFactory(group="f")
     claimed = claim()
     with uncommitted_follower(group or first):
-        assert list(map(settle, claimed)) == [Verdict.BUSY, Verdict.WRITTEN]
-    assert settle(claimed[0]) is Verdict.WRITTEN
+        assert list(map(settle, claimed)) == [SettleStatus.BUSY, SettleStatus.WRITTEN]
+    assert settle(claimed[0]) is SettleStatus.WRITTEN
     assert (row(first)["result"], row(other)) == (7, None)
 
 
@@ -139,7 +143,7 @@ def test_zero_retention_keeps_predecessor_of_uncommitted_follower(settings, grou
 def test_slow_dispatch_does_not_block_worker_and_sees_outcome(group):
     first = JobFactory(group="g")
     with uncommitted_follower(group or first) as dispatch:
-        assert settle(*claim()) is Verdict.WRITTEN
+        assert settle(*claim()) is SettleStatus.WRITTEN
         assert check_followers(first.pk) == 0
     assert ids(claim()) == [dispatch.result().pk]
 
@@ -149,7 +153,9 @@ def test_locked_follower_is_started_by_next_check():
     first = JobFactory()
     job, _ = dispatch_follower(first), dispatch_follower(first)
     settle(*claim())
-    state = groups.GroupState(backlog=followers.Backlog(ended={first.pk}))
+    state = groups.DependencyCheckState(
+        backlog=followers.FollowerBacklog(ended={first.pk})
+    )
     with locked([job]):
         assert Job.objects.start_after_groups(state).started == 1
     assert Job.objects.start_after_groups(state).started == 1
@@ -165,7 +171,9 @@ def test_late_check_leaves_follower_of_retried_job_waiting(group, outcome):
     job = dispatch_follower(group or first)
     last = dispatch_follower(job)
     Job.objects.settle([(*claim(), outcome)])
-    with run_paused_at(followers, "_links_after", lambda: check_followers(first.pk)):
+    with run_paused_at(
+        followers, "_get_downstream_links", lambda: check_followers(first.pk)
+    ):
         assert Job.objects.all().retry().retried == {first.pk}
     assert row(job)["blocked"] == row(last)["blocked"] == Blocked.AWAITS_JOBS
     settle(*claim())
@@ -179,7 +187,7 @@ def test_predecessor_is_busy_while_follower_is_being_cancelled(group):
     job = dispatch_follower(group or first)
     Job.objects.settle([(*claim(), Failed({"message": "as asked"}))])
     with run_paused_at(
-        followers, "lasting_failures", lambda: check_followers(first.pk)
+        followers, "filter_current_failures", lambda: check_followers(first.pk)
     ):
         assert Job.objects.all().retry().busy == {first.pk}
     assert Job.objects.all().retry().retried == {first.pk, job.pk}
@@ -189,7 +197,9 @@ def test_predecessor_is_busy_while_follower_is_being_cancelled(group):
 def test_uncommitted_retry_keeps_follower_waiting():
     job = dispatch_follower(first := JobFactory())
     Job.objects.settle([(*claim(), Failed({"message": "as asked"}))])
-    with run_paused_at(dependencies, "wait_again", Job.objects.all().retry):
+    with run_paused_at(
+        dependencies, "block_retried_followers", Job.objects.all().retry
+    ):
         check_followers(first.pk)
     assert row(job)["blocked"] == Blocked.AWAITS_JOBS
 
@@ -217,7 +227,7 @@ def test_batch_keeps_running_holder_for_its_follower(settings):
     with run_paused_at(
         dependencies, "store", lambda: Job.objects.dispatch_many(specs)
     ) as batch:
-        assert settle(claimed) is Verdict.BUSY
-    assert settle(claimed) is Verdict.WRITTEN
+        assert settle(claimed) is SettleStatus.BUSY
+    assert settle(claimed) is SettleStatus.WRITTEN
     assert (row(holder)["result"], check_followers(holder.pk)) == (7, 1)
     assert ids(claim()) == [batch.result()[1].job.pk]

@@ -92,7 +92,7 @@ def test_job_dispatched_during_check_keeps_waiting():
     job = dispatch_after_group()
     Job.objects.filter(pk=last.pk).delete()
     with (
-        paused(groups, "_newest_unfinished", after=True) as pause,
+        paused(groups, "_get_newest_unfinished_id", after=True) as pause,
         in_thread(check_groups) as background,
     ):
         pause.wait()

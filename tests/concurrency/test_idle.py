@@ -11,7 +11,7 @@ from django_leasequeue.models import Job, Queue
 from django_leasequeue.states import Status
 from tests.support.helpers import DEADLINE, eventually
 from tests.support.job_rows import row
-from tests.support.notify_listeners import all_sleep, holders
+from tests.support.notify_listeners import all_sessions_idle, listener_pids
 from tests.support.workers import SETTINGS, with_worker_tasks
 from tests.tasks import add
 
@@ -23,7 +23,7 @@ RARE_POLL_SETTINGS = {**SETTINGS, "POLL_INTERVAL": 10 * DEADLINE}
 def registered_worker_tasks():
     if connection.vendor == "postgresql":
         # Wait until the server has noticed that the previous test's worker is gone.
-        eventually(lambda: not holders())
+        eventually(lambda: not listener_pids())
     with with_worker_tasks():
         yield
 
@@ -38,7 +38,7 @@ def start_idle_worker(worker_process):
         )
         wait_for_success(process, add.dispatch(1, 2).job)
         if connection.vendor == "postgresql":
-            eventually(holders)
+            eventually(listener_pids)
         return process
 
     return start
@@ -70,7 +70,7 @@ def test_dispatch_in_transaction_wakes_worker_on_commit(start_idle_worker):
         job = add.dispatch(1, 2).job
         if connection.vendor == "postgresql":
             # By now the worker would have received any premature notification.
-            eventually(holders)
+            eventually(listener_pids)
         assert row(job)["claims"] == 0
     wait_for_success(process, job)
 
@@ -102,7 +102,7 @@ def test_queue_change_wakes_worker(start_idle_worker):
     wait_for_success(process, add.dispatch(1, 2).job)
     assert row(job)["claims"] == 0
     if connection.vendor == "postgresql":
-        eventually(all_sleep)
+        eventually(all_sessions_idle)
     Job.objects.filter(pk=job.pk).change(queue="default")
     wait_for_success(process, job)
 
@@ -116,7 +116,7 @@ def test_resuming_queue_wakes_worker(start_idle_worker):
     wait_for_success(process, add.dispatch(1, 2).job)
     assert row(job)["claims"] == 0
     if connection.vendor == "postgresql":
-        eventually(all_sleep)
+        eventually(all_sessions_idle)
     Queue.objects.resume("mail")
     wait_for_success(process, job)
 
@@ -129,7 +129,7 @@ def test_without_notify_no_worker_listens(worker_process):
     process = worker_process("--processes=1", settings=off)
     for number in range(3):
         wait_for_success(process, add.dispatch(number, 2).job)
-        assert holders() == set()
+        assert listener_pids() == set()
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT count(*) FROM pg_stat_activity WHERE query LIKE 'LISTEN%%'"
@@ -142,10 +142,10 @@ def test_disconnected_listener_reconnects(start_idle_worker):
     if connection.vendor != "postgresql":
         pytest.skip("no other database tells")
     process = start_idle_worker()
-    [former] = eventually(holders)
+    [former] = eventually(listener_pids)
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_terminate_backend(%s)", [former])
-    eventually(lambda: holders() - {former})
+    eventually(lambda: listener_pids() - {former})
     for number in range(3):
         wait_for_success(process, add.dispatch(number, 2).job)
 
@@ -155,9 +155,9 @@ def test_killed_worker_no_longer_counts_as_listening(start_idle_worker):
     if connection.vendor != "postgresql":
         pytest.skip("no other database tells")
     process = start_idle_worker("--in-process")
-    assert len(eventually(holders)) == 1
+    assert len(eventually(listener_pids)) == 1
     os.kill(process.pid, signal.SIGKILL)
-    eventually(lambda: not holders())
+    eventually(lambda: not listener_pids())
 
 
 @pytest.mark.slow

@@ -47,7 +47,7 @@ def test_job_finished_after_selection_is_unchanged():
     job = JobFactory()
     [held] = claim()
     with (
-        paused(lease, "_force_some") as pause,
+        paused(lease, "_force_release_batch") as pause,
         in_thread(lambda: force_release(job)) as thread,
     ):
         pause.wait()
@@ -64,7 +64,7 @@ def test_run_started_after_confirmation_keeps_lease(admin_client):
     [held] = claim()
     html = request_action(admin_client, "release", job, other)
     with (
-        paused(lease, "_force_some") as pause,
+        paused(lease, "_force_release_batch") as pause,
         in_thread(lambda: confirm_action(admin_client, html)) as thread,
     ):
         pause.wait()
@@ -86,7 +86,7 @@ def test_job_being_settled_is_busy():
     [held] = claim()
     failed = Failed({"message": "as asked"})
     with (
-        paused(settle_module, "_write") as pause,
+        paused(settle_module, "_update_jobs") as pause,
         in_thread(lambda: settle(held, outcome=failed)) as thread,
     ):
         pause.wait()

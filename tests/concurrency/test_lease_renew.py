@@ -7,13 +7,13 @@ from django.db import connection  # noqa: F401 - for the skips
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs.lease import Renewal
-from django_leasequeue.jobs.settle import Verdict
+from django_leasequeue.jobs.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Status
 from tests.support.factories import JobFactory
 from tests.support.helpers import run_together
-from tests.support.job_rows import claim, ids, locked, outrun_by_its_lease, row
+from tests.support.job_rows import claim, expire_lease_during, ids, locked, row
 
 requires_row_locks = pytest.mark.skipif(
     "not connection.features.has_select_for_update",
@@ -78,7 +78,7 @@ def test_renewal_races_with_recovery_at_lease_expiry(settings):
 def test_lease_expires_during_renewal(settings):
     """If the lease expires between the lock and the UPDATE, the job is lost and recovered."""
     settings.LEASEQUEUE = {"LEASE": 300, "SAFETY_BUFFER": 0}
-    job, renewal = outrun_by_its_lease(
+    job, renewal = expire_lease_during(
         lambda: create_claimed_jobs()[0], lambda job: Job.objects.renew(job.token)
     )
     assert renewal == Renewal(NO_IDS, {job.id}, NO_IDS)
@@ -128,9 +128,9 @@ def test_renewal_concurrent_with_settles():
             for job in jobs:
                 while True:
                     [settled] = Job.objects.settle([(job, Succeeded())])
-                    if settled.verdict is not Verdict.BUSY:
+                    if settled.verdict is not SettleStatus.BUSY:
                         break
-                assert settled.verdict is Verdict.WRITTEN
+                assert settled.verdict is SettleStatus.WRITTEN
         finally:
             stop.set()
 

@@ -18,8 +18,8 @@ from django_leasequeue.states import FINAL, Status
 from tests.support.callers import caller
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, in_thread, paused, run_together, together
-from tests.support.job_rows import claim, ids, row, settle_through, temporary_task
-from tests.support.workers import end_leases
+from tests.support.job_rows import claim, ids, row, settle_with_retry, temporary_task
+from tests.support.workers import expire_leases
 
 requires_row_locks = pytest.mark.skipif(
     "not __import__('django').db.connection.features.has_select_for_update",
@@ -108,7 +108,7 @@ def test_call_forgotten_does_not_wait_for_stalled_claim():
     first, second = create_keyed_jobs(2)
     claim(1)
     claim()
-    end_leases(Job.objects.filter(pk=first.pk))
+    expire_leases(Job.objects.filter(pk=first.pk))
     with slots_locked(), in_thread(Job.objects.call_forgotten) as thread:
         thread.result()
         assert row(second)["blocked"] == 1
@@ -268,9 +268,9 @@ def test_limits_hold_under_random_outcomes_and_lost_leases():
             for job in held:
                 roll = rng.random()
                 if roll < 0.1:
-                    settle_through(job, Snoozed(0))
+                    settle_with_retry(job, Snoozed(0))
                 elif roll < 0.2:
-                    settle_through(job, RetryLater(0, {"message": ""}))
+                    settle_with_retry(job, RetryLater(0, {"message": ""}))
                 elif roll < 0.3:
                     eventually(partial(Job.objects.release, job.token, [job.id]))
                 elif roll < 0.4:
@@ -279,7 +279,7 @@ def test_limits_hold_under_random_outcomes_and_lost_leases():
                     )
                     queryset.update(processing_until=DatabaseNow(-1))
                 else:
-                    settle_through(job, Succeeded("1"))
+                    settle_with_retry(job, Succeeded("1"))
             if idle % 50 == 49:
                 Job.objects.call_forgotten()
             if not Job.objects.exclude(status__in=FINAL).exists():

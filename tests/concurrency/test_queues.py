@@ -13,7 +13,7 @@ from tests import tasks
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, run_together, together
 from tests.support.job_rows import table
-from tests.support.workers import SETTINGS, statuses, with_worker_tasks
+from tests.support.workers import SETTINGS, status_counts, with_worker_tasks
 
 TURNS = 6
 
@@ -93,7 +93,7 @@ def test_claim_started_after_pause_skips_queue():
                 held -= Job.objects.release(token)
 
     run_together([toggle, work, work])
-    assert statuses() == {Status.PENDING: 10}
+    assert status_counts() == {Status.PENDING: 10}
 
 
 # --- Workers
@@ -129,7 +129,7 @@ def test_workers_start_no_job_of_paused_queue(worker_process, announcement, mode
     held = dispatch_jobs("mail", 20)
     wait_for_success(dispatch_jobs("post", 20), process)
     announcement.release()
-    eventually(lambda: statuses()[Status.SUCCEEDED] == 22)
+    eventually(lambda: status_counts()[Status.SUCCEEDED] == 22)
     wait_for_success(dispatch_jobs("post", 20), process)
     assert {table()[pk]["claims"] for pk in held} == {0}
     assert Queue.objects.resume("mail", by="ann")

@@ -67,7 +67,10 @@ def test_two_claims_cannot_both_use_last_allowed_start():
     rate = Rate("k", 2, per=3600)
     _, last, _ = (dispatch(rate=rate) for _ in range(3))
     claim(1)
-    with paused(lines.Lines, "store") as pause, in_thread(lambda: claim(1)) as other:
+    with (
+        paused(lines.LockedLines, "save") as pause,
+        in_thread(lambda: claim(1)) as other,
+    ):
         pause.wait()
         plain = dispatch()
         assert ids(claim()) == [plain]

@@ -8,7 +8,7 @@ from django_leasequeue.jobs import remove as remove_module
 from django_leasequeue.models import Job
 from tests.support.factories import JobFactory
 from tests.support.helpers import in_thread, paused, together
-from tests.support.job_rows import claim, claim_under_way, ids, locked, row, table
+from tests.support.job_rows import claim, ids, locked, pause_during_claim, row, table
 
 requires_row_locks = pytest.mark.skipif(
     settings.DATABASE == "sqlite", reason="one lock for the whole file"
@@ -34,7 +34,7 @@ def test_job_claimed_after_selection_is_kept():
     """A job claimed before the removal, e.g. during confirmation, keeps running."""
     job = JobFactory()
     with (
-        paused(remove_module, "_remove") as pause,
+        paused(remove_module, "_remove_batch") as pause,
         in_thread(lambda: remove(job)) as thread,
     ):
         pause.wait()
@@ -50,7 +50,7 @@ def test_job_claimed_after_selection_is_kept():
 def test_job_being_claimed_is_kept():
     """The claim locked the row first, so the job isn't removed."""
     job = JobFactory(priority=1)
-    with claim_under_way() as pause, in_thread(claim) as claiming:
+    with pause_during_claim() as pause, in_thread(claim) as claiming:
         pause.wait()
         assert remove(job) == {"busy": {job.pk}}
         pause.resume()
@@ -63,7 +63,7 @@ def test_claim_skips_job_being_removed():
     """The removal locked the row first, so the claim skips it."""
     job, other = JobFactory(priority=1), JobFactory()
     with (
-        paused(deletes, "delete_leftovers", after=True) as pause,
+        paused(deletes, "delete_related_rows", after=True) as pause,
         in_thread(lambda: remove(job)) as thread,
     ):
         pause.wait()

@@ -15,7 +15,7 @@ from django_leasequeue.outcomes import Succeeded
 from tests.support.callers import caller
 from tests.support.factories import JobFactory
 from tests.support.helpers import DEADLINE, in_thread, paused, run_together
-from tests.support.job_rows import claim, locked, row, settle_through, table
+from tests.support.job_rows import claim, locked, row, settle_with_retry, table
 from tests.tasks import add
 
 requires_row_locks = pytest.mark.skipif(
@@ -64,7 +64,7 @@ def request_rerun(job):
 def test_job_changed_after_selection_is_kept(event):
     """Fails if the DELETE filters only on the primary key."""
     job, other = create_old_job(), create_old_job()
-    with paused(db, "remove") as pause, in_thread(prune) as pruner:
+    with paused(db, "delete_jobs") as pause, in_thread(prune) as pruner:
         pause.wait()
         event(job)
         after = row(job)
@@ -82,14 +82,14 @@ def test_extended_dedup_window_keeps_row():
         dedup_ttl=timedelta(hours=1),
         dedup_until=DatabaseNow(60),
     )
-    original = remove._after
+    original = remove._read_next_batch
 
     def blind(*args):
         return [(at, pk, True) for at, pk, _ in original(*args)]
 
     # Pretend that the window had already ended when prune() read the row.
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(remove, "_after", blind)
+        patch.setattr(remove, "_read_next_batch", blind)
         assert bound_task(ttl=3600, extend=True).dispatch(1, 2).outcome == "extended"
         assert prune() == {}
     assert row(job) is not None
@@ -101,7 +101,7 @@ def test_extended_dedup_window_keeps_row():
 def test_dispatch_takes_over_dedup_id_before_prune():
     """The new job keeps the dedup id, and the old row is pruned."""
     first = create_old_job(**TASK_AND_QUEUE, dedup_id="a", dedup_hold="finished")
-    with paused(db, "remove") as pause, in_thread(prune) as pruner:
+    with paused(db, "delete_jobs") as pause, in_thread(prune) as pruner:
         pause.wait()
         job, outcome = bound_task().dispatch(1, 2)
         assert outcome == "added"
@@ -149,7 +149,7 @@ def test_dispatch_waits_for_at_most_one_prune_batch():
     """A dispatch whose holder is being deleted adds a job once the deletion commits."""
     create_old_job(**TASK_AND_QUEUE, dedup_id="a", dedup_hold="finished")
     with (
-        paused(deletes, "delete_leftovers", after=True) as pause,
+        paused(deletes, "delete_related_rows", after=True) as pause,
         in_thread(prune) as pruner,
     ):
         pause.wait()
@@ -164,7 +164,7 @@ def test_dispatch_waits_for_at_most_one_prune_batch():
 
 def test_dispatching_dedup_ids_being_pruned(monkeypatch):
     """Each dedup id gets exactly one new job, and no caller gets an error."""
-    monkeypatch.setattr(remove, "PRUNE_ROWS", 4)
+    monkeypatch.setattr(remove, "PRUNE_BATCH_SIZE", 4)
     names = [f"id-{number}" for number in range(20)]
     for _ in range(2):
         Job.objects.all().delete()
@@ -202,7 +202,7 @@ def test_prune_does_not_block_workers():
     JobFactory.create_batch(3)
     [first, *_] = claim(1)
     with (
-        paused(deletes, "delete_leftovers", after=True) as pause,
+        paused(deletes, "delete_related_rows", after=True) as pause,
         in_thread(prune) as pruner,
     ):
         pause.wait()
@@ -221,7 +221,7 @@ def test_prune_does_not_block_workers():
 
 def test_jobs_finishing_during_prune(monkeypatch, settings):
     """Every outcome is stored, and no unfinished job is deleted."""
-    monkeypatch.setattr(remove, "PRUNE_ROWS", 5)
+    monkeypatch.setattr(remove, "PRUNE_BATCH_SIZE", 5)
     settings.LEASEQUEUE = {"RETENTION": {"succeeded": {"count": 5}}}
     JobFactory.create_batch(30)
     done = threading.Event()
@@ -250,7 +250,7 @@ def test_jobs_finishing_during_prune(monkeypatch, settings):
 
 def test_concurrent_prunes(monkeypatch):
     """Each row is removed and counted once."""
-    monkeypatch.setattr(remove, "PRUNE_ROWS", 4)
+    monkeypatch.setattr(remove, "PRUNE_BATCH_SIZE", 4)
     for _ in range(40):
         create_old_job()
     counts = run_together([prune, prune, prune])
@@ -319,7 +319,7 @@ def test_dedup_contention_with_zero_retention(settings):
         while not dispatched.is_set() or Job.objects.exists():
             for job in claim(2):
                 ran[job.id] += 1
-                assert settle_through(job, Succeeded("3")).verdict.value == "written"
+                assert settle_with_retry(job, Succeeded("3")).verdict.value == "written"
             prune()
 
     with in_thread(lambda: run_together([work] * 3)) as workers:

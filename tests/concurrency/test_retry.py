@@ -13,13 +13,20 @@ from tests.support.callers import caller
 from tests.support.factories import JobFactory
 from tests.support.helpers import (
     DEADLINE,
-    failing,
+    failing_statements,
     in_thread,
     paused,
     run_together,
     together,
 )
-from tests.support.job_rows import deadlock, isolation, lock_wait, locked, row, table
+from tests.support.job_rows import (
+    deadlock_error,
+    isolation,
+    lock_timeout_error,
+    locked,
+    row,
+    table,
+)
 from tests.tasks import add
 
 requires_row_locks = pytest.mark.skipif(
@@ -180,7 +187,7 @@ def test_dispatch_between_holder_lookup_and_update():
     """The unique constraint rejects the UPDATE, and the next pass finds the new holder."""
     job = create_job_with_released_dedup_id()
     with (
-        paused(dedup_takeover, "take_over", after=True) as pause,
+        paused(dedup_takeover, "acquire_dedup_id", after=True) as pause,
         in_thread(lambda: retry(job)) as retrier,
     ):
         pause.wait()
@@ -210,7 +217,7 @@ def test_retry_waits_for_uncommitted_dispatch(end):
 
 @requires_row_locks
 def test_job_is_busy_if_conflicting_dispatch_never_commits(monkeypatch):
-    monkeypatch.setattr(dedup_takeover, "RERUN_FOR", 0.2)
+    monkeypatch.setattr(dedup_takeover, "RETRY_SECONDS", 0.2)
     job, other = create_job_with_released_dedup_id(), JobFactory(failed=True)
     options = {"innodb_lock_wait_timeout": 1} if connection.vendor == "mysql" else {}
     with caller() as rival, caller(**options) as retrier:
@@ -244,7 +251,7 @@ def test_holder_finished_after_callers_snapshot():
     )
     ended = {"status": "succeeded", "finished_at": DatabaseNow()}
     free = {"processing_token": None, "processing_until": None}
-    hidden = isolation("repeatable read", finds_hidden=True)
+    hidden = isolation("repeatable read", read_past_snapshot=True)
     with hidden, transaction.atomic():
         assert Job.objects.count() == 2
         with caller() as worker:
@@ -264,7 +271,7 @@ def create_old_job(**fields):
 def test_job_retried_during_prune_is_kept():
     """The job is retried between the prune's SELECT and its DELETE."""
     job, other = create_old_job(), create_old_job()
-    with paused(db, "remove") as pause, in_thread(Job.objects.prune) as pruner:
+    with paused(db, "delete_jobs") as pause, in_thread(Job.objects.prune) as pruner:
         pause.wait()
         assert retry(job) == {"retried": {job.pk}}
         pause.resume()
@@ -292,7 +299,10 @@ def test_holder_pruned_during_retry():
         create_job_with_released_dedup_id(),
         create_old_job(**DEDUP_JOB_FIELDS, dedup_id="k"),
     )
-    with paused(dedup, "holds") as pause, in_thread(lambda: retry(job)) as retrier:
+    with (
+        paused(dedup, "holds_dedup_id") as pause,
+        in_thread(lambda: retry(job)) as retrier,
+    ):
         pause.wait()
         assert Job.objects.prune() == {"failed": 1}
         pause.resume()
@@ -308,19 +318,19 @@ def test_holder_pruned_during_retry():
 def test_transient_error_is_retried(match):
     jobs = create_job_with_released_dedup_id(), JobFactory(failed=True, dedup_id="b")
     for nth in range(2):
-        with failing(deadlock, match=match) as refused:
+        with failing_statements(deadlock_error, match=match) as refused:
             result = retry(jobs[nth])
         assert refused
         assert result == {"retried": {jobs[nth].pk}}
 
 
 def test_lock_wait_timeout_is_reported_as_busy(monkeypatch):
-    monkeypatch.setattr(dedup_takeover, "RERUN_FOR", 0.0)
+    monkeypatch.setattr(dedup_takeover, "RETRY_SECONDS", 0.0)
     if connection.vendor == "sqlite":
         pytest.skip("no lock waits")
     job = create_job_with_released_dedup_id()
     taking = f"SET {connection.ops.quote_name('dedup_id')}"
-    with failing(lock_wait, match=taking, times=99) as refused:
+    with failing_statements(lock_timeout_error, match=taking, times=99) as refused:
         assert retry(job) == {"busy": {job.pk}}
     assert refused
     assert row(job)["status"] == "failed"

@@ -108,7 +108,7 @@ def test_changed_job_that_still_matches_is_selected():
 
 
 def test_filter_depending_on_jobs_of_earlier_batch(monkeypatch):
-    monkeypatch.setattr(batching, "ROWS", 1)
+    monkeypatch.setattr(batching, "BATCH_SIZE", 1)
     jobs = [JobFactory(group="g", priority=priority) for priority in (5, 0)]
     urgent = Job.objects.pending().filter(priority=5).values("group")
     result = Job.objects.filter(group__in=urgent).cancel()

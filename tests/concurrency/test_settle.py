@@ -10,7 +10,7 @@ import pytest
 from django.db import connection, transaction
 
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs.settle import SettleResult, Verdict
+from django_leasequeue.jobs.settle import SettleResult, SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Succeeded
 from django_leasequeue.states import Status
@@ -18,11 +18,11 @@ from tests.support.factories import JobFactory
 from tests.support.helpers import in_thread, run_together, together
 from tests.support.job_rows import (
     claim,
+    expire_lease_during,
     ids,
     locked,
-    outrun_by_its_lease,
     row,
-    settle_through,
+    settle_with_retry,
 )
 from tests.tasks import add
 
@@ -56,8 +56,8 @@ def test_recovery_before_settle():
     with in_thread(claim) as other:
         [again] = other.result()
     settled = settle(late, Failed({"message": "late"}))
-    assert (settled.verdict, settled.holder) == (Verdict.LOST, again.worker)
-    assert settle(again) == SettleResult(Verdict.WRITTEN)
+    assert (settled.verdict, settled.holder) == (SettleStatus.LOST, again.worker)
+    assert settle(again) == SettleResult(SettleStatus.WRITTEN)
     after = row(late)
     assert (after["status"], after["attempts"]) == (Status.SUCCEEDED, 1)
     assert "late" not in str(after["errors"])
@@ -66,7 +66,7 @@ def test_recovery_before_settle():
 def test_settle_before_recovery():
     """Once the outcome is stored, the next claim finds nothing to recover."""
     job = create_claimed_job()
-    assert settle(job) == SettleResult(Verdict.WRITTEN)
+    assert settle(job) == SettleResult(SettleStatus.WRITTEN)
     end = row(job)["finished_at"]
     with in_thread(claim) as other:
         assert other.result() == []
@@ -81,10 +81,10 @@ def test_lease_expires_during_settle(settings):
     """
     settings.LEASEQUEUE = {"LEASE": 300, "SAFETY_BUFFER": 0}
     late = Failed({"message": "late"})
-    job, settled = outrun_by_its_lease(
+    job, settled = expire_lease_during(
         create_claimed_job, lambda job: settle(job, late)
     )
-    assert settled.verdict is Verdict.LOST
+    assert settled.verdict is SettleStatus.LOST
     assert "lease expired" in settled.why
     [again] = claim()
     assert (again.id, again.recoveries) == (job.id, 1)
@@ -97,13 +97,13 @@ def test_settle_races_with_recovery_at_lease_expiry(settings):
     for turn in range(ROUNDS):
         job = create_claimed_job()
         end_lease(job, 0.001 * turn)
-        settled, again = run_together([lambda job=job: settle_through(job), claim])
+        settled, again = run_together([lambda job=job: settle_with_retry(job), claim])
         after = row(job)
-        if settled.verdict is Verdict.WRITTEN:
+        if settled.verdict is SettleStatus.WRITTEN:
             assert again == []
             assert (after["status"], after["claims"]) == (Status.SUCCEEDED, 1)
         else:
-            assert settled.verdict is Verdict.LOST
+            assert settled.verdict is SettleStatus.LOST
             again = again or claim()
             assert ids(again) == [job.id]
             after = row(job)
@@ -120,12 +120,12 @@ def test_concurrent_settle_and_release():
         job = create_claimed_job()
         settled, released = run_together(
             [
-                lambda job=job: settle_through(job),
+                lambda job=job: settle_with_retry(job),
                 lambda job=job: Job.objects.release(job.token, death="killed"),
             ]
         )
         after = row(job)
-        if settled.verdict is Verdict.WRITTEN:
+        if settled.verdict is SettleStatus.WRITTEN:
             assert not released
             assert (after["status"], after["recoveries"]) == (Status.SUCCEEDED, 0)
         else:
@@ -143,8 +143,8 @@ def test_concurrent_duplicate_settles_write_once():
     job = create_claimed_job()
 
     assert (
-        together(4, lambda number: settle_through(job))
-        == [SettleResult(Verdict.WRITTEN)] * 4
+        together(4, lambda number: settle_with_retry(job))
+        == [SettleResult(SettleStatus.WRITTEN)] * 4
     )
     after = row(job)
     assert (after["status"], after["attempts"]) == (Status.SUCCEEDED, 1)
@@ -157,11 +157,14 @@ def test_concurrent_settles_of_stale_and_current_run():
     [again] = claim()
     verdicts = run_together(
         [
-            lambda: settle_through(late, Failed({"message": "late"})),
-            lambda: settle_through(again, Succeeded("1")),
+            lambda: settle_with_retry(late, Failed({"message": "late"})),
+            lambda: settle_with_retry(again, Succeeded("1")),
         ]
     )
-    assert [settled.verdict for settled in verdicts] == [Verdict.LOST, Verdict.WRITTEN]
+    assert [settled.verdict for settled in verdicts] == [
+        SettleStatus.LOST,
+        SettleStatus.WRITTEN,
+    ]
     after = row(late)
     assert (after["status"], after["result"], after["attempts"]) == ("succeeded", 1, 1)
 
@@ -179,11 +182,11 @@ def test_locked_row_is_busy_not_lost():
             [(job, Succeeded()) for job in (first, busy, last)]
         )
         assert [settled.verdict for settled in results] == [
-            *(Verdict.WRITTEN, Verdict.BUSY, Verdict.WRITTEN),
+            *(SettleStatus.WRITTEN, SettleStatus.BUSY, SettleStatus.WRITTEN),
         ]
         assert row(busy)["status"] == Status.RUNNING
         unlock()
-        assert settle(busy) == SettleResult(Verdict.WRITTEN)
+        assert settle(busy) == SettleResult(SettleStatus.WRITTEN)
     assert set(Job.objects.values_list("status", flat=True)) == {Status.SUCCEEDED}
 
 
@@ -193,7 +196,7 @@ def test_locked_expired_lease_is_lost():
     job = create_claimed_job()
     end_lease(job)
     with locked([job]):
-        assert settle(job).verdict is Verdict.LOST
+        assert settle(job).verdict is SettleStatus.LOST
 
 
 @requires_row_locks
@@ -208,7 +211,7 @@ def test_slow_caller_does_not_block_settle():
         result = Job.objects.dispatch(add, [1, 2], dedup="k")
         assert result.job.id == holder.id
         with in_thread(lambda: settle(job)) as worker:
-            assert worker.result() == SettleResult(Verdict.WRITTEN)
+            assert worker.result() == SettleResult(SettleStatus.WRITTEN)
     assert row(holder)["status"] == Status.SUCCEEDED
 
 
@@ -227,7 +230,7 @@ def test_uncommitted_dedup_inserts_do_not_block_settle():
         with in_thread(
             lambda: Job.objects.settle([(job, Succeeded()) for job in jobs])
         ) as worker:
-            assert worker.result() == [SettleResult(Verdict.WRITTEN)] * 3
+            assert worker.result() == [SettleResult(SettleStatus.WRITTEN)] * 3
 
 
 def test_each_job_runs_once_despite_contention_on_settle():
@@ -240,7 +243,7 @@ def test_each_job_runs_once_despite_contention_on_settle():
             for job in claim(2):
                 with guard:
                     runs.append(job.id)
-                settle_through(job)
+                settle_with_retry(job)
 
     Job.objects.dispatch_many(add.spec(number, 0) for number in range(30))
     together(2, work)
@@ -257,6 +260,6 @@ def test_settle_with_wrong_token_writes_nothing():
     stranger = create_claimed_job()
     before = row(job)
     stranger.id, stranger.token = job.id, uuid.uuid4()
-    assert settle(stranger).verdict is Verdict.LOST
+    assert settle(stranger).verdict is SettleStatus.LOST
     assert row(job) == before
     assert connection.in_atomic_block is False

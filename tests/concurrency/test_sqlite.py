@@ -17,7 +17,7 @@ from django_leasequeue.outcomes import RetryLater, Succeeded
 from tests.models import Effect
 from tests.support.factories import JobFactory
 from tests.support.helpers import run_together, worker_environment
-from tests.support.job_rows import claim, connected_with
+from tests.support.job_rows import claim, override_connection_options
 from tests.support.processes import ROOT
 from tests.tasks import add
 
@@ -119,14 +119,17 @@ def test_own_transactions_take_write_lock_first(monkeypatch):
     def write():
         try:
             for number in range(150):
-                with connected_with(transaction_mode=None), transaction.atomic():
+                with (
+                    override_connection_options(transaction_mode=None),
+                    transaction.atomic(),
+                ):
                     Effect.objects.create(name=str(number))
         finally:
             stop.set()
 
     def work():
         # Use Django's default mode, in which transactions start without the write lock.
-        with connected_with(transaction_mode=None):
+        with override_connection_options(transaction_mode=None):
             while not stop.is_set():
                 Job.objects.dispatch(add, [1, 2])
                 Job.objects.dispatch(add, [1, 2], dedup="k")

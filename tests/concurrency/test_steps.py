@@ -9,7 +9,7 @@ from django.db.models import F
 
 from django_leasequeue.models import Job, Step
 from tests.support.factories import JobFactory
-from tests.support.helpers import Background, run_together
+from tests.support.helpers import BackgroundCall, run_together
 from tests.support.job_rows import claim
 
 # The time within which another session's write completes unless it is blocked.
@@ -35,7 +35,7 @@ def test_no_step_is_recorded_after_takeover(first):
         seen.append(step_names(job))
         taken.set()
 
-    taking = Background(take)
+    taking = BackgroundCall(take)
     with transaction.atomic():
         assert Job.objects.record_step(job, "a", "1", 0.1, first=first)
         taking.thread.start()

@@ -15,7 +15,7 @@ from django_leasequeue.worker.supervisor.heartbeat import worker_name
 from tests import tasks
 from tests.support.helpers import DEADLINE, eventually, run_together
 from tests.support.tasks import worker_tasks
-from tests.support.workers import SETTINGS, gate, statuses, with_worker_tasks
+from tests.support.workers import SETTINGS, gate, status_counts, with_worker_tasks
 
 # The number of jobs in the eight-process test, which needs row locks.
 JOB_COUNT = int(os.environ.get("LEASEQUEUE_TEST_JOBS", "2000"))
@@ -74,7 +74,7 @@ def run_all(worker_process, tmp_path, jobs, processes, threads):
 
 def assert_each_ran_once(runs, jobs, processes):
     assert sorted(int(job_number) for _, job_number in runs) == list(range(jobs))
-    assert statuses() == {Status.SUCCEEDED: jobs}
+    assert status_counts() == {Status.SUCCEEDED: jobs}
     # Don't check `claims`: a stalled process may have claimed jobs ahead and released them.
     assert set(Job.objects.values_list("attempts", "recoveries")) == {(1, 0)}
     assert len({pid for pid, _ in runs}) == processes
@@ -97,21 +97,23 @@ def test_eight_processes_run_thousands_of_jobs_once_each(worker_process, tmp_pat
 
 
 def test_concurrent_claims_never_share_a_job():
-    specs = [worker_tasks.add_soon.spec(n, 1) for n in range(400)]
+    specs = [worker_tasks.add_async.spec(n, 1) for n in range(400)]
     Job.objects.dispatch_many(specs)
 
     def claim_all():
         claimed_ids, name = [], worker_name()
         while True:
             claim = Job.objects.claim(QueueSelection(), 7, uuid.uuid4(), name)
-            if not claim.jobs and (claim.due_in is None or claim.due_in > 0):
+            if not claim.jobs and (
+                claim.seconds_until_due is None or claim.seconds_until_due > 0
+            ):
                 return claimed_ids
             claimed_ids += [job.id for job in claim.jobs]
 
     taken = run_together([claim_all] * 8)
     ids = [job_id for claimed_ids in taken for job_id in claimed_ids]
     assert len(ids) == len(set(ids)) == 400
-    assert statuses() == {Status.RUNNING: 400}
+    assert status_counts() == {Status.RUNNING: 400}
 
 
 def wait_for_run_pids(announcement, number):
@@ -124,8 +126,8 @@ def test_nothing_is_claimed_ahead_of_slow_jobs(worker_process, announcement):
     """An idle second worker gets the next slow job, which no other worker claimed before."""
     first = worker_process("--threads=1", settings=SETTINGS)
     for number in range(3):
-        worker_tasks.take_a_while.dispatch(number)
-    eventually(lambda: statuses() == {Status.SUCCEEDED: 3})
+        worker_tasks.run_slowly.dispatch(number)
+    eventually(lambda: status_counts() == {Status.SUCCEEDED: 3})
     second = worker_process("--threads=1", settings=SETTINGS)
     second.wait_for("is ready as worker")
     specs = [tasks.announce_then_wait.spec(announcement.path) for _ in range(2)]
@@ -133,7 +135,7 @@ def test_nothing_is_claimed_ahead_of_slow_jobs(worker_process, announcement):
     assert len(wait_for_run_pids(announcement, 2)) == 2
     assert not Job.objects.filter(pk__in=slow).exclude(claims=1).exists()
     announcement.release(2)
-    eventually(lambda: statuses() == {Status.SUCCEEDED: 5})
+    eventually(lambda: status_counts() == {Status.SUCCEEDED: 5})
     assert first.is_running
 
 
@@ -142,15 +144,15 @@ def test_jobs_claimed_ahead_of_slow_job_are_released(worker_process, announcemen
     """A worker that expected fast jobs releases those that it can't start soon."""
     worker_process("--threads=1", settings=SETTINGS)
     quick = Job.objects.dispatch_many([tasks.add.spec(1, n) for n in range(50)])
-    eventually(lambda: statuses() == {Status.SUCCEEDED: len(quick)})
+    eventually(lambda: status_counts() == {Status.SUCCEEDED: len(quick)})
     specs = [tasks.announce_then_wait.spec(announcement.path) for _ in range(5)]
     slow = [dispatch.job.pk for dispatch in Job.objects.dispatch_many(specs)]
     announcement.wait()
-    eventually(lambda: statuses()[Status.PENDING] == 4)
+    eventually(lambda: status_counts()[Status.PENDING] == 4)
     other = worker_process("--threads=4", settings=SETTINGS)
     assert len(wait_for_run_pids(announcement, 4)) == 1
     announcement.release(5)
-    eventually(lambda: statuses() == {Status.SUCCEEDED: 55})
+    eventually(lambda: status_counts() == {Status.SUCCEEDED: 55})
     rows = Job.objects.filter(pk__in=slow)
     assert not rows.exclude(attempts=1, recoveries=0).exists()
     assert other.is_running

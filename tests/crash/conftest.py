@@ -16,7 +16,7 @@ def worker(worker_process):
 @pytest.fixture(scope="session")
 def disposable_server_process():
     """A private database server, shared by the tests that stop or reconfigure the server."""
-    with private_server.started(max_connections="30") as server:
+    with private_server.run_server(max_connections="30") as server:
         yield server
 
 
@@ -26,5 +26,5 @@ def disposable_server(request):
     if connection.vendor == "sqlite":
         pytest.skip("a file has no server")
     server = request.getfixturevalue("disposable_server_process")
-    with private_server.used(server) as environment:
+    with private_server.use_as_default_database(server) as environment:
         yield server, environment

@@ -14,7 +14,7 @@ def test_django_task_is_recovered_after_killing_its_process(
     """Tasks of both decorators run in the same worker, and the result lists both worker ids."""
     settings.LEASEQUEUE = tasks.SETTINGS
     killed = tasks.die_once.enqueue(str(tmp_path / "died"))
-    others = [tasks.answer_soon.enqueue(), tasks.own_id.enqueue()]
+    others = [tasks.answer_soon.enqueue(), tasks.return_result_id.enqueue()]
     job = own.add.dispatch(1, 2).job
     worker = worker_process("--drain", settings=tasks.SETTINGS)
     assert worker.wait() == 0

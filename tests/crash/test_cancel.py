@@ -26,7 +26,7 @@ def start_running_job(worker_process, announcement):
     """Return a function that starts a worker and a job that waits to be cancelled."""
 
     def start(obeys_cancel, *arguments):
-        job = worker_tasks.wait_for_a_cancel.dispatch(
+        job = worker_tasks.wait_for_cancel_request.dispatch(
             announcement.path, obeys_cancel
         ).job
         worker_process("--threads=1", *arguments, settings=SETTINGS)
@@ -64,7 +64,7 @@ def test_worker_continues_after_a_cancel(start_running_job):
 
 def test_worker_killed_before_storing_a_jobs_self_cancellation(worker, announcement):
     """The job runs and cancels itself again, and its timeline has a single cancellation."""
-    job = worker_tasks.withdraw.dispatch(announcement.path).job
+    job = worker_tasks.cancel_itself.dispatch(announcement.path).job
     worker("--threads=1")
     killed = int(announcement.wait().removesuffix(" asked"))
     with locked([job]):

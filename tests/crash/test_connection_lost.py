@@ -62,4 +62,4 @@ def test_terminated_connections_cause_no_rerun_or_restart(
     assert list(Job.objects.values_list(*columns)) == [(1, 1, 0, [])] * 2
     assert "was lost" not in process.output
     assert "Traceback" not in process.output
-    process.assert_few_troubles()
+    process.assert_few_retry_messages()

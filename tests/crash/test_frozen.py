@@ -12,7 +12,7 @@ from tests.support.helpers import eventually
 from tests.support.job_rows import row
 from tests.support.processes import freeze, thaw
 from tests.support.tasks import worker_tasks
-from tests.support.workers import SETTINGS, end_leases, with_worker_tasks
+from tests.support.workers import SETTINGS, expire_leases, with_worker_tasks
 
 # A lease is renewed after a third of its duration, here every two seconds.
 SHORT_LEASE_SETTINGS = {**SETTINGS, "LEASE": 6, "SAFETY_BUFFER": 1}
@@ -31,15 +31,15 @@ def test_resumed_worker_discards_stale_outcome_and_takes_new_jobs(
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     frozen_worker = worker_process(settings=SETTINGS)
     announcement.wait()
-    freeze(*frozen_worker.family())
-    end_leases(Job.objects.all())
+    freeze(*frozen_worker.all_pids())
+    expire_leases(Job.objects.all())
     other = worker_process("--drain", settings=SETTINGS)
     announcement.wait()
     announcement.release()
     assert other.wait() == 0
     before = row(job)
     assert (before["status"], before["recoveries"]) == (Status.SUCCEEDED, 1)
-    thaw(*frozen_worker.family())
+    thaw(*frozen_worker.all_pids())
     announcement.release()
     frozen_worker.wait_for("its outcome is discarded")
     assert row(job) == before
@@ -64,16 +64,16 @@ def test_resumed_worker_detects_lost_lease_at_next_renewal(
     """
     other = worker_process("--queues=other", settings={**SETTINGS, "LEASE": 600})
     other.wait_for("is ready as worker")
-    job = worker_tasks.wait_until_lost.dispatch(announcement.path).job
+    job = worker_tasks.wait_until_lease_lost.dispatch(announcement.path).job
     frozen_worker = worker_process(mode, settings={**SHORT_LEASE_SETTINGS, "LEASE": 30})
     first = announcement.wait().split()[0]
-    freeze(*frozen_worker.family())
+    freeze(*frozen_worker.all_pids())
     # Move the job to the queue of the other worker, which is already running and so
     # claims it immediately.
     Job.objects.filter(pk=job.pk).update(queue="other")
-    end_leases(Job.objects.all())
+    expire_leases(Job.objects.all())
     assert announcement.wait().split()[0] != first
-    thaw(*frozen_worker.family())
+    thaw(*frozen_worker.all_pids())
     assert announcement.wait() == "lost"
     frozen_worker.wait_for("was lost: the job is now held by")
     frozen_worker.wait_for("its outcome is discarded")
@@ -142,8 +142,8 @@ def test_wrong_worker_clock_does_not_affect_leases(worker_process, announcement,
     assert worker_process("--drain", settings=SETTINGS, env=wrong_clock_env).wait() == 0
     assert (row(job)["status"], row(job)["claims"]) == (Status.RUNNING, 1)
     assert row(other)["status"] == Status.SUCCEEDED
-    freeze(*healthy.family())
-    end_leases(Job.objects.all())
+    freeze(*healthy.all_pids())
+    expire_leases(Job.objects.all())
     Worker.objects.all().delete()  # Recovery must not depend on the Worker table.
     late = worker_process("--drain", settings=SETTINGS, env=wrong_clock_env)
     announcement.wait()

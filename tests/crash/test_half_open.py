@@ -13,7 +13,7 @@ from tests.support.databases.proxy import proxied
 from tests.support.helpers import eventually
 from tests.support.job_rows import row
 from tests.support.tasks import worker_tasks
-from tests.support.workers import SETTINGS, statuses, with_worker_tasks
+from tests.support.workers import SETTINGS, status_counts, with_worker_tasks
 
 SHORT_LEASE = {"LEASE": 12, "SAFETY_BUFFER": 1}
 # The "short" queue reduces the worker's statement timeout to 2 seconds (a sixth of the
@@ -54,7 +54,7 @@ def test_outcome_is_stored_although_all_open_connections_are_dead(
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     process, proxy = start_proxied_worker(mode)
     announcement.wait()
-    proxy.swallow()
+    proxy.drop_traffic()
     proxy.forward()
     announcement.release()
     eventually(lambda: row(job)["status"] == Status.SUCCEEDED)
@@ -69,10 +69,10 @@ def test_run_is_aborted_when_lease_cannot_be_renewed(
     start_proxied_worker, announcement
 ):
     """When the proxy drops all traffic, the run is aborted before its lease expires."""
-    job = worker_tasks.wait_until_lost.dispatch(announcement.path).job
+    job = worker_tasks.wait_until_lease_lost.dispatch(announcement.path).job
     process, proxy = start_proxied_worker(settings={**SETTINGS, **SHORT_LEASE})
     announcement.wait()
-    proxy.swallow()
+    proxy.drop_traffic()
     assert announcement.wait() == "lost"
     assert process.is_running
     assert row(job)["status"] == Status.RUNNING
@@ -88,7 +88,7 @@ def test_run_is_aborted_when_lease_cannot_be_renewed(
 def test_worker_starts_while_database_is_unresponsive_and_recovers(worker_process):
     """The queries that the worker makes during startup also have a timeout."""
     with proxied() as (proxy, environment):
-        proxy.swallow()
+        proxy.drop_traffic()
         process = worker_process(
             settings=SHORT_STATEMENT_TIMEOUT_SETTINGS, env=environment
         )
@@ -106,11 +106,11 @@ def test_run_interrupted_by_outage_is_repeated_without_using_an_attempt(
     """This holds however the task encounters or wraps the database error."""
     path = announcement.path
     jobs = [
-        worker_tasks.write_plainly.spec(path),
-        worker_tasks.write_and_wrap.spec(path, "cause"),
-        worker_tasks.write_and_wrap.spec(path, "context"),
+        worker_tasks.write_in_autocommit.spec(path),
+        worker_tasks.write_and_wrap_error.spec(path, "cause"),
+        worker_tasks.write_and_wrap_error.spec(path, "context"),
         worker_tasks.write_atomically.spec(path),
-        worker_tasks.write_in_the_loop.spec(path),
+        worker_tasks.write_from_async_task.spec(path),
         worker_tasks.write_in_a_step.spec(path),
     ]
     Job.objects.dispatch_many(jobs)
@@ -126,7 +126,7 @@ def test_run_interrupted_by_outage_is_repeated_without_using_an_attempt(
     proxy.forward()
     assert runs() == names
     announcement.release(len(jobs))
-    eventually(lambda: statuses()[Status.SUCCEEDED] == len(jobs))
+    eventually(lambda: status_counts()[Status.SUCCEEDED] == len(jobs))
     # A job may be claimed more than twice, if a claim happens before the child knows
     # that the database is reachable again.
     assert set(Job.objects.values_list("attempts", "recoveries")) == {(1, 0)}
@@ -151,5 +151,5 @@ def test_worker_and_running_job_survive_an_outage(
     eventually(lambda: row(job)["status"] == Status.SUCCEEDED)
     assert (row(job)["claims"], row(job)["recoveries"]) == (1, 0)
     assert "was lost" not in process.output
-    process.assert_few_troubles()
+    process.assert_few_retry_messages()
     stop_worker(process)

@@ -55,7 +55,7 @@ def test_shutdown_ends_hanging_async_callback(worker, announcement, mode):
     """At exit, Python would otherwise wait for the thread in which the `async def`
     callback hangs.
     """
-    callback_tasks.succeed_for_ever.dispatch(announcement.path)
+    callback_tasks.succeed_with_hanging_callback.dispatch(announcement.path)
     process = worker("--shutdown-timeout=0", mode)
     pid = int(announcement.wait())
     process.send(signal.SIGTERM)
@@ -69,7 +69,7 @@ def test_drain_runs_job_dispatched_by_callback_and_calls_on_failure(
     worker, announcement
 ):
     """The dispatched job kills its process. The process that fails it calls on_failure once."""
-    callback_tasks.succeed_for_another.dispatch(announcement.path)
+    callback_tasks.succeed_with_dispatching_callback.dispatch(announcement.path)
     assert worker("--drain").wait() == 1
     assert announcement.wait() == "succeeded "
     assert announcement.wait() == "failed WorkersLost"

@@ -13,7 +13,7 @@ from tests import tasks
 from tests.support.helpers import DEADLINE, eventually, worker_environment
 from tests.support.processes import ROOT
 from tests.support.tasks import stall_tasks, worker_tasks
-from tests.support.workers import statuses, with_worker_tasks
+from tests.support.workers import status_counts, with_worker_tasks
 
 pytestmark = pytest.mark.django_db(transaction=True)
 HUNG_LOG = {"DJANGO_SETTINGS_MODULE": "tests.support.settings.hung_log"}
@@ -28,7 +28,7 @@ def test_hung_log_handler_blocks_neither_jobs_nor_exit(worker_process, mode):
     process.wait_for("settings/hung_log.py")
     tasks.fail.dispatch("second")
     Job.objects.dispatch_many([tasks.add.spec(n, n) for n in range(50)])
-    eventually(lambda: statuses() == {"failed": 2, "succeeded": 50})
+    eventually(lambda: status_counts() == {"failed": 2, "succeeded": 50})
     process.wait_for("failed after")
     process.wait_for("second")
     process.send(signal.SIGTERM)
@@ -44,7 +44,7 @@ def test_supervisor_with_a_hung_handler_reports_a_stall(worker_process, tmp_path
             "TASK_MODULES": ["tests.support.tasks.stall_tasks"],
             "STALL_TIMEOUT": 3,
         },
-        env={**HUNG_LOG, stall_tasks.VARIABLE: str(tmp_path)},
+        env={**HUNG_LOG, stall_tasks.STALL_DIR_VARIABLE: str(tmp_path)},
     )
     process.wait_for("is ready")
     os.kill(*process.children(), signal.SIGKILL)
@@ -53,7 +53,7 @@ def test_supervisor_with_a_hung_handler_reports_a_stall(worker_process, tmp_path
     tasks.add.dispatch(1, 2)
     process.wait_for("has stalled")
     process.wait_for("settler.py")
-    eventually(lambda: statuses() == {"succeeded": 1})
+    eventually(lambda: status_counts() == {"succeeded": 1})
     process.send(signal.SIGTERM)
     assert process.wait() == 0
 
@@ -80,7 +80,7 @@ def test_full_pipe_blocks_neither_jobs_nor_exit(mode):
         start_new_session=True,
     )
     try:
-        eventually(lambda: statuses() == {"succeeded": 20})
+        eventually(lambda: status_counts() == {"succeeded": 20})
         process.terminate()
         assert process.wait(DEADLINE) == 0
     finally:

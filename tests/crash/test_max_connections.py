@@ -11,7 +11,7 @@ from tests import tasks
 from tests.support.databases.proxy import proxied
 from tests.support.helpers import eventually
 from tests.support.job_rows import row
-from tests.support.workers import SETTINGS, statuses, with_worker_tasks
+from tests.support.workers import SETTINGS, status_counts, with_worker_tasks
 
 
 @pytest.fixture(autouse=True)
@@ -77,11 +77,11 @@ def test_worker_and_running_job_survive_connection_limit(
             process.wait_for("Cannot claim jobs, retrying")
             assert (row(job)["status"], row(later)["status"]) == ("running", "pending")
             assert process.is_running
-        eventually(lambda: statuses()[Status.SUCCEEDED] == 2)
+        eventually(lambda: status_counts()[Status.SUCCEEDED] == 2)
         values = row(job)
         assert values["result"] == "kept"
         assert (values["claims"], values["attempts"], values["recoveries"]) == (1, 1, 0)
         process.send(signal.SIGTERM)
         assert process.wait() == 0
-    process.assert_few_troubles()
+    process.assert_few_retry_messages()
     assert "Traceback" not in process.output

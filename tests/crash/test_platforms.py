@@ -12,7 +12,7 @@ from django_leasequeue.states import Status
 from tests import tasks
 from tests.support.helpers import DEADLINE, eventually
 from tests.support.job_rows import row
-from tests.support.notify_listeners import holders
+from tests.support.notify_listeners import listener_pids
 from tests.support.tasks import worker_tasks
 from tests.support.workers import SETTINGS, with_worker_tasks
 
@@ -42,8 +42,8 @@ def test_windows_runs_jobs_in_process(worker_process, arguments):
     process = worker_process(*arguments, settings=settings, env=WINDOWS)
     wait_for_success(process, tasks.add.dispatch(1, 2).job)
     if connection.vendor == "postgresql":
-        eventually(holders)
-    wait_for_success(process, worker_tasks.add_soon.dispatch(1, 2).job)
+        eventually(listener_pids)
+    wait_for_success(process, worker_tasks.add_async.dispatch(1, 2).job)
     process.send(signal.SIGINT)
     assert process.wait() == 0
     assert "Traceback" not in process.output
@@ -67,7 +67,7 @@ def test_macos_lease_expires_during_system_sleep(worker_process, tmp_path):
     slept_seconds_file.touch()
     task_log = tmp_path / "words"
     task_log.touch()
-    job = worker_tasks.wait_until_lost.dispatch(str(task_log)).job
+    job = worker_tasks.wait_until_lease_lost.dispatch(str(task_log)).job
     process = worker_process(
         "--threads=1",
         settings={**SETTINGS, "LEASE": lease},

@@ -11,7 +11,7 @@ from tests import tasks
 from tests.support.helpers import eventually
 from tests.support.job_rows import row
 from tests.support.tasks import worker_tasks
-from tests.support.workers import end_leases, statuses, with_worker_tasks
+from tests.support.workers import expire_leases, status_counts, with_worker_tasks
 
 
 @pytest.fixture(autouse=True)
@@ -36,13 +36,13 @@ def test_only_the_job_that_kills_its_process_fails(worker, announcement):
         announcement.wait()
         others = [tasks.add.dispatch(1, n).job for n in range(5)]
         eventually(lambda jobs=others: all(row(j)["attempts"] for j in jobs))
-        assert statuses()[Status.RUNNING] == 1
+        assert status_counts()[Status.RUNNING] == 1
         announcement.release()
     eventually(lambda: row(poison)["status"] == Status.FAILED)
     values = row(poison)
     assert (values["recoveries"], values["lost_alone"], values["attempts"]) == (3, 2, 0)
     assert values["errors"][-1]["exception_class"].endswith("WorkersLost")
-    assert statuses() == {Status.SUCCEEDED: 18, Status.FAILED: 1}
+    assert status_counts() == {Status.SUCCEEDED: 18, Status.FAILED: 1}
     for job in innocent:
         values = row(job)
         assert (values["recoveries"], values["lost_alone"]) == (1, 0)
@@ -95,7 +95,7 @@ def test_prefetched_jobs_are_not_blamed_for_poison_job(worker_process, announcem
         values = row(job)
         assert (values["status"], values["lost_alone"]) == (Status.SUCCEEDED, 0)
         assert (values["claims"], values["attempts"]) == (2, 1)
-    assert statuses() == {Status.SUCCEEDED: 1053, Status.FAILED: 1}
+    assert status_counts() == {Status.SUCCEEDED: 1053, Status.FAILED: 1}
     process.send(signal.SIGTERM)
     assert process.wait() == 0
 
@@ -110,7 +110,7 @@ def test_four_lost_nodes_do_not_fail_a_healthy_long_job(worker, announcement):
         for _ in jobs[: 1 if loss else 2]:
             announcement.wait()
         process.kill()
-        assert end_leases(Job.objects.all())
+        assert expire_leases(Job.objects.all())
     # Only the next claim counts the fourth loss.
     assert row(jobs[0])["recoveries"] == 3
     announcement.release(2)
@@ -134,7 +134,7 @@ def test_suspect_waits_for_other_jobs_if_no_extra_process_is_available(
     announcement.release()
     assert announcement.wait().endswith(" lost")
     assert row(long)["status"] == Status.SUCCEEDED
-    assert statuses()[Status.RUNNING] == 1
+    assert status_counts()[Status.RUNNING] == 1
     announcement.release()
     eventually(lambda: row(later)["status"] == Status.SUCCEEDED)
     assert row(lost)["status"] == Status.SUCCEEDED

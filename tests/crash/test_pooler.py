@@ -11,18 +11,23 @@ from django.db import connection, transaction
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.worker import statement_timeout
-from django_leasequeue.worker.statement_timeout import TimeLimit
+from django_leasequeue.worker.statement_timeout import StatementTimeout
 from tests import tasks
 from tests.models import Effect
 from tests.support.databases import private_server
-from tests.support.databases.pooler import SESSIONS, Pooler
+from tests.support.databases.pooler import POOL_SIZE, Pooler
 from tests.support.databases.server_programs import ServerMissing
 from tests.support.helpers import eventually, in_thread, new_connection, together
 from tests.support.job_rows import row
-from tests.support.task_runs import claimed, run
+from tests.support.task_runs import make_claimed_job, run
 from tests.support.tasks import worker_tasks
 from tests.support.time_limits import SlowStatement, manual_limit
-from tests.support.workers import SETTINGS, end_leases, statuses, with_worker_tasks
+from tests.support.workers import (
+    SETTINGS,
+    expire_leases,
+    status_counts,
+    with_worker_tasks,
+)
 
 URL_VARIABLE = "LEASEQUEUE_TEST_POSTGRES_URL"
 # With this lease, the first renewal happens after 5 seconds.
@@ -62,7 +67,7 @@ def worker(pooler, worker_process):
         "LEASEQUEUE_TEST_POOLED": "1",
     }
     changes = {"PORT": str(pooler.port), "DISABLE_SERVER_SIDE_CURSORS": True}
-    with with_worker_tasks(), private_server.elsewhere(**changes):
+    with with_worker_tasks(), private_server.override_default_database(**changes):
         yield lambda *arguments: worker_process(
             *arguments, settings=SHORT_LEASE_SETTINGS, env=env
         )
@@ -71,7 +76,7 @@ def worker(pooler, worker_process):
 def stop(process):
     process.send(signal.SIGTERM)
     assert process.wait() == 0
-    process.assert_few_troubles()
+    process.assert_few_retry_messages()
     assert "Traceback" not in process.output
 
 
@@ -93,7 +98,7 @@ def test_a_timeout_cancels_the_statement_through_the_pooler(pooler):
             "PORT": str(pooler.port),
             "DISABLE_SERVER_SIDE_CURSORS": True,
         }
-        job = claimed()
+        job = make_claimed_job()
         return run(
             slow.run, options={"timeout": 1}, job=job, context=limit.context(job)
         )
@@ -119,10 +124,10 @@ def test_all_operations_work_through_the_pooler(worker, announcement):
         (CALLER_COUNT - 1) * DEDUP_ID_COUNT,
     )
     process = worker("--processes=2", "--threads=2")
-    eventually(lambda: set(statuses()) == {Status.SUCCEEDED})
+    eventually(lambda: set(status_counts()) == {Status.SUCCEEDED})
     assert Effect.objects.count() == DEDUP_ID_COUNT + CALLER_COUNT
     # A running job's lease is renewed, and the job receives a cancel request.
-    job = worker_tasks.wait_for_a_cancel.dispatch(announcement.path, True).job
+    job = worker_tasks.wait_for_cancel_request.dispatch(announcement.path, True).job
     announcement.wait()
     until = row(job)["processing_until"]
     eventually(lambda: row(job)["processing_until"] > until)
@@ -132,7 +137,7 @@ def test_all_operations_work_through_the_pooler(worker, announcement):
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     announcement.wait()
     process.kill()
-    assert end_leases(Job.objects.all()) == 1
+    assert expire_leases(Job.objects.all()) == 1
     process = worker()
     announcement.wait()
     announcement.release()
@@ -142,7 +147,9 @@ def test_all_operations_work_through_the_pooler(worker, announcement):
     call_command("prunejobs", verbosity=0)
     assert not Job.objects.exists()
     stop(process)
-    assert get_timeouts_of_all_sessions() == [("0",) * len(TIMEOUT_SETTINGS)] * SESSIONS
+    assert (
+        get_timeouts_of_all_sessions() == [("0",) * len(TIMEOUT_SETTINGS)] * POOL_SIZE
+    )
 
 
 def test_transaction_of_killed_child_does_not_stay_open(worker, announcement):
@@ -163,14 +170,16 @@ def test_no_session_timeouts_leak_when_pooler_is_not_declared_in_settings(pooler
     other clients.
     """
     port = str(pooler.port)
-    with private_server.elsewhere(PORT=port, DISABLE_SERVER_SIDE_CURSORS=False):
-        for _ in range(2 * SESSIONS):
-            with TimeLimit("default"):
+    with private_server.override_default_database(
+        PORT=port, DISABLE_SERVER_SIDE_CURSORS=False
+    ):
+        for _ in range(2 * POOL_SIZE):
+            with StatementTimeout("default"):
                 assert not Job.objects.exists()
-            statement_timeout.lift_time_limit("default")
+            statement_timeout.remove_statement_timeout("default")
         assert (
             get_timeouts_of_all_sessions()
-            == [("0",) * len(TIMEOUT_SETTINGS)] * SESSIONS
+            == [("0",) * len(TIMEOUT_SETTINGS)] * POOL_SIZE
         )
 
 
@@ -185,5 +194,5 @@ def get_timeouts_of_all_sessions():
                 session_cursor.execute(f"SELECT pg_backend_pid(), {columns}")
                 rows.append(session_cursor.fetchone())
         second.rollback()
-    assert len({pid for pid, *_ in rows}) == SESSIONS
+    assert len({pid for pid, *_ in rows}) == POOL_SIZE
     return [tuple(limits) for _, *limits in rows]

@@ -60,14 +60,14 @@ def test_killed_pruner_leaves_no_partial_batch():
     eventually(lambda: Job.objects.count() == 7)
     remaining_rows = table()
     other = Pruner("default", "host:1")
-    other._look()
+    other._prune_if_due()
     assert table() == remaining_rows
     assert Duty.objects.update(held_until=DatabaseNow(-1)) == 1
 
     def taken_over():
         # The rows are skipped until the server has released the killed process's locks.
         Duty.objects.update(due_at=DatabaseNow(-1))
-        other._look()
+        other._prune_if_due()
         return not table()
 
     eventually(taken_over)

@@ -15,7 +15,7 @@ from tests import tasks
 from tests.support.helpers import eventually
 from tests.support.job_rows import row
 from tests.support.tasks import worker_tasks
-from tests.support.workers import SETTINGS, statuses, with_worker_tasks
+from tests.support.workers import SETTINGS, status_counts, with_worker_tasks
 
 # When a run is notified that its lease can't be renewed, the safety buffer still remains.
 SHORT_LEASE_SETTINGS = {**SETTINGS, "LEASE": 12, "SAFETY_BUFFER": 4}
@@ -42,7 +42,7 @@ class Failover:
         connection.close()
         self._server.stop_process()
         (self._server.data / "standby.signal").touch()
-        self._server.revive()
+        self._server.restart_after_crash()
 
     def end(self):
         if self._is_over:
@@ -84,7 +84,7 @@ def test_an_outcome_is_kept_until_it_can_be_written(
     assert (row(job)["status"], row(later)["status"]) == ("running", "pending")
     assert process.is_running
     failover.end()
-    eventually(lambda: statuses()[Status.SUCCEEDED] == 2)
+    eventually(lambda: status_counts()[Status.SUCCEEDED] == 2)
     values = row(job)
     assert values["result"] == "kept"
     assert (values["claims"], values["attempts"], values["recoveries"]) == (1, 1, 0)
@@ -95,7 +95,7 @@ def test_an_outcome_is_kept_until_it_can_be_written(
 def test_run_is_aborted_and_repeated_if_lease_cannot_be_renewed(
     worker_process, disposable_server, failover, announcement
 ):
-    job = worker_tasks.wait_until_lost.dispatch(announcement.path).job
+    job = worker_tasks.wait_until_lease_lost.dispatch(announcement.path).job
     process = worker_process(settings=SHORT_LEASE_SETTINGS, env=disposable_server[1])
     announcement.wait()
     failover.begin()
@@ -114,5 +114,5 @@ def test_run_is_aborted_and_repeated_if_lease_cannot_be_renewed(
 def stop_worker(process):
     process.send(signal.SIGTERM)
     assert process.wait() == 0
-    process.assert_few_troubles()
+    process.assert_few_retry_messages()
     assert "Traceback" not in process.output

@@ -12,7 +12,7 @@ from tests import tasks
 from tests.support.helpers import eventually
 from tests.support.job_rows import row
 from tests.support.tasks import worker_tasks
-from tests.support.workers import gate, statuses, with_worker_tasks
+from tests.support.workers import gate, status_counts, with_worker_tasks
 
 
 @pytest.fixture(autouse=True)
@@ -78,7 +78,7 @@ def test_long_job_continues_while_replacement_child_runs(
     dispatch_recording_jobs(run_recorder, 2)
     eventually(lambda: len(run_recorder.runs()) == 8)
     stop(process)
-    assert statuses() == {Status.SUCCEEDED: 9}
+    assert status_counts() == {Status.SUCCEEDED: 9}
 
 
 def test_job_is_recovered_if_retiring_child_is_killed(
@@ -94,7 +94,7 @@ def test_job_is_recovered_if_retiring_child_is_killed(
     announcement.release()
     assert process.wait() == 0
     assert (row(job)["status"], row(job)["claims"]) == (Status.SUCCEEDED, 2)
-    assert statuses() == {Status.SUCCEEDED: 2}
+    assert status_counts() == {Status.SUCCEEDED: 2}
 
 
 def test_shutdown_waits_for_retiring_and_replacement_child(
@@ -116,7 +116,7 @@ def test_shutdown_waits_for_retiring_and_replacement_child(
 
 def test_child_exceeding_max_memory_is_replaced(worker, announcement, run_recorder):
     """A child is only replaced after it has run a job, and its running jobs always finish first."""
-    job = worker_tasks.grow.dispatch(announcement.path, 200).job
+    job = worker_tasks.leak_memory.dispatch(announcement.path, 200).job
     process = worker("--processes=1", "--threads=2", "--max-memory=200")
     old = announcement.wait()
     dispatch_recording_jobs(run_recorder, 1)

@@ -9,7 +9,13 @@ from django_leasequeue import every
 from django_leasequeue.models import Job, Schedule
 from tests.support.helpers import DEADLINE, eventually, worker_environment
 from tests.support.processes import ROOT
-from tests.support.scheduling import HALF, SECOND, STEP, a_schedule, tick
+from tests.support.scheduling import (
+    HALF_INTERVAL,
+    INTERVAL,
+    SECOND,
+    create_schedule,
+    fire_schedule,
+)
 
 
 def test_each_tick_creates_one_job_although_workers_are_killed():
@@ -17,7 +23,7 @@ def test_each_tick_creates_one_job_although_workers_are_killed():
     # Start with overdue ticks, so that the schedulers already have work when the first
     # one is killed.
     rule = every(seconds=1, missed="all", overlap="allow", args=[1, 2])
-    a_schedule(rule, ago=20 * SECOND)
+    create_schedule(rule, ago=20 * SECOND)
     schedulers = Schedulers(3, worker_environment())
     try:
         schedulers.wait_until_ticking()
@@ -37,17 +43,19 @@ django.setup()
 import tests.tasks
 from django_leasequeue import db
 from django_leasequeue.schedules.scheduler import Scheduler
-db.update_each = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
-Scheduler("default")._look()
+db.bulk_update_by_id = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
+Scheduler("default")._poll()
 """
 
 
 def test_kill_between_creating_jobs_and_updating_schedules_loses_no_tick():
-    due = [a_schedule(name=name, ago=STEP + HALF) for name in "abc"]
+    due = [create_schedule(name=name, ago=INTERVAL + HALF_INTERVAL) for name in "abc"]
     command = [sys.executable, "-c", KILL_DURING_BATCH_SCRIPT]
     code = subprocess.call(
         command, env=worker_environment(), cwd=ROOT, timeout=DEADLINE
     )
     assert code == -signal.SIGKILL and not Job.objects.exists()
     for schedule in due:
-        assert len(eventually(lambda schedule=schedule: tick(schedule)).jobs) == 1
+        assert (
+            len(eventually(lambda schedule=schedule: fire_schedule(schedule)).jobs) == 1
+        )

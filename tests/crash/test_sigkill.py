@@ -13,7 +13,7 @@ from tests.models import Effect
 from tests.support.helpers import eventually
 from tests.support.job_rows import expire, row
 from tests.support.tasks import worker_tasks
-from tests.support.workers import end_leases, with_worker_tasks
+from tests.support.workers import expire_leases, with_worker_tasks
 
 
 @pytest.fixture(autouse=True)
@@ -141,7 +141,7 @@ def test_job_of_killed_worker_is_recovered_when_lease_expires(worker, announceme
     assert row(other)["status"] == Status.SUCCEEDED
     assert (row(job)["status"], row(job)["claims"]) == (Status.RUNNING, 1)
 
-    assert end_leases(Job.objects.all()) == 1
+    assert expire_leases(Job.objects.all()) == 1
     announcement.release()
     assert worker("--drain").wait() == 0
     values = row(job)
@@ -158,7 +158,7 @@ def test_idle_worker_recovers_expired_lease_automatically(worker, announcement):
     killed.kill()
     process = worker()
     process.wait_for("is ready as worker")
-    end_leases(Job.objects.all())
+    expire_leases(Job.objects.all())
     announcement.wait()
     announcement.release()
     eventually(lambda: row(job)["status"] == Status.SUCCEEDED)

@@ -14,7 +14,7 @@ from tests import tasks
 from tests.support.helpers import eventually
 from tests.support.job_rows import row
 from tests.support.tasks import worker_tasks
-from tests.support.workers import SETTINGS, statuses, with_worker_tasks
+from tests.support.workers import SETTINGS, status_counts, with_worker_tasks
 
 # This timeout is longer than any test, so a worker that exits did not wait for it to expire.
 LONG_SHUTDOWN_TIMEOUT = "--shutdown-timeout=600"
@@ -137,7 +137,7 @@ def test_sigterm_to_process_group_lets_job_finish(worker, announcement):
 
 
 def test_task_is_notified_of_shutdown(worker, announcement):
-    job = worker_tasks.wait_for_the_stop.dispatch(announcement.path).job
+    job = worker_tasks.wait_for_shutdown.dispatch(announcement.path).job
     process = worker(LONG_SHUTDOWN_TIMEOUT)
     announcement.wait()
     process.send(signal.SIGTERM)
@@ -147,7 +147,9 @@ def test_task_is_notified_of_shutdown(worker, announcement):
 
 
 @pytest.mark.parametrize("mode", ["--processes=1", "--in-process"])
-@pytest.mark.parametrize("task", [tasks.announce_then_wait, worker_tasks.say_then_wait])
+@pytest.mark.parametrize(
+    "task", [tasks.announce_then_wait, worker_tasks.announce_then_wait_async]
+)
 def test_job_exceeding_shutdown_timeout_is_released_without_using_an_attempt(
     worker, announcement, task, mode
 ):
@@ -189,14 +191,16 @@ def test_outcome_arriving_during_shutdown_is_stored(worker, announcement):
     # Wait until the first signal is handled, because the OS merges identical pending signals.
     process.wait_for("The worker is stopping")
     announcement.release()
-    eventually(lambda: statuses()[Status.SUCCEEDED] == 1)
+    eventually(lambda: status_counts()[Status.SUCCEEDED] == 1)
     process.send(signal.SIGTERM)
     assert process.wait() == 0
     assert {row(kept)["status"], row(other)["status"]} == {"succeeded", "pending"}
 
 
 @pytest.mark.parametrize("mode", ["--processes=1", "--in-process"])
-@pytest.mark.parametrize("task", [tasks.announce_then_wait, worker_tasks.say_then_wait])
+@pytest.mark.parametrize(
+    "task", [tasks.announce_then_wait, worker_tasks.announce_then_wait_async]
+)
 def test_second_signal_releases_jobs_immediately(worker, announcement, task, mode):
     job = task.dispatch(announcement.path).job
     process = worker(LONG_SHUTDOWN_TIMEOUT, mode)
@@ -209,7 +213,7 @@ def test_second_signal_releases_jobs_immediately(worker, announcement, task, mod
 
 
 def test_job_holding_the_gil_cannot_block_shutdown(worker, announcement):
-    job = worker_tasks.hold_the_interpreter.dispatch(announcement.path).job
+    job = worker_tasks.hold_gil.dispatch(announcement.path).job
     process = worker(LONG_SHUTDOWN_TIMEOUT, "--threads=1")
     announcement.wait()
     process.send(signal.SIGTERM)

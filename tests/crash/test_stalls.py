@@ -28,7 +28,7 @@ def register_tasks():
 @pytest.fixture
 def worker(worker_process, tmp_path):
     def start(*arguments, **settings):
-        env = {stall_tasks.VARIABLE: str(tmp_path)}
+        env = {stall_tasks.STALL_DIR_VARIABLE: str(tmp_path)}
         return worker_process(*arguments, settings=SETTINGS | settings, env=env)
 
     return start
@@ -159,7 +159,7 @@ def test_processes_stopped_by_sigstop_are_not_reported_as_stalled(worker):
     idle = worker("--queues=other")
     idle.wait_for("is ready as worker")
     [child] = idle.children()
-    for pids in ([child], idle.family()):
+    for pids in ([child], idle.all_pids()):
         freeze(*pids)
         job = stall_tasks.hold_gil.dispatch(9).job
         assert worker("--drain").wait() == 0

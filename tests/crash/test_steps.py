@@ -12,7 +12,7 @@ from tests.support.helpers import eventually
 from tests.support.job_rows import row
 from tests.support.processes import freeze, thaw
 from tests.support.tasks import worker_tasks
-from tests.support.workers import SETTINGS, end_leases, with_worker_tasks
+from tests.support.workers import SETTINGS, expire_leases, with_worker_tasks
 
 TASK_NAMES = ["take_two_steps", "atake_two_steps"]
 
@@ -87,7 +87,7 @@ def test_next_worker_resumes_at_second_step_after_whole_worker_is_killed(
     announcement.release()
     expect_announcement(announcement, "between")
     process.kill()
-    assert end_leases(Job.objects.all()) == 1
+    assert expire_leases(Job.objects.all()) == 1
     announcement.release(2)
     assert worker("--drain").wait() == 0
     other = expect_announcement(announcement, "between")
@@ -153,8 +153,8 @@ def test_worker_with_expired_lease_records_no_step(worker, announcement):
     job = dispatch(announcement)
     frozen_worker = worker("--threads=1")
     slow = expect_announcement(announcement, "first")
-    freeze(*frozen_worker.family())
-    end_leases(Job.objects.all())
+    freeze(*frozen_worker.all_pids())
+    expire_leases(Job.objects.all())
     process = worker("--threads=1")
     quick = expect_announcement(announcement, "first")
     announcement.release()
@@ -162,7 +162,7 @@ def test_worker_with_expired_lease_records_no_step(worker, announcement):
     before = Step.objects.values().get()
     assert before["result"] == ["first", quick]
     # The frozen worker's step now finishes but can't be recorded. The other run completes the job.
-    thaw(*frozen_worker.family())
+    thaw(*frozen_worker.all_pids())
     announcement.release(3)
     frozen_worker.wait_for("is discarded")
     eventually(lambda: is_done(job))
@@ -186,7 +186,7 @@ def test_a_step_is_recorded_once_the_database_is_back(
     announcement.release()
     process.wait_for("Cannot store the steps of jobs, retrying")
     assert announcement.is_silent()
-    server.revive()
+    server.restart_after_crash()
     expect_announcement(announcement, "between")
     assert get_step_names() == ["first"]
     announcement.release(2)

@@ -10,7 +10,7 @@ from django.db import connection
 from django_leasequeue import clock
 from django_leasequeue.states import Status
 from django_leasequeue.worker.drain import DrainProgress
-from django_leasequeue.worker.stopping import Level
+from django_leasequeue.worker.stopping import StopLevel
 from django_leasequeue.worker.supervisor import killed_runs
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
 from tests import tasks
@@ -19,15 +19,15 @@ from tests.support.job_rows import row
 from tests.support.tasks import timeout_tasks, worker_tasks
 from tests.support.tasks.timeout_tasks import SETTINGS
 from tests.support.time_limits import SlowStatement
-from tests.support.workers import gate, options, statuses
+from tests.support.workers import gate, options, status_counts
 
 # Tasks that can't be stopped by raising an exception in them.
 UNINTERRUPTIBLE_TASKS = [
     timeout_tasks.sleep_in_c,
-    timeout_tasks.hold_the_interpreter_in_c,
+    timeout_tasks.hold_gil_in_c,
     timeout_tasks.catch_everything,
     timeout_tasks.wait_for_a_thread,
-    timeout_tasks.ignore_the_cancel,
+    timeout_tasks.ignore_cancellation,
     timeout_tasks.block_the_event_loop,
 ]
 # Use a long grace period before the kill, because a busy machine may be slow to deliver
@@ -54,7 +54,7 @@ def supervise(monkeypatch):
 
     The supervisor's children are real processes.
     """
-    monkeypatch.setattr(killed_runs, "GRACE", 0.2)
+    monkeypatch.setattr(killed_runs, "TIMEOUT_GRACE_SECONDS", 0.2)
     monkeypatch.setattr(os, "environ", worker_environment(SETTINGS))
 
     class Supervised:
@@ -69,7 +69,7 @@ def supervise(monkeypatch):
             try:
                 yield supervised
             finally:
-                supervised.worker.stop.request(Level.AT_ONCE, "the test is done")
+                supervised.worker.stop.request(StopLevel.IMMEDIATE, "the test is done")
 
     return run
 
@@ -133,7 +133,7 @@ def test_stop_after_counts_across_an_interrupted_child(worker, announcement, tmp
         assert_timed_out(job)
         closed_gate.open()
         process.wait()
-    assert statuses() == {Status.SUCCEEDED: 2, Status.FAILED: 1, Status.PENDING: 2}
+    assert status_counts() == {Status.SUCCEEDED: 2, Status.FAILED: 1, Status.PENDING: 2}
 
 
 def test_child_is_kept_after_a_coroutine_times_out(worker, announcement):
@@ -171,7 +171,7 @@ def test_uninterruptible_task_is_killed_and_worker_continues(
 
 def test_timeout_set_at_dispatch_is_enforced_by_a_kill(supervise, announcement):
     """The task itself declares no timeout, and blocks in C code."""
-    limited = tasks.announce_then_wait.using(timeout=timeout_tasks.TIMEOUT)
+    limited = tasks.announce_then_wait.using(timeout=timeout_tasks.TIMEOUT_SECONDS)
     job = limited.dispatch(announcement.path).job
     with supervise(threads=1):
         values = assert_timed_out(job)
@@ -203,7 +203,11 @@ def test_the_kill_waits_for_the_other_jobs_of_the_child(worker, announcement, tm
         job = timeout_tasks.sleep_in_c.dispatch(announcement.path).job
         worker("--threads=2", "--shutdown-timeout=0")
         child = parse_started_pid(announcement.wait())
-        usual_kill = clock.now() + timeout_tasks.TIMEOUT + killed_runs.GRACE
+        usual_kill = (
+            clock.now()
+            + timeout_tasks.TIMEOUT_SECONDS
+            + killed_runs.TIMEOUT_GRACE_SECONDS
+        )
         eventually(lambda: clock.now() > usual_kill)
         wait_until_succeeded(tasks.add.dispatch(1, 1).job)
         # The job stays running until the kill, so a retry can't overlap with the first run.
@@ -224,7 +228,11 @@ def test_run_with_postponed_kill_counts_as_timed_out_at_shutdown(
         job = timeout_tasks.sleep_once.dispatch(announcement.path).job
         process = worker("--threads=2", "--shutdown-timeout=0")
         announcement.wait()
-        usual_kill = clock.now() + timeout_tasks.TIMEOUT + killed_runs.GRACE
+        usual_kill = (
+            clock.now()
+            + timeout_tasks.TIMEOUT_SECONDS
+            + killed_runs.TIMEOUT_GRACE_SECONDS
+        )
         eventually(lambda: clock.now() > usual_kill)
         process.send(signal.SIGTERM)
         assert process.wait() == 0
@@ -238,7 +246,7 @@ def test_a_killed_child_leaves_no_statement_running(worker, announcement):
     """The task holds the GIL, so the child can't cancel the statement itself."""
     if connection.vendor == "sqlite":
         pytest.skip("a statement of SQLite ends with its process")
-    task = timeout_tasks.update_effects_beside_a_held_interpreter
+    task = timeout_tasks.update_effects_while_gil_is_held
     with SlowStatement() as slow:
         job = task.dispatch(announcement.path).job
         worker()
@@ -254,12 +262,14 @@ def test_other_jobs_of_killed_child_run_again_without_using_an_attempt(
     """The child also runs a sync and an async job. This test uses the default grace period."""
     siblings = [
         tasks.announce_then_wait.dispatch(announcement.path, "sibling").job,
-        worker_tasks.say_then_wait.dispatch(announcement.path, "sibling").job,
+        worker_tasks.announce_then_wait_async.dispatch(
+            announcement.path, "sibling"
+        ).job,
     ]
     process = worker("--threads=2", "--async-tasks=2", "--shutdown-timeout=0")
     before = {announcement.wait() for _ in siblings}
     assert len(before) == 1
-    job = timeout_tasks.hold_the_interpreter_in_c.dispatch(announcement.path).job
+    job = timeout_tasks.hold_gil_in_c.dispatch(announcement.path).job
     parse_started_pid(announcement.wait())
     # The other jobs didn't cause the kill, so they restart immediately.
     after = {announcement.wait() for _ in siblings}
@@ -308,7 +318,7 @@ def test_child_runs_callbacks_of_a_job_whose_process_was_killed(
     supervise, announcement
 ):
     """The supervisor stores the outcome, and a drain doesn't exit before the callback has run."""
-    timeout_tasks.sleep_twice_and_tell.dispatch(announcement.path)
+    timeout_tasks.sleep_twice_with_callbacks.dispatch(announcement.path)
     with supervise(threads=1, drain=True) as supervised:
         supervised.thread.result()
     announcements = [announcement.wait().split() for _ in range(4)]

@@ -19,8 +19,8 @@ from django.db import (
 from django_leasequeue import Cancel, Discard, Retry, Snooze
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobRunAborted
-from django_leasequeue.jobs.error_list import errors_with
-from django_leasequeue.jobs.settle import SettleResult, Verdict
+from django_leasequeue.jobs.error_list import append_error
+from django_leasequeue.jobs.settle import SettleResult, SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import (
     Cancelled,
@@ -34,9 +34,14 @@ from django_leasequeue.states import Status
 from django_leasequeue.worker.run import atomic
 from tests.models import Effect
 from tests.support.factories import JobFactory
-from tests.support.helpers import failing, in_thread, new_connection, worker_environment
-from tests.support.job_rows import connection_lost, deadlock
-from tests.support.task_runs import NAME, claim, context_of, registered
+from tests.support.helpers import (
+    failing_statements,
+    in_thread,
+    new_connection,
+    worker_environment,
+)
+from tests.support.job_rows import connection_lost_error, deadlock_error
+from tests.support.task_runs import TASK_NAME, claim, make_context, registered_task
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -58,15 +63,15 @@ def effect_names():
 
 def create_claimed_job(**fields):
     """Create a job and return it as a claimed job."""
-    JobFactory(**{"task": NAME, "args": [], "max_attempts": 1, **fields})
+    JobFactory(**{"task": TASK_NAME, "args": [], "max_attempts": 1, **fields})
     return claim()
 
 
 def run(function, *, job=None, settle=settle, context=None, **options):
     job = job or create_claimed_job()
-    with registered(function, atomic=True, **options):
+    with registered_task(function, atomic=True, **options):
         return atomic.run_and_settle(
-            job, context or context_of(job), using="default", settle=settle
+            job, context or make_context(job), using="default", settle=settle
         )
 
 
@@ -79,7 +84,7 @@ def test_success_is_committed_with_task_writes():
 
     result = run(create_effect, settle=check_and_settle)
     assert result.outcome == Succeeded("null")
-    assert result.settled.verdict is Verdict.WRITTEN
+    assert result.settled.verdict is SettleStatus.WRITTEN
     assert inside == [["done"]]
     assert effect_names() == ["done"]
     job = Job.objects.get()
@@ -98,7 +103,7 @@ def test_writes_and_status_are_invisible_before_commit(second_connection):
 
     # An uncommitted write must not block readers. SQLite guarantees that only in WAL mode.
     result = run(create_effect, settle=check_and_settle)
-    assert result.settled.verdict is Verdict.WRITTEN
+    assert result.settled.verdict is SettleStatus.WRITTEN
 
 
 def test_lost_lease_rolls_back_task_writes():
@@ -106,7 +111,7 @@ def test_lost_lease_rolls_back_task_writes():
     Job.objects.update(claims=2, worker="another worker", processing_token=uuid.uuid4())
 
     result = run(create_effect, job=job)
-    assert result.settled.verdict is Verdict.LOST
+    assert result.settled.verdict is SettleStatus.LOST
     assert result.settled.holder == "another worker"
     assert effect_names() == []
     assert Job.objects.get().status == Status.RUNNING
@@ -125,9 +130,12 @@ def test_lease_expires_during_task():
 
     result = run(slow)
     if HAS_ROW_LOCKS:
-        assert (result.settled.verdict, effect_names()) == (Verdict.LOST, [])
+        assert (result.settled.verdict, effect_names()) == (SettleStatus.LOST, [])
     else:
-        assert (result.settled.verdict, effect_names()) == (Verdict.WRITTEN, ["done"])
+        assert (result.settled.verdict, effect_names()) == (
+            SettleStatus.WRITTEN,
+            ["done"],
+        )
 
 
 @pytest.mark.parametrize(
@@ -152,7 +160,7 @@ def test_unsuccessful_run_is_rolled_back_and_settled_afterwards(error, kind):
     assert isinstance(result.outcome, kind)
     assert result.settled is None
     assert effect_names() == []
-    assert settle(job, result.outcome).verdict is Verdict.WRITTEN
+    assert settle(job, result.outcome).verdict is SettleStatus.WRITTEN
 
 
 def refuse(job, outcome):
@@ -161,7 +169,7 @@ def refuse(job, outcome):
 
 def test_run_notified_of_lost_lease_is_rolled_back():
     job = create_claimed_job()
-    context = context_of(job)
+    context = make_context(job)
 
     def task():
         create_effect()
@@ -212,7 +220,7 @@ def test_lease_renewal_during_task_does_not_block_settle(second_connection):
     finally:
         connection.close()
     assert result.outcome == Succeeded("7")
-    assert result.settled.verdict is Verdict.WRITTEN
+    assert result.settled.verdict is SettleStatus.WRITTEN
 
 
 @pytest.mark.skipif(HAS_ROW_LOCKS, reason="there is one lock for all only on SQLite")
@@ -252,7 +260,7 @@ def test_settle_waits_for_locked_job_row(monkeypatch):
     def recording_settle(job, outcome):
         settled = settle(job, outcome)
         seen.append(settled.verdict)
-        if settled.verdict is Verdict.BUSY and len(seen) == 2:
+        if settled.verdict is SettleStatus.BUSY and len(seen) == 2:
             holder.rollback()
         return settled
 
@@ -262,14 +270,14 @@ def test_settle_waits_for_locked_job_row(monkeypatch):
         with holder.cursor() as cursor:
             cursor.execute("SELECT id FROM leasequeue_job FOR UPDATE")
         result = run(create_effect, job=job, settle=recording_settle)
-    assert seen == [Verdict.BUSY, Verdict.BUSY, Verdict.WRITTEN]
-    assert result.settled.verdict is Verdict.WRITTEN
+    assert seen == [SettleStatus.BUSY, SettleStatus.BUSY, SettleStatus.WRITTEN]
+    assert result.settled.verdict is SettleStatus.WRITTEN
     assert effect_names() == ["done"]
 
 
 def test_deadlock_in_settle_does_not_count_as_attempt():
     job = create_claimed_job()
-    with failing(deadlock(), match="UPDATE", times=99) as refused:
+    with failing_statements(deadlock_error(), match="UPDATE", times=99) as refused:
         # The task only runs an INSERT, so only the settle's UPDATE fails.
         result = run(create_effect, job=job)
     assert refused
@@ -283,9 +291,9 @@ def test_deadlock_in_settle_does_not_count_as_attempt():
 def test_repeated_deadlocks_eventually_count_as_failed_attempt():
     job, outcomes = create_claimed_job(), []
     for _ in range(11):
-        with failing(deadlock(), match="UPDATE", times=99):
+        with failing_statements(deadlock_error(), match="UPDATE", times=99):
             outcomes.append(run(create_effect, job=job).outcome)
-        job.errors_text = json.dumps(errors_with(job.errors, outcomes[-1].error, 10))
+        job.errors_text = json.dumps(append_error(job.errors, outcomes[-1].error, 10))
     assert [type(o) for o in outcomes] == [RetryLater] * 10 + [Failed]
     assert outcomes[-1].counted is True
 
@@ -295,14 +303,14 @@ def assert_attempt_not_counted(job, result):
     assert result.outcome.counted is False
     assert result.settled is None
     assert effect_names() == []
-    assert settle(job, result.outcome).verdict is Verdict.WRITTEN
+    assert settle(job, result.outcome).verdict is SettleStatus.WRITTEN
     assert Job.objects.get().status == Status.PENDING
 
 
 @pytest.mark.skipif(not HAS_ROW_LOCKS, reason="SQLite has no connection to lose")
 def test_connection_lost_in_settle_does_not_count_as_attempt():
     job = create_claimed_job()
-    with failing(connection_lost(), match="UPDATE", times=99):
+    with failing_statements(connection_lost_error(), match="UPDATE", times=99):
         result = run(create_effect, job=job)
     assert_attempt_not_counted(job, result)
 
@@ -312,7 +320,7 @@ def test_connection_lost_at_begin_does_not_count_as_attempt(monkeypatch):
     job, called = create_claimed_job(), []
 
     def refuse(autocommit, **options):
-        raise connection_lost()
+        raise connection_lost_error()
 
     with monkeypatch.context() as patched:
         patched.setattr(connection, "set_autocommit", refuse)
@@ -348,22 +356,22 @@ def test_rejected_commit_is_failed_attempt(monkeypatch):
     assert result.outcome.error["message"] == "a deferred constraint"
     assert result.settled is None
     assert effect_names() == []
-    assert settle(job, result.outcome).verdict is Verdict.WRITTEN
+    assert settle(job, result.outcome).verdict is SettleStatus.WRITTEN
 
 
 @pytest.mark.skipif(not HAS_ROW_LOCKS, reason="SQLite has no connection to lose")
 def test_commit_with_lost_response_is_recognized_as_success(monkeypatch):
     job = create_claimed_job()
-    fail_next_commit(monkeypatch, connection_lost(), after=True)
+    fail_next_commit(monkeypatch, connection_lost_error(), after=True)
     result = run(create_effect, job=job)
-    assert result == (Succeeded("null"), SettleResult(Verdict.WRITTEN))
+    assert result == (Succeeded("null"), SettleResult(SettleStatus.WRITTEN))
     assert effect_names() == ["done"]
 
 
 @pytest.mark.skipif(not HAS_ROW_LOCKS, reason="SQLite has no connection to lose")
 def test_commit_lost_with_connection_does_not_count_as_attempt(monkeypatch):
     job = create_claimed_job()
-    fail_next_commit(monkeypatch, connection_lost())
+    fail_next_commit(monkeypatch, connection_lost_error())
     result = run(create_effect, job=job)
     assert_attempt_not_counted(job, result)
 
@@ -371,8 +379,8 @@ def test_commit_lost_with_connection_does_not_count_as_attempt(monkeypatch):
 @pytest.mark.skipif(not HAS_ROW_LOCKS, reason="SQLite has no connection to lose")
 def test_unverifiable_commit_does_not_count_as_attempt(monkeypatch):
     job = create_claimed_job()
-    fail_next_commit(monkeypatch, connection_lost())
-    with failing(connection_lost(), match="lasts", times=9) as looks:
+    fail_next_commit(monkeypatch, connection_lost_error())
+    with failing_statements(connection_lost_error(), match="lasts", times=9) as looks:
         result = run(create_effect, job=job)
     assert looks
     assert_attempt_not_counted(job, result)
@@ -391,12 +399,12 @@ def test_on_commit_callback_error_does_not_fail_job(error, caplog):
         transaction.on_commit(fail)
 
     result = run(task)
-    assert result.settled.verdict is Verdict.WRITTEN
+    assert result.settled.verdict is SettleStatus.WRITTEN
     assert called == ["first"]
     assert effect_names() == ["done"]
     assert Job.objects.get().status == Status.SUCCEEDED
     assert "one of its on_commit() callbacks raised" in caplog.text
-    assert run(create_effect).settled.verdict is Verdict.WRITTEN
+    assert run(create_effect).settled.verdict is SettleStatus.WRITTEN
 
 
 def test_on_commit_callbacks_are_not_called_after_rollback():
@@ -469,14 +477,14 @@ def test_swallowed_sql_error_fails_job_only_on_postgresql():
     assert aborted is (connection.vendor == "postgresql")
     assert effect_names() == ([] if aborted else ["done"])
     if aborted:
-        assert settle(job, result.outcome).verdict is Verdict.WRITTEN
+        assert settle(job, result.outcome).verdict is SettleStatus.WRITTEN
 
 
 def test_runs_inside_caller_transaction():
     job = create_claimed_job()
     with transaction.atomic():
         result = run(create_effect, job=job)
-        assert result.settled.verdict is Verdict.WRITTEN
+        assert result.settled.verdict is SettleStatus.WRITTEN
         transaction.set_rollback(True)
     assert effect_names() == []
     assert Job.objects.get().status == Status.RUNNING
@@ -491,7 +499,7 @@ KILL_BEFORE_COMMIT_SCRIPT = """
     django.setup()
     from django_leasequeue.models.job import Job
     from django_leasequeue.worker.run import atomic
-    from tests.support.task_runs import claim, context_of, registered
+    from tests.support.task_runs import claim, make_context, registered_task
     from tests.models import Effect
 
     def task():
@@ -503,15 +511,15 @@ KILL_BEFORE_COMMIT_SCRIPT = """
         os.kill(os.getpid(), signal.SIGKILL)
 
     job = claim()
-    with registered(task, atomic=True):
+    with registered_task(task, atomic=True):
         atomic.run_and_settle(
-            job, context_of(job), using="default", settle=settle_then_die
+            job, make_context(job), using="default", settle=settle_then_die
         )
 """
 
 
 def test_kill_between_settle_and_commit_stores_nothing():
-    JobFactory(task=NAME, args=[])
+    JobFactory(task=TASK_NAME, args=[])
     died = subprocess.run(
         [sys.executable, "-c", textwrap.dedent(KILL_BEFORE_COMMIT_SCRIPT)],
         env=worker_environment(),
@@ -528,7 +536,7 @@ def test_kill_between_settle_and_commit_stores_nothing():
     Job.objects.update(processing_until=DatabaseNow(-timedelta(seconds=1)))
     again = claim()
     assert (again.id, again.recoveries) == (job.id, 1)
-    assert run(create_effect, job=again).settled.verdict is Verdict.WRITTEN
+    assert run(create_effect, job=again).settled.verdict is SettleStatus.WRITTEN
     assert effect_names() == ["done"]
 
 
@@ -537,7 +545,7 @@ def test_internal_worker_error_is_failed_attempt(monkeypatch, caplog):
         raise RuntimeError("a fault of ours")
 
     job = create_claimed_job()
-    monkeypatch.setattr(atomic, "prepare", broken)
+    monkeypatch.setattr(atomic, "prepare_call", broken)
     result = run(create_effect, job=job, settle=refuse)
     assert isinstance(result.outcome, Failed)
     assert result.settled is None
@@ -548,7 +556,7 @@ def test_locked_database_at_begin_does_not_count_as_attempt():
     if HAS_ROW_LOCKS:
         pytest.skip("only SQLite takes a lock at the start")
     job = create_claimed_job()
-    with failing(OperationalError("database is locked"), match="BEGIN"):
+    with failing_statements(OperationalError("database is locked"), match="BEGIN"):
         result = run(create_effect, job=job, settle=refuse)
     assert isinstance(result.outcome, RetryLater)
     assert result.outcome.counted is False
@@ -557,5 +565,5 @@ def test_locked_database_at_begin_does_not_count_as_attempt():
 def test_runs_in_separate_thread():
     job = create_claimed_job()
     with in_thread(lambda: run(create_effect, job=job)) as result:
-        assert result.result().settled.verdict is Verdict.WRITTEN
+        assert result.result().settled.verdict is SettleStatus.WRITTEN
     assert effect_names() == ["done"]

@@ -68,7 +68,7 @@ def test_timeout_and_expires_per_backend_and_per_job(settings, work):
     settings.TASKS = {"default": {"BACKEND": LEASEQUEUE_BACKEND, "OPTIONS": options}}
     django_task = task(work)
     default_job = Job.objects.get(pk=django_task.enqueue().id)
-    assert (default_job.timeout, registry.get(TASK_NAME).timeout_in("default")) == (
+    assert (default_job.timeout, registry.get(TASK_NAME).get_timeout("default")) == (
         None,
         30,
     )
@@ -90,7 +90,7 @@ def test_timeout_and_expires_per_backend_and_per_job(settings, work):
 def test_timeout_defaults_to_project_setting(settings, work, given, limit):
     settings.LEASEQUEUE = {"TIMEOUT": 30}
     task(**given)(work)
-    assert registry.get(TASK_NAME).timeout_in("default") == limit
+    assert registry.get(TASK_NAME).get_timeout("default") == limit
 
 
 @requires_decorator_options
@@ -134,9 +134,9 @@ def test_options_in_the_decorator(work):
         registered_task.on_timeout,
     ) == (5, 30, "fail")
     assert registered_task.retry_on == (OSError,)
-    assert registry.redaction(TASK_NAME).shown({"kwargs": {"token": 1}}) == {
-        "kwargs": {"token": "[hidden]"}
-    }
+    assert registry.get_redaction(TASK_NAME).redact_columns(
+        {"kwargs": {"token": 1}}
+    ) == {"kwargs": {"token": "[hidden]"}}
     result = django_task.enqueue(7)
     job = Job.objects.get()
     assert (job.dedup_id, job.max_attempts) == ("work:7", 5)
@@ -147,7 +147,9 @@ def test_options_in_the_decorator(work):
 @requires_decorator_options
 def test_a_schedule_in_the_decorator(work):
     task(schedule=every(minutes=10))(work)
-    assert [options.name for options, _ in registry.declared().values()] == [TASK_NAME]
+    assert [
+        options.name for options, _ in registry.get_declared_schedules().values()
+    ] == [TASK_NAME]
 
 
 @requires_decorator_options
@@ -238,7 +240,7 @@ def test_using_accepts_job_options():
 
 def test_duplicate_enqueue_returns_existing_result():
     """A duplicate returns the existing job's result and doesn't send task_enqueued."""
-    once = tasks.give_back.using(dedup="x", priority=4)
+    once = tasks.echo.using(dedup="x", priority=4)
     first = once.enqueue(1)
     with mock.patch("django.tasks.signals.task_enqueued.send") as send:
         again = once.using(priority=9).enqueue(2)
@@ -249,11 +251,11 @@ def test_duplicate_enqueue_returns_existing_result():
 
 
 def test_dedup_replace_and_conflict():
-    changed = tasks.give_back.using(dedup=Dedup("x", replace=True))
+    changed = tasks.echo.using(dedup=Dedup("x", replace=True))
     first = changed.enqueue(1)
     assert changed.enqueue(2).id == first.id
     first.refresh()
-    assert tasks.give_back.get_result(first.id).args == [2]
+    assert tasks.echo.get_result(first.id).args == [2]
     with pytest.raises(DedupConflict):
         tasks.answer.using(dedup="x").enqueue()
 
@@ -272,7 +274,7 @@ def test_enqueue_rejects_mismatched_arguments():
     with pytest.raises(TypeError, match=r"answer\(\)"):
         tasks.answer.enqueue(1)
     with pytest.raises(TypeError, match="missing"):
-        tasks.tell_context.enqueue()
+        tasks.describe_context.enqueue()
 
 
 def test_tasks_of_other_backends_are_registered(settings, module):
@@ -366,11 +368,11 @@ def test_get_result_for_leasequeue_task():
 
 
 def test_leasequeue_task_context_has_no_task_result():
-    from tests.support.task_runs import claimed, context_of
+    from tests.support.task_runs import make_claimed_job, make_context
 
-    context = context_of(claimed(id=7))
+    context = make_context(make_claimed_job(id=7))
     assert not hasattr(context, "task_result")
-    assert len({context, context_of(claimed(id=7))}) == 2
+    assert len({context, make_context(make_claimed_job(id=7))}) == 2
 
 
 # --- Other databases, time zones and dependencies

@@ -39,7 +39,7 @@ from tests.support.factories import JobFactory
 from tests.support.job_rows import claim
 from tests.support.tasks import django_tasks as tasks
 from tests.support.tasks import worker_tasks
-from tests.support.workers import end_leases
+from tests.support.workers import expire_leases
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -92,9 +92,9 @@ def sent_signals():
 def test_one_worker_runs_django_and_leasequeue_tasks():
     """Sync and async tasks both run, whether they were enqueued or dispatched."""
     results = [tasks.answer.enqueue(), tasks.answer_soon.enqueue()]
-    results += [tasks.take_all.enqueue(1, two=3), tasks.take_all_soon.enqueue()]
+    results += [tasks.take_all.enqueue(1, two=3), tasks.take_all_async.enqueue()]
     sent = tasks.send_mail.enqueue("ann@example.com")
-    jobs = [own.add.dispatch(1, 2).job, worker_tasks.add_soon.dispatch(1, 2).job]
+    jobs = [own.add.dispatch(1, 2).job, worker_tasks.add_async.dispatch(1, 2).job]
     before = [result.status for result in results]
     drain()
     assert before == [result.status for result in results] == ["READY"] * 4
@@ -135,7 +135,7 @@ def test_nested_exception():
 
 
 def test_task_calling_exit_does_not_stop_worker():
-    result, other = tasks.leave.enqueue(1), tasks.answer.enqueue()
+    result, other = tasks.raise_system_exit.enqueue(1), tasks.answer.enqueue()
     drain()
     result.refresh()
     other.refresh()
@@ -147,7 +147,7 @@ def test_non_json_return_value_fails_without_retry():
 
     The job isn't retried, because the task would return the same value again.
     """
-    result = run(tasks.give_function.using(max_attempts=3).enqueue())
+    result = run(tasks.return_function.using(max_attempts=3).enqueue())
     assert (result.status, result._return_value) == ("FAILED", None)
     [error] = result.errors
     assert issubclass(error.exception_class, TypeError)
@@ -157,9 +157,9 @@ def test_non_json_return_value_fails_without_retry():
 
 def test_return_values_and_arguments_are_normalized_to_json():
     """Tuples, bytes and subclasses are converted as by Django's built-in backends."""
-    assert run(tasks.give_tuple.enqueue()).return_value == [1, "two", {"three": [3]}]
+    assert run(tasks.return_tuple.enqueue()).return_value == [1, "two", {"three": [3]}]
     word = type("Word", (str,), {})("word")
-    result = tasks.give_back.enqueue((word, b"two", True, None))
+    result = tasks.echo.enqueue((word, b"two", True, None))
     assert result.args == [["word", "two", True, None]]
     assert run(result).return_value == ["word", "two", True, None]
 
@@ -168,7 +168,7 @@ def test_return_values_and_arguments_are_normalized_to_json():
 
 
 def test_context_attributes():
-    result = run(tasks.tell_context.using(meta={"by": 1}).enqueue(1))
+    result = run(tasks.describe_context.using(meta={"by": 1}).enqueue(1))
     assert result.return_value == {
         "is_context": True,
         "attempt": True,
@@ -178,11 +178,11 @@ def test_context_attributes():
         "workers": 1,
         "started": True,
     }
-    assert run(result := tasks.own_id.enqueue()).return_value == result.id
+    assert run(result := tasks.return_result_id.enqueue()).return_value == result.id
 
 
 def test_context_in_async_task():
-    result = run(tasks.tell_context_soon.enqueue())
+    result = run(tasks.describe_context_async.enqueue())
     assert result.return_value == [result.id, 1]
 
 
@@ -190,7 +190,7 @@ def test_context_in_async_task():
 
 
 def test_signals_for_successful_task(sent_signals):
-    result = tasks.give_back.enqueue("x")
+    result = tasks.echo.enqueue("x")
     tasks.answer_soon.enqueue()
     drain()
     names = [name for name, seen, _ in sent_signals if seen.id == result.id]
@@ -312,7 +312,7 @@ def test_atomic_task(sent_signals, settings, monkeypatch):
     settings.TASKS = {
         "default": {"BACKEND": dotted_path(LeaseQueueBackend), "OPTIONS": options}
     }
-    effect = task(tasks.effect_of)
+    effect = task(tasks.record_effect_or_fail)
     good, bad = effect.enqueue("good"), effect.enqueue("bad")
     drain()
     assert list(Effect.objects.values_list("name", flat=True)) == ["good"]
@@ -349,7 +349,7 @@ def test_cancelled_run_sends_task_finished(sent_signals):
     try:
         tasks.answer.enqueue()
         [job] = claim()
-        callbacks.settled(job, registry.get(job.task), Cancelled(), "default")
+        callbacks.send_job_settled(job, registry.get(job.task), Cancelled(), "default")
     finally:
         task_finished.disconnect(receive)
     assert errors == [(JobWasCancelled, JobCancelled)]
@@ -357,7 +357,7 @@ def test_cancelled_run_sends_task_finished(sent_signals):
 
 def test_task_cancels_own_job(sent_signals):
     """The reason is in both the stored result and the result sent with the signal."""
-    result = run(tasks.withdraw.enqueue("no such order"))
+    result = run(tasks.cancel_itself.enqueue("no such order"))
     [seen] = [
         task_result for name, task_result, _ in sent_signals if name == "finished"
     ]
@@ -397,7 +397,7 @@ def test_result_after_lost_worker():
 
     The task's context still reports the first attempt.
     """
-    result = tasks.tell_context.enqueue(1)
+    result = tasks.describe_context.enqueue(1)
     [job] = claim()
     assert Job.objects.release(job.token, death="killed by SIGKILL", alone=True)
     result.refresh()
@@ -414,7 +414,7 @@ def test_result_after_lost_worker():
 def test_job_with_expired_lease_is_running_until_reclaimed():
     result = tasks.answer.enqueue()
     claim()
-    end_leases(Job.objects)
+    expire_leases(Job.objects)
     result.refresh()
     assert (result.status, result.attempts) == ("RUNNING", 1)
     drain()
@@ -446,7 +446,7 @@ def test_run_after_and_priority():
     ends = []
     given = [("a", 0, None), ("b", 10, None), ("c", 100, later), ("d", -2, None)]
     results = {
-        name: tasks.give_back.using(priority=priority, run_after=when).enqueue(name)
+        name: tasks.echo.using(priority=priority, run_after=when).enqueue(name)
         for name, priority, when in given
     }
     drain()
@@ -488,9 +488,9 @@ def test_in_a_transaction():
 
 @pytest.mark.parametrize("source", ["enqueue", "get_result", "pickle"])
 def test_refresh_rejects_other_job_with_reused_id(source):
-    result = tasks.give_back.enqueue("mine")
+    result = tasks.echo.enqueue("mine")
     if source == "get_result":
-        result = tasks.give_back.get_result(result.id)
+        result = tasks.echo.get_result(result.id)
     elif source == "pickle":
         result = copy.copy(result)  # uses __getstate__(), like pickle
     run_job(int(result.id))

@@ -88,7 +88,7 @@ def test_backend_passes_checks():
 # --- Defining tasks
 
 
-@pytest.mark.parametrize("one", [tasks.take_all, tasks.take_all_soon, tasks.answer])
+@pytest.mark.parametrize("one", [tasks.take_all, tasks.take_all_async, tasks.answer])
 def test_decorator_returns_lease_task(one):
     """The decorator works with and without parentheses, on sync and async functions."""
     assert isinstance(one, LeaseTask) and isinstance(one, Task)
@@ -223,7 +223,7 @@ def test_pickled_results():
 # --- Enqueueing
 
 
-@pytest.mark.parametrize("one", [tasks.take_all, tasks.take_all_soon])
+@pytest.mark.parametrize("one", [tasks.take_all, tasks.take_all_async])
 @pytest.mark.parametrize("way", ["enqueue", "aenqueue"])
 def test_enqueue(one, way, django_assert_num_queries):
     """A new result is READY and has the enqueued arguments. One INSERT stores it."""
@@ -267,11 +267,11 @@ def test_enqueued_at_is_none_if_new_job_was_deleted():
     job = Job.objects.dispatch(tasks.answer.module_path).job
     vars(job).pop("created_at", None)  # as on MySQL
     Job.objects.all().delete()
-    assert results.of_new(job, tasks.answer, "default").enqueued_at is None
+    assert results.result_for_new_job(job, tasks.answer, "default").enqueued_at is None
 
 
 def test_enqueue_task_with_context():
-    assert tasks.own_id.enqueue().status == "READY"
+    assert tasks.return_result_id.enqueue().status == "READY"
 
 
 @pytest.mark.parametrize("way", ["enqueue", "aenqueue"])
@@ -314,7 +314,7 @@ def test_argument_error_gives_location_and_fix(value, kind, told):
     with pytest.raises(
         TypeError, match=r"Argument 'number' \(args\[0\]\) is of type obj"
     ):
-        tasks.tell_context.enqueue(object())
+        tasks.describe_context.enqueue(object())
 
 
 @pytest.mark.parametrize("way", ["enqueue", "aenqueue"])

@@ -17,12 +17,12 @@ from django_leasequeue.signals import job_settled
 from django_leasequeue.states import Status
 from django_leasequeue.worker import threads
 from django_leasequeue.worker.run import atomic, callbacks
-from django_leasequeue.worker.stopping import Level
-from tests.support.executor import Working
+from django_leasequeue.worker.stopping import StopLevel
+from tests.support.executor import ExecutorHarness
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually
-from tests.support.job_rows import claim, deadlock, row, temporary_task
-from tests.support.workers import end_leases
+from tests.support.job_rows import claim, deadlock_error, row, temporary_task
+from tests.support.workers import expire_leases
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -37,7 +37,7 @@ def clear_callback_calls():
 
 @pytest.fixture
 def working():
-    working = Working()
+    working = ExecutorHarness()
     yield working
     working.executor.close(60, 0)
 
@@ -181,7 +181,7 @@ def test_no_callback_for_snooze_or_cancel(working):
         Job.objects.filter(pk=job.pk).update(cancel_requested_at=DatabaseNow())
         with connected_receivers(settled := SettledRecorder()):
             working.executor.start(jobs)
-            assert working.word(job) == "cancelled"
+            assert working.wait_for_outcome(job) == "cancelled"
             assert wait_for_callbacks(working) == []
     assert settled.calls == [(Job, job.pk, Cancelled())]
     assert row(job)["status"] == Status.CANCELLED
@@ -191,9 +191,9 @@ def test_no_callback_for_run_rolled_back_by_deadlock(working, monkeypatch):
     """The job runs again without using up an attempt."""
 
     def undone(attempt):
-        raise deadlock()
+        raise deadlock_error()
 
-    monkeypatch.setattr(atomic._Attempt, "_work", undone)
+    monkeypatch.setattr(atomic._AtomicAttempt, "_call_and_settle", undone)
     with (
         temporary_task(
             echo, name="toy.atomic", atomic=True, timeout=60, **ALL_CALLBACKS
@@ -202,7 +202,7 @@ def test_no_callback_for_run_rolled_back_by_deadlock(working, monkeypatch):
     ):
         job = task.dispatch(1).job
         working.start_all()
-        assert working.word(job) == "to be retried"
+        assert working.wait_for_outcome(job) == "to be retried"
         assert wait_for_callbacks(working) == []
     [(_, _, outcome)] = settled.calls
     assert (type(outcome), outcome.counted) == (RetryLater, False)
@@ -226,11 +226,11 @@ def test_worker_with_lost_lease_calls_no_callbacks(working, function, given):
     with temporary_task(function, name="toy.any", **ALL_CALLBACKS, **given) as task:
         job = task.dispatch("x").job
         stale = claim()
-        end_leases(Job.objects.all())
+        expire_leases(Job.objects.all())
         [taken] = claim()
         with connected_receivers(settled := SettledRecorder()):
             working.executor.start(stale)
-            assert working.word(job) == "lost"
+            assert working.wait_for_outcome(job) == "lost"
             assert wait_for_callbacks(working) == settled.calls == []
             working.executor.start([taken])
             [(_, ended, _)] = wait_for_callbacks(working)
@@ -381,36 +381,38 @@ def test_slow_callback_does_not_delay_outcomes(working, blocking_callback):
         assert blocking_callback.entered.acquire(timeout=60)
         second = task.dispatch(2).job
         working.start_all()
-        assert [working.word(job) for job in (first, second)] == ["succeeded"] * 2
+        assert [working.wait_for_outcome(job) for job in (first, second)] == [
+            "succeeded"
+        ] * 2
         assert row(second)["status"] == Status.SUCCEEDED
         assert len(working.running) == 2
-        assert working.executor.room() >= 1
-        before = len(working.wakes)
+        assert working.executor.claim_limit() >= 1
+        before = len(working.wakeups)
         blocking_callback.proceed.set()
         wait_for_callbacks(working)
-        eventually(lambda: len(working.wakes) > before)
+        eventually(lambda: len(working.wakeups) > before)
 
 
 def test_too_many_slow_callbacks_pause_claims(working, blocking_callback, monkeypatch):
-    monkeypatch.setattr(callbacks, "_ENOUGH", 2)
+    monkeypatch.setattr(callbacks, "_MAX_UNFINISHED_RUNS", 2)
     with temporary_task(echo, on_success=blocking_callback) as task:
         for n in range(2):
             task.dispatch(n)
         working.start_all()
-        eventually(lambda: working.executor.room() == 0)
-        before = len(working.wakes)
+        eventually(lambda: working.executor.claim_limit() == 0)
+        before = len(working.wakeups)
         blocking_callback.proceed.set()
         wait_for_callbacks(working)
-        eventually(lambda: len(working.wakes) > before)
-        assert working.executor.room() >= 1
+        eventually(lambda: len(working.wakeups) > before)
+        assert working.executor.claim_limit() >= 1
 
 
 def test_each_thread_runs_one_callback_at_a_time(blocking_callback):
-    working = Working(threads=2)
+    working = ExecutorHarness(threads=2)
     with temporary_task(echo, on_success=blocking_callback) as task:
         jobs = [task.dispatch(n).job for n in range(3)]
         working.start_all()
-        assert [working.word(job) for job in jobs] == ["succeeded"] * 3
+        assert [working.wait_for_outcome(job) for job in jobs] == ["succeeded"] * 3
         for _ in range(2):
             assert blocking_callback.entered.acquire(timeout=60)
         assert not blocking_callback.entered.acquire(blocking=False)
@@ -423,15 +425,19 @@ def test_each_thread_runs_one_callback_at_a_time(blocking_callback):
 def test_shutdown_logs_skipped_and_unfinished_callbacks(
     blocking_callback, caplog, monkeypatch
 ):
-    monkeypatch.setattr("django_leasequeue.worker.child.executor._CALLING", 0.01)
-    working = Working()
+    monkeypatch.setattr(
+        "django_leasequeue.worker.child.executor._CALLBACK_WAIT_SECONDS", 0.01
+    )
+    working = ExecutorHarness()
     with temporary_task(echo, on_success=blocking_callback) as task:
         first, second = (task.dispatch(n).job for n in range(2))
         working.start_all()
-        assert [working.word(job) for job in (first, second)] == ["succeeded"] * 2
+        assert [working.wait_for_outcome(job) for job in (first, second)] == [
+            "succeeded"
+        ] * 2
         assert blocking_callback.entered.acquire(timeout=60)
-        working.stop.request(Level.GRACEFUL, "the test says so")
-        assert working.executor.abandon(give_back=True) == 0
+        working.stop.request(StopLevel.GRACEFUL, "the test says so")
+        assert working.executor.abandon(release=True) == 0
         assert working.executor.close(60, 0) == 1
     messages = [r.getMessage() for r in caplog.records if "callbacks" in r.getMessage()]
     assert messages == [
@@ -480,11 +486,11 @@ def test_callbacks_are_skipped_and_logged_without_thread(
         for n in range(2):
             job = task.dispatch(n).job
             working.start_all()
-            assert working.word(job) == "succeeded"
+            assert working.wait_for_outcome(job) == "succeeded"
             assert wait_for_callbacks(working) == []
             text = f"so callbacks are not called (job {job.pk})."
             assert text in caplog.text
-        assert working.executor.room() >= 1
+        assert working.executor.claim_limit() >= 1
         limit_threads(1)
         task.dispatch("now")
         working.start_all()
@@ -494,7 +500,7 @@ def test_callbacks_are_skipped_and_logged_without_thread(
 
 def test_remaining_threads_run_all_callbacks(limit_threads, blocking_callback):
     limit_threads(1)
-    working = Working(threads=2)
+    working = ExecutorHarness(threads=2)
     with temporary_task(echo, on_success=blocking_callback) as task:
         for n in range(2):
             task.dispatch(n)

@@ -14,7 +14,7 @@ from django_leasequeue.outcomes import Cancelled
 from django_leasequeue.signals import job_settled
 from django_leasequeue.states import Status
 from django_leasequeue.tasks.redaction import HIDDEN
-from tests.support.job_rows import claim, row, statements, temporary_task
+from tests.support.job_rows import capture_statements, claim, row, temporary_task
 
 pytestmark = pytest.mark.django_db(transaction=True)
 REASON = "The order was withdrawn."
@@ -84,7 +84,7 @@ def test_long_reason_is_truncated(part):
 
     job = run_self_cancelling_job(withdraw)
     event, cause = last_event_and_cause(job)
-    assert len(row(job)["events"]) < events.LONGEST / 2
+    assert len(row(job)["events"]) < events.MAX_EVENTS_LENGTH / 2
     assert len(event.words) < 300 and len(cause.sentence) < 300
     assert event.data["reason"] in event.words + event.detail
 
@@ -132,10 +132,10 @@ def test_jobs_with_same_reason_are_settled_in_one_update():
             task.dispatch(number)
     jobs = claim()
     outcomes = [Cancelled("one"), Cancelled("two"), Cancelled("one"), Cancelled()]
-    with statements() as sent:
+    with capture_statements() as sent:
         Job.objects.settle(list(zip(jobs, outcomes, strict=True)))
     assert sum(sql.startswith("UPDATE") and "last_token" in sql for sql in sent) == 3
-    reasons = [events.reason_of_task(row(job)["events"]) for job in jobs]
+    reasons = [events.get_self_cancel_reason(row(job)["events"]) for job in jobs]
     assert reasons == ["one", "two", "one", None]
 
 
@@ -165,7 +165,7 @@ def test_redacted_argument_is_hidden_in_reason(caplog):
 
 def test_truncated_event_line_does_not_leak_reason():
     line = json.dumps({"kind": "cancelled", "reason": "secret"})
-    hidden = events.without_data(f'secret"}}\n{line}\n', HIDDEN)
-    assert events.read(hidden) == [{"kind": "cancelled", "reason": HIDDEN}]
+    hidden = events.redact_events(f'secret"}}\n{line}\n', HIDDEN)
+    assert events.parse_events(hidden) == [{"kind": "cancelled", "reason": HIDDEN}]
     assert "secret" not in hidden
-    assert events.without_data(None, HIDDEN) is None
+    assert events.redact_events(None, HIDDEN) is None

@@ -13,15 +13,15 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.jobs import batching, change, events
 from django_leasequeue.models import Job
-from django_leasequeue.time_formats import local_time
+from django_leasequeue.time_formats import format_local_time
 from tests.admin.pages import create_step
 from tests.support.factories import JobFactory
 from tests.support.job_rows import (
+    capture_statements,
     claim,
-    ending_after,
+    crash_after_statements,
     ids,
     row,
-    statements,
     table,
     temporary_task,
 )
@@ -46,7 +46,7 @@ def changed_columns(job, before):
     """Return the job's columns that differ from `before`, plus its parsed events."""
     after = row(job)
     return {name: after[name] for name in after if after[name] != before[name]} | {
-        "events": events.read(after["events"])
+        "events": events.parse_events(after["events"])
     }
 
 
@@ -122,15 +122,15 @@ def test_change_delay_or_run_at():
 
 def test_change_result_groups_jobs_by_outcome(monkeypatch):
     """The result is complete across batches, and repeating a change writes nothing."""
-    monkeypatch.setattr(batching, "ROWS", 2)
+    monkeypatch.setattr(batching, "BATCH_SIZE", 2)
     waiting, already_set = JobFactory.create_batch(3), JobFactory(priority=5)
     rest = [JobFactory(**{kind: True}) for kind in ("leased", "failed", "succeeded")]
     gone = JobFactory()
     gone_id = gone.pk
-    every = Job.objects.all()._select()
+    every = Job.objects.all()._get_selection()
     gone.delete()
     before = table()
-    result = change.change(every, change.Wanted(priority=5))
+    result = change.change(every, change.ChangeRequest(priority=5))
     assert nonempty_fields(result) == {
         "changed": set(ids(waiting)),
         "unchanged": {already_set.pk},
@@ -140,7 +140,7 @@ def test_change_result_groups_jobs_by_outcome(monkeypatch):
     after = table()
     for job in (already_set, *rest):
         assert after[job.pk] == before[job.pk]
-    again = change.change(every, change.Wanted(priority=5))
+    again = change.change(every, change.ChangeRequest(priority=5))
     assert again.unchanged == set(ids([*waiting, already_set]))
     assert table() == after
 
@@ -183,7 +183,7 @@ def test_invalid_values_are_rejected(wanted, error, says):
 
 def test_arguments_must_fit_task_of_every_pending_job(monkeypatch):
     """Arguments are validated before any job changes. Only pending jobs are checked."""
-    monkeypatch.setattr(batching, "ROWS", 1)
+    monkeypatch.setattr(batching, "BATCH_SIZE", 1)
     fits, other = JobFactory(), JobFactory(task="tests.gone")
     before = table()
     with pytest.raises(UnknownTask):
@@ -398,7 +398,8 @@ def test_event_records_actor_and_previous_values():
         queryset_for(job).change(priority=3, delay=0, args=[3, 4])
     change_events = [item for item in job.timeline() if item.kind == "changed"]
     assert [item.words for item in change_events] == [
-        f"Changed by admin: ann. Previous values: priority 0, run at {local_time(job.run_at)}, "
+        f"Changed by admin: ann. Previous values: priority 0, "
+        f"run at {format_local_time(job.run_at)}, "
         'arguments [1, 2], keyword arguments {"é": 1}.'
     ]
     assert change_events[0].data == {
@@ -422,20 +423,20 @@ def test_query_count_is_independent_of_job_count():
             JobFactory(priority=n, dedup_id=f"{number}:{n}", run_at=DatabaseNow(-n))
             for n in range(number)
         ]
-        with statements() as seen:
+        with capture_statements() as seen:
             queryset_for(*jobs).change(priority=50, queue="mail", delay=60)
         counts.append(len(seen))
         for job in jobs:
-            [stored_event] = events.read(row(job)["events"])
+            [stored_event] = events.parse_events(row(job)["events"])
             was = {"priority": job.priority, "run_at": job.run_at.isoformat()}
             assert stored_event["was"] == {"queue": "default", **was}
     assert counts[0] == counts[1]
 
 
 def test_long_arguments_are_omitted_from_event():
-    job = JobFactory(args=["é" * change.LONGEST_DATA, 2])
+    job = JobFactory(args=["é" * change.MAX_RECORDED_ARGUMENTS_LENGTH, 2])
     queryset_for(job).change(args=[3, 4])
-    [stored_event] = events.read(row(job)["events"])
+    [stored_event] = events.parse_events(row(job)["events"])
     assert stored_event["was"] == {"args": "…"}
 
 
@@ -451,7 +452,7 @@ def test_redacted_arguments_are_not_stored_in_event():
 @pytest.mark.parametrize("was", [None, 7, {}, {"x": [1]}, {"priority": {}}])
 def test_malformed_event_appears_in_timeline(was):
     job = JobFactory()
-    stored_event = events.event("changed", dt.datetime.now(dt.UTC), was=was)
+    stored_event = events.event_update("changed", dt.datetime.now(dt.UTC), was=was)
     queryset_for(job).update(**stored_event)
     assert any(item.kind == "changed" for item in job.timeline())
 
@@ -483,11 +484,11 @@ def test_change_is_atomic_if_interrupted_at_any_statement():
     JobFactory(**DEDUP_FIELDS, queue="mail", succeeded=True)
     before = table()
     for passed in range(50):
-        with ending_after(passed), contextlib.suppress(DatabaseError):
+        with crash_after_statements(passed), contextlib.suppress(DatabaseError):
             queryset_for(job).change(queue="mail", priority=5)
         if table() != before:
             break
     assert passed > 3
     after = row(job)
     assert (after["queue"], after["priority"], after["dedup_id"]) == ("mail", 5, "k")
-    assert len(events.read(after["events"])) == 1
+    assert len(events.parse_events(after["events"])) == 1

@@ -15,9 +15,9 @@ from django_leasequeue.management.commands import checkjobs
 from django_leasequeue.models import Schedule
 from django_leasequeue.monitoring import figures
 from django_leasequeue.tasks import registry
-from django_leasequeue.worker.statement_timeout import TimeLimit
+from django_leasequeue.worker.statement_timeout import StatementTimeout
 from tests.support.factories import JobFactory, make_worker
-from tests.support.helpers import failing
+from tests.support.helpers import failing_statements
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"])
 
@@ -116,12 +116,12 @@ def test_warns_about_misspelled_queue(capsys):
 def test_tasks_are_imported_outside_statement_timeout(check, monkeypatch):
     calls = []
 
-    class Noted(TimeLimit):
+    class Noted(StatementTimeout):
         def __enter__(self):
             calls.append("limit")
             return super().__enter__()
 
-    monkeypatch.setattr(checkjobs, "TimeLimit", Noted)
+    monkeypatch.setattr(checkjobs, "StatementTimeout", Noted)
     monkeypatch.setattr(registry, "autodiscover", lambda: calls.append("import"))
     assert check("--queue=mial", "--no-worker-needed")[0] == 0
     assert calls[:3] == ["limit", "import", "limit"]
@@ -155,9 +155,11 @@ def test_json(check):
 
 
 def test_unreachable_database(check):
-    with failing(OperationalError("gone"), times=9):
+    with failing_statements(OperationalError("gone"), times=9):
         assert check() == (2, "")
-    unmigrated = failing(OperationalError("no such table: leasequeue_job"), times=9)
+    unmigrated = failing_statements(
+        OperationalError("no such table: leasequeue_job"), times=9
+    )
     if connection.vendor == "sqlite":
         with unmigrated, pytest.raises(CommandError, match=r"_job\. .* migrate"):
             call_command("checkjobs")

@@ -14,7 +14,10 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.db.utils import ConnectionHandler
 
 from django_leasequeue.checks import databases
-from django_leasequeue.checks.databases import from_columns, from_server
+from django_leasequeue.checks.databases import (
+    check_column_collations,
+    check_server_configuration,
+)
 from django_leasequeue.models import GroupWait, Queue
 from django_leasequeue.states import Blocked
 from django_leasequeue.tasks import registry
@@ -65,11 +68,11 @@ def message_ids(messages):
 
 
 def run_server_checks(*aliases):
-    return databases.check_servers(databases=aliases or ["default"])
+    return databases.check_database_servers(databases=aliases or ["default"])
 
 
 def server_check_ids(connection, *tables):
-    return message_ids(from_server(connection, list(tables)))
+    return message_ids(check_server_configuration(connection, list(tables)))
 
 
 @pytest.mark.django_db(databases=["default", "other"])
@@ -152,7 +155,7 @@ def test_w105_sqlite_without_wal(tmp_path):
     settings = {"ENGINE": "django.db.backends.sqlite3", "NAME": tmp_path / "db.sqlite3"}
     connection = ConnectionHandler({"default": settings})["default"]
     try:
-        [advice] = from_server(connection, [])
+        [advice] = check_server_configuration(connection, [])
         assert advice.id == "leasequeue.W105"
         assert "journal mode DELETE" in advice.msg
         connection.cursor().execute("PRAGMA journal_mode=WAL")
@@ -212,7 +215,7 @@ def test_w110_limited_table_charset():
         cursor.execute("CREATE TABLE queue (a TEXT) CHARACTER SET utf8mb4")
         assert server_check_ids(old, "queue") == []
         cursor.execute("ALTER TABLE queue ADD b TEXT CHARACTER SET utf8mb3")
-        [advice] = from_server(old, ["queue"])
+        [advice] = check_server_configuration(old, ["queue"])
     assert advice.id == "leasequeue.W110"
     assert "as utf8mb3, which" in advice.msg
 
@@ -224,12 +227,12 @@ def test_w119_inexact_collation():
     original = f"{connection.settings_dict['NAME']}.{Queue._meta.db_table}"
     with utf8mb3_database() as old, old.cursor() as cursor:
         cursor.execute(f"CREATE TABLE leasequeue_queue LIKE {original}")
-        assert list(from_columns(old, [Queue])) == []
+        assert list(check_column_collations(old, [Queue])) == []
         cursor.execute("ALTER TABLE leasequeue_queue CONVERT TO CHARACTER SET utf8mb4")
-        [advice] = from_columns(old, [Queue])
+        [advice] = check_column_collations(old, [Queue])
         assert advice.id == "leasequeue.W119" and "'mail', in name, " in advice.msg
         cursor.execute(advice.hint)
-        assert list(from_columns(old, [Queue])) == []
+        assert list(check_column_collations(old, [Queue])) == []
 
 
 @mysql_only
@@ -239,7 +242,7 @@ def test_e102_tables_without_transactions():
     with utf8mb3_database() as old, old.cursor() as cursor:
         cursor.execute("CREATE TABLE queue (a INT) ENGINE=MyISAM CHARACTER SET utf8mb4")
         cursor.execute("ALTER DATABASE CHARACTER SET utf8mb4")
-        [advice] = from_server(old, ["queue"])
+        [advice] = check_server_configuration(old, ["queue"])
     assert advice.id == "leasequeue.E102"
     assert "are MyISAM, which" in advice.msg
 
@@ -294,7 +297,7 @@ class ExcludeOtherRouter:
 
 @pytest.mark.django_db(databases=["default", "other"])
 def test_options_of_secondary_alias_are_checked():
-    """check_options() inspects only the alias where jobs are normally stored."""
+    """check_database_settings() inspects only the alias where jobs are normally stored."""
     other = connections["other"]
     level = "serializable" if connection.vendor == "mysql" else 4
     options = {"isolation_level": level, "transaction_mode": "DEFERRED"}
@@ -304,6 +307,6 @@ def test_options_of_secondary_alias_are_checked():
 
 
 def test_unsupported_vendor_is_not_queried():
-    """An unsupported database isn't queried, since check_options() reports it."""
+    """An unsupported database isn't queried, since check_database_settings() reports it."""
     with mock.patch.object(connection, "vendor", "oracle"):
         assert run_server_checks() == []

@@ -9,7 +9,7 @@ import pytest
 from django.db import DatabaseError, connection
 
 from django_leasequeue import clock
-from django_leasequeue.db import WORKER_IDS, DatabaseNow, database_now
+from django_leasequeue.db import MAX_WORKER_IDS_LENGTH, DatabaseNow, database_now
 from django_leasequeue.jobs import claim as claim_module
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job
@@ -17,18 +17,18 @@ from django_leasequeue.outcomes import Failed, Released, RetryLater, Snoozed, Su
 from django_leasequeue.states import Status
 from django_leasequeue.testing import moving_clock
 from tests.support.factories import JobFactory
-from tests.support.helpers import failing
+from tests.support.helpers import failing_statements
 from tests.support.job_rows import (
     WORKER,
+    capture_statements,
     claim,
-    connection_lost,
-    deadlock,
-    ending_after,
+    connection_lost_error,
+    crash_after_statements,
+    deadlock_error,
+    fake_retry_clock,
     ids,
-    lock_wait,
+    lock_timeout_error,
     row,
-    statements,
-    time_of_reruns,
 )
 from tests.tasks import add
 
@@ -281,7 +281,7 @@ def test_run_at_of_datetime_max_does_not_break_claim():
     result = claim_all()
     assert ids(result.jobs) == [job.pk]
     assert row(never)["status"] == Status.PENDING
-    assert claim_all().due_in > dt.timedelta(days=365 * 7000).total_seconds()
+    assert claim_all().seconds_until_due > dt.timedelta(days=365 * 7000).total_seconds()
 
 
 def test_started_at_is_time_of_first_claim():
@@ -298,7 +298,7 @@ def test_worker_ids_keeps_newest_entries():
     job = JobFactory(worker_ids="former\n" * 1000)
     claim()
     kept = row(job)["worker_ids"]
-    assert len(kept) == WORKER_IDS
+    assert len(kept) == MAX_WORKER_IDS_LENGTH
     assert kept.endswith(f"former\n{WORKER}\n")
 
 
@@ -307,8 +307,8 @@ def test_empty_claim_writes_nothing():
     JobFactory(scheduled=True)
     JobFactory(leased=True)
     with (
-        failing(AssertionError("wrote"), match="UPDATE"),
-        failing(AssertionError("locked"), match="FOR UPDATE"),
+        failing_statements(AssertionError("wrote"), match="UPDATE"),
+        failing_statements(AssertionError("locked"), match="FOR UPDATE"),
     ):
         assert claim() == []
 
@@ -320,7 +320,7 @@ def test_claim_from_one_lane_is_one_statement():
     they have no UPDATE ... RETURNING.
     """
     JobFactory.create_batch(2)
-    with statements() as seen:
+    with capture_statements() as seen:
         assert len(claim(expired=False)) == 2
     sent = [sql.split()[0] for sql in seen]
     if connection.vendor == "mysql":
@@ -330,30 +330,30 @@ def test_claim_from_one_lane_is_one_statement():
 
 
 @pytest.mark.parametrize("seconds", [30, 4000])
-def test_due_in(seconds):
-    """due_in is the time until the selected queues' next job is due, by database time."""
+def test_seconds_until_due(seconds):
+    """seconds_until_due refers to the selected queues' next job, and uses database time."""
     JobFactory(queue="mail", run_at=from_now(seconds), priority=-50)
     JobFactory(queue="mail", run_at=from_now(seconds + 1000), priority=50)
     JobFactory(queue="other", run_at=from_now(1))
     result = claim_all("mail")
     assert result.jobs == []
-    assert seconds - 60 < result.due_in <= seconds
+    assert seconds - 60 < result.seconds_until_due <= seconds
 
 
-def test_due_in_without_jobs():
-    """due_in is None if the selected queues have no pending jobs."""
+def test_seconds_until_due_without_jobs():
+    """seconds_until_due is None if the selected queues have no pending jobs."""
     JobFactory(queue="mail", leased=True)
     JobFactory(queue="other", scheduled=True)
-    assert claim_all("mail").due_in is None
+    assert claim_all("mail").seconds_until_due is None
 
 
-def test_due_in_with_jobs_left():
-    """due_in is zero or negative while due jobs remain unclaimed."""
+def test_seconds_until_due_with_jobs_left():
+    """seconds_until_due is zero or negative while due jobs remain unclaimed."""
     JobFactory.create_batch(3)
     selection = QueueSelection()
     result = Job.objects.claim(selection, 2, uuid.uuid4(), WORKER)
     assert len(result.jobs) == 2
-    assert result.due_in <= 0
+    assert result.seconds_until_due <= 0
 
 
 def test_repeated_claim_with_same_token_is_idempotent():
@@ -532,13 +532,17 @@ def test_claim_without_skip_locked(monkeypatch):
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("error", [deadlock, lock_wait])
+@pytest.mark.parametrize("error", [deadlock_error, lock_timeout_error])
 def test_deadlock_in_claim_does_not_count_against_jobs(error):
     """After five failed UPDATEs, the jobs are claimed with no attempt or error recorded."""
     jobs = JobFactory.create_batch(10)
     with (
-        failing(error(), times=5, match='UPDATE "leasequeue_job"') as refused,
-        failing(error(), times=5, match="UPDATE `leasequeue_job`") as refused_too,
+        failing_statements(
+            error(), times=5, match='UPDATE "leasequeue_job"'
+        ) as refused,
+        failing_statements(
+            error(), times=5, match="UPDATE `leasequeue_job`"
+        ) as refused_too,
     ):
         claimed = claim()
     assert len(refused + refused_too) == 5
@@ -555,8 +559,8 @@ def test_persistent_deadlock_is_raised(monkeypatch):
     monkeypatch.setattr(claim_module, "RETRY_SECONDS", 0.5)
     job = JobFactory()
     before = row(job)
-    always = failing(deadlock(), times=10**6, match="UPDATE")
-    with time_of_reruns(), always as refused, pytest.raises(DatabaseError):
+    always = failing_statements(deadlock_error(), times=10**6, match="UPDATE")
+    with fake_retry_clock(), always as refused, pytest.raises(DatabaseError):
         claim()
     assert len(refused) > 1
     assert row(job) == before
@@ -569,7 +573,7 @@ def test_lost_connection_is_not_retried():
     job = JobFactory()
     token = uuid.uuid4()
     with (
-        failing(connection_lost(), match="UPDATE") as refused,
+        failing_statements(connection_lost_error(), match="UPDATE") as refused,
         pytest.raises(DatabaseError),
     ):
         claim(token=token)
@@ -584,7 +588,7 @@ def test_claim_is_atomic():
     before = [row(job) for job in jobs]
     for passed in range(1, 100):
         try:
-            with ending_after(passed):
+            with crash_after_statements(passed):
                 claimed = claim()
             break
         except DatabaseError:

@@ -10,11 +10,11 @@ from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.worker.child import claimer as claimer_module
 from django_leasequeue.worker.child.claimer import Claimer
-from django_leasequeue.worker.database import DatabaseReach
+from django_leasequeue.worker.database import DatabaseReachability
 from django_leasequeue.worker.sleeping import Wakeup
 from tests.support.factories import JobFactory
-from tests.support.helpers import failing
-from tests.support.job_rows import row, statements, unwritable
+from tests.support.helpers import failing_statements
+from tests.support.job_rows import capture_statements, read_only_error, row
 from tests.support.workers import options
 
 JOB_QUERYSET_CLASS = type(Job.objects.none())
@@ -56,7 +56,9 @@ def fake_wakeup():
 
 @pytest.fixture
 def claimer(leases, fake_wakeup):
-    return Claimer(options(), "host:1", leases, fake_wakeup, DatabaseReach("default"))
+    return Claimer(
+        options(), "host:1", leases, fake_wakeup, DatabaseReachability("default")
+    )
 
 
 def test_token_is_announced_before_claim_and_jobs_after(claimer, leases, monkeypatch):
@@ -104,7 +106,11 @@ def test_each_successful_claim_has_its_own_token(claimer, leases):
 
 def test_drain_announces_every_claim(leases, fake_wakeup):
     claimer = Claimer(
-        options(drain=True), "host:1", leases, fake_wakeup, DatabaseReach("default")
+        options(drain=True),
+        "host:1",
+        leases,
+        fake_wakeup,
+        DatabaseReachability("default"),
     )
     for _ in range(3):
         claimer.claim(4)
@@ -120,12 +126,12 @@ def test_expired_leases_are_checked_periodically(
     now = clock.now()
     monkeypatch.setattr("django_leasequeue.worker.child.claimer.clock.now", lambda: now)
     claimer = Claimer(
-        options(), "host:1", leases, fake_wakeup, DatabaseReach("default")
+        options(), "host:1", leases, fake_wakeup, DatabaseReachability("default")
     )
     sent = []
     for step in (0, 0.1, every - 0.2, 0.2):
         now += step
-        with statements() as seen:
+        with capture_statements() as seen:
             claimer.claim(1)
         sent.append(len(seen))
     assert sent == [5, 1, 1, 2]
@@ -134,9 +140,13 @@ def test_expired_leases_are_checked_periodically(
 def test_drain_checks_expired_leases_before_finding_nothing(leases, fake_wakeup):
     """The check is skipped as long as there are other jobs to run."""
     claimer = Claimer(
-        options(drain=True), "host:1", leases, fake_wakeup, DatabaseReach("default")
+        options(drain=True),
+        "host:1",
+        leases,
+        fake_wakeup,
+        DatabaseReachability("default"),
     )
-    claimer._expired_at = inf  # no periodic check is due
+    claimer._next_expiry_check_at = inf  # no periodic check is due
     due, lost = JobFactory(queue="default"), JobFactory(expired=True)
     result = claimer.claim(4)
     assert ([job.id for job in result.jobs], result.solo_due) == ([due.id], False)
@@ -173,7 +183,7 @@ def test_jobs_of_claim_with_lost_response_are_not_orphaned(
 @pytest.mark.django_db(transaction=True)
 def test_outage_uses_single_token(claimer, leases, monkeypatch):
     """A new token for each try would leave the lease keeper that many tokens to renew."""
-    monkeypatch.setattr(claimer_module, "longest_statement", lambda: 0.0)
+    monkeypatch.setattr(claimer_module, "max_statement_seconds", lambda: 0.0)
     real, broken = JOB_QUERYSET_CLASS.claim, [True]
 
     def claim(self, *args, **kwargs):
@@ -195,7 +205,7 @@ def test_outage_uses_single_token(claimer, leases, monkeypatch):
 def test_claims_back_off_on_read_only_server(claimer, fake_wakeup, caplog):
     """The SELECT for a lost claim's jobs succeeds there, but doesn't end the outage."""
     JobFactory(queue="default")
-    changes = failing(unwritable, times=100, match="UPDATE")
+    changes = failing_statements(read_only_error, times=100, match="UPDATE")
     with caplog.at_level("WARNING", "django_leasequeue"), changes as refused:
         while len(refused) < 20:
             claimer.claim(4)

@@ -11,12 +11,17 @@ from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.worker import statement_timeout
 from django_leasequeue.worker.child.claimer import Claimer
-from django_leasequeue.worker.database import DatabaseReach
+from django_leasequeue.worker.database import DatabaseReachability
 from django_leasequeue.worker.sleeping import Wakeup
 from tests.support.callers import caller
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually
-from tests.support.job_rows import connection_lost, locked, row, statements
+from tests.support.job_rows import (
+    capture_statements,
+    connection_lost_error,
+    locked,
+    row,
+)
 from tests.support.workers import options
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -59,7 +64,7 @@ def leases():
 @pytest.fixture
 def claimer(leases):
     return Claimer(
-        options(), "host:1", leases, NoSleepWakeup(), DatabaseReach("default")
+        options(), "host:1", leases, NoSleepWakeup(), DatabaseReachability("default")
     )
 
 
@@ -71,7 +76,7 @@ def execute_lost_claim(monkeypatch):
     def claim(self, *args, **kwargs):
         if not lost:
             lost.append((self, args, kwargs))
-            raise connection_lost()
+            raise connection_lost_error()
         return real(self, *args, **kwargs)
 
     def carry_out():
@@ -117,11 +122,11 @@ def test_token_is_kept_until_statement_timeout(
     claimer.claim(4)
     [token] = leases.tokens
     claimer.claim(4)
-    bound = statement_timeout.longest_statement()
-    assert 0 < claimer.claim(4).due_in <= bound
+    bound = statement_timeout.max_statement_seconds()
+    assert 0 < claimer.claim(4).seconds_until_due <= bound
     assert token in leases.tokens
     now[0] += bound
-    assert claimer.claim(4).due_in is None
+    assert claimer.claim(4).seconds_until_due is None
     assert token not in leases.tokens
 
 
@@ -136,7 +141,7 @@ def test_close_releases_late_claimed_jobs(claimer, execute_lost_claim):
 
 def test_no_extra_query_without_lost_claim(claimer):
     claimer.claim(4)  # includes the check for expired leases
-    with statements() as sent:
+    with capture_statements() as sent:
         claimer.claim(4)
     assert len(sent) == 1
 
@@ -148,7 +153,7 @@ def test_connection_breaks_while_claim_waits_for_lock(leases):
     """PostgreSQL doesn't notice the disconnect, and commits once it gets the lock."""
     job = JobFactory(queue="default")
     claimer = Claimer(
-        options(), "host:1", leases, NoSleepWakeup(), DatabaseReach("default")
+        options(), "host:1", leases, NoSleepWakeup(), DatabaseReachability("default")
     )
     worker_connections = []
 

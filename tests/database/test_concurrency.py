@@ -22,9 +22,16 @@ from django_leasequeue.outcomes import (
 from django_leasequeue.states import Status
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually
-from tests.support.job_rows import WORKER, claim, ids, row, statements, temporary_task
-from tests.support.token_guard import guarded
-from tests.support.workers import end_leases
+from tests.support.job_rows import (
+    WORKER,
+    capture_statements,
+    claim,
+    ids,
+    row,
+    temporary_task,
+)
+from tests.support.token_guard import require_lease_token
+from tests.support.workers import expire_leases
 
 MINUTE = dt.timedelta(minutes=1)
 ERROR = {"message": "as asked"}
@@ -194,12 +201,12 @@ def test_blocking_and_unblocking_never_update_running_jobs():
     """Every UPDATE that blocks or unblocks jobs is restricted to jobs that aren't running."""
     first, _ = create_keyed_jobs(2)
     create_keyed_jobs(2, "many", limit=2, queue="x")
-    with guarded():
+    with require_lease_token():
         assert claim(1)[0].id == first.pk
         claim()
         create_keyed_job(priority=5)
     finish_without_unblocking(first)
-    with guarded():
+    with require_lease_token():
         Job.objects.call_forgotten()
         settle(claim(1)[0])
 
@@ -262,7 +269,7 @@ def test_expired_lease_frees_slot_only_once():
         late = claim()
         assert len(late) == 2
         assert claim() == []
-        end_leases(Job.objects.all())
+        expire_leases(Job.objects.all())
         for job in late:
             [settled] = Job.objects.settle([(job, Succeeded("1"))])
             assert settled.verdict.value == "lost"
@@ -277,7 +284,7 @@ def test_expired_lease_in_unserved_queue_frees_slot():
     [_] = claim()
     second = create_keyed_job()
     assert claim(queues="default") == []
-    end_leases(Job.objects.all())
+    expire_leases(Job.objects.all())
     Job.objects.call_forgotten()
     assert ids(claim(queues="default")) == [second.pk]
 
@@ -412,7 +419,7 @@ def test_sweep_unblocks_one_job_per_free_slot():
 
 
 def test_sweep_pages_through_keys(monkeypatch):
-    monkeypatch.setattr(slots, "KEYS", 2)
+    monkeypatch.setattr(slots, "KEY_BATCH_SIZE", 2)
     for key in "abcde":
         create_keyed_job(key)
     claim()
@@ -424,7 +431,7 @@ def test_sweep_pages_through_keys(monkeypatch):
 
 
 def test_sweep_without_keys_takes_two_queries():
-    with statements() as seen:
+    with capture_statements() as seen:
         assert Job.objects.call_forgotten() == ("", False)
     assert len(seen) == 2
 
@@ -432,7 +439,7 @@ def test_sweep_without_keys_takes_two_queries():
 @pytest.mark.parametrize("others", [0, 3])
 def test_deleted_slots_row_is_recreated(others, monkeypatch):
     """The row is rebuilt with its holders, wherever its key sorts among the others."""
-    monkeypatch.setattr(slots, "KEYS", 2)
+    monkeypatch.setattr(slots, "KEY_BATCH_SIZE", 2)
     running, waiting = create_keyed_jobs(2, "m", limit=1)
     for key in "axz"[:others]:
         create_keyed_jobs(2, key)
@@ -460,7 +467,7 @@ def test_unused_slots_are_removed(monkeypatch):
     claim()
     settle(claimed)
     Slots.objects.update(used_at=DatabaseNow(-7200))
-    end_leases(Job.objects.filter(pk=waited_for.id))
+    expire_leases(Job.objects.filter(pk=waited_for.id))
     assert Job.objects.prune_slots() == 1
     assert set(Slots.objects.values_list("key", flat=True)) == {"b", "c"}
     assert other.concurrency_key == "b"
@@ -482,7 +489,7 @@ def test_claim_job_needs_free_slot():
     assert blocked_values(first, third) == [0, 0]
     assert claim() == []
     assert claim_job(first) is None
-    end_leases(Job.objects.all())
+    expire_leases(Job.objects.all())
     assert claim_job(third).id == third.pk
     assert row(third)["blocked"] == 0
 
@@ -496,7 +503,7 @@ def test_claim_without_keys_takes_two_statements():
     for job in create_keyed_jobs(2):
         job.delete()
     create_keyed_job(run_at=DatabaseNow(3600)).delete()
-    with statements() as seen:
+    with capture_statements() as seen:
         [_] = claim(expired=False)
     sent = [sql for sql in seen if "SAVEPOINT" not in sql]
     assert len(sent) == (3 if connection.vendor == "mysql" else 2), sent
@@ -505,10 +512,10 @@ def test_claim_without_keys_takes_two_statements():
 @pytest.mark.skipif(connection.vendor == "mysql", reason="always looks at keys")
 def test_keyed_job_is_never_claimed_without_slot_check(monkeypatch):
     """This simulates a keyed job that arrives just after the query that found none."""
-    get_lanes = db.lanes
+    get_lanes = db.get_lanes
     monkeypatch.setattr(
         db,
-        "lanes_and_lines",
+        "get_lanes_and_line_delay",
         lambda *fields: (
             [lane._replace(may_have_keys=False) for lane in get_lanes(*fields)],
             None,
@@ -522,9 +529,9 @@ def test_keyed_job_is_never_claimed_without_slot_check(monkeypatch):
 def test_claim_result_reports_keyed_jobs():
     JobFactory()
     one = Job.objects.claim(QueueSelection(), 5, uuid.uuid4(), WORKER)
-    assert not one.keyed
+    assert not one.has_keyed_jobs
     create_keyed_job()
-    assert Job.objects.claim(QueueSelection(), 5, uuid.uuid4(), WORKER).keyed
+    assert Job.objects.claim(QueueSelection(), 5, uuid.uuid4(), WORKER).has_keyed_jobs
 
 
 # --- Corrupt rows
@@ -537,7 +544,7 @@ def test_malformed_holders_take_no_slot(noted):
     job = create_keyed_job()
     Slots.objects.create(key="k", holders=noted or [], used_at=DatabaseNow())
     assert ids(claim()) == [job.pk]
-    assert slots.holders(Job.objects.all(), "k") == [job.pk]
+    assert slots.get_holder_ids(Job.objects.all(), "k") == [job.pk]
 
 
 # --- supersedes

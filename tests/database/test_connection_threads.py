@@ -16,16 +16,16 @@ from django_leasequeue.worker.run.connection_threads import (
 )
 from tests.models import Effect
 from tests.support.helpers import DEADLINE, eventually
-from tests.support.task_runs import claimed, context_of, registered
+from tests.support.task_runs import make_claimed_job, make_context, registered_task
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
 async def arun(function, threads):
     """Run a function as a job's task in the current event loop."""
-    job = claimed()
-    with registered(function):
-        return await runner.arun(job, context_of(job), threads)
+    job = make_claimed_job()
+    with registered_task(function):
+        return await runner.arun(job, make_context(job), threads)
 
 
 def raw_connection():
@@ -84,11 +84,11 @@ def test_connection_modified_by_task_is_not_reused(threads):
 
 
 def test_thread_returned_after_close_is_shut_down(threads):
-    thread = threads.take()
+    thread = threads.acquire()
     used = thread.submit(lambda: (raw_connection(), connections["default"])[1]).result()
     threads.close()
     assert used.connection is not None
-    threads.give_back(thread)
+    threads.release(thread)
     eventually(lambda: used.connection is None)
 
 
@@ -102,9 +102,9 @@ def test_concurrent_jobs_get_separate_threads(threads):
             seen.append(await sync_to_async(threading.get_ident)())
             await barrier.wait()
 
-        with registered(task):
-            jobs = [claimed() for _ in range(3)]
-            runs = (runner.arun(job, context_of(job), threads) for job in jobs)
+        with registered_task(task):
+            jobs = [make_claimed_job() for _ in range(3)]
+            runs = (runner.arun(job, make_context(job), threads) for job in jobs)
             assert await asyncio.gather(*runs) == [Succeeded("null")] * 3
         return seen
 
@@ -114,7 +114,7 @@ def test_concurrent_jobs_get_separate_threads(threads):
 
 
 def test_job_without_database_access_takes_no_thread(threads, monkeypatch):
-    monkeypatch.setattr(ConnectionThreads, "take", None)
+    monkeypatch.setattr(ConnectionThreads, "acquire", None)
     assert asyncio.run(arun(noop, threads)) == Succeeded("null")
 
 
@@ -133,7 +133,7 @@ def test_open_transaction_does_not_leak_to_next_job(threads):
 
 
 def test_idle_thread_is_shut_down(threads, monkeypatch):
-    monkeypatch.setattr(connection_threads, "IDLE", 0)
+    monkeypatch.setattr(connection_threads, "IDLE_SECONDS", 0)
 
     async def work():
         seen = []
@@ -147,7 +147,7 @@ def test_idle_thread_is_shut_down(threads, monkeypatch):
         over = asyncio.Event()
         asyncio.get_running_loop().call_later(0, over.set)
         await over.wait()
-        assert not threads._free
+        assert not threads._idle_threads
         return seen
 
     [used] = asyncio.run(work())
@@ -203,9 +203,9 @@ def test_busy_thread_is_not_given_to_another_run(threads, monkeypatch):
         monkeypatch.setattr(CoroutineConnections, "__aexit__", left)
         running = asyncio.create_task(arun(give_up, threads))
         await is_leaving.wait()
-        free_meanwhile = list(threads._free)
+        free_meanwhile = list(threads._idle_threads)
         proceed.set()
         await running
-        return free_meanwhile, len(threads._free)
+        return free_meanwhile, len(threads._idle_threads)
 
     assert asyncio.run(work()) == ([], 1)

@@ -22,11 +22,11 @@ from django.db import (
 from django_leasequeue import Retry, Snooze
 from django_leasequeue.db import transactions
 from django_leasequeue.outcomes import Failed, RetryLater, Snoozed, Succeeded
-from django_leasequeue.worker.database import DatabaseReach
+from django_leasequeue.worker.database import DatabaseReachability
 from django_leasequeue.worker.run import sessions
 from django_leasequeue.worker.run.connections import JobConnections
 from tests.models import Effect
-from tests.support.helpers import eventually, failing, in_thread, together
+from tests.support.helpers import eventually, failing_statements, in_thread, together
 from tests.support.task_runs import arun, run
 
 # Connections must be in autocommit mode, as in a worker, not in a test transaction.
@@ -219,13 +219,13 @@ test_several_databases_are_named.pytestmark = [
 
 
 def test_open_transaction_reports_database_state():
-    assert transactions.open_transaction(connection) is False
+    assert transactions.has_open_transaction(connection) is False
     execute("BEGIN")
-    assert transactions.open_transaction(connection) is True
+    assert transactions.has_open_transaction(connection) is True
     execute("ROLLBACK")
-    assert transactions.open_transaction(connection) is False
+    assert transactions.has_open_transaction(connection) is False
     connection.close()
-    assert transactions.open_transaction(connection) is False
+    assert transactions.has_open_transaction(connection) is False
 
 
 # --- Memory use
@@ -276,7 +276,7 @@ def test_unclosed_block_without_savepoint_rolls_back_transaction():
 def test_failed_savepoint_rollback_rolls_back_transaction():
     with transaction.atomic():
         write("outer")
-        with failing(OperationalError("no"), match="ROLLBACK TO"):
+        with failing_statements(OperationalError("no"), match="ROLLBACK TO"):
             outcome = run(enter_atomic_and_write)
         assert outcome.error["exception_class"].endswith("TransactionLeftOpen")
     assert effect_names() == []
@@ -350,7 +350,7 @@ CONNECTION_ERRORS = (OperationalError, InterfaceError, DatabaseError)
 def test_connection_lost_while_idle_does_not_fail_job(monkeypatch):
     if connection.vendor == "sqlite":
         pytest.skip("no server")
-    monkeypatch.setattr(sessions, "IDLE", -1)
+    monkeypatch.setattr(sessions, "IDLE_SECONDS", -1)
     assert run(write, "a") == Succeeded("null")
     end(int(run(lambda: get_connection_id(connection)).result))
     assert run(write, "b") == Succeeded("null")
@@ -358,7 +358,7 @@ def test_connection_lost_while_idle_does_not_fail_job(monkeypatch):
 
 
 def test_health_check_is_disabled_after_job(monkeypatch):
-    monkeypatch.setattr(sessions, "IDLE", -1)
+    monkeypatch.setattr(sessions, "IDLE_SECONDS", -1)
     write("a")
     run(lambda: 1)
     assert connection.health_check_enabled is False
@@ -373,7 +373,7 @@ def test_idle_connections_are_not_reused_after_outage():
     with JobConnections():
         execute("SELECT 1", "other")
         assert connections["other"].connection is kept
-    DatabaseReach("default").lose()
+    DatabaseReachability("default").mark_unreachable()
     with JobConnections():
         execute("SELECT 1", "other")
         assert connections["other"].connection is not kept
@@ -408,13 +408,13 @@ def test_connection_is_dropped_if_transaction_check_fails(monkeypatch, caplog):
     def broken(_):
         raise OperationalError("gone")
 
-    monkeypatch.setattr(transactions, "open_transaction", broken)
+    monkeypatch.setattr(transactions, "has_open_transaction", broken)
     caplog.set_level(logging.DEBUG)
     write("a")
     with JobConnections() as job_connections:
         begin_and_write()
     monkeypatch.undo()
-    assert job_connections.left_open == []
+    assert job_connections.open_transaction_aliases == []
     assert "Dropped connection 'default': gone" in caplog.text
     assert connection_is_clean()
     assert effect_names() == ["a"]

@@ -11,9 +11,9 @@ from django_leasequeue import every
 from django_leasequeue.schedules.scheduler import Scheduler
 from django_leasequeue.signals import before_schedule, job_started
 from django_leasequeue.testing import run_jobs
-from tests.support.executor import Working
+from tests.support.executor import ExecutorHarness
 from tests.support.job_rows import temporary_task
-from tests.support.scheduling import LONG, a_schedule
+from tests.support.scheduling import MANY_INTERVALS, create_schedule
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -71,7 +71,7 @@ def test_each_run_and_callback_has_its_own_context(connect_receiver):
 
     connect_receiver(job_started, receiver)
     callbacks = {"on_success": lambda ended: calls.append(read_and_modify_context())}
-    working = Working()
+    working = ExecutorHarness()
     with (
         temporary_task(plain, name="plain", **callbacks) as one,
         temporary_task(plain, name="atomic", atomic=True, **callbacks) as two,
@@ -80,7 +80,7 @@ def test_each_run_and_callback_has_its_own_context(connect_receiver):
         for task in (one, two, three) * 2:
             job = task.dispatch().job
             working.start_all()
-            assert working.word(job) == "succeeded"
+            assert working.wait_for_outcome(job) == "succeeded"
         working.executor.close(60, 0)
     assert seen == [DEFAULT_CONTEXT, "set"] * 6
     assert calls == [DEFAULT_CONTEXT] * 6
@@ -95,11 +95,11 @@ def test_runs_in_one_thread_share_cache_clients():
         client.runs = getattr(client, "runs", 0) + 1
         seen.append(client.runs)
 
-    working = Working()
+    working = ExecutorHarness()
     with temporary_task(count) as task:
         for _ in range(2):
             task.dispatch()
-            working.word(working.start_all()[0])
+            working.wait_for_outcome(working.start_all()[0])
         working.executor.close(60, 0)
     assert seen == [1, 2]
     assert not hasattr(caches["default"], "runs")
@@ -111,8 +111,8 @@ def test_before_schedule_receivers_get_fresh_context(connect_receiver):
         before_schedule, lambda **kwargs: seen.append(read_and_modify_context())
     )
     for name in ("one", "two"):
-        a_schedule(every(hours=1, args=[1, 2]), ago=LONG, name=name)
-    Scheduler("default").turn()
+        create_schedule(every(hours=1, args=[1, 2]), ago=MANY_INTERVALS, name=name)
+    Scheduler("default").run_once()
     assert seen == [DEFAULT_CONTEXT] * 2
 
 

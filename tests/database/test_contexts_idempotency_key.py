@@ -10,7 +10,7 @@ from django_leasequeue.outcomes import Released, Succeeded
 from django_leasequeue.testing import run_jobs, simulate_crash
 from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, temporary_task
-from tests.support.task_runs import claimed, context_of
+from tests.support.task_runs import make_claimed_job, make_context
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db
@@ -20,7 +20,7 @@ CREATED = datetime(2026, 1, 2, 3, 4, 5, 678_000, tzinfo=UTC)
 def next_key(outcome=None):
     [job] = claim()
     Job.objects.settle([(job, outcome or Released())])
-    return context_of(job).idempotency_key
+    return make_context(job).idempotency_key
 
 
 def test_key_is_stable_across_crash_snooze_and_retry():
@@ -62,7 +62,10 @@ def test_only_new_arguments_change_key_within_round():
 
 
 def test_key_ignores_keyword_argument_order():
-    one, other = claimed(kwargs='{"a":1,"b":2}'), claimed(kwargs='{"b": 2, "a": 1}')
+    one, other = (
+        make_claimed_job(kwargs='{"a":1,"b":2}'),
+        make_claimed_job(kwargs='{"b": 2, "a": 1}'),
+    )
     assert one.idempotency_key == other.idempotency_key
 
 

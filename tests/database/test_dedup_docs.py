@@ -15,7 +15,7 @@ from tests.support.factories import JobFactory
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"], transaction=True)
 
-BLOCKS = documents.blocks("python", documents.DEDUP)
+BLOCKS = documents.blocks("python", documents.DEDUP_PAGE)
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def test_migration_example(module):
     exec(BLOCKS[-1], vars(module))
     migration = module.Migration("0002_dedup", "shop")
     constraint = Job._meta.constraints[0]
-    assert f"`{constraint.name}`" in documents.DEDUP
+    assert f"`{constraint.name}`" in documents.DEDUP_PAGE
     with scratch_database("other"):
         before = migrations.Migration("0001_before", "leasequeue")
         before.operations = [migrations.RemoveConstraint("job", constraint.name)]

@@ -8,7 +8,7 @@ from django.db import connection, models
 from django.db.models.signals import post_init
 
 from django_leasequeue import Dedup
-from django_leasequeue.dedup import MAX_LENGTH
+from django_leasequeue.dedup import MAX_DEDUP_ID_LENGTH
 from django_leasequeue.jobs import duplicates
 from django_leasequeue.models import Job
 from tests.support.job_rows import claim, row, temporary_task
@@ -54,9 +54,9 @@ TRICKY_IDS = [
     "leasequeue_job_pkey",
     "default-k",
     "a\nb\tc",
-    "k" * MAX_LENGTH,
-    "\U0001f4a9" * MAX_LENGTH,
-    "'" * MAX_LENGTH,
+    "k" * MAX_DEDUP_ID_LENGTH,
+    "\U0001f4a9" * MAX_DEDUP_ID_LENGTH,
+    "'" * MAX_DEDUP_ID_LENGTH,
 ]
 
 

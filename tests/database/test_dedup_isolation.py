@@ -202,7 +202,7 @@ def error_code(error):
 def test_documented_isolation_table_matches():
     """The table in docs/dedup.md matches LEVELS for this database."""
     shown = dict.fromkeys(LEVELS, (RIGHT, RIGHT))  # the docs list only exceptions
-    for databases, level, *cells in documents.table("database", documents.DEDUP):
+    for databases, level, *cells in documents.table("database", documents.DEDUP_PAGE):
         if DATABASE in databases.lower():
             level, _, snapshot = level.partition(", innodb_snapshot_isolation ")
             cells = [set(c.replace("the holder", "right").split(" or ")) for c in cells]
@@ -279,7 +279,7 @@ def test_isolation_level_is_irrelevant_outside_transaction(
     level, snapshot, monkeypatch
 ):
     """Each dedup id gets exactly one job, without errors, at any isolation level."""
-    monkeypatch.setattr(jobs.dispatch, "TIME_LIMIT", DEADLINE)
+    monkeypatch.setattr(jobs.dispatch, "DISPATCH_TIMEOUT_SECONDS", DEADLINE)
     rounds, callers = 10, 4
 
     def dispatch_in_each_round(_):

@@ -13,7 +13,7 @@ from django_leasequeue import Concurrency, Dedup
 from django_leasequeue.jobs import duplicates, insert
 from django_leasequeue.models import Job
 from tests.support.factories import JobFactory
-from tests.support.job_rows import claim, settle_through, statements, table
+from tests.support.job_rows import capture_statements, claim, settle_with_retry, table
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -61,7 +61,7 @@ def create_holders(count, **traits):
 def test_batch_outcomes_match_single_dispatches(inside, monkeypatch):
     """Outcomes and rows match for any mix of states and flags, across several chunks."""
     monkeypatch.setattr(duplicates, "MAX_IDS_PER_QUERY", 7)
-    monkeypatch.setattr(insert, "ROWS", 5)
+    monkeypatch.setattr(insert, "MAX_ROWS_PER_INSERT", 5)
     rng = random.Random(7)
     cases = [
         (state, number % len(FLAGS))
@@ -259,7 +259,7 @@ def test_query_count_is_independent_of_batch_size(inside, state):
             create_holders(size, **TRAITS[state])
         specs = [spec(str(n)) for n in range(size)]
         random.Random(1).shuffle(specs)
-        with statements() as sent:
+        with capture_statements() as sent:
             outcomes = {item.outcome for item in dispatch_many(specs, inside)}
         assert outcomes == {"added" if state in ("new", "succeeded") else "skipped"}
         inserts = [item for item in sent if item.startswith("INSERT")]
@@ -293,7 +293,7 @@ def test_thousands_of_shuffled_ids(known):
 def test_holders_are_locked_by_ascending_primary_key():
     """Each chunk is locked in one ordered statement, whatever the order of the specs."""
     create_holders(5, succeeded=True)
-    with statements() as sent:
+    with capture_statements() as sent:
         Job.objects.dispatch_many([spec(str(n)) for n in (3, 1, 4, 0, 2)])
     (lock,) = [sql for sql in sent if "FOR UPDATE" in sql]
     assert "ORDER BY" in lock
@@ -304,7 +304,7 @@ def test_skipped_dispatches_are_counted_if_another_holder_is_deleted():
     specs = [spec(key, ttl=60) for key in "ab"]
     dispatch_many(specs)
     for job in claim():
-        settle_through(job)
+        settle_with_retry(job)
     with transaction.atomic():
         deleted, kept = (job for job, _ in dispatch_many(specs))
         deleted.delete()

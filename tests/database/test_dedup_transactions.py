@@ -30,15 +30,15 @@ from tests.models import Effect
 from tests.support import documents
 from tests.support.callers import caller
 from tests.support.factories import JobFactory
-from tests.support.helpers import failing
+from tests.support.helpers import failing_statements
 from tests.support.job_rows import (
+    capture_statements,
     claim,
-    connected_with,
-    connection_lost,
+    connection_lost_error,
+    fake_retry_clock,
+    override_connection_options,
     row,
-    statements,
     table,
-    time_of_reruns,
 )
 from tests.tasks import add, record_run
 
@@ -71,7 +71,7 @@ def finish(job):
 
 @contextmanager
 def time_limit(seconds):
-    with mock.patch.object(jobs.dispatch, "TIME_LIMIT", seconds):
+    with mock.patch.object(jobs.dispatch, "DISPATCH_TIMEOUT_SECONDS", seconds):
         yield
 
 
@@ -234,7 +234,7 @@ def test_documented_transient_errors_match():
     shown = {}
     for trouble, codes, inside in re.findall(
         r"^- \*\*A (.+?)(?: failure)?\*\* \((.+?)\).* raises `(\w+)`",
-        documents.DEDUP,
+        documents.DEDUP_PAGE,
         re.M,
     ):
         code = re.search(rf'{DATABASE}[^;]*? ("[^"]+"|\d\w+)', codes, re.I)
@@ -260,7 +260,7 @@ def documented_code(trouble):
 def test_transient_error_outside_transaction_is_retried(trouble, way, dispatch):
     """Three consecutive failures are retried without the caller noticing."""
     dedup, statement = prepare(way)
-    with failing(build_error(trouble), times=3, match=statement) as refused:
+    with failing_statements(build_error(trouble), times=3, match=statement) as refused:
         result = dispatch(dedup, 3, 4)
     assert len(refused) == 3
     assert result.outcome == ("replaced" if way.startswith("change") else "added")
@@ -275,10 +275,10 @@ def test_persistent_error_outside_transaction_raises_conflict(trouble, way, disp
     """After its time limit, the dispatch raises DispatchConflict and stores nothing."""
     dedup, statement = prepare(way)
     before = table()
-    always = failing(build_error(trouble), times=10**6, match=statement)
+    always = failing_statements(build_error(trouble), times=10**6, match=statement)
     with (
         time_limit(0.3),
-        time_of_reruns(),
+        fake_retry_clock(),
         always as refused,
         pytest.raises(DispatchConflict, match="timed out waiting for a lock") as caught,
     ):
@@ -301,7 +301,7 @@ def test_transient_error_inside_transaction_is_not_retried(trouble, way, dispatc
     """The error is raised immediately, and the caller's transaction is rolled back."""
     dedup, statement = prepare(way)
     before = table()
-    always = failing(build_error(trouble), times=10**6, match=statement)
+    always = failing_statements(build_error(trouble), times=10**6, match=statement)
     with (
         pytest.raises(RAISED_IN_TRANSACTION[trouble]),
         transaction.atomic(),
@@ -316,7 +316,7 @@ def test_transient_error_inside_transaction_is_not_retried(trouble, way, dispatc
 @pytest.mark.parametrize("inside", [False, True], ids=["outside", "inside"])
 def test_lost_connection_is_not_retried(dispatch, inside):
     """The dispatch isn't retried, because the statement's outcome is unknown."""
-    always = failing(connection_lost(), times=10**6, match="INSERT")
+    always = failing_statements(connection_lost_error(), times=10**6, match="INSERT")
     with pytest.raises(Error), always as refused:
         if inside:
             with transaction.atomic():
@@ -358,7 +358,7 @@ def test_stale_id_sequence_after_restore(dispatch, inside, dedup):
             "SELECT setval(pg_get_serial_sequence('leasequeue_job', 'id'), %s, false)",
             [kept.pk],
         )
-    with statements() as sent, pytest.raises(IntegrityError) as caught:
+    with capture_statements() as sent, pytest.raises(IntegrityError) as caught:
         if inside:
             with transaction.atomic():
                 dispatch(dedup)
@@ -463,7 +463,7 @@ TESTS_BY_DOCUMENTED_ERROR = {
 
 
 def test_each_documented_error_has_tests():
-    assert re.findall(r"^- \*\*(.+?)\*\*", documents.DEDUP, re.M) == list(
+    assert re.findall(r"^- \*\*(.+?)\*\*", documents.DEDUP_PAGE, re.M) == list(
         TESTS_BY_DOCUMENTED_ERROR
     )
 
@@ -476,7 +476,7 @@ def test_query_counts_of_common_cases():
     """A new id and a duplicate take two statements each, plus a savepoint in a transaction."""
 
     def sent(function):
-        with statements() as seen:
+        with capture_statements() as seen:
             function()
         return [sql.split()[0] for sql in seen]
 
@@ -549,7 +549,7 @@ def test_shorter_project_lock_timeout_is_respected():
 @single_and_batch
 def test_server_side_binding(dispatch, options):
     """Dedup works with OPTIONS["server_side_binding"], including prepared statements."""
-    with connected_with(server_side_binding=True, **options):
+    with override_connection_options(server_side_binding=True, **options):
         assert dispatch().added
         assert not dispatch().added
         assert dispatch(Dedup("k", replace=True)).outcome == "replaced"

@@ -13,8 +13,8 @@ from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.testing import run_jobs
 from django_leasequeue.testing.clock import moving_clock
-from tests.support.helpers import failing
-from tests.support.job_rows import claim, lock_wait, row, temporary_task
+from tests.support.helpers import failing_statements
+from tests.support.job_rows import claim, lock_timeout_error, row, temporary_task
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -194,7 +194,7 @@ def test_deferred_event_records_original_actor():
     job, _ = create_running_job()
     with transaction.atomic(), dispatched_by("ann"):
         job.cancel()
-    assert events.read(row(job)["events"])[-1]["by"] == "ann"
+    assert events.parse_events(row(job)["events"])[-1]["by"] == "ann"
 
 
 @pytest.mark.django_db
@@ -212,15 +212,15 @@ def test_captured_on_commit_callbacks_write_in_order(
 def test_failed_cancel_request_is_not_reported_as_requested(
     monkeypatch,
 ):
-    monkeypatch.setattr("django_leasequeue.jobs.cancel.RERUN_FOR", 0.0)
+    monkeypatch.setattr("django_leasequeue.jobs.cancel.RETRY_SECONDS", 0.0)
     job, _ = create_running_job()
     with (
-        failing(OperationalError("lost"), match="COALESCE"),
+        failing_statements(OperationalError("lost"), match="COALESCE"),
         pytest.raises(OperationalError),
     ):
         job.cancel()
     if connection.features.has_select_for_update:
-        with failing(lock_wait, match="COALESCE", times=99):
+        with failing_statements(lock_timeout_error, match="COALESCE", times=99):
             result = Job.objects.all().cancel()
         assert (result.requested, result.busy) == (set(), {job.pk})
 
@@ -229,12 +229,15 @@ def test_on_commit_errors_are_logged_and_other_callbacks_run(caplog):
     """Django 5.2 needs a robust callback's `__qualname__` to log its error."""
     job, _ = create_running_job()
     called = []
-    with failing(OperationalError("lost"), match="COALESCE"), transaction.atomic():
+    with (
+        failing_statements(OperationalError("lost"), match="COALESCE"),
+        transaction.atomic(),
+    ):
         job.cancel()
         db.on_commit(partial(divmod, 1, 0), using="default")
         transaction.on_commit(partial(called.append, "mail"))
     assert called == ["mail"]
-    assert "_request" in caplog.text
+    assert "_request_cancel" in caplog.text
     assert "divmod" in caplog.text
 
 

@@ -21,7 +21,14 @@ from django_leasequeue.states import Status
 from django_leasequeue.tasks import serialization
 from tests.models import Effect
 from tests.support.factories import JobFactory
-from tests.support.job_rows import claim, ids, row, statements, table, temporary_task
+from tests.support.job_rows import (
+    capture_statements,
+    claim,
+    ids,
+    row,
+    table,
+    temporary_task,
+)
 from tests.tasks import add
 
 on_both = pytest.mark.django_db(transaction=True, databases=["default", "other"])
@@ -312,10 +319,10 @@ def test_concurrent_async_dispatches():
 def test_query_count():
     """A plain dispatch is one query, one with a dedup id two, and reading the job none."""
     connection.ensure_connection()
-    with statements() as plain:
+    with capture_statements() as plain:
         job = dispatch().job
         assert (job.id, job.status, job.queue) == (job.id, "pending", "default")
     assert len(plain) == 1
-    with statements() as keyed:
+    with capture_statements() as keyed:
         dispatch(dedup="k")
     assert len(keyed) <= 2

@@ -21,16 +21,16 @@ from django_leasequeue.models.job import Dependency, Expiry, GroupWait, Job
 from django_leasequeue.outcomes import Succeeded
 from tests.models import Effect
 from tests.support.factories import JobFactory
-from tests.support.helpers import failing
+from tests.support.helpers import failing_statements
 from tests.support.job_rows import (
+    capture_statements,
     claim,
-    connection_lost,
-    deadlock,
-    ending_after,
+    connection_lost_error,
+    crash_after_statements,
+    deadlock_error,
     ids,
     isolation,
     row,
-    statements,
     table,
     temporary_task,
 )
@@ -46,7 +46,7 @@ def dispatch_many(specs, using="default"):
 @pytest.fixture
 def small_chunks(monkeypatch):
     """Limit each INSERT to ten rows, so that a few dozen jobs need several."""
-    monkeypatch.setattr(insert, "ROWS", 10)
+    monkeypatch.setattr(insert, "MAX_ROWS_PER_INSERT", 10)
 
 
 def results_match_specs(results):
@@ -62,7 +62,7 @@ def results_match_specs(results):
 
 def test_ten_thousand_jobs():
     """Each spec gets a result with its own row's id, in order, and the ids ascend."""
-    with statements() as seen:
+    with capture_statements() as seen:
         results = dispatch_many(
             add.spec(number, 0) for number in range(LARGE_BATCH_SIZE)
         )
@@ -107,7 +107,7 @@ def test_twenty_megabyte_batch():
 def test_large_meta_splits_inserts():
     """The size of meta counts towards the size of a statement, like that of arguments."""
     specs = [add.using(meta={"x": "y" * 900_000}).spec(1, 2) for _ in range(20)]
-    with statements() as seen:
+    with capture_statements() as seen:
         dispatch_many(specs)
     inserts = [sql for sql in seen if sql.startswith("INSERT INTO")]
     assert len(inserts) >= 5
@@ -115,7 +115,7 @@ def test_large_meta_splits_inserts():
 
 def test_empty_batch():
     """An empty batch sends no query and returns an empty list."""
-    with statements() as seen:
+    with capture_statements() as seen:
         assert dispatch_many([]) == dispatch_many(iter(())) == []
     assert seen == []
 
@@ -229,7 +229,7 @@ def test_long_series_stores_arguments_intact(length):
     texts = ['"', "\\", "\n", "%s", "ä\U0001f600", "'; --", None, 1e22, 2**70]
     texts = [*texts, "x" * length] * 10
     bound = add.using(group="ä", delay=1)
-    with statements() as seen:
+    with capture_statements() as seen:
         results = dispatch_many(bound.spec(text, b=n) for n, text in enumerate(texts))
     assert list(Job.objects.order_by("id").values_list("id", "args", "kwargs")) == [
         (results[n].job.id, [text], {"b": n}) for n, text in enumerate(texts)
@@ -243,7 +243,7 @@ def test_no_json_table_if_autoinc_lock_would_block_inserts():
     def in_mode_1(execute, sql, *rest):
         return execute(sql.replace("@@innodb_autoinc_lock_mode", "1"), *rest)
 
-    with connection.execute_wrapper(in_mode_1), statements() as seen:
+    with connection.execute_wrapper(in_mode_1), capture_statements() as seen:
         dispatch_many(add.spec(number, 0) for number in range(100))
     assert not any("JSON_TABLE" in sql for sql in seen)
 
@@ -251,7 +251,11 @@ def test_no_json_table_if_autoinc_lock_would_block_inserts():
 @pytest.mark.skipif(connection.vendor != "mysql", reason="MySQL's binary log")
 @pytest.mark.django_db(transaction=True)
 def test_no_json_table_if_replica_could_assign_other_ids():
-    with isolation("repeatable read"), transaction.atomic(), statements() as seen:
+    with (
+        isolation("repeatable read"),
+        transaction.atomic(),
+        capture_statements() as seen,
+    ):
         dispatch_many(add.spec(number, 0) for number in range(100))
     assert not any("JSON_TABLE" in sql for sql in seen)
 
@@ -292,7 +296,7 @@ def test_post_init_receiver_sees_ids_and_can_query():
 
 @pytest.mark.django_db(transaction=True)
 def test_error_while_building_instances_stores_nothing(monkeypatch):
-    monkeypatch.setattr(db, "inserted_alike", raise_error)
+    monkeypatch.setattr(db, "build_inserted_instances", raise_error)
     with pytest.raises(ZeroDivisionError):
         dispatch_many(long_series())
     assert not Job.objects.exists()
@@ -331,7 +335,7 @@ def test_one_invalid_spec_rejects_batch(spec, kind, inside):
     """The error names the invalid spec and is raised before anything is written."""
     specs = [add.using(dedup=f"k{number}").spec(number, 0) for number in range(60)]
     specs[57] = spec
-    with statements() as seen, pytest.raises(kind) as caught:
+    with capture_statements() as seen, pytest.raises(kind) as caught:
         if inside:
             with transaction.atomic():
                 dispatch_many(specs)
@@ -351,7 +355,7 @@ def test_all_or_nothing(keyed, small_chunks):
     ]
     for passed in range(100):
         try:
-            with ending_after(passed):
+            with crash_after_statements(passed):
                 results = dispatch_many(specs)
             break
         except DatabaseError:
@@ -368,7 +372,7 @@ def test_transient_error_is_retried(keyed, small_chunks):
         add.using(dedup=f"k{number}" if keyed else None).spec(number, 0)
         for number in range(15)
     ]
-    with failing(deadlock(), times=2, match="INSERT INTO") as refused:
+    with failing_statements(deadlock_error(), times=2, match="INSERT INTO") as refused:
         results = dispatch_many(specs)
     assert len(refused) == 2
     assert Job.objects.count() == 15
@@ -378,7 +382,7 @@ def test_transient_error_is_retried(keyed, small_chunks):
 @pytest.mark.django_db(transaction=True)
 def test_batch_is_not_retried_after_lost_connection():
     """The batch may have been stored, so a retry could run every job twice."""
-    lost = failing(connection_lost(), times=10**6, match="INSERT INTO")
+    lost = failing_statements(connection_lost_error(), times=10**6, match="INSERT INTO")
     with lost as refused, pytest.raises(DatabaseError):
         dispatch_many([add.spec(1, 2)])
     assert len(refused) == 1

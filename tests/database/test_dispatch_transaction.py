@@ -7,15 +7,15 @@ from django_leasequeue import db
 from django_leasequeue.models import Job
 from tests.models import Effect
 from tests.support.factories import JobFactory
-from tests.support.helpers import failing, in_thread
+from tests.support.helpers import failing_statements, in_thread
 from tests.support.job_rows import (
+    capture_statements,
     claim,
-    connection_lost,
-    deadlock,
+    connection_lost_error,
+    deadlock_error,
     ids,
-    lock_wait,
+    lock_timeout_error,
     row,
-    statements,
     table,
 )
 from tests.tasks import add
@@ -60,7 +60,7 @@ def test_failed_insert_is_raised_inside_atomic_block(dedup):
     full = DatabaseError("disk full")
     with pytest.raises(DatabaseError, match="disk full"), transaction.atomic():
         Effect.objects.create(name="order")
-        with failing(full, match="INSERT INTO"):
+        with failing_statements(full, match="INSERT INTO"):
             dispatch(dedup=dedup)
     assert table() == {}
     assert not Effect.objects.exists()
@@ -136,11 +136,11 @@ def test_other_database():
 
 
 def _insert_fails(error, times):
-    return failing(error, times=times, match="INSERT INTO")
+    return failing_statements(error, times=times, match="INSERT INTO")
 
 
 @pytest.mark.parametrize("dedup", [None, "k"])
-@pytest.mark.parametrize("error", [deadlock, lock_wait])
+@pytest.mark.parametrize("error", [deadlock_error, lock_timeout_error])
 def test_transient_error_is_retried(dedup, error):
     """Outside a transaction, the dispatch retries a deadlock and returns a job."""
     with _insert_fails(error(), 3) as refused:
@@ -152,7 +152,7 @@ def test_transient_error_is_retried(dedup, error):
 @pytest.mark.parametrize("dedup", [None, "k"])
 def test_transient_error_in_caller_transaction_is_raised(dedup):
     """The database has rolled back more than the dispatch, so only the caller can retry."""
-    always = _insert_fails(deadlock(), 10**6)
+    always = _insert_fails(deadlock_error(), 10**6)
     with pytest.raises(DatabaseError), transaction.atomic(), always as refused:
         dispatch(dedup=dedup)
     assert len(refused) == 1
@@ -163,7 +163,7 @@ def test_transient_error_in_caller_transaction_is_raised(dedup):
 def test_dispatch_is_not_retried_after_lost_connection(dedup):
     """The job may have been stored, so a retry could run the task twice."""
     with (
-        _insert_fails(connection_lost(), 10**6) as refused,
+        _insert_fails(connection_lost_error(), 10**6) as refused,
         pytest.raises(DatabaseError),
     ):
         dispatch(dedup=dedup)
@@ -180,7 +180,7 @@ def test_primary_key_violation_is_raised(dedup, monkeypatch):
         "insert_row",
         lambda rows, new, texts: insert(rows, {**new, "id": taken.pk}, texts),
     )
-    with statements() as seen, pytest.raises(IntegrityError):
+    with capture_statements() as seen, pytest.raises(IntegrityError):
         dispatch(dedup=dedup)
     assert len([sql for sql in seen if sql.startswith("INSERT")]) == 1
     assert set(table()) == {taken.pk}

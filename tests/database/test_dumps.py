@@ -22,7 +22,7 @@ from django_leasequeue.models.job import Expiry
 from django_leasequeue.models.schedule import Declaration
 from django_leasequeue.monitoring import run_counts
 from tests.support.factories import JobFactory, make_worker
-from tests.support.scheduling import a_schedule
+from tests.support.scheduling import create_schedule
 
 MODELS = [*apps.get_app_config("leasequeue").get_models()]
 
@@ -52,8 +52,8 @@ def create_rows():
     Tally.objects.create(minute=now)
     Queue.objects.pause("mail", by="ann")
     make_worker()
-    run_counts.Report("default", {("q", "t"): run_counts.RunStats()}).send()
-    a_schedule()
+    run_counts.RunCountReport("default", {("q", "t"): run_counts.RunStats()}).send()
+    create_schedule()
 
 
 def rows():

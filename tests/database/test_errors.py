@@ -16,7 +16,7 @@ from django.db import (
 
 from django_leasequeue import db
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.db.errors import in_transaction, is_lock_wait, retry_if
+from django_leasequeue.db.errors import in_transaction, is_lock_timeout, retry_if
 from django_leasequeue.models import Job
 from tests.support.factories import JobFactory
 from tests.support.helpers import (
@@ -26,7 +26,11 @@ from tests.support.helpers import (
     new_connection,
     together,
 )
-from tests.support.job_rows import connection_lost, deadlock, time_of_reruns
+from tests.support.job_rows import (
+    connection_lost_error,
+    deadlock_error,
+    fake_retry_clock,
+)
 
 transactional = pytest.mark.django_db(transaction=True)
 
@@ -35,7 +39,7 @@ def categories(error, of=connection):
     """Return the set of categories that an error belongs to."""
     predicates = {
         "passing": db.is_transient,
-        "wait": is_lock_wait,
+        "wait": is_lock_timeout,
         "lost": db.is_connection_lost,
         "unwritable": db.is_unwritable,
     }
@@ -147,7 +151,7 @@ def violated_constraints(error):
     return {
         constraint.name
         for constraint in (DEDUP, TICK)
-        if db.is_violation(error, Job, *constraint.fields)
+        if db.is_unique_violation(error, Job, *constraint.fields)
     }
 
 
@@ -491,7 +495,7 @@ class FlakyCallable:
 
 @transactional
 def test_retry_succeeds_after_transient_errors():
-    calls = FlakyCallable(deadlock(), deadlock(), deadlock())
+    calls = FlakyCallable(deadlock_error(), deadlock_error(), deadlock_error())
     assert db.retry_transient("default", DEADLINE, calls) == "done"
     assert calls.count == 4
 
@@ -514,14 +518,14 @@ def test_retry_stops_after_time_limit():
     last = []
 
     def never():
-        last.append(deadlock())
+        last.append(deadlock_error())
         raise last[-1]
 
-    with time_of_reruns(), pytest.raises(OperationalError) as info:
+    with fake_retry_clock(), pytest.raises(OperationalError) as info:
         db.retry_transient("default", 0.2, never)
     assert info.value is last[-1]
     assert len(last) > 1
-    calls = FlakyCallable(deadlock())
+    calls = FlakyCallable(deadlock_error())
     with pytest.raises(OperationalError):
         db.retry_transient("default", 0, calls)
     assert calls.count == 1
@@ -530,7 +534,7 @@ def test_retry_stops_after_time_limit():
 def test_no_retry_inside_caller_transaction():
     """The database has rolled back more than this call, so it can't be retried alone."""
     assert connections["default"].in_atomic_block
-    calls = FlakyCallable(deadlock())
+    calls = FlakyCallable(deadlock_error())
     with pytest.raises(OperationalError):
         db.retry_transient("default", DEADLINE, calls)
     assert calls.count == 1
@@ -538,7 +542,7 @@ def test_no_retry_inside_caller_transaction():
 
 @transactional
 def test_no_retry_with_autocommit_off():
-    calls = FlakyCallable(deadlock())
+    calls = FlakyCallable(deadlock_error())
     transaction.set_autocommit(False)
     try:
         assert in_transaction(connections["default"])
@@ -554,7 +558,7 @@ def test_no_retry_with_autocommit_off():
 @transactional
 def test_retry_if_uses_custom_predicate():
     """The caller can decide which errors are retried."""
-    calls = FlakyCallable(connection_lost(), connection_lost())
+    calls = FlakyCallable(connection_lost_error(), connection_lost_error())
     done = retry_if(lambda error, connection: True, "default", DEADLINE, calls)
     assert done == "done"
     assert calls.count == 3

@@ -38,11 +38,11 @@ def test_only_error_from_same_server_counts_as_outage(
     connection_refused_error, monkeypatch
 ):
     for error in (connection_refused_error, wrapped(connection_refused_error)):
-        assert not db.comes_of_outage(error, "default")
+        assert not db.is_caused_by_outage(error, "default")
     monkeypatch.setitem(connection.settings_dict, "HOST", "127.0.0.1")
     monkeypatch.setitem(connection.settings_dict, "PORT", "1")
     for error in (connection_refused_error, wrapped(connection_refused_error)):
-        assert db.comes_of_outage(error, "default")
+        assert db.is_caused_by_outage(error, "default")
 
 
 def test_task_own_database_error_is_not_outage():
@@ -54,4 +54,4 @@ def test_task_own_database_error_is_not_outage():
         # The message suggests an outage, but the task raised this error itself.
         Error("server closed the connection unexpectedly"),
     ):
-        assert not db.comes_of_outage(error, "default")
+        assert not db.is_caused_by_outage(error, "default")

@@ -18,7 +18,7 @@ NOON = datetime(2026, 7, 1, 12, tzinfo=UTC)
 
 def get_events(job):
     """Return the job's events without their timestamps, after checking that those are recent."""
-    found = events.read(row(job)["events"])
+    found = events.parse_events(row(job)["events"])
     for event in found:
         at = datetime.fromisoformat(event.pop("at"))
         assert timedelta(-1) < at - row(job)["created_at"] < timedelta(1)
@@ -52,7 +52,7 @@ def test_cancel_records_event():
 def test_cancel_request_for_requeued_job_records_cancelled():
     """The job was running when cancel() read it, but is pending again."""
     job = JobFactory()
-    cancel._ask(Job.objects.all(), [job.pk])
+    cancel._write_cancel_requests(Job.objects.all(), [job.pk])
     assert get_events(job) == [{"kind": "cancelled"}]
 
 
@@ -160,11 +160,13 @@ def test_only_newest_events_are_kept():
     """The events column has a maximum length, and a truncated oldest event is skipped."""
     job = JobFactory(scheduled=True)
     for number in range(60):
-        event_fields = events.event("made_due", NOON, by=f"é {number:02}" + "x" * 60)
+        event_fields = events.event_update(
+            "made_due", NOON, by=f"é {number:02}" + "x" * 60
+        )
         queryset_for(job).update(**event_fields)
     text = row(job)["events"]
-    assert len(text) == events.LONGEST and not text.startswith("{")
-    found = events.read(text)
+    assert len(text) == events.MAX_EVENTS_LENGTH and not text.startswith("{")
+    found = events.parse_events(text)
     assert 20 < len(found) < 60
     assert found[-1]["by"].startswith("é 59")
 
@@ -173,7 +175,7 @@ def test_only_newest_events_are_kept():
     "text", ["", "{", "null\n7\n[]\n{}", '{"kind": 7}', "[" * 9999]
 )
 def test_malformed_events_are_ignored(text):
-    assert events.read(text) == [] == events.read(None)
+    assert events.parse_events(text) == [] == events.parse_events(None)
 
 
 def test_expression_count_is_independent_of_job_count():
@@ -181,6 +183,6 @@ def test_expression_count_is_independent_of_job_count():
     progress.
     """
     few, many = (
-        expressions.text_by_key({pk: str(pk) for pk in range(n)}) for n in (2, 200)
+        expressions.text_by_pk({pk: str(pk) for pk in range(n)}) for n in (2, 200)
     )
     assert len(list(many.flatten())) == len(list(few.flatten()))

@@ -10,7 +10,7 @@ from django.db import connection
 from django_leasequeue import clock
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobRunAborted
-from django_leasequeue.jobs.settle import SettleResult, Verdict
+from django_leasequeue.jobs.settle import SettleResult, SettleStatus
 from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
@@ -19,15 +19,15 @@ from django_leasequeue.states import Status
 from django_leasequeue.worker import options
 from django_leasequeue.worker.child import claimer, executor
 from django_leasequeue.worker.run import atomic, runner
-from django_leasequeue.worker.stopping import Level
+from django_leasequeue.worker.stopping import StopLevel
 from tests import tasks
 from tests.models import Effect
-from tests.support.executor import Working
+from tests.support.executor import ExecutorHarness
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, paused
 from tests.support.job_rows import row, temporary_task
 from tests.support.tasks import worker_tasks
-from tests.support.workers import end_leases, with_worker_tasks
+from tests.support.workers import expire_leases, with_worker_tasks
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -40,69 +40,71 @@ def register_worker_tasks():
 
 @pytest.fixture
 def working():
-    working = Working()
+    working = ExecutorHarness()
     yield working
     working.executor.close(60, 0)
 
 
 def test_sync_and_async_jobs_run_and_free_capacity(working):
-    assert working.executor.free == 1
+    assert working.executor.free_capacity == 1
     sync = tasks.add.dispatch(1, 1).job
-    soon = worker_tasks.add_soon.dispatch(1, 2).job
+    soon = worker_tasks.add_async.dispatch(1, 2).job
     working.start_all()
-    assert working.word(sync) == working.word(soon) == "succeeded"
+    assert (
+        working.wait_for_outcome(sync) == working.wait_for_outcome(soon) == "succeeded"
+    )
     assert (row(sync)["result"], row(soon)["result"]) == (2, 3)
-    eventually(lambda: working.executor.free == 1)
+    eventually(lambda: working.executor.free_capacity == 1)
     assert len(working.running) == 0
 
 
 def test_finished_job_wakes_loop_once_if_it_frees_capacity(announcement):
-    working = Working(async_tasks=2)
-    worker_tasks.say_then_wait.dispatch(announcement.path)
+    working = ExecutorHarness(async_tasks=2)
+    worker_tasks.announce_then_wait_async.dispatch(announcement.path)
     working.start_all()
     announcement.wait()
     for number in range(1, 4):
-        assert working.executor.room() >= 1
+        assert working.executor.claim_limit() >= 1
         job = tasks.add.dispatch(1, number).job
         working.start_all()
-        assert working.word(job) == "succeeded"
-        eventually(lambda number=number: len(working.wakes) == number)
-    assert working.executor.abandon(give_back=True) == 1
+        assert working.wait_for_outcome(job) == "succeeded"
+        eventually(lambda number=number: len(working.wakeups) == number)
+    assert working.executor.abandon(release=True) == 1
     # The last job wakes the loop too, since a drain or a shutdown waits for all jobs to end.
-    eventually(lambda: len(working.wakes) == 4)
+    eventually(lambda: len(working.wakeups) == 4)
     assert len(working.running) == 0
     working.executor.close(60, 1)
 
 
 def test_no_job_starts_after_stop_request(working, announcement):
     job = tasks.add.dispatch(1, 1).job
-    working.stop.request(Level.GRACEFUL, "the test says so")
+    working.stop.request(StopLevel.GRACEFUL, "the test says so")
     working.start_all()
-    assert working.word(job) == "given back"
+    assert working.wait_for_outcome(job) == "given back"
     assert (row(job)["status"], row(job)["attempts"]) == (Status.PENDING, 0)
 
 
 def test_no_job_starts_while_database_is_unreachable(working, announcement):
     """Prefetched jobs are released without using an attempt, once the database allows it."""
     first = tasks.announce_then_wait.dispatch(announcement.path).job
-    others = [tasks.add.dispatch(1, 1).job, worker_tasks.add_soon.dispatch(1, 1).job]
+    others = [tasks.add.dispatch(1, 1).job, worker_tasks.add_async.dispatch(1, 1).job]
     working.start_all()
     announcement.wait()
-    assert working.word(others[1]) == "succeeded"
-    working.reach.lose()
-    others[1] = worker_tasks.add_soon.dispatch(1, 1).job
+    assert working.wait_for_outcome(others[1]) == "succeeded"
+    working.reach.mark_unreachable()
+    others[1] = worker_tasks.add_async.dispatch(1, 1).job
     working.start_all()
     announcement.release()
-    assert working.word(first) == "succeeded"
-    assert {working.word(job) for job in others} == {"given back"}
+    assert working.wait_for_outcome(first) == "succeeded"
+    assert {working.wait_for_outcome(job) for job in others} == {"given back"}
     assert {(row(job)["status"], row(job)["attempts"]) for job in others} == {
         (Status.PENDING, 0)
     }
-    working.reach.look()
-    working.reach.found()
-    working.words.clear()
+    working.reach.check_connection()
+    working.reach.mark_reachable()
+    working.outcomes.clear()
     working.start_all()
-    assert {working.word(job) for job in others} == {"succeeded"}
+    assert {working.wait_for_outcome(job) for job in others} == {"succeeded"}
 
 
 @pytest.mark.parametrize(
@@ -120,16 +122,16 @@ def test_run_that_locks_own_job_past_lease_keeps_it(working, announcement, endin
     announcement.wait()
     beside, gone = JobFactory(leased=True), JobFactory(leased=True)
     Job.objects.update(processing_until=DatabaseNow(0.5))
-    end_leases(Job.objects.filter(pk=gone.pk))
+    expire_leases(Job.objects.filter(pk=gone.pk))
     announcement.release()
     announcement.wait()
     eventually(Job.objects.expired().filter(pk=job.pk).exists)
     [run] = working.running.unfinished()
     run.job.renewed_at = clock.now() - run.job.lease
-    working.running.lose_overdue()
+    working.running.log_expired_leases()
     assert not run.context.lease_lost
     announcement.release()
-    assert working.word(job) == "succeeded"
+    assert working.wait_for_outcome(job) == "succeeded"
     assert (row(job)["claims"], row(job)["recoveries"]) == (1, 0)
     # On SQLite the lock also blocked the renewal of other running jobs, so their leases
     # are extended too.
@@ -151,7 +153,7 @@ def test_run_whose_statement_outlasts_lease_keeps_job(working, announcement):
     [run] = working.running.unfinished()
     run.job.renewed_at = clock.now() - run.job.lease
     announcement.release()
-    assert working.word(job) == "succeeded"
+    assert working.wait_for_outcome(job) == "succeeded"
     assert (row(job)["claims"], row(job)["recoveries"]) == (1, 0)
 
 
@@ -167,7 +169,7 @@ def test_run_detects_lost_lease_after_process_pause(working, announcement):
     announcement.release()
     announcement.wait()
     announcement.release()
-    assert working.word(job) == "lost"
+    assert working.wait_for_outcome(job) == "lost"
     assert is_known
 
 
@@ -179,11 +181,11 @@ def test_run_notified_of_lost_lease_does_not_renew(working, announcement):
     [run] = working.running.unfinished()
     run.context.lose("it could not be renewed in time")
     run.job.renewed_at = clock.now() - run.job.lease
-    end_leases(Job.objects.all())
+    expire_leases(Job.objects.all())
     announcement.release()
     announcement.wait()
     announcement.release()
-    assert working.word(job) == "lost"
+    assert working.wait_for_outcome(job) == "lost"
     assert row(job)["status"] == Status.RUNNING
 
 
@@ -192,33 +194,33 @@ def test_job_waiting_for_thread_is_released_on_stop(working, announcement):
     second = tasks.add.dispatch(1, 1).job
     working.start_all()
     announcement.wait()
-    assert working.executor.free < 0
-    working.stop.request(Level.GRACEFUL, "the test says so")
+    assert working.executor.free_capacity < 0
+    working.stop.request(StopLevel.GRACEFUL, "the test says so")
     announcement.release()
-    assert working.word(first) == "succeeded"
-    assert working.word(second) == "given back"
+    assert working.wait_for_outcome(first) == "succeeded"
+    assert working.wait_for_outcome(second) == "given back"
 
 
 def test_fast_jobs_are_prefetched_and_slow_jobs_are_not(
     working, announcement, monkeypatch
 ):
     # Make the jobs count as fast, however slow this machine is.
-    monkeypatch.setattr(claimer, "HORIZON", 1e4)
-    assert working.executor.room() == working.executor.free == 1
+    monkeypatch.setattr(claimer, "PREFETCH_SECONDS", 1e4)
+    assert working.executor.claim_limit() == working.executor.free_capacity == 1
     for _ in range(10):
         job = tasks.add.dispatch(1, 1).job
         working.start_all()
-        assert working.word(job) == "succeeded"
-    eventually(lambda: working.executor.room() > 100)
+        assert working.wait_for_outcome(job) == "succeeded"
+    eventually(lambda: working.executor.claim_limit() > 100)
     # While the only thread runs a slow job, no prefetched job could start soon.
-    monkeypatch.setattr(executor, "HORIZON", 0)
+    monkeypatch.setattr(executor, "PREFETCH_SECONDS", 0)
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     working.start_all()
     announcement.wait()
-    assert working.executor.room() == 0
+    assert working.executor.claim_limit() == 0
     announcement.release()
-    assert working.word(job) == "succeeded"
-    eventually(lambda: working.executor.room() > 100)
+    assert working.wait_for_outcome(job) == "succeeded"
+    eventually(lambda: working.executor.claim_limit() > 100)
 
 
 def test_job_keeps_shared_memory_entry_until_outcome_is_stored(working):
@@ -233,37 +235,39 @@ def test_job_keeps_shared_memory_entry_until_outcome_is_stored(working):
         assert len(set(working.lines.values())) == 11
         pause.resume()
     for job in jobs:
-        assert working.word(job) == "succeeded"
-    eventually(lambda: len(working.executor._lines) == working.executor._most_held)
+        assert working.wait_for_outcome(job) == "succeeded"
+    eventually(
+        lambda: len(working.executor._free_entries) == working.executor._max_held_jobs
+    )
 
 
 def test_no_claims_while_too_many_outcomes_are_unstored(request):
     """The supervisor sets the limit on how many jobs a child may hold."""
-    working = Working(most_held=options.LARGEST_CLAIM + 1)
+    working = ExecutorHarness(max_held_jobs=options.MAX_CLAIM_SIZE + 1)
     request.addfinalizer(lambda: working.executor.close(60, 0))
     with paused(JobQuerySet, "settle") as pause:
         jobs = [tasks.add.dispatch(1, number).job for number in range(2)]
         working.start_all()
         pause.wait()
-        eventually(lambda: working.executor.free == 1)
-        assert working.executor.room() == 0
-        woken = len(working.wakes)
+        eventually(lambda: working.executor.free_capacity == 1)
+        assert working.executor.claim_limit() == 0
+        woken = len(working.wakeups)
         pause.resume()
     for job in jobs:
-        assert working.word(job) == "succeeded"
-    eventually(lambda: len(working.wakes) > woken)
-    assert working.executor.room() >= 1
+        assert working.wait_for_outcome(job) == "succeeded"
+    eventually(lambda: len(working.wakeups) > woken)
+    assert working.executor.claim_limit() >= 1
 
 
 @pytest.mark.parametrize("given", [{"stop_after": 9}, {"suspects": "only"}])
 def test_no_prefetch_with_stop_after_or_suspect_jobs(given):
-    working = Working(**given)
+    working = ExecutorHarness(**given)
     for _ in range(10):
         job = tasks.add.dispatch(1, 1).job
         working.start_all()
-        assert working.word(job) == "succeeded"
-    eventually(lambda: working.executor.free == 1)
-    assert working.executor.room() == 1
+        assert working.wait_for_outcome(job) == "succeeded"
+    eventually(lambda: working.executor.free_capacity == 1)
+    assert working.executor.claim_limit() == 1
     working.executor.close(60, 0)
 
 
@@ -277,8 +281,8 @@ def waiting_job(working, announcement):
 
     def free_thread():
         announcement.release()
-        assert working.word(first) == "succeeded"
-        eventually(lambda: working.executor.free == 1)
+        assert working.wait_for_outcome(first) == "succeeded"
+        eventually(lambda: working.executor.free_capacity == 1)
 
     return job, free_thread
 
@@ -287,12 +291,12 @@ def test_prefetched_job_is_released_if_it_does_not_start_soon(
     working, waiting_job, started_job_ids, monkeypatch
 ):
     job, free_thread = waiting_job
-    monkeypatch.setattr(executor, "PATIENCE", 3600)
-    working.executor.give_back_late()
+    monkeypatch.setattr(executor, "PREFETCH_GRACE_SECONDS", 3600)
+    working.executor.release_unstarted()
     assert row(job)["status"] == Status.RUNNING
-    monkeypatch.setattr(executor, "PATIENCE", -claimer.HORIZON)
-    working.executor.give_back_late()
-    assert working.word(job) == "given back"
+    monkeypatch.setattr(executor, "PREFETCH_GRACE_SECONDS", -claimer.PREFETCH_SECONDS)
+    working.executor.release_unstarted()
+    assert working.wait_for_outcome(job) == "given back"
     after = row(job)
     assert (after["status"], after["attempts"]) == (Status.PENDING, 0)
     assert after["recoveries"] == 0
@@ -307,7 +311,7 @@ def test_job_cancelled_while_waiting_for_thread_does_not_run(
     Job.objects.filter(pk=job.id).cancel()
     working.running.cancel(job.token, [job.id])
     free_thread()
-    assert working.word(job) == "cancelled"
+    assert working.wait_for_outcome(job) == "cancelled"
     assert row(job)["status"] == Status.CANCELLED
     assert job.id not in started_job_ids
 
@@ -316,29 +320,29 @@ def test_job_whose_lease_expired_while_waiting_does_not_run(
     working, waiting_job, started_job_ids
 ):
     job, free_thread = waiting_job
-    end_leases(Job.objects.filter(pk=job.id))
+    expire_leases(Job.objects.filter(pk=job.id))
     job.renewed_at -= job.lease
     free_thread()
-    assert working.word(job) == "lost"
+    assert working.wait_for_outcome(job) == "lost"
     assert row(job)["status"] == Status.RUNNING
     assert job.id not in started_job_ids
 
 
 @pytest.mark.parametrize("limit", [1, 3])
 def test_async_tasks_option_limits_concurrent_coroutines(limit, announcement):
-    working = Working(async_tasks=limit)
+    working = ExecutorHarness(async_tasks=limit)
     for number in range(limit + 2):
-        worker_tasks.say_then_wait.dispatch(announcement.path, f"{number}")
+        worker_tasks.announce_then_wait_async.dispatch(announcement.path, f"{number}")
     jobs = working.start_all()
     for _ in range(limit):
         announcement.wait()
-    assert working.executor.free == -2
+    assert working.executor.free_capacity == -2
     begun = [run for run in working.running.unfinished() if run.started_at]
     assert len(begun) == limit
-    working.stop.request(Level.GRACEFUL, "the test is done")
-    assert working.executor.abandon(give_back=True) == limit + 2
+    working.stop.request(StopLevel.GRACEFUL, "the test is done")
+    assert working.executor.abandon(release=True) == limit + 2
     for job in jobs:
-        assert working.word(job) == "given back"
+        assert working.wait_for_outcome(job) == "given back"
     working.executor.close(60, limit)
 
 
@@ -377,7 +381,7 @@ def test_job_started_is_sent_only_if_task_is_called(
             JobFactory(task="renamed.task"),
         ]
         working.start_all()
-        outcomes = [working.word(job) for job in (good, *bad)]
+        outcomes = [working.wait_for_outcome(job) for job in (good, *bad)]
     assert outcomes == ["succeeded", "failed", "failed", "failed", "to be retried"]
     logged_ids = [
         r.job_id for r in caplog.records if r.getMessage().endswith(" starts")
@@ -385,7 +389,7 @@ def test_job_started_is_sent_only_if_task_is_called(
     assert logged_ids == started_job_ids == [good.pk]
 
 
-@pytest.mark.parametrize("task", [tasks.add, worker_tasks.add_soon])
+@pytest.mark.parametrize("task", [tasks.add, worker_tasks.add_async])
 def test_internal_worker_error_still_produces_outcome(
     working, task, monkeypatch, caplog
 ):
@@ -396,12 +400,12 @@ def test_internal_worker_error_still_produces_outcome(
     monkeypatch.setattr(runner, "arun", broken)
     job = task.dispatch(1, 1).job
     working.start_all()
-    assert working.word(job) == "failed"
+    assert working.wait_for_outcome(job) == "failed"
     assert "in the worker" in row(job)["errors"][0]["message"]
     assert "CRITICAL" in [record.levelname for record in caplog.records]
 
 
-@pytest.mark.parametrize("task", [tasks.add, worker_tasks.add_soon])
+@pytest.mark.parametrize("task", [tasks.add, worker_tasks.add_async])
 def test_job_started_receiver_error_does_not_affect_job(working, task):
     calls = []
 
@@ -416,14 +420,14 @@ def test_job_started_receiver_error_does_not_affect_job(working, task):
     try:
         job = task.dispatch(1, 1).job
         working.start_all()
-        assert working.word(job) == "succeeded"
+        assert working.wait_for_outcome(job) == "succeeded"
     finally:
         job_started.disconnect(broken)
         job_started.disconnect(sound)
     assert calls == [(Job, job.id, Status.RUNNING)]
 
 
-@pytest.mark.parametrize("task", [tasks.add, worker_tasks.add_soon])
+@pytest.mark.parametrize("task", [tasks.add, worker_tasks.add_async])
 def test_job_started_receiver_calling_exit_does_not_affect_job(working, task):
     def leave(**kwargs):
         raise SystemExit("a receiver had enough")
@@ -432,53 +436,53 @@ def test_job_started_receiver_calling_exit_does_not_affect_job(working, task):
     try:
         job = task.dispatch(1, 1).job
         working.start_all()
-        assert working.word(job) == "succeeded"
+        assert working.wait_for_outcome(job) == "succeeded"
     finally:
         job_started.disconnect(leave)
 
 
 def test_abandoned_run_stores_no_outcome(announcement):
-    working = Working()
+    working = ExecutorHarness()
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     working.start_all()
     announcement.wait()
     [run] = working.running.unfinished()
-    assert working.executor.abandon(give_back=True) == 1
+    assert working.executor.abandon(release=True) == 1
     with pytest.raises(JobRunAborted, match="the worker stopped"):
         run.context.check()
-    assert working.word(job) == "given back"
+    assert working.wait_for_outcome(job) == "given back"
     announcement.release()
-    eventually(lambda: working.executor.free == 1)
+    eventually(lambda: working.executor.free_capacity == 1)
     working.executor.close(60, 0)
     assert row(job)["status"] == Status.PENDING
     assert row(job)["attempts"] == 0
 
 
 def test_abandoned_atomic_run_reports_no_outcome(monkeypatch):
-    working = Working()
+    working = ExecutorHarness()
 
     def run_and_settle(*args, **kwargs):
-        assert working.executor.abandon(give_back=False) == 1
-        return atomic.Ended(Succeeded(), SettleResult(Verdict.WRITTEN))
+        assert working.executor.abandon(release=False) == 1
+        return atomic.AtomicResult(Succeeded(), SettleResult(SettleStatus.WRITTEN))
 
     monkeypatch.setattr(atomic, "run_and_settle", run_and_settle)
     worker_tasks.write_then_wait.dispatch("", "")
     working.start_all()
-    eventually(lambda: working.executor.free == 1)
+    eventually(lambda: working.executor.free_capacity == 1)
     working.executor.close(60, 0)
-    assert working.words == {}
+    assert working.outcomes == {}
 
 
 def test_abandon_can_leave_release_to_supervisor(announcement):
-    working = Working()
-    for task in (tasks.announce_then_wait, worker_tasks.say_then_wait):
+    working = ExecutorHarness()
+    for task in (tasks.announce_then_wait, worker_tasks.announce_then_wait_async):
         task.dispatch(announcement.path)
     working.start_all()
     announcement.wait()
     announcement.wait()
-    assert working.executor.abandon(give_back=False) == 2
+    assert working.executor.abandon(release=False) == 2
     working.executor.close(60, 2)
-    assert working.words == {}
+    assert working.outcomes == {}
     assert Job.objects.running().count() == 2
     announcement.release()
     ended = [t for t in threading.enumerate() if t.name == "leasequeue-async"]

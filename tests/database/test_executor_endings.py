@@ -9,20 +9,20 @@ from django.db import IntegrityError, connection, transaction
 from django_leasequeue import Discard, Snooze
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobTimeout
-from django_leasequeue.jobs.claimed_job import terms_of
+from django_leasequeue.jobs.claimed_job import group_by_lease_terms
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled
 from django_leasequeue.signals import job_settled
 from django_leasequeue.testing import run_jobs
 from django_leasequeue.worker.drain import DrainProgress
-from django_leasequeue.worker.in_process import InProcess
+from django_leasequeue.worker.in_process import InProcessWorker
 from django_leasequeue.worker.run import atomic
 from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun, TimedRun
-from tests.support.executor import Working
+from tests.support.executor import ExecutorHarness
 from tests.support.factories import JobFactory
 from tests.support.helpers import DEADLINE, eventually, paused
 from tests.support.job_rows import claim, row, temporary_task
-from tests.support.task_runs import context_of
+from tests.support.task_runs import make_context
 from tests.support.workers import options
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -41,13 +41,13 @@ def logged_warnings(caplog):
 
 @pytest.fixture
 def working():
-    working = Working()
+    working = ExecutorHarness()
     yield working
     working.executor.close(60, 0)
 
 
 @pytest.mark.parametrize("retention", [3600, 0])
-@pytest.mark.parametrize("held_in", ["_note_commit", "callback"])
+@pytest.mark.parametrize("held_in", ["_record_commit", "callback"])
 def test_no_lost_lease_is_reported_after_commit(
     working, retention, held_in, settings, caplog
 ):
@@ -65,7 +65,9 @@ def test_no_lost_lease_is_reported_after_commit(
         temporary_task(
             book, name="tests.book", atomic=True, takes_context=True
         ) as task,
-        paused(Project if held_in == "callback" else atomic._Attempt, held_in) as pause,
+        paused(
+            Project if held_in == "callback" else atomic._AtomicAttempt, held_in
+        ) as pause,
     ):
         task.dispatch()
         [job] = working.start_all()
@@ -74,14 +76,14 @@ def test_no_lost_lease_is_reported_after_commit(
         working.running.lose(job.token, [job.id], "it is succeeded")
         working.running.cancel(job.token, [job.id])
         job.renewed_at -= 10 * job.lease
-        working.running.lose_overdue()
+        working.running.log_expired_leases()
         pause.resume()
-        assert working.word(job) == "succeeded"
+        assert working.wait_for_outcome(job) == "succeeded"
     assert (checked, logged_warnings(caplog)) == ([None], [])
 
 
 def test_stop_during_on_commit_reports_success():
-    working, called = Working(), []
+    working, called = ExecutorHarness(), []
     reached, go = threading.Event(), threading.Event()
 
     def book():
@@ -93,8 +95,8 @@ def test_stop_during_on_commit_reports_success():
         task.dispatch()
         [job] = working.start_all()
         assert reached.wait(DEADLINE)
-        assert working.executor.abandon(give_back=True) == 0
-        assert working.word(job) == "succeeded"
+        assert working.executor.abandon(release=True) == 0
+        assert working.wait_for_outcome(job) == "succeeded"
         eventually(lambda: called and not working.running)
         assert working.executor.close(60, 0) == 1
         go.set()
@@ -109,7 +111,7 @@ def run_atomic(function):
     with temporary_task(function, name="tests.book", atomic=True) as task:
         task.dispatch()
         [job] = claim()
-        context = context_of(job)
+        context = make_context(job)
         return atomic.run_and_settle(
             job, context, using="default", settle=settle
         ), context
@@ -127,7 +129,7 @@ def test_error_in_earlier_on_commit_callback_is_not_failed_commit(retention, set
 
     ended, context = run_atomic(book)
     assert ended.settled is not None
-    assert ended.outcome is context.committed
+    assert ended.outcome is context.committed_outcome
 
 
 def test_lease_can_be_lost_again_after_failed_commit():
@@ -190,7 +192,7 @@ def test_cancel_is_reported_consistently(
         Job.objects.update(**CANCEL_REQUESTS[asked])
         working.executor.start([job])
         # A drain's exit code depends on this outcome.
-        assert working.word(job) == "cancelled"
+        assert working.wait_for_outcome(job) == "cancelled"
         eventually(lambda: not working.running)
     assert (row(job)["status"], called, settled_outcomes) == (
         "cancelled",
@@ -232,10 +234,10 @@ def test_release_that_cancels_is_not_logged_as_rerun(asked, caplog):
     JobFactory.create_batch(2)
     kept, ended = jobs = claim()
     Job.objects.filter(pk=ended.id).update(**CANCEL_REQUESTS[asked])
-    keeper = InProcess(options(), DrainProgress(), shown=False)._keeper
+    keeper = InProcessWorker(options(), DrainProgress(), register=False)._keeper
     keeper.announce(kept.token, None)
-    keeper.claimed(kept.token, terms_of(jobs))
-    keeper.give_back(None, None)
+    keeper.claimed(kept.token, group_by_lease_terms(jobs))
+    keeper.release_jobs(None, None)
     keeper.start()
     assert keeper.close(DEADLINE)
     assert logged_warnings(caplog) == [

@@ -19,12 +19,19 @@ from django_leasequeue.outcomes import Released, Snoozed
 from django_leasequeue.testing import moving_clock, run_jobs
 from django_leasequeue.worker import in_process
 from django_leasequeue.worker.child.claimer import Claimer
-from django_leasequeue.worker.database import DatabaseReach
-from django_leasequeue.worker.statement_timeout import lift_time_limit
+from django_leasequeue.worker.database import DatabaseReachability
+from django_leasequeue.worker.statement_timeout import remove_statement_timeout
 from django_leasequeue.worker.supervisor.orphaned_jobs import OrphanedJobs
-from tests.support.executor import Working
+from tests.support.executor import ExecutorHarness
 from tests.support.factories import JobFactory
-from tests.support.job_rows import claim, expire, ids, row, statements, temporary_task
+from tests.support.job_rows import (
+    capture_statements,
+    claim,
+    expire,
+    ids,
+    row,
+    temporary_task,
+)
 from tests.support.workers import options
 from tests.tasks import add
 
@@ -140,7 +147,7 @@ def test_due_job_without_expiry_row_is_cancelled():
 def test_idle_claim_sends_two_statements():
     dispatch(delay=HOUR / 2)
     claim()
-    with statements() as seen:
+    with capture_statements() as seen:
         claim()
     assert len(seen) == 2
 
@@ -157,18 +164,18 @@ def test_expiry_rows_do_not_accumulate():
 
 @transactional
 def test_worker_does_not_spin_on_expired_jobs(monkeypatch):
-    monkeypatch.setattr(expiry, "ROWS", 2)
-    monkeypatch.setattr(expiry, "_SWEEP_FOR", 0)
+    monkeypatch.setattr(expiry, "BATCH_SIZE", 2)
+    monkeypatch.setattr(expiry, "_MAX_SWEEP_SECONDS", 0)
     claimer = Claimer(
-        options(), "w", mock.Mock(), mock.Mock(), DatabaseReach("default")
+        options(), "w", mock.Mock(), mock.Mock(), DatabaseReachability("default")
     )
-    claimer._expired_every = HOUR
+    claimer._expiry_check_interval = HOUR
     try:
         claimer.claim(1)
         expire(dispatch(), *(dispatch(delay=HOUR / 2) for _ in range(4)))
-        assert [claimer.claim(1).due_in for _ in range(7)][-1] is None
+        assert [claimer.claim(1).seconds_until_due for _ in range(7)][-1] is None
     finally:
-        lift_time_limit("default")
+        remove_statement_timeout("default")
 
 
 @transactional
@@ -196,10 +203,10 @@ def test_prefetched_job_does_not_start_after_expiry():
     [job] = claim()
     expire(job)
     job.start_by -= HOUR + 1
-    working = Working()
+    working = ExecutorHarness()
     try:
         working.executor.start([job])
-        assert working.word(job) == "given back"
+        assert working.wait_for_outcome(job) == "given back"
     finally:
         working.executor.close(60, 0)
     assert claim() == []
@@ -212,9 +219,11 @@ def test_only_unstarted_jobs_of_lost_child_expire(clock, death):
     ran, ahead = claim()
     expire(ran, ahead)
     claim()  # checks expiry while the jobs are claimed
-    terms = dict.fromkeys([ran.id, ahead.id], mock.Mock(over_at=0))
+    terms = dict.fromkeys([ran.id, ahead.id], mock.Mock(expires_at=0))
     held = mock.Mock(token=ran.token, terms=terms)
-    OrphanedJobs(None, [held], death, ran={(ran.token, ran.id)}).give_back("default")
+    OrphanedJobs(None, [held], death, started_jobs={(ran.token, ran.id)}).release_jobs(
+        "default"
+    )
     clock.move(2)
     assert ids(claim()) == [ran.id]
     assert_expired(ahead)

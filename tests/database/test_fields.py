@@ -370,7 +370,7 @@ def test_job_lifecycle_times(zone, settings):
     [settled] = Job.objects.settle([(claimed, RetryLater(dt.timedelta(hours=2), {}))])
     assert settled.verdict.value == "written"
     assert Job.objects.due().count() == 0
-    wait = Job.objects.claim(QueueSelection(), 1, uuid.uuid4(), "w").due_in
+    wait = Job.objects.claim(QueueSelection(), 1, uuid.uuid4(), "w").seconds_until_due
     assert 3000 < wait <= 3600
 
 

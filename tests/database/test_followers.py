@@ -18,11 +18,11 @@ from django_leasequeue.worker.child import dependency_checker
 from django_leasequeue.workflows import followers, groups
 from tests.support.factories import JobFactory
 from tests.support.job_rows import (
+    capture_statements,
     claim,
-    ending_after,
+    crash_after_statements,
     ids,
     row,
-    statements,
     temporary_task,
 )
 from tests.tasks import add, fail
@@ -65,7 +65,9 @@ def settle_and_unblock(claimed, outcome=SUCCEEDED):
     Return the number of followers that were unblocked.
     """
     Job.objects.settle([(claimed, outcome)])
-    seen = groups.GroupState(backlog=followers.Backlog(ended={claimed.id}))
+    seen = groups.DependencyCheckState(
+        backlog=followers.FollowerBacklog(ended={claimed.id})
+    )
     return Job.objects.start_after_groups(seen).started
 
 
@@ -196,45 +198,45 @@ def test_cancel_propagates_through_chain_and_names_first_job(verb, status):
 
 def test_cancelling_chain_takes_few_statements_per_link():
     first, *_ = dispatch_chain(20)
-    with statements() as seen:
+    with capture_statements() as seen:
         first.cancel()
     assert not Job.objects.pending().exists()
     assert len(seen) < 3 * 20
 
 
 def test_worker_resumes_check_that_ran_out_of_time(monkeypatch):
-    monkeypatch.setattr(followers, "ROWS", 2)
-    monkeypatch.setattr(groups, "CALLER_SECONDS", 0)
-    for name in "_FOLLOWER_SECONDS", "_PAUSE", "_GROUP_PAUSE_FACTOR":
+    monkeypatch.setattr(followers, "BATCH_SIZE", 2)
+    monkeypatch.setattr(groups, "MAX_ON_COMMIT_SECONDS", 0)
+    for name in "_FOLLOWER_BUDGET_SECONDS", "_CHECK_SECONDS", "_CHECK_DURATION_FACTOR":
         monkeypatch.setattr(dependency_checker, name, 0)
     others, (first, *_, last) = dispatch_chain(5), dispatch_chain(9)
     first.cancel()
-    checker = dependency_checker.GroupChecker("default")
-    checker.look()
+    checker = dependency_checker.DependencyChecker("default")
+    checker.check()
     assert state(last) == "blocked"
     for _ in range(5):
-        checker.look()
+        checker.check()
     assert (state(last), state(others[-1])) == ("cancelled", "blocked")
 
 
 def test_long_sweep_does_not_delay_chain(monkeypatch):
-    monkeypatch.setattr(followers, "ROWS", 2)
-    monkeypatch.setattr(dependency_checker, "_FOLLOWER_SECONDS", 0)
+    monkeypatch.setattr(followers, "BATCH_SIZE", 2)
+    monkeypatch.setattr(dependency_checker, "_FOLLOWER_BUDGET_SECONDS", 0)
     _, (first, _) = dispatch_chain(6), dispatch_chain(2)
     Job.objects.settle([(claim()[-1], SUCCEEDED)])
-    checker = dependency_checker.GroupChecker("default")
+    checker = dependency_checker.DependencyChecker("default")
     checker.note_outcomes([first.pk])
-    assert checker.look() == 1
+    assert checker.check() == 1
 
 
 def test_check_after_outcome_reads_no_other_followers(monkeypatch):
-    monkeypatch.setattr(followers, "ROWS", 2)
+    monkeypatch.setattr(followers, "BATCH_SIZE", 2)
     counts = []
     for length in 3, 12:
         Job.objects.all().delete()
         dispatch_chain(length)
         [claimed] = claim()
-        with statements() as seen:
+        with capture_statements() as seen:
             assert settle_and_unblock(claimed) == 1
         counts.append(len(seen))
     assert counts[0] == counts[1]
@@ -486,7 +488,7 @@ def test_interrupted_follower_check_loses_nothing():
     Job.objects.settle(list(zip(claim(), [SUCCEEDED, FAILED], strict=True)))
     for passed in range(50):
         try:
-            with ending_after(passed):
+            with crash_after_statements(passed):
                 Job.objects.start_after_groups()
             break
         except DatabaseError:

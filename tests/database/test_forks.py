@@ -17,15 +17,15 @@ from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.signals import job_settled, job_started
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.run import atomic, callbacks, runner
-from django_leasequeue.worker.run.callbacks import call_all
+from django_leasequeue.worker.run.callbacks import run_callbacks
 from tests.support.factories import JobFactory
 from tests.support.task_runs import (
-    NAME,
+    TASK_NAME,
     arun,
     claim,
-    claimed,
-    context_of,
-    registered,
+    make_claimed_job,
+    make_context,
+    registered_task,
     run,
 )
 
@@ -120,9 +120,15 @@ def with_middleware(*names):
 
 
 def test_fork_in_job_started_receiver_does_not_run_task():
-    job = claimed()
-    with registered(return_x), connected_receiver(job_started, fork), exit_if_forked():
-        outcome = runner.run(job, context_of(job), partial(callbacks.started, job))
+    job = make_claimed_job()
+    with (
+        registered_task(return_x),
+        connected_receiver(job_started, fork),
+        exit_if_forked(),
+    ):
+        outcome = runner.run(
+            job, make_context(job), partial(callbacks.send_job_started, job)
+        )
     assert (outcome, exit_codes) == (Succeeded('"x"'), [0])
 
 
@@ -144,21 +150,21 @@ def test_fork_in_middleware_of_async_task(go):
     ("callback", "status"), [(fork, 0), (fork_and_raise, 1), (afork, 0)]
 )
 def test_fork_in_callback(callback, status):
-    job = claimed()
-    with registered(return_x, on_success=callback), exit_if_forked():
-        call_all(job, registry.get(NAME), Succeeded('"x"'))
+    job = make_claimed_job()
+    with registered_task(return_x, on_success=callback), exit_if_forked():
+        run_callbacks(job, registry.get(TASK_NAME), Succeeded('"x"'))
     assert exit_codes == [status]
 
 
 def test_fork_in_job_settled_receiver():
-    job = claimed()
+    job = make_claimed_job()
     with connected_receiver(job_settled, fork), exit_if_forked():
-        call_all(job, None, Succeeded('"x"'))
+        run_callbacks(job, None, Succeeded('"x"'))
     assert exit_codes == [0]
 
 
 def test_fork_in_on_commit_of_atomic_task():
-    JobFactory(task=NAME, args=[], kwargs={})
+    JobFactory(task=TASK_NAME, args=[], kwargs={})
     job = claim()
 
     def task():
@@ -167,8 +173,8 @@ def test_fork_in_on_commit_of_atomic_task():
     def settle(job, outcome):
         return Job.objects.settle([(job, outcome)], with_writes=True)[0]
 
-    with registered(task, atomic=True), exit_if_forked():
+    with registered_task(task, atomic=True), exit_if_forked():
         ended = atomic.run_and_settle(
-            job, context_of(job), using="default", settle=settle
+            job, make_context(job), using="default", settle=settle
         )
     assert (ended.outcome, exit_codes) == (Succeeded("null"), [0])

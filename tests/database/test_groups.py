@@ -11,10 +11,13 @@ from django_leasequeue.models import GroupWait, Job
 from django_leasequeue.outcomes import Failed, RetryLater, Succeeded
 from django_leasequeue.states import Blocked
 from django_leasequeue.workflows import groups
-from django_leasequeue.workflows.groups import GroupCheck, GroupState
+from django_leasequeue.workflows.groups import (
+    DependencyCheckResult,
+    DependencyCheckState,
+)
 from tests.support.factories import JobFactory
-from tests.support.job_rows import claim, ids, locked, row, statements
-from tests.support.token_guard import guarded
+from tests.support.job_rows import capture_statements, claim, ids, locked, row
+from tests.support.token_guard import require_lease_token
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -33,7 +36,7 @@ def dispatch_after_group(done="g", **options):
 
 
 def check_groups(seen=None):
-    with guarded():
+    with require_lease_token():
         return Job.objects.start_after_groups(seen)
 
 
@@ -51,13 +54,13 @@ def test_job_is_claimed_after_last_group_member_finishes():
     held = claim()
     assert ids(held) == [first.pk, second.pk]
     Job.objects.settle([(held[0], Succeeded())])
-    assert check_groups() == GroupCheck(0, others_wait=True)
+    assert check_groups() == DependencyCheckResult(0, has_waiting_jobs=True)
     assert claim() == []
     Job.objects.settle([(held[1], FAILED)])
-    assert check_groups() == GroupCheck(1, others_wait=False)
+    assert check_groups() == DependencyCheckResult(1, has_waiting_jobs=False)
     assert ids(claim()) == [job.pk]
     assert is_unblocked(job)
-    assert check_groups() == GroupCheck(0, others_wait=False)
+    assert check_groups() == DependencyCheckResult(0, has_waiting_jobs=False)
 
 
 @pytest.mark.parametrize(
@@ -160,8 +163,8 @@ def test_waiting_job_can_belong_to_another_group():
 
 
 def test_many_groups_are_checked_in_batches(monkeypatch):
-    monkeypatch.setattr(groups, "ROWS", 2)
-    monkeypatch.setattr(groups, "GROUPS", 2)
+    monkeypatch.setattr(groups, "BATCH_SIZE", 2)
+    monkeypatch.setattr(groups, "MAX_GROUPS", 2)
     others = [JobFactory(group=f"g{number}") for number in range(5)]
     jobs = Job.objects.dispatch_many(
         JobSpec(add, [1, 2], dedup=f"k{copy}-{number}", after_group=f"g{number}")
@@ -172,7 +175,7 @@ def test_many_groups_are_checked_in_batches(monkeypatch):
     Job.objects.filter(pk__in=ids(others)).update(
         status="succeeded", finished_at=timestamps.DatabaseNow()
     )
-    seen, started = GroupState(), []
+    seen, started = DependencyCheckState(), []
     for _ in range(4):
         started.append(check_groups(seen).started)
     assert sum(started) == 15
@@ -197,7 +200,7 @@ def test_cancelled_job_no_longer_waits_after_manual_retry():
     Job.objects.filter(pk=job.pk).retry()
     assert ids(claim()) == [other.pk, job.pk]
     Job.objects.filter(pk=other.pk).delete()
-    assert check_groups() == GroupCheck(0, others_wait=False)
+    assert check_groups() == DependencyCheckResult(0, has_waiting_jobs=False)
     assert is_unblocked(job)
 
 
@@ -221,29 +224,29 @@ def test_locked_job_is_unblocked_by_next_check():
         Job.objects.filter(pk=other.pk).cancel()
         assert not is_unblocked(held)
         assert is_unblocked(free)
-    assert check_groups() == GroupCheck(1, others_wait=False)
+    assert check_groups() == DependencyCheckResult(1, has_waiting_jobs=False)
 
 
 def test_query_counts():
     """Groups add no queries to a settle. A check takes one query, or two with a waiting job."""
     create_member()
     [held] = claim()
-    with statements() as with_group:
+    with capture_statements() as with_group:
         Job.objects.settle([(held, Succeeded())])
     JobFactory()
     [held] = claim()
-    with statements() as without:
+    with capture_statements() as without:
         Job.objects.settle([(held, Succeeded())])
     assert len(with_group) == len(without)
     assert not [sql for sql in with_group if "groupwait" in sql]
-    with statements() as sent:
+    with capture_statements() as sent:
         check_groups()
     assert len(sent) == 1
     JobFactory.create_batch(3, group="g")
     dispatch_after_group()
-    seen = GroupState()
+    seen = DependencyCheckState()
     check_groups(seen)
-    with statements() as sent:
+    with capture_statements() as sent:
         check_groups(seen)
     assert len(sent) == 2
 

@@ -7,7 +7,7 @@ from django.db import connection, transaction
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobRunAborted
-from django_leasequeue.jobs.settle import Verdict
+from django_leasequeue.jobs.settle import SettleStatus
 from django_leasequeue.models import Job, Step
 from django_leasequeue.outcomes import (
     Cancelled,
@@ -20,7 +20,11 @@ from django_leasequeue.outcomes import (
 from django_leasequeue.states import Status
 from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, row
-from tests.support.token_guard import UnguardedWrite, guarded, problem
+from tests.support.token_guard import (
+    UnguardedWrite,
+    find_violation,
+    require_lease_token,
+)
 
 STEP_FIELDS = {"round": 1, "seconds": 1, "attempt": 1}
 ERROR = {"exception_class": "builtins.ValueError", "message": "no", "at": "now"}
@@ -62,7 +66,7 @@ OPERATIONS = {
 
 @pytest.fixture(autouse=True)
 def guard():
-    with guarded():
+    with require_lease_token():
         yield
 
 
@@ -90,7 +94,7 @@ def test_stale_token_changes_nothing(stale_job, verb):
     assert not Step.objects.exists()
     match result:
         case [settled]:
-            assert settled.verdict is Verdict.LOST
+            assert settled.verdict is SettleStatus.LOST
             assert settled.holder == before["worker"]
         case set() | bool():
             assert not result
@@ -135,7 +139,7 @@ def test_guard_allows_harmless_writes():
     pending = JobFactory()
     Job.objects.filter(pk=pending.pk, status=Status.PENDING).update(priority=1)
     Job.objects.filter(status__in=["failed", "succeeded"]).update(priority=1)
-    assert problem("UPDATE leasequeue_worker SET pid = 1", ()) is None
-    assert problem("SELECT 1 FROM leasequeue_job", ()) is None
+    assert find_violation("UPDATE leasequeue_worker SET pid = 1", ()) is None
+    assert find_violation("SELECT 1 FROM leasequeue_job", ()) is None
     with connection.cursor() as cursor:
         cursor.execute("SELECT 1")

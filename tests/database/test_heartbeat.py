@@ -10,9 +10,9 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Worker
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.drain import DrainProgress
-from django_leasequeue.worker.in_process import InProcess
-from django_leasequeue.worker.stopping import Level
-from django_leasequeue.worker.supervisor.heartbeat import BEAT_EVERY, Heartbeat
+from django_leasequeue.worker.in_process import InProcessWorker
+from django_leasequeue.worker.stopping import StopLevel
+from django_leasequeue.worker.supervisor.heartbeat import HEARTBEAT_SECONDS, Heartbeat
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
 from tests import tasks
 from tests.support.helpers import eventually, in_thread, worker_environment
@@ -29,13 +29,13 @@ def time(monkeypatch):
 def heartbeat_for(*names):
     heartbeat = Heartbeat(options())
     for name in names:
-        heartbeat.enter(name, 1, [])
+        heartbeat.register(name, 1, [])
     return heartbeat
 
 
 def test_worker_row_describes_worker():
     heartbeat = Heartbeat(options(queues="mail,*", exclude="slow,bulk"))
-    heartbeat.enter("host:1:a", 77, ["tests.tasks.add"])
+    heartbeat.register("host:1:a", 77, ["tests.tasks.add"])
     heartbeat.beat()
     worker = Worker.objects.get()
     assert (worker.name, worker.host) == ("host:1:a", socket.gethostname())
@@ -51,7 +51,7 @@ def test_heartbeat_writes_at_most_once_per_interval(time, django_assert_num_quer
     heartbeat.beat()
     with django_assert_num_queries(0):
         heartbeat.beat()
-    time[0] += BEAT_EVERY
+    time[0] += HEARTBEAT_SECONDS
     with django_assert_num_queries(1):
         heartbeat.beat()
     worker = Worker.objects.get()
@@ -62,7 +62,7 @@ def test_deleted_worker_row_is_recreated(time):
     heartbeat = heartbeat_for("a")
     heartbeat.beat()
     Worker.objects.all().delete()
-    time[0] += BEAT_EVERY
+    time[0] += HEARTBEAT_SECONDS
     heartbeat.beat()
     assert Worker.objects.get().name == "a"
 
@@ -79,7 +79,7 @@ def test_rows_of_vanished_workers_are_deleted_after_one_day():
 def test_row_is_deleted_when_worker_leaves():
     heartbeat = heartbeat_for("a", "b")
     heartbeat.beat()
-    heartbeat.leave("a")
+    heartbeat.unregister("a")
     heartbeat.beat()
     assert Worker.objects.get().name == "b"
     heartbeat.close()
@@ -89,17 +89,17 @@ def test_row_is_deleted_when_worker_leaves():
 def test_new_worker_gets_row_immediately(time):
     heartbeat = heartbeat_for("a")
     heartbeat.beat()
-    heartbeat.enter("b", 2, [])
+    heartbeat.register("b", 2, [])
     heartbeat.beat()
     assert set(Worker.objects.values_list("name", flat=True)) == {"a", "b"}
 
 
 @pytest.mark.django_db(transaction=True)
 def test_running_worker_has_row():
-    worker = InProcess(options(), DrainProgress())
+    worker = InProcessWorker(options(), DrainProgress())
     with in_thread(worker.run):
         eventually(Worker.objects.exists)
-        worker.stop.request(Level.GRACEFUL, "the test is done")
+        worker.stop.request(StopLevel.GRACEFUL, "the test is done")
     assert not Worker.objects.exists()
 
 
@@ -121,5 +121,5 @@ def test_each_child_has_row_matching_job_worker_name(monkeypatch, announcement):
         assert shown.pid == pid
         assert "tests.tasks.announce_then_wait" in shown.tasks
         announcement.release()
-        worker.stop.request(Level.GRACEFUL, "the test is done")
+        worker.stop.request(StopLevel.GRACEFUL, "the test is done")
     assert not Worker.objects.exists()

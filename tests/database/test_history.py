@@ -20,7 +20,12 @@ from django_leasequeue.testing import run_jobs
 from tests.admin.pages import create_step
 from tests.support.factories import JobFactory
 from tests.support.job_rows import WORKER, claim, temporary_task
-from tests.support.scheduling import HALF, STEP, a_schedule, tick
+from tests.support.scheduling import (
+    HALF_INTERVAL,
+    INTERVAL,
+    create_schedule,
+    fire_schedule,
+)
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -90,8 +95,10 @@ def test_dispatched_by():
 
 
 def test_dispatched_by_schedule():
-    schedule = a_schedule(every(hours=1, args=[1, 2], overlap="allow"), ago=STEP + HALF)
-    [job] = tick(schedule).jobs
+    schedule = create_schedule(
+        every(hours=1, args=[1, 2], overlap="allow"), ago=INTERVAL + HALF_INTERVAL
+    )
+    [job] = fire_schedule(schedule).jobs
     event, *_ = job.timeline()
     assert event.words.startswith("Dispatched by the schedule “s”, for its tick at 20")
     assert event.data == {"schedule": "s", "tick": job.tick}
@@ -356,7 +363,7 @@ def test_as_json():
 
 
 def test_only_newest_steps_are_listed(monkeypatch):
-    monkeypatch.setattr(sys.modules["django_leasequeue.history"], "MOST_STEPS", 2)
+    monkeypatch.setattr(sys.modules["django_leasequeue.history"], "MAX_STEPS", 2)
     job = JobFactory(succeeded=True)
     for name in ("eins", "zwei", "drei"):
         create_step(job, name=name, worker="w")

@@ -42,7 +42,7 @@ def drain():
 
 
 def test_examples_run(module, settings, capsys):
-    blocks = documents.blocks("python", documents.HOOKS)
+    blocks = documents.blocks("python", documents.HOOKS_PAGE)
     assert len(blocks) == 3
     for code in blocks:
         exec(code, vars(module))

@@ -40,7 +40,7 @@ def test_cancel(stale_job):
 
 def test_retry(stale_job):
     finish()
-    with pytest.raises(RetryRefused, match="gone"):
+    with pytest.raises(RetryRefused, match="row was removed"):
         stale_job.retry()
     assert row(stale_job)["round"] == 1
 

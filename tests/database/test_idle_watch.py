@@ -13,7 +13,7 @@ from django_leasequeue import clock, db
 from django_leasequeue.conf import conf
 from django_leasequeue.db import notify
 from django_leasequeue.worker.child import idle
-from django_leasequeue.worker.child.idle import WatchChanges
+from django_leasequeue.worker.child.idle import ChangeDetectingSleep
 from django_leasequeue.worker.sleeping import Wakeup
 from tests.support.helpers import DEADLINE, eventually, in_thread
 from tests.support.workers import options
@@ -27,7 +27,7 @@ needs_mark = pytest.mark.skipif(not HAS_MARK, reason="this database tells")
 
 @pytest.fixture
 def watcher():
-    return WatchChanges("default", Wakeup())
+    return ChangeDetectingSleep("default", Wakeup())
 
 
 def poll():
@@ -98,7 +98,7 @@ def file_detector(monkeypatch):
     """Return a ChangeDetector for a SQLite file that wasn't written to recently."""
     if connection.vendor != "sqlite":
         pytest.skip("a server has no file to look at")
-    monkeypatch.setattr(notify, "_COMMITTED_IN", 0.1)
+    monkeypatch.setattr(notify, "_COMMIT_DELAY_SECONDS", 0.1)
     marks = db.ChangeDetector("default")
     wait_until_unchanged(marks)
     return marks
@@ -117,7 +117,7 @@ def test_unchanged_file_is_not_queried(file_detector, second_connection):
 def test_file_is_queried_until_write_is_committed(file_detector, monkeypatch):
     """The file's mtime may be that of the write, and not change again at the commit."""
     previous = file_detector.read()
-    monkeypatch.setattr(notify, "_COMMITTED_IN", VERY_LONG_SECONDS)
+    monkeypatch.setattr(notify, "_COMMIT_DELAY_SECONDS", VERY_LONG_SECONDS)
     log = Path(file_detector._file)
     os.utime(log)
     for _ in range(3):
@@ -168,26 +168,26 @@ def test_polls_caused_by_unrelated_statements_are_rate_limited(watcher, monkeypa
         pytest.skip("its mark changes by writes alone")
     now = clock.now()
     monkeypatch.setattr(clock, "now", lambda: now)
-    watcher.found()
-    assert all(watcher._may_look() for _ in range(int(idle._WATCH_LOOKS)))
-    watcher._looked_at = now
-    assert not watcher._may_look()
-    watcher._looked_at -= 1 / idle._LOOKS_A_SECOND
-    assert watcher._may_look()
-    assert not watcher._may_look()
-    watcher.found()
-    assert watcher._may_look()
+    watcher.note_jobs_found()
+    assert all(watcher._consume_poll_budget() for _ in range(int(idle._MAX_POLL_BURST)))
+    watcher._budget_updated_at = now
+    assert not watcher._consume_poll_budget()
+    watcher._budget_updated_at -= 1 / idle._POLLS_PER_SECOND
+    assert watcher._consume_poll_budget()
+    assert not watcher._consume_poll_budget()
+    watcher.note_jobs_found()
+    assert watcher._consume_poll_budget()
 
 
 @needs_mark
 @pytest.mark.parametrize("mark", [None, 7])
 def test_falls_back_to_polling_without_reliable_mark(watcher, monkeypatch, mark):
     """The driver may provide no mark, or a proxy may return a constant one."""
-    monkeypatch.setattr(watcher._marks, "read", lambda: mark)
+    monkeypatch.setattr(watcher._detector, "read", lambda: mark)
     if connection.vendor == "sqlite" and mark == 7:
         pytest.skip("there is no proxy before a file")
-    watcher._found_at = clock.now() - VERY_LONG_SECONDS
-    assert watcher.interval == idle.SAFETY_NET
+    watcher._job_found_at = clock.now() - VERY_LONG_SECONDS
+    assert watcher.interval == idle.FALLBACK_POLL_SECONDS
     watcher.sleep(0)
     watcher.sleep(0.001)
     assert watcher.interval == conf.poll_interval
@@ -202,7 +202,7 @@ def test_database_error_ends_sleep(watcher, monkeypatch):
 
     db_error = ConnectionError("as the test asked")
     catch_up(watcher)
-    monkeypatch.setattr(watcher._marks, "read", lost)
+    monkeypatch.setattr(watcher._detector, "read", lost)
     watcher.sleep(VERY_LONG_SECONDS)
 
 
@@ -212,14 +212,14 @@ def test_database_error_ends_sleep(watcher, monkeypatch):
 @pytest.mark.parametrize(
     ("changes", "settings_", "expected"),
     [
-        ({}, {}, "WatchChanges" if HAS_MARK else "Listener"),
+        ({}, {}, "ChangeDetectingSleep" if HAS_MARK else "NotifySleep"),
         ({"drain": True}, {}, "IdleSleep"),
-        ({}, {"NOTIFY": False}, "WatchChanges" if HAS_MARK else "IdleSleep"),
+        ({}, {"NOTIFY": False}, "ChangeDetectingSleep" if HAS_MARK else "IdleSleep"),
     ],
 )
 def test_idle_strategy_for_each_database(settings, changes, settings_, expected):
     settings.LEASEQUEUE = settings_
-    sleeper = idle.idle_sleep(options(**changes), Wakeup())
+    sleeper = idle.create_idle_sleep(options(**changes), Wakeup())
     assert type(sleeper).__name__ == expected
     sleeper.close()
 
@@ -227,7 +227,7 @@ def test_idle_strategy_for_each_database(settings, changes, settings_, expected)
 @pytest.mark.django_db(transaction=False)
 def test_plain_sleep_is_used_inside_caller_transaction():
     """A transaction can neither see other sessions' changes nor notify them of its own."""
-    sleeper = idle.idle_sleep(options(), Wakeup())
+    sleeper = idle.create_idle_sleep(options(), Wakeup())
     assert type(sleeper).__name__ == "IdleSleep"
     assert sleeper.interval == conf.poll_interval
 
@@ -248,13 +248,13 @@ def test_busy_server_does_not_skew_calibration():
     if connection.vendor != "mysql":
         pytest.skip("no other database counts statements")
     marks = db.ChangeDetector("default")
-    ask = marks._ask
+    ask = marks._read_server_counter
 
     def beside_others(driver):
         with connection.cursor() as cursor:
             cursor.execute("SELECT 1")
         return ask(driver)
 
-    marks._ask = beside_others
+    marks._read_server_counter = beside_others
     marks.read()
-    assert marks._counted == (0 if connection.mysql_is_mariadb else 1)
+    assert marks._increment_per_stat == (0 if connection.mysql_is_mariadb else 1)

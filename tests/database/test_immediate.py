@@ -33,7 +33,7 @@ def test_job_runs_before_dispatch_returns():
     job, _ = tasks.record_effect.dispatch("a")
     assert Effect.objects.get().pid == os.getpid()
     assert (job.status, job.attempts) == ("succeeded", 1)
-    assert async_to_sync(testing_tasks.note_soon.adispatch)("b").job.result == "b"
+    assert async_to_sync(testing_tasks.note_async.adispatch)("b").job.result == "b"
     specs = [testing_tasks.note.spec("c"), tasks.fail.spec()]
     results = Job.objects.dispatch_many(specs)
     assert [result.job.status for result in results] == ["succeeded", "failed"]
@@ -80,7 +80,7 @@ def test_jobs_dispatched_by_jobs_run_too():
 def test_delayed_jobs_and_retries_are_left_for_worker():
     """Delayed jobs, retries and the existing job of a skipped dispatch aren't run."""
     testing_tasks.note.using(delay=60).dispatch("later")
-    testing_tasks.third_time.dispatch("again")
+    testing_tasks.succeed_on_third_attempt.dispatch("again")
     once = testing_tasks.note.using(dedup=Dedup("x", until="removed"))
     assert [once.dispatch("once").outcome for _ in range(2)] == ["added", "skipped"]
     assert CALLS == ["again", "once"]
@@ -94,8 +94,8 @@ def test_task_cannot_break_caller_connection(settings, outer):
     Effect.objects.create(name="before")
     own = connection.connection
     with transaction.atomic() if outer else contextlib.nullcontext():
-        testing_tasks.close_the_connection.dispatch("closed")
-        testing_tasks.leave_a_mess.dispatch("broken")
+        testing_tasks.close_connection.dispatch("closed")
+        testing_tasks.break_transaction.dispatch("broken")
         Effect.objects.create(name="after")
     # The task runs outside a transaction, so nothing is rolled back and on_commit()
     # calls its callback immediately.

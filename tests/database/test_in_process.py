@@ -21,8 +21,8 @@ from tests import tasks
 from tests.models import Effect
 from tests.support.factories import JobFactory
 from tests.support.helpers import DEADLINE, eventually, in_thread, together
-from tests.support.job_rows import claim, connection_lost, locked, row, table
-from tests.support.task_runs import registered
+from tests.support.job_rows import claim, connection_lost_error, locked, row, table
+from tests.support.task_runs import registered_task
 from tests.support.tasks import worker_tasks
 from tests.support.workers import SETTINGS, with_worker_tasks
 
@@ -73,7 +73,7 @@ def test_job_in_paused_queue_runs():
 
 
 def test_async_task():
-    job = worker_tasks.add_soon.dispatch(1, 2).job
+    job = worker_tasks.add_async.dispatch(1, 2).job
     assert run_job(job.pk) == "succeeded"
 
 
@@ -104,7 +104,7 @@ def task_raising(error):
 def test_unsuccessful_run(error, attempts, word, status):
     """run_job() returns the outcome, and the command exits with code 1."""
     given = {"task": "tests.asks", "args": [], "max_attempts": attempts}
-    with registered(task_raising(error), name="tests.asks"):
+    with registered_task(task_raising(error), name="tests.asks"):
         job, again = JobFactory(**given), JobFactory(**given)
         assert run_job(job.pk) == word
         ended = run_command(again)
@@ -163,10 +163,10 @@ def test_row_locked_by_other_session(monkeypatch):
     if not connection.features.has_select_for_update:
         pytest.skip("no row locks")
     job = JobFactory()
-    monkeypatch.setattr(in_process, "_PATIENCE", 0.1)
+    monkeypatch.setattr(in_process, "_CLAIM_RETRY_SECONDS", 0.1)
     with locked([job]), pytest.raises(JobNotRunnable, match="has locked the job"):
         run_job(job.pk)
-    monkeypatch.setattr(in_process, "_PATIENCE", DEADLINE)
+    monkeypatch.setattr(in_process, "_CLAIM_RETRY_SECONDS", DEADLINE)
     tried, real = threading.Event(), JOB_QUERYSET_CLASS.claim_job
 
     def claim_job(*arguments):
@@ -187,7 +187,7 @@ def test_claim_with_lost_response_is_released(monkeypatch):
 
     def lost(jobs, *arguments):
         assert real(jobs, *arguments) is not None
-        raise connection_lost()
+        raise connection_lost_error()
 
     monkeypatch.setattr(JOB_QUERYSET_CLASS, "claim_job", lost)
     error = run_command(job)
@@ -313,5 +313,5 @@ def test_signal_that_does_not_interrupt_wait_is_handled():
         signal.pthread_kill(threading.get_ident(), signal.SIGTERM)
         eventually(lambda: context.stopping)
 
-    with registered(be_told, name="tests.is_told", takes_context=True):
+    with registered_task(be_told, name="tests.is_told", takes_context=True):
         assert run_job(JobFactory(task="tests.is_told", args=[]).pk) == "succeeded"

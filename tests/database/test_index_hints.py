@@ -32,7 +32,7 @@ def delete_with_cascades(jobs):
 
 
 @pytest.mark.parametrize(
-    "run", [select, lock, count, update, db.delete, delete_with_cascades]
+    "run", [select, lock, count, update, db.delete_rows, delete_with_cascades]
 )
 def test_each_statement_on_the_table_has_the_hint(run):
     job, _ = add.dispatch(1, 2).job, add.dispatch(3, 4)

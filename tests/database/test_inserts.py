@@ -7,9 +7,9 @@ import pytest
 from django.db import connection
 
 from django_leasequeue import db
-from django_leasequeue.db.inserts import told_ids
+from django_leasequeue.db.inserts import fetch_inserted_ids
 from django_leasequeue.models import Job
-from tests.support.job_rows import statements
+from tests.support.job_rows import capture_statements
 
 SAMPLE_ROWS = [
     {"task": "a", "args": [1, "ä"], "meta": {"x": [1, None]}, "dedup_id": "k%s"},
@@ -66,7 +66,7 @@ def test_rows_keep_order_and_special_characters():
         for task in TRICKY_STRINGS
         for group in (None, *TRICKY_STRINGS)
     ]
-    with statements() as sent:
+    with capture_statements() as sent:
         returned_ids = db.insert_rows(Job.objects.all(), new)
     assert len(sent) == 1
     stored = list(Job.objects.order_by("pk").values_list("pk", "task", "group"))
@@ -118,23 +118,23 @@ def test_ids_of_last_try_are_used():
     """
     cursor = mock.Mock()
     cursor.fetchall.return_value = [(712,), (732,)]
-    assert told_ids(cursor, 1) == [732]
+    assert fetch_inserted_ids(cursor, 1) == [732]
     cursor.fetchall.return_value = [(1,), (4,), (7,), (10,)]
-    assert told_ids(cursor, 2) == [7, 10]
+    assert fetch_inserted_ids(cursor, 2) == [7, 10]
 
 
 def test_empty_list_sends_no_statement():
-    with statements() as sent:
+    with capture_statements() as sent:
         assert db.insert_rows(Job.objects.all(), []) == []
     assert sent == []
 
 
 def test_insert_is_split_at_parameter_limit(monkeypatch):
     """The rows are inserted in order across several statements."""
-    limit = "django_leasequeue.db.inserts._most_parameters"
+    limit = "django_leasequeue.db.inserts._max_parameters"
     monkeypatch.setattr(limit, lambda _: 8)
     new = [row_due_in(n) for n in range(5)]
-    with statements() as sent:
+    with capture_statements() as sent:
         returned_ids = db.insert_rows(Job.objects.all(), new)
     assert len(sent) == 3
     assert list(Job.objects.order_by("pk").values_list("task", flat=True)) == list(

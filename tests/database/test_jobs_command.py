@@ -15,16 +15,23 @@ from django_leasequeue import cron, every
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import batching, search
 from django_leasequeue.management import job_reports
-from django_leasequeue.management.commands.jobs import VERBS
+from django_leasequeue.management.commands.jobs import SUBCOMMANDS
 from django_leasequeue.models import GroupWait, Job, Queue, Schedule
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
-from django_leasequeue.time_formats import local_time
+from django_leasequeue.time_formats import format_local_time
 from tests.admin.pages import NOON, create_step, patch_monitoring_limits
 from tests.support.factories import JobFactory, make_worker
-from tests.support.helpers import failing
-from tests.support.job_rows import ids, locked, row, statements, table, temporary_task
-from tests.support.scheduling import STEP, a_schedule, tick
+from tests.support.helpers import failing_statements
+from tests.support.job_rows import (
+    capture_statements,
+    ids,
+    locked,
+    row,
+    table,
+    temporary_task,
+)
+from tests.support.scheduling import INTERVAL, create_schedule, fire_schedule
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"])
 
@@ -61,7 +68,7 @@ def jobs(capsys):
 
 
 def test_list_by_search_state_and_time(jobs, monkeypatch):
-    monkeypatch.setattr(search, "STEP", 1)
+    monkeypatch.setattr(search, "SEARCH_BATCH_SIZE", 1)
     long_ago = DatabaseNow(-3 * 86400)
     old = JobFactory(failed=True, args=[42], created_at=long_ago, finished_at=long_ago)
     new = JobFactory(failed=True, args=[420], created_at=long_ago)
@@ -127,7 +134,7 @@ def test_workers_fit_a_narrow_terminal(jobs, monkeypatch):
 
 
 def test_why_reports_capped_count(jobs, monkeypatch):
-    monkeypatch.setattr("django_leasequeue.jobs.why.MOST_COUNTED", 2)
+    monkeypatch.setattr("django_leasequeue.jobs.why.MAX_COUNTED_GROUP_JOBS", 2)
     JobFactory.create_batch(3, group="import")
     job = GroupWait.objects.create(job=JobFactory(blocked=2), group="import").job
     assert "more than 2 unfinished jobs" in jobs("why", job.pk).out
@@ -226,11 +233,11 @@ def test_list_works_if_task_import_fails(jobs, monkeypatch):
 def test_list_runs_no_count_query(jobs):
     """The list takes one query on the job table and selects no large columns."""
     JobFactory.create_batch(3)
-    with statements() as seen:
+    with capture_statements() as seen:
         jobs("list")
     [sql] = [sql for sql in seen if Job._meta.db_table in sql]
     assert "COUNT" not in sql and "kwargs" not in sql
-    assert not {"args", "kwargs", "errors", "result"} & set(job_reports._COLUMNS)
+    assert not {"args", "kwargs", "errors", "result"} & set(job_reports._LIST_COLUMNS)
 
 
 # --- show and why
@@ -462,7 +469,7 @@ def test_change_of_time_and_arguments(jobs):
     )
     assert (output.code, output.err) == (0, "")
     after = row(job)
-    assert local_time(after["run_at"]).startswith("2049-07-01 08:00:00")
+    assert format_local_time(after["run_at"]).startswith("2049-07-01 08:00:00")
     assert (after["args"], after["kwargs"]) == ([], {"a": 1, "b": "é"})
     assert jobs("change", job.pk, "--delay=0", "--yes").code == 0
     assert Job.objects.due().get() == job
@@ -590,7 +597,7 @@ def test_filters_narrow_ids(jobs):
 
 
 def test_limit_caps_changed_jobs(jobs, monkeypatch):
-    monkeypatch.setattr(batching, "ROWS", 2)
+    monkeypatch.setattr(batching, "BATCH_SIZE", 2)
     JobFactory.create_batch(7)
     output = jobs("cancel", "--queue=default", "--limit=5", "--yes")
     assert (output.code, output.lines) == (0, ["Cancelled: 5 jobs."])
@@ -703,7 +710,9 @@ def test_stats_count_failures_between_two_times(jobs):
 
 def test_stats_mark_capped_counts(jobs, monkeypatch):
     """The number of queues, their job counts and the failure counts are all capped."""
-    patch_monitoring_limits(monkeypatch, MOST_COUNTED=2, MOST_QUEUES=1)
+    patch_monitoring_limits(
+        monkeypatch, MOST_COUNTED=2, MAX_FAILURE_COUNT=2, MAX_QUEUES=1
+    )
     monkeypatch.setattr(job_reports, "MOST_COUNTED", 2)
     JobFactory.create_batch(3, queue="a")
     JobFactory(queue="b")
@@ -736,9 +745,9 @@ def test_workers(jobs):
 def test_schedules(jobs):
     none = jobs("schedules").out
     assert none.startswith("There are no schedules. ") and "syncschedules" in none
-    fine = a_schedule(every(minutes=10), args=[1, 2], name="a", ago=15 * STEP)
-    tick(fine)
-    broken = a_schedule(
+    fine = create_schedule(every(minutes=10), args=[1, 2], name="a", ago=15 * INTERVAL)
+    fire_schedule(fine)
+    broken = create_schedule(
         cron("5 4 * * *", tz="Europe/Paris"), name=f"b{ESCAPE_SEQUENCES}"
     )
     Schedule.objects.filter(pk=broken.pk).update(
@@ -749,36 +758,38 @@ def test_schedules(jobs):
     first, second, trouble = output.lines[1:]
     assert first.startswith("a ") and " active " in first and "every 600 s" in first
     fine.refresh_from_db()
-    assert local_time(fine.last_tick) in first and first.endswith(" 1")
+    assert format_local_time(fine.last_tick) in first and first.endswith(" 1")
     assert " broken " in second and "5 4 * * * Europe/Paris" in second
     assert "No such task." in trouble
     one, other = jobs("schedules", "--json").json
     assert one["fired"] == 1 and one["last_tick"] == fine.last_tick.isoformat()
     assert other["problem"] == f"No such task.{ESCAPE_SEQUENCES}"
-    with statements() as seen:
+    with capture_statements() as seen:
         jobs("schedules")
     assert len(seen) == 1
 
 
 def test_schedules_fit_a_narrow_terminal(jobs, monkeypatch):
     name = "shop.tasks.reports.send_the_weekly_report"
-    tick(
-        a_schedule(
-            cron("5 4 * * *", tz="Europe/Paris", args=[1, 2]), name=name, ago=50 * STEP
+    fire_schedule(
+        create_schedule(
+            cron("5 4 * * *", tz="Europe/Paris", args=[1, 2]),
+            name=name,
+            ago=50 * INTERVAL,
         )
     )
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     output, stored = jobs("schedules"), Schedule.objects.get()
     assert max(map(len, output.lines)) <= 80
-    times = map(local_time, (stored.last_tick, stored.next_tick))
+    times = map(format_local_time, (stored.last_tick, stored.next_tick))
     for whole in (name, stored.task, "5 4 * * * Europe/Paris", "1 job", *times):
         assert whole in output.out
 
 
 def test_schedules_reports_truncation(jobs):
     for name in ("a1", "a2", "b"):
-        a_schedule(name=name)
+        create_schedule(name=name)
     assert "the first 1 of 2" in jobs("schedules", "--search=a", "--limit=1").out
     assert [one["name"] for one in jobs("schedules", "list", "b", "--json").json] == [
         "b"
@@ -789,7 +800,9 @@ def test_schedule_lifecycle(jobs):
     given = ["--task=tests.tasks.add", "--every=15m", "--args=[1,2]"]
     output = jobs("schedules", "put", "s", *given, '--options={"dedup": {"id": "d"}}')
     stored = Schedule.objects.get()
-    assert stored.expression == "900" and local_time(stored.next_tick) in output.out
+    assert (
+        stored.expression == "900" and format_local_time(stored.next_tick) in output.out
+    )
     assert "was paused" in jobs("schedules", "pause", "s", "--by=ann").out
     assert "already paused" in jobs("schedules", "pause", "s").out
     assert Schedule.objects.get().paused_by == "ann"
@@ -816,7 +829,7 @@ def test_schedule_lifecycle(jobs):
     ],
 )
 def test_schedules_rejects_invalid_usage(jobs, arguments, code, text):
-    declared = a_schedule(origin="code", seen_at=DatabaseNow())
+    declared = create_schedule(origin="code", seen_at=DatabaseNow())
     output = jobs("schedules", *arguments.split())
     assert output.code == code and text in output.err
     assert Schedule.objects.get() == declared
@@ -847,7 +860,7 @@ def test_database_option(jobs):
 
 def test_database_error_is_reported_in_one_line(jobs):
     """The command prints one line instead of a traceback, unless --traceback is given."""
-    with failing(OperationalError("gone"), times=9):
+    with failing_statements(OperationalError("gone"), times=9):
         output = jobs("list")
     assert output.code == 1
     assert output.err == "Error from the database 'default': gone\n"
@@ -862,7 +875,7 @@ def test_colours(jobs, monkeypatch):
 
 
 def test_each_subcommand_has_help(jobs, capsys):
-    for verb in VERBS:
+    for verb in SUBCOMMANDS:
         with pytest.raises(SystemExit) as ended:
             call_command("jobs", verb, "--help")
         assert ended.value.code == 0

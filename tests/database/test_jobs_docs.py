@@ -6,7 +6,7 @@ import pytest
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs.cancel import CancelResult
-from django_leasequeue.jobs.change import LONGEST_DATA, ChangeResult
+from django_leasequeue.jobs.change import MAX_RECORDED_ARGUMENTS_LENGTH, ChangeResult
 from django_leasequeue.jobs.lease import ReleaseResult
 from django_leasequeue.jobs.remove import RemoveResult
 from django_leasequeue.jobs.retry import RetryResult, RunNowResult
@@ -97,7 +97,10 @@ def test_change():
     assert run_example(CHANGE).changed == {job.pk}
     job.refresh_from_db()
     assert (job.queue, job.priority) == ("night", -10)
-    assert f"no longer than {LONGEST_DATA} characters" in DOC_TEXT.replace("\n", " ")
+    assert (
+        f"no longer than {MAX_RECORDED_ARGUMENTS_LENGTH} characters"
+        in DOC_TEXT.replace("\n", " ")
+    )
 
 
 def test_retry():

@@ -10,10 +10,10 @@ from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled, Failed, RetryLater
 from django_leasequeue.worker.child.runs import KilledRun
 from django_leasequeue.worker.drain import DrainProgress
-from django_leasequeue.worker.in_process import InProcess
-from django_leasequeue.worker.stopping import Level
+from django_leasequeue.worker.in_process import InProcessWorker
+from django_leasequeue.worker.stopping import StopLevel
 from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun, TimedRun
-from tests.support.executor import Working
+from tests.support.executor import ExecutorHarness
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually
 from tests.support.job_rows import temporary_task
@@ -39,7 +39,7 @@ def test_outcome_survives_message_round_trip(outcome):
 
 @pytest.fixture
 def working():
-    working = Working()
+    working = ExecutorHarness()
     yield working
     working.executor.close(60, 0)
 
@@ -49,7 +49,7 @@ def run_callbacks_for(working, killed):
     working.running.add_killed(round_trip(killed))
     # Until its callbacks finish, the run counts as running, so a drain or a shutdown waits.
     assert len(working.running) == 1
-    working.executor.call_for_killed()
+    working.executor.queue_killed_callbacks()
     eventually(lambda: not len(working.running))
 
 
@@ -96,9 +96,9 @@ def test_callback_gets_no_arguments_of_later_round(working, more):
 
 def test_stopping_worker_calls_callbacks_of_known_killed_runs():
     called = []
-    worker = InProcess(options(), DrainProgress())
+    worker = InProcessWorker(options(), DrainProgress())
     worker._running.add_killed(KilledRun(JobFactory(task="toy").pk, 1, Failed(ERROR)))
-    worker.stop.request(Level.GRACEFUL, "the test says so")
+    worker.stop.request(StopLevel.GRACEFUL, "the test says so")
     with temporary_task(lambda: None, name="toy", on_failure=called.append):
         assert worker.run() == 0
     assert len(called) == 1
@@ -114,7 +114,7 @@ def test_missing_row_or_unknown_task_has_no_callbacks(working, caplog):
 
 def test_unreadable_row_does_not_end_thread(working, monkeypatch, caplog):
     monkeypatch.setattr(
-        "django_leasequeue.worker.supervisor.killed_runs.read_claimed", None
+        "django_leasequeue.worker.supervisor.killed_runs.load_claimed_job", None
     )
     for number in (1, 2):
         run_callbacks_for(working, KilledRun(number, 1, Failed(ERROR)))
@@ -123,7 +123,7 @@ def test_unreadable_row_does_not_end_thread(working, monkeypatch, caplog):
 
 
 def test_killed_run_reported_during_close_is_handled_or_logged(caplog):
-    called, working = [], Working()
+    called, working = [], ExecutorHarness()
     late = KilledRun(987_654_321, 1, Failed(ERROR))
 
     def call(ended):

@@ -1,4 +1,4 @@
-"""Tests that db.lanes() finds the same lanes as a scan of all pending jobs.
+"""Tests that db.get_lanes() finds the same lanes as a scan of all pending jobs.
 
 A lane is a combination of queue and priority that has pending jobs.
 """
@@ -53,7 +53,7 @@ TRICKY_QUEUE_NAMES = [
 
 
 def lanes(queues=None):
-    return db.lanes(Job.objects.using("default"), queues)
+    return db.get_lanes(Job.objects.using("default"), queues)
 
 
 def lane_keys(queues=None):
@@ -73,7 +73,7 @@ def test_one_lane():
     JobFactory.create_batch(3, queue="a", priority=-100)
     [lane] = lanes()
     assert (lane.queue, lane.priority) == ("a", -100)
-    assert lane.due_in <= 0
+    assert lane.due_in_seconds <= 0
 
 
 @pytest.mark.parametrize("queue", TRICKY_QUEUE_NAMES, ids=ascii)
@@ -138,7 +138,7 @@ def test_lanes_and_due_times_match_full_scan(seed):
             head=Min("run_at"), now=now
         )
     }
-    seen = {(lane.queue, lane.priority): lane.due_in for lane in lanes()}
+    seen = {(lane.queue, lane.priority): lane.due_in_seconds for lane in lanes()}
     assert seen.keys() == expected.keys()
     selected_queues = TRICKY_QUEUE_NAMES[2:6]
     assert lane_keys([*selected_queues, "none"]) == {
@@ -168,4 +168,4 @@ def test_all_lanes_are_measured_from_one_instant(queues):
 
     with connection.execute_wrapper(fetch_late):
         one, other = lanes(queues)
-    assert one.due_in == other.due_in
+    assert one.due_in_seconds == other.due_in_seconds

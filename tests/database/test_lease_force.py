@@ -73,7 +73,7 @@ def test_expired_lease_is_released():
 
 def test_non_running_jobs_are_reported_and_unchanged(monkeypatch):
     """The result is complete across several batches."""
-    monkeypatch.setattr(batching, "ROWS", 2)
+    monkeypatch.setattr(batching, "BATCH_SIZE", 2)
     running = JobFactory.create_batch(3, leased=True)
     waiting, failed, other = (
         JobFactory(),
@@ -83,7 +83,7 @@ def test_non_running_jobs_are_reported_and_unchanged(monkeypatch):
     gone = JobFactory()
     gone_id = gone.pk
     chosen = [*ids(running), waiting.pk, failed.pk, gone_id]
-    selection = Job.objects.filter(pk__in=chosen)._select()
+    selection = Job.objects.filter(pk__in=chosen)._get_selection()
     gone.delete()
     before = table()
     result = lease.force_release(selection)

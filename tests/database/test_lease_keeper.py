@@ -14,12 +14,12 @@ from django_leasequeue.states import Status
 from django_leasequeue.worker.supervisor import lease_table
 from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun, TimedRun
 from django_leasequeue.worker.supervisor.lease_keeper import LeaseKeeper
-from django_leasequeue.worker.supervisor.lease_table import Holding, LeaseTable
+from django_leasequeue.worker.supervisor.lease_table import HeldClaim, LeaseTable
 from django_leasequeue.worker.supervisor.orphaned_jobs import OrphanedJobs
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, in_thread, paused
 from tests.support.job_rows import row
-from tests.support.workers import end_leases
+from tests.support.workers import expire_leases
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -64,12 +64,12 @@ class KeeperHarness:
         token = jobs[0].processing_token
         self.keeper.announce(token, child)
         term = lease, buffer, clock.now()
-        self.leases.claimed(token, {term: [job.id for job in jobs]})
+        self.leases.add_jobs(token, {term: [job.id for job in jobs]})
 
 
 @pytest.fixture
 def harness(monkeypatch):
-    monkeypatch.setattr(lease_table, "_PART", 1000)
+    monkeypatch.setattr(lease_table, "_RENEWALS_PER_LEASE", 1000)
     kept = KeeperHarness()
     yield kept
     kept.keeper.close(60)
@@ -145,7 +145,7 @@ def test_failing_release_blocks_no_renewal_or_other_release(
     harness.hold(stuck)
     harness.hold(orphaned)
     harness.hold(others, child="sibling")
-    harness.keeper.give_back("child", None)
+    harness.keeper.release_jobs("child", None)
     eventually(lambda: row(orphaned)["status"] == Status.PENDING)
     renewals = len(harness.events.of_kind("renewed"))
     eventually(lambda: len(harness.events.of_kind("renewed")) > renewals + 3)
@@ -195,7 +195,7 @@ def test_expired_lease_is_lost_only_once_other_worker_takes_it(harness, monkeypa
         return real(self, tokens)
 
     monkeypatch.setattr(type(Job.objects.all()), "renew_all", renew_all)
-    end_leases(Job.objects.all())
+    expire_leases(Job.objects.all())
     harness.hold(job, lease=0.6, buffer=0.1)
     eventually(lambda: len(results) > 1)
     assert results[0].lost == {job.id}
@@ -216,7 +216,7 @@ def test_dead_child_jobs_are_released_and_siblings_keep_theirs(harness):
         (orphaned.processing_token, orphaned.id),
         (orphaned.processing_token, orphaned.id + 10),
     }
-    harness.keeper.give_back("child", "killed by SIGKILL", ran=ran)
+    harness.keeper.release_jobs("child", "killed by SIGKILL", started_jobs=ran)
     assert eventually(lambda: harness.events.of_kind("given back")) == [
         ("given back", "child", {orphaned.id})
     ]
@@ -233,7 +233,7 @@ def test_dead_child_jobs_are_released_and_siblings_keep_theirs(harness):
 def test_release_on_stop_counts_no_recovery(harness):
     job = JobFactory(leased=True)
     harness.hold(job)
-    harness.keeper.give_back("child", None)
+    harness.keeper.release_jobs("child", None)
     eventually(lambda: harness.events.of_kind("given back"))
     job.refresh_from_db()
     assert (job.status, job.recoveries, job.errors) == (Status.PENDING, 0, [])
@@ -246,7 +246,7 @@ def test_killed_run_is_reported_as_soon_as_it_is_settled(harness, unreleasable_t
     for job in (late, stuck):
         harness.hold(job)
     run = TimedRun(late.processing_token, late.id, 1.0, 0.0, None)
-    harness.keeper.give_back("child", None, [TimedOutRun(run, 6.0)])
+    harness.keeper.release_jobs("child", None, [TimedOutRun(run, 6.0)])
     reported = [("settled", "child", late.id)]
     assert eventually(lambda: harness.events.of_kind("settled")) == reported
     assert row(late)["status"] == Status.FAILED
@@ -260,7 +260,7 @@ def test_release_is_retried_after_database_error(harness, failures):
     job = JobFactory(leased=True)
     failures.extend([connection_refused(), connection_refused()])
     harness.hold(job)
-    harness.keeper.give_back("child", None)
+    harness.keeper.release_jobs("child", None)
     eventually(lambda: harness.events.of_kind("given back"))
     assert row(job)["status"] == Status.PENDING
 
@@ -273,7 +273,7 @@ def test_release_is_retried_while_row_is_locked(harness, second_connection):
     with transaction.atomic():
         Job.objects.select_for_update().get(pk=job.pk)
         with paused(Job.objects.all().__class__, "release", after=True) as release:
-            harness.keeper.give_back("child", None)
+            harness.keeper.release_jobs("child", None)
             release.wait()
         assert harness.events.of_kind("given back") == []
     eventually(lambda: harness.events.of_kind("given back"))
@@ -286,7 +286,7 @@ def test_release_is_abandoned_after_leases_expire(
     job = JobFactory(leased=True)
     failures.extend(connection_refused() for _ in range(10_000))
     harness.hold(job, lease=0.4, buffer=0.1)
-    harness.keeper.give_back("child", None)
+    harness.keeper.release_jobs("child", None)
     assert eventually(lambda: harness.events.of_kind("given back")) == [
         ("given back", "child", set())
     ]
@@ -300,7 +300,7 @@ def test_claim_committed_after_child_death_is_released(harness, monkeypatch):
     token = JobFactory.build(leased=True).processing_token
     harness.keeper.announce(token, "child")
     with paused(type(Job.objects.all()), "release", after=True) as first:
-        harness.keeper.give_back("child", "killed by SIGKILL")
+        harness.keeper.release_jobs("child", "killed by SIGKILL")
         first.wait()
         taken = JobFactory.build(leased=True)
         fields = ("status", "processing_until", "started_at", "last_attempted_at")
@@ -313,7 +313,7 @@ def test_claim_committed_after_child_death_is_released(harness, monkeypatch):
 
 
 def test_child_without_jobs_is_reported_immediately(harness):
-    harness.keeper.give_back("child", "killed by SIGKILL")
+    harness.keeper.release_jobs("child", "killed by SIGKILL")
     assert eventually(lambda: harness.events.of_kind("given back")) == [
         ("given back", "child", set())
     ]
@@ -322,7 +322,7 @@ def test_child_without_jobs_is_reported_immediately(harness):
 def test_close_finishes_pending_releases(monkeypatch):
     kept, job = KeeperHarness(), JobFactory(leased=True)
     kept.hold(job)
-    kept.keeper.give_back("child", None)
+    kept.keeper.release_jobs("child", None)
     kept.keeper.close(60)
     assert row(job)["status"] == Status.PENDING
 
@@ -331,7 +331,7 @@ def test_close_respects_timeout(failures):
     kept, job = KeeperHarness(), JobFactory(leased=True)
     failures.extend(connection_refused() for _ in range(10_000))
     kept.hold(job)
-    kept.keeper.give_back("child", None)
+    kept.keeper.release_jobs("child", None)
     with in_thread(lambda: kept.keeper.close(0.2)):
         pass
     assert row(job)["status"] == Status.RUNNING
@@ -341,10 +341,10 @@ def test_close_respects_timeout(failures):
 def test_unconfirmed_claim_is_checked_for_limited_time(monkeypatch):
     now = [1000.0]
     monkeypatch.setattr(clock, "now", lambda: now[0])
-    unknown = OrphanedJobs("child", [Holding("token", "child", 0.0)], None)
-    assert not unknown.is_over
+    unknown = OrphanedJobs("child", [HeldClaim("token", "child", 0.0)], None)
+    assert not unknown.leases_have_expired
     now[0] = 1061
-    assert unknown.is_over
+    assert unknown.leases_have_expired
 
 
 def test_lease_counts_from_before_renewal_was_sent(monkeypatch):
@@ -353,7 +353,7 @@ def test_lease_counts_from_before_renewal_was_sent(monkeypatch):
     events = SimpleNamespace(renewed=lambda child, token, ids, at: reported.append(at))
     job, leases = JobFactory(leased=True), LeaseTable(300)
     leases.announce(job.processing_token, "child")
-    leases.claimed(job.processing_token, {(300, 30, 1000.0): [job.id]})
+    leases.add_jobs(job.processing_token, {(300, 30, 1000.0): [job.id]})
     jobs = type(Job.objects.all())
     renew_all = jobs.renew_all
 
@@ -364,7 +364,7 @@ def test_lease_counts_from_before_renewal_was_sent(monkeypatch):
 
     monkeypatch.setattr(jobs, "renew_all", slow)
     monkeypatch.setattr(clock, "now", lambda: now[0])
-    holding = Holding(job.processing_token, "child", 0.0)
+    holding = HeldClaim(job.processing_token, "child", 0.0)
     LeaseKeeper("default", leases, events)._renew([holding])
     assert reported == [1000.0]
 
@@ -372,11 +372,11 @@ def test_lease_counts_from_before_renewal_was_sent(monkeypatch):
 def test_claim_committed_after_first_check_is_released():
     """A child may die while the database is still executing its claim."""
     job, token = JobFactory(), uuid.uuid4()
-    orphaned = OrphanedJobs("child", [Holding(token, "child", 0.0)], "died")
-    orphaned.give_back("default")
+    orphaned = OrphanedJobs("child", [HeldClaim(token, "child", 0.0)], "died")
+    orphaned.release_jobs("default")
     leased = JobFactory.build(leased=True)
     names = ("status", "processing_until", "started_at", "last_attempted_at")
     values = {name: getattr(leased, name) for name in names}
     Job.objects.filter(pk=job.pk).update(processing_token=token, **values)
-    orphaned.give_back("default")
+    orphaned.release_jobs("default")
     assert row(job)["status"] == Status.PENDING

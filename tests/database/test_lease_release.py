@@ -11,16 +11,16 @@ from django_leasequeue.jobs import lease
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from tests.support.factories import JobFactory
-from tests.support.helpers import failing
+from tests.support.helpers import failing_statements
 from tests.support.job_rows import (
+    capture_statements,
     claim,
-    deadlock,
-    ending_after,
+    crash_after_statements,
+    deadlock_error,
+    fake_retry_clock,
     locked,
     row,
-    statements,
     table,
-    time_of_reruns,
 )
 
 CAUSE_OF_DEATH = "killed by SIGKILL"
@@ -181,7 +181,7 @@ def test_release_is_atomic(death):
     before = table()
     for passed in range(100):
         try:
-            with ending_after(passed):
+            with crash_after_statements(passed):
                 released = Job.objects.release(jobs[0].token, death=death)
             break
         except DatabaseError:
@@ -194,7 +194,9 @@ def test_release_is_atomic(death):
 def test_transient_error_is_retried():
     """After two deadlocks, the job is still released and the death is counted once."""
     [job] = create_claimed_jobs()
-    with failing(deadlock(), times=2, match="processing_until") as refused:
+    with failing_statements(
+        deadlock_error(), times=2, match="processing_until"
+    ) as refused:
         assert Job.objects.release(job.token, death=CAUSE_OF_DEATH) == {job.id}
     assert len(refused) == 2
     assert row(job)["recoveries"] == 1
@@ -204,11 +206,11 @@ def test_transient_error_is_retried():
 @pytest.mark.django_db(transaction=True)
 def test_persistent_error_is_raised(monkeypatch):
     """Retries are time-limited. If the release never succeeds, the lease just expires."""
-    monkeypatch.setattr(lease, "RERUN_FOR", 0.3)
+    monkeypatch.setattr(lease, "RETRY_SECONDS", 0.3)
     [job] = create_claimed_jobs()
     before = row(job)
-    always = failing(deadlock(), times=10**6, match="processing_until")
-    with time_of_reruns(), always as refused, pytest.raises(DatabaseError):
+    always = failing_statements(deadlock_error(), times=10**6, match="processing_until")
+    with fake_retry_clock(), always as refused, pytest.raises(DatabaseError):
         Job.objects.release(job.token)
     assert len(refused) > 1
     assert row(job) == before
@@ -226,9 +228,9 @@ def test_other_database():
 def test_similar_jobs_are_released_in_one_statement():
     """Releasing 38 similar jobs takes as many statements as releasing two."""
     jobs = create_claimed_jobs(40)
-    with statements() as few:
+    with capture_statements() as few:
         Job.objects.release(jobs[0].token, ids=[job.id for job in jobs[:2]])
-    with statements() as many:
+    with capture_statements() as many:
         released = Job.objects.release(jobs[0].token)
     assert len(released) == 38
     assert len(many) == len(few)

@@ -12,8 +12,15 @@ from django_leasequeue.jobs.lease import Renewal
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from tests.support.factories import JobFactory
-from tests.support.helpers import failing
-from tests.support.job_rows import claim, deadlock, ids, row, table, time_of_reruns
+from tests.support.helpers import failing_statements
+from tests.support.job_rows import (
+    claim,
+    deadlock_error,
+    fake_retry_clock,
+    ids,
+    row,
+    table,
+)
 
 
 def create_leased_job(token, **options):
@@ -147,7 +154,7 @@ def test_renew_retries_transient_errors():
     """The lease is renewed despite two deadlocks."""
     JobFactory()
     [held] = claim()
-    with failing(deadlock(), times=2, match="UPDATE") as refused:
+    with failing_statements(deadlock_error(), times=2, match="UPDATE") as refused:
         assert Job.objects.renew(held.token).renewed == {held.id}
     assert len(refused) == 2
 
@@ -155,12 +162,12 @@ def test_renew_retries_transient_errors():
 @pytest.mark.django_db(transaction=True)
 def test_renew_raises_persistent_error(monkeypatch):
     """The error is raised soon, so the supervisor can track the lease's expiry itself."""
-    monkeypatch.setattr(lease, "RERUN_FOR", 0.3)
+    monkeypatch.setattr(lease, "RETRY_SECONDS", 0.3)
     JobFactory()
     [held] = claim()
     before = row(held)
-    always = failing(deadlock(), times=10**6, match="UPDATE")
-    with time_of_reruns(), always as refused, pytest.raises(DatabaseError):
+    always = failing_statements(deadlock_error(), times=10**6, match="UPDATE")
+    with fake_retry_clock(), always as refused, pytest.raises(DatabaseError):
         Job.objects.renew(held.token)
     assert len(refused) > 1
     assert row(held) == before

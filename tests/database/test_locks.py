@@ -15,7 +15,7 @@ from tests.admin.pages import create_step
 from tests.models import Effect
 from tests.support.factories import JobFactory
 from tests.support.helpers import in_thread
-from tests.support.job_rows import isolation, statements
+from tests.support.job_rows import capture_statements, isolation
 
 transactional = pytest.mark.django_db(transaction=True)
 
@@ -95,10 +95,10 @@ def test_write_by_id_does_not_wait_for_unrelated_row_lock(
     writes = {
         "update": lambda: db.with_ids(rows(), ids).update(priority=9),
         "update where": lambda: db.with_ids(rows(), ids, blocked=0).update(priority=9),
-        "delete": lambda: db.delete(rows().filter(pk__in=ids)),
-        "delete where": lambda: db.delete(db.with_ids(rows(), ids, blocked=0)),
-        "delete steps": lambda: db.delete_leftovers(rows(), ids),
-        "delete with signals": lambda: deletes._delete_as_django_does(
+        "delete": lambda: db.delete_rows(rows().filter(pk__in=ids)),
+        "delete where": lambda: db.delete_rows(db.with_ids(rows(), ids, blocked=0)),
+        "delete steps": lambda: db.delete_related_rows(rows(), ids),
+        "delete with signals": lambda: deletes._delete_with_collector(
             rows().filter(pk__in=ids)
         ),
     }
@@ -155,11 +155,11 @@ def test_write_transaction_blocks_other_writers_on_sqlite(second_connection):
     JobFactory()
     execute_sql("PRAGMA busy_timeout = 0", second_connection)
     with db.write_transaction(rows()):
-        assert db.keeps_others_out("default")
+        assert db.blocks_other_writers("default")
         with pytest.raises(Exception, match="locked"):
             execute_sql("UPDATE leasequeue_job SET priority = 7", second_connection)
     execute_sql("UPDATE leasequeue_job SET priority = 7", second_connection)
-    assert not db.keeps_others_out("default")
+    assert not db.blocks_other_writers("default")
 
 
 @transactional
@@ -168,7 +168,7 @@ def test_write_transaction_allows_other_writers_with_row_locks(
 ):
     job = JobFactory()
     with db.write_transaction(rows()):
-        assert not db.keeps_others_out("default")
+        assert not db.blocks_other_writers("default")
         JobFactory()
         other_update = f"UPDATE leasequeue_job SET priority = 7 WHERE id = {job.pk}"
         execute_sql(other_update, second_connection)
@@ -207,16 +207,16 @@ def transaction_with_isolation(level):
 @transactional
 @pytest.mark.parametrize("level", ISOLATION_LEVELS)
 def test_reads_are_fresh(row_locks, second_connection, level):
-    """reads_are_fresh() agrees with whether another connection's commit is visible."""
+    """reads_see_latest_commits() agrees with whether another connection's commit is visible."""
     with transaction_with_isolation(level):
         assert Job.objects.count() == 0  # takes the snapshot, if any
-        fresh = db.reads_are_fresh(connections["default"])
+        fresh = db.reads_see_latest_commits(connections["default"])
         execute_sql(
             "INSERT INTO tests_effect (name, pid) VALUES ('new', 1)", second_connection
         )
         seen = Effect.objects.exists()
         if connection.vendor == "mysql":
-            assert db.locking_read_is_fresh(connection)
+            assert db.locking_read_bypasses_snapshot(connection)
             assert Effect.objects.select_for_update().exists()
     if connection.vendor == "mysql":
         # READ UNCOMMITTED doesn't count as fresh, because it sees rows that may be
@@ -224,15 +224,15 @@ def test_reads_are_fresh(row_locks, second_connection, level):
         # only by turning every read into a locking read.
         assert (fresh, seen) == (level == "READ COMMITTED", level != "REPEATABLE READ")
     else:
-        assert not db.locking_read_is_fresh(connection)
+        assert not db.locking_read_bypasses_snapshot(connection)
         assert fresh == seen == level.startswith("READ")
-    assert db.reads_are_fresh(connections["default"])
+    assert db.reads_see_latest_commits(connections["default"])
 
 
 @transactional
 def test_reads_are_fresh_outside_of_transactions():
     """In autocommit mode, each statement is its own transaction at any isolation level."""
-    assert db.reads_are_fresh(connections["default"])
+    assert db.reads_see_latest_commits(connections["default"])
 
 
 @transactional
@@ -242,7 +242,7 @@ def test_read_committed_only_affects_its_own_transaction(row_locks):
 
     def note():
         with transaction.atomic():
-            seen.append(db.reads_are_fresh(connections["default"]))
+            seen.append(db.reads_see_latest_commits(connections["default"]))
 
     with isolation("repeatable read"):
         with read_committed("default"):
@@ -259,11 +259,11 @@ def test_reads_are_fresh_without_autocommit(row_locks):
     """A transaction started by turning off autocommit is detected too."""
     transaction.set_autocommit(False)
     try:
-        assert db.reads_are_fresh(connections["default"])
+        assert db.reads_see_latest_commits(connections["default"])
         transaction.rollback()
         session = "SESSION " if connection.vendor == "mysql" else ""
         execute_sql(f"SET {session}TRANSACTION ISOLATION LEVEL REPEATABLE READ")
-        assert not db.reads_are_fresh(connections["default"])
+        assert not db.reads_see_latest_commits(connections["default"])
     finally:
         transaction.rollback()
         transaction.set_autocommit(True)
@@ -273,7 +273,7 @@ def test_reads_are_fresh_without_autocommit(row_locks):
 def test_count_skipped_does_not_wait_for_missing_row():
     """A locked row is retried until the timeout, but a deleted row is not."""
     rows = Job.objects.all()
-    with statements() as sent:
+    with capture_statements() as sent:
         counted = db.count_skipped(rows, 10**9, 3600)
     assert not counted
     assert len(sent) <= 6

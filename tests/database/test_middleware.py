@@ -18,13 +18,13 @@ from django_leasequeue.worker.run import atomic, middleware
 from tests.models import Effect
 from tests.support.factories import JobFactory
 from tests.support.task_runs import (
-    NAME,
+    TASK_NAME,
     arun,
-    arun_here,
+    arun_in_current_loop,
     claim,
-    claimed,
-    context_of,
-    registered,
+    make_claimed_job,
+    make_context,
+    registered_task,
     run,
 )
 
@@ -142,7 +142,7 @@ async def async_fail():
 
 
 def run_atomic(function, **fields):
-    JobFactory(**{"task": NAME, "args": [], **fields})
+    JobFactory(**{"task": TASK_NAME, "args": [], **fields})
     [job] = [claim()]
 
     def settle(job, outcome):
@@ -150,19 +150,19 @@ def run_atomic(function, **fields):
 
         return Job.objects.settle([(job, outcome)], with_writes=True)[0]
 
-    with registered(function, atomic=True, timeout=60):
+    with registered_task(function, atomic=True, timeout=60):
         ended = atomic.run_and_settle(
-            job, context_of(job), using="default", settle=settle
+            job, make_context(job), using="default", settle=settle
         )
     return ended.outcome
 
 
 def run_in_thread(function, **fields):
-    return run(function, job=claimed(**fields))
+    return run(function, job=make_claimed_job(**fields))
 
 
 def run_in_event_loop(function, **fields):
-    return arun(function, job=claimed(**fields))
+    return arun(function, job=make_claimed_job(**fields))
 
 
 each_run_mode = pytest.mark.parametrize(
@@ -255,7 +255,7 @@ def test_middleware_error_log_is_redacted(redact, caplog):
     with use_middleware("can_not_report"):
         run(decline_card, "4111-1111", options={"redact": redact})
     assert [r for r in caplog.records if r.exc_info]
-    assert "no report of" in caplog.text and "in refuse" in caplog.text
+    assert "no report of" in caplog.text and "in decline_card" in caplog.text
     assert ("4111" in caplog.text) is (redact is None)
 
 
@@ -347,8 +347,8 @@ def test_cancellation_while_entering_exits_entered_middleware():
         yield
 
     async def cancel():
-        job = claimed()
-        running = asyncio.create_task(arun_here(job, context_of(job)))
+        job = make_claimed_job()
+        running = asyncio.create_task(arun_in_current_loop(job, make_context(job)))
         while not entered:
             await asyncio.sleep(0)
         running.cancel()
@@ -357,7 +357,7 @@ def test_cancellation_while_entering_exits_entered_middleware():
 
     sys.modules[__name__].stuck = stuck
     try:
-        with use_middleware("outer", "stuck"), registered(async_succeed):
+        with use_middleware("outer", "stuck"), registered_task(async_succeed):
             asyncio.run(cancel())
     finally:
         del sys.modules[__name__].stuck
@@ -385,7 +385,7 @@ def test_task_locals_are_freed_without_garbage_collection():
 
 
 def test_no_middleware_skips_connection_checks(monkeypatch):
-    assert middleware.loaded() == ()
+    assert middleware.load_middleware() == ()
     monkeypatch.setattr(middleware, "JobConnections", None)
     assert run_in_thread(succeed) == Succeeded('"x"')
 
@@ -395,4 +395,4 @@ def test_unimportable_middleware_raises_on_load():
         override_settings(LEASEQUEUE={"MIDDLEWARE": ["not_there.middleware"]}),
         pytest.raises(ModuleNotFoundError),
     ):
-        middleware.loaded()
+        middleware.load_middleware()

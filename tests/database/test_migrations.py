@@ -17,9 +17,14 @@ from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.states import FINAL, Status
 from tests.support.databases.scratch_database import scratch_database
-from tests.support.helpers import DEADLINE, DEPTH, failing, worker_environment
-from tests.support.job_rows import connection_lost
-from tests.support.many_jobs import multiply
+from tests.support.helpers import (
+    DEADLINE,
+    REPEAT_FACTOR,
+    failing_statements,
+    worker_environment,
+)
+from tests.support.job_rows import connection_lost_error
+from tests.support.many_jobs import insert_copies
 from tests.support.processes import ROOT
 from tests.tasks import add
 
@@ -296,7 +301,7 @@ def migration_names():
     return [name for label, name in loader.graph.forwards_plan(leaf[0]) if label == APP]
 
 
-ROWS = 10_000 if DEPTH > 1 else 500
+ROWS = 10_000 if REPEAT_FACTOR > 1 else 500
 
 
 def create_jobs_in_all_states(using, name):
@@ -308,7 +313,7 @@ def create_jobs_in_all_states(using, name):
         columns = {"run_at": DatabaseNow(), "created_at": DatabaseNow(), **columns}
         job = old(task="tests.tasks.add", queue="q", args=[1, 2], **columns)
         job.save(using=using)
-        multiply(job, count - 1, using=using)
+        insert_copies(job, count - 1, using=using)
 
 
 def read_job_rows(using):
@@ -409,7 +414,7 @@ def test_command_error_suggests_migrate_only_once():
 
 def test_unrelated_error_does_not_suggest_migrate():
     with (
-        failing(connection_lost(), match="INSERT"),
+        failing_statements(connection_lost_error(), match="INSERT"),
         pytest.raises(DatabaseError) as info,
     ):
         Job.objects.dispatch(add, (1, 2))

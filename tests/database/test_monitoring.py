@@ -11,11 +11,11 @@ from django_leasequeue.models.job import GroupWait
 from django_leasequeue.monitoring import Limits, current, failures, figures, health
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Blocked
-from django_leasequeue.worker.child.dependency_checker import GroupChecker
+from django_leasequeue.worker.child.dependency_checker import DependencyChecker
 from tests.admin.pages import patch_monitoring_limits
 from tests.support.factories import JobFactory, make_worker
-from tests.support.job_rows import claim, statements
-from tests.support.scheduling import STEP, a_schedule
+from tests.support.job_rows import capture_statements, claim
+from tests.support.scheduling import INTERVAL, create_schedule
 from tests.tasks import add
 
 
@@ -138,7 +138,7 @@ def test_time_waiting_for_predecessor_is_not_an_age_problem(option):
     Job.objects.dispatch(add, args=[1, 2], **follows)
     Job.objects.update(run_at=DatabaseNow(-9000))
     Job.objects.settle([(job, Succeeded(None)) for job in claim()])
-    GroupChecker("default").look()
+    DependencyChecker("default").check()
     assert (get_queue_stats("default").ready, problem_kinds()) == (1, [])
 
 
@@ -150,7 +150,9 @@ def warnings_by_kind(**limits):
 
 
 def test_warnings_do_not_fail_health_check(monkeypatch):
-    patch_monitoring_limits(monkeypatch, MANY_PAUSED=2, MANY_BLOCKED=2)
+    patch_monitoring_limits(
+        monkeypatch, PAUSED_JOBS_THRESHOLD=2, BLOCKED_JOBS_THRESHOLD=2
+    )
     assert warnings_by_kind() == {"no_worker": {}}
     assert warnings_by_kind(need_workers=False) == {}
     make_worker(name="live")
@@ -175,7 +177,9 @@ def test_warnings_do_not_fail_health_check(monkeypatch):
 
 
 def test_warnings_cover_queues_omitted_from_statistics(monkeypatch):
-    patch_monitoring_limits(monkeypatch, MOST_QUEUES=1, MANY_PAUSED=2, MANY_BLOCKED=2)
+    patch_monitoring_limits(
+        monkeypatch, MAX_QUEUES=1, PAUSED_JOBS_THRESHOLD=2, BLOCKED_JOBS_THRESHOLD=2
+    )
     make_worker()
     JobFactory(queue="a")
     JobFactory(queue="b", blocked=1, concurrency_key="k")
@@ -221,7 +225,12 @@ def test_max_silent_workers_limit():
 def test_health_check_sees_past_statistics_caps(monkeypatch):
     """Queues, workers and failures that the capped statistics omit are still checked."""
     patch_monitoring_limits(
-        monkeypatch, MOST_QUEUES=1, MOST_COUNTED=2, MOST_KINDS=1, MOST_WORKERS=2
+        monkeypatch,
+        MAX_QUEUES=1,
+        MOST_COUNTED=2,
+        MAX_FAILURE_COUNT=2,
+        MAX_FAILURE_PAIRS=1,
+        MAX_WORKERS=2,
     )
     make_worker(name="a", queues=["a"])
     for name in ("b", "c"):
@@ -249,7 +258,7 @@ def test_health_check_sees_past_statistics_caps(monkeypatch):
 
 
 def test_problems_of_same_kind_are_truncated(monkeypatch):
-    patch_monitoring_limits(monkeypatch, MOST_TOLD=2)
+    patch_monitoring_limits(monkeypatch, MAX_PROBLEMS_PER_KIND=2)
     for number in range(5):
         JobFactory(queue=f"q{number}")
     report = health("default", Limits())
@@ -261,12 +270,12 @@ def test_problems_of_same_kind_are_truncated(monkeypatch):
 
 
 def test_schedule_queries_are_limited(monkeypatch):
-    patch_monitoring_limits(monkeypatch, MOST_TOLD=2, MOST_SCHEDULES=2)
-    a_schedule(name="ended", next_tick=None)
+    patch_monitoring_limits(monkeypatch, MAX_PROBLEMS_PER_KIND=2, MAX_SCHEDULES=2)
+    create_schedule(name="ended", next_tick=None)
     for hours in range(1, 6):
-        a_schedule(name=f"s{hours}", ago=hours * STEP)
-    with statements() as sent:
-        found, left_out = current.schedules("default")
+        create_schedule(name=f"s{hours}", ago=hours * INTERVAL)
+    with capture_statements() as sent:
+        found, left_out = current.read_schedules("default")
         *reported, rest = health("default", Limits()).problems
     assert ([one.name for one in found], left_out) == (["s5", "s4"], 4)
     assert [one.data["schedule"] for one in reported] == ["s5", "s4"]
@@ -284,7 +293,7 @@ def test_host_check_requires_live_worker_on_host():
 
 def test_read_only_database_is_a_problem(monkeypatch):
     """The problem is reported with other checks off. test_why.py uses a real read-only DB."""
-    monkeypatch.setattr(db, "takes_writes", lambda using: False)
+    monkeypatch.setattr(db, "accepts_writes", lambda using: False)
     assert problem_kinds(max_age=None, need_workers=False) == ["read_only"]
 
 
@@ -296,7 +305,7 @@ def test_statistics_query_count_is_constant():
             JobFactory(queue=f"{queue}{number}")
             JobFactory(queue=f"{queue}{number}", task=queue, failed=True)
             JobFactory(queue=f"{queue}{number}", leased=True)
-        with statements() as seen:
+        with capture_statements() as seen:
             figures("default")
         counts.add(len(seen))
         assert not [sql for sql in seen if "UPDATE" in sql]

@@ -18,10 +18,10 @@ pytestmark = pytest.mark.django_db
 def heartbeat():
     """Return a Heartbeat whose child "old" stalled and was replaced before the first beat."""
     made = Heartbeat(options(queues="mail"))
-    made.enter("old", 1, [])
+    made.register("old", 1, [])
     made.set_stalled("old", True)
-    made.leave("old")
-    made.enter("new", 2, [])
+    made.unregister("old")
+    made.register("new", 2, [])
     made.beat()
     return made
 
@@ -48,7 +48,7 @@ def test_stalled_worker_is_neither_live_nor_silent(heartbeat):
 
 
 def test_stalled_row_is_kept_after_supervisor_exits_without_beat(heartbeat):
-    heartbeat.enter("last", 3, [])
+    heartbeat.register("last", 3, [])
     heartbeat.set_stalled("last", True)
     heartbeat.close()
     assert [worker.name for worker in Worker.objects.all()] == ["last", "old"]
@@ -83,7 +83,7 @@ def test_commands_and_metrics_report_stall(heartbeat):
     call_command("jobs", "stats", stdout=output)
     assert "Worker 'old' was stalled" in output.getvalue()
     assert "Workers: 1 live; 1 stalled." in output.getvalue()
-    metrics = prometheus.exposition("default").decode()
+    metrics = prometheus.render_metrics("default").decode()
     for name, value in (("stalled", 1), ("live", 1), ("silent", 0)):
         assert f"leasequeue_{name}_workers {value}.0" in metrics
 

@@ -14,12 +14,12 @@ from django_leasequeue.models import Job
 from django_leasequeue.operations import ForgetWorkers, NotifyWorkers
 from django_leasequeue.outcomes import RetryLater, Succeeded
 from django_leasequeue.worker.child import idle
-from django_leasequeue.worker.child.idle import Listener, State
+from django_leasequeue.worker.child.idle import NotifySleep, NotifyState
 from django_leasequeue.worker.sleeping import Wakeup
-from django_leasequeue.worker.statement_timeout import TimeLimit
+from django_leasequeue.worker.statement_timeout import StatementTimeout
 from tests.support.helpers import DEADLINE, eventually, in_thread, new_connection
 from tests.support.job_rows import claim
-from tests.support.notify_listeners import holders
+from tests.support.notify_listeners import listener_pids
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -44,15 +44,15 @@ def listening_session():
 def open_listening_session(idle_seconds=600):
     with new_connection() as own, mock.patch.object(notify, "connections") as all_:
         all_.__getitem__.return_value = own
-        yield db.Listener("default", Job._meta.db_table, idle_seconds)
+        yield db.NotifyListener("default", Job._meta.db_table, idle_seconds)
 
 
 def count_notifications(session):
     """Return the number of new notifications from the transactions committed so far."""
     # Run a query first: notifications arrive in commit order, before the result of any
     # later statement.
-    session.check()
-    return session.hear()
+    session.ping()
+    return session.drain_notifications()
 
 
 # --- The triggers
@@ -61,22 +61,22 @@ def count_notifications(session):
 def test_dispatch_only_notifies_waiting_workers(listening_session):
     add.dispatch(1, 2)
     assert count_notifications(listening_session) == 0
-    listening_session.wait()
+    listening_session.start_waiting()
     add.dispatch(1, 2)
     assert count_notifications(listening_session) == 1
-    listening_session.rest()
+    listening_session.stop_waiting()
     add.dispatch(1, 2)
     assert count_notifications(listening_session) == 0
 
 
 def test_dispatch_many_notifies_once(listening_session):
-    listening_session.wait()
+    listening_session.start_waiting()
     Job.objects.dispatch_many([add.spec(1, n) for n in range(50)])
     assert count_notifications(listening_session) == 1
 
 
 def test_notification_is_sent_on_commit(listening_session):
-    listening_session.wait()
+    listening_session.start_waiting()
     with transaction.atomic():
         add.dispatch(1, 2)
         assert count_notifications(listening_session) == 0
@@ -84,7 +84,7 @@ def test_notification_is_sent_on_commit(listening_session):
 
 
 def test_rollback_sends_no_notification(listening_session):
-    listening_session.wait()
+    listening_session.start_waiting()
     with contextlib.suppress(ZeroDivisionError), transaction.atomic():
         add.dispatch(1, 2)
         1 / 0  # noqa: B018
@@ -96,7 +96,7 @@ def test_repeatable_read_dispatch_sees_new_listener(listening_session):
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         cursor.execute("SELECT 1 FROM leasequeue_job")
-        listening_session.wait()
+        listening_session.start_waiting()
         add.dispatch(1, 2)
     assert count_notifications(listening_session) == 1
 
@@ -132,13 +132,13 @@ def claim_and_release():
 )
 def test_update_only_notifies_when_job_becomes_due(listening_session, change, times):
     add.using(max_attempts=3).dispatch(1, 2)
-    listening_session.wait()
+    listening_session.start_waiting()
     change()
     assert count_notifications(listening_session) == times
 
 
 def test_job_table_in_other_schema_does_not_notify(listening_session):
-    listening_session.wait()
+    listening_session.start_waiting()
     with connection.cursor() as cursor:
         cursor.execute("CREATE SCHEMA neighbour")
         try:
@@ -147,7 +147,9 @@ def test_job_table_in_other_schema_does_not_notify(listening_session):
                 "CREATE TABLE leasequeue_job"
                 " (LIKE public.leasequeue_job INCLUDING DEFAULTS)"
             )
-            for statement in db.notify_statements(connection, "leasequeue_job"):
+            for statement in db.create_notify_triggers_sql(
+                connection, "leasequeue_job"
+            ):
                 cursor.execute(statement)
             job = Job(id=1, queue="q", task="t")
             job.run_at = job.created_at = DatabaseNow()
@@ -160,7 +162,7 @@ def test_job_table_in_other_schema_does_not_notify(listening_session):
 
 def test_trigger_works_after_schema_rename(listening_session):
     """The trigger function doesn't refer to any name that a project might change."""
-    listening_session.wait()
+    listening_session.start_waiting()
     with connection.cursor() as cursor:
         cursor.execute("ALTER SCHEMA public RENAME TO renamed")
         try:
@@ -219,16 +221,16 @@ def test_trigger_operations_can_be_serialized(operation):
 def test_idle_listening_session_is_terminated():
     """The server ends the session of a worker that is frozen or whose machine is gone."""
     with open_listening_session(idle_seconds=1) as frozen:
-        frozen.wait()
-        eventually(lambda: not holders())
+        frozen.start_waiting()
+        eventually(lambda: not listener_pids())
         with pytest.raises(OperationalError):
-            frozen.check()
+            frozen.ping()
 
 
 def test_connection_pooler_is_detected_on_connect(listening_session):
     with (
         mock.patch("psycopg.ConnectionInfo.backend_pid", 1),
-        pytest.raises(db.SharedSession),
+        pytest.raises(db.PooledConnectionError),
         open_listening_session(),
     ):
         pass
@@ -238,7 +240,7 @@ def test_connection_pooler_is_detected_on_connect(listening_session):
 def listener():
     """Yield a Listener, with its Wakeup attached as `listener.wakeup`."""
     wakeup = Wakeup()
-    instance = Listener("default", wakeup)
+    instance = NotifySleep("default", wakeup)
     instance.wakeup = wakeup
     yield instance
     instance.close()
@@ -247,7 +249,7 @@ def listener():
 
 def sleep_until_waiting(listener):
     """Call sleep() as the worker does, until only a notification can end the next sleep."""
-    while listener._state is not State.WAITING or listener._looks:
+    while listener._state is not NotifyState.WAITING or listener._extra_poll_times:
         listener.sleep(FOREVER_SECONDS)
     while listener.wakeup.sleep(0):
         pass
@@ -264,9 +266,9 @@ def test_dispatch_wakes_listener(listener):
 def test_notification_since_last_poll_ends_next_sleep_immediately(listener):
     sleep_until_waiting(listener)
     add.dispatch(1, 2)
-    eventually(lambda: listener._unheeded)
+    eventually(lambda: listener._pending_notifications)
     listener.sleep(FOREVER_SECONDS)
-    assert listener._unheeded == 0
+    assert listener._pending_notifications == 0
 
 
 def test_listener_polls_again_for_missed_notification(listener):
@@ -282,45 +284,45 @@ def test_listener_polls_again_for_missed_notification(listener):
             assert first.result() == 0
         with in_thread(sleep_and_look) as registered:
             assert registered.result() == 0
-        assert len(holders()) == 1
+        assert len(listener_pids()) == 1
     # No notification is sent for this job, so only polling can find it.
     listener.sleep(FOREVER_SECONDS)
-    assert listener._fruitless == 0
+    assert listener._empty_wakeups == 0
     assert Job.objects.count() == 1
 
 
 def test_listener_backs_off_after_too_many_notifications(listener):
     sleep_until_waiting(listener)
-    with mock.patch.object(idle, "_FIRST_REST", FOREVER_SECONDS):
-        listener._rest = FOREVER_SECONDS
-        for _ in range(idle._UNHEEDED):
+    with mock.patch.object(idle, "_MIN_SUSPEND_SECONDS", FOREVER_SECONDS):
+        listener._suspend_seconds = FOREVER_SECONDS
+        for _ in range(idle._MAX_PENDING_NOTIFICATIONS):
             add.dispatch(1, 2)
-        eventually(lambda: listener._state is State.RESTING)
-        assert holders() == set()
+        eventually(lambda: listener._state is NotifyState.SUSPENDED)
+        assert listener_pids() == set()
         # While it backs off, the worker still finds jobs by polling at a short interval.
         assert listener.interval <= 0.2
 
 
 def test_listener_backs_off_after_wakeups_without_jobs(listener):
-    with mock.patch.object(idle, "_FRUITLESS", 3):
+    with mock.patch.object(idle, "_MAX_EMPTY_WAKEUPS", 3):
         for _ in range(3):
             sleep_until_waiting(listener)
             with in_thread(lambda: add.dispatch(1, 2)):
                 listener.sleep(FOREVER_SECONDS)
-        eventually(lambda: not holders())
+        eventually(lambda: not listener_pids())
     # The listener resumes waiting for notifications shortly afterwards.
     sleep_until_waiting(listener)
 
 
 def test_listener_reconnects_after_connection_loss(listener, caplog):
     sleep_until_waiting(listener)
-    [pid] = holders()
+    [pid] = listener_pids()
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_terminate_backend(%s)", [pid])
 
     def replaced():
         listener.sleep(0.01)
-        return holders() - {pid}
+        return listener_pids() - {pid}
 
     eventually(replaced)
     sleep_until_waiting(listener)
@@ -347,7 +349,7 @@ def test_statement_timeout_connection_bypasses_pool():
         "OPTIONS": {**original_settings["OPTIONS"], "pool": True, "keepalives_idle": 3},
     }
     try:
-        with TimeLimit("default"):
+        with StatementTimeout("default"):
             options = connection.settings_dict["OPTIONS"]
         assert "pool" not in options
         assert (options["keepalives_idle"], options["keepalives_count"]) == (3, 3)

@@ -15,8 +15,8 @@ from django_leasequeue.models import Job
 from django_leasequeue.operations import LatestKeepsDedupId
 from tests.support.databases.scratch_database import scratch_database
 from tests.support.factories import JobFactory
-from tests.support.job_rows import claim, statements
-from tests.support.many_jobs import multiply
+from tests.support.job_rows import capture_statements, claim
+from tests.support.many_jobs import insert_copies
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"], transaction=True)
@@ -107,17 +107,17 @@ def test_operation_is_idempotent(old_table, atomic):
         create_job("k")
     old_table.upgrade(atomic=atomic)
     once = table()
-    with statements("other") as sent:
+    with capture_statements("other") as sent:
         old_table.upgrade(atomic=atomic)
     assert table() == once
     assert not [sql for sql in sent if sql.startswith("UPDATE")]
 
 
 def create_many_duplicates():
-    """Create ROWS jobs, ten per dedup id, with the duplicates spread across the table."""
+    """Create _BATCH_SIZE jobs, ten per dedup id, with the duplicates spread across the table."""
     first = create_job(None)
     for start in range(1, ROWS, 10_000):
-        multiply(first, min(10_000, ROWS - start), using="other")
+        insert_copies(first, min(10_000, ROWS - start), using="other")
     jobs = Job.objects.using("other")
     number = Cast(Mod(F("pk"), Value(ROWS // 10)), CharField(max_length=20))
     jobs.update(dedup_id=Concat(Value("k"), number))
@@ -138,7 +138,7 @@ def test_interrupted_operation_can_be_resumed(old_table):
     ):
         old_table.upgrade(atomic=False)
     remaining = jobs.filter(dedup_id__isnull=False).count()
-    assert remaining == ROWS - 2 * operations.ROWS
+    assert remaining == ROWS - 2 * operations._BATCH_SIZE
     with pytest.raises(IntegrityError):
         old_table.migrate(add_constraint)
     old_table.upgrade(add_constraint, atomic=False)
@@ -207,7 +207,7 @@ def test_operation_respects_database_router(old_table):
     """The job table isn't read or written on a database that the router excludes."""
     with (
         override_settings(DATABASE_ROUTERS=[NoMigrationsRouter()]),
-        statements("other") as sent,
+        capture_statements("other") as sent,
     ):
         old_table.upgrade(atomic=False)
     assert not [sql for sql in sent if "leasequeue_job" in sql]

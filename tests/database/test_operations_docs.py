@@ -16,10 +16,10 @@ from django.core.management import CommandError, call_command
 from django_leasequeue import every, history
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs import why
-from django_leasequeue.jobs.causes import Kind
+from django_leasequeue.jobs.causes import CauseKind
 from django_leasequeue.management import job_actions, job_reports
 from django_leasequeue.management.commands import checkjobs
-from django_leasequeue.management.commands.jobs import VERBS
+from django_leasequeue.management.commands.jobs import SUBCOMMANDS
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker import log
@@ -68,9 +68,10 @@ def test_documented_jobs_commands_run(capsys):
 
 
 def test_documented_subcommands_and_limits():
-    assert sorted(documented_names(COMMANDS_PAGE, "jobs")) == sorted(VERBS)
-    assert f"{job_actions.MOST:,} jobs a call" in JOBS_COMMAND_SECTION.replace(
-        "\n", " "
+    assert sorted(documented_names(COMMANDS_PAGE, "jobs")) == sorted(SUBCOMMANDS)
+    assert (
+        f"{job_actions.MAX_JOBS_PER_ACTION:,} jobs a call"
+        in JOBS_COMMAND_SECTION.replace("\n", " ")
     )
     parser = ArgumentParser()
     job_reports.add_list_arguments(parser)
@@ -95,9 +96,12 @@ def test_redact_example(settings):
             getattr(module, name).options.redaction for name in ("connect", "charge")
         ]
     values = {"args": [7, "secret"], "result": "session"}
-    assert rules[0].shown(values) == {"args": [7, "[hidden]"], "result": "[hidden]"}
-    assert rules[1].shown({"args": ["4111-1111", 7]}) == {"args": ["…1111", 7]}
-    cleaned = rules[1].without(["4111-1111", 7], {})
+    assert rules[0].redact_columns(values) == {
+        "args": [7, "[hidden]"],
+        "result": "[hidden]",
+    }
+    assert rules[1].redact_columns({"args": ["4111-1111", 7]}) == {"args": ["…1111", 7]}
+    cleaned = rules[1].get_message_redactor(["4111-1111", 7], {})
     assert cleaned("4111-1111 was refused") == "[hidden] was refused"
 
 
@@ -134,9 +138,9 @@ def test_why_example(capsys):
 
 def test_documented_causes_are_complete():
     assert documented_names(TROUBLESHOOTING_PAGE, "Causes") == [
-        kind.value for kind in Kind
+        kind.value for kind in CauseKind
     ]
-    assert f"the first {why.MOST_AHEAD:,} are counted" in TROUBLESHOOTING_PAGE
+    assert f"the first {why.MAX_JOBS_AHEAD:,} are counted" in TROUBLESHOOTING_PAGE
 
 
 def test_timeline_example(capsys):
@@ -144,7 +148,7 @@ def test_timeline_example(capsys):
     assert "Dispatched." in capsys.readouterr().out
     documented = documented_names(TROUBLESHOOTING_PAGE, "What happened to my job?")
     assert sorted(documented) == sorted(kind.value for kind in history.Kind)
-    assert f"the newest {history.MOST_STEPS} are listed" in TROUBLESHOOTING_PAGE
+    assert f"the newest {history.MAX_STEPS} are listed" in TROUBLESHOOTING_PAGE
 
 
 @pytest.mark.django_db(databases=["default", "other"])

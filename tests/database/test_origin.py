@@ -14,11 +14,16 @@ from django.test import RequestFactory
 from django.utils.functional import SimpleLazyObject
 
 from django_leasequeue import Dedup, dispatched_by, every, origins
-from django_leasequeue.middleware import DispatchedByMiddleware, of_request
+from django_leasequeue.middleware import DispatchedByMiddleware, _describe_request
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.testing import run_jobs
 from tests.support.job_rows import row, temporary_task
-from tests.support.scheduling import HALF, STEP, a_schedule, tick
+from tests.support.scheduling import (
+    HALF_INTERVAL,
+    INTERVAL,
+    create_schedule,
+    fire_schedule,
+)
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db
@@ -74,7 +79,7 @@ def test_nested_dispatched_by_blocks():
         with dispatched_by(""):
             seen.append(origin_of(add.dispatch(1, 2).job))
         seen.append(origin_of(add.dispatch(1, 2).job))
-    assert len(seen[0]) == origins.LONGEST_ORIGIN and "characters cut" in seen[0]
+    assert len(seen[0]) == origins.MAX_ORIGIN_LENGTH and "characters cut" in seen[0]
     assert seen[1:] == [None, "outer"]
     assert origins.current_origin() is None
 
@@ -117,13 +122,13 @@ def test_job_dispatched_by_task_records_parent_job(kind):
         assert [result.job.status for result in run_jobs()] == ["succeeded"] * 2
     child = Job.objects.exclude(pk=job.pk).get()
     assert child.dispatched_by == f"job {job.pk}"
-    assert origins.job_of(child.dispatched_by) == job.pk
+    assert origins.parse_job_origin(child.dispatched_by) == job.pk
     assert origins.current_origin() is None
 
 
 @pytest.mark.parametrize("text", [None, "", "job", "job x", "job ²", "ann: 7"])
 def test_origin_without_job_id_is_not_parsed_as_job(text):
-    assert origins.job_of(text) is None
+    assert origins.parse_job_origin(text) is None
 
 
 # --- Schedules
@@ -132,12 +137,12 @@ def test_origin_without_job_id_is_not_parsed_as_job(text):
 def test_origin_of_scheduled_jobs():
     """A job created on schedule has no origin. run_now() records who requested the job."""
     rule = every(hours=1, args=[1, 2], overlap="allow")
-    schedule = a_schedule(rule, ago=STEP + HALF)
+    schedule = create_schedule(rule, ago=INTERVAL + HALF_INTERVAL)
     schedules = Schedule.objects.filter(name="s")
     [(by_ann, _)] = schedules.run_now(by="ann")
     with dispatched_by("admin: bob"):
         [(by_bob, _)] = schedules.run_now(by="bob")
-        [scheduled_job] = tick(schedule).jobs
+        [scheduled_job] = fire_schedule(schedule).jobs
     assert [row(job)["schedule"] for job in (by_ann, by_bob, scheduled_job)] == [
         "s"
     ] * 3
@@ -195,11 +200,11 @@ def test_middleware_does_not_load_lazy_user():
     """The user is only recorded if it is already loaded and isn't anonymous."""
     request = SimpleNamespace(method="GET", path="/")
     request.user = SimpleLazyObject(lambda: User(username="ann"))
-    assert of_request(request) == "GET /"
+    assert _describe_request(request) == "GET /"
     assert request.user.username == "ann"
-    assert of_request(request) == "ann: GET /"
+    assert _describe_request(request) == "ann: GET /"
     request.user = AnonymousUser()
-    assert of_request(request) == "GET /"
+    assert _describe_request(request) == "GET /"
 
 
 # --- Commands
@@ -220,4 +225,4 @@ def test_middleware_does_not_load_lazy_user():
     ],
 )
 def test_origin_from_command_line(argv, expected):
-    assert origins.command_of(argv) == expected
+    assert origins.get_command_origin(argv) == expected

@@ -23,7 +23,7 @@ from tests import tasks
 from tests.models import Effect
 from tests.support.helpers import DEADLINE, eventually, in_thread
 from tests.support.job_rows import temporary_task
-from tests.support.workers import statuses
+from tests.support.workers import status_counts
 
 pytestmark = pytest.mark.django_db(transaction=True)
 PACKAGE_LOGGER = logging.getLogger("django_leasequeue")
@@ -105,7 +105,7 @@ def drain_while_blocked(blocker, expected):
     with in_thread(run_drain):
         try:
             blocker.wait()
-            eventually(lambda: statuses() == expected)
+            eventually(lambda: status_counts() == expected)
         finally:
             blocker.release()
 
@@ -175,7 +175,7 @@ def test_blocked_logging_of_receiver_errors_does_not_block_worker(signal, blocke
     ):
         try:
             blocker.wait()
-            eventually(lambda: len(calls) == 2 and statuses() == {"succeeded": 2})
+            eventually(lambda: len(calls) == 2 and status_counts() == {"succeeded": 2})
         finally:
             blocker.release()
 
@@ -219,13 +219,13 @@ def test_worker_bookkeeping_sends_no_model_signals():
             lambda sender, **kwargs: senders.append(sender), *model_signals
         ):
             run_drain()
-    assert (senders, statuses()) == ([], {"succeeded": 1})
+    assert (senders, status_counts()) == ([], {"succeeded": 1})
     assert not Worker.objects.exists()
 
 
 def test_run_job_flushes_log_in_order_before_returning(caplog, monkeypatch):
     """The order holds even if logging is slow."""
-    monkeypatch.setattr(output, "_MAX_START_SECONDS", DEADLINE)
+    monkeypatch.setattr(output, "_MAX_START_DELAY_SECONDS", DEADLINE)
     monkeypatch.setattr(output, "_SLOW_CALL_SECONDS", DEADLINE)
     lag = threading.Event().wait
     with temporary_task(
@@ -272,7 +272,7 @@ def test_handler_shares_context_variables_but_not_connections():
 
     variable.set("abc")
     client = caches["default"]
-    with handler(emit), output.deferred():
+    with handler(emit), output.queued_output():
         logger.info("Job 7")
         assert output.flush(DEADLINE)
     assert seen[0] == "abc"
@@ -283,19 +283,19 @@ def test_handler_shares_context_variables_but_not_connections():
 def test_hung_handler_is_reported_and_only_overflow_is_dropped(
     blocker, capsys, caplog, monkeypatch
 ):
-    monkeypatch.setattr(call_queue, "PERIOD", 0.01)
-    monkeypatch.setattr(call_queue, "MAX_CALLS", 5)
+    monkeypatch.setattr(call_queue, "PERIODIC_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(call_queue, "MAX_QUEUED_CALLS", 5)
     printed = []
 
     def has_printed(text):
         printed.append(capsys.readouterr().err)
         return text in "".join(printed)
 
-    with handler(blocker), output.deferred():
+    with handler(blocker), output.queued_output():
         try:
             logger.info("first")
             blocker.wait()
-            with mock.patch.object(output, "HUNG_SECONDS", 0.01):
+            with mock.patch.object(output, "HANG_THRESHOLD_SECONDS", 0.01):
                 eventually(lambda: has_printed("A log handler has not returned"))
                 for number in range(20):
                     logger.info("info %s", number)
@@ -316,16 +316,16 @@ def test_hung_handler_is_reported_and_only_overflow_is_dropped(
 
 
 def test_fast_jobs_do_not_overflow_slow_handler(caplog, monkeypatch):
-    monkeypatch.setattr(output, "_MAX_WAITS", 0)
+    monkeypatch.setattr(output, "_MAX_WAITS_PER_WINDOW", 0)
     monkeypatch.setattr(output, "_MAX_BACKLOG", 5)
-    monkeypatch.setattr(output, "_MAX_START_SECONDS", DEADLINE)
+    monkeypatch.setattr(output, "_MAX_START_DELAY_SECONDS", DEADLINE)
     monkeypatch.setattr(output, "_SLOW_CALL_SECONDS", DEADLINE)
-    monkeypatch.setattr(call_queue, "MAX_CALLS", 10)
+    monkeypatch.setattr(call_queue, "MAX_QUEUED_CALLS", 10)
     lag = threading.Event().wait
-    with handler(lambda record: lag(0.001)), output.deferred():
+    with handler(lambda record: lag(0.001)), output.queued_output():
         for number in range(50):
             logger.info("Job %s starts", number)
-            output.catch_up()
+            output.wait_for_backlog()
         assert output.flush(DEADLINE)
     assert caplog.messages == [f"Job {number} starts" for number in range(50)]
 
@@ -368,10 +368,10 @@ def test_only_last_deferred_block_abandons_pending_records(
 ):
     """For example, two requests call run_job() while an error email is being sent for one."""
     monkeypatch.setattr(output, "_MIN_FLUSH_SECONDS", 0.01)
-    monkeypatch.setattr(output, "_LAST_WORDS_SECONDS", DEADLINE)
-    with handler(blocker), output.deferred():
+    monkeypatch.setattr(output, "_EXIT_MESSAGE_SECONDS", DEADLINE)
+    with handler(blocker), output.queued_output():
         try:
-            with output.deferred():
+            with output.queued_output():
                 logger.error("Job 7 failed")
                 blocker.wait()
         finally:

@@ -12,11 +12,14 @@ from django_leasequeue import db
 from django_leasequeue.db import session_reset
 from django_leasequeue.models import Job
 from django_leasequeue.worker import statement_timeout
-from django_leasequeue.worker.database import DatabaseReach
+from django_leasequeue.worker.database import DatabaseReachability
 from django_leasequeue.worker.run import connections as connections_module
 from django_leasequeue.worker.run import sessions
-from django_leasequeue.worker.run.connections import JobConnections, keep_connections
-from django_leasequeue.worker.statement_timeout import TimeLimit
+from django_leasequeue.worker.run.connections import (
+    JobConnections,
+    enable_connection_reuse,
+)
+from django_leasequeue.worker.statement_timeout import StatementTimeout
 from tests import tasks
 from tests.support.helpers import together
 
@@ -39,7 +42,7 @@ def require_psycopg_pool():
 @pytest.fixture
 def pooled(monkeypatch):
     """Configure a pool of one connection, and close the pool after the test."""
-    monkeypatch.setattr(connections_module, "_guarding", False)
+    monkeypatch.setattr(connections_module, "_hooks_installed", False)
     db_settings = connections["default"].settings_dict
     db_settings = {
         **db_settings,
@@ -69,12 +72,12 @@ def test_worker_connection_bypasses_pool(pooled):
         worker_connection = connections["default"]
         with worker_connection.cursor() as cursor:
             cursor.execute("SELECT 1")
-        with TimeLimit("default"), worker_connection.cursor() as cursor:
+        with StatementTimeout("default"), worker_connection.cursor() as cursor:
             cursor.execute("SHOW lock_timeout")
             assert cursor.fetchone() != ("0",)
         # The pool's only connection is still available.
         assert call_in_thread(count) == 0
-        statement_timeout.lift_time_limit("default")
+        statement_timeout.remove_statement_timeout("default")
         with worker_connection.cursor() as cursor:
             cursor.execute("SHOW lock_timeout")
             assert cursor.fetchone() == ("0",)
@@ -100,7 +103,7 @@ def run_as_task(task):
     """Call the task in a new thread, managing its connections as a worker does."""
 
     def work():
-        keep_connections()
+        enable_connection_reuse()
         with JobConnections() as job_connections:
             return task(job_connections)
 
@@ -108,7 +111,7 @@ def run_as_task(task):
 
 
 def interrupted_task(job_connections):
-    job_connections.distrust()
+    job_connections.discard_on_exit()
     return backend_pid()
 
 
@@ -168,7 +171,7 @@ def test_session_returned_by_other_thread_is_reset_for_job(
     pooled, monkeypatch, can_reset
 ):
     """The thread may belong to an earlier task, or to a request beside an in-process worker."""
-    monkeypatch.setattr(session_reset, "is_own_session", lambda *_: can_reset)
+    monkeypatch.setattr(session_reset, "is_direct_connection", lambda *_: can_reset)
 
     def set_tenant():
         with connections["default"].cursor() as cursor:
@@ -199,7 +202,7 @@ def test_connection_closed_in_raw_transaction_is_replaced(pooled):
 
 def test_terminated_pooled_connection_does_not_fail_task(pooled, monkeypatch):
     """A server restart terminates all pooled connections in this way."""
-    monkeypatch.setattr(sessions, "IDLE", 0)
+    monkeypatch.setattr(sessions, "IDLE_SECONDS", 0)
     cut = run_as_task(lambda _: backend_pid())
     with connection.cursor() as cursor:
         cursor.execute("SELECT PG_TERMINATE_BACKEND(%s, 60000)", [cut])
@@ -210,7 +213,7 @@ def test_pool_connections_are_replaced_after_outage(pooled):
     """Old connections may still work but point to the former primary after a failover."""
     before = run_as_task(lambda _: backend_pid())
     assert run_as_task(lambda _: backend_pid()) == before
-    DatabaseReach("default").lose()
+    DatabaseReachability("default").mark_unreachable()
     assert run_as_task(lambda _: backend_pid()) != before
 
 

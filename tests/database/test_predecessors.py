@@ -65,7 +65,7 @@ def test_result_not_stored_reason_is_redacted():
     with task_returning({"hunter2": Decimal(1)}, redact=["secret"]) as task:
         job, _ = task.dispatch("hunter2")
         run_jobs()
-    [event] = events.read(row(job)["events"])
+    [event] = events.parse_events(row(job)["events"])
     assert (event["kind"], event["round"]) == ("result_not_stored", 1)
     assert "Decimal" in event["reason"]
     assert "hunter2" not in event["reason"]

@@ -9,10 +9,10 @@ from django.db import NotSupportedError, connection, connections
 from django_leasequeue import db
 from django_leasequeue.db import prepared
 from django_leasequeue.models import Job
-from django_leasequeue.worker.statement_timeout import TimeLimit
+from django_leasequeue.worker.statement_timeout import StatementTimeout
 from tests.support.factories import JobFactory
 from tests.support.helpers import in_thread
-from tests.support.job_rows import claim, connected_with, prepend_statement
+from tests.support.job_rows import claim, override_connection_options, prepend_statement
 from tests.tasks import add
 
 pytestmark = [
@@ -23,13 +23,13 @@ pytestmark = [
 ]
 
 
-def poll_repeatedly(times, queues=None, block=TimeLimit):
+def poll_repeatedly(times, queues=None, block=StatementTimeout):
     """Poll `times` times in one session. Return the last result and the prepared SQL."""
 
     def poll():
         with block("default"):
             for _ in range(times):
-                lanes = db.lanes(Job.objects.using("default"), queues)
+                lanes = db.get_lanes(Job.objects.using("default"), queues)
             with connections["default"].cursor() as cursor:
                 cursor.execute("SELECT statement FROM pg_prepared_statements")
                 return lanes, [sql for (sql,) in cursor.fetchall()]
@@ -49,9 +49,9 @@ def test_worker_prepares_poll_query():
 
 def test_poll_of_named_queues_uses_generic_plan():
     def poll():
-        with TimeLimit("default"), connection.cursor() as cursor:
+        with StatementTimeout("default"), connection.cursor() as cursor:
             for _ in range(10):
-                db.lanes(Job.objects.all(), ["a"])
+                db.get_lanes(Job.objects.all(), ["a"])
             cursor.execute("SELECT SUM(generic_plans) FROM pg_prepared_statements")
             return cursor.fetchone()[0]
 
@@ -61,15 +61,15 @@ def test_poll_of_named_queues_uses_generic_plan():
 
 def test_slow_plan_from_small_table_is_discarded(monkeypatch):
     """Otherwise the query would keep scanning the whole table until the next ANALYZE."""
-    monkeypatch.setattr(prepared, "_SLOW_SECONDS", 0)
-    monkeypatch.setattr(prepared, "_DISCARD_INTERVAL", 0)
+    monkeypatch.setattr(prepared, "_SLOW_STATEMENT_SECONDS", 0)
+    monkeypatch.setattr(prepared, "_DISCARD_INTERVAL_SECONDS", 0)
     JobFactory()
 
     def poll():
-        with TimeLimit("default"), connections["default"].cursor() as cursor:
+        with StatementTimeout("default"), connections["default"].cursor() as cursor:
 
             def way():
-                db.lanes(Job.objects.using("default"))
+                db.get_lanes(Job.objects.using("default"))
                 cursor.execute("SELECT name FROM pg_prepared_statements")
                 ((name,),) = cursor.fetchall()
                 cursor.execute(f"EXPLAIN EXECUTE {name}")
@@ -77,7 +77,7 @@ def test_slow_plan_from_small_table_is_discarded(monkeypatch):
 
             cursor.execute(f"VACUUM ANALYZE {Job._meta.db_table}")
             for _ in range(2):
-                db.lanes(Job.objects.using("default"))
+                db.get_lanes(Job.objects.using("default"))
             small = way()
             Job.objects.dispatch_many(add.spec(1, 2) for _ in range(1000))
             return small, way()
@@ -107,12 +107,12 @@ def alter_queue_column():
 
 def test_plans_are_not_discarded_repeatedly_on_slow_network(monkeypatch):
     """A statement that is always slow isn't replanned on every execution."""
-    monkeypatch.setattr(prepared, "_SLOW_SECONDS", 0)
+    monkeypatch.setattr(prepared, "_SLOW_STATEMENT_SECONDS", 0)
 
     def poll():
-        with TimeLimit("default"):
+        with StatementTimeout("default"):
             for _ in range(5):
-                db.lanes(Job.objects.using("default"))
+                db.get_lanes(Job.objects.using("default"))
 
     with mock.patch("psycopg.Connection.execute") as sent, in_thread(poll):
         pass
@@ -123,11 +123,11 @@ def test_poll_works_after_column_type_change(alter_queue_column):
     JobFactory(queue="a")
 
     def poll():
-        with TimeLimit("default"):
+        with StatementTimeout("default"):
             for _ in range(5):
-                [_] = db.lanes(Job.objects.using("default"))
+                [_] = db.get_lanes(Job.objects.using("default"))
             alter_queue_column()
-            [_] = db.lanes(Job.objects.using("default"))
+            [_] = db.get_lanes(Job.objects.using("default"))
 
     with in_thread(poll) as thread:
         thread.result()
@@ -138,7 +138,7 @@ def test_prepared_claim_fails_once_after_column_type_change(alter_queue_column):
     JobFactory.create_batch(6)
 
     def work():
-        with TimeLimit("default"), connections["default"].cursor() as cursor:
+        with StatementTimeout("default"), connections["default"].cursor() as cursor:
             for _ in range(5):
                 claim(1)
             cursor.execute("SELECT statement FROM pg_prepared_statements")
@@ -160,8 +160,8 @@ def test_poll_works_after_reconnect():
 
     def poll():
         for _ in range(2):
-            with TimeLimit("default"):
-                [_] = db.lanes(Job.objects.using("default"))
+            with StatementTimeout("default"):
+                [_] = db.get_lanes(Job.objects.using("default"))
             connections["default"].close()
 
     with in_thread(poll) as thread:
@@ -183,9 +183,12 @@ def test_nothing_is_prepared_on_project_connection():
 
 def test_prepare_threshold_does_not_change_project_cursor():
     """Django's default cursor prepares nothing, regardless of prepare_threshold."""
-    with connected_with(prepare_threshold=0), connection.cursor() as cursor:
+    with (
+        override_connection_options(prepare_threshold=0),
+        connection.cursor() as cursor,
+    ):
         for _ in range(5):
-            db.lanes(Job.objects.all())
+            db.get_lanes(Job.objects.all())
         cursor.execute("SELECT statement FROM pg_prepared_statements")
         assert [sql for (sql,) in cursor.fetchall() if "lanes" in sql] == []
 
@@ -195,7 +198,7 @@ def test_execute_wrapper_may_prepend_statement_on_worker_connection():
     job = JobFactory()
 
     def work():
-        with connection.execute_wrapper(prepend_statement), TimeLimit("default"):
+        with connection.execute_wrapper(prepend_statement), StatementTimeout("default"):
             return claim(1)
 
     with in_thread(work) as thread:

@@ -207,17 +207,17 @@ def test_fileno_is_the_socket_of_the_driver():
 
 @on_postgresql
 def test_driver_knows_its_pool_while_it_is_checked_out(fresh):
-    assert postgresql.get_lending_pool(connection, connection.connection) is None
+    assert postgresql.get_owning_pool(connection, connection.connection) is None
     fresh.settings_dict["OPTIONS"]["pool"] = {"min_size": 1, "max_size": 1}
     try:
         fresh.ensure_connection()
         driver, pool = fresh.connection, postgresql.get_configured_pool(fresh)
         assert postgresql.get_pools_by_alias() == {"default": pool}
-        assert postgresql.get_lending_pool(fresh, driver) is pool
+        assert postgresql.get_owning_pool(fresh, driver) is pool
         fresh.close()
-        assert postgresql.get_lending_pool(fresh, driver) is None
+        assert postgresql.get_owning_pool(fresh, driver) is None
         with pytest.raises(AttributeError, match="_pool"):
-            postgresql.get_lending_pool(fresh, object())
+            postgresql.get_owning_pool(fresh, object())
         # A forked process relies on this to get a pool of its own.
         postgresql.get_pools_by_alias().clear()
         pool.close()

@@ -165,7 +165,7 @@ def test_task_result_has_the_fields_that_the_backend_sets():
     object.__setattr__(result, "status", "SUCCESSFUL")
     object.__setattr__(result, RETURN_VALUE, 7)
     assert result.return_value == 7
-    assert results._REFRESHED == TASK_REFRESH_ATTRS
+    assert results._REFRESHED_FIELDS == TASK_REFRESH_ATTRS
 
 
 @pytest.mark.parametrize(
@@ -177,12 +177,13 @@ def test_other_fields_of_a_task_result_are_rejected(names):
 
 
 @with_django_tasks
-def test_task_is_named_and_serialized_as_by_django():
+def test_task_is_named_and_serialized_as_by_django(monkeypatch):
     from django.tasks import task, task_backends
     from django.utils.json import normalize_json
 
     from django_leasequeue.backend.task import LeaseTask
 
+    monkeypatch.setattr("django_leasequeue.tasks.registry._tasks", {})
     assert task(find_commands).module_path == "django.core.management.find_commands"
     assert task(find_commands).get_backend() is task_backends["default"]
     assert normalize_json({"key": (b"text", 1)}) == {"key": ["text", 1]}

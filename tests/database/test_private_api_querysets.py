@@ -111,7 +111,7 @@ def test_instance_built_from_raw_columns_equals_a_loaded_one():
 
 def test_select_format_is_applied_outside_subqueries():
     times = Job.objects.order_by().values("run_at")
-    with mock.patch.object(db, "readable_time", return_value=("formatted", [])):
+    with mock.patch.object(db, "clamp_datetime_sql", return_value=("formatted", [])):
         assert "formatted" in str(times.query)
         assert "formatted" not in str(
             Job.objects.filter(run_at__in=times).values("pk").query

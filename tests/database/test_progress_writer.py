@@ -12,13 +12,13 @@ from django_leasequeue.states import Status
 from django_leasequeue.worker.child.runs import Run
 from django_leasequeue.worker.run import progress_writer
 from django_leasequeue.worker.run.progress_writer import ProgressWriter
-from tests.support.executor import Working
+from tests.support.executor import ExecutorHarness
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually
-from tests.support.job_rows import claim, connection_lost, row, temporary_task
-from tests.support.task_runs import context_of
+from tests.support.job_rows import claim, connection_lost_error, row, temporary_task
+from tests.support.task_runs import make_context
 from tests.support.tasks import worker_tasks
-from tests.support.workers import SETTINGS, end_leases, with_worker_tasks
+from tests.support.workers import SETTINGS, expire_leases, with_worker_tasks
 
 TASKS = ["tell_progress", "tell_progress_atomically", "atell_progress"]
 
@@ -27,12 +27,12 @@ TASKS = ["tell_progress", "tell_progress_atomically", "atell_progress"]
 def run(transactional_db):
     JobFactory()
     [job] = claim()
-    return Run(job, None, context_of(job))
+    return Run(job, None, make_context(job))
 
 
 @pytest.fixture
 def writer(monkeypatch):
-    monkeypatch.setattr(progress_writer, "_EVERY", 0.01)
+    monkeypatch.setattr(progress_writer, "_WRITE_INTERVAL_SECONDS", 0.01)
     made = ProgressWriter("default")
     yield made
     made.close(60)
@@ -47,7 +47,7 @@ def test_progress_is_stored(run, writer):
 
 
 def test_progress_writes_are_throttled(run, monkeypatch):
-    monkeypatch.setattr(progress_writer, "_EVERY", 3600)
+    monkeypatch.setattr(progress_writer, "_WRITE_INTERVAL_SECONDS", 3600)
     written, real = [], type(Job.objects.all()).progress
 
     def progress(self, job, text):
@@ -72,11 +72,11 @@ def test_finished_job_has_its_last_reported_progress(transactional_db, atomic):
         for done in range(1, 31):
             context.progress(done, 30)
 
-    working = Working()
+    working = ExecutorHarness()
     with temporary_task(count, takes_context=True, atomic=atomic) as task:
         job = task.dispatch().job
         working.start_all()
-        assert working.word(job) == "succeeded"
+        assert working.wait_for_outcome(job) == "succeeded"
     working.executor.close(60, 0)
     assert row(job)["progress"] == {"done": 30, "total": 30, "text": ""}
 
@@ -97,7 +97,7 @@ def test_expired_but_unclaimed_lease_is_not_reported_as_lost(run, writer, monkey
         return real(self, job, text)
 
     monkeypatch.setattr(JobQuerySet, "progress", progress)
-    end_leases(Job.objects.all())
+    expire_leases(Job.objects.all())
     for text in (
         "1",
         "2",
@@ -117,7 +117,7 @@ def test_progress_of_closed_run_is_not_written(run, writer):
 
 
 def test_writer_continues_after_failed_write(run, writer, monkeypatch):
-    real, errors = type(Job.objects.all()).progress, [connection_lost()]
+    real, errors = type(Job.objects.all()).progress, [connection_lost_error()]
 
     def progress(self, job, text):
         if errors:

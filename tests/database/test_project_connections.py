@@ -8,14 +8,14 @@ import pytest
 from django.db import connection, connections, transaction
 
 from django_leasequeue import db
-from django_leasequeue.db.transactions import open_transaction
+from django_leasequeue.db.transactions import has_open_transaction
 from django_leasequeue.models import Job
 from tests.support import tour
 from tests.support.job_rows import (
     append_comment,
-    connected_with,
+    capture_statements,
+    override_connection_options,
     prepend_statement,
-    statements,
 )
 from tests.tasks import add
 
@@ -65,10 +65,10 @@ def driver_statements():
 
 def test_wrapper_sees_every_statement_that_reaches_the_driver(admin_client):
     connection.ensure_connection()
-    with driver_statements() as sent, statements() as seen:
+    with driver_statements() as sent, capture_statements() as seen:
         tour.dispatch_jobs("first")
         Job.objects.all().cancel()
-        assert not open_transaction(connection)
+        assert not has_open_transaction(connection)
         with transaction.atomic():
             tour.dispatch_jobs("second")
         Job.objects.all().cancel()
@@ -95,20 +95,20 @@ def test_configured_cursor_is_used_without_wrappers():
 @on_postgres
 def test_wrapper_may_prepend_a_statement(admin_client):
     with connection.execute_wrapper(prepend_statement):
-        tour.take(admin_client)
+        tour.exercise_all_features(admin_client)
 
 
 @pytest.mark.slow
 def test_wrapper_may_append_a_comment(admin_client):
     with connection.execute_wrapper(append_comment):
-        tour.take(admin_client)
+        tour.exercise_all_features(admin_client)
 
 
 @on_postgres
 @pytest.mark.parametrize("wrapper", [prepend_statement, append_comment])
 def test_lock_timeout_is_set_and_restored_under_a_wrapper(wrapper):
     with connection.execute_wrapper(wrapper), transaction.atomic():
-        with db.bounded_transaction("default", 3):
+        with db.atomic_with_lock_timeout("default", 3):
             assert query("SHOW lock_timeout") == [("3s",)]
         assert query("SHOW lock_timeout") == [("0",)]
 
@@ -116,8 +116,10 @@ def test_lock_timeout_is_set_and_restored_under_a_wrapper(wrapper):
 @on_postgres
 @pytest.mark.parametrize("threshold", [pytest.param(None, marks=pytest.mark.slow), 0])
 def test_server_side_binding(admin_client, threshold):
-    with connected_with(server_side_binding=True, prepare_threshold=threshold):
-        tour.take(admin_client)
+    with override_connection_options(
+        server_side_binding=True, prepare_threshold=threshold
+    ):
+        tour.exercise_all_features(admin_client)
 
 
 @on_postgres
@@ -134,7 +136,7 @@ def test_server_side_binding(admin_client, threshold):
     ],
 )
 def test_dispatch_is_only_prepared_if_django_options_enable_it(options, prepared):
-    with connected_with(**options):
+    with override_connection_options(**options):
         for number in range(10):
             add.using(dedup=str(number)).dispatch(1, 2)
             add.using(dedup="0").dispatch(1, 2)
@@ -145,14 +147,14 @@ def test_dispatch_is_only_prepared_if_django_options_enable_it(options, prepared
 @pytest.mark.skipif(connection.vendor != "mysql", reason="other drivers need no probe")
 def test_open_transaction_check_preserves_isolation_level():
     level = "SET SESSION TRANSACTION ISOLATION LEVEL READ UNCOMMITTED"
-    with connected_with(isolation_level=None, init_command=level):
+    with override_connection_options(isolation_level=None, init_command=level):
         connection.ensure_connection()
         other = connection.copy()
         with contextlib.closing(other), other.cursor() as cursor:
             job = add.dispatch(1, 2).job
             cursor.execute("BEGIN")
             cursor.execute("DELETE FROM leasequeue_job WHERE id = %s", [job.pk])
-            assert not open_transaction(connection)
+            assert not has_open_transaction(connection)
             # Only READ UNCOMMITTED sees the other connection's uncommitted DELETE.
             assert not Job.objects.exists()
 
@@ -165,7 +167,7 @@ def table_role():
     query(
         f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {role}"
     )
-    with connected_with(assume_role=role):
+    with override_connection_options(assume_role=role):
         yield
     query(f"DROP OWNED BY {role}")
     query(f"DROP ROLE {role}")
@@ -174,12 +176,12 @@ def table_role():
 @on_postgres
 def test_role_without_sequence_privileges(admin_client, table_role):
     assert db.reserve_ids(Job.objects.all(), 1) is None
-    tour.take(admin_client)
+    tour.exercise_all_features(admin_client)
 
 
 @on_postgres
 def test_ids_are_reserved_from_sequence_if_permitted():
     """Reserving the ids avoids inserting the batch twice."""
-    with statements() as sent:
+    with capture_statements() as sent:
         Job.objects.dispatch_many(add.using(dedup=key).spec(1, 2) for key in "ba")
     assert sum(sql.startswith("INSERT") for sql in sent) == 1

@@ -15,11 +15,11 @@ from django_leasequeue.models import Schedule
 from django_leasequeue.monitoring import run_counts
 from django_leasequeue.views import MetricsView
 from tests.support import documents
-from tests.support.databases.server_programs import promtool
+from tests.support.databases.server_programs import find_promtool
 from tests.support.factories import JobFactory, make_worker
-from tests.support.helpers import failing
+from tests.support.helpers import failing_statements
 from tests.support.processes import ROOT
-from tests.support.scheduling import a_schedule
+from tests.support.scheduling import create_schedule
 
 MONITORING_PAGE = (ROOT / "docs/monitoring.md").read_text()
 ALERTS = (ROOT / "docs/monitoring/alerts.yml").read_text()
@@ -39,12 +39,12 @@ def text():
     JobFactory(scheduled=True)
     JobFactory(leased=True)
     make_worker()
-    a_schedule()
+    create_schedule()
     Schedule.objects.update(next_tick=DatabaseNow(-600))
     stats = run_counts.RunStats()
     stats.add("succeeded", 3, 0.25)
     stats.add("retried", 3, 2)
-    run_counts.Report("default", {("empty", 'a"b'): stats}).send()
+    run_counts.RunCountReport("default", {("empty", 'a"b'): stats}).send()
     return scrape().content.decode()
 
 
@@ -83,7 +83,7 @@ def test_response_format_follows_accept_header():
 
 def test_scrape_error_responses(monkeypatch):
     assert scrape(token="wrong").status_code == 403
-    with failing(OperationalError("away")):
+    with failing_statements(OperationalError("away")):
         assert scrape().status_code == 503
     monkeypatch.setitem(sys.modules, "prometheus_client", None)
     assert scrape().status_code == 406
@@ -97,7 +97,9 @@ def test_documented_metrics_match_exported_metrics(text):
     assert {*names.findall(ALERTS + DASHBOARD)} <= {*names.findall(text)}
 
 
-@pytest.mark.skipif(not promtool(), reason="No promtool here; --matrix installs it")
+@pytest.mark.skipif(
+    not find_promtool(), reason="No promtool here; --matrix installs it"
+)
 def test_promtool_accepts_metrics_config_rules_and_queries(text, tmp_path):
     panels = json.loads(DASHBOARD.replace("$__rate_interval", "5m"))["panels"]
     rules = [
@@ -113,7 +115,7 @@ def test_promtool_accepts_metrics_config_rules_and_queries(text, tmp_path):
     for name, content in files.items():
         (tmp_path / name).write_text(content)
     for check in ("metrics", "config prometheus.yml", "rules panels.yml"):
-        command = [promtool(), "check", *check.split()]
+        command = [find_promtool(), "check", *check.split()]
         subprocess.run(command, input=text, text=True, cwd=tmp_path, check=True)
 
 

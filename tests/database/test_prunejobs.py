@@ -10,7 +10,7 @@ from django_leasequeue.db import DatabaseNow, deletes
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
 from tests.support.factories import JobFactory
-from tests.support.helpers import failing
+from tests.support.helpers import failing_statements
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"])
 DAY = 24 * 3600
@@ -83,15 +83,15 @@ def test_nothing_is_pruned_if_task_import_fails(prunejobs, monkeypatch):
 
 def test_sigterm_stops_pruning_between_batches(prunejobs, monkeypatch):
     """Completed batches stay deleted, and the command exits successfully."""
-    monkeypatch.setattr("django_leasequeue.jobs.remove.PRUNE_ROWS", 2)
+    monkeypatch.setattr("django_leasequeue.jobs.remove.PRUNE_BATCH_SIZE", 2)
     create_old_jobs("succeeded", 5)
-    original_delete = deletes.delete
+    original_delete = deletes.delete_rows
 
     def delete(rows):
         signal.raise_signal(signal.SIGTERM)
         return original_delete(rows)
 
-    monkeypatch.setattr(deletes, "delete", delete)
+    monkeypatch.setattr(deletes, "delete_rows", delete)
     original_handler = signal.getsignal(signal.SIGTERM)
     assert prunejobs() == "Removed 2 jobs: 2 succeeded.\nInterrupted by SIGTERM.\n"
     assert Job.objects.count() == 3
@@ -99,7 +99,7 @@ def test_sigterm_stops_pruning_between_batches(prunejobs, monkeypatch):
 
 
 def test_database_error_becomes_command_error(prunejobs):
-    lost = failing(OperationalError("gone"), match="leasequeue_job", times=9)
+    lost = failing_statements(OperationalError("gone"), match="leasequeue_job", times=9)
     with lost, pytest.raises(CommandError, match="'default': gone"):
         prunejobs()
 

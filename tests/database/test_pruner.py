@@ -12,8 +12,8 @@ from django_leasequeue.jobs import remove
 from django_leasequeue.models import Duty, Job, Tally
 from django_leasequeue.worker.child.pruner import DutyLease, Pruner
 from django_leasequeue.worker.drain import DrainProgress
-from django_leasequeue.worker.in_process import InProcess
-from django_leasequeue.worker.stopping import Level
+from django_leasequeue.worker.in_process import InProcessWorker
+from django_leasequeue.worker.stopping import StopLevel
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, in_thread, together
 from tests.support.job_rows import row
@@ -42,7 +42,9 @@ def expire_prune_lease():
 @pytest.fixture
 def pruner(monkeypatch):
     """Return a factory for pruners that poll frequently and are closed on teardown."""
-    monkeypatch.setattr("django_leasequeue.worker.child.pruner._PRUNE_EVERY", 0.02)
+    monkeypatch.setattr(
+        "django_leasequeue.worker.child.pruner._PRUNE_INTERVAL_SECONDS", 0.02
+    )
     started = []
 
     def start():
@@ -62,34 +64,34 @@ def pruner(monkeypatch):
 
 def test_duty_has_one_holder_at_a_time():
     a, b = prune_lease("a"), prune_lease("b")
-    assert a.take()
-    assert not b.take()
-    assert a.keep() and not b.keep()
-    b.give_back(0)
-    assert not b.take()
-    a.give_back(0)
-    assert not a.keep()
-    assert b.take()
+    assert a.acquire()
+    assert not b.acquire()
+    assert a.renew() and not b.renew()
+    b.release(0)
+    assert not b.acquire()
+    a.release(0)
+    assert not a.renew()
+    assert b.acquire()
 
 
 def test_duty_is_due_again_after_pause():
     a = prune_lease("a")
-    assert a.take()
-    a.give_back(3600)
-    assert not a.take() and not prune_lease("b").take()
+    assert a.acquire()
+    a.release(3600)
+    assert not a.acquire() and not prune_lease("b").acquire()
     Duty.objects.update(due_at=DatabaseNow(-1))
-    assert prune_lease("b").take()
+    assert prune_lease("b").acquire()
 
 
 def test_expired_duty_lease_is_taken_over():
     """A holder that was merely slow can no longer renew or release the lease."""
     slow, other = prune_lease("slow"), prune_lease("other")
-    assert slow.take()
+    assert slow.acquire()
     expire_prune_lease()
-    assert not slow.keep()
-    assert other.take()
-    slow.give_back(0)
-    assert other.keep()
+    assert not slow.renew()
+    assert other.acquire()
+    slow.release(0)
+    assert other.renew()
     assert Duty.objects.get(name="prune").holder == "other"
 
 
@@ -99,10 +101,10 @@ def test_only_one_concurrent_worker_takes_duty(there):
     for number in range(5):
         Duty.objects.all().delete()
         if there:
-            assert prune_lease("first").take()
-            prune_lease("first").give_back(0)
+            assert prune_lease("first").acquire()
+            prune_lease("first").release(0)
         taken = together(
-            6, lambda n, number=number: prune_lease(f"{number}-{n}").take()
+            6, lambda n, number=number: prune_lease(f"{number}-{n}").acquire()
         )
         # Exactly one worker wins, even when the duty's row has to be created first.
         assert sum(taken) == 1
@@ -124,12 +126,12 @@ def test_pruner_deletes_old_jobs_and_logs(pruner, caplog):
 
 
 def test_pruner_waits_while_another_worker_holds_duty(pruner):
-    assert prune_lease("another").take()
+    assert prune_lease("another").acquire()
     create_old_jobs()
     polls = threading.Semaphore(0)
     instance = pruner()
-    real = instance._turn.take
-    instance._turn.take = lambda: (real(), polls.release())[0]
+    real = instance._lease.acquire
+    instance._lease.acquire = lambda: (real(), polls.release())[0]
     for _ in range(3):
         assert polls.acquire(timeout=60)
     assert Job.objects.count() == 1
@@ -157,37 +159,39 @@ def test_prune_error_is_logged_and_retried(pruner, monkeypatch, caplog):
 
 def test_pruner_stops_between_batches(pruner, monkeypatch):
     """A stopped pruner deletes no more rows and releases the duty immediately."""
-    monkeypatch.setattr(remove, "PRUNE_ROWS", 2)
+    monkeypatch.setattr(remove, "PRUNE_BATCH_SIZE", 2)
     create_old_jobs(7)
     instance = Pruner("default", "host:1")
-    real = instance._may_go_on
+    real = instance._pause_and_renew
 
     def stopping():
         instance.stop()
         return real()
 
-    monkeypatch.setattr(instance, "_may_go_on", stopping)
-    instance._look()
+    monkeypatch.setattr(instance, "_pause_and_renew", stopping)
+    instance._prune_if_due()
     assert Job.objects.count() == 5
-    assert prune_lease("another").take()
+    assert prune_lease("another").acquire()
 
 
 def test_pruner_stops_after_losing_duty(monkeypatch):
-    monkeypatch.setattr(remove, "PRUNE_ROWS", 2)
-    monkeypatch.setattr("django_leasequeue.worker.child.pruner._RENEW_EVERY", 0)
+    monkeypatch.setattr(remove, "PRUNE_BATCH_SIZE", 2)
+    monkeypatch.setattr(
+        "django_leasequeue.worker.child.pruner._RENEW_INTERVAL_SECONDS", 0
+    )
     create_old_jobs(9)
     instance = Pruner("default", "host:1")
-    real, steps = instance._turn.keep, []
+    real, steps = instance._lease.renew, []
 
     def keep():
         steps.append(Job.objects.count())
         if len(steps) == 2:
             expire_prune_lease()
-            assert prune_lease("another").take()
+            assert prune_lease("another").acquire()
         return real()
 
-    monkeypatch.setattr(instance._turn, "keep", keep)
-    instance._look()
+    monkeypatch.setattr(instance._lease, "renew", keep)
+    instance._prune_if_due()
     assert steps == [7, 5]
     assert Duty.objects.get(name="prune").holder == "another"
 
@@ -198,8 +202,8 @@ def test_long_prune_is_followed_by_long_pause(monkeypatch):
     instance = Pruner("default", "host:1")
     monkeypatch.setattr(instance, "_prune", lambda: now.__setitem__(0, now[0] + 30))
     pauses = []
-    monkeypatch.setattr(instance._turn, "give_back", pauses.append)
-    instance._look()
+    monkeypatch.setattr(instance._lease, "release", pauses.append)
+    instance._prune_if_due()
     assert pauses == [600]
 
 
@@ -209,27 +213,31 @@ def test_close_before_start():
 
 def test_worker_prunes_while_running_jobs(monkeypatch):
     """The pruner thread starts and ends with the worker."""
-    monkeypatch.setattr("django_leasequeue.worker.child.pruner._PRUNE_EVERY", 0.02)
+    monkeypatch.setattr(
+        "django_leasequeue.worker.child.pruner._PRUNE_INTERVAL_SECONDS", 0.02
+    )
     create_old_jobs(3)
-    worker = InProcess(options(), DrainProgress())
+    worker = InProcessWorker(options(), DrainProgress())
     with in_thread(worker.run):
         eventually(lambda: not Job.objects.exists())
         job = add.dispatch(1, 2).job
         eventually(lambda: row(job)["status"] == "succeeded")
-        worker.stop.request(Level.GRACEFUL, "the test is done")
+        worker.stop.request(StopLevel.GRACEFUL, "the test is done")
     assert not any(t.name == "leasequeue-pruner" for t in threading.enumerate())
 
 
 def test_prune_errors_do_not_stop_worker(monkeypatch):
     """The worker keeps running jobs even if the duty's row can't be read at all."""
-    monkeypatch.setattr("django_leasequeue.worker.child.pruner._PRUNE_EVERY", 0.001)
+    monkeypatch.setattr(
+        "django_leasequeue.worker.child.pruner._PRUNE_INTERVAL_SECONDS", 0.001
+    )
 
     def fail(*args, **options):
         raise OperationalError("as the test asked")
 
-    monkeypatch.setattr(DutyLease, "take", fail)
-    worker = InProcess(options(), DrainProgress())
+    monkeypatch.setattr(DutyLease, "acquire", fail)
+    worker = InProcessWorker(options(), DrainProgress())
     with in_thread(worker.run):
         job = add.dispatch(1, 2).job
         eventually(lambda: row(job)["status"] == "succeeded")
-        worker.stop.request(Level.GRACEFUL, "the test is done")
+        worker.stop.request(StopLevel.GRACEFUL, "the test is done")

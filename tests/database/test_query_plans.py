@@ -19,12 +19,17 @@ from django_leasequeue.models import Dependency, Job, Queue, Slots, Worker
 from django_leasequeue.monitoring import current, figures, overview, stuck
 from django_leasequeue.outcomes import Failed, Succeeded
 from django_leasequeue.workflows import dependencies
-from django_leasequeue.workflows.groups import GroupState
+from django_leasequeue.workflows.groups import DependencyCheckState
 from tests.support.databases.scratch_database import scratch_database
 from tests.support.factories import JobFactory, make_worker
 from tests.support.job_rows import claim
-from tests.support.many_jobs import analyze, multiply
-from tests.support.query_plans import DEPENDENCIES, PRIMARY, TABLE, watched
+from tests.support.many_jobs import analyze, insert_copies
+from tests.support.query_plans import (
+    DEPENDENCY_TABLE,
+    JOB_TABLE,
+    PRIMARY_KEY_INDEX,
+    capture_query_plans,
+)
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"])
@@ -57,23 +62,23 @@ def backlog(request, django_db_setup, django_db_blocker):
                 (8, {"leased": True}),
                 (4, {"expired": True}),
             ]:
-                multiply(
+                insert_copies(
                     JobFactory(using=alias, queue=queue, **traits), count, using=alias
                 )
         # The delayed jobs would be first in their queue if they were due. The jobs in
         # "untaken" would be first overall if a worker selected that queue.
         delayed = JobFactory(using=alias, queue="q0", priority=50, scheduled=True)
         foreign = JobFactory(using=alias, queue="untaken", priority=100)
-        multiply(delayed, 9000, using=alias)
-        multiply(foreign, 5000, using=alias)
+        insert_copies(delayed, 9000, using=alias)
+        insert_copies(foreign, 5000, using=alias)
         # Jobs waiting for a concurrency slot, and finished jobs with the same key.
         full = {"concurrency_key": "full", "concurrency_limit": 1, "queue": "q2"}
         for count, traits in [(3000, {"blocked": 1}), (1000, {"succeeded": True})]:
-            multiply(JobFactory(using=alias, **full, **traits), count, using=alias)
+            insert_copies(JobFactory(using=alias, **full, **traits), count, using=alias)
         # Jobs waiting for a rate limit, and finished jobs with the same limit.
         rated = {"limits": [{"key": "r", "limit": 1, "per": 60}], "queue": "q2"}
         for traits in [{"blocked": 5}, {"blocked": 4, "succeeded": True}]:
-            multiply(JobFactory(using=alias, **rated, **traits), 1000, using=alias)
+            insert_copies(JobFactory(using=alias, **rated, **traits), 1000, using=alias)
         Slots.objects.using(alias).create(key="full", used_at=db.DatabaseNow())
         # Give each indexed column few distinct values, as after a few wide workflows.
         # The planner then expects a match within a few rows, and may prefer a table
@@ -109,8 +114,8 @@ def claim_jobs(using):
 def assert_cheap(seen, using="other"):
     """Assert that each statement reads few rows, and that none scans the large table."""
     for statement in seen:
-        assert using == "default" or not statement.scans, statement
-        assert statement.touched <= MAX_ROWS_READ, statement
+        assert using == "default" or not statement.has_full_scan, statement
+        assert statement.rows_read <= MAX_ROWS_READ, statement
 
 
 def assert_written_by_key(seen):
@@ -123,8 +128,8 @@ def assert_written_by_key(seen):
     indexes = set().union(*(statement.indexes for statement in writes))
     assert indexes or connections["other"].vendor == "postgresql", seen
     if connections["other"].vendor == "mysql":
-        assert indexes == {PRIMARY}, seen
-        assert not any(statement.scans for statement in writes), seen
+        assert indexes == {PRIMARY_KEY_INDEX}, seen
+        assert not any(statement.has_full_scan for statement in writes), seen
 
 
 # --- Claim
@@ -147,19 +152,19 @@ def test_claim_uses_index_without_sorting(queues, exclude, first):
     Finished jobs, delayed jobs with a higher priority and ready jobs in unselected
     queues add no cost.
     """
-    with watched("other") as seen:
+    with capture_query_plans("other") as seen:
         jobs = claim(LIMIT, queues, exclude, using="other", expired=False)
     assert len(jobs) == LIMIT
     assert {job.queue for job in jobs} <= set(first)
     assert_cheap(seen)
     for statement in seen:
-        if statement.picks:
-            assert not statement.sorts, statement
-            indexes = {"leasequeue_claim", *PROBED_INDEXES, PRIMARY}
+        if statement.has_limit:
+            assert not statement.has_sort, statement
+            indexes = {"leasequeue_claim", *PROBED_INDEXES, PRIMARY_KEY_INDEX}
             assert statement.indexes <= indexes, statement
             assert "leasequeue_claim" in statement.indexes, statement
     writes = [statement for statement in seen if statement.sql.startswith("UPDATE")]
-    assert all(PRIMARY in statement.indexes for statement in writes), seen
+    assert all(PRIMARY_KEY_INDEX in statement.indexes for statement in writes), seen
 
 
 @pytest.mark.parametrize(
@@ -170,7 +175,7 @@ def test_claim_ignores_paused_backlog(queues, exclude, first):
     """Thousands of due jobs in a paused queue only cost a claim one index lookup."""
     Queue.objects.using("other").pause("untaken")
     try:
-        with watched("other") as seen:
+        with capture_query_plans("other") as seen:
             jobs = claim(LIMIT, queues, exclude, using="other", expired=False)
     finally:
         Queue.objects.using("other").resume("untaken")
@@ -180,7 +185,7 @@ def test_claim_ignores_paused_backlog(queues, exclude, first):
 
 def test_claim_on_empty_queue():
     """With an empty queue, a claim only looks up lanes and expired leases, without locks."""
-    with watched("other") as seen:
+    with capture_query_plans("other") as seen:
         assert claim(LIMIT, "empty", using="other") == []
     assert_cheap(seen)
     assert not any(statement.locks for statement in seen), seen
@@ -188,42 +193,44 @@ def test_claim_on_empty_queue():
 
 def test_listing_lanes_reads_few_rows_per_lane():
     """Listing the (queue, priority) lanes doesn't depend on how many jobs wait in each."""
-    with watched("other") as seen:
-        lanes = db.lanes(Job.objects.using("other"))
+    with capture_query_plans("other") as seen:
+        lanes = db.get_lanes(Job.objects.using("other"))
     [statement] = seen
     assert len(lanes) == LANE_COUNT
     assert statement.indexes - PROBED_INDEXES == {"leasequeue_claim"}, statement
-    assert statement.touched <= 20 * LANE_COUNT, statement
+    assert statement.rows_read <= 20 * LANE_COUNT, statement
 
 
 @pytest.mark.parametrize("queues", [["q3"], ["q1", "empty", "q0"]])
 def test_listing_lanes_only_reads_selected_queues(queues):
     """The cost doesn't depend on the number of queues that the worker doesn't select."""
-    with watched("other") as seen:
-        all_lanes = db.lanes(Job.objects.using("other"))
-        lanes = db.lanes(Job.objects.using("other"), queues)
+    with capture_query_plans("other") as seen:
+        all_lanes = db.get_lanes(Job.objects.using("other"))
+        lanes = db.get_lanes(Job.objects.using("other"), queues)
     all_queues_statement, statement = seen
     assert {lane.queue for lane in lanes} == set(queues) - {"empty"}
     assert statement.indexes - PROBED_INDEXES == {"leasequeue_claim"}, statement
     share = (len(lanes) + len(queues)) / len(all_lanes)
-    assert statement.touched <= 2 * share * all_queues_statement.touched, statement
+    assert statement.rows_read <= 2 * share * all_queues_statement.rows_read, statement
 
 
 @pytest.mark.parametrize("queues, exclude", [("*", ""), ("q1,q2", ""), ("*", "q0,q1")])
 def test_claim_finds_expired_leases_by_index(queues, exclude):
     """Expired leases are read from their own index, oldest first, without a sort."""
-    with watched("other") as seen:
+    with capture_query_plans("other") as seen:
         jobs = claim(LIMIT, queues, exclude, using="other", alone=True)
     assert [job.recoveries for job in jobs] == [1] * LIMIT
     lease_queries = [
-        s for s in seen if s.picks and 'processing_until" <=' in s.sql.replace("`", '"')
+        s
+        for s in seen
+        if s.has_limit and 'processing_until" <=' in s.sql.replace("`", '"')
     ]
     assert lease_queries
     for statement in lease_queries:
         assert statement.indexes - {"leasequeue_expiry_check"} == {
             "leasequeue_lease"
         }, statement
-        assert not statement.sorts, statement
+        assert not statement.has_sort, statement
     assert_cheap(seen)
 
 
@@ -239,7 +246,7 @@ def test_claim_of_jobs_with_concurrency_keys(using):
     JobFactory(using=using, queue="limited")
     claim(LIMIT, "limited", using=using, expired=False)
     Job.objects.using(using).pending().filter(queue="limited").update(blocked=0)
-    with watched(using) as seen:
+    with capture_query_plans(using) as seen:
         assert claim(LIMIT, "limited", using=using, expired=False) == []
     assert_cheap(seen, using)
     assert_written_by_key([one for one in seen if one.sql.startswith("UPDATE")])
@@ -250,7 +257,7 @@ def test_claim_of_rate_limited_jobs():
     bound_task = add.using(rate=Rate("k", 2, per=3600), queue="rated", database="other")
     for _ in range(LIMIT):
         bound_task.dispatch(1, 2)
-    with watched("other") as seen:
+    with capture_query_plans("other") as seen:
         assert len(claim(LIMIT, "rated", using="other", expired=False)) == 2
         Job.objects.using("other").start_left_behind()
     Job.objects.using("other").filter(queue="rated").delete()
@@ -265,7 +272,7 @@ def test_next_jobs_for_concurrency_key_are_read_in_index_order(counts):
         key="idle", defaults={"used_at": db.DatabaseNow()}
     )
     jobs = Job.objects.using("other")
-    with watched("other") as seen:
+    with capture_query_plans("other") as seen:
         slots.wake_waiting(jobs.all(), {**counts, "idle": 1})
     assert jobs.filter(blocked=0, concurrency_key="full").pending().count() == sum(
         counts.values()
@@ -273,16 +280,16 @@ def test_next_jobs_for_concurrency_key_are_read_in_index_order(counts):
     jobs.pending().filter(concurrency_key="full").update(blocked=1)
     assert_cheap(seen)
     for statement in seen:
-        assert not statement.sorts, statement
+        assert not statement.has_sort, statement
         # "__primary__" is the name reported on SQLite for the primary key of the
         # waiting lines table.
-        if indexes := statement.indexes - {PRIMARY, "__primary__"}:
+        if indexes := statement.indexes - {PRIMARY_KEY_INDEX, "__primary__"}:
             assert indexes == {"leasequeue_awaits_slot"}, statement
 
 
 def test_check_for_missed_wakeups_is_cheap():
     jobs = Job.objects.using("other")
-    with watched("other") as seen:
+    with capture_query_plans("other") as seen:
         assert jobs.call_forgotten() == ("", True)
     jobs.pending().filter(concurrency_key="full").update(blocked=1)
     Slots.objects.using("other").update(called_at=None)
@@ -295,7 +302,7 @@ def test_superseding():
         concurrency=Concurrency("doc", supersedes=True), database="other"
     )
     old, _ = bound_task.dispatch(1, 2)
-    with watched("other") as seen:
+    with capture_query_plans("other") as seen:
         bound_task.dispatch(1, 2)
     old.refresh_from_db()
     assert old.status == "cancelled"
@@ -308,7 +315,7 @@ def test_superseding():
         assert search.indexes - {"leasequeue_lease", "leasequeue_token"} == {
             "leasequeue_keyed"
         }
-        assert search.touched <= MAX_ROWS_READ + 2 * running, search
+        assert search.rows_read <= MAX_ROWS_READ + 2 * running, search
 
 
 # --- Worker writes
@@ -323,7 +330,7 @@ def test_renew(using):
     """
     token = uuid.uuid4()
     create_leased_jobs(token, using)
-    with watched(using) as seen:
+    with capture_query_plans(using) as seen:
         assert len(Job.objects.using(using).renew(token).renewed) == LIMIT
     assert_written_by_key(seen)
     assert_cheap(seen, using)
@@ -336,7 +343,7 @@ def test_renew(using):
 def test_release(using, death):
     token = uuid.uuid4()
     create_leased_jobs(token, using)
-    with watched(using) as seen:
+    with capture_query_plans(using) as seen:
         assert len(Job.objects.using(using).release(token, death=death)) == LIMIT
     assert_written_by_key(seen)
     assert_cheap(seen, using)
@@ -350,7 +357,7 @@ def test_settle(using):
     jobs = claim_jobs(using)
     error = {"exception_class": "builtins.ValueError"}
     outcomes = [Succeeded("null")] * (LIMIT - 1) + [Failed(error)]
-    with watched(using) as seen:
+    with capture_query_plans(using) as seen:
         done = Job.objects.using(using).settle(list(zip(jobs, outcomes, strict=True)))
     assert {settled.verdict.value for settled in done} == {"written"}
     assert_written_by_key(seen)
@@ -362,7 +369,7 @@ def test_settle_job_with_lost_lease(using):
     """Finding out why the write was refused only costs a lookup of the row."""
     jobs = claim_jobs(using)
     Job.objects.using(using).filter(pk=jobs[0].id).update(processing_token=uuid.uuid4())
-    with watched(using) as seen:
+    with capture_query_plans(using) as seen:
         done = Job.objects.using(using).settle([(job, Succeeded("1")) for job in jobs])
     assert [settled.verdict.value for settled in done] == ["lost"] + ["written"] * 4
     assert_written_by_key(seen)
@@ -374,7 +381,7 @@ def test_claim_updates_by_primary_key(using):
     """A claim locks rows in claim order, then updates them by primary key."""
     if using == "default":
         JobFactory.create_batch(LIMIT, queue="q1")
-    with watched(using) as seen:
+    with capture_query_plans(using) as seen:
         assert len(claim(LIMIT, "q1", using=using, expired=False)) == LIMIT
     writes = [statement for statement in seen if statement.sql.startswith("UPDATE")]
     if connections[using].features.has_select_for_update:
@@ -385,7 +392,7 @@ def test_claim_updates_by_primary_key(using):
 def test_cancel(using):
     jobs = [JobFactory(using=using, queue="q1") for _ in range(LIMIT)]
     jobs += [JobFactory(using=using, queue="q1", leased=True) for _ in range(LIMIT)]
-    with watched(using) as seen:
+    with capture_query_plans(using) as seen:
         done = Job.objects.using(using).filter(pk__in=[job.pk for job in jobs]).cancel()
     assert len(done.cancelled) == LIMIT
     assert_written_by_key(seen)
@@ -405,22 +412,22 @@ def test_prune_finds_rows_by_index(settings, monkeypatch):
         "RETENTION": None,
         "QUEUES": {"q1": {"RETENTION": {"count": 5}}, "q2": {"RETENTION": 0}},
     }
-    monkeypatch.setattr(remove, "PRUNE_ROWS", 20)
+    monkeypatch.setattr(remove, "PRUNE_BATCH_SIZE", 20)
     steps = []
-    with watched("other") as seen:
+    with capture_query_plans("other") as seen:
         removed = Job.objects.using("other").prune(
             queue="q1", after_step=lambda: steps.append(1) or len(steps) < 10
         )
     assert removed.total() > 100
     assert_pruned_cheaply(seen)
-    with watched("other") as seen:
+    with capture_query_plans("other") as seen:
         Job.objects.using("other").prune(after_step=lambda: False)
     assert_pruned_cheaply(seen)
 
 
 def test_prune_with_nothing_to_delete(settings):
     """Jobs that are still within their retention aren't read, however many there are."""
-    with watched("other") as seen:
+    with capture_query_plans("other") as seen:
         assert Job.objects.using("other").prune() == {}
     # Each combination of status, queue and task takes two queries to find and one to
     # check for old jobs. Each status takes one more query.
@@ -434,15 +441,15 @@ def assert_pruned_cheaply(seen):
     if connections["other"].vendor == "postgresql":
         return  # PostgreSQL may pick any cheap plan if it expects few rows
     for statement in seen:
-        if TABLE not in statement.sql:
+        if JOB_TABLE not in statement.sql:
             continue
         if "`dedup_id` IN (" in statement.sql:
             assert statement.indexes == {"leasequeue_dedup"}, statement
         elif " IN (" in statement.sql or not statement.sql.startswith("SELECT"):
-            assert PRIMARY in statement.indexes, statement
+            assert PRIMARY_KEY_INDEX in statement.indexes, statement
         else:
             assert statement.indexes == {"leasequeue_finished"}, statement
-            assert not statement.sorts, statement
+            assert not statement.has_sort, statement
 
 
 # --- Checks
@@ -450,20 +457,20 @@ def assert_pruned_cheaply(seen):
 
 def test_stale_job_checks_read_a_sample(monkeypatch):
     """The checks read a bounded sample of each queue, including jobs waiting for a slot."""
-    monkeypatch.setattr(tables, "MOST_NAMED", 150)
-    monkeypatch.setattr(tables, "MOST_JOBS", 100)
+    monkeypatch.setattr(tables, "TASK_NAME_SAMPLE_SIZE", 150)
+    monkeypatch.setattr(tables, "ARGUMENT_SAMPLE_SIZE", 100)
     gone = JobFactory(using="other", queue="own", task="gone.task")
     bad_args_job = JobFactory(
         using="other", queue="own", task="tests.tasks.add", args=[1]
     )
-    with watched("other") as seen:
-        assert tables.unknown_tasks("other") == [("gone.task", 1, gone.pk, "")]
-        [misfit] = tables.misfits("other")
-    assert (misfit.first, misfit.number) == (bad_args_job.pk, 1)
+    with capture_query_plans("other") as seen:
+        assert tables.find_unknown_tasks("other") == [("gone.task", 1, gone.pk, "")]
+        [misfit] = tables.find_argument_mismatches("other")
+    assert (misfit.example_id, misfit.number) == (bad_args_job.pk, 1)
     # SQLite reports reading from the start of a partial index as a scan.
     head = {"leasequeue_awaits_slot"}
     assert_cheap(
-        [one for one in seen if one.indexes != head or one.touched > MAX_ROWS_READ]
+        [one for one in seen if one.indexes != head or one.rows_read > MAX_ROWS_READ]
     )
 
 
@@ -475,7 +482,7 @@ def test_dispatch_finds_dedup_id_by_index():
     holder = JobFactory(
         using="other", queue="q1", dedup_id="mine", dedup_hold="finished"
     )
-    with watched("other") as seen:
+    with capture_query_plans("other") as seen:
         for _ in range(2):
             job, _ = Job.objects.using("other").dispatch(
                 add, (1, 2), queue="q1", dedup=Dedup("mine", replace=True)
@@ -491,7 +498,7 @@ def test_dispatch_many_finds_dedup_ids_by_index():
     spec = add.using(queue="q1", dedup="mine").spec(1, 2)
     JobFactory(using="other", queue="q1", dedup_id="mine", dedup_hold="finished")
     specs = [add.using(queue="q1", dedup=f"new-{n}").spec(1, 2) for n in range(LIMIT)]
-    with watched("other") as seen:
+    with capture_query_plans("other") as seen:
         done = Job.objects.using("other").dispatch_many([spec, *specs])
     assert [outcome for _, outcome in done] == ["skipped"] + ["added"] * LIMIT
     assert any(statement.indexes == {"leasequeue_dedup"} for statement in seen), seen
@@ -506,7 +513,7 @@ def test_dispatch_many_finds_dedup_ids_by_index():
     "use",
     [
         lambda jobs: jobs.counts(),
-        lambda jobs: wait.have_ended(jobs, jobs),
+        lambda jobs: wait.all_finished(jobs, jobs),
         lambda jobs: list(jobs.order_by().values_list("pk", flat=True)),
     ],
     ids=["counts", "wait", "cancel"],
@@ -515,12 +522,12 @@ def test_group_queries_use_group_index(use):
     """A query on a group only reads that group's jobs."""
     for traits in [{"succeeded": True}, {"failed": True}]:
         JobFactory.create_batch(5, using="other", group="a", **traits)
-    with watched("other") as seen:
+    with capture_query_plans("other") as seen:
         use(Job.objects.using("other").group("a"))
     assert_cheap(seen)
     (statement,) = seen
     assert statement.indexes == {"leasequeue_group"}
-    assert statement.touched <= 40
+    assert statement.rows_read <= 40
 
 
 def test_checking_awaited_groups_is_cheap():
@@ -529,14 +536,14 @@ def test_checking_awaited_groups_is_cheap():
     jobs = Job.objects.using("other")
     for _ in range(3):
         jobs.dispatch(add, [1, 2], after_group="a")
-    group_state = GroupState()
+    group_state = DependencyCheckState()
     for _ in range(2):
-        with watched("other") as seen:
+        with capture_query_plans("other") as seen:
             assert jobs.start_after_groups(group_state) == (0, True)
         assert_cheap(seen)
-        assert all(statement.touched <= 40 for statement in seen)
+        assert all(statement.rows_read <= 40 for statement in seen)
     jobs.group("a").update(status="failed", finished_at=db.DatabaseNow())
-    with watched("other") as seen:
+    with capture_query_plans("other") as seen:
         assert jobs.start_after_groups(group_state) == (3, False)
     assert_cheap(seen)
 
@@ -547,16 +554,16 @@ def test_checking_followers_is_cheap():
     jobs = Job.objects.using("other")
     jobs.dispatch(add, [1, 2], after=[first, Group("a")])
     jobs.group("a").update(status="succeeded", finished_at=db.DatabaseNow())
-    group_state = GroupState()
+    group_state = DependencyCheckState()
     group_state.backlog.ended.add(first.pk)
-    with watched("other") as seen:
+    with capture_query_plans("other") as seen:
         assert jobs.start_after_groups(group_state).started == 1
-        assert dependencies.needed(jobs, [first.pk]) == {first.pk}
+        assert dependencies.get_needed_predecessors(jobs, [first.pk]) == {first.pk}
     assert_cheap(seen)
     jobs.filter(dependencies__group="a").cancel()
     late = JobFactory(using="other", group="a", succeeded=True)
-    with watched("other") as seen, db.write_transaction(jobs):
-        assert dependencies.before_removal(jobs, [late.pk]) == set()
+    with capture_query_plans("other") as seen, db.write_transaction(jobs):
+        assert dependencies.prepare_removal(jobs, [late.pk]) == set()
     assert_cheap(seen)
 
 
@@ -564,20 +571,20 @@ def test_checking_followers_is_cheap():
 def test_job_without_dependencies(action):
     """Finding that a job has no predecessor or follower doesn't read those of other jobs."""
     job = JobFactory(using="other", failed=True, group="b")
-    with watched("other") as seen:
+    with capture_query_plans("other") as seen:
         getattr(Job.objects.using("other").filter(pk=job.pk), action)()
     assert not Job.objects.using("other").filter(pk=job.pk, status="failed").exists()
-    assert any(DEPENDENCIES in statement.sql for statement in seen)
+    assert any(DEPENDENCY_TABLE in statement.sql for statement in seen)
     assert_cheap(seen)
 
 
 def test_polling_for_result_is_cheap():
     """Checking whether a job has finished is a primary key lookup."""
     job = JobFactory(using="other", succeeded=True)
-    with watched("other") as seen:
-        wait.has_ended(job, Job.objects.using("other"))
+    with capture_query_plans("other") as seen:
+        wait.has_finished(job, Job.objects.using("other"))
     assert_cheap(seen)
-    assert all(statement.touched <= 40 for statement in seen)
+    assert all(statement.rows_read <= 40 for statement in seen)
 
 
 # --- Diagnostics and monitoring
@@ -599,56 +606,56 @@ def test_why(state):
     pk = querysets[state].values_list("pk", flat=True)[0]
     make_worker(using="other", queues=["*"], tasks=["tests.tasks.add"])
     try:
-        with watched("other") as seen:
+        with capture_query_plans("other") as seen:
             causes = jobs.why(pk)
     finally:
         Worker.objects.using("other").delete()
     assert causes
     for statement in seen:
-        assert not statement.scans, statement
-        assert statement.touched <= why.MOST_AHEAD * 2, statement
+        assert not statement.has_full_scan, statement
+        assert statement.rows_read <= why.MAX_JOBS_AHEAD * 2, statement
 
 
 def test_queue_statistics_read_bounded_rows(monkeypatch):
     """Succeeded jobs aren't read, and waiting jobs are only read up to the count limit."""
     monkeypatch.setattr(current, "MOST_COUNTED", 50)
-    with watched("other") as seen:
+    with capture_query_plans("other") as seen:
         result = figures("other")
     assert result.failed == 8 * 200 + 8
     assert {queue.waiting for queue in result.queues} == {51}
     lanes = LANE_COUNT + 1
     for statement in seen:
-        assert not statement.scans, statement
+        assert not statement.has_full_scan, statement
         max_rows = 3 * lanes * 51
         if "finished_at" in statement.sql:
             max_rows = 3 * result.failed
-        assert statement.touched <= max_rows, statement
+        assert statement.rows_read <= max_rows, statement
 
 
 def test_overview(monkeypatch):
     """The dashboard's additional queries read little more than the rows it displays."""
     monkeypatch.setattr(current, "MOST_COUNTED", 50)
-    monkeypatch.setattr(stuck, "TABLE_END_SIZE", 50)
-    with watched("other") as figures_statements:
+    monkeypatch.setattr(stuck, "TABLE_END_SAMPLE_SIZE", 50)
+    with capture_query_plans("other") as figures_statements:
         figures("other")
-    with watched("other") as seen:
+    with capture_query_plans("other") as seen:
         result = overview("other")
     assert result.last_failures
     for statement in seen[len(figures_statements) :]:
-        assert not statement.scans, statement
-        assert statement.touched <= 3 * (len(result.running) + 200), statement
+        assert not statement.has_full_scan, statement
+        assert statement.rows_read <= 3 * (len(result.running) + 200), statement
 
 
 def test_stuck_jobs(monkeypatch):
     """The check reads a few rows for each job of its sample, however many are blocked."""
     monkeypatch.setattr(stuck, "PAGE_SIZE", 20)
-    monkeypatch.setattr(stuck, "TABLE_END_SIZE", 20)
+    monkeypatch.setattr(stuck, "TABLE_END_SAMPLE_SIZE", 20)
     first = JobFactory(using="other", group="g")
     for options in ({"after": first}, {"after_group": "g"}):
         add.using(database="other", **options).dispatch(1, 2)
-    with watched("other") as seen:
-        result = stuck.stuck_jobs("other", 0, ["q2", "default"])
+    with capture_query_plans("other") as seen:
+        result = stuck.find_stuck_jobs("other", 0, ["q2", "default"])
     assert list(result) == ["q2"]
     for statement in seen:
-        assert not statement.scans, statement
-        assert statement.touched <= MAX_ROWS_READ, statement
+        assert not statement.has_full_scan, statement
+        assert statement.rows_read <= MAX_ROWS_READ, statement

@@ -11,7 +11,7 @@ from django.db import OperationalError
 from django_leasequeue.models import Queue
 from django_leasequeue.tasks import registry
 from tests.support.factories import JobFactory
-from tests.support.helpers import failing
+from tests.support.helpers import failing_statements
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"])
 
@@ -111,7 +111,9 @@ def test_invalid_input_or_database_error_raises_command_error(run_command, comma
         assert caught.value.returncode == 1
     with pytest.raises(CommandError, match="invalid choice: 'none such'"):
         run_command(command, "mail", "--database=none such")
-    lost = failing(OperationalError("gone"), match="leasequeue_queue", times=9)
+    lost = failing_statements(
+        OperationalError("gone"), match="leasequeue_queue", times=9
+    )
     with lost, pytest.raises(CommandError, match="'default': gone") as caught:
         run_command(command, "mail")
     assert caught.value.returncode == 1

@@ -12,8 +12,8 @@ from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.states import Status
 from tests.support.factories import JobFactory
-from tests.support.helpers import failing
-from tests.support.job_rows import WORKER, claim, deadlock, ids, row
+from tests.support.helpers import failing_statements
+from tests.support.job_rows import WORKER, claim, deadlock_error, ids, row
 from tests.tasks import add
 
 NAMES = ["mail", "Mail", "mail.", "máil", "'; --", "%s", "\N{GRINNING FACE}" * 100]
@@ -103,11 +103,11 @@ def test_pause_and_resume_reject_filtered_queryset():
 
 @pytest.mark.django_db(transaction=True)
 def test_pause_and_resume_retry_transient_errors():
-    with failing(deadlock(), match="UPDATE"):
+    with failing_statements(deadlock_error(), match="UPDATE"):
         assert Queue.objects.pause("mail")
-    with failing(deadlock(), match="INSERT"):
+    with failing_statements(deadlock_error(), match="INSERT"):
         assert Queue.objects.pause("post")
-    with failing(deadlock(), match="UPDATE"):
+    with failing_statements(deadlock_error(), match="UPDATE"):
         assert Queue.objects.resume("mail")
 
 
@@ -188,7 +188,7 @@ def test_due_in_ignores_paused_queues():
     JobFactory(queue="post", scheduled=True)
     result = claim_once()
     assert result.jobs == []
-    assert 3000 < result.due_in <= 3600
+    assert 3000 < result.seconds_until_due <= 3600
     Queue.objects.resume("mail")
     assert claim_once().solo_due
 

@@ -16,8 +16,15 @@ from django_leasequeue.monitoring.health import Limits, health
 from django_leasequeue.outcomes import Released, RetryLater, Snoozed, Succeeded
 from django_leasequeue.states import Blocked
 from django_leasequeue.testing import moving_clock, run_jobs
-from tests.support.job_rows import WORKER, claim, ids, row, statements, temporary_task
-from tests.support.workers import end_leases
+from tests.support.job_rows import (
+    WORKER,
+    capture_statements,
+    claim,
+    ids,
+    row,
+    temporary_task,
+)
+from tests.support.workers import expire_leases
 from tests.tasks import add
 
 # Rate windows are an hour long, so that the test's own duration doesn't matter.
@@ -68,12 +75,12 @@ def test_rate_uses_sliding_window(clock):
 def test_waiting_jobs_add_no_queries_and_set_due_in():
     _, *waiting = dispatch(30)
     claim()
-    with statements() as sent:
+    with capture_statements() as sent:
         result = Job.objects.claim(
             QueueSelection(), 5, uuid.uuid4(), WORKER, expired=False
         )
     assert len([sql for sql in sent if "leasequeue" in sql]) == 1
-    assert HOUR / 2 < result.due_in <= HOUR + 0.001
+    assert HOUR / 2 < result.seconds_until_due <= HOUR + 0.001
     states = jobs_with_ids(waiting).values_list("blocked", "attempts", "claims")
     assert set(states) == {(Blocked.AWAITS_TURN, 0, 0)}
 
@@ -125,7 +132,7 @@ WAYS_TO_REQUEUE = {
     "snooze": lambda job: settle(job, Snoozed(timedelta(0))),
     "stop": lambda job: settle(job, Released()),
     "death": lambda job: Job.objects.release(job.token, death="killed"),
-    "lease": lambda job: end_leases(jobs_with_ids([job.id])),
+    "lease": lambda job: expire_leases(jobs_with_ids([job.id])),
     "forced": lambda job: jobs_with_ids([job.id]).force_release(),
     "by hand": lambda job: (settle(job), jobs_with_ids([job.id]).retry()),
 }
@@ -342,13 +349,13 @@ def test_why_show_and_statistics_report_rate_limit(clock):
     assert slot.data == {"key": "c", "limit": 1, "jobs": [first]}
     call_command("jobs", "show", str(second), stdout=(out := io.StringIO()))
     assert '"per": 3600' in out.getvalue()
-    end_leases(jobs_with_ids([first]))
+    expire_leases(jobs_with_ids([first]))
     clock.move(HOUR)
     assert Job.objects.why(second)[0].kind == "in_line"
-    [queue] = current.queues("default", []).queues
+    [queue] = current.read_queues("default", []).queues
     assert (queue.blocked, queue.ready, queue.oldest_ready) == (1, 0, None)
     claim(queues="other")  # wakes the second job
-    [queue] = current.queues("default", []).queues
+    [queue] = current.read_queues("default", []).queues
     assert (queue.blocked, queue.ready) == (0, 1) and queue.oldest_ready < 600
 
 

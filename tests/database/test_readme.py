@@ -14,7 +14,7 @@ from django_leasequeue.tasks import registry
 from tests.support import documents
 
 pytestmark = pytest.mark.django_db(transaction=True)
-README_AND_TASKS_PAGE = documents.TEXT + documents.TASKS_PAGE
+README_AND_TASKS_PAGE = documents.README + documents.TASKS_PAGE
 
 
 @pytest.fixture
@@ -105,7 +105,7 @@ def test_sample_task_outcomes(sample_globals):
 
 
 def test_settings_example(settings):
-    example = documents.TEXT.partition("`LEASEQUEUE = ")[2].partition("`")[0]
+    example = documents.README.partition("`LEASEQUEUE = ")[2].partition("`")[0]
     settings.LEASEQUEUE = eval(example)
     assert conf.problems() == []
     assert conf.threads == 8

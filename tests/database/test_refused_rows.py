@@ -59,7 +59,7 @@ def trigger(django_db_setup, django_db_blocker):
 def clear_rejected_ids():
     """Clear the cache of rejected job ids, since SQLite reuses ids after a rollback."""
     yield
-    refused_rows._refused.clear()
+    refused_rows._skipped_until.clear()
 
 
 def execute_sql(sql):
@@ -84,7 +84,7 @@ def test_claim_skips_rejected_row(caplog):
     later = JobFactory(priority=5)
     assert ids(claim(4)) == [later.pk]
     result = Job.objects.claim(QueueSelection.parse("*"), 4, uuid.uuid4(), WORKER)
-    assert (result.jobs, result.due_in) == ([], None)
+    assert (result.jobs, result.seconds_until_due) == ([], None)
     assert caplog.text.count("rejected updates") == 1
 
 
@@ -103,7 +103,7 @@ def test_unblocking_skips_rejected_row():
         JobFactory(group=group, concurrency_key="a", blocked=Blocked.AWAITS_SLOT)
         for group in (REJECTED_GROUP, None)
     ]
-    slots.make_rows(Job.objects.all(), {"a"})
+    slots.create_slot_rows(Job.objects.all(), {"a"})
     Job.objects.call_forgotten()
     assert ids(claim()) == [waiting[1].pk]
     after = [

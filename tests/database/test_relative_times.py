@@ -10,7 +10,7 @@ from django.core.management import CommandError, call_command
 from django.utils import timezone
 
 from django_leasequeue.db import DatabaseNow, database_now
-from django_leasequeue.management.job_actions import CHANGES
+from django_leasequeue.management.job_actions import ACTION_SUBCOMMANDS
 from django_leasequeue.models import Job
 from django_leasequeue.testing import moving_clock
 from tests.support.factories import JobFactory
@@ -47,7 +47,7 @@ def test_a_number_that_looks_like_a_date_deletes_nothing(flag):
     assert remaining_ids() == jobs
 
 
-@pytest.mark.parametrize("subcommand", CHANGES)
+@pytest.mark.parametrize("subcommand", ACTION_SUBCOMMANDS)
 def test_every_modifying_subcommand_rejects_ambiguous_number(subcommand):
     with pytest.raises(CommandError, match="could be a date"):
         call_command("jobs", subcommand, until="23.12", yes=True)

@@ -58,10 +58,12 @@ def test_remove_keeps_and_reports_job_in_dedup_window():
 
 
 def test_remove_works_in_batches_and_reports_missing_jobs(monkeypatch):
-    monkeypatch.setattr(batching, "ROWS", 2)
+    monkeypatch.setattr(batching, "BATCH_SIZE", 2)
     jobs = JobFactory.create_batch(5, failed=True)
     gone_id = jobs[0].pk
-    selection = Selection(Job.objects.all()._everything(), Job.objects.all())
+    selection = Selection(
+        Job.objects.all()._get_table_ignoring_filter(), Job.objects.all()
+    )
     jobs[0].delete()
     result = remove_module.remove(selection)
     assert result == (set(ids(jobs[1:])), set(), set(), set(), {gone_id})

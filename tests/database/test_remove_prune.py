@@ -4,19 +4,19 @@ import pytest
 
 from django_leasequeue import Dedup
 from django_leasequeue.conf import conf
-from django_leasequeue.conf.settings import Rule
+from django_leasequeue.conf.settings import RetentionRule
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import remove
-from django_leasequeue.jobs.settle import Verdict
+from django_leasequeue.jobs.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.worker.run import runner
 from tests.support import documents
 from tests.support.factories import JobFactory
-from tests.support.job_rows import claim, statements, table, temporary_task
+from tests.support.job_rows import capture_statements, claim, table, temporary_task
 from tests.support.processes import ROOT
-from tests.support.task_runs import context_of
-from tests.support.token_guard import guarded
+from tests.support.task_runs import make_context
+from tests.support.token_guard import require_lease_token
 from tests.tasks import add
 
 DAY = 24 * 3600
@@ -252,7 +252,7 @@ def test_prune_single_queue():
 
 def test_prune_works_in_batches_and_can_be_stopped(monkeypatch):
     """Each batch is deleted independently of the batches after it."""
-    monkeypatch.setattr(remove, "PRUNE_ROWS", 3)
+    monkeypatch.setattr(remove, "PRUNE_BATCH_SIZE", 3)
     for _ in range(10):
         create_finished_job(ago=2 * DAY)
     seen = []
@@ -268,7 +268,7 @@ def test_prune_works_in_batches_and_can_be_stopped(monkeypatch):
 
 def test_kept_rows_are_only_scanned_once(monkeypatch):
     """Jobs kept for their dedup window neither stop the scan nor make it loop."""
-    monkeypatch.setattr(remove, "PRUNE_ROWS", 2)
+    monkeypatch.setattr(remove, "PRUNE_BATCH_SIZE", 2)
     moment = create_finished_job(ago=3 * DAY).finished_at
     for number in range(9):
         stays = number % 3 != 0
@@ -296,7 +296,7 @@ def test_prune_uses_database_clock(settings, monkeypatch):
 def test_delete_rechecks_that_job_has_finished():
     """The DELETE doesn't rely only on the row lock, which could be dropped for speed."""
     create_finished_job(ago=2 * DAY)
-    with guarded(), statements() as seen:
+    with require_lease_token(), capture_statements() as seen:
         assert prune() == {"succeeded": 1}
     # The other two DELETEs remove the job's steps and the records of what it waited for.
     delete, *others = [sql for sql in seen if sql.startswith("DELETE")]
@@ -310,7 +310,7 @@ def test_prune_with_nothing_to_delete_sends_few_queries():
     for queue in ("a", "b"):
         for _ in range(5):
             create_finished_job(queue=queue)
-    with statements() as seen:
+    with capture_statements() as seen:
         assert prune() == {}
     assert len(seen) <= 12, seen
     assert all(sql.startswith("SELECT") and "FOR UPDATE" not in sql for sql in seen)
@@ -323,11 +323,11 @@ def test_retention_docs_example(settings):
     exec(code, namespace := {})
     settings.LEASEQUEUE = namespace["LEASEQUEUE"]
     assert conf.problems() == []
-    assert conf.retention("audit") == dict.fromkeys(FINAL, Rule())
+    assert conf.retention("audit") == dict.fromkeys(FINAL, RetentionRule())
     assert conf.retention("mail") == {
-        "succeeded": Rule(3600),
-        "failed": Rule(90 * DAY, 1000),
-        "cancelled": Rule(0),
+        "succeeded": RetentionRule(3600),
+        "failed": RetentionRule(90 * DAY, 1000),
+        "cancelled": RetentionRule(0),
     }
 
 
@@ -349,8 +349,8 @@ def test_job_failed_by_lost_workers_is_kept_like_any_failure(settings):
         (held,) = claim()
         Job.objects.release(held.token, death="killed by SIGKILL", alone=True)
     (held,) = claim()
-    outcome = runner.run(held, context_of(held))
-    assert Job.objects.settle([(held, outcome)])[0].verdict is Verdict.WRITTEN
+    outcome = runner.run(held, make_context(held))
+    assert Job.objects.settle([(held, outcome)])[0].verdict is SettleStatus.WRITTEN
     Job.objects.prune()
     kept = table()[job.pk]
     assert kept["status"] == Status.FAILED

@@ -130,7 +130,7 @@ def test_retry_result_classifies_each_job():
 
 
 def test_retry_works_in_batches(monkeypatch):
-    monkeypatch.setattr(batching, "ROWS", 2)
+    monkeypatch.setattr(batching, "BATCH_SIZE", 2)
     jobs = [JobFactory(failed=True) for _ in range(5)]
     lost = [JobFactory(failed=True, released_dedup_id=f"k{n}") for n in range(3)]
     result = Job.objects.finished().retry()

@@ -39,7 +39,7 @@ def test_run_now_makes_delayed_job_due():
 
 def test_run_now_reports_and_skips_jobs_that_are_not_delayed(monkeypatch):
     """The result is also correct when the jobs span several batches."""
-    monkeypatch.setattr(batching, "ROWS", 2)
+    monkeypatch.setattr(batching, "BATCH_SIZE", 2)
     due = JobFactory()
     delayed = JobFactory.create_batch(3, scheduled=True)
     other = JobFactory(scheduled=True)
@@ -50,7 +50,7 @@ def test_run_now_reports_and_skips_jobs_that_are_not_delayed(monkeypatch):
     gone = JobFactory()
     gone_id = gone.pk
     selected = Job.objects.filter(pk__in=ids([due, *delayed, *not_pending, gone]))
-    selection = Selection(selected._everything(), selected)
+    selection = Selection(selected._get_table_ignoring_filter(), selected)
     gone.delete()
     before = table()
     result = retry.run_now(selection)

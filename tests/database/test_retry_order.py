@@ -52,14 +52,14 @@ def retry_by_command(jobs):
 @pytest.fixture
 def eager_worker(monkeypatch):
     """Retry in batches of two, and check all followers after each batch commits."""
-    monkeypatch.setattr(batching, "ROWS", 2)
-    wait_again = dependencies.wait_again
+    monkeypatch.setattr(batching, "BATCH_SIZE", 2)
+    wait_again = dependencies.block_retried_followers
 
     def then_check(*args):
         wait_again(*args)
         transaction.on_commit(Job.objects.start_after_groups)
 
-    monkeypatch.setattr(dependencies, "wait_again", then_check)
+    monkeypatch.setattr(dependencies, "block_retried_followers", then_check)
 
 
 @pytest.mark.parametrize("end", ["succeeded", "cancelled"])

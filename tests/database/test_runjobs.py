@@ -30,8 +30,8 @@ from django_leasequeue.tasks import registry
 from django_leasequeue.worker import database, in_process
 from django_leasequeue.worker.child import pruner
 from django_leasequeue.worker.drain import DrainProgress
-from django_leasequeue.worker.in_process import InProcess
-from django_leasequeue.worker.stopping import Level
+from django_leasequeue.worker.in_process import InProcessWorker
+from django_leasequeue.worker.stopping import StopLevel
 from django_leasequeue.worker.supervisor import child_process, lease_table
 from tests import tasks
 from tests.models import Effect
@@ -40,7 +40,13 @@ from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, in_thread, worker_environment
 from tests.support.job_rows import row, temporary_task
 from tests.support.tasks import worker_tasks
-from tests.support.workers import SETTINGS, gate, options, statuses, with_worker_tasks
+from tests.support.workers import (
+    SETTINGS,
+    gate,
+    options,
+    status_counts,
+    with_worker_tasks,
+)
 
 pytestmark = pytest.mark.django_db(transaction=True)
 # The system checks access both databases.
@@ -150,7 +156,7 @@ def test_exclude_is_repeatable_and_typo_is_logged(drain_in_process, caplog):
 
 
 def test_max_memory_is_rejected_without_proc(monkeypatch):
-    monkeypatch.setattr(child_process, "tells_memory", lambda: False)
+    monkeypatch.setattr(child_process, "can_measure_memory", lambda: False)
     with pytest.raises(CommandError, match="needs /proc"):
         call_command("runjobs", "--max-memory=100")
 
@@ -363,9 +369,9 @@ def test_drain_waits_for_all_children(worker_process, tmp_path):
         process = worker_process(
             "--drain", "--processes=2", "--threads=1", settings=SETTINGS
         )
-        eventually(lambda: statuses()[Status.RUNNING] == 1)
+        eventually(lambda: status_counts()[Status.RUNNING] == 1)
         worker_tasks.pass_gate.dispatch(job_gate.path, "second")
-        eventually(lambda: statuses()[Status.RUNNING] == 2)
+        eventually(lambda: status_counts()[Status.RUNNING] == 2)
         assert process.is_running
         assert len(set(Job.objects.values_list("worker", flat=True))) == 2
         job_gate.open()
@@ -439,7 +445,7 @@ def test_queue_order_and_exclude(drain_in_process, tmp_path):
         tasks.record_run.using(queue=queue).dispatch(path, queue)
     drain_in_process("--queues=early,*,late", "--exclude=never", threads=1)
     assert Path(path).read_text().split() == ["early", "other", "late"]
-    assert statuses()[Status.PENDING] == 1
+    assert status_counts()[Status.PENDING] == 1
 
 
 def test_drain_only_counts_selected_queues(drain_in_process):
@@ -507,11 +513,11 @@ def test_stop_after_limits_number_of_jobs(worker_process, processes):
         tasks.add.dispatch(n, 1)
     process = worker_process("--stop-after=5", f"--processes={processes}")
     assert process.wait() == 0
-    assert statuses() == {Status.SUCCEEDED: 5, Status.PENDING: 5}
+    assert status_counts() == {Status.SUCCEEDED: 5, Status.PENDING: 5}
 
 
 def test_async_tasks_run_in_the_event_loop(drain_in_process):
-    jobs = [worker_tasks.add_soon.dispatch(n, 1).job for n in range(30)]
+    jobs = [worker_tasks.add_async.dispatch(n, 1).job for n in range(30)]
     drain_in_process("--async-tasks=10")
     assert [row(job)["result"] for job in jobs] == [n + 1 for n in range(30)]
 
@@ -531,7 +537,7 @@ def test_database_option(drain):
 def test_bad_jobs_do_not_affect_worker_or_other_jobs(drain):
     unknown = JobFactory(task="renamed.task", queue="default")
     broken = JobFactory(args={"not": "a list"}, queue="default")
-    exiting = [worker_tasks.leave.dispatch(code).job for code in (0, 3)]
+    exiting = [worker_tasks.call_sys_exit.dispatch(code).job for code in (0, 3)]
     good = [tasks.add.dispatch(n, 1).job for n in range(10)]
     code, output = drain("--threads=1")
     assert code == 1
@@ -545,7 +551,7 @@ def test_bad_jobs_do_not_affect_worker_or_other_jobs(drain):
 
 @pytest.mark.slow
 def test_jobs_that_kill_their_process_fail_and_others_run(drain):
-    droppers = [worker_tasks.drop_dead.dispatch(code).job for code in (7, 0)]
+    droppers = [worker_tasks.exit_without_cleanup.dispatch(code).job for code in (7, 0)]
     good = [tasks.add.dispatch(n, 1).job for n in range(5)]
     code, output = drain("--threads=1")
     assert code == 1
@@ -577,12 +583,12 @@ def test_in_process_job_failure_raises_command_error(drain_in_process):
 
 def test_in_process_worker_runs_in_thread_until_stopped(settings):
     handlers = [signal.getsignal(n) for n in (signal.SIGTERM, signal.SIGINT)]
-    workers = [InProcess(options(), DrainProgress()) for _ in range(2)]
+    workers = [InProcessWorker(options(), DrainProgress()) for _ in range(2)]
     with in_thread(workers[0].run) as first, in_thread(workers[1].run) as second:
         jobs = [tasks.add.dispatch(n, 1).job for n in range(10)]
-        eventually(lambda: statuses()[Status.SUCCEEDED] == 10)
+        eventually(lambda: status_counts()[Status.SUCCEEDED] == 10)
         for worker in workers:
-            worker.stop.request(Level.GRACEFUL, "the test is done")
+            worker.stop.request(StopLevel.GRACEFUL, "the test is done")
         assert (first.result(), second.result()) == (0, 0)
     assert [row(job)["result"] for job in jobs] == [n + 1 for n in range(10)]
     assert handlers == [signal.getsignal(n) for n in (signal.SIGTERM, signal.SIGINT)]
@@ -590,11 +596,13 @@ def test_in_process_worker_runs_in_thread_until_stopped(settings):
 
 def test_in_process_stop_does_not_wait_for_blocked_loop(monkeypatch):
     """The worker stops even if its loop is stuck, for example on the database."""
-    monkeypatch.setattr(in_process, "GRACE", 0)
+    monkeypatch.setattr(in_process, "EXIT_GRACE_SECONDS", 0)
     kept = threading.Event()
-    worker = InProcess(options(shutdown_timeout=0), DrainProgress())
-    monkeypatch.setattr(in_process, "Loop", lambda *_: SimpleNamespace(run=kept.wait))
-    worker.stop.request(Level.GRACEFUL, "the test is done")
+    worker = InProcessWorker(options(shutdown_timeout=0), DrainProgress())
+    monkeypatch.setattr(
+        in_process, "WorkerLoop", lambda *_: SimpleNamespace(run=kept.wait)
+    )
+    worker.stop.request(StopLevel.GRACEFUL, "the test is done")
     assert worker.run() == 1
     kept.set()
 
@@ -606,19 +614,21 @@ def test_in_process_handles_sigterm_ignored_by_task_module(monkeypatch):
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         return []
 
-    worker = InProcess(options(), DrainProgress())
+    worker = InProcessWorker(options(), DrainProgress())
     monkeypatch.setattr(registry, "load", load)
-    monkeypatch.setattr(worker, "_work", lambda: signal.raise_signal(signal.SIGTERM))
+    monkeypatch.setattr(
+        worker, "_run_loop", lambda: signal.raise_signal(signal.SIGTERM)
+    )
     worker.run()
-    assert worker.stop.why == "SIGTERM"
+    assert worker.stop.reason == "SIGTERM"
 
 
 def test_in_process_task_is_notified_of_lost_lease(announcement, monkeypatch):
     # Keep the long lease, so that it can't expire on a busy machine, but renew it frequently.
-    monkeypatch.setattr(lease_table, "_PART", 1000)
-    job = worker_tasks.wait_until_lost.dispatch(announcement.path).job
+    monkeypatch.setattr(lease_table, "_RENEWALS_PER_LEASE", 1000)
+    job = worker_tasks.wait_until_lease_lost.dispatch(announcement.path).job
     progress = DrainProgress()
-    worker = InProcess(options(), progress)
+    worker = InProcessWorker(options(), progress)
     with in_thread(worker.run) as running:
         assert announcement.wait() == f"{os.getpid()} started"
         Job.objects.filter(pk=job.pk).update(
@@ -626,14 +636,14 @@ def test_in_process_task_is_notified_of_lost_lease(announcement, monkeypatch):
         )
         assert announcement.wait() == "lost"
         eventually(lambda: progress.counts["lost"])
-        worker.stop.request(Level.GRACEFUL, "the test is done")
+        worker.stop.request(StopLevel.GRACEFUL, "the test is done")
         assert running.result() == 0
     assert row(job)["attempts"] == 0
 
 
 def test_worker_threads_close_their_connections(drain_in_process, monkeypatch):
     # Stop the pruner from opening a connection, however long the test takes.
-    monkeypatch.setattr(pruner, "_PRUNE_EVERY", 3600)
+    monkeypatch.setattr(pruner, "_PRUNE_INTERVAL_SECONDS", 3600)
     opened = []
 
     def note(connection, **kwargs):
@@ -753,8 +763,8 @@ def test_reload_uses_changed_code_immediately(worker_process, tmp_path):
 def test_task_can_use_multiprocessing(worker_process, method):
     """The child's main module can be imported again, as some start methods require."""
     with with_worker_tasks():
-        job = worker_tasks.double_elsewhere.dispatch(method, 21).job
-        other = worker_tasks.thresholds_of_garbage.dispatch().job
+        job = worker_tasks.double_in_subprocess.dispatch(method, 21).job
+        other = worker_tasks.get_gc_thresholds.dispatch().job
     assert worker_process("--drain", settings=SETTINGS).wait() == 0
     assert (row(job)["status"], row(job)["result"]) == (Status.SUCCEEDED, 42)
     # Garbage collection is only deferred while the child imports its code.

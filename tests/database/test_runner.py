@@ -9,13 +9,13 @@ from django.db import DatabaseError, connection, transaction
 
 from django_leasequeue import Discard, Retry, Snooze
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs.settle import Verdict
+from django_leasequeue.jobs.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.worker.run import runner
 from tests.models import Effect
 from tests.support.factories import JobFactory
-from tests.support.task_runs import NAME, claim, context_of, registered
+from tests.support.task_runs import TASK_NAME, claim, make_context, registered_task
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -25,10 +25,10 @@ def run_next_job(function, **options):
     Job.objects.pending().update(run_at=DatabaseNow())
     job = claim()
     assert job, "there is nothing to claim"
-    with registered(function, **options):
-        outcome = runner.run(job, context_of(job))
+    with registered_task(function, **options):
+        outcome = runner.run(job, make_context(job))
     (settled,) = Job.objects.settle([(job, outcome)])
-    assert settled.verdict is Verdict.WRITTEN
+    assert settled.verdict is SettleStatus.WRITTEN
     return Job.objects.get(pk=job.id)
 
 
@@ -43,7 +43,7 @@ def execute(sql, params=()):
 
 
 def create_job(*args, **fields):
-    return JobFactory(**{"task": NAME, "args": list(args), **fields})
+    return JobFactory(**{"task": TASK_NAME, "args": list(args), **fields})
 
 
 def fail(message="as asked"):
@@ -158,11 +158,11 @@ def test_invalid_stored_arguments_count_as_failed_attempt(column, text, message)
     for expected in (Status.PENDING, Status.FAILED):
         Job.objects.update(run_at=DatabaseNow())
         job = claim()
-        with registered(lambda a: a):
-            outcome = runner.run(job, context_of(job))
+        with registered_task(lambda a: a):
+            outcome = runner.run(job, make_context(job))
         assert message in outcome.error["message"]
         (settled,) = Job.objects.settle([(job, outcome)])
-        assert settled.verdict is Verdict.WRITTEN
+        assert settled.verdict is SettleStatus.WRITTEN
         assert status() == expected
 
 
@@ -249,8 +249,8 @@ def test_worker_deaths_stop_at_max_recoveries(limit):
     losses = limit + 2 if limit else 1
     for _ in range(losses):
         job = claim()
-        with registered(lambda: None, max_recoveries=limit):
-            runner.run(job, context_of(job))  # the outcome is never stored
+        with registered_task(lambda: None, max_recoveries=limit):
+            runner.run(job, make_context(job))  # the outcome is never stored
         calls.append(job.recoveries)
         lose_worker()
     assert calls == list(range(losses))

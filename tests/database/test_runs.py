@@ -25,13 +25,13 @@ pytestmark = pytest.mark.django_db(transaction=True)
 def send_report(task="t", seconds=0.1):
     stats = run_counts.RunStats()
     stats.add("succeeded", 2, seconds)
-    run_counts.Report("default", {("q", task): stats}).send()
+    run_counts.RunCountReport("default", {("q", task): stats}).send()
 
 
 def outcome_counts():
     return {
         task: dict(stats.outcomes)
-        for (_, task), stats in run_counts.totals("default").items()
+        for (_, task), stats in run_counts.read_totals("default").items()
     }
 
 
@@ -41,13 +41,13 @@ def test_settle_stores_each_jobs_own_run_times(outcome):
     *jobs, unstarted = claim()
     times = [(0, 0.05), (3.5, 7200.25)]
     for job, (delay, seconds) in zip(jobs, times, strict=True):
-        job.began_at, job.seconds = job.received_at + delay, seconds
+        job.began_at, job.run_seconds = job.received_at + delay, seconds
     Job.objects.settle([(job, outcome) for job in [*jobs, unstarted]])
     for job, (delay, seconds) in zip(jobs, times, strict=True):
         stored = Job.objects.get(pk=job.id)
         late = stored.run_started_at - stored.last_attempted_at
         assert late.total_seconds() == pytest.approx(delay, abs=0.002)
-        assert history.run_time(stored) == timedelta(seconds=seconds)
+        assert history.get_run_duration(stored) == timedelta(seconds=seconds)
     assert Job.objects.get(pk=unstarted.id).run_seconds is None
 
 
@@ -59,7 +59,7 @@ def test_run_time_ignores_timing_of_earlier_run():
         last_attempted_at=now,
         finished_at=now + second,
     )
-    assert history.run_time(job) == second
+    assert history.get_run_duration(job) == second
 
 
 @pytest.mark.parametrize(("unblocked", "left_out"), [(None, 0), (-60, 0), (60, 60)])
@@ -70,7 +70,7 @@ def test_wait_time_starts_when_job_is_due_and_unblocked(unblocked, left_out):
     [job] = claim()
     job.began_at = job.received_at + 5
     since_due = (job.claimed_at - due).total_seconds() + 5
-    assert job.waited == pytest.approx(since_due - left_out)
+    assert job.wait_seconds == pytest.approx(since_due - left_out)
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_wait_time_with_run_at_written_by_raw_sql(due, waited):
     [job] = claim()
     job.due_at, job.claimed_at = due, datetime(2020, 1, 1, 0, 1, tzinfo=UTC)
     job.began_at = job.received_at = 0.0
-    assert job.waited == waited
+    assert job.wait_seconds == waited
 
 
 def test_runs_are_counted_even_if_job_row_is_deleted(settings):
@@ -113,7 +113,7 @@ def test_retried_report_is_counted_once(send, arrives, summed):
     """This holds if the write succeeded despite the error, and was summed before the retry."""
     tasks.add.dispatch(1, 2)
     [job] = claim()
-    job.seconds, counter = 1, RunCounter("default")
+    job.run_seconds, counter = 1, RunCounter("default")
     counter.count([Run(job, None, None)])
     original = getattr(QuerySet, send)
 
@@ -125,9 +125,9 @@ def test_retried_report_is_counted_once(send, arrives, summed):
     with mock.patch.object(QuerySet, send, fail), pytest.raises(OperationalError):
         counter.report()
     if summed:
-        run_counts.sum_reports("default")
+        run_counts.merge_reports("default")
     counter.report()
-    assert outcome_counts() == {run_counts.OTHER: {"lost": 1}}
+    assert outcome_counts() == {run_counts.OTHER_LABEL: {"lost": 1}}
 
 
 def test_draft_report_of_killed_worker_is_ignored_and_expires():
@@ -136,9 +136,9 @@ def test_draft_report_of_killed_worker_is_ignored_and_expires():
         new = RunCount.objects.filter(kind="report")
         new.update(kind="draft", start=db.DatabaseNow(-hours * 3600))
     send_report()
-    run_counts.sum_reports("default")
+    run_counts.merge_reports("default")
     assert outcome_counts() == {"t": {"succeeded": 1}}
-    assert run_counts.task_times("default")[1].keys() == {"t"}
+    assert run_counts.read_task_stats("default")[1].keys() == {"t"}
     assert RunCount.objects.filter(kind="draft").count() == 1
 
 
@@ -147,38 +147,41 @@ def test_old_runs_leave_time_windows_but_stay_in_totals():
         send_report()
         new = RunCount.objects.filter(start__gt=db.DatabaseNow(-3600))
         new.update(start=db.DatabaseNow(-hours * 3600))
-    before = run_counts.totals("default"), run_counts.task_times("default")
-    run_counts.sum_reports("default")
-    assert (run_counts.totals("default"), run_counts.task_times("default")) == before
+    before = run_counts.read_totals("default"), run_counts.read_task_stats("default")
+    run_counts.merge_reports("default")
+    assert (
+        run_counts.read_totals("default"),
+        run_counts.read_task_stats("default"),
+    ) == before
     assert [window["t"].run.count for window in before[1]] == [1, 2]
     assert outcome_counts() == {"t": {"succeeded": 3}}
     assert RunCount.objects.count() == 4
 
 
 def test_number_of_metric_labels_is_limited(monkeypatch):
-    monkeypatch.setattr(run_counts, "MOST_PAIRS", 1)
+    monkeypatch.setattr(run_counts, "MAX_QUEUE_TASK_PAIRS", 1)
     for task in "abca":
         send_report(task)
-        assert outcome_counts().keys() <= {"a", run_counts.OTHER}
-        run_counts.sum_reports("default")
+        assert outcome_counts().keys() <= {"a", run_counts.OTHER_LABEL}
+        run_counts.merge_reports("default")
     assert outcome_counts() == {
         "a": {"succeeded": 2},
-        run_counts.OTHER: {"succeeded": 2},
+        run_counts.OTHER_LABEL: {"succeeded": 2},
     }
 
 
 def test_concurrent_sum_reports_counts_run_once():
     send_report()
-    run_counts.sum_reports("default")
+    run_counts.merge_reports("default")
     send_report()
     with caller() as first, caller() as second:
         # The first worker pauses after adding the report to the total, but before
         # deleting the report.
         with paused(run_counts, "_add_to_periods") as pause:
-            sums = [first.start(run_counts.sum_reports, "default")]
+            sums = [first.start(run_counts.merge_reports, "default")]
             pause.wait()
             assert outcome_counts() == {"t": {"succeeded": 2}}
-            sums.append(second.start(run_counts.sum_reports, "default"))
+            sums.append(second.start(run_counts.merge_reports, "default"))
             if connection.vendor == "sqlite":
                 second.wait_until_sent("BEGIN")
             else:
@@ -186,7 +189,7 @@ def test_concurrent_sum_reports_counts_run_once():
         for future in sums:
             future.result(DEADLINE)
     assert outcome_counts() == {"t": {"succeeded": 2}}
-    assert run_counts.task_times("default")[0]["t"].run.count == 2
+    assert run_counts.read_task_stats("default")[0]["t"].run.count == 2
 
 
 def test_large_sum_of_wait_times_is_order_independent():
@@ -195,7 +198,7 @@ def test_large_sum_of_wait_times_is_order_independent():
         for wait in waits:
             stats = run_counts.RunStats()
             stats.add("succeeded", wait, 0)
-            summed.merge(stats.as_stored())
+            summed.merge(stats.as_dict())
         return summed.wait.sum
 
     waits = [1e12, *[0.1] * 10]

@@ -4,14 +4,14 @@ from django_leasequeue import every
 from django_leasequeue.checks import databases, tasks
 from django_leasequeue.tasks import registry
 from tests.support.job_rows import temporary_task
-from tests.support.scheduling import a_schedule
+from tests.support.scheduling import create_schedule
 
 
 def test_e205_declared_schedule_cannot_create_a_job(settings):
     with temporary_task(
         lambda text: None, name="long", schedule=every(hours=1, args=["x" * 99])
     ):
-        assert "long" in registry.declared()
+        assert "long" in registry.get_declared_schedules()
         assert tasks.check_schedules() == []
         settings.LEASEQUEUE = {"MAX_ARGUMENT_BYTES": 50}
         [messages] = tasks.check_schedules()
@@ -19,9 +19,9 @@ def test_e205_declared_schedule_cannot_create_a_job(settings):
 
 
 def test_w114_stored_schedule_is_broken():
-    a_schedule(name="good")
-    a_schedule(name="bad", problem="Arguments don't fit.")
-    a_schedule(name="off", problem="x", enabled=False)
-    messages = databases.check_servers(databases=["default"])
+    create_schedule(name="good")
+    create_schedule(name="bad", problem="Arguments don't fit.")
+    create_schedule(name="off", problem="x", enabled=False)
+    messages = databases.check_database_servers(databases=["default"])
     [warning] = [message for message in messages if message.id == "leasequeue.W114"]
     assert "'bad'" in warning.msg and "Arguments don't fit." in warning.msg

@@ -14,9 +14,15 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Schedule
 from django_leasequeue.schedules import declare, lines
 from django_leasequeue.tasks import registry
-from tests.support.helpers import failing, together
-from tests.support.job_rows import statements
-from tests.support.scheduling import HALF, STEP, a_schedule, nth, tick
+from tests.support.helpers import failing_statements, together
+from tests.support.job_rows import capture_statements
+from tests.support.scheduling import (
+    HALF_INTERVAL,
+    INTERVAL,
+    create_schedule,
+    fire_schedule,
+    nth_tick,
+)
 
 pytestmark = pytest.mark.django_db(transaction=True)
 TASK = "tests.tasks.add"
@@ -30,8 +36,10 @@ def set_declared(monkeypatch):
 
     def become(**rules):
         task = registry.get(TASK)
-        declared = {name: (task, rule.called(name)) for name, rule in rules.items()}
-        monkeypatch.setattr(registry, "declared", lambda: declared)
+        declared = {
+            name: (task, rule.with_default_name(name)) for name, rule in rules.items()
+        }
+        monkeypatch.setattr(registry, "get_declared_schedules", lambda: declared)
 
     become()
     return become
@@ -62,10 +70,10 @@ def test_declared_schedules_are_stored_once(set_declared):
         "Europe/Paris",
     )
     assert (stored.origin, stored.limit, stored.args) == ("code", 3, [1, 2])
-    with statements() as sent:
+    with capture_statements() as sent:
         assert declare_changes() == {}
     assert len(sent) == 2
-    assert tick(stored) is None
+    assert fire_schedule(stored) is None
     assert get_schedule("s").next_tick > get_schedule("s").created_at
 
 
@@ -84,7 +92,7 @@ def test_changed_definition_keeps_runtime_state(set_declared):
     assert (after.paused_by, after.created_at) == ("ann", before.created_at)
     assert after.since > before.since
     assert (
-        tick(after) is None and get_schedule().next_tick is None
+        fire_schedule(after) is None and get_schedule().next_tick is None
     )  # It is still paused.
     # A change that doesn't affect the timing keeps `since`, so missed ticks aren't forgotten.
     set_declared(s=every(minutes=20, args=[5, 6], ends=forever))
@@ -137,7 +145,7 @@ def test_removed_schedule_is_disabled_and_can_be_reenabled(set_declared):
     assert declare_changes(lasting=False) == {}  # This worker has only just started.
     assert declare_changes() == {"disabled": ["s"]}
     assert (get_schedule().state, get_schedule().next_tick) == ("disabled", None)
-    assert tick(get_schedule()) is None
+    assert fire_schedule(get_schedule()) is None
     set_declared(s=RULE)
     assert declare_changes() == {"enabled": ["s"]}
     assert (
@@ -187,7 +195,7 @@ def test_rows_without_seen_at_do_not_delay_changes(set_declared):
 
 
 def test_admin_schedule_with_the_same_name_is_kept(set_declared):
-    a_schedule(RULE, name="s")
+    create_schedule(RULE, name="s")
     set_declared(s=cron("0 0 * * *", args=[1, 2]))
     assert declare_changes() == {"clashing": ["s"]}
     assert get_schedule().expression == "600"
@@ -215,7 +223,9 @@ def test_syncschedules_command(set_declared, capsys):
     with mock.patch.object(registry, "autodiscover"):
         call_command("syncschedules")
     assert capsys.readouterr().out == "No changes detected.\n"
-    lost = failing(OperationalError("gone"), match="leasequeue_schedule", times=9)
+    lost = failing_statements(
+        OperationalError("gone"), match="leasequeue_schedule", times=9
+    )
     with lost, pytest.raises(CommandError, match="'default': gone"):
         call_command("syncschedules")
 
@@ -228,15 +238,15 @@ def test_the_command_escapes_a_name_that_stdout_cannot_encode(set_declared):
 
 
 def test_schedule_listing(set_declared):
-    schedule = a_schedule(name="a", ago=STEP + HALF)
-    [job] = tick(schedule).jobs
-    a_schedule(RULE, name="b", expression="x", problem="bad")
+    schedule = create_schedule(name="a", ago=INTERVAL + HALF_INTERVAL)
+    [job] = fire_schedule(schedule).jobs
+    create_schedule(RULE, name="b", expression="x", problem="bad")
     first, second = lines("default")
     assert (first.name, first.state, first.last_job) == ("a", "active", job.pk)
     assert first.expression == "every 3600 s"
     assert (first.last_tick, first.next_firing) == (
-        nth(schedule, 1),
-        nth(schedule, 2),
+        nth_tick(schedule, 1),
+        nth_tick(schedule, 2),
     )
     assert (second.name, second.state, second.problem) == ("b", "broken", "bad")
     assert second.next_firing is None

@@ -13,13 +13,26 @@ from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.schedules import declare
 from django_leasequeue.testing import run_jobs
-from tests.support.job_rows import ending_after, statements, temporary_task
-from tests.support.scheduling import HALF, STEP, a_schedule, nth, put, tick
+from tests.support.job_rows import (
+    capture_statements,
+    crash_after_statements,
+    temporary_task,
+)
+from tests.support.scheduling import (
+    HALF_INTERVAL,
+    INTERVAL,
+    create_schedule,
+    fire_schedule,
+    nth_tick,
+    put_schedule,
+)
 from tests.tasks import add
 
 
 def test_put_stores_the_first_tick():
-    schedule = put(when=cron("0 7 * * 1", tz="Asia/Tokyo", priority=3), queue="mail")
+    schedule = put_schedule(
+        when=cron("0 7 * * 1", tz="Asia/Tokyo", priority=3), queue="mail"
+    )
     stored = Schedule.objects.get()
     assert (stored, stored.next_tick) == (schedule, schedule.next_tick)
     assert (stored.next_tick.weekday(), stored.next_tick.hour) == (6, 22)
@@ -30,47 +43,48 @@ def test_put_stores_the_first_tick():
 
 
 def test_schedule_creates_jobs_until_removed():
-    put()
-    run_jobs(schedules=True, through=2 * STEP + HALF)
+    put_schedule()
+    run_jobs(schedules=True, through=2 * INTERVAL + HALF_INTERVAL)
     assert Schedule.objects.remove("s", "unknown") == 1
-    run_jobs(schedules=True, through=4 * STEP)
+    run_jobs(schedules=True, through=4 * INTERVAL)
     assert [job.result for job in Job.objects.filter(schedule="s")] == [3, 3]
 
 
 def test_put_with_unchanged_definition_writes_nothing():
     forever = datetime.max.replace(tzinfo=UTC)
-    put(ends=forever)
-    with statements() as sent:
-        put(ends=forever)
+    put_schedule(ends=forever)
+    with capture_statements() as sent:
+        put_schedule(ends=forever)
     assert all(sql.startswith("SELECT") for sql in sent if "_schedule" in sql)
-    put(args=[True, 2], ends=forever)
+    put_schedule(args=[True, 2], ends=forever)
     assert Schedule.objects.get().args[0] is True
 
 
 def test_new_arguments_keep_due_tick_but_new_timing_drops_it():
     kept, dropped = (
-        a_schedule(name=name, ago=STEP + HALF, problem="x") for name in "ab"
+        create_schedule(name=name, ago=INTERVAL + HALF_INTERVAL, problem="x")
+        for name in "ab"
     )
-    assert put("a", args=["100%", "é"]).state == "active"
-    put("b", every(minutes=50))
-    [job] = tick(kept).jobs
-    assert (job.args, job.tick) == (["100%", "é"], nth(kept, 1))
-    assert tick(dropped) is None
+    assert put_schedule("a", args=["100%", "é"]).state == "active"
+    put_schedule("b", every(minutes=50))
+    [job] = fire_schedule(kept).jobs
+    assert (job.args, job.tick) == (["100%", "é"], nth_tick(kept, 1))
+    assert fire_schedule(dropped) is None
 
 
 @pytest.mark.parametrize("stopped", [{"paused_at": DatabaseNow()}, {"enabled": False}])
 def test_put_does_not_restart_paused_or_disabled_schedule(stopped):
-    a_schedule(fired=7, **stopped)
-    put(when=every(hours=2))
+    create_schedule(fired=7, **stopped)
+    put_schedule(when=every(hours=2))
     stored = Schedule.objects.get()
     assert (stored.expression, stored.fired, stored.next_tick) == ("7200", 7, None)
 
 
 def test_a_rollback_undoes_put_and_remove():
-    put("changed"), put("removed")
+    put_schedule("changed"), put_schedule("removed")
     before = list(Schedule.objects.values())
     with transaction.atomic():
-        put("new"), put("changed", args=[3, 4])
+        put_schedule("new"), put_schedule("changed", args=[3, 4])
         assert Schedule.objects.filter(name="removed").remove() == 1
         transaction.set_rollback(True)
     assert list(Schedule.objects.values()) == before
@@ -79,8 +93,11 @@ def test_a_rollback_undoes_put_and_remove():
 @pytest.mark.django_db(transaction=True)
 def test_put_interrupted_at_any_statement_stores_nothing():
     for allowed_statements in range(20):
-        with ending_after(allowed_statements), contextlib.suppress(DatabaseError):
-            put()
+        with (
+            crash_after_statements(allowed_statements),
+            contextlib.suppress(DatabaseError),
+        ):
+            put_schedule()
             break
         assert not Schedule.objects.exists()
     assert allowed_statements > 3 and Schedule.objects.get().state == "active"
@@ -103,8 +120,8 @@ def test_put_interrupted_at_any_statement_stores_nothing():
     ],
 )
 def test_invalid_values_are_rejected_before_any_query(arguments, error, text):
-    with statements() as sent, pytest.raises(error, match=text):
-        put(**arguments)
+    with capture_statements() as sent, pytest.raises(error, match=text):
+        put_schedule(**arguments)
     assert sent == []
 
 
@@ -112,23 +129,23 @@ def test_name_is_rejected_while_declared_in_code():
     def refused():
         return pytest.raises(ValueError, match="The schedule 's' is declared in code")
 
-    put("mine")
+    put_schedule("mine")
     with temporary_task(lambda: None, name="s", schedule=every(hours=1)):
         with refused():
-            put()
+            put_schedule()
         declare("default")
     # From here on, the schedule exists only as a row, as if another process declared it.
     with refused():
-        put()
+        put_schedule()
     with refused():
         Schedule.objects.remove("mine", "s")
     Schedule.objects.update(seen_at=DatabaseNow(-200))
     assert declare("default").disabled == ["s"]
-    assert put().state == Schedule.objects.get(name="mine").state == "active"
+    assert put_schedule().state == Schedule.objects.get(name="mine").state == "active"
 
 
 def test_declare_leaves_runtime_schedules_unchanged():
-    put(), put("t")
+    put_schedule(), put_schedule("t")
     queryset = Schedule.objects.filter(origin="runtime")
     before = list(queryset.values())
     with temporary_task(lambda: None, name="s", schedule=every(hours=2)):
@@ -142,7 +159,7 @@ def test_remove_without_names_raises_type_error():
 
 
 def test_run_now_accepts_argument_overrides():
-    put(args=[1], kwargs={"b": 2}, overlap="allow")
+    put_schedule(args=[1], kwargs={"b": 2}, overlap="allow")
     queryset = Schedule.objects.filter(name="s")
     (
         queryset.run_now(args=[5]),

@@ -16,22 +16,29 @@ from django_leasequeue.worker import statement_timeout
 from tests.support import query_plans
 from tests.support.callers import caller
 from tests.support.factories import JobFactory, make_worker
-from tests.support.job_rows import statements
-from tests.support.scheduling import HALF, STEP, a_schedule, nth, put, tick
+from tests.support.job_rows import capture_statements
+from tests.support.scheduling import (
+    HALF_INTERVAL,
+    INTERVAL,
+    create_schedule,
+    fire_schedule,
+    nth_tick,
+    put_schedule,
+)
 
 pytestmark = pytest.mark.django_db(transaction=True)
-DUE = STEP + HALF
+DUE = INTERVAL + HALF_INTERVAL
 
 
 @pytest.fixture
 def ticker(monkeypatch):
-    monkeypatch.setattr(registry, "declared", dict)
+    monkeypatch.setattr(registry, "get_declared_schedules", dict)
     yield scheduler.Scheduler("default")
-    statement_timeout.lift_time_limit("default")
+    statement_timeout.remove_statement_timeout("default")
 
 
 def create_schedules(count, name="s", **columns):
-    first = a_schedule(name=name, **columns)
+    first = create_schedule(name=name, **columns)
     copy_schedule(first, count - 1)
     return first
 
@@ -41,51 +48,51 @@ def schedule_names_with_jobs():
 
 
 def test_turn_and_put_read_few_rows_of_a_large_table(ticker, monkeypatch):
-    create_schedules(10_000, next_tick=DatabaseNow(HALF))
+    create_schedules(10_000, next_tick=DatabaseNow(HALF_INTERVAL))
     create_schedules(3, "due", ago=DUE)
     with connection.cursor() as cursor:
         table = "TABLE" if connection.vendor == "mysql" else ""
         if connection.vendor != "sqlite":
             cursor.execute(f"ANALYZE {table} leasequeue_schedule")
-    monkeypatch.setattr(query_plans, "TABLE", "leasequeue_schedule")
-    monkeypatch.setattr(query_plans, "_sqlite_name", lambda _, name: name)
-    with ticker._bounded:  # This sets up the worker's connection.
+    monkeypatch.setattr(query_plans, "JOB_TABLE", "leasequeue_schedule")
+    monkeypatch.setattr(query_plans, "_sqlite_index_name", lambda _, name: name)
+    with ticker._statement_timeout:  # This sets up the worker's connection.
         connection.ensure_connection()
-    with query_plans.watched("default") as seen:
-        ticker.turn()
-        put("s:7", args=[3, 4])
+    with query_plans.capture_query_plans("default") as seen:
+        ticker.run_once()
+        put_schedule("s:7", args=[3, 4])
     assert len(schedule_names_with_jobs()) == 3
-    assert 0 < sum(one.touched for one in seen) < 500
+    assert 0 < sum(one.rows_read for one in seen) < 500
 
 
 def test_schedules_due_together_are_processed_in_batches(ticker):
     first = create_schedules(500, ago=DUE)
-    with statements() as sent:
+    with capture_statements() as sent:
         for _ in range(5):
-            ticker.turn()
+            ticker.run_once()
     assert len(sent) < 80
     jobs = set(Job.objects.values_list("schedule", "pk", "tick"))
     assert set(Schedule.objects.values_list("name", "last_job", "last_tick")) == jobs
     assert set(Schedule.objects.values_list("fired", "next_tick")) == {
-        (1, nth(first, 2))
+        (1, nth_tick(first, 2))
     }
 
 
 def test_resume_computes_next_tick_without_a_worker(ticker):
     first = create_schedules(1200, ago=DUE, paused_at=DatabaseNow(), next_tick=None)
-    with statements() as sent:
+    with capture_statements() as sent:
         assert Schedule.objects.all().resume() == 1200
     assert len(sent) < 20
-    assert set(Schedule.objects.values_list("next_tick")) == {(nth(first, 2),)}
-    assert ticker.turn() == 5
+    assert set(Schedule.objects.values_list("next_tick")) == {(nth_tick(first, 2),)}
+    assert ticker.run_once() == 5
 
 
 def test_backlog_delays_neither_newest_nor_oldest_tick(ticker, monkeypatch):
-    monkeypatch.setattr(scheduler, "_MOST", 3)
+    monkeypatch.setattr(scheduler, "_BATCH_SIZE", 3)
     create_schedules(20, ago=DUE)
-    a_schedule(name="oldest", ago=STEP + DUE)
-    a_schedule(name="newest", ago=DUE, next_tick=DatabaseNow())
-    ticker.turn()
+    create_schedule(name="oldest", ago=INTERVAL + DUE)
+    create_schedule(name="newest", ago=DUE, next_tick=DatabaseNow())
+    ticker.run_once()
     assert {"oldest", "newest"} < schedule_names_with_jobs() and len(
         schedule_names_with_jobs()
     ) <= 6
@@ -93,17 +100,17 @@ def test_backlog_delays_neither_newest_nor_oldest_tick(ticker, monkeypatch):
 
 @pytest.mark.skipif(connection.vendor == "sqlite", reason="has no row locks")
 def test_locked_schedules_do_not_block_others(ticker, monkeypatch):
-    monkeypatch.setattr(scheduler, "_MOST", 2)
-    create_schedules(5, "early", ago=STEP + DUE)
-    a_schedule(name="free", ago=DUE)
+    monkeypatch.setattr(scheduler, "_BATCH_SIZE", 2)
+    create_schedules(5, "early", ago=INTERVAL + DUE)
+    create_schedule(name="free", ago=DUE)
     create_schedules(5, "late", ago=DUE, next_tick=DatabaseNow())
     with caller() as other:
         other.begin()
         other.do(Schedule.objects.exclude(name="free").pause)
-        assert max(ticker.turn() for _ in range(8)) > 0.01  # No busy loop.
+        assert max(ticker.run_once() for _ in range(8)) > 0.01  # No busy loop.
         assert schedule_names_with_jobs() == {"free"}
     for _ in range(10):
-        ticker.turn()
+        ticker.run_once()
     assert len(schedule_names_with_jobs()) == 11
 
 
@@ -119,10 +126,12 @@ def test_batch_has_same_result_as_single_ticks(ticker, conflict):
     ]
     cases += [shared, shared | {"args": [3, 4]}, {"args": [1]}, {"dedup": "held"}]
     for number, case in enumerate(cases):
-        a_schedule(
-            every(hours=1, **{"args": [1, 2]} | case), name=str(number), ago=STEP + DUE
+        create_schedule(
+            every(hours=1, **{"args": [1, 2]} | case),
+            name=str(number),
+            ago=INTERVAL + DUE,
         )
-    a_schedule(name="early")
+    create_schedule(name="early")
     before = list(Schedule.objects.all())
     task = "tests.tasks.fail" if conflict else "tests.tasks.add"
     holder = JobFactory(dedup_id="held", dedup_hold="finished", task=task)
@@ -138,14 +147,14 @@ def test_batch_has_same_result_as_single_ticks(ticker, conflict):
             sorted(jobs.values_list("schedule", "tick", "args", "dedup_id")),
         )
 
-    ticker.turn(), ticker.turn()
+    ticker.run_once(), ticker.run_once()
     batched = state()
     assert Schedule.objects.exclude(problem="").get().args == [1]
     jobs.delete()
     for one in before:
         one.save()
         with contextlib.suppress(TypeError):
-            tick(one), tick(one)
+            fire_schedule(one), fire_schedule(one)
     assert state() == batched and jobs.count() == 5
 
 
@@ -158,12 +167,12 @@ def set_declared(ticker, monkeypatch):
 
     The batch size is lowered to 2, so three schedules already take several steps.
     """
-    monkeypatch.setattr(declarations, "STEP", 2)
+    monkeypatch.setattr(declarations, "SCHEDULES_PER_STEP", 2)
 
     def become(names, hours=1):
         task, rule = registry.get("tests.tasks.add"), every(hours=hours, args=[1, 2])
-        declared = {name: (task, rule.called(name)) for name in names}
-        monkeypatch.setattr(registry, "declared", lambda: declared)
+        declared = {name: (task, rule.with_default_name(name)) for name in names}
+        monkeypatch.setattr(registry, "get_declared_schedules", lambda: declared)
 
     become("abcde")
     return become
@@ -186,10 +195,10 @@ def make_stale(model):
 
 
 def test_due_tick_fires_before_all_declarations_are_stored(ticker, set_declared):
-    a_schedule(ago=DUE)
-    assert ticker.turn() < 0.01
+    create_schedule(ago=DUE)
+    assert ticker.run_once() < 0.01
     assert schedule_names_with_jobs() == {"s"} and Schedule.objects.count() < 6
-    assert max(ticker.turn() for _ in range(5)) == 5
+    assert max(ticker.run_once() for _ in range(5)) == 5
     assert Schedule.objects.count() == 6
 
 
@@ -202,7 +211,7 @@ def test_many_schedules_are_confirmed_by_one_declaration_row(set_declared):
         declare_all(declarer),
         make_stale(Declaration),
     )
-    with statements() as sent:
+    with capture_statements() as sent:
         assert declare_all(declarer) == {}
     [write] = [sql for sql in sent if not sql.startswith("SELECT")]
     [read] = [sql for sql in sent if "leasequeue_schedule" in sql]

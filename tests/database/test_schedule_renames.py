@@ -12,7 +12,7 @@ from django_leasequeue.schedules import declarations, firing, renames
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing import moving_clock
 from tests.support.factories import make_worker
-from tests.support.scheduling import STEP, a_schedule, tick
+from tests.support.scheduling import INTERVAL, create_schedule, fire_schedule
 
 OLD, NEW = "tests.tasks.bill", "tests.tasks.send_bills"
 HOURLY = every(hours=1, overlap="allow")
@@ -48,7 +48,7 @@ def fire_due_schedules():
     count = 0
     for schedule in Schedule.objects.all():
         try:
-            result = tick(schedule)
+            result = fire_schedule(schedule)
         except UnknownTask:
             continue
         count += len(result.jobs) if result else 0
@@ -62,13 +62,13 @@ def stored_names_and_tasks():
 @pytest.mark.parametrize("many", [False, True])
 def test_a_deploy_and_its_rollback_keep_the_row(deploy, clock, monkeypatch, many):
     if many:
-        monkeypatch.setattr(declarations, "STEP", 1)
+        monkeypatch.setattr(declarations, "SCHEDULES_PER_STEP", 1)
     rules = [HOURLY, every(hours=1, overlap="allow", name="zone")]
     deploy(OLD, rules)
     ids = set(Schedule.objects.values_list("pk", flat=True))
     for name in (NEW, OLD, NEW):
         # The tick falls due after the last old worker stops and before a new one starts.
-        clock.move(STEP)
+        clock.move(INTERVAL)
         assert sorted(deploy(name, rules)["changed"]) == [name, "zone"]
         assert stored_names_and_tasks() == [(name, name), ("zone", name)]
         assert fire_due_schedules() == 2
@@ -81,7 +81,7 @@ def test_old_and_new_workers_share_the_row_until_the_old_ones_stop(deploy, clock
     rule = every(hours=1, overlap="allow", name=name)
     deploy(OLD, rule)
     for first, second in [(OLD, NEW), (NEW, OLD)]:
-        clock.move(STEP)
+        clock.move(INTERVAL)
         Worker.objects.all().delete()
         make_worker(name="old", tasks=[OLD])
         make_worker(name="new", tasks=[NEW])
@@ -118,7 +118,7 @@ def test_pause_survives_rename(deploy, clock):
     Schedule.objects.all().pause(by="ann")
     for name in (NEW, OLD):
         deploy(name)
-        clock.move(STEP)
+        clock.move(INTERVAL)
         assert (fire_due_schedules(), Schedule.objects.get().paused_by) == (0, "ann")
 
 
@@ -127,13 +127,13 @@ def test_job_with_former_name_prevents_overlap(deploy, clock, names):
     rule = every(hours=1)
     for name in (OLD, names[0]):
         deploy(name, rule)
-    clock.move(STEP)
+    clock.move(INTERVAL)
     assert fire_due_schedules() == 1
     deploy(names[1], rule)
-    clock.move(STEP)
+    clock.move(INTERVAL)
     assert fire_due_schedules() == 0
     Job.objects.all().cancel()
-    clock.move(STEP)
+    clock.move(INTERVAL)
     assert fire_due_schedules() == 1
     assert Job.objects.pending().get().dedup_id == f"schedule:{names[1]}"
 
@@ -150,11 +150,11 @@ def test_task_renamed_twice(deploy):
 @pytest.mark.parametrize("old_is_enabled", [True, False])
 def test_rows_stored_under_both_names_are_merged(deploy, old_is_enabled):
     code_row = {"origin": "code", "rule": HOURLY}
-    old = a_schedule(
-        name=OLD, task=OLD, ago=3.5 * STEP, enabled=old_is_enabled, **code_row
+    old = create_schedule(
+        name=OLD, task=OLD, ago=3.5 * INTERVAL, enabled=old_is_enabled, **code_row
     )
-    new = a_schedule(name=NEW, task=NEW, ago=1.5 * STEP, **code_row)
-    last_tick = new.created_at + STEP
+    new = create_schedule(name=NEW, task=NEW, ago=1.5 * INTERVAL, **code_row)
+    last_tick = new.created_at + INTERVAL
     Schedule.objects.filter(pk=new.pk).update(last_tick=last_tick)
     Schedule.objects.filter(pk=new.pk).pause(by="ann")
     deploy(NEW)
@@ -164,7 +164,7 @@ def test_rows_stored_under_both_names_are_merged(deploy, old_is_enabled):
 
 
 def test_admin_schedule_with_former_name_is_kept(deploy):
-    a_schedule(HOURLY, name=OLD, task=OLD)
+    create_schedule(HOURLY, name=OLD, task=OLD)
     assert deploy(OLD) == deploy(NEW) == {"clashing": [OLD]}
     assert stored_names_and_tasks() == [(OLD, OLD)]
 
@@ -178,7 +178,7 @@ def test_a_schedule_may_keep_the_former_name(deploy):
 
 def test_a_row_that_changes_before_it_is_locked_is_retried(deploy, clock, monkeypatch):
     deploy(OLD)
-    clock.move(STEP)
+    clock.move(INTERVAL)
     rename = renames.rename
 
     def rename_after_a_rival(rows, *args):
@@ -193,8 +193,8 @@ def test_a_row_that_changes_before_it_is_locked_is_retried(deploy, clock, monkey
 
 
 def test_late_problem_report_is_ignored_after_schedule_fired():
-    schedule = a_schedule(ago=1.5 * STEP)
-    assert tick(schedule).jobs
+    schedule = create_schedule(ago=1.5 * INTERVAL)
+    assert fire_schedule(schedule).jobs
     rows = QuerySet(Schedule, using="default")
-    assert not firing.note_problem(rows, schedule.pk, "An old worker failed.")
+    assert not firing.record_problem(rows, schedule.pk, "An old worker failed.")
     assert Schedule.objects.get().state == "active"

@@ -8,13 +8,19 @@ from django.core.management import CommandError, call_command
 
 from django_leasequeue import cron
 from django_leasequeue.models import Job
-from tests.support.scheduling import HALF, STEP, a_schedule, put, tick
+from tests.support.scheduling import (
+    HALF_INTERVAL,
+    INTERVAL,
+    create_schedule,
+    fire_schedule,
+    put_schedule,
+)
 
 pytestmark = pytest.mark.django_db
 
 
 def test_put_logs_a_warning(caplog):
-    assert put(when=cron("*/90 * * * *")).state == "active"
+    assert put_schedule(when=cron("*/90 * * * *")).state == "active"
     [message] = caplog.messages
     assert message.startswith("Schedule 's': ") and "every()" in message
 
@@ -52,13 +58,15 @@ def test_command_rejects_arguments_given_twice():
 
 
 def test_stored_expiry_that_looks_like_a_timestamp_still_creates_jobs():
-    tick(a_schedule(ago=STEP + HALF, options={"expires": time.time()}))
+    fire_schedule(
+        create_schedule(ago=INTERVAL + HALF_INTERVAL, options={"expires": time.time()})
+    )
     assert Job.objects.get().expires_at is not None
 
 
 def test_stored_string_dedup_flag_still_creates_jobs(capsys):
     options = {"dedup": {"id": "a", "replace": "False", "rerun": ""}}
-    tick(a_schedule(ago=STEP + HALF, options=options))
+    fire_schedule(create_schedule(ago=INTERVAL + HALF_INTERVAL, options=options))
     assert Job.objects.get().dedup_id == "a"
     call_command("jobs", "schedules")
     [warning] = capsys.readouterr().err.splitlines()

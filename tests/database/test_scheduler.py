@@ -14,11 +14,23 @@ from django_leasequeue.schedules.scheduler import Scheduler
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker import liveness, statement_timeout
 from django_leasequeue.worker.drain import DrainProgress
-from django_leasequeue.worker.in_process import InProcess
-from django_leasequeue.worker.stopping import Level
+from django_leasequeue.worker.in_process import InProcessWorker
+from django_leasequeue.worker.stopping import StopLevel
 from tests.support.helpers import eventually, in_thread, new_connection, together
-from tests.support.job_rows import connection_lost, statements, temporary_task
-from tests.support.scheduling import HALF, LONG, STEP, a_schedule, nth, tick, ticks
+from tests.support.job_rows import (
+    capture_statements,
+    connection_lost_error,
+    temporary_task,
+)
+from tests.support.scheduling import (
+    HALF_INTERVAL,
+    INTERVAL,
+    MANY_INTERVALS,
+    create_schedule,
+    fire_schedule,
+    job_ticks,
+    nth_tick,
+)
 from tests.support.workers import options
 from tests.tasks import add
 
@@ -27,41 +39,41 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 @pytest.fixture(autouse=True)
 def nothing_declared(monkeypatch):
-    monkeypatch.setattr(registry, "declared", dict)
+    monkeypatch.setattr(registry, "get_declared_schedules", dict)
 
 
 @pytest.fixture
 def default_scheduler():
     yield Scheduler("default")
-    statement_timeout.lift_time_limit("default")
+    statement_timeout.remove_statement_timeout("default")
 
 
 def test_scheduler_sleeps_until_the_next_tick(default_scheduler):
-    schedule = a_schedule(every(seconds=2, args=[1, 2]), ago=LONG)
-    assert default_scheduler.turn() < 0.1  # This turn fires the missed tick.
+    schedule = create_schedule(every(seconds=2, args=[1, 2]), ago=MANY_INTERVALS)
+    assert default_scheduler.run_once() < 0.1  # This turn fires the missed tick.
     assert Job.objects.count() == 1
     # The next tick may already be due too, so allow several turns.
-    assert eventually(default_scheduler.turn) <= 2
-    a_schedule(every(hours=1, args=[1, 2]), name="later")
+    assert eventually(default_scheduler.run_once) <= 2
+    create_schedule(every(hours=1, args=[1, 2]), name="later")
     Schedule.objects.filter(pk=schedule.pk).delete()
-    default_scheduler.turn()
-    assert default_scheduler.turn() == 5
+    default_scheduler.run_once()
+    assert default_scheduler.run_once() == 5
 
 
 def test_scheduler_without_schedules_holds_no_connection(default_scheduler):
-    assert 20 < default_scheduler.turn() <= 30
+    assert 20 < default_scheduler.run_once() <= 30
     assert connection.connection is None
-    with statements() as sent:
-        default_scheduler.turn()
+    with capture_statements() as sent:
+        default_scheduler.run_once()
     # The schedules declared in code are synced only once a minute, so there is just one query.
     assert len([sql for sql in sent if "leasequeue_schedule" in sql]) == 1
 
 
 def test_idle_poll_is_one_query(default_scheduler):
-    a_schedule(every(hours=1, args=[1, 2]))
-    default_scheduler.turn(), default_scheduler.turn()
-    with statements() as sent:
-        default_scheduler.turn()
+    create_schedule(every(hours=1, args=[1, 2]))
+    default_scheduler.run_once(), default_scheduler.run_once()
+    with capture_statements() as sent:
+        default_scheduler.run_once()
     assert len(sent) == 1
 
 
@@ -76,12 +88,12 @@ def test_idle_poll_is_one_query(default_scheduler):
 def test_broken_schedule_does_not_affect_others_and_recovers(
     default_scheduler, caplog, columns, problem, monkeypatch
 ):
-    bad = a_schedule(name="bad", ago=2 * STEP + HALF, **columns)
-    a_schedule(name="good", ago=STEP + HALF)
+    bad = create_schedule(name="bad", ago=2 * INTERVAL + HALF_INTERVAL, **columns)
+    create_schedule(name="good", ago=INTERVAL + HALF_INTERVAL)
     with caplog.at_level(logging.WARNING, "django_leasequeue.worker"):
-        default_scheduler.turn()
-        default_scheduler._set_aside.clear()
-        default_scheduler.turn()
+        default_scheduler.run_once()
+        default_scheduler._broken_until.clear()
+        default_scheduler.run_once()
     assert Job.objects.filter(schedule="good").count() == 1
     [record] = caplog.records
     assert problem in record.getMessage() and "bad" in record.getMessage()
@@ -90,9 +102,9 @@ def test_broken_schedule_does_not_affect_others_and_recovers(
     Schedule.objects.filter(name="bad").update(
         args=[1, 2], expression="3600", task="tests.tasks.add"
     )
-    default_scheduler._set_aside.clear()
-    default_scheduler.turn()
-    assert Job.objects.get(schedule="bad").tick == nth(bad, 2)
+    default_scheduler._broken_until.clear()
+    default_scheduler.run_once()
+    assert Job.objects.get(schedule="bad").tick == nth_tick(bad, 2)
     healed = Schedule.objects.get(name="bad")
     assert (healed.problem, healed.problem_at, healed.state) == ("", None, "active")
 
@@ -123,19 +135,19 @@ def test_no_worker_waits_for_a_locked_schedule(default_scheduler, monkeypatch):
     def declared():
         return {name: (task, rule) for name, rule in rules.items()}
 
-    monkeypatch.setattr(registry, "declared", declared)
-    default_scheduler.turn()
+    monkeypatch.setattr(registry, "get_declared_schedules", declared)
+    default_scheduler.run_once()
     Schedule.objects.update(seen_at=DatabaseNow(-60))
     rules["b"] = every(hours=2, args=[1, 2], name="b")
-    a_schedule(name="due", ago=STEP + HALF)
-    default_scheduler._declare_at = 0.0
+    create_schedule(name="due", ago=INTERVAL + HALF_INTERVAL)
+    default_scheduler._next_declare_at = 0.0
     with locked_schedule("a"), locked_schedule("b"):
-        default_scheduler.turn()
+        default_scheduler.run_once()
     assert Job.objects.get().schedule == "due"
     assert Schedule.objects.get(name="b").expression == "3600"
     # The update of the locked schedule is retried within two seconds.
-    default_scheduler._declare_at -= 2
-    default_scheduler.turn()
+    default_scheduler._next_declare_at -= 2
+    default_scheduler.run_once()
     assert Schedule.objects.get(name="b").expression == "7200"
 
 
@@ -144,21 +156,21 @@ def test_no_worker_waits_for_a_locked_schedule(default_scheduler, monkeypatch):
 )
 def test_polling_backs_off_while_a_schedule_is_locked(default_scheduler, monkeypatch):
     monkeypatch.setattr(scheduler.random, "uniform", lambda low, high: high)
-    schedule = a_schedule(ago=STEP + HALF)
+    schedule = create_schedule(ago=INTERVAL + HALF_INTERVAL)
     with locked_schedule("s"):
-        pauses = [default_scheduler.turn() for _ in range(7)]
+        pauses = [default_scheduler.run_once() for _ in range(7)]
     assert pauses == [0.05, 0.1, 0.2, 0.4, 0.8, 1.0, 1.0]
-    default_scheduler.turn()
-    assert Job.objects.get().tick == nth(schedule, 1)
+    default_scheduler.run_once()
+    assert Job.objects.get().tick == nth_tick(schedule, 1)
     Schedule.objects.update(next_tick=DatabaseNow())
     with locked_schedule("s"):
-        assert default_scheduler.turn() == 0.05
+        assert default_scheduler.run_once() == 0.05
 
 
 def test_system_exit_in_receiver_does_not_stop_the_scheduler(default_scheduler):
     """Otherwise the receiver would stop the scheduler of every worker, one after another."""
-    a_schedule(name="bad", ago=2 * STEP + HALF)
-    a_schedule(name="good", ago=STEP + HALF)
+    create_schedule(name="bad", ago=2 * INTERVAL + HALF_INTERVAL)
+    create_schedule(name="good", ago=INTERVAL + HALF_INTERVAL)
 
     def leave(schedule, **_):
         if schedule.name == "bad":
@@ -166,7 +178,7 @@ def test_system_exit_in_receiver_does_not_stop_the_scheduler(default_scheduler):
 
     signals.before_schedule.connect(leave)
     try:
-        default_scheduler.turn()
+        default_scheduler.run_once()
     finally:
         signals.before_schedule.disconnect(leave)
     assert Job.objects.get().schedule == "good"
@@ -175,16 +187,20 @@ def test_system_exit_in_receiver_does_not_stop_the_scheduler(default_scheduler):
 
 def test_each_schedule_gets_its_own_statement_timeout(default_scheduler, monkeypatch):
     """With a shared timeout, the last of many schedules would be interrupted."""
-    a_schedule(name="a", ago=STEP + HALF)
-    a_schedule(name="b", ago=STEP + HALF)
+    create_schedule(name="a", ago=INTERVAL + HALF_INTERVAL)
+    create_schedule(name="b", ago=INTERVAL + HALF_INTERVAL)
     seen = []
 
     def note(**_):
-        seen.append(statement_timeout._calls.get(id(default_scheduler._bounded)))
+        seen.append(
+            statement_timeout._active_calls.get(
+                id(default_scheduler._statement_timeout)
+            )
+        )
 
     signals.before_schedule.connect(note)
     try:
-        default_scheduler.turn()
+        default_scheduler.run_once()
     finally:
         signals.before_schedule.disconnect(note)
     first, second = seen
@@ -197,65 +213,70 @@ def test_receiver_holding_the_gil_is_not_treated_as_a_stall(
 ):
     """The supervisor reads the user-code flag when a child stops executing Python code."""
     flag, seen = bytearray(1), []
-    monkeypatch.setattr(liveness, "_project_code_flag", flag)
-    a_schedule(ago=STEP + HALF)
+    monkeypatch.setattr(liveness, "_user_code_flag", flag)
+    create_schedule(ago=INTERVAL + HALF_INTERVAL)
 
     def note(**_):
         seen.append(flag[0])
 
     signals.before_schedule.connect(note)
     try:
-        default_scheduler.turn()
+        default_scheduler.run_once()
     finally:
         signals.before_schedule.disconnect(note)
     assert seen == [1]
 
 
 def test_broken_schedule_is_not_retried_on_every_turn(default_scheduler):
-    a_schedule(ago=STEP + HALF, args=[1])
-    default_scheduler.turn()
-    with statements() as sent:
-        assert 4 < default_scheduler.turn() <= 5
+    create_schedule(ago=INTERVAL + HALF_INTERVAL, args=[1])
+    default_scheduler.run_once()
+    with capture_statements() as sent:
+        assert 4 < default_scheduler.run_once() <= 5
     assert len(sent) == 1
 
 
 def test_unknown_task_is_left_to_workers_with_newer_code(default_scheduler):
     """No problem is recorded for a minute, as a worker with newer code may know the task."""
-    schedule = a_schedule(ago=STEP + HALF, task="new", next_tick=DatabaseNow())
-    default_scheduler.turn()
+    schedule = create_schedule(
+        ago=INTERVAL + HALF_INTERVAL, task="new", next_tick=DatabaseNow()
+    )
+    default_scheduler.run_once()
     assert Schedule.objects.get().problem == ""
     with temporary_task(lambda a, b: None, name="new"):
-        assert len(tick(schedule).jobs) == 1
+        assert len(fire_schedule(schedule).jobs) == 1
 
 
 def test_outage_does_not_mark_a_schedule_as_broken(default_scheduler, monkeypatch):
-    a_schedule(ago=STEP + HALF)
-    error = connection_lost()
+    create_schedule(ago=INTERVAL + HALF_INTERVAL)
+    error = connection_lost_error()
 
     def lost(*_):
         raise error
 
     monkeypatch.setattr(firing, "make_due_jobs", lost)
-    monkeypatch.setattr(default_scheduler._bounded, "is_away", lambda error: True)
+    monkeypatch.setattr(
+        default_scheduler._statement_timeout, "is_outage", lambda error: True
+    )
     with pytest.raises(OperationalError):
-        default_scheduler.turn()
+        default_scheduler.run_once()
     assert Schedule.objects.get().problem == ""
 
 
 def test_concurrent_schedulers_create_one_job_per_tick():
     """This test uses threads; tests/crash/test_schedules.py uses processes."""
-    a_schedule(
-        every(seconds=1, missed="all", overlap="allow", cap=50, args=[1, 2]), ago=LONG
+    create_schedule(
+        every(seconds=1, missed="all", overlap="allow", cap=50, args=[1, 2]),
+        ago=MANY_INTERVALS,
     )
     start = Schedule.objects.get().next_tick
 
     def work(_):
         own = Scheduler("default")
         while Job.objects.count() < 53:
-            own.turn()
+            own.run_once()
 
     together(4, work)
-    fired_ticks = ticks()
+    fired_ticks = job_ticks()
     assert len(fired_ticks) == len(set(fired_ticks))
     last = Schedule.objects.get()
     assert (
@@ -266,19 +287,19 @@ def test_concurrent_schedulers_create_one_job_per_tick():
 def test_worker_with_one_thread_creates_and_runs_scheduled_job(monkeypatch, tmp_path):
     """The scheduler has its own thread, so it doesn't wait for a free job slot."""
     monkeypatch.setattr(scheduler.random, "uniform", lambda low, high: low)
-    a_schedule(every(hours=1, args=[1, 2]), ago=STEP + HALF)
-    worker = InProcess(options(threads=1), DrainProgress(None))
+    create_schedule(every(hours=1, args=[1, 2]), ago=INTERVAL + HALF_INTERVAL)
+    worker = InProcessWorker(options(threads=1), DrainProgress(None))
     with in_thread(worker.run):
         try:
             eventually(lambda: Job.objects.filter(status="succeeded").count() == 1)
         finally:
-            worker.stop.request(Level.GRACEFUL, "the test is over")
+            worker.stop.request(StopLevel.GRACEFUL, "the test is over")
     assert Job.objects.get().result == 3
 
 
 def test_drain_does_not_fire_schedules():
-    a_schedule(ago=STEP + HALF)
-    InProcess(options(drain=True), DrainProgress(None)).run()
+    create_schedule(ago=INTERVAL + HALF_INTERVAL)
+    InProcessWorker(options(drain=True), DrainProgress(None)).run()
     assert not Job.objects.exists()
 
 
@@ -290,9 +311,9 @@ def test_receivers_get_the_schedule(default_scheduler):
 
     signals.before_schedule.connect(note)
     try:
-        schedule = a_schedule(ago=STEP + HALF)
-        default_scheduler.turn()
+        schedule = create_schedule(ago=INTERVAL + HALF_INTERVAL)
+        default_scheduler.run_once()
     finally:
         signals.before_schedule.disconnect(note)
-    assert seen == [(Schedule, "s", nth(schedule, 1))]
+    assert seen == [(Schedule, "s", nth_tick(schedule, 1))]
     assert add.name == Job.objects.get().task

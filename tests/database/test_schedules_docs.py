@@ -15,7 +15,13 @@ from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.recurrence import Recurrence
 from tests.support import documents
 from tests.support.processes import ROOT
-from tests.support.scheduling import HALF, STEP, a_schedule, nth, tick
+from tests.support.scheduling import (
+    HALF_INTERVAL,
+    INTERVAL,
+    create_schedule,
+    fire_schedule,
+    nth_tick,
+)
 
 TEXT = (ROOT / "docs/schedules.md").read_text()
 TASKS, PUT, REMOVE, HOOK, ACTIONS = documents.blocks("python", TEXT)
@@ -36,9 +42,9 @@ def test_task_examples(module):
     added = declare("default").added
     assert {name, "all prices", "of 2050"} <= {*added}
     of_2050 = Schedule.objects.get(name="of 2050")
-    tick(of_2050)
+    fire_schedule(of_2050)
     assert Schedule.objects.get(name="of 2050").next_tick.year == 2050
-    tick(Schedule.objects.get(name=name))
+    fire_schedule(Schedule.objects.get(name=name))
     assert {line.state for line in lines("default")} == {"active"}
 
 
@@ -62,11 +68,13 @@ def test_receiver_example(module):
     try:
         rule = every(hours=1, args=["all"])
         task = "tests.tasks.schedules.fetch_prices"
-        schedule = a_schedule(rule, name="all prices", task=task, ago=STEP + HALF)
-        fired = tick(schedule)
+        schedule = create_schedule(
+            rule, name="all prices", task=task, ago=INTERVAL + HALF_INTERVAL
+        )
+        fired = fire_schedule(schedule)
     finally:
         before_schedule.disconnect(namespace["look_at_tick"])
-    day = nth(schedule, 1)
+    day = nth_tick(schedule, 1)
     if day.month == 8:
         assert fired.skipped_why == "closed in August"
     else:

@@ -33,7 +33,7 @@ from tests.database.test_sessions import (
 )
 from tests.models import Effect
 from tests.support.helpers import DEADLINE
-from tests.support.task_runs import claimed, context_of, registered, run
+from tests.support.task_runs import make_claimed_job, make_context, registered_task, run
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
@@ -228,11 +228,13 @@ def test_state_of_an_async_task():
 
     async def run_two():
         threads = ConnectionThreads()
-        for job in (claimed(), claimed()):
-            assert await runner.arun(job, context_of(job), threads) == Succeeded("null")
+        for job in (make_claimed_job(), make_claimed_job()):
+            assert await runner.arun(job, make_context(job), threads) == Succeeded(
+                "null"
+            )
         threads.close()
 
-    with registered(task):
+    with registered_task(task):
         asyncio.run(run_two())
     assert seen[0] == seen[1]
 
@@ -478,7 +480,7 @@ def test_a_connection_to_a_pooler_is_closed_instead_of_reset(
 
     In session mode the next job would get this session. No setting proves which mode is in use.
     """
-    monkeypatch.setattr(session_reset, "is_own_session", lambda *_: False)
+    monkeypatch.setattr(session_reset, "is_direct_connection", lambda *_: False)
     connections.settings["default"] |= {
         "CONN_MAX_AGE": max_age,
         "DISABLE_SERVER_SIDE_CURSORS": is_declared,

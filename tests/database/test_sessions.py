@@ -15,7 +15,10 @@ from django_leasequeue.signals import job_started
 from django_leasequeue.worker.child.runs import ThreadPool
 from django_leasequeue.worker.run import callbacks, sessions
 from django_leasequeue.worker.run import connections as connections_module
-from django_leasequeue.worker.run.connections import keep_connections, next_job
+from django_leasequeue.worker.run.connections import (
+    enable_connection_reuse,
+    wait_for_next_item,
+)
 from tests import tasks
 from tests.database.test_atomic import create_claimed_job
 from tests.database.test_atomic import run as run_atomic
@@ -26,7 +29,7 @@ from tests.database.test_connections import (
 )
 from tests.models import Effect
 from tests.support.helpers import DEADLINE, eventually, in_thread
-from tests.support.task_runs import claimed, run
+from tests.support.task_runs import make_claimed_job, run
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
@@ -40,7 +43,7 @@ def in_worker(work):
     """Call `work()` in a thread that keeps its connections open, like a worker's thread."""
 
     def kept():
-        keep_connections()
+        enable_connection_reuse()
         return work()
 
     with in_thread(kept) as thread:
@@ -153,7 +156,7 @@ def test_isolation_level_of_atomic_task_does_not_leak(monkeypatch):
 
 def test_non_worker_thread_closes_connection_after_the_job():
     assert run(write) == Succeeded("null")
-    assert sessions.driver_of(connections["default"]) is None
+    assert sessions.get_driver_connection(connections["default"]) is None
 
 
 def leave_autocommit_off():
@@ -168,8 +171,8 @@ def test_a_connection_without_autocommit_is_not_reused():
 @pytest.fixture
 def new_process(monkeypatch):
     """Reset connection tracking, as if this process had not run a job yet."""
-    connection_created.disconnect(connections_module._opened)
-    monkeypatch.setattr(connections_module, "_guarding", False)
+    connection_created.disconnect(connections_module._on_connection_created)
+    monkeypatch.setattr(connections_module, "_hooks_installed", False)
     monkeypatch.setattr(os, "register_at_fork", lambda **_: None)
 
 
@@ -179,7 +182,7 @@ def test_connection_opened_before_the_first_job_is_tracked(new_process):
     def work():
         queue = SimpleQueue()
         queue.put("job")
-        next_job(queue)
+        wait_for_next_item(queue)
         connection.ensure_connection()
         return run(lambda: execute("BEGIN"))
 
@@ -205,7 +208,7 @@ def test_connection_is_tracked_after_connection_created_receiver_fails(new_proce
 def test_a_job_that_uses_no_connection_sends_nothing():
     def work():
         run(write)
-        kept = sessions.driver_of(connections["default"])
+        kept = sessions.get_driver_connection(connections["default"])
         with (
             mock.patch.object(SessionReset, "reset") as reset,
             mock.patch.object(connections["default"], "connect") as connect,
@@ -213,7 +216,7 @@ def test_a_job_that_uses_no_connection_sends_nothing():
             assert run(lambda: 0) == Succeeded("0")
         assert not reset.called
         assert not connect.called
-        return kept, sessions.driver_of(connections["default"])
+        return kept, sessions.get_driver_connection(connections["default"])
 
     before, after = in_worker(work)
     assert before is after is not None
@@ -234,7 +237,7 @@ def test_a_connection_is_not_reused_after_its_settings_have_changed():
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 def test_a_forked_process_does_not_get_the_kept_connection():
     def connect_and_close():
-        assert sessions.driver_of(connections["default"]) is None
+        assert sessions.get_driver_connection(connections["default"]) is None
         write()
         connections.close_all()
 
@@ -248,7 +251,7 @@ def test_a_forked_process_does_not_get_the_kept_connection():
 def test_close_closes_a_kept_connection():
     def work():
         run(write)
-        kept = sessions.driver_of(connections["default"])
+        kept = sessions.get_driver_connection(connections["default"])
         connections.close_all()
         with pytest.raises(connection.Database.Error):
             kept.cursor().execute("SELECT 1")
@@ -298,7 +301,7 @@ def test_an_attribute_set_by_a_job_started_receiver_lasts_for_that_job():
     def work():
         job_started.connect(set_tenant)
         try:
-            callbacks.started(claimed())
+            callbacks.send_job_started(make_claimed_job())
         finally:
             job_started.disconnect(set_tenant)
         return run(get_tenant), run(get_tenant)
@@ -328,7 +331,7 @@ def test_execute_wrappers_of_connection_created_receivers_do_not_pile_up():
 
 
 def test_connection_past_max_age_is_not_reused(monkeypatch):
-    monkeypatch.setattr(sessions, "_MAX_AGE", 0)
+    monkeypatch.setattr(sessions, "_MAX_AGE_SECONDS", 0)
     first, second = get_driver_connections(write, write)
     assert first is not second
 
@@ -341,13 +344,15 @@ def test_connection_closed_by_server_between_jobs_is_replaced():
     def work():
         assert run(write) == Succeeded("null")
         connection_id = int(run(lambda: get_connection_id(connection)).result)
-        driver_connection = sessions.driver_of(connections["default"])
+        driver_connection = sessions.get_driver_connection(connections["default"])
         descriptor = driver_connection.fileno()
         end(connection_id)
         assert select.select([descriptor], [], [], DEADLINE)[0]
         seen = []
         assert run(lambda: seen.append(Effect.objects.count())) == Succeeded("null")
-        return seen, sessions.driver_of(connections["default"]) is driver_connection
+        return seen, sessions.get_driver_connection(
+            connections["default"]
+        ) is driver_connection
 
     assert in_worker(work) == ([1], False)
 
@@ -366,7 +371,7 @@ def test_connection_closed_by_server_before_first_use_is_replaced(monkeypatch):
         def task():
             end(*connection_id)
             # Simulate that the connection has been idle since the previous job.
-            monkeypatch.setattr(sessions, "IDLE", -1)
+            monkeypatch.setattr(sessions, "IDLE_SECONDS", -1)
             write()
 
         return run(look), run(task)
@@ -378,11 +383,11 @@ def test_health_check_runs_only_after_idle_time(monkeypatch):
     checks = []
     wrapper = type(connections["default"])
     monkeypatch.setattr(wrapper, "is_usable", lambda _: checks.append(1) or True)
-    monkeypatch.setattr(sessions, "IDLE", 1000)
+    monkeypatch.setattr(sessions, "IDLE_SECONDS", 1000)
     first, second = get_driver_connections(write, write)
     assert first is second
     assert checks == []
-    monkeypatch.setattr(sessions, "IDLE", -1)
+    monkeypatch.setattr(sessions, "IDLE_SECONDS", -1)
     get_driver_connections(write, write)
     assert checks == [1]
 
@@ -410,9 +415,9 @@ def test_idle_thread_closes_its_connections():
     def work():
         assert run(write) == Succeeded("null")
         queue = IdleQueue(
-            lambda: sessions.driver_of(connections["default"]) is not None
+            lambda: sessions.get_driver_connection(connections["default"]) is not None
         )
-        return next_job(queue), queue.waits
+        return wait_for_next_item(queue), queue.waits
 
     assert in_worker(work) == ("job", [(True, True), (False, False)])
 
@@ -423,15 +428,15 @@ def test_idle_thread_keeps_persistent_connections(monkeypatch):
     def work():
         assert run(write) == Succeeded("null")
         queue = IdleQueue(
-            lambda: sessions.driver_of(connections["default"]) is not None
+            lambda: sessions.get_driver_connection(connections["default"]) is not None
         )
-        return next_job(queue), queue.waits
+        return wait_for_next_item(queue), queue.waits
 
     assert in_worker(work) == ("job", [(False, True)])
 
 
 def test_thread_pool_closes_idle_connections(monkeypatch):
-    monkeypatch.setattr(sessions, "IDLE", 0)
+    monkeypatch.setattr(sessions, "IDLE_SECONDS", 0)
     seen = []
 
     def work(_):
@@ -441,6 +446,6 @@ def test_thread_pool_closes_idle_connections(monkeypatch):
     pool = ThreadPool(1, work, int)
     try:
         pool.start([object()])
-        eventually(lambda: seen and sessions.driver_of(seen[0]) is None)
+        eventually(lambda: seen and sessions.get_driver_connection(seen[0]) is None)
     finally:
         pool.close(DEADLINE)

@@ -10,7 +10,7 @@ from django.db import DatabaseError, connection
 from django_leasequeue import db
 from django_leasequeue.db import DatabaseNow, settles
 from django_leasequeue.jobs import settle as settle_module
-from django_leasequeue.jobs.settle import SettleResult, Verdict
+from django_leasequeue.jobs.settle import SettleResult, SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import (
     Cancelled,
@@ -24,16 +24,16 @@ from django_leasequeue.states import Status
 from django_leasequeue.worker.child import settler
 from tests.models import Effect
 from tests.support.factories import JobFactory
-from tests.support.helpers import failing
+from tests.support.helpers import failing_statements
 from tests.support.job_rows import (
+    capture_statements,
     claim,
-    deadlock,
-    ending_after,
-    lock_wait,
+    crash_after_statements,
+    deadlock_error,
+    fake_retry_clock,
+    lock_timeout_error,
     row,
-    statements,
     table,
-    time_of_reruns,
 )
 from tests.tasks import add
 
@@ -87,7 +87,7 @@ def test_unstored_progress_is_saved_with_the_outcome(outcome):
         job.unstored_progress = str(min(number, 2))
     Job.objects.filter(pk=jobs[2].id).update(rerun=True)
     settled = Job.objects.settle([(job, outcome) for job in jobs])
-    assert {result.verdict for result in settled} == {Verdict.WRITTEN}
+    assert {result.verdict for result in settled} == {SettleStatus.WRITTEN}
     assert [row(job)["progress"] for job in jobs] == [1, 2, None, 0]
 
 
@@ -96,7 +96,9 @@ def test_lease_is_cleared(outcome):
     """Every outcome clears the token and the lease end, and saves the token as `last_token`."""
     job = create_and_claim()
     settled = settle(job, outcome)
-    assert settled == SettleResult(Verdict.WRITTEN, cancelled=outcome == Cancelled())
+    assert settled == SettleResult(
+        SettleStatus.WRITTEN, cancelled=outcome == Cancelled()
+    )
     after = row(job)
     assert after["processing_token"] is after["processing_until"] is None
     assert after["last_token"] == job.token
@@ -252,11 +254,11 @@ def test_different_results_are_written_in_one_update():
     texts = ['"a\'b %s"', "null", None, '{"a":[1]}', '"a\'b %s"', '"\\\\"']
     JobFactory.create_batch(len(texts))
     jobs = claim()
-    with statements() as sent:
+    with capture_statements() as sent:
         done = Job.objects.settle(
             [(job, Succeeded(text)) for job, text in zip(jobs, texts, strict=True)]
         )
-    assert {settled.verdict for settled in done} == {Verdict.WRITTEN}
+    assert {settled.verdict for settled in done} == {SettleStatus.WRITTEN}
     changes = [sql for sql in sent if sql.startswith("UPDATE") and "result" in sql]
     assert len(changes) == 1
     for job, text in zip(jobs, texts, strict=True):
@@ -270,7 +272,7 @@ def test_results_too_large_for_one_json_parameter(monkeypatch):
     texts = ['"one"', '"two"', '"three"']
     JobFactory.create_batch(len(texts))
     jobs = claim()
-    with statements() as sent:
+    with capture_statements() as sent:
         Job.objects.settle(
             [(job, Succeeded(text)) for job, text in zip(jobs, texts, strict=True)]
         )
@@ -282,7 +284,7 @@ def test_results_too_large_for_one_json_parameter(monkeypatch):
 def test_identical_outcomes_are_written_in_one_update(outcome):
     """For example, a stopping worker releases all its prefetched jobs together."""
     JobFactory.create_batch(5)
-    with statements() as sent:
+    with capture_statements() as sent:
         Job.objects.settle([(job, outcome) for job in claim()])
     changes = [sql for sql in sent if sql.startswith("UPDATE") and "last_token" in sql]
     assert len(changes) == 1
@@ -359,7 +361,7 @@ def test_batch_with_mixed_outcomes():
         Snoozed(MINUTE),
     ]
     results = Job.objects.settle(list(zip(jobs, outcomes, strict=True)))
-    assert results == [SettleResult(Verdict.WRITTEN)] * 5
+    assert results == [SettleResult(SettleStatus.WRITTEN)] * 5
     rows = [row(job) for job in jobs]
     assert [values["result"] for values in rows] == [1, None, 2, 1, None]
     assert [values["status"] for values in rows] == [
@@ -391,7 +393,7 @@ def test_lost_job_does_not_affect_the_rest_of_the_batch():
     Job.objects.filter(pk=stolen.id).update(processing_token=uuid.uuid4(), claims=2)
     results = Job.objects.settle([(job, Succeeded()) for job in (first, stolen, last)])
     assert [settled.verdict for settled in results] == [
-        *(Verdict.WRITTEN, Verdict.LOST, Verdict.WRITTEN),
+        *(SettleStatus.WRITTEN, SettleStatus.LOST, SettleStatus.WRITTEN),
     ]
     assert row(stolen)["status"] == Status.RUNNING
 
@@ -408,9 +410,12 @@ def test_each_job_in_a_batch_is_matched_with_its_own_token():
     again = {job.id: job for job in claim()}
     other = again.pop(max(again))
     results = Job.objects.settle([(late, Succeeded("1")), (other, Succeeded("2"))])
-    assert [settled.verdict for settled in results] == [Verdict.LOST, Verdict.WRITTEN]
+    assert [settled.verdict for settled in results] == [
+        SettleStatus.LOST,
+        SettleStatus.WRITTEN,
+    ]
     assert row(late)["status"] == Status.RUNNING
-    assert settle(again[late.id], Succeeded("3")).verdict is Verdict.WRITTEN
+    assert settle(again[late.id], Succeeded("3")).verdict is SettleStatus.WRITTEN
     assert row(late)["result"] == 3
 
 
@@ -420,7 +425,10 @@ def test_jobs_of_several_claims_and_queues(settings):
     usual, bold = create_and_claim(queue="x"), create_and_claim(queue="bold")
     Job.objects.update(processing_until=DatabaseNow(29))
     results = Job.objects.settle([(usual, Succeeded()), (bold, Succeeded())])
-    assert [settled.verdict for settled in results] == [Verdict.LOST, Verdict.WRITTEN]
+    assert [settled.verdict for settled in results] == [
+        SettleStatus.LOST,
+        SettleStatus.WRITTEN,
+    ]
 
 
 def test_empty_batch():
@@ -438,7 +446,7 @@ def test_lease_expired_or_within_safety_buffer(outcome, seconds_left):
     Job.objects.filter(pk=job.id).update(processing_until=DatabaseNow(seconds_left))
     before = row(job)
     settled = settle(job, outcome)
-    assert (settled.verdict, settled.holder) == (Verdict.LOST, job.worker)
+    assert (settled.verdict, settled.holder) == (SettleStatus.LOST, job.worker)
     assert "lease expired" in settled.why
     assert row(job) == before
 
@@ -452,10 +460,10 @@ def test_job_claimed_by_another_worker(outcome):
     Job.objects.filter(pk=job.id).update(worker="host:2")
     before = row(job)
     settled = settle(job, outcome)
-    assert (settled.verdict, settled.holder) == (Verdict.LOST, "host:2")
+    assert (settled.verdict, settled.holder) == (SettleStatus.LOST, "host:2")
     assert "another worker has claimed it" in settled.why
     assert row(job) == before
-    assert settle(again, outcome).verdict is Verdict.WRITTEN
+    assert settle(again, outcome).verdict is SettleStatus.WRITTEN
 
 
 @pytest.mark.parametrize("status", ["succeeded", "failed", "cancelled"])
@@ -471,7 +479,7 @@ def test_job_finished_by_another_worker(status):
         worker="host:2",
     )
     before = row(job)
-    assert settle(job, Failed(ERROR)).verdict is Verdict.LOST
+    assert settle(job, Failed(ERROR)).verdict is SettleStatus.LOST
     assert row(job) == before
 
 
@@ -481,7 +489,7 @@ def test_job_released_before_settle():
     Job.objects.release(job.token)
     before = row(job)
     settled = settle(job, Succeeded())
-    assert settled.verdict is Verdict.LOST
+    assert settled.verdict is SettleStatus.LOST
     assert "released and is now pending" in settled.why
     assert row(job) == before
 
@@ -492,7 +500,7 @@ def test_deleted_job_is_not_recreated(outcome):
     job = create_and_claim()
     Job.objects.all().delete()
     assert settle(job, outcome) == SettleResult(
-        Verdict.LOST, None, "its row was removed"
+        SettleStatus.LOST, None, "its row was removed"
     )
     assert table() == {}
 
@@ -515,7 +523,7 @@ def test_lease_ends_between_lock_and_update(monkeypatch):
     monkeypatch.setattr(db, "lock_available", take)
     results = Job.objects.settle([(late, outcome), (kept, outcome)])
     # The rollback of the first pass also undid the test's change to the lease.
-    assert [settled.verdict for settled in results] == [Verdict.WRITTEN] * 2
+    assert [settled.verdict for settled in results] == [SettleStatus.WRITTEN] * 2
     assert len(passes) == 2
 
 
@@ -537,7 +545,7 @@ def test_lease_of_a_success_ends_between_lock_and_update():
     with connection.execute_wrapper(wrapper):
         results = Job.objects.settle([(late, Succeeded()), (kept, Succeeded())])
     # The rollback of the first pass also undid the test's change to the lease.
-    assert [settled.verdict for settled in results] == [Verdict.WRITTEN] * 2
+    assert [settled.verdict for settled in results] == [SettleStatus.WRITTEN] * 2
     assert len(locks) == 2
 
 
@@ -551,7 +559,9 @@ def test_repeated_settle_is_idempotent(outcome):
     settle(job, outcome)
     before = row(job)
     settled = settle(job, outcome)
-    assert settled == SettleResult(Verdict.WRITTEN, cancelled=outcome == Cancelled())
+    assert settled == SettleResult(
+        SettleStatus.WRITTEN, cancelled=outcome == Cancelled()
+    )
     assert row(job) == before
 
 
@@ -568,7 +578,7 @@ def test_repeated_settle_distinguishes_a_later_cancel(outcome, cancel_requested)
     jobs.cancel()
     assert row(job)["status"] == Status.CANCELLED
     assert settle(job, outcome) == SettleResult(
-        Verdict.WRITTEN, cancelled=cancel_requested
+        SettleStatus.WRITTEN, cancelled=cancel_requested
     )
 
 
@@ -579,19 +589,19 @@ def test_repeated_settle_is_recognized_after_another_claim(outcome):
     settle(job, outcome)
     [again] = claim()
     before = row(job)
-    assert settle(job, outcome) == SettleResult(Verdict.WRITTEN)
+    assert settle(job, outcome) == SettleResult(SettleStatus.WRITTEN)
     assert row(job) == before
-    assert settle(again, Succeeded()).verdict is Verdict.WRITTEN
+    assert settle(again, Succeeded()).verdict is SettleStatus.WRITTEN
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("error", [deadlock, lock_wait])
+@pytest.mark.parametrize("error", [deadlock_error, lock_timeout_error])
 def test_settle_is_retried_after_lock_error(error):
     """Only the settle's transaction is retried; the task doesn't run again."""
     job = create_and_claim()
     Effect.objects.create(name="counted")
-    with failing(error(), times=2, match="finished_at") as refused:
-        assert settle(job, Succeeded()).verdict is Verdict.WRITTEN
+    with failing_statements(error(), times=2, match="finished_at") as refused:
+        assert settle(job, Succeeded()).verdict is SettleStatus.WRITTEN
     assert len(refused) == 2
     after = row(job)
     assert (after["status"], after["attempts"]) == (Status.SUCCEEDED, 1)
@@ -602,15 +612,15 @@ def test_settle_is_retried_after_lock_error(error):
 @pytest.mark.django_db(transaction=True)
 def test_persistent_error_is_raised(monkeypatch):
     """The caller gets the error and can retry later, because the worker still holds the job."""
-    monkeypatch.setattr(settle_module, "RERUN_FOR", 0.3)
+    monkeypatch.setattr(settle_module, "RETRY_SECONDS", 0.3)
     job = create_and_claim()
     before = row(job)
-    always = failing(deadlock(), times=10**6, match="finished_at")
-    with time_of_reruns(), always as refused, pytest.raises(DatabaseError):
+    always = failing_statements(deadlock_error(), times=10**6, match="finished_at")
+    with fake_retry_clock(), always as refused, pytest.raises(DatabaseError):
         settle(job, Succeeded())
     assert len(refused) > 1
     assert row(job) == before
-    assert settle(job, Succeeded()).verdict is Verdict.WRITTEN
+    assert settle(job, Succeeded()).verdict is SettleStatus.WRITTEN
 
 
 @pytest.mark.django_db(transaction=True)
@@ -626,7 +636,7 @@ def test_each_outcome_is_written_atomically():
     states = []
     for allowed_statements in range(100):
         try:
-            with ending_after(allowed_statements):
+            with crash_after_statements(allowed_statements):
                 results = Job.objects.settle(pairs)
             break
         except DatabaseError:
@@ -637,7 +647,7 @@ def test_each_outcome_is_written_atomically():
     valid_states = [set(), {pairs[0][0].id}, {job.id for job, _ in pairs}]
     assert all(written in valid_states for written in states)
     assert len(states) >= 4
-    assert [settled.verdict for settled in results] == [Verdict.WRITTEN] * 3
+    assert [settled.verdict for settled in results] == [SettleStatus.WRITTEN] * 3
     assert [row(job)["attempts"] for job, _ in pairs] == [1, 1, 0]
 
 
@@ -646,7 +656,7 @@ def test_inside_a_transaction():
     job = create_and_claim()
     before = row(job)
     with pytest.raises(ZeroDivisionError), db.write_transaction(Job.objects.all()):
-        assert settle(job, Succeeded()).verdict is Verdict.WRITTEN
+        assert settle(job, Succeeded()).verdict is SettleStatus.WRITTEN
         raise ZeroDivisionError
     assert row(job) == before
 
@@ -656,9 +666,9 @@ def test_other_database():
     """`using(alias)` settles the job on that database."""
     JobFactory(using="other")
     [job] = claim(using="other")
-    assert settle(job, Succeeded()).verdict is Verdict.LOST
+    assert settle(job, Succeeded()).verdict is SettleStatus.LOST
     [settled] = Job.objects.using("other").settle([(job, Succeeded())])
-    assert settled.verdict is Verdict.WRITTEN
+    assert settled.verdict is SettleStatus.WRITTEN
     assert row(job, using="other")["status"] == Status.SUCCEEDED
 
 
@@ -668,21 +678,21 @@ def test_large_batch_reports_which_successes_were_written(lost):
     jobs = claim(60)
     Job.objects.release(jobs[0].token, [job.id for job in jobs[:lost]])
     results = Job.objects.settle([(job, Succeeded()) for job in jobs])
-    expected = [Verdict.LOST] * lost + [Verdict.WRITTEN] * (60 - lost)
+    expected = [SettleStatus.LOST] * lost + [SettleStatus.WRITTEN] * (60 - lost)
     assert [result.verdict for result in results] == expected
     assert Job.objects.filter(status=Status.SUCCEEDED, attempts=1).count() == 60 - lost
 
 
 def test_largest_batch_fits_in_one_statement():
     """A distinct result, progress and duration for each job gives the most query parameters."""
-    count = settler._LARGEST_GROUP
+    count = settler._MAX_BATCH_SIZE
     Job.objects.dispatch_many(add.spec(number, 0) for number in range(count))
     jobs = claim(count)
     for number, job in enumerate(jobs):
-        job.began_at, job.seconds = job.received_at, number
+        job.began_at, job.run_seconds = job.received_at, number
         job.unstored_progress = json.dumps({"done": job.id})
     results = Job.objects.settle([(job, Succeeded(str(job.id))) for job in jobs])
-    assert [result.verdict for result in results] == [Verdict.WRITTEN] * count
+    assert [result.verdict for result in results] == [SettleStatus.WRITTEN] * count
     stored = Job.objects.values_list("id", "result", "run_seconds", "progress")
     assert list(stored.order_by("id")) == [
         (job.id, job.id, number, {"done": job.id}) for number, job in enumerate(jobs)

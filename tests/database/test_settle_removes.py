@@ -10,7 +10,7 @@ from django.db import OperationalError, connection
 
 from django_leasequeue import db
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs.settle import SettleResult, Verdict
+from django_leasequeue.jobs.settle import SettleResult, SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import (
     Cancelled,
@@ -22,12 +22,18 @@ from django_leasequeue.outcomes import (
 )
 from tests import tasks
 from tests.support.factories import JobFactory
-from tests.support.job_rows import claim, connection_lost, row, table, temporary_task
-from tests.support.token_guard import guarded
+from tests.support.job_rows import (
+    claim,
+    connection_lost_error,
+    row,
+    table,
+    temporary_task,
+)
+from tests.support.token_guard import require_lease_token
 
 ERROR = {"exception_class": "builtins.ValueError", "message": "as asked"}
-WRITTEN = SettleResult(Verdict.WRITTEN)
-CANCELLED = SettleResult(Verdict.WRITTEN, cancelled=True)
+WRITTEN = SettleResult(SettleStatus.WRITTEN)
+CANCELLED = SettleResult(SettleStatus.WRITTEN, cancelled=True)
 
 
 @pytest.fixture(autouse=True)
@@ -51,7 +57,7 @@ def settle(*pairs):
 )
 def test_finished_job_is_deleted(outcome, verdict):
     job = create_and_claim()
-    with guarded():
+    with require_lease_token():
         assert settle((job, outcome)) == [verdict]
     assert row(job) is None
 
@@ -85,7 +91,7 @@ def test_worker_that_lost_its_lease_deletes_nothing():
     Job.objects.filter(pk=stolen.id).update(processing_token=uuid.uuid4())
     before = table()
     verdicts = settle((late, Succeeded("3")), (stolen, Succeeded("3")))
-    assert [settled.verdict for settled in verdicts] == [Verdict.LOST] * 2
+    assert [settled.verdict for settled in verdicts] == [SettleStatus.LOST] * 2
     assert table() == before
 
 
@@ -167,7 +173,7 @@ def losing_the_commit_response(monkeypatch):
     def lost(rows):
         with real(rows):
             yield
-        raise connection_lost()
+        raise connection_lost_error()
 
     with monkeypatch.context() as patch:
         patch.setattr(db, "write_transaction", lost)
@@ -191,7 +197,7 @@ def test_repeated_settle_after_lost_response(monkeypatch):
     manually_deleted = create_and_claim()
     Job.objects.filter(pk=manually_deleted.id).delete()
     [settled] = settle((manually_deleted, Succeeded("3")))
-    assert settled.verdict is Verdict.LOST
+    assert settled.verdict is SettleStatus.LOST
     job.renewed_at -= 280
     [settled] = settle((job, Succeeded("3")))
-    assert settled.verdict is Verdict.LOST
+    assert settled.verdict is SettleStatus.LOST

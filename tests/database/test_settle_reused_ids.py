@@ -9,7 +9,7 @@ import pytest
 from django_leasequeue import chain
 from django_leasequeue.exceptions import JobRunAborted
 from django_leasequeue.jobs import settle, steps
-from django_leasequeue.jobs.settle import Verdict
+from django_leasequeue.jobs.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import (
     Cancelled,
@@ -21,14 +21,14 @@ from django_leasequeue.outcomes import (
 )
 from django_leasequeue.worker import context as context_module
 from django_leasequeue.worker.child.runs import KilledRun
-from django_leasequeue.worker.supervisor.killed_runs import read_killed
-from django_leasequeue.worker.supervisor.lease_table import Holding, Term
+from django_leasequeue.worker.supervisor.killed_runs import load_killed_run
+from django_leasequeue.worker.supervisor.lease_table import HeldClaim, JobLease
 from django_leasequeue.worker.supervisor.orphaned_jobs import OrphanedJobs
-from tests.support.executor import Working
+from tests.support.executor import ExecutorHarness
 from tests.support.factories import JobFactory
 from tests.support.helpers import DEADLINE, eventually
 from tests.support.job_rows import claim, row, temporary_task
-from tests.support.task_runs import context_of
+from tests.support.task_runs import make_context
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db
@@ -81,7 +81,10 @@ def test_token_of_another_job_does_not_validate_lost_outcome(
     lost, new, [other] = create_lost_and_new_runs()
     before = row(new)
     refused, written = Job.objects.settle([(lost, outcome), (other, outcome)])
-    assert (refused.verdict, written.verdict) == (Verdict.LOST, Verdict.WRITTEN)
+    assert (refused.verdict, written.verdict) == (
+        SettleStatus.LOST,
+        SettleStatus.WRITTEN,
+    )
     assert refused.why == "its row was removed, and another job has its id"
     assert row(new) == before
 
@@ -90,7 +93,7 @@ def test_tokens_of_a_large_batch_do_not_validate_lost_outcome():
     lost, new, others = create_lost_and_new_runs(60)
     before = row(new)
     results = verdicts([(job, Succeeded(str(job.id))) for job in (lost, *others)])
-    assert results == [Verdict.LOST] + [Verdict.WRITTEN] * 60
+    assert results == [SettleStatus.LOST] + [SettleStatus.WRITTEN] * 60
     assert row(new) == before
 
 
@@ -98,9 +101,11 @@ def test_successes_of_interleaved_claims_are_written_by_one_update():
     for priority in 1, 1, 2, 1, 3, 3, 2:
         JobFactory(priority=priority)
     jobs = [*claim(2), *claim(2), *claim(3)]
-    with mock.patch.object(settle, "_settle_others", side_effect=AssertionError):
+    with mock.patch.object(
+        settle, "_settle_other_outcomes", side_effect=AssertionError
+    ):
         results = verdicts([(job, Succeeded(str(job.id))) for job in jobs])
-    assert results == [Verdict.WRITTEN] * 7
+    assert results == [SettleStatus.WRITTEN] * 7
     assert all(row(job)["result"] == job.id for job in jobs)
 
 
@@ -114,7 +119,7 @@ def test_both_runs_are_settled_in_one_batch(outcome, new_outcome, order):
     pairs = [(lost, outcome), (new, new_outcome)][::order]
     # The second call simulates a retry after a lost response.
     for _ in range(2):
-        assert verdicts(pairs)[::order] == [Verdict.LOST, Verdict.WRITTEN]
+        assert verdicts(pairs)[::order] == [SettleStatus.LOST, SettleStatus.WRITTEN]
     ended = (
         ("failed", None) if isinstance(new_outcome, Failed) else ("succeeded", "new")
     )
@@ -150,7 +155,7 @@ def test_a_run_does_not_read_the_predecessors_of_the_new_job(state, monkeypatch)
     Job.objects.settle([(claim()[0], Succeeded("3"))])
     Job.objects.start_after_groups()
     [lost] = claim()
-    context, read = context_of(lost), context_module.predecessors
+    context, read = make_context(lost), context_module.predecessors
     assert context.results() == [3]
 
     def fail_over_and_read(rows, pk):
@@ -171,27 +176,27 @@ def test_callbacks_of_a_killed_run_do_not_get_the_new_job(nonce):
     [job] = claim()
     killed = KilledRun(job.id, 1, Failed(ERROR), job.identity)
     killed = KilledRun.from_message(killed.to_message())
-    assert read_killed(killed, "default").job.id == job.id
+    assert load_killed_run(killed, "default").job.id == job.id
     later = row(job)["created_at"] + timedelta(milliseconds=1)
     reuse_id(job.id, nonce=nonce and 2, created_at=later)
-    assert read_killed(killed, "default") is None
+    assert load_killed_run(killed, "default") is None
 
 
 def test_process_death_does_not_count_for_unstarted_new_job():
     lost, new, _ = create_lost_and_new_runs(0)
     holdings = [
-        Holding(job.token, "child", 0, {job.id: Term(300, 30, job.renewed_at)})
+        HeldClaim(job.token, "child", 0, {job.id: JobLease(300, 30, job.renewed_at)})
         for job in (lost, new)
     ]
     ran = {(lost.token, lost.id)}
-    OrphanedJobs("child", holdings, "killed", ran=ran).give_back("default")
+    OrphanedJobs("child", holdings, "killed", started_jobs=ran).release_jobs("default")
     after = row(new)
     assert (after["status"], after["recoveries"], after["errors"]) == ("pending", 0, [])
 
 
 @pytest.mark.django_db(transaction=True)
 def test_one_process_distinguishes_both_runs():
-    seen, go, working = {}, threading.Event(), Working(threads=2)
+    seen, go, working = {}, threading.Event(), ExecutorHarness(threads=2)
 
     def work(context, label):
         seen[label] = context

@@ -21,12 +21,18 @@ from django_leasequeue.worker import database
 from django_leasequeue.worker.child import settler
 from django_leasequeue.worker.child.runs import Run
 from django_leasequeue.worker.child.settler import Settler
-from django_leasequeue.worker.statement_timeout import TimeLimit
+from django_leasequeue.worker.statement_timeout import StatementTimeout
 from tests.support.factories import JobFactory
-from tests.support.helpers import eventually, failing, paused
-from tests.support.job_rows import claim, connection_lost, deadlock, row, unwritable
-from tests.support.task_runs import context_of
-from tests.support.workers import end_leases
+from tests.support.helpers import eventually, failing_statements, paused
+from tests.support.job_rows import (
+    claim,
+    connection_lost_error,
+    deadlock_error,
+    read_only_error,
+    row,
+)
+from tests.support.task_runs import make_context
+from tests.support.workers import expire_leases
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -81,7 +87,7 @@ def create_runs(number):
     """Create and claim `number` jobs, and return a Run for each."""
     for _ in range(number):
         JobFactory(queue="default")
-    return [Run(job, None, context_of(job)) for job in claim()]
+    return [Run(job, None, make_context(job)) for job in claim()]
 
 
 @pytest.fixture
@@ -206,7 +212,7 @@ def test_outcome_survives_repeated_errors(
     settling, run, fail_settle, monkeypatch, log_lines, error
 ):
     """The affected job is logged only once."""
-    monkeypatch.setattr(database, "_LONGEST_PAUSE", 0.1)
+    monkeypatch.setattr(database, "_MAX_BACKOFF_SECONDS", 0.1)
     batch_sizes = fail_settle(error, first_calls(12))
     settling.put(run, Succeeded("1"))
     assert settling.wait_for_label(run) == "succeeded"
@@ -221,8 +227,8 @@ def test_read_only_server_does_not_cause_result_to_be_dropped(
     settling, run, fail_settle, monkeypatch, refusals
 ):
     """The result is kept no matter how many writes the server rejects first."""
-    monkeypatch.setattr(database, "_LONGEST_PAUSE", 0.1)
-    fail_settle(unwritable, first_calls(refusals))
+    monkeypatch.setattr(database, "_MAX_BACKOFF_SECONDS", 0.1)
+    fail_settle(read_only_error, first_calls(refusals))
     settling.put(run, Succeeded("1"))
     assert settling.wait_for_label(run) == "succeeded"
     assert row(run.job)["result"] == 1
@@ -233,8 +239,10 @@ def test_result_is_dropped_only_if_server_responds_after_the_error(
     settling, run, fail_settle, monkeypatch, server_responds
 ):
     """Three lost connections may be three outages, or be caused by an oversized packet."""
-    monkeypatch.setattr(database, "_LONGEST_PAUSE", 0.1)
-    monkeypatch.setattr(TimeLimit, "is_away", lambda self, error: not server_responds)
+    monkeypatch.setattr(database, "_MAX_BACKOFF_SECONDS", 0.1)
+    monkeypatch.setattr(
+        StatementTimeout, "is_outage", lambda self, error: not server_responds
+    )
     batch_sizes = fail_settle(OperationalError("the line broke"), first_calls(3))
     settling.put(run, Succeeded("1"))
     assert settling.wait_for_label(run) == "succeeded"
@@ -243,10 +251,10 @@ def test_result_is_dropped_only_if_server_responds_after_the_error(
 
 
 def test_error_is_an_outage_only_if_probe_query_fails():
-    error, limit = OperationalError("the line broke"), TimeLimit("default")
-    assert not limit.is_away(error)
-    with failing(error, match="SELECT 1"):
-        assert limit.is_away(error)
+    error, limit = OperationalError("the line broke"), StatementTimeout("default")
+    assert not limit.is_outage(error)
+    with failing_statements(error, match="SELECT 1"):
+        assert limit.is_outage(error)
 
 
 def test_unstorable_outcome_is_retried_until_the_lease_is_lost(
@@ -259,7 +267,7 @@ def test_unstorable_outcome_is_retried_until_the_lease_is_lost(
 
 
 def test_transient_error_is_retried(settling, run, fail_settle, log_lines):
-    fail_settle(deadlock, first_calls(2))
+    fail_settle(deadlock_error, first_calls(2))
     settling.put(run, Succeeded())
     assert settling.wait_for_label(run) == "succeeded"
     assert [level for level, _ in log_lines()] == ["INFO"]
@@ -280,7 +288,7 @@ def test_locked_row_is_retried(settling, run, second_connection):
 def test_outcome_survives_connection_loss(settling, run, fail_settle):
     if _is_sqlite():
         pytest.skip("a file has no connection to lose")
-    batch_sizes = fail_settle(connection_lost, first_calls(2))
+    batch_sizes = fail_settle(connection_lost_error, first_calls(2))
     settling.put(run, Succeeded())
     assert settling.wait_for_label(run) == "succeeded"
     assert len(batch_sizes) == 3
@@ -294,7 +302,7 @@ def test_result_that_always_breaks_the_connection_is_dropped(settling, fail_sett
     def has_bad(pairs):
         return any(job is bad.job and outcome.result for job, outcome in pairs)
 
-    fail_settle(connection_lost, has_bad)
+    fail_settle(connection_lost_error, has_bad)
     with paused(QUERYSET, "settle") as flight:
         settling.put(create_runs(1)[0], Succeeded())
         flight.wait()
@@ -306,7 +314,7 @@ def test_result_that_always_breaks_the_connection_is_dropped(settling, fail_sett
 
 
 def test_lost_lease_is_logged_with_both_worker_names(settling, run, log_lines):
-    end_leases(Job.objects.all())
+    expire_leases(Job.objects.all())
     [taken] = claim()
     Job.objects.filter(pk=taken.id).update(worker="the thief")
     settling.put(run, Succeeded("1"))
@@ -337,7 +345,7 @@ def test_close_stores_remaining_outcomes():
 
 def test_close_respects_its_timeout(run, fail_settle):
     settling = SettlerHarness()
-    fail_settle(deadlock, lambda pairs: True)
+    fail_settle(deadlock_error, lambda pairs: True)
     settling.put(run, Succeeded())
     settling.settler.close(0.3)
     assert settling.labels == {}
@@ -406,7 +414,7 @@ def test_settler_stops_waiting_for_more_outcomes(
         settling.has_backlog = 5 - len(others) < waits_for
 
     monkeypatch.setattr(settler, "time", SimpleNamespace(sleep=end_one))
-    monkeypatch.setattr(settler, "_LARGEST_GROUP", max_batch_size)
+    monkeypatch.setattr(settler, "_MAX_BATCH_SIZE", max_batch_size)
     settling.has_backlog = True
     settling.put(first, Succeeded())
     eventually(lambda: len(settling.labels) > pauses)

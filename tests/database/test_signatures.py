@@ -11,7 +11,7 @@ import pytest
 
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
-from tests.support.executor import Working
+from tests.support.executor import ExecutorHarness
 from tests.support.helpers import eventually
 from tests.support.job_rows import temporary_task
 
@@ -56,14 +56,16 @@ def test_task_with_unresolvable_annotations_runs(takes_context):
     ) as task:
         job = task.dispatch(order=7).job
         assert job.concurrency_key == "order:7"
-        working = Working()
+        working = ExecutorHarness()
         try:
             working.start_all()
             eventually(lambda: not len(working.running))
         finally:
             working.executor.close(60, 0)
-        rule = registry.redaction("shop.fulfil")
-        assert rule.shown({"kwargs": {"order": 7}}) == {"kwargs": {"order": "order 7"}}
+        rule = registry.get_redaction("shop.fulfil")
+        assert rule.redact_columns({"kwargs": {"order": 7}}) == {
+            "kwargs": {"order": "order 7"}
+        }
     assert called == [Job.objects.get().result] == [7]
 
 

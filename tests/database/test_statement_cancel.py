@@ -12,7 +12,7 @@ from django.db import Error, connection, connections, transaction
 from django_leasequeue import clock
 from django_leasequeue.db.statement_cancel import cancel_session_statement, session_id
 from django_leasequeue.exceptions import JobTimeout
-from django_leasequeue.jobs.settle import Verdict
+from django_leasequeue.jobs.settle import SettleStatus
 from django_leasequeue.outcomes import Failed
 from django_leasequeue.worker.run import atomic, statement_cancel
 from django_leasequeue.worker.run.statement_cancel import StatementCanceller
@@ -20,7 +20,7 @@ from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun, TimedRu
 from tests.models import Effect
 from tests.support.factories import JobFactory
 from tests.support.helpers import DEADLINE, eventually, in_thread, paused
-from tests.support.task_runs import arun, claimed, registered, run
+from tests.support.task_runs import arun, make_claimed_job, registered_task, run
 from tests.support.time_limits import SlowStatement, manual_limit
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
@@ -45,7 +45,7 @@ def skip_on_sqlite():
 
 
 def run_plain(task, limit, run_function=run):
-    job = claimed()
+    job = make_claimed_job()
     return run_function(
         task, options={"timeout": 1}, job=job, context=limit.context(job)
     )
@@ -59,8 +59,8 @@ def run_async(task, limit):
 
 
 def run_atomic(task, limit):
-    job = claimed()
-    with registered(task, atomic=True, timeout=1):
+    job = make_claimed_job()
+    with registered_task(task, atomic=True, timeout=1):
         context = limit.context(job)
         return atomic.run_and_settle(job, context, using="default", settle=None).outcome
 
@@ -70,7 +70,7 @@ def run_in_transaction(task, limit):
 
 
 def run_as_step_in_a_thread(task, limit):
-    job = claimed()
+    job = make_claimed_job()
     context = limit.context(job)
 
     def step():
@@ -178,7 +178,7 @@ def is_sleeping():
 
 def test_the_interrupt_waits_until_the_thread_has_left_the_driver(limit, monkeypatch):
     """An exception between sending a statement and reading its result breaks the connection."""
-    monkeypatch.setattr(statement_cancel, "_MAX_RETURN_WAIT", DEADLINE)
+    monkeypatch.setattr(statement_cancel, "_MAX_RETURN_WAIT_SECONDS", DEADLINE)
     steps = []
 
     def driver(execute, *args):
@@ -240,7 +240,7 @@ def test_delayed_cancel_does_not_hit_later_statements(limit, then):
 
     with paused(statement_cancel, "cancel_statement") as cancel, in_thread(run_job):
         cancel.wait()
-        eventually(lambda: limit._statements._idle or passed.is_set())
+        eventually(lambda: limit._statements._idle_connections or passed.is_set())
         # The deadline thread keeps running in the meantime.
         limit.wait_for_checks()
         assert not passed.is_set()
@@ -300,9 +300,9 @@ def test_the_supervisor_cancels_the_statement_of_a_killed_run(slow_statement):
         timed = TimedRun(job.processing_token, job.id, 1, clock.now(), 0, 0, sessions)
         late = TimedOutRun(timed, 6.0)
         with paused(connections["default"].__class__, "copy") as connecting:
-            assert late.settle("default")[0] is Verdict.BUSY
+            assert late.settle("default")[0] is SettleStatus.BUSY
             connecting.wait()
-        eventually(lambda: late.settle("default")[0] is Verdict.WRITTEN)
+        eventually(lambda: late.settle("default")[0] is SettleStatus.WRITTEN)
         assert thread.result() == "cancelled"
 
 

@@ -10,13 +10,13 @@ from unittest import mock
 import pytest
 from django.db import DatabaseError, connection, connections, transaction
 
-from django_leasequeue.checks.databases import from_server
+from django_leasequeue.checks.databases import check_server_configuration
 from django_leasequeue.models import Job
 from django_leasequeue.worker import statement_timeout
-from django_leasequeue.worker.statement_timeout import TimeLimit
+from django_leasequeue.worker.statement_timeout import StatementTimeout
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, in_thread
-from tests.support.job_rows import claim, statements
+from tests.support.job_rows import capture_statements, claim
 
 pytestmark = pytest.mark.django_db(transaction=True)
 SLEEP_SQL = {"postgresql": "SELECT pg_sleep(600)", "mysql": "SELECT SLEEP(600)"}
@@ -43,7 +43,7 @@ def fetch_value(sql):
 def test_hanging_statement_is_aborted():
     """The next statement succeeds on a new connection."""
 
-    timeout = TimeLimit("default")
+    timeout = StatementTimeout("default")
 
     def ask_again():
         try:
@@ -79,13 +79,13 @@ def test_statement_is_aborted_where_sockets_are_not_files():
     """On Windows, os.dup() doesn't accept a socket."""
     ours, servers = socket.socketpair()
     with ours, servers, mock.patch("os.dup", side_effect=OSError):
-        statement_timeout._cut(SimpleNamespace(connection=ours))
+        statement_timeout._shut_down_socket(SimpleNamespace(connection=ours))
         assert ours.recv(1, socket.MSG_DONTWAIT) == b""
 
 
 def test_session_is_not_configured_inside_caller_transaction():
-    with transaction.atomic(), TimeLimit("default"):
-        assert connections["default"] not in statement_timeout._prepared
+    with transaction.atomic(), StatementTimeout("default"):
+        assert connections["default"] not in statement_timeout._connection_timeouts
 
 
 def test_session_is_not_configured_behind_pooler(monkeypatch):
@@ -97,7 +97,7 @@ def test_session_is_not_configured_behind_pooler(monkeypatch):
         pytest.skip("MySQL has no such setting")
 
     def asked():
-        with TimeLimit("default"):
+        with StatementTimeout("default"):
             return fetch_value(SESSION_SETTINGS_SQL["postgresql"])
 
     with in_thread(asked) as usual:
@@ -108,9 +108,9 @@ def test_session_is_not_configured_behind_pooler(monkeypatch):
         in_thread(asked) as detected,
     ):
         assert detected.result() == "0 0"
-        assert [warning.id for warning in from_server(connection, [])] == [
-            "leasequeue.W120"
-        ]
+        assert [
+            warning.id for warning in check_server_configuration(connection, [])
+        ] == ["leasequeue.W120"]
     shared = connections.settings["default"]
     monkeypatch.setitem(shared, "DISABLE_SERVER_SIDE_CURSORS", True)
     with in_thread(asked) as pooled:
@@ -122,7 +122,7 @@ def test_worker_operations_need_no_session_state(settings):
     # Use the default, long lease. Few statements would be sent for an expired one.
     settings.LEASEQUEUE = {}
     JobFactory.create_batch(2)
-    with statements() as seen:
+    with capture_statements() as seen:
         first, second = claim()
         Job.objects.renew(first.token)
         Job.objects.progress(first, "1")
@@ -138,8 +138,8 @@ def test_worker_operations_need_no_session_state(settings):
 
 def test_failed_watchdog_start_is_retried_by_next_call(monkeypatch):
     """A temporary failure to start threads doesn't leave later calls without a timeout."""
-    calls, started = dict(statement_timeout._calls), []
-    monkeypatch.setattr(statement_timeout, "_watching", False)
+    calls, started = dict(statement_timeout._active_calls), []
+    monkeypatch.setattr(statement_timeout, "_watchdog_started", False)
 
     def start(thread):
         started.append(thread.name)
@@ -148,7 +148,7 @@ def test_failed_watchdog_start_is_retried_by_next_call(monkeypatch):
 
     monkeypatch.setattr(threading.Thread, "start", start)
     for expected in (pytest.raises(RuntimeError), nullcontext()):
-        with expected, TimeLimit("default"):
+        with expected, StatementTimeout("default"):
             pass
     assert started == ["leasequeue-watchdog"] * 2
-    assert statement_timeout._calls == calls
+    assert statement_timeout._active_calls == calls

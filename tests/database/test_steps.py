@@ -13,9 +13,15 @@ from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Status
 from tests import tasks
 from tests.support.factories import JobFactory
-from tests.support.helpers import failing
-from tests.support.job_rows import claim, deadlock, locked, row, statements
-from tests.support.token_guard import guarded
+from tests.support.helpers import failing_statements
+from tests.support.job_rows import (
+    capture_statements,
+    claim,
+    deadlock_error,
+    locked,
+    row,
+)
+from tests.support.token_guard import require_lease_token
 
 DAY = 24 * 3600
 
@@ -28,12 +34,12 @@ def job():
 
 
 def record(job, name="a", result="1", *, seconds=0.5, first=False):
-    with guarded():
+    with require_lease_token():
         return Job.objects.record_step(job, name, result, seconds, first=first)
 
 
 def settle(*jobs):
-    with guarded():
+    with require_lease_token():
         return Job.objects.settle([(job, Succeeded()) for job in jobs])
 
 
@@ -45,7 +51,7 @@ def get_step_results(job, **filters):
 @pytest.mark.django_db(transaction=True)
 def test_step_is_recorded_with_worker_and_time(job):
     """Recording a step takes a single statement."""
-    with statements() as sent:
+    with capture_statements() as sent:
         assert record(job, "a", '{"ok":true}')
     assert len(sent) == 1
     [step] = Step.objects.all()
@@ -97,7 +103,7 @@ def test_recording_a_step_twice_keeps_the_first_result(job):
 
 def test_other_integrity_errors_are_raised(job):
     error = IntegrityError("another constraint")
-    with failing(error, match="insert into"), pytest.raises(IntegrityError):
+    with failing_statements(error, match="insert into"), pytest.raises(IntegrityError):
         record(job)
 
 
@@ -110,7 +116,7 @@ def test_names_are_compared_exactly(job):
 
 @pytest.mark.django_db(transaction=True)
 def test_transient_error_is_retried(job):
-    with failing(deadlock(), match="insert into") as refused:
+    with failing_statements(deadlock_error(), match="insert into") as refused:
         assert record(job)
     assert len(refused) == 1
     assert get_step_results(job) == {"a": 1}
@@ -187,7 +193,7 @@ def test_replacing_a_job_with_steps_starts_a_new_round(many):
 
 def test_a_job_without_steps_is_replaced_in_its_round():
     job = dispatch_with_replace(1, 1).job
-    with statements() as sent:
+    with capture_statements() as sent:
         dispatch_with_replace(2, 2)
     assert not [sql for sql in sent if "leasequeue_step" in sql]
     [claimed_job] = claim()
@@ -206,7 +212,7 @@ def test_prune_deletes_steps_with_their_job():
     ]
     for job in jobs:
         _create_step(job)
-    with guarded():
+    with require_lease_token():
         assert Job.objects.prune() == {"succeeded": 2}
     assert list(Step.objects.values_list("job", flat=True)) == [jobs[2].pk]
 
@@ -220,7 +226,7 @@ def test_zero_retention_deletes_steps_with_their_job(settings):
     _create_step(kept_job)
     first.has_steps = True
     record(first)
-    with statements() as sent:
+    with capture_statements() as sent:
         settle(second)
     assert not [sql for sql in sent if "leasequeue_step" in sql]
     settle(first)

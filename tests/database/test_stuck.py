@@ -10,7 +10,7 @@ from django_leasequeue.models.job import GroupWait
 from django_leasequeue.monitoring import Limits, health, overview, stuck
 from django_leasequeue.testing import moving_clock
 from tests.support.factories import JobFactory, make_worker
-from tests.support.job_rows import claim, statements
+from tests.support.job_rows import capture_statements, claim
 from tests.tasks import add
 
 HOUR, MAX_AGE = 3600, 300
@@ -180,19 +180,19 @@ def test_check_respects_paused_queues_and_its_options(clock):
 def test_a_job_that_is_unblocked_during_the_check(clock, monkeypatch):
     JobFactory(blocked=1)
     clock.move(HOUR)
-    without_reason = stuck._without_reason
+    without_reason = stuck._find_needlessly_blocked
 
     def unblock_first(*args):
         Job.objects.update(blocked=0)
         return without_reason(*args)
 
-    monkeypatch.setattr(stuck, "_without_reason", unblock_first)
+    monkeypatch.setattr(stuck, "_find_needlessly_blocked", unblock_first)
     assert reported_stuck_ids() == []
 
 
 def test_long_waits_neither_hide_a_stuck_job_nor_add_queries(clock, monkeypatch):
     monkeypatch.setattr(stuck, "PAGE_SIZE", 2)
-    monkeypatch.setattr(stuck, "TABLE_END_SIZE", 1)
+    monkeypatch.setattr(stuck, "TABLE_END_SAMPLE_SIZE", 1)
     dispatch(concurrency="a", group="a")
     first, waiting = dispatch(concurrency="k"), dispatch(concurrency="k")
     claim()
@@ -204,8 +204,10 @@ def test_long_waits_neither_hide_a_stuck_job_nor_add_queries(clock, monkeypatch)
             dispatch(after_group="a")
         claim()
         clock.move(HOUR)
-        with statements() as sent:
-            assert stuck.stuck_jobs("default", MAX_AGE) == {"default": [waiting.pk]}
+        with capture_statements() as sent:
+            assert stuck.find_stuck_jobs("default", MAX_AGE) == {
+                "default": [waiting.pk]
+            }
         counts.add(len(sent))
     assert len(counts) == 1
 

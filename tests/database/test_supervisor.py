@@ -22,9 +22,9 @@ from django_leasequeue.states import Status
 from django_leasequeue.worker import stopping
 from django_leasequeue.worker.child.runs import KilledRun
 from django_leasequeue.worker.drain import DrainProgress
-from django_leasequeue.worker.in_process import InProcess
+from django_leasequeue.worker.in_process import InProcessWorker
 from django_leasequeue.worker.messages import Stall
-from django_leasequeue.worker.stopping import Level
+from django_leasequeue.worker.stopping import StopLevel
 from django_leasequeue.worker.supervisor import child_pool, lease_table, supervisor
 from django_leasequeue.worker.supervisor.child_process import ChildProcess
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
@@ -32,7 +32,7 @@ from tests import tasks
 from tests.support.helpers import eventually, in_thread, worker_environment
 from tests.support.job_rows import row
 from tests.support.tasks import worker_tasks
-from tests.support.workers import SETTINGS, options, statuses, with_worker_tasks
+from tests.support.workers import SETTINGS, options, status_counts, with_worker_tasks
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -59,7 +59,7 @@ def short_leases(monkeypatch, settings):
     """
     settings.LEASEQUEUE = {**SETTINGS, "LEASE": LEASE, "SAFETY_BUFFER": 0.5}
     monkeypatch.setattr(os, "environ", worker_environment(settings.LEASEQUEUE))
-    monkeypatch.setattr(lease_table, "_PART", 10)
+    monkeypatch.setattr(lease_table, "_RENEWALS_PER_LEASE", 10)
 
 
 def wait_past_first_lease(job):
@@ -75,16 +75,16 @@ def test_job_may_run_longer_than_its_lease(short_leases, announcement):
     with in_thread(worker.run):
         announcement.wait()
         wait_past_first_lease(job)
-        InProcess(options(drain=True), DrainProgress()).run()
+        InProcessWorker(options(drain=True), DrainProgress()).run()
         assert row(job)["status"] == Status.RUNNING
         announcement.release()
         eventually(lambda: row(job)["status"] == Status.SUCCEEDED)
-        worker.stop.request(Level.GRACEFUL, "the test is done")
+        worker.stop.request(StopLevel.GRACEFUL, "the test is done")
     assert (row(job)["claims"], row(job)["recoveries"]) == (1, 0)
 
 
 def test_job_that_holds_the_gil_keeps_its_lease(short_leases, announcement):
-    job = worker_tasks.hold_the_interpreter.dispatch(announcement.path).job
+    job = worker_tasks.hold_gil.dispatch(announcement.path).job
     worker = Supervisor(options(threads=1, shutdown_timeout=0), DrainProgress())
     with in_thread(worker.run):
         try:
@@ -92,12 +92,12 @@ def test_job_that_holds_the_gil_keeps_its_lease(short_leases, announcement):
             wait_past_first_lease(job)
             assert row(job)["claims"] == 1
         finally:
-            worker.stop.request(Level.GRACEFUL, "the test is done")
-            worker.stop.request(Level.AT_ONCE, "the job would go on for ever")
+            worker.stop.request(StopLevel.GRACEFUL, "the test is done")
+            worker.stop.request(StopLevel.IMMEDIATE, "the job would go on for ever")
 
 
 def test_lost_lease_is_reported_to_the_task_in_the_child(worker_process, announcement):
-    job = worker_tasks.wait_until_lost.dispatch(announcement.path).job
+    job = worker_tasks.wait_until_lease_lost.dispatch(announcement.path).job
     # A shorter lease could expire while the machine stalls, and the job would then run again.
     settings = {**SETTINGS, "LEASE": 30, "SAFETY_BUFFER": 1}
     process = worker_process(settings=settings)
@@ -123,11 +123,11 @@ def test_supervisor_in_a_thread_leaves_signal_handlers_unchanged(child_environme
     worker = Supervisor(options(processes=2), progress)
     with in_thread(worker.run):
         jobs = [tasks.add.dispatch(n, 1).job for n in range(10)]
-        eventually(lambda: statuses()[Status.SUCCEEDED] == 10)
+        eventually(lambda: status_counts()[Status.SUCCEEDED] == 10)
         assert handlers == [
             signal.getsignal(n) for n in (signal.SIGTERM, signal.SIGINT)
         ]
-        worker.stop.request(Level.GRACEFUL, "the test is done")
+        worker.stop.request(StopLevel.GRACEFUL, "the test is done")
     assert progress.counts == {"succeeded": 10}
     assert [row(job)["result"] for job in jobs] == [n + 1 for n in range(10)]
 
@@ -173,19 +173,19 @@ def test_replacement_child_starts_even_if_release_fails(
         announcement.release()
         eventually(lambda: row(job)["status"] == Status.SUCCEEDED)
         assert row(job)["recoveries"] == 1
-        worker.stop.request(Level.GRACEFUL, "the test is done")
+        worker.stop.request(StopLevel.GRACEFUL, "the test is done")
 
 
 def test_child_that_does_not_exit_is_killed(child_environment, monkeypatch):
     """The supervisor kills the child even if the child's own exit deadline is still far off."""
-    monkeypatch.setattr(supervisor, "GIVING_BACK", 0.1)
-    job = worker_tasks.start_a_thread_that_stays.dispatch().job
+    monkeypatch.setattr(supervisor, "RELEASE_TIMEOUT_SECONDS", 0.1)
+    job = worker_tasks.start_non_daemon_thread.dispatch().job
     worker = Supervisor(options(shutdown_timeout=0), DrainProgress())
     with in_thread(worker.run):
         eventually(lambda: row(job)["status"] == Status.SUCCEEDED)
         [(_, child)] = worker._pool.children()
-        worker.stop.request(Level.GRACEFUL, "the test is done")
-        eventually(lambda: child.is_leaving)
+        worker.stop.request(StopLevel.GRACEFUL, "the test is done")
+        eventually(lambda: child.is_exiting)
     assert child._process.wait(60) == -signal.SIGKILL
 
 
@@ -193,14 +193,14 @@ def test_exiting_child_gets_shutdown_timeout_to_flush_its_log():
     worker = Supervisor(options(shutdown_timeout=600), DrainProgress())
     worker._wakeup.close()  # The supervisor is never run.
     child, before = SimpleNamespace(), clock.now()
-    worker._handle(None, child, {"do": "leaving"})
+    worker._handle_message(None, child, {"do": "leaving"})
     assert child.kill_at > before + 600
 
 
 def test_child_that_stalls_before_it_is_ready_is_replaced():
     worker = Supervisor(options(), DrainProgress())
     worker._wakeup.close()  # The supervisor is never run.
-    place = child_pool.ChildPlace(1, None)
+    place = child_pool.ChildSlot(1, None)
     child = place.child = Mock(kill_at=None, started_at=clock.now())
     child.name = None
     worker._replace_stalled(place, child, Stall("MainThread", "", set()))
@@ -213,21 +213,21 @@ def test_killed_run_is_reported_only_to_a_child_that_is_not_stopping():
     worker._wakeup.close()  # The supervisor is never run.
 
     def child(name, **given):
-        given = {"name": name, "is_leaving": False, "was_told": False, **given}
-        return None, SimpleNamespace(tell=lambda _: notified.append(name), **given)
+        given = {"name": name, "is_exiting": False, "stop_requested": False, **given}
+        return None, SimpleNamespace(send=lambda _: notified.append(name), **given)
 
     children = [
         child(None),
-        child("let go", was_told=True),
-        child("l", is_leaving=True),
+        child("let go", stop_requested=True),
+        child("l", is_exiting=True),
     ]
     worker._pool.children = lambda: children
-    worker._untold.append(KilledRun(1, 1, Cancelled()))
-    worker._tell_killed()
+    worker._unsent_killed_runs.append(KilledRun(1, 1, Cancelled()))
+    worker._send_killed_runs()
     assert notified == []
     children.append(child("stays"))
     for _ in range(2):
-        worker._tell_killed()
+        worker._send_killed_runs()
     assert notified == ["stays"]
 
 
@@ -250,13 +250,13 @@ def test_shutdown_fits_in_kubernetes_grace_period(
 ):
     """By default Kubernetes kills 30 seconds after SIGTERM, even if the database is unreachable."""
     with override_settings(LEASEQUEUE={}):
-        until_killed = conf.shutdown_timeout + stopping.GRACE
-    assert until_killed + stopping.GIVING_BACK < 30
+        until_killed = conf.shutdown_timeout + stopping.EXIT_GRACE_SECONDS
+    assert until_killed + stopping.RELEASE_TIMEOUT_SECONDS < 30
     worker, waits = Supervisor(options(), DrainProgress()), []
     worker._wakeup.close()  # The supervisor is never run.
     monkeypatch.setattr(worker._keeper, "close", waits.append)
-    worker._leave_at = clock.now() + 0.5
-    worker._end()
+    worker._exit_deadline = clock.now() + 0.5
+    worker._shut_down()
     assert waits[0] <= 0.5
 
 
@@ -266,7 +266,7 @@ def test_stop_request_while_children_are_starting(child_environment, monkeypatch
 
     def start(*args):
         children.append(ChildProcess(*args))
-        worker.stop.request(Level.GRACEFUL, "SIGTERM")
+        worker.stop.request(StopLevel.GRACEFUL, "SIGTERM")
         return children[-1]
 
     monkeypatch.setattr(child_pool, "ChildProcess", start)
@@ -280,7 +280,7 @@ def test_a_drain_gives_up_if_no_child_can_be_started(monkeypatch):
         raise OSError("no more processes")
 
     monkeypatch.setattr(child_pool, "ChildProcess", refuse)
-    monkeypatch.setattr(child_pool, "_FIRST_PAUSE", 0)
+    monkeypatch.setattr(child_pool, "_MIN_RESTART_DELAY_SECONDS", 0)
     worker = Supervisor(options(drain=True), DrainProgress())
     worker.run()
     assert worker.gave_up
@@ -349,7 +349,7 @@ def test_children_exit_when_the_supervisor_crashes(child_environment, monkeypatc
         if children:
             raise SystemError("in the supervisor")
 
-    monkeypatch.setattr(worker, "_look_at_drain", broken)
+    monkeypatch.setattr(worker, "_check_drain_finished", broken)
     with pytest.raises(SystemError):
         worker.run()
     assert children[0]._process.wait(60) == 0

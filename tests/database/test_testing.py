@@ -50,7 +50,7 @@ def outcome_labels(ran):
 def test_jobs_run_in_priority_order():
     """This covers sync and async tasks, and the jobs that they dispatch."""
     tasks.note.dispatch("last")
-    tasks.note_soon.using(priority=5).dispatch("first")
+    tasks.note_async.using(priority=5).dispatch("first")
     tasks.dispatch_more.using(priority=3).dispatch(1)
     ran = run_jobs()
     assert tasks.CALLS == ["first", 1, "last", 0]
@@ -61,14 +61,19 @@ def test_jobs_run_in_priority_order():
 
 
 def test_run_jobs_outside_a_transaction(transactional_db):
-    tasks.effect_with_success.dispatch("a")
+    tasks.create_effect_atomically.dispatch("a")
     tasks.two_steps.dispatch("b")
     assert outcome_labels(run_jobs()) == ["succeeded"] * 2
     assert Effect.objects.count() == 3
 
 
 @pytest.mark.parametrize(
-    "mess", [tasks.leave_a_mess, tasks.leave_a_bare_mess, tasks.leave_an_atomic_mess]
+    "mess",
+    [
+        tasks.break_transaction,
+        tasks.break_transaction_with_raw_sql,
+        tasks.break_atomic_transaction,
+    ],
 )
 def test_callers_transaction_is_left_intact(mess):
     """The jobs run inside the caller's transaction, and one of them causes a database error."""
@@ -97,7 +102,7 @@ def test_callback_is_isolated_and_its_on_commit_hooks_run():
 
     def end_badly(ended):
         transaction.on_commit(lambda: tasks.CALLS.append("at its commit"))
-        tasks.leave_a_mess.options.func("of the callback")
+        tasks.break_transaction.options.func("of the callback")
 
     def end_well(ended):
         transaction.on_commit(lambda: tasks.note.dispatch("at its commit"))
@@ -253,7 +258,7 @@ def test_failed_atomic_task_is_rolled_back():
 
 
 def test_through_runs_retries_and_delayed_jobs_in_order():
-    tasks.third_time.dispatch("again")
+    tasks.succeed_on_third_attempt.dispatch("again")
     tasks.note.using(delay=900).dispatch("between")
     tasks.note.using(delay=timedelta(days=1)).dispatch("never")
     assert outcome_labels(run_jobs()) == ["to be retried"]
@@ -341,7 +346,7 @@ def test_assert_dispatched():
         first = tasks.note.using(queue="mail", dedup="n:1").dispatch("a").job
         tasks.note.dispatch("b", other="y")
     assert assert_dispatched(tasks.note, ["a"]).pk == first.pk
-    assert assert_dispatched(tasks.note, kwargs={"word": "a", "other": "x"}) == first
+    assert assert_dispatched(tasks.note, kwargs={"label": "a", "other": "x"}) == first
     assert_dispatched(tasks.note.name, ["b", "y"], times=1, jobs=jobs)
     assert_dispatched(tasks.note, times=2)
     assert_dispatched(tasks.note, queue="mail", dedup_id="n:1")
@@ -394,7 +399,7 @@ def test_run_jobs_with_misspelled_queue():
         ("run", ["x-1", "x-2"]),
     ],
 )
-@pytest.mark.parametrize("steps", [tasks.two_steps, tasks.two_steps_soon])
+@pytest.mark.parametrize("steps", [tasks.two_steps, tasks.two_steps_async])
 def test_a_crash_between_steps(steps, after, made):
     """Each step runs once, and the crashed run doesn't count as an attempt."""
     job = steps.dispatch("x").job
@@ -409,7 +414,7 @@ def test_a_crash_between_steps(steps, after, made):
 
 
 def test_crashed_atomic_task_is_rolled_back():
-    tasks.effect_with_success.dispatch("x")
+    tasks.create_effect_atomically.dispatch("x")
     with simulate_crash():
         ran = run_jobs()
     assert outcome_labels(ran) == ["crashed", "succeeded"]
@@ -427,10 +432,10 @@ def test_too_many_crashes(settings):
 
 def test_crash_can_be_limited_to_one_task():
     tasks.note.dispatch("x")
-    tasks.note_soon.dispatch("y")
-    with simulate_crash(task=tasks.note_soon):
+    tasks.note_async.dispatch("y")
+    with simulate_crash(task=tasks.note_async):
         ran = run_jobs()
-    assert [run.task for run in ran if run.word == "crashed"] == [tasks.note_soon.name]
+    assert [run.task for run in ran if run.word == "crashed"] == [tasks.note_async.name]
 
 
 @pytest.mark.parametrize("simulate", [simulate_crash, simulate_lost_lease])
@@ -446,7 +451,7 @@ def test_simulation_fails_if_its_trigger_is_never_reached(simulate):
 @pytest.mark.parametrize("after", ["start", "run"])
 def test_a_lost_lease(after):
     """The task sees the lost lease, its outcome is refused, and the job runs again."""
-    job = tasks.checked.dispatch("x").job
+    job = tasks.create_effect_after_check.dispatch("x").job
     with simulate_lost_lease(after=after):
         ran = run_jobs()
     assert outcome_labels(ran) == ["lost", "succeeded"]
@@ -469,7 +474,12 @@ def test_a_lease_that_is_lost_at_a_step():
 
 @pytest.mark.parametrize(
     "task",
-    [tasks.effect_once, tasks.effect_with_success, tasks.two_steps, tasks.note],
+    [
+        tasks.create_effect_once,
+        tasks.create_effect_atomically,
+        tasks.two_steps,
+        tasks.note,
+    ],
     ids=str,
 )
 def test_idempotent_tasks(task):
@@ -480,8 +490,8 @@ def test_idempotent_tasks(task):
 
 def test_assert_idempotent_detects_duplicate_rows():
     with pytest.raises(AssertionError, match=r"tests\.Effect \d+ was created"):
-        assert_idempotent(tasks.effect_each_time, ["x"])
-    assert_idempotent(tasks.effect_each_time, ["x"], ignore=["tests.Effect"])
+        assert_idempotent(tasks.create_effect_on_every_run, ["x"])
+    assert_idempotent(tasks.create_effect_on_every_run, ["x"], ignore=["tests.Effect"])
 
 
 def test_assert_idempotent_detects_updates_and_emails():

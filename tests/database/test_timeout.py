@@ -7,25 +7,31 @@ import pytest
 from django.db import connection, transaction
 
 from django_leasequeue import clock
-from django_leasequeue.jobs.error_list import describe_death
+from django_leasequeue.jobs.error_list import worker_lost_entry
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled, Failed, RetryLater, Succeeded
 from django_leasequeue.states import Status
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.drain import DrainProgress
-from django_leasequeue.worker.in_process import InProcess
+from django_leasequeue.worker.in_process import InProcessWorker
 from django_leasequeue.worker.run import atomic, runner
-from django_leasequeue.worker.run.timeout import Deadlines, RunTimeLimit
-from django_leasequeue.worker.stopping import Level
+from django_leasequeue.worker.run.timeout import DeadlineThread, RunTimeLimit
+from django_leasequeue.worker.stopping import StopLevel
 from django_leasequeue.worker.supervisor import killed_runs
 from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun, TimedRun
-from django_leasequeue.worker.supervisor.lease_table import Holding, Term
+from django_leasequeue.worker.supervisor.lease_table import HeldClaim, JobLease
 from django_leasequeue.worker.supervisor.orphaned_jobs import OrphanedJobs
 from tests.models import Effect
 from tests.support.factories import JobFactory
 from tests.support.helpers import DEADLINE, eventually, in_thread
 from tests.support.job_rows import locked, row
-from tests.support.task_runs import NAME, claim, claimed, context_of, registered
+from tests.support.task_runs import (
+    TASK_NAME,
+    claim,
+    make_claimed_job,
+    make_context,
+    registered_task,
+)
 from tests.support.tasks import timeout_tasks
 from tests.support.workers import options
 
@@ -37,7 +43,7 @@ SHORT_TIMEOUT = 0.05
 
 @pytest.fixture
 def deadlines():
-    instance = Deadlines()
+    instance = DeadlineThread()
     yield instance
     instance.close()
 
@@ -62,9 +68,9 @@ def test_atomic_task_that_times_out_is_rolled_back(deadlines):
         Effect.objects.create(name="written")
         busy_loop()
 
-    JobFactory(task=NAME, args=[])
+    JobFactory(task=TASK_NAME, args=[])
     job = claim()
-    with registered(write_then_loop, atomic=True, timeout=SHORT_TIMEOUT):
+    with registered_task(write_then_loop, atomic=True, timeout=SHORT_TIMEOUT):
         ended = atomic.run_and_settle(
             job, context_with_timeout(job, deadlines), using="default", settle=None
         )
@@ -81,9 +87,9 @@ def test_atomic_task_that_returns_too_late_is_rolled_back():
         Effect.objects.create(name="written")
         eventually(lambda: clock.now() > context.deadline)
 
-    JobFactory(task=NAME, args=[])
+    JobFactory(task=TASK_NAME, args=[])
     job = claim()
-    with registered(
+    with registered_task(
         write_too_late, atomic=True, timeout=SHORT_TIMEOUT, takes_context=True
     ):
         ended = atomic.run_and_settle(
@@ -119,17 +125,17 @@ def test_next_job_gets_working_connections_after_a_timeout(
     def write():
         Effect.objects.create(name="good")
 
-    with registered(count_for_ever, name="tests.counts", timeout=SHORT_TIMEOUT):
+    with registered_task(count_for_ever, name="tests.counts", timeout=SHORT_TIMEOUT):
         for _ in range(20):
-            job = claimed(task="tests.counts")
+            job = make_claimed_job(task="tests.counts")
             connection.ensure_connection()
             outcome = runner.run(job, context_with_timeout(job, deadlines))
             assert outcome.error["exception_class"] == TIMED_OUT
             assert connection.connection is None
             assert not connection.in_atomic_block
-    job = claimed()
-    with registered(write):
-        assert runner.run(job, context_of(job)) == Succeeded("null")
+    job = make_claimed_job()
+    with registered_task(write):
+        assert runner.run(job, make_context(job)) == Succeeded("null")
     assert [effect.name for effect in Effect.objects.all()] == ["good"]
     assert "also left a transaction open" not in caplog.text
 
@@ -142,10 +148,10 @@ def test_timeout_leaves_enclosing_transaction_intact(deadlines):
             Effect.objects.create(name="inside")
             busy_loop()
 
-    job = claimed()
+    job = make_claimed_job()
     with transaction.atomic():
         Effect.objects.create(name="outside")
-        with registered(nest, timeout=SHORT_TIMEOUT):
+        with registered_task(nest, timeout=SHORT_TIMEOUT):
             runner.run(job, context_with_timeout(job, deadlines))
         assert [effect.name for effect in Effect.objects.all()] == ["outside"]
 
@@ -155,15 +161,15 @@ def test_in_process_worker_discards_late_result(announcement, settings):
     settings.LEASEQUEUE = timeout_tasks.SETTINGS
     job = timeout_tasks.read_in_c.dispatch(announcement.path).job
     progress = DrainProgress()
-    worker = InProcess(options(threads=1), progress)
+    worker = InProcessWorker(options(threads=1), progress)
     with in_thread(worker.run) as running:
         announcement.wait()
-        until = clock.now() + timeout_tasks.TIMEOUT
+        until = clock.now() + timeout_tasks.TIMEOUT_SECONDS
         eventually(lambda: clock.now() > until)
         assert row(job)["status"] == Status.RUNNING
         announcement.release()
         eventually(lambda: progress.counts)
-        worker.stop.request(Level.GRACEFUL, "the test is done")
+        worker.stop.request(StopLevel.GRACEFUL, "the test is done")
         assert running.result() == 0
     values = row(job)
     assert progress.counts == {"failed": 1}
@@ -204,7 +210,9 @@ def test_killed_run_fails_the_job_and_counts_an_attempt():
 
 
 def test_killed_run_is_retried_after_its_delay():
-    before = [describe_death("before", attempt=1, worker="w", at=JobFactory().run_at)]
+    before = [
+        worker_lost_entry("before", attempt=1, worker="w", at=JobFactory().run_at)
+    ]
     job = JobFactory(leased=True, attempts=1, max_attempts=3, errors=before)
     _, killed = timed_out_run(job, wait=60.0).settle("default")
     assert isinstance(killed.outcome, RetryLater)
@@ -246,14 +254,14 @@ def test_job_no_longer_held_by_the_killed_run_is_unchanged(fields):
 def test_outcome_committed_late_by_the_killed_process_is_kept(monkeypatch, outcome):
     """The commit lands after the supervisor has read the row as running under the same token."""
     JobFactory()
-    job, read = claim(), killed_runs.read_claimed
+    job, read = claim(), killed_runs.load_claimed_job
 
     def commit_late(*args, **kwargs):
         found = read(*args, **kwargs)
         Job.objects.settle([(job, outcome)])
         return found
 
-    monkeypatch.setattr(killed_runs, "read_claimed", commit_late)
+    monkeypatch.setattr(killed_runs, "load_claimed_job", commit_late)
     run = TimedRun(job.token, job.id, 30.0, clock.now() - 5.2, 60.0)
     verdict, _ = TimedOutRun(run, 35.2).settle("default")
     assert verdict.value == "lost"
@@ -280,20 +288,20 @@ def orphaned_jobs(*jobs, late):
     for job in jobs:
         job.processing_token = token
         job.save(update_fields=["processing_token"])
-    terms = {job.id: Term(300.0, 30.0, clock.now()) for job in jobs}
-    holding = Holding(token, "child", 0.0, terms)
+    terms = {job.id: JobLease(300.0, 30.0, clock.now()) for job in jobs}
+    holding = HeldClaim(token, "child", 0.0, terms)
     return OrphanedJobs("child", [holding], None, [timed_out_run(job) for job in late])
 
 
 def test_other_jobs_of_killed_child_are_released_uncounted():
     late, other_job = JobFactory(leased=True), JobFactory(leased=True, recoveries=1)
     release = orphaned_jobs(late, other_job, late=[late])
-    release.give_back("default")
-    assert release.is_settled
+    release.release_jobs("default")
+    assert release.is_complete
     assert release.ids == {other_job.id}
     [killed] = release.take_killed()
     assert (killed.job_id, type(killed.outcome)) == (late.id, Failed)
-    assert "in the same process" in release.why
+    assert "in the same process" in release.release_reason
     values = row(other_job)
     assert (values["status"], values["attempts"]) == (Status.PENDING, 0)
     assert (values["recoveries"], values["errors"]) == (1, [])
@@ -302,12 +310,12 @@ def test_other_jobs_of_killed_child_are_released_uncounted():
 def test_several_runs_may_time_out_together():
     jobs = [JobFactory(leased=True) for _ in range(2)]
     release = orphaned_jobs(*jobs, late=jobs)
-    release.give_back("default")
+    release.release_jobs("default")
     assert release.ids == set()
     killed = release.take_killed()
     assert {run.job_id for run in killed} == {job.id for job in jobs}
     assert release.take_killed() == []
-    assert release.is_settled
+    assert release.is_complete
 
 
 def test_locked_timed_out_job_is_not_released_with_the_others():
@@ -316,11 +324,11 @@ def test_locked_timed_out_job_is_not_released_with_the_others():
     late, other_job = JobFactory(leased=True), JobFactory(leased=True)
     release = orphaned_jobs(late, other_job, late=[late])
     with locked([late]) as unlock:
-        release.give_back("default")
-        assert not release.is_settled
+        release.release_jobs("default")
+        assert not release.is_complete
         assert row(late)["status"] == Status.RUNNING
         unlock()
-        release.give_back("default")
-    assert release.is_settled
+        release.release_jobs("default")
+    assert release.is_complete
     assert row(late)["status"] == Status.FAILED
     assert row(other_job)["status"] == Status.PENDING

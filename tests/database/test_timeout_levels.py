@@ -10,7 +10,7 @@ from django_leasequeue.conf import conf
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs
 from tests.support.job_rows import claim, temporary_task
-from tests.support.scheduling import put
+from tests.support.scheduling import put_schedule
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db
@@ -72,10 +72,10 @@ def test_an_atomic_task_needs_a_limit_on_sqlite(settings, options):
         assert task.using(timeout=269).dispatch().added
         if connection.vendor != "sqlite":
             assert task.using(**options).dispatch().added
-            put(task=task, args=[], **options)
+            put_schedule(task=task, args=[], **options)
             return
         with pytest.raises(ValueError, match="timeout below 270"):
-            put(task=task, args=[], **options)
+            put_schedule(task=task, args=[], **options)
         with pytest.raises(ValueError, match="timeout below 270"):
             task.using(**options).dispatch()
         with pytest.raises(ValueError, match="timeout below 270"):

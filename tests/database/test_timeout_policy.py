@@ -17,17 +17,17 @@ from django_leasequeue import clock
 from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.states import Status
 from django_leasequeue.worker.child import timeout_policy
-from django_leasequeue.worker.child.timeout_policy import MAX_POSTPONEMENT
+from django_leasequeue.worker.child.timeout_policy import MAX_POSTPONE_SECONDS
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.run import timeout
-from django_leasequeue.worker.run.timeout import GRACE
+from django_leasequeue.worker.run.timeout import TIMEOUT_GRACE_SECONDS
 from django_leasequeue.worker.supervisor.child_pool import (
     MAX_RETIRED_AFTER_TIMEOUTS,
-    ChildPlace,
+    ChildSlot,
 )
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
 from tests.models import Effect
-from tests.support.executor import Working
+from tests.support.executor import ExecutorHarness
 from tests.support.factories import JobFactory
 from tests.support.helpers import DEADLINE, eventually
 from tests.support.job_rows import row, temporary_task
@@ -41,7 +41,7 @@ class FakeTimer:
         self.check = check
 
 
-class FakeSupervisedChild(Working):
+class FakeSupervisedChild(ExecutorHarness):
     """An executor with a fake supervisor, whose jobs time out only when the test triggers it."""
 
     is_supervised = True
@@ -114,8 +114,8 @@ class FakeSupervisedChild(Working):
 def child(monkeypatch):
     monkeypatch.setattr(timeout, "_POLL_INTERVAL", 0.005)
     # Only the test moves a run from one stage to the next, however slow the machine is.
-    monkeypatch.setattr(timeout, "GRACE", 3600.0)
-    monkeypatch.setattr(timeout_policy, "_POSTPONE_INTERVAL", 0.001)
+    monkeypatch.setattr(timeout, "TIMEOUT_GRACE_SECONDS", 3600.0)
+    monkeypatch.setattr(timeout_policy, "_POSTPONE_INTERVAL_SECONDS", 0.001)
     with contextlib.ExitStack() as stack:
         executor = FakeSupervisedChild(stack, threads=2, async_tasks=2)
         yield executor
@@ -135,29 +135,34 @@ def test_interrupt_retires_the_process_and_releases_unstarted_jobs(child):
     waiting = JobFactory(task=other.job.task, args=[])
     child.start_all()
     child.time_out(timed)
-    assert (child.word(timed.job), child.word(waiting)) == ("failed", "given back")
-    assert child.stop.retires == f"job {timed.job.id} was interrupted at its timeout"
-    assert not child.stop.asked
+    assert (child.wait_for_outcome(timed.job), child.wait_for_outcome(waiting)) == (
+        "failed",
+        "given back",
+    )
+    assert (
+        child.stop.retire_reason == f"job {timed.job.id} was interrupted at its timeout"
+    )
+    assert not child.stop.is_requested
     assert (row(waiting)["status"], row(waiting)["attempts"]) == (Status.PENDING, 0)
     child.finish.set()
-    assert child.word(other.job) == "succeeded"
+    assert child.wait_for_outcome(other.job) == "succeeded"
 
 
 def test_a_cancelled_coroutine_does_not_retire_the_process(child, monkeypatch):
-    monkeypatch.setattr(timeout_policy, "GRACE", 3600.0)
+    monkeypatch.setattr(timeout_policy, "TIMEOUT_GRACE_SECONDS", 3600.0)
     timed = child.start(child.wait_in_loop, timeout=3600)
     child.time_out(timed)
-    assert child.word(timed.job) == "failed"
-    assert not child.stop.retires
+    assert child.wait_for_outcome(timed.job) == "failed"
+    assert not child.stop.retire_reason
 
 
 def test_without_a_supervisor_the_process_warns_and_continues(child, caplog):
     child.is_supervised = False
     timed = child.start(child.run_python, timeout=3600)
     child.time_out(timed)
-    assert child.word(timed.job) == "failed"
+    assert child.wait_for_outcome(timed.job) == "failed"
     eventually(lambda: "no supervisor to replace this process" in caplog.text)
-    assert not child.stop.retires
+    assert not child.stop.retire_reason
     child.start(child.run_python)
 
 
@@ -165,12 +170,12 @@ def test_without_a_supervisor_the_process_warns_and_continues(child, caplog):
     ("after_timeout", "max_retired"), [(True, MAX_RETIRED_AFTER_TIMEOUTS), (False, 1)]
 )
 def test_number_of_retired_children_per_position_is_limited(after_timeout, max_retired):
-    place = ChildPlace(1, None)
+    place = ChildSlot(1, None)
     for _ in range(20):
         place.child = SimpleNamespace(
             is_retiring=True, retires_after_timeout=after_timeout
         )
-        if place.may_retire:
+        if place.can_replace_child:
             place.retire()
     assert len(place.retired) == max_retired
 
@@ -190,7 +195,7 @@ def supervisor():
 
 
 def test_a_child_that_cannot_be_replaced_yet_is_logged(supervisor, caplog):
-    place = ChildPlace(1, None)
+    place = ChildSlot(1, None)
     for _ in range(MAX_RETIRED_AFTER_TIMEOUTS + 1):
         assert "is not replaced yet" not in caplog.text
         place.child = retiring_child(after_timeout=True)
@@ -199,19 +204,19 @@ def test_a_child_that_cannot_be_replaced_yet_is_logged(supervisor, caplog):
 
 
 def test_timeouts_do_not_keep_max_jobs_from_replacing_a_child():
-    place = ChildPlace(1, None)
+    place = ChildSlot(1, None)
     place.retired = [retiring_child(after_timeout=True)]
     place.child = retiring_child(after_timeout=False)
-    assert place.may_retire
+    assert place.can_replace_child
 
 
 def test_the_next_solo_child_starts_only_after_the_retiring_one(supervisor):
-    place = ChildPlace(2, None, is_solo=True)
+    place = ChildSlot(2, None, is_solo=True)
     place.child = retiring_child(after_timeout=True)
     supervisor._retire(place, place.child)
     assert place.start_at is None
     place.child = None
-    place.vacated(is_stopping=False)
+    place.on_jobs_released(is_stopping=False)
     assert place.start_at is not None
 
 
@@ -235,7 +240,7 @@ def test_a_run_that_caught_its_timeout_gets_a_second_grace_period(child):
     timed = child.start(catch, timeout=3600)
     child.time_out(timed)
     assert caught.wait(DEADLINE)
-    assert child.postponement(timed, 20) == GRACE
+    assert child.postponement(timed, 20) == TIMEOUT_GRACE_SECONDS
 
 
 def test_other_jobs_postpone_the_kill_until_they_have_finished(child):
@@ -243,14 +248,14 @@ def test_other_jobs_postpone_the_kill_until_they_have_finished(child):
     other = child.start(child.run_python)
     assert child.postponement(timed, 20) >= 20
     child.finish.set()
-    assert child.word(other.job) == "succeeded"
+    assert child.wait_for_outcome(other.job) == "succeeded"
     assert child.postponement(timed, 200) < 200
 
 
 def test_postponement_by_other_jobs_is_limited(child):
     timed = child.start(child.wait_in_c, timeout=3600)
     child.start(child.run_python)
-    assert child.postponement(timed, MAX_POSTPONEMENT + 1) < MAX_POSTPONEMENT
+    assert child.postponement(timed, MAX_POSTPONE_SECONDS + 1) < MAX_POSTPONE_SECONDS
 
 
 def test_stuck_runs_do_not_wait_for_each_other(child):
@@ -277,7 +282,7 @@ def test_coroutines_of_a_blocked_event_loop_do_not_postpone_the_kill(child):
     child.start(child.wait_in_loop)
     timed = child.start(block, timeout=3600)
     assert child.postponement(timed, 20) == 0
-    assert child.stop.retires == f"job {timed.job.id} did not stop at its timeout"
+    assert child.stop.retire_reason == f"job {timed.job.id} did not stop at its timeout"
 
 
 def test_sync_call_that_outlives_its_coroutine_is_still_killed(child):
@@ -290,5 +295,5 @@ def test_sync_call_that_outlives_its_coroutine_is_still_killed(child):
     timed = child.start(call_sync, timeout=3600)
     child.time_out(timed)
     eventually(lambda: timed.context.limit.is_exceeded)
-    assert child.postponement(timed, 20) == GRACE
+    assert child.postponement(timed, 20) == TIMEOUT_GRACE_SECONDS
     assert not ended

@@ -10,11 +10,16 @@ from django_leasequeue import db
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Tally
 from django_leasequeue.monitoring import trends
-from django_leasequeue.monitoring.trends import MINUTE, history, tally, whole_minute
+from django_leasequeue.monitoring.trends import (
+    MINUTE,
+    floor_to_minute,
+    read_history,
+    record_tallies,
+)
 from django_leasequeue.worker.child.pruner import MinuteCounter
 from tests.support.factories import JobFactory
-from tests.support.helpers import failing
-from tests.support.job_rows import statements
+from tests.support.helpers import failing_statements
+from tests.support.job_rows import capture_statements
 
 DAY = timedelta(days=1)
 
@@ -22,11 +27,11 @@ DAY = timedelta(days=1)
 def minute_start(ago):
     """Return the start of the minute that is `ago` minutes before the last completed one."""
     now = db.database_now("default") - timedelta(seconds=10)
-    return whole_minute(now) - (ago + 1) * MINUTE
+    return floor_to_minute(now) - (ago + 1) * MINUTE
 
 
 def run_tally():
-    return tally(QuerySet(Job), QuerySet(Tally))
+    return record_tallies(QuerySet(Job), QuerySet(Tally))
 
 
 def create_finished_jobs(at, number=1, **traits):
@@ -73,13 +78,13 @@ def test_dispatched_jobs_are_counted(monkeypatch):
     for at in (last - 99 * MINUTE, last - MINUTE, last, last, last + 9 * MINUTE):
         JobFactory(created_at=at)
     run_tally()
-    bars = history("default").hour
+    bars = read_history("default").hour
     result = {bar.start: bar.dispatched for bar in bars if bar.dispatched != 0}
     assert result == {last - MINUTE: 1, last: 2}
     Tally.objects.all().delete()
-    monkeypatch.setattr(trends, "_MOST_ARRIVALS", 2)
+    monkeypatch.setattr(trends, "_MAX_DISPATCHES_SCANNED", 2)
     run_tally()
-    assert {bar.dispatched for bar in history("default").day} == {None}
+    assert {bar.dispatched for bar in read_history("default").day} == {None}
 
 
 def test_each_minute_is_counted_once():
@@ -98,7 +103,7 @@ def test_minute_counted_concurrently_by_another_worker(monkeypatch):
     last = minute_start(0)
     Tally.objects.create(minute=last, succeeded=7)
     create_finished_jobs(last, succeeded=True)
-    monkeypatch.setattr(trends, "_to_count", lambda tallies, now: [last])
+    monkeypatch.setattr(trends, "_get_uncounted_minutes", lambda tallies, now: [last])
     assert run_tally() == 1
     assert stored_counts() == {last: [7, 0, 0]}
 
@@ -111,7 +116,7 @@ def test_future_tally_row_does_not_stop_counting(ahead):
     create_finished_jobs(last, succeeded=True)
     assert run_tally() == 60
     assert stored_counts() == {last: [1, 0, 0], last + ahead: [0, 7, 0]}
-    report = history("default")
+    report = read_history("default")
     assert last < report.until <= last + 2 * MINUTE
     assert not any(bar.failed for bar in report.day)
 
@@ -127,7 +132,7 @@ def test_old_minutes_are_deleted():
 
 def test_fewer_minutes_are_counted_when_there_are_many_queues(monkeypatch):
     """Only the newest minutes are counted, which limits the cost of the first pass."""
-    monkeypatch.setattr(trends, "_MOST_LOOKS", 6)
+    monkeypatch.setattr(trends, "_MAX_INDEX_LOOKUPS", 6)
     last = minute_start(0)
     for name in ("a", "b", "c"):
         create_finished_jobs(last, succeeded=True, queue=name)
@@ -143,7 +148,7 @@ def test_query_count_is_constant():
         last = minute_start(0)
         create_finished_jobs(last, 3, succeeded=True, task=f"task {number}")
         Tally.objects.filter(minute__gte=last).delete()
-        with statements() as seen:
+        with capture_statements() as seen:
             assert run_tally() in (1, 2)
         seen_counts.add(len([sql for sql in seen if "SAVEPOINT" not in sql]))
     # Eight queries read the time, the last minute, the queues and tasks of three
@@ -158,19 +163,19 @@ def test_query_count_is_constant():
 
 def test_only_one_worker_counts_at_a_time():
     create_finished_jobs(minute_start(0), succeeded=True)
-    MinuteCounter("default", "a").look()
+    MinuteCounter("default", "a").count_if_due()
     assert [*stored_counts().values()] == [[1, 0, 0]]
     Tally.objects.all().delete()
-    MinuteCounter("default", "b").look()
+    MinuteCounter("default", "b").count_if_due()
     assert not Tally.objects.exists()
 
 
 def test_counting_error_is_logged_once_and_not_raised(caplog):
     """For example, the table may not exist yet. The error must not stop pruning."""
     counter = MinuteCounter("default", "a")
-    with failing(OperationalError("no such table"), times=99):
-        counter.look()
-        counter.look()
+    with failing_statements(OperationalError("no such table"), times=99):
+        counter.count_if_due()
+        counter.count_if_due()
     assert caplog.text.count("Cannot count finished jobs, retrying") == 1
 
 
@@ -179,13 +184,13 @@ def test_counting_error_is_logged_once_and_not_raised(caplog):
 
 def test_history():
     """The history covers the last hour and day, and marks the minutes that weren't counted."""
-    assert history("default").until is None
+    assert read_history("default").until is None
     last = minute_start(0)
     for ago, counts in {0: (5, 1), 1: (3, 0), 59: (2, 0), 70: (1, 0)}.items():
         Tally.objects.create(
             minute=last - ago * MINUTE, succeeded=counts[0], failed=counts[1]
         )
-    result = history("default")
+    result = read_history("default")
     assert result.until == last + MINUTE
     hour = result.hour
     assert len(hour) == 60 and len(result.day) == 96
@@ -208,7 +213,7 @@ def test_history():
 
 def test_history_has_a_gap_when_no_worker_counts():
     Tally.objects.create(minute=minute_start(20), succeeded=5)
-    hour = history("default").hour
+    hour = read_history("default").hour
     assert not any(bar.counted for bar in hour[-15:])
     assert sum(bar.succeeded for bar in hour) == 5
 
@@ -219,8 +224,8 @@ def test_history_takes_two_statements(offset):
     Tally.objects.bulk_create(
         Tally(minute=last - n * offset / 60, succeeded=1) for n in range(60)
     )
-    with statements() as seen:
-        result = history("default")
+    with capture_statements() as seen:
+        result = read_history("default")
     assert len(seen) == 2
     assert sum(bar.succeeded for bar in result.day) == 60
 

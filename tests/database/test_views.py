@@ -13,7 +13,7 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.monitoring import Limits
 from django_leasequeue.views import HealthView, MetricsView
 from tests.support.factories import JobFactory, make_worker
-from tests.support.helpers import failing
+from tests.support.helpers import failing_statements
 
 pytestmark = [
     pytest.mark.django_db(databases=["default", "other"]),
@@ -106,7 +106,7 @@ def test_unsafe_http_methods_are_rejected(client):
 @pytest.mark.parametrize("url", ["/probe/", "/numbers/"])
 def test_database_error_returns_503(client, url, caplog):
     using = "other" if url == "/numbers/" else "default"
-    with failing(OperationalError("gone"), times=9, using=using):
+    with failing_statements(OperationalError("gone"), times=9, using=using):
         response = client.get(url, headers=bearer(TOKEN))
     assert response.status_code == 503
     assert json.loads(response.content) == {"status": "unknown"}
@@ -119,15 +119,15 @@ def test_an_outage_with_atomic_requests(client, monkeypatch, url):
     for alias in ("default", "other"):
         monkeypatch.setitem(connections.settings[alias], "ATOMIC_REQUESTS", True)
     with (
-        failing(OperationalError("gone"), times=9),
-        failing(OperationalError("gone"), times=9, using="other"),
+        failing_statements(OperationalError("gone"), times=9),
+        failing_statements(OperationalError("gone"), times=9, using="other"),
     ):
         response = client.get(url, headers=bearer(TOKEN))
     assert (response.status_code, response.json()) == (503, {"status": "unknown"})
 
 
 def test_an_outage_while_the_session_is_read(admin_client):
-    with failing(OperationalError("gone"), times=9):
+    with failing_statements(OperationalError("gone"), times=9):
         response = admin_client.get("/queue/health/")
     assert (response.status_code, response.json()) == (503, {"status": "unknown"})
 
@@ -143,4 +143,4 @@ def test_with_login_required_middleware(client, settings):
     settings.MIDDLEWARE = [*settings.MIDDLEWARE, login]
     assert client.get("/probe/", headers=bearer(TOKEN)).status_code == 200
     assert client.get("/queue/health/").status_code == 403
-    assert views.SHORTEST_TOKEN == 16
+    assert views.MIN_TOKEN_LENGTH == 16

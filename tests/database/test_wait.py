@@ -20,8 +20,13 @@ from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, RetryLater, Succeeded
 from django_leasequeue.states import Status
 from tests.support.factories import JobFactory
-from tests.support.helpers import DEADLINE, failing, in_thread, paused
-from tests.support.job_rows import claim, deadlock, statements, temporary_task
+from tests.support.helpers import DEADLINE, failing_statements, in_thread, paused
+from tests.support.job_rows import (
+    capture_statements,
+    claim,
+    deadlock_error,
+    temporary_task,
+)
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -69,7 +74,7 @@ def test_job_finishes_during_the_wait(wait, before):
     with temporary_task(lambda: None, name="tests.twice", max_attempts=2) as task:
         job = task.dispatch().job
     with (
-        paused(wait_module, "_seen", after=True) as pause,
+        paused(wait_module, "_poll_once", after=True) as pause,
         in_thread(lambda: wait(job)) as waiter,
     ):
         pause.wait()
@@ -126,7 +131,7 @@ def test_job_deleted_between_last_poll_and_read():
         with pytest.raises(JobGone):
             job.wait()
 
-    with paused(wait_module, "read") as pause, in_thread(wait) as waiter:
+    with paused(wait_module, "refresh_job") as pause, in_thread(wait) as waiter:
         pause.wait()
         Job.objects.filter(pk=job.pk).delete()
         pause.resume()
@@ -137,7 +142,7 @@ def test_job_retried_between_last_poll_and_read():
     """The job is unfinished again, so the wait continues despite the result of the poll."""
     job = JobFactory(failed=True)
     with (
-        paused(wait_module, "read") as pause,
+        paused(wait_module, "refresh_job") as pause,
         in_thread(lambda: job.wait(DEADLINE)) as waiter,
     ):
         pause.wait()
@@ -174,14 +179,14 @@ def test_invalid_timeout(timeout):
 @sync_and_async_wait
 def test_transient_error_is_retried(wait):
     job = JobFactory(succeeded=True)
-    with failing(deadlock) as refused:
+    with failing_statements(deadlock_error) as refused:
         assert wait(job) == 3
     assert refused
 
 
 def test_wait_query_count():
     job = JobFactory()
-    with statements() as sent, pytest.raises(WaitTimeout):
+    with capture_statements() as sent, pytest.raises(WaitTimeout):
         job.wait(0)
     assert len(sent) == 2  # One query polls the status and one reads the row.
 
@@ -283,7 +288,7 @@ def test_wait_for_group(wait):
     JobFactory(group="a")
     JobFactory(queue="other")
     with (
-        paused(wait_module, "_seen", after=True) as pause,
+        paused(wait_module, "_poll_once", after=True) as pause,
         in_thread(lambda: wait(Job.objects.group("a"))) as waiter,
     ):
         pause.wait()
@@ -363,7 +368,7 @@ def test_job_retried_before_the_final_count_is_waited_for():
         with pytest.raises(WaitTimeout, match="1 of 1 jobs"):
             Job.objects.all().wait(0)
 
-    with paused(managers, "have_ended", after=True) as pause, in_thread(wait):
+    with paused(managers, "all_finished", after=True) as pause, in_thread(wait):
         pause.wait()
         job.retry()
         pause.resume()

@@ -19,16 +19,16 @@ from django_leasequeue.states import Status
 from django_leasequeue.worker import database, liveness
 from django_leasequeue.worker.child import executor, watchdog
 from django_leasequeue.worker.drain import DrainProgress
-from django_leasequeue.worker.in_process import InProcess
+from django_leasequeue.worker.in_process import InProcessWorker
 from django_leasequeue.worker.run import atomic, runner, step_store
 from django_leasequeue.worker.run.connections import JobConnections
-from django_leasequeue.worker.stopping import Level
+from django_leasequeue.worker.stopping import StopLevel
 from tests import tasks
-from tests.support.executor import Working
+from tests.support.executor import ExecutorHarness
 from tests.support.factories import JobFactory
 from tests.support.helpers import DEADLINE, eventually, in_thread, paused
 from tests.support.job_rows import row
-from tests.support.task_runs import NAME, registered
+from tests.support.task_runs import TASK_NAME, registered_task
 from tests.support.workers import options, with_worker_tasks
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -37,12 +37,12 @@ TIMEOUT = 1.0
 
 @pytest.fixture
 def detector():
-    return watchdog.StallDetector(TIMEOUT, "default", liveness.all_watched())
+    return watchdog.StallDetector(TIMEOUT, "default", liveness.active_watches())
 
 
 @pytest.fixture
 def working(detector):
-    harness = Working()
+    harness = ExecutorHarness()
     yield harness
     harness.executor.close(DEADLINE, 0)
 
@@ -62,7 +62,7 @@ def wait_for_stall(detector, thread):
     """Wait until `thread` is the only stalled thread, and return the stall's description."""
 
     def only_that_one():
-        stall = watchdog.describe(stalled_after(detector))
+        stall = watchdog.describe_stall(stalled_after(detector))
         return stall.threads == thread and stall
 
     return eventually(only_that_one)
@@ -90,8 +90,8 @@ class Blocker:
 
 @contextlib.contextmanager
 def job_for_function(function, **task_options):
-    with registered(function, **task_options):
-        yield JobFactory(task=NAME, args=[])
+    with registered_task(function, **task_options):
+        yield JobFactory(task=TASK_NAME, args=[])
 
 
 def plain():
@@ -128,7 +128,7 @@ def test_hang_in_the_workers_code_is_a_stall(
         assert stall.jobs == {(job.token, job.id)}
         assert stall.stacks.startswith(f"{thread} (stalled):\n")
         pause.resume()
-        assert working.word(job) == "succeeded"
+        assert working.wait_for_outcome(job) == "succeeded"
     assert_no_stall(detector)
 
 
@@ -144,26 +144,26 @@ def test_retries_are_a_stall_if_the_process_is_the_cause(
     detector, monkeypatch, settings, error, has_descriptors, is_stall
 ):
     settings.LEASEQUEUE = {"STALL_TIMEOUT": 10}
-    retry = database.EssentialRetry("claim jobs", "default")
+    retry = database.StallReportingRetry("claim jobs", "default")
     monkeypatch.setattr(database, "_can_open_file", lambda: has_descriptors)
 
     def fail_at(seconds):
         monkeypatch.setattr(database, "clock", SimpleNamespace(now=lambda: seconds))
-        retry.failed(error)
+        retry.record_failure(error)
         return watched in detector.tick(0)
 
-    with liveness.Watched() as watched, liveness.Paused():
+    with liveness.ThreadWatch() as watched, liveness.PauseWatch():
         # A long gap, as after a system suspend, counts as at most one pause between retries.
         assert [fail_at(seconds) for seconds in (1, 1000, 1004)] == [False] * 3
         assert fail_at(1008) == is_stall
-        retry.worked()
+        retry.record_success()
         assert not fail_at(1012)
 
 
 def test_hang_in_the_step_store_is_a_stall(detector):
     steps = step_store.StepStore("default")
     with Blocker() as block:
-        steps._ask(block)
+        steps._submit(block)
         block.wait()
         wait_for_stall(detector, "leasequeue-steps")
     steps.close(DEADLINE)
@@ -171,7 +171,9 @@ def test_hang_in_the_step_store_is_a_stall(detector):
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 def test_dead_job_thread_is_a_stall(detector, working, monkeypatch):
-    monkeypatch.setattr(executor.transaction_renewal, "enter", lambda run: 1 / 0)
+    monkeypatch.setattr(
+        executor.transaction_renewal, "set_current_run", lambda run: 1 / 0
+    )
     with job_for_function(plain):
         [job] = working.start_all()
         eventually(
@@ -204,11 +206,11 @@ def test_hang_in_user_code_is_not_a_stall(detector, working, where):
             [job] = working.start_all()
             block.wait()
             assert_no_stall(detector)
-        assert working.word(job) == "succeeded"
+        assert working.wait_for_outcome(job) == "succeeded"
 
 
 def test_task_that_blocks_the_event_loop_stalls_no_other_job(detector):
-    working, block = Working(async_tasks=2), Blocker()
+    working, block = ExecutorHarness(async_tasks=2), Blocker()
 
     async def function():
         block()
@@ -220,7 +222,7 @@ def test_task_that_blocks_the_event_loop_stalls_no_other_job(detector):
             jobs = working.start_all()
             block.wait()
             assert_no_stall(detector)
-        assert [working.word(job) for job in jobs] == ["succeeded"] * 2
+        assert [working.wait_for_outcome(job) for job in jobs] == ["succeeded"] * 2
     working.executor.close(DEADLINE, 0)
 
 
@@ -234,7 +236,7 @@ def test_event_loop_that_a_finished_task_left_blocked_is_a_stall(detector, worki
         [job] = working.start_all()
         block.wait()
         assert "in __call__" in wait_for_stall(detector, "leasequeue-async").stacks
-    assert working.word(job) == "succeeded"
+    assert working.wait_for_outcome(job) == "succeeded"
     assert_no_stall(detector)
 
 
@@ -245,11 +247,11 @@ def test_task_that_stops_the_event_loop_stops_no_job(working):
 
     with job_for_function(function):
         [job] = working.start_all()
-        assert working.word(job) == "succeeded"
+        assert working.wait_for_outcome(job) == "succeeded"
 
 
 def test_worker_stopped_receiver_is_a_stall_after_shutdown_timeout(detector):
-    worker = InProcess(options(drain=True, shutdown_timeout=100), DrainProgress())
+    worker = InProcessWorker(options(drain=True, shutdown_timeout=100), DrainProgress())
     block = Blocker()
     signals.worker_stopped.connect(block)
     try:
@@ -257,21 +259,22 @@ def test_worker_stopped_receiver_is_a_stall_after_shutdown_timeout(detector):
             block.wait()
             assert not stalled_after(detector, 100)
             assert (
-                watchdog.describe(detector.tick(TIMEOUT)).threads == "leasequeue-loop"
+                watchdog.describe_stall(detector.tick(TIMEOUT)).threads
+                == "leasequeue-loop"
             )
     finally:
         signals.worker_stopped.disconnect(block)
 
 
 def test_lock_wait_is_a_stall_only_after_the_statement_timeout(second_connection):
-    job, ignored = JobFactory(), liveness.all_watched()
+    job, ignored = JobFactory(), liveness.active_watches()
 
     def stalls_only_after_an_hour():
         detector = watchdog.StallDetector(TIMEOUT, "default", ignored)
         return not stalled_after(detector, 20 * TIMEOUT) and detector.tick(3600)
 
     def update():
-        with liveness.Watched():
+        with liveness.ThreadWatch():
             Job.objects.filter(pk=job.pk).update(priority=2)
 
     second_connection.set_autocommit(False)
@@ -291,7 +294,7 @@ def test_slow_database_calls_of_one_step_do_not_add_up(detector):
     first, second = Blocker(), Blocker()
 
     def fetch_twice():
-        with liveness.Watched():
+        with liveness.ThreadWatch():
             for fetch in (first, second):
                 # Django's cursor calls the driver's fetchmany() in this way.
                 connections["default"].wrap_database_errors(fetch)()
@@ -314,7 +317,7 @@ def test_hang_in_connection_hook_is_not_a_database_wait(detector, hook):
         return execute(*arguments)
 
     def count():
-        with liveness.Watched(), contextlib.ExitStack() as stack:
+        with liveness.ThreadWatch(), contextlib.ExitStack() as stack:
             if hook == "connection_created":
                 connection_created.connect(block)
                 stack.callback(connection_created.disconnect, block)
@@ -336,7 +339,7 @@ def test_thread_in_a_debugger_is_not_stalled(detector):
             self.set_continue()
 
     def debugged():
-        with liveness.Watched():
+        with liveness.ThreadWatch():
             Debugger().runcall(plain)
 
     with in_thread(debugged), block:
@@ -351,9 +354,9 @@ def test_late_ticks_do_not_count(monkeypatch, delay, is_stalled):
     monkeypatch.setattr(watchdog, "clock", clock)
     reports = []
     dog = watchdog.Watchdog(
-        0.01, "default", reports.append, None, liveness.all_watched()
+        0.01, "default", reports.append, None, liveness.active_watches()
     )
-    with liveness.Watched():
+    with liveness.ThreadWatch():
         dog.start()
         eventually(lambda: len(reports) > 30)
         dog.close()
@@ -362,10 +365,10 @@ def test_late_ticks_do_not_count(monkeypatch, delay, is_stalled):
 
 def test_in_process_worker_reports_its_stall_and_its_recovery(caplog, monkeypatch):
     monkeypatch.setattr(
-        "django_leasequeue.worker.supervisor.lease_keeper._LOOK_EVERY", 0.05
+        "django_leasequeue.worker.supervisor.lease_keeper._MAX_SLEEP_SECONDS", 0.05
     )
     job = tasks.add.dispatch(1, 2).job
-    worker = InProcess(options(), DrainProgress())
+    worker = InProcessWorker(options(), DrainProgress())
     queryset = type(Job.objects.none())
     with (
         with_worker_tasks(STALL_TIMEOUT=1),
@@ -388,4 +391,4 @@ def test_in_process_worker_reports_its_stall_and_its_recovery(caplog, monkeypatc
             ]
         finally:
             pause.resume()
-            worker.stop.request(Level.GRACEFUL, "the test is over")
+            worker.stop.request(StopLevel.GRACEFUL, "the test is over")

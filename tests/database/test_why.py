@@ -10,16 +10,16 @@ from django.db import connection
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import error_list, why
-from django_leasequeue.jobs.causes import Cause, Kind, read_view
+from django_leasequeue.jobs.causes import Cause, CauseKind, load_job_view
 from django_leasequeue.models import Job, Queue, Worker
-from django_leasequeue.models.worker import LIVE_FOR
+from django_leasequeue.models.worker import HEARTBEAT_TIMEOUT_SECONDS
 from django_leasequeue.outcomes import Failed, RetryLater, Snoozed
 from django_leasequeue.states import Blocked
 from django_leasequeue.testing import moving_clock
-from django_leasequeue.time_formats import local_time
-from django_leasequeue.worker.supervisor.heartbeat import BEAT_EVERY
+from django_leasequeue.time_formats import format_local_time
+from django_leasequeue.worker.supervisor.heartbeat import HEARTBEAT_SECONDS
 from tests.support.factories import JobFactory, make_worker
-from tests.support.job_rows import claim, ids, statements, temporary_task
+from tests.support.job_rows import capture_statements, claim, ids, temporary_task
 from tests.support.processes import ROOT
 from tests.tasks import add
 
@@ -88,22 +88,22 @@ def test_missing_job():
     """The job may have been deleted or rolled back, or may never have existed."""
     job = JobFactory()
     Job.objects.filter(pk=job.pk).delete()
-    cause = get_only_cause(job, Kind.GONE)
+    cause = get_only_cause(job, CauseKind.GONE)
     assert cause.data == {"job": job.pk, "database": "default"}
     assert f"no job {job.pk} in database “default”" in str(cause)
 
 
 def test_unknown_status_from_a_newer_release(monkeypatch):
     job = JobFactory()
-    real = read_view
+    real = load_job_view
 
     def newer(rows, pk):
         seen = real(rows, pk)
         seen.job.status = "parked"
         return seen
 
-    monkeypatch.setattr("django_leasequeue.jobs.why.read_view", newer)
-    assert get_only_cause(job, Kind.UNKNOWN_STATUS).data == {"status": "parked"}
+    monkeypatch.setattr("django_leasequeue.jobs.why.load_job_view", newer)
+    assert get_only_cause(job, CauseKind.UNKNOWN_STATUS).data == {"status": "parked"}
 
 
 # --- Finished jobs
@@ -111,20 +111,20 @@ def test_unknown_status_from_a_newer_release(monkeypatch):
 
 def test_succeeded():
     job = JobFactory(succeeded=True)
-    cause = get_only_cause(job, Kind.SUCCEEDED)
+    cause = get_only_cause(job, CauseKind.SUCCEEDED)
     assert cause.data["at"] == job.finished_at
-    assert local_time(job.finished_at) in cause.sentence
+    assert format_local_time(job.finished_at) in cause.sentence
 
 
 def test_failed():
-    cause = get_only_cause(JobFactory(failed=True), Kind.FAILED)
+    cause = get_only_cause(JobFactory(failed=True), CauseKind.FAILED)
     assert cause.data["exception_class"] == "builtins.ValueError"
     assert "1 of 1 attempts: ValueError: as asked" in cause.sentence
 
 
 @pytest.mark.parametrize("broken", [[], "text", [7], [{"message": 7}]])
 def test_failed_with_malformed_errors(broken):
-    cause = get_only_cause(JobFactory(failed=True, errors=broken), Kind.FAILED)
+    cause = get_only_cause(JobFactory(failed=True, errors=broken), CauseKind.FAILED)
     assert cause.sentence.endswith("no error was recorded.")
 
 
@@ -134,14 +134,14 @@ def test_cancelled():
     """
     job = JobFactory()
     Job.objects.filter(pk=job.pk).cancel()
-    assert "before it ran" in get_only_cause(job, Kind.CANCELLED).sentence
+    assert "before it ran" in get_only_cause(job, CauseKind.CANCELLED).sentence
     again = run_with_outcome(
         lambda claimed: RetryLater(timedelta(minutes=1), build_error(claimed))
     )
     Job.objects.filter(pk=again.pk).cancel()
-    assert "waited to run again" in get_only_cause(again, Kind.CANCELLED).sentence
+    assert "waited to run again" in get_only_cause(again, CauseKind.CANCELLED).sentence
     job = JobFactory(cancelled=True, claims=1)
-    cause = get_only_cause(job, Kind.CANCELLED)
+    cause = get_only_cause(job, CauseKind.CANCELLED)
     assert cause.data["requested_at"] == job.cancel_requested_at
     assert "after a request at" in cause.sentence
 
@@ -151,16 +151,16 @@ def test_cancelled():
 
 def test_running(worker):
     job = JobFactory(leased=True, worker=worker.name)
-    cause = get_only_cause(job, Kind.RUNNING)
+    cause = get_only_cause(job, CauseKind.RUNNING)
     assert cause.data["worker"] == worker.name and cause.data["worker_is_live"]
     assert cause.data["until"] == job.processing_until
     assert cause.data["since"] == job.last_attempted_at
-    assert local_time(job.processing_until) in cause.sentence
+    assert format_local_time(job.processing_until) in cause.sentence
 
 
 def test_running_on_a_worker_without_recent_heartbeat(worker):
     job = JobFactory(leased=True, worker="gone:1")
-    cause = get_only_cause(job, Kind.RUNNING)
+    cause = get_only_cause(job, CauseKind.RUNNING)
     assert not cause.data["worker_is_live"]
     assert "has not been seen for a minute" in cause.sentence
 
@@ -170,7 +170,7 @@ def test_running_with_cancel_requested(worker):
     Job.objects.filter(pk=job.pk).update(cancel_requested_at=DatabaseNow())
     _, cancel_cause = job.why()
     job.refresh_from_db()
-    assert cancel_cause.kind is Kind.CANCEL_REQUESTED
+    assert cancel_cause.kind is CauseKind.CANCEL_REQUESTED
     assert cancel_cause.data == {"at": job.cancel_requested_at}
 
 
@@ -183,14 +183,14 @@ def test_running_with_a_time_limit(settings, task, job_timeout, seconds):
     settings.LEASEQUEUE = {"TIMEOUT": 90}
     _, *others = causes(JobFactory(leased=True, task=task, timeout=job_timeout))
     sentence = f"Its run has a time limit of {seconds} s."
-    limit = Cause(Kind.TIME_LIMIT, sentence, {"seconds": seconds})
+    limit = Cause(CauseKind.TIME_LIMIT, sentence, {"seconds": seconds})
     assert others == ([limit] if seconds else [])
 
 
 @pytest.mark.parametrize("state", ["leased", "expired"])
 def test_running_and_superseded(state):
     cause = causes(JobFactory(**{state: True}, superseded_by=7))[1]
-    assert (cause.kind, cause.data) == (Kind.SUPERSEDED, {"job": 7})
+    assert (cause.kind, cause.data) == (CauseKind.SUPERSEDED, {"job": 7})
     assert "cancelled instead of being retried" in str(cause)
 
 
@@ -201,23 +201,23 @@ def test_job_delayed_in_a_new_round_is_not_reported_as_retry():
     Job.objects.settle([(claimed_job, Failed(error))])
     job.retry()
     Job.objects.all().change(delay=900)
-    assert causes(job)[0].kind is Kind.DUE_LATER
+    assert causes(job)[0].kind is CauseKind.DUE_LATER
 
 
 def test_different_job_that_reuses_the_id_is_reported_as_gone():
     job, _ = add.dispatch(1, 2)
     Job.objects.update(nonce=job.nonce + 1)
-    assert [cause.kind for cause in job.why()] == [Kind.GONE]
-    assert Job.objects.why(job.pk)[0].kind is not Kind.GONE
+    assert [cause.kind for cause in job.why()] == [CauseKind.GONE]
+    assert Job.objects.why(job.pk)[0].kind is not CauseKind.GONE
 
 
 def test_expired_lease(worker):
     """NO_WORKER is added when no live worker could recover the job."""
     job = JobFactory(expired=True)
-    cause = get_only_cause(job, Kind.LEASE_PAST)
+    cause = get_only_cause(job, CauseKind.LEASE_PAST)
     assert cause.data["worker"] == "another worker"
     worker.delete()
-    assert cause_kinds(job) == [Kind.LEASE_PAST, Kind.NO_WORKER]
+    assert cause_kinds(job) == [CauseKind.LEASE_PAST, CauseKind.NO_WORKER]
 
 
 # --- Jobs that aren't due yet
@@ -226,9 +226,11 @@ def test_expired_lease(worker):
 def test_due_later(worker):
     # Stay just under an hour: with SQLite's millisecond clock, a full hour could still remain.
     job = JobFactory(run_at=DatabaseNow(3599))
-    cause = get_only_cause(job, Kind.DUE_LATER)
+    cause = get_only_cause(job, CauseKind.DUE_LATER)
     assert cause.data == {"at": job.run_at}
-    assert local_time(job.run_at) in cause.sentence and "1 hour" in cause.sentence
+    assert (
+        format_local_time(job.run_at) in cause.sentence and "1 hour" in cause.sentence
+    )
 
 
 def test_retry_later(worker):
@@ -236,7 +238,7 @@ def test_retry_later(worker):
         lambda claimed: RetryLater(timedelta(minutes=5), build_error(claimed)),
         max_attempts=3,
     )
-    cause = get_only_cause(job, Kind.RETRY_LATER)
+    cause = get_only_cause(job, CauseKind.RETRY_LATER)
     assert cause.data["exception_class"] == "builtins.OSError"
     assert (cause.data["attempts"], cause.data["max_attempts"]) == (1, 3)
     assert "Attempt 1 of 3 failed" in cause.sentence
@@ -250,19 +252,19 @@ def test_snooze_is_not_reported_as_retry(worker):
     Job.objects.filter(pk=job.pk).update(errors=[old], attempts=1, max_attempts=3)
     [claimed] = claim()
     Job.objects.settle([(claimed, Snoozed(timedelta(minutes=5)))])
-    get_only_cause(job, Kind.DUE_LATER)
+    get_only_cause(job, CauseKind.DUE_LATER)
     for broken in ["no time", "2026-01-02T03:04:05", 7]:
         Job.objects.filter(pk=job.pk).update(errors=[{**ERROR, "at": broken}])
-        get_only_cause(job, Kind.DUE_LATER)
+        get_only_cause(job, CauseKind.DUE_LATER)
 
 
 def test_unknown_task(worker):
     def unknown(claimed):
         entry = build_error(claimed, exception_class="…exceptions.UnknownTask")
-        told = error_list.repeatable(entry, claimed.round)
+        told = error_list.as_repeatable(entry, claimed.round)
         return RetryLater(timedelta(seconds=30), told, counted=False)
 
-    cause = get_only_cause(run_with_outcome(unknown), Kind.UNKNOWN_TASK)
+    cause = get_only_cause(run_with_outcome(unknown), CauseKind.UNKNOWN_TASK)
     assert cause.data["times"] == 1
     assert "does not know its task" in cause.sentence
 
@@ -270,7 +272,11 @@ def test_unknown_task(worker):
 def test_job_not_yet_due_also_lists_future_obstacles():
     job = JobFactory(scheduled=True)
     Queue.objects.pause("default")
-    assert cause_kinds(job) == [Kind.DUE_LATER, Kind.QUEUE_PAUSED, Kind.NO_WORKER]
+    assert cause_kinds(job) == [
+        CauseKind.DUE_LATER,
+        CauseKind.QUEUE_PAUSED,
+        CauseKind.NO_WORKER,
+    ]
 
 
 # --- Jobs that wait for a worker or for other jobs
@@ -279,7 +285,7 @@ def test_job_not_yet_due_also_lists_future_obstacles():
 def test_queue_paused(worker):
     job = JobFactory()
     Queue.objects.pause("default", by="ann", reason="The server is down.")
-    cause = get_only_cause(job, Kind.QUEUE_PAUSED)
+    cause = get_only_cause(job, CauseKind.QUEUE_PAUSED)
     paused_at = Queue.objects.get().paused_at
     assert cause.data == {
         "queue": "default",
@@ -288,24 +294,25 @@ def test_queue_paused(worker):
         "reason": "The server is down.",
     }
     assert cause.sentence == (
-        f"Its queue “default” has been paused since {local_time(paused_at)}, by ann. Reason: The "
+        f"Its queue “default” has been paused since {format_local_time(paused_at)}, "
+        "by ann. Reason: The "
         "server is down."
     )
     Queue.objects.resume("default")
-    assert cause_kinds(job) == [Kind.NEXT]
+    assert cause_kinds(job) == [CauseKind.NEXT]
 
 
 def test_no_worker_is_alive(worker):
     """A worker that hasn't been seen for a minute doesn't count as alive."""
     job = JobFactory()
     Worker.objects.update(last_seen_at=DatabaseNow(-61))
-    assert get_only_cause(job, Kind.NO_WORKER).data == {
+    assert get_only_cause(job, CauseKind.NO_WORKER).data == {
         "queue": "default",
         "workers": 0,
     }
     assert list(Worker.objects.silent()) == [worker] and not Worker.objects.live()
     # A live worker may miss a few heartbeats.
-    assert LIVE_FOR >= 5 * BEAT_EVERY
+    assert HEARTBEAT_TIMEOUT_SECONDS >= 5 * HEARTBEAT_SECONDS
 
 
 @pytest.mark.parametrize(
@@ -321,21 +328,21 @@ def test_no_worker_is_alive(worker):
 def test_no_live_worker_takes_the_queue(queues, exclude, taken):
     make_worker(queues=queues, exclude=exclude, tasks=[ADD])
     result = cause_kinds(JobFactory())
-    assert result == ([Kind.NEXT] if taken else [Kind.QUEUE_NOT_TAKEN])
+    assert result == ([CauseKind.NEXT] if taken else [CauseKind.QUEUE_NOT_TAKEN])
 
 
 def test_live_workers_lack_the_task(worker):
     """Only the workers of the job's queue count, and an alias of a known task counts as known."""
     make_worker(name="other", queues=["mail"], tasks=["shop.gone"])
-    cause = get_only_cause(JobFactory(task="shop.gone"), Kind.TASK_MISSING)
+    cause = get_only_cause(JobFactory(task="shop.gone"), CauseKind.TASK_MISSING)
     assert cause.data == {"task": "shop.gone", "workers": 1}
     with temporary_task(lambda: None, name="new", aliases=["old"]):
         job = JobFactory(task="old")
-        get_only_cause(job, Kind.TASK_MISSING)
+        get_only_cause(job, CauseKind.TASK_MISSING)
         Worker.objects.update(tasks=["new"])
-        assert Kind.TASK_MISSING not in cause_kinds(job)
+        assert CauseKind.TASK_MISSING not in cause_kinds(job)
     Worker.objects.update(tasks={"not": "a list"})
-    assert Kind.TASK_MISSING not in cause_kinds(job)
+    assert CauseKind.TASK_MISSING not in cause_kinds(job)
 
 
 def test_blocked_by_its_concurrency_key(worker):
@@ -344,21 +351,21 @@ def test_blocked_by_its_concurrency_key(worker):
     running = [JobFactory(**keyed) for _ in range(2)]
     job = JobFactory(**keyed)
     claim()
-    cause = get_only_cause(job, Kind.BLOCKED)
+    cause = get_only_cause(job, CauseKind.BLOCKED)
     assert cause.data == {"key": "tenant:7", "limit": 2, "jobs": ids(running)}
     assert f"running jobs: {running[0].pk}, {running[1].pk}." in cause.sentence
     Job.objects.running().delete()
-    assert "is free" in get_only_cause(job, Kind.BLOCKED).sentence
+    assert "is free" in get_only_cause(job, CauseKind.BLOCKED).sentence
 
 
 def test_waits_for_a_group(worker):
     [*others] = JobFactory.create_batch(2, group="import:7")
     job = Job.objects.dispatch("tests.tasks.add", [1, 2], after_group="import:7").job
-    cause = get_only_cause(job, Kind.AWAITS_GROUP)
+    cause = get_only_cause(job, CauseKind.AWAITS_GROUP)
     assert cause.data == {"group": "import:7", "left": 2}
     assert "which has 2 unfinished jobs" in cause.sentence
     Job.objects.filter(pk__in=[other.pk for other in others]).delete()
-    assert "is done" in get_only_cause(job, Kind.AWAITS_GROUP).sentence
+    assert "is done" in get_only_cause(job, CauseKind.AWAITS_GROUP).sentence
 
 
 def test_suspect_job_runs_in_its_own_process(worker):
@@ -366,8 +373,8 @@ def test_suspect_job_runs_in_its_own_process(worker):
     JobFactory.create_batch(3)
     job = JobFactory(suspect=1, recoveries=2)
     alone, place = job.why()
-    assert alone.kind is Kind.RUNS_ALONE and alone.data == {"recoveries": 2}
-    assert place.kind is Kind.NEXT
+    assert alone.kind is CauseKind.RUNS_ALONE and alone.data == {"recoveries": 2}
+    assert place.kind is CauseKind.NEXT
 
 
 def test_behind_earlier_jobs(worker):
@@ -379,14 +386,14 @@ def test_behind_earlier_jobs(worker):
     JobFactory(succeeded=True, priority=9)
     JobFactory(priority=-1)
     first = JobFactory(run_at=DatabaseNow(-60))
-    assert get_only_cause(first, Kind.NEXT).data["ahead"] == 0
+    assert get_only_cause(first, CauseKind.NEXT).data["ahead"] == 0
     JobFactory(priority=5)
     JobFactory(priority=7)
-    assert get_only_cause(first, Kind.BEHIND).sentence == (
+    assert get_only_cause(first, CauseKind.BEHIND).sentence == (
         "It is waiting behind 2 jobs of its queue."
     )
     second = JobFactory(run_at=first.run_at)
-    assert get_only_cause(second, Kind.BEHIND).data == {
+    assert get_only_cause(second, CauseKind.BEHIND).data == {
         "ahead": 3,
         "more": False,
         "workers": [worker.name],
@@ -394,15 +401,15 @@ def test_behind_earlier_jobs(worker):
 
 
 def test_count_of_jobs_ahead_is_capped(worker, monkeypatch):
-    monkeypatch.setattr(why, "MOST_AHEAD", 3)
+    monkeypatch.setattr(why, "MAX_JOBS_AHEAD", 3)
     JobFactory.create_batch(4)
-    cause = get_only_cause(JobFactory(), Kind.BEHIND)
+    cause = get_only_cause(JobFactory(), CauseKind.BEHIND)
     assert cause.data["more"] and cause.data["ahead"] == 3
     assert "more than 3 jobs" in cause.sentence
 
 
 def test_next(worker):
-    cause = get_only_cause(JobFactory(), Kind.NEXT)
+    cause = get_only_cause(JobFactory(), CauseKind.NEXT)
     assert cause.data["workers"] == [worker.name]
 
 
@@ -418,7 +425,7 @@ def test_read_only(worker):
     with connection.cursor() as cursor:
         cursor.execute(switch)
         try:
-            assert cause_kinds(job) == [Kind.READ_ONLY]
+            assert cause_kinds(job) == [CauseKind.READ_ONLY]
         finally:
             if connection.vendor == "sqlite":
                 cursor.execute("PRAGMA query_only = 0")
@@ -427,11 +434,11 @@ def test_read_only(worker):
 def test_missing_queue_or_task_is_not_reported_with_too_many_workers(
     worker, monkeypatch
 ):
-    monkeypatch.setattr("django_leasequeue.jobs.causes.MOST_WORKERS", 1)
+    monkeypatch.setattr("django_leasequeue.jobs.causes.MAX_WORKERS", 1)
     Worker.objects.update(queues=["mail"])
     make_worker(name="second", queues=["mail"], tasks=[])
     job = JobFactory()
-    assert cause_kinds(job) == [Kind.NEXT]
+    assert cause_kinds(job) == [CauseKind.NEXT]
 
 
 # --- The return value
@@ -439,14 +446,14 @@ def test_missing_queue_or_task_is_not_reported_with_too_many_workers(
 
 @pytest.mark.parametrize(
     ("seconds", "expected"),
-    [(3600, [Kind.NO_WORKER, Kind.EXPIRES]), (-1, [Kind.EXPIRED])],
+    [(3600, [CauseKind.NO_WORKER, CauseKind.EXPIRES]), (-1, [CauseKind.EXPIRED])],
 )
 def test_a_job_with_an_expiry(seconds, expected):
     job = JobFactory(expires_at=DatabaseNow(seconds))
     result = causes(job)
     assert [cause.kind for cause in result] == expected
     assert result[-1].data == {"at": job.expires_at}
-    assert local_time(job.expires_at) in result[-1].sentence
+    assert format_local_time(job.expires_at) in result[-1].sentence
 
 
 def test_rate_limited_and_then_in_waiting_line():
@@ -455,16 +462,16 @@ def test_rate_limited_and_then_in_waiting_line():
     make_worker()
     assert causes(job)[0].data["ahead"] == 1
     claim()
-    assert causes(job)[0].kind is Kind.RATE_LIMITED
+    assert causes(job)[0].kind is CauseKind.RATE_LIMITED
     with moving_clock() as moved:
         moved.move(3600)
-        assert causes(job)[0].kind is Kind.IN_LINE
+        assert causes(job)[0].kind is CauseKind.IN_LINE
 
 
 def test_every_kind_has_a_test():
     """Every type of cause is mentioned in this file."""
     text = Path(__file__).read_text()
-    missing = [kind.name for kind in Kind if f"Kind.{kind.name}" not in text]
+    missing = [kind.name for kind in CauseKind if f"Kind.{kind.name}" not in text]
     assert missing == []
 
 
@@ -483,8 +490,8 @@ def test_cause_as_dict():
 def test_job_on_another_database():
     job = JobFactory(using="other", scheduled=True)
     make_worker()
-    assert Job.objects.why(job.pk)[0].kind is Kind.GONE
-    assert cause_kinds(job) == [Kind.DUE_LATER, Kind.NO_WORKER]
+    assert Job.objects.why(job.pk)[0].kind is CauseKind.GONE
+    assert cause_kinds(job) == [CauseKind.DUE_LATER, CauseKind.NO_WORKER]
 
 
 @pytest.mark.django_db(transaction=True)
@@ -495,7 +502,9 @@ def test_async(worker):
         return await job.awhy(), await Job.objects.awhy(job.pk)
 
     from_instance, from_manager = async_to_sync(both)()
-    assert from_instance == from_manager and from_instance[0].kind is Kind.DUE_LATER
+    assert (
+        from_instance == from_manager and from_instance[0].kind is CauseKind.DUE_LATER
+    )
 
 
 def test_why_is_rejected_on_a_filtered_queryset():
@@ -519,7 +528,7 @@ def test_query_count(worker, values, expected_queries):
     for number in range(5):
         make_worker(name=f"w{number}", queues=["*"], tasks=[ADD])
     job = JobFactory(**values)
-    with statements() as seen:
+    with capture_statements() as seen:
         job.why()
     assert len(seen) == expected_queries, seen
     assert not [sql for sql in seen if "FOR UPDATE" in sql or "UPDATE " in sql]
@@ -529,7 +538,7 @@ def test_query_count(worker, values, expected_queries):
 def test_follower_reports_the_state_of_its_predecessors():
     first, second = JobFactory.create_batch(2)
     job, _ = Job.objects.dispatch("tests.tasks.add", [1, 2], after=[first, second])
-    assert job.why()[0].kind is Kind.AWAITS_JOBS
+    assert job.why()[0].kind is CauseKind.AWAITS_JOBS
     assert (
         f"2 jobs that have not finished yet, the oldest being job {first.pk}."
     ) in str(job.why()[0])

@@ -6,7 +6,7 @@ from django.core.management import call_command
 from django.db import connections
 from django.test import override_settings
 
-from django_leasequeue.checks.databases import check_servers
+from django_leasequeue.checks.databases import check_database_servers
 from django_leasequeue.models import Job
 from django_leasequeue.worker.database import missing_migrations
 from tests.support.databases.scratch_database import scratch_database
@@ -22,7 +22,7 @@ def test_database_without_migrations():
         with override_settings(MIGRATION_MODULES=disabled):
             call_command("migrate", database=alias, run_syncdb=True, verbosity=0)
         assert not {"leasequeue.W111", "leasequeue.W119"} & {
-            message.id for message in check_servers(databases=[alias])
+            message.id for message in check_database_servers(databases=[alias])
         }
         jobs = Job.objects.using(alias)
         outcomes = [

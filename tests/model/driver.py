@@ -27,7 +27,7 @@ from django_leasequeue import (
     outcomes,
     task,
 )
-from django_leasequeue.concurrency import limits_of
+from django_leasequeue.concurrency import get_limits
 from django_leasequeue.exceptions import JobRunAborted, LeaseQueueError, Snooze
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue, Step, Worker
@@ -326,7 +326,11 @@ class Driver:
                 selection, limit - len(jobs), UUID(int=token), WORKER_NAME, alone=alone
             )
             jobs += result.jobs
-            if len(jobs) == limit or result.due_in is None or result.due_in > 0:
+            if (
+                len(jobs) == limit
+                or result.seconds_until_due is None
+                or result.seconds_until_due > 0
+            ):
                 return set(map(self._record_run, jobs))
         raise AssertionError("Each claim reports that more is due, and gets nothing.")
 
@@ -436,7 +440,7 @@ class Driver:
             "next_arg": job.next_args and job.next_args[0],
             "errors": len(job.errors),
             "steps": steps,
-            "limits": [Limit(*limit) for limit in limits_of(job)],
+            "limits": [Limit(*limit) for limit in get_limits(job)],
             "dedup_ttl": job.dedup_ttl and job.dedup_ttl.total_seconds(),
             "awaits_jobs": job.blocked == Blocked.AWAITS_JOBS,
             "token": job.processing_token and job.processing_token.int,

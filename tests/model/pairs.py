@@ -33,7 +33,7 @@ from tests.model.random_calls import (
     RandomCalls,
 )
 from tests.model.reference import Call, Model, call
-from tests.support.interleavings import Actor, own_clocks, run_in_turns
+from tests.support.interleavings import Actor, fake_actor_clocks, run_in_turns
 
 # Seconds that a dispatch polls a locked row before it gives up counting a duplicate or
 # marking a job as superseded.
@@ -63,7 +63,7 @@ class ModelMismatch(AssertionError):
 def two_actors():
     actors = [Actor(name, _is_hidden_from_others) for name in ("first", "second")]
     try:
-        with own_clocks():
+        with fake_actor_clocks():
             yield actors
     finally:
         for actor in actors:
@@ -93,7 +93,7 @@ class _RacingDriver(Driver):
             )
             jobs += result.jobs
             empty_polls = 0 if result.jobs else empty_polls + 1
-            if result.due_in is None or result.due_in > 0:
+            if result.seconds_until_due is None or result.seconds_until_due > 0:
                 break
         return set(map(self._record_run, jobs))
 

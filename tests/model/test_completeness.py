@@ -9,7 +9,7 @@ import typing
 import pytest
 
 from django_leasequeue import Concurrency, Dedup, JobSpec
-from django_leasequeue.jobs.causes import Kind
+from django_leasequeue.jobs.causes import CauseKind
 from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.outcomes import Outcome
@@ -130,5 +130,5 @@ def test_every_outcome_is_modelled_and_generated():
 
 def test_every_cause_is_modelled():
     assert not get_unmodelled_names(
-        {kind.value for kind in Kind}, get_constants_and_keywords(reference)
+        {kind.value for kind in CauseKind}, get_constants_and_keywords(reference)
     )

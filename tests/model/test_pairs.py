@@ -1,7 +1,7 @@
 """Two concurrent calls behave as if they ran sequentially, apart from the documented races.
 
 By default, only the most important scenarios and a few interleavings of a few random
-scenarios run. With a higher DEPTH, every scenario runs, as does every pause point of
+scenarios run. With a higher REPEAT_FACTOR, every scenario runs, as does every pause point of
 more random scenarios. A failure prints its scenario, which should be added to
 REGRESSION_SCENARIOS in scenes.py.
 """
@@ -17,7 +17,7 @@ from tests.model.documented_races import DocumentedRace
 from tests.model.driver import Driver
 from tests.model.pairs import ModelMismatch, ScenarioRunner, random_scenario, two_actors
 from tests.model.scenes import REGRESSION_SCENARIOS, SCENARIOS
-from tests.support.helpers import DEPTH
+from tests.support.helpers import REPEAT_FACTOR
 
 DOCS = Path(__file__).parents[2] / "docs"
 DEFAULT_SCENARIOS = [
@@ -53,7 +53,7 @@ def check_all_pause_points(actors, scenario):
     runner.pause_at_each_statement()
 
 
-@pytest.mark.parametrize("name", DEFAULT_SCENARIOS if DEPTH == 1 else SCENARIOS)
+@pytest.mark.parametrize("name", DEFAULT_SCENARIOS if REPEAT_FACTOR == 1 else SCENARIOS)
 def test_scenario(actors, name):
     check_all_pause_points(actors, SCENARIOS[name])
 
@@ -63,12 +63,16 @@ def test_regression_scenario(actors, name):
     check_all_pause_points(actors, REGRESSION_SCENARIOS[name])
 
 
-@pytest.mark.parametrize("seed", [2] if DEPTH == 1 else range(20 * DEPTH))
+@pytest.mark.parametrize(
+    "seed", [2] if REPEAT_FACTOR == 1 else range(20 * REPEAT_FACTOR)
+)
 def test_random_scenario(actors, seed):
     check_all_pause_points(actors, random_scenario(random.Random(seed)))
 
 
-@pytest.mark.parametrize("seed", range(1000, 1002 if DEPTH == 1 else 1000 + 15 * DEPTH))
+@pytest.mark.parametrize(
+    "seed", range(1000, 1002 if REPEAT_FACTOR == 1 else 1000 + 15 * REPEAT_FACTOR)
+)
 def test_random_scenario_with_both_calls_paused(actors, seed):
     rng = random.Random(seed)
     runner = ScenarioRunner(actors, random_scenario(rng))

@@ -47,7 +47,7 @@ def alone():
 
             stack.enter_context(pghistory.context(user="root"))
             stack.enter_context(pgtrigger.ignore("other_apps.Order:kept"))
-        tour.take(get_logged_in_client())
+        tour.exercise_all_features(get_logged_in_client())
 
 
 def beside_a_worker():

@@ -90,7 +90,7 @@ def taken():
             if module not in NEED_DJANGO_TASKS or django.VERSION >= (6, 0)
         },
         "settings": sorted(settings.SETTINGS),
-        "settings of queues": sorted(settings.PER_QUEUE),
+        "settings of queues": sorted(settings.PER_QUEUE_KEYS),
         "commands": {
             module.name: _options(_parser(module.name))
             for module in pkgutil.iter_modules(commands.__path__)

@@ -1,4 +1,4 @@
-"""Callers: threads with a connection of their own whose transactions a test drives step by step."""
+"""Threads with their own database connection, whose transactions a test controls step by step."""
 
 import contextlib
 from concurrent.futures import ThreadPoolExecutor
@@ -10,35 +10,36 @@ from tests.support.helpers import DEADLINE, eventually, new_connection
 
 @contextlib.contextmanager
 def caller(*, isolation=None, **session):
-    """Yield a Caller. Its transaction, if still open at the end of the block, is rolled back.
+    """Yield a Caller, and roll back its transaction if it is still open when the block ends.
 
-    `isolation`: the level of its transactions, such as "REPEATABLE READ"; on SQLite
-    "DEFERRED" or "IMMEDIATE". `session`: other settings of its session on a server.
+    `isolation` is the isolation level, such as "REPEATABLE READ", or on SQLite the
+    transaction mode, "DEFERRED" or "IMMEDIATE". `session` holds session variables to
+    set on a database server.
     """
-    one = Caller()
+    instance = Caller()
     try:
-        one.do(lambda: _prepare(isolation, session))
-        yield one
+        instance.do(lambda: _configure_session(isolation, session))
+        yield instance
     finally:
-        one.close()
+        instance.close()
 
 
 class Caller:
-    """Does what it is told in a thread of its own."""
+    """A thread with its own database connection, which runs the functions that a test submits."""
 
     def __init__(self):
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="caller")
-        self._block = None
-        self._backend = None
-        # The statements that it has begun to send, in order.
+        self._atomic = None
+        self._session_id = None
+        # The SQL of every statement that the thread has started to execute, in order.
         self.sent = []
 
     def start(self, function, *args, **options):
-        """Let it call a function; returns the Future at once."""
+        """Call `function` in the caller's thread and return a Future without waiting."""
         return self._thread.submit(self._call, function, *args, **options)
 
     def do(self, function, *args, **options):
-        """Let it call a function, and return the result or raise the error."""
+        """Call `function` in the caller's thread and return its result or raise its error."""
         return self.start(function, *args, **options).result(DEADLINE)
 
     def begin(self):
@@ -49,23 +50,23 @@ class Caller:
         self.start_commit().result(DEADLINE)
 
     def start_commit(self):
-        """Let it commit, which callbacks may hold up; returns the Future at once."""
-        return self.start(self._end, None)
+        """Start the commit and return a Future, since on_commit() callbacks may block."""
+        return self.start(self._exit_atomic, None)
 
     def rollback(self):
-        self.do(self._end, ZeroDivisionError())
+        self.do(self._exit_atomic, ZeroDivisionError())
 
     def wait_until_sent(self, text):
-        """Return once it has begun a statement that contains `text`."""
+        """Wait until the thread has started a statement that contains `text`."""
         eventually(lambda: any(text in sql for sql in list(self.sent)))
 
     def wait_until_blocked(self):
-        """Return once the server says that it waits for a lock."""
-        # MySQL and MariaDB look anew only if no client has asked for a tenth of a second.
+        """Wait until the server reports that the caller's session is waiting for a lock."""
+        # MySQL and MariaDB refresh innodb_trx only if it hasn't been read for 0.1 seconds.
         eventually(self._is_blocked, interval=0.25)
 
     def close(self):
-        """Roll back what is open, and end the thread."""
+        """Roll back any open transaction and stop the thread."""
         try:
             self._thread.submit(self._close).result(DEADLINE)
         finally:
@@ -77,21 +78,21 @@ class Caller:
             return execute(sql, params, many, context)
 
         with connection.execute_wrapper(wrapper):
-            self._backend = _backend_id()
+            self._session_id = _get_session_id()
             return function(*args, **options)
 
     def _begin(self):
-        self._block = transaction.atomic()
-        self._block.__enter__()
+        self._atomic = transaction.atomic()
+        self._atomic.__enter__()
 
-    def _end(self, error):
-        block, self._block = self._block, None
+    def _exit_atomic(self, error):
+        block, self._atomic = self._atomic, None
         block.__exit__(type(error) if error else None, error, None)
 
     def _close(self):
         try:
-            if self._block is not None:
-                self._end(ZeroDivisionError())
+            if self._atomic is not None:
+                self._exit_atomic(ZeroDivisionError())
         finally:
             connections.close_all()
 
@@ -107,11 +108,11 @@ class Caller:
                     "SELECT 1 FROM information_schema.innodb_trx "
                     "WHERE trx_mysql_thread_id = %s AND trx_state = 'LOCK WAIT'"
                 )
-            cursor.execute(statement, [self._backend])
+            cursor.execute(statement, [self._session_id])
             return cursor.fetchone() is not None
 
 
-def _prepare(isolation, session):
+def _configure_session(isolation, session):
     connection.ensure_connection()
     if connection.vendor == "sqlite":
         if isolation:
@@ -129,7 +130,8 @@ def _prepare(isolation, session):
             cursor.execute(f"SET SESSION TRANSACTION ISOLATION LEVEL {isolation}")
 
 
-def _backend_id():
+def _get_session_id():
+    """Return the server's id for this thread's connection, or None on SQLite."""
     connection.ensure_connection()
     if connection.vendor == "postgresql":
         return connection.connection.info.backend_pid

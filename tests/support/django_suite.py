@@ -1,22 +1,24 @@
-"""Name for each test that Django 6.1 has for tasks (tests/tasks/) the one that stands for it here.
+"""Map each test in Django 6.1's tests/tasks/ to its equivalent in this test suite.
 
-Django's run against its own backends; what they expect of a backend is expected here of this
-package's. SUITE: the file there -> its tests -> the tests here, or why there is none. The same
-of django-tasks' tests of its database backend, as far as they are about a backend and not about
-its tables, its command's options or its locks, of which this package has its own.
-tests/unit/test_django_suite.py sees to it that the tests named here exist.
+Django's tests run against its built-in backends, and this package's backend must behave
+the same way. SUITE maps each upstream file to its tests, and each of those to the
+equivalent test here or to the reason why there is none.
+
+SUITE also covers the tests of the database backend in django-tasks, except for those
+about its tables, command options and locks, where this package has its own design.
+tests/unit/test_django_suite.py checks that the local tests named here exist.
 """
 
 from typing import NamedTuple
 
 
-class Left(NamedTuple):
-    """A test that nothing here stands for."""
+class NotPorted(NamedTuple):
+    """An upstream test that has no equivalent in this suite."""
 
     reason: str
 
 
-_TASKS = {
+_TASK_TESTS = {
     "test_using_correct_backend": "tasks::test_default_backend_is_leasequeue",
     "test_task_decorator": "tasks::test_decorator_returns_lease_task",
     "test_enqueue_task": "tasks::test_enqueue",
@@ -51,44 +53,44 @@ _TASKS = {
     "test_unpickle_arbitrary_string": "tasks::test_unpickling_non_task_path_fails",
     "test_unpickle_non_task_object": "tasks::test_unpickling_non_task_path_fails",
     "test_pickle_task_result": "tasks::test_pickled_results",
-    "test_enqueue_without_backends": "tasks::test_enqueue_without_backends",
+    "test_no_backends": "tasks::test_enqueue_without_backends",
     "test_task_error_invalid_exception": "tasks::test_invalid_exception_class_path",
     "test_task_error_unknown_module": "tasks::test_invalid_exception_class_path",
     "test_takes_context_without_taking_context": "tasks::test_takes_context_requires_parameter",
     "test_run_after_in_decorator": "tasks::test_decorator_rejects_run_after",
 }
-_IMMEDIATE = {
+_IMMEDIATE_BACKEND_TESTS = {
     "test_using_correct_backend": "tasks::test_default_backend_is_leasequeue",
     "test_enqueue_task": "runs::test_one_worker_runs_django_and_leasequeue_tasks",
     "test_enqueue_task_async": "runs::test_one_worker_runs_django_and_leasequeue_tasks",
     "test_catches_exception": "runs::test_exception_fails_result",
-    "test_throws_keyboard_interrupt": Left(
-        "A worker must not end for what a task raises: here it is a failed attempt, which "
-        "runs::test_exception_fails_result shows."
+    "test_throws_keyboard_interrupt": NotPorted(
+        "An exception in a task must not stop the worker. It counts as a failed attempt: "
+        "runs::test_exception_fails_result."
     ),
     "test_complex_exception": "runs::test_nested_exception",
     "test_complex_return_value": "runs::test_non_json_return_value_fails_without_retry",
-    "test_result_is_redacted": "runs::test_one_worker_runs_django_and_leasequeue_tasks",
+    "test_result": "runs::test_one_worker_runs_django_and_leasequeue_tasks",
     "test_result_async": "runs::test_one_worker_runs_django_and_leasequeue_tasks",
-    "test_cannot_get_result": Left(
-        "This backend can: tasks::test_get_result_by_task_or_backend."
+    "test_cannot_get_result": NotPorted(
+        "This backend supports it: tasks::test_get_result_by_task_or_backend."
     ),
-    "test_cannot_refresh_result": Left(
-        "This backend can: tasks::test_refresh_of_unchanged_result."
+    "test_cannot_refresh_result": NotPorted(
+        "This backend supports it: tasks::test_refresh_of_unchanged_result."
     ),
-    "test_cannot_pass_run_after": Left(
-        "This backend can: runs::test_run_after_and_priority."
+    "test_cannot_pass_run_after": NotPorted(
+        "This backend supports it: runs::test_run_after_and_priority."
     ),
     "test_enqueue_logs": "runs::test_django_tasks_logging",
     "test_failed_logs": "runs::test_django_tasks_logging",
     "test_successful_task_no_none_in_logs": "runs::test_django_tasks_logging",
     "test_takes_context": "runs::test_context_attributes",
-    "test_context_attributes_are_documented": "runs::test_context_attributes",
+    "test_context": "runs::test_context_attributes",
     "test_validate_on_enqueue": "tasks::test_task_is_revalidated_on_enqueue",
     "test_validate_on_aenqueue": "tasks::test_task_is_revalidated_on_enqueue",
     "test_doesnt_wait_until_transaction_commit_by_default": "runs::test_in_a_transaction",
 }
-_DUMMY = {
+_DUMMY_BACKEND_TESTS = {
     "test_using_correct_backend": "tasks::test_default_backend_is_leasequeue",
     "test_enqueue_task": "tasks::test_enqueue",
     "test_enqueue_task_async": "tasks::test_enqueue",
@@ -98,7 +100,7 @@ _DUMMY = {
     "test_refresh_result_async": "runs::test_context_in_async_task",
     "test_get_missing_result": "tasks::test_get_result_with_unknown_id",
     "test_enqueue_logs": "tasks::test_enqueue_is_logged",
-    "test_exception_fails_result": "tasks::test_enqueue",
+    "test_errors": "tasks::test_enqueue",
     "test_validate_disallowed_async_task": "tasks::test_async_task_is_rejected_if_unsupported",
     "test_check": "tasks::test_backend_passes_checks",
     "test_takes_context": "tasks::test_enqueue_task_with_context",
@@ -107,7 +109,7 @@ _DUMMY = {
     "test_validate_on_aenqueue": "tasks::test_task_is_revalidated_on_enqueue",
     "test_doesnt_wait_until_transaction_commit_by_default": "runs::test_in_a_transaction",
 }
-_CUSTOM = {
+_CUSTOM_BACKEND_TESTS = {
     "test_using_correct_backend": "options::test_backend_options_apply_to_all_its_tasks",
     "test_enqueue_async_task_on_non_async_backend": (
         "tasks::test_async_task_is_rejected_if_unsupported"
@@ -116,8 +118,8 @@ _CUSTOM = {
         "tasks::test_priority_is_rejected_if_unsupported"
     ),
     "test_options": "options::test_backend_options_apply_to_all_its_tasks",
-    "test_no_enqueue": Left(
-        "It is about BaseTaskBackend, whose enqueue() is abstract."
+    "test_no_enqueue": NotPorted(
+        "This tests BaseTaskBackend, whose enqueue() is abstract."
     ),
     "test_custom_task_default_values": "options::test_options_in_the_decorator",
     "test_custom_task_with_custom_values": "options::test_options_in_the_decorator",
@@ -126,7 +128,7 @@ _CUSTOM = {
     ),
     "test_custom_task_invalid_kwarg": "options::test_unknown_option_is_rejected",
 }
-_DATABASE = {
+_DATABASE_BACKEND_TESTS = {
     "test_using_correct_backend": "tasks::test_default_backend_is_leasequeue",
     "test_enqueue_task": "tasks::test_enqueue",
     "test_enqueue_task_async": "tasks::test_enqueue",
@@ -144,44 +146,52 @@ _DATABASE = {
     "test_missing_task_path": "options::test_get_result_resolves_only_registered_tasks",
     "test_check": "tasks::test_backend_passes_checks",
     "test_database_backend_app_missing": "checks::test_e401_app_not_installed",
-    "test_priority_range_check": Left(
+    "test_priority_range_check": NotPorted(
         "Priorities are checked by dispatch, not by the table: tasks::test_priority_range."
     ),
     "test_doesnt_wait_until_transaction_commit": "runs::test_in_a_transaction",
-    "test_wait_until_transaction_commit": Left(
-        "ENQUEUE_ON_COMMIT did not come into Django: a job is stored in the caller's "
-        "transaction, and seen at its commit."
+    "test_wait_until_transaction_commit": NotPorted(
+        "Django did not adopt ENQUEUE_ON_COMMIT: a job is stored in the caller's "
+        "transaction, and becomes visible when that commits."
     ),
-    "test_wait_until_transaction_by_default": Left("As the one before."),
-    "test_task_specific_enqueue_on_commit": Left("As the one before."),
+    "test_wait_until_transaction_by_default": NotPorted(
+        "Django did not adopt ENQUEUE_ON_COMMIT."
+    ),
+    "test_task_specific_enqueue_on_commit": NotPorted(
+        "Django did not adopt ENQUEUE_ON_COMMIT."
+    ),
     "test_enqueue_logs": "tasks::test_enqueue_is_logged",
     "test_run_enqueued_task": "runs::test_one_worker_runs_django_and_leasequeue_tasks",
     "test_batch_processes_all_tasks": "runs::test_one_worker_runs_django_and_leasequeue_tasks",
-    "test_no_tasks": Left("Of the worker: tests/database/test_runjobs.py."),
+    "test_no_tasks": NotPorted(
+        "Covered by the worker's tests: tests/database/test_runjobs.py."
+    ),
     "test_doesnt_process_different_queue": "runs::test_worker_runs_only_selected_queues",
     "test_process_all_queues": "runs::test_one_worker_runs_django_and_leasequeue_tasks",
     "test_failing_task": "runs::test_exception_fails_result",
     "test_complex_exception": "runs::test_nested_exception",
-    "test_doesnt_process_different_backend": Left(
-        "Here backends are ways to enqueue, and queues are what workers choose by."
+    "test_doesnt_process_different_backend": NotPorted(
+        "Workers select jobs by queue. A backend only determines how they are enqueued."
     ),
-    "test_unknown_backend": Left("runjobs has no --backend."),
-    "test_incorrect_backend": Left("runjobs has no --backend."),
-    "test_negative_interval": Left("runjobs has no --interval."),
-    "test_infinite_interval": Left("runjobs has no --interval."),
-    "test_fractional_interval": Left("runjobs has no --interval."),
+    "test_unknown_backend": NotPorted("runjobs has no --backend."),
+    "test_incorrect_backend": NotPorted("runjobs has no --backend."),
+    "test_negative_interval": NotPorted("runjobs has no --interval."),
+    "test_infinite_interval": NotPorted("runjobs has no --interval."),
+    "test_fractional_interval": NotPorted("runjobs has no --interval."),
     "test_run_after": "runs::test_run_after_and_priority",
     "test_run_after_priority": "runs::test_run_after_and_priority",
     "test_verbose_logging": "runs::test_django_tasks_logging",
     "test_worker_doesnt_exit": "runs::test_task_calling_exit_does_not_stop_worker",
-    "test_worker_with_locked_rows": Left("Of claims: tests/concurrency/test_claim.py."),
+    "test_worker_with_locked_rows": NotPorted(
+        "Covered by the tests of claims: tests/concurrency/test_claim.py."
+    ),
 }
 SUITE = {
-    "test_tasks.py": _TASKS,
-    "test_immediate_backend.py": _IMMEDIATE,
-    "test_dummy_backend.py": _DUMMY,
-    "test_custom_backend.py": _CUSTOM,
-    "django-tasks: test_database_backend.py": _DATABASE,
+    "test_tasks.py": _TASK_TESTS,
+    "test_immediate_backend.py": _IMMEDIATE_BACKEND_TESTS,
+    "test_dummy_backend.py": _DUMMY_BACKEND_TESTS,
+    "test_custom_backend.py": _CUSTOM_BACKEND_TESTS,
+    "django-tasks: test_database_backend.py": _DATABASE_BACKEND_TESTS,
 }
 FILES = {
     "tasks": "tests/database/test_backend_tasks.py",
@@ -192,12 +202,14 @@ FILES = {
 
 
 def main():
-    """Print how many have a test here, and each that has none with the reason."""
+    """Print how many upstream tests have an equivalent, and the reason for each that has none."""
     for file, tests in SUITE.items():
-        left = {name: one for name, one in tests.items() if isinstance(one, Left)}
-        print(f"{file}: {len(tests) - len(left)} of {len(tests)}")
-        for name, one in left.items():
-            print(f"    {name}: {one.reason}")
+        omitted = {
+            name: entry for name, entry in tests.items() if isinstance(entry, NotPorted)
+        }
+        print(f"{file}: {len(tests) - len(omitted)} of {len(tests)}")
+        for name, entry in omitted.items():
+            print(f"    {name}: {entry.reason}")
 
 
 if __name__ == "__main__":

@@ -1,16 +1,19 @@
-"""Cut README.md and other documents into pieces, for the tests that run them."""
+"""Extract code blocks, commands and tables from README.md and the docs, so that tests
+can run them.
+"""
 
 import re
 from typing import NamedTuple
 
 from tests.support.processes import ROOT
 
-TEXT = (ROOT / "README.md").read_text()
+README = (ROOT / "README.md").read_text()
 TASKS_PAGE = (ROOT / "docs/tasks.md").read_text()
-DEDUP = (ROOT / "docs/dedup.md").read_text()
-HOOKS = (ROOT / "docs/hooks.md").read_text()
-# A comment at the margin of a Python block says where what follows it belongs.
-PLACE = re.compile(
+DEDUP_PAGE = (ROOT / "docs/dedup.md").read_text()
+HOOKS_PAGE = (ROOT / "docs/hooks.md").read_text()
+# An unindented comment in a Python block, such as "# settings.py", gives the location
+# in the reader's project of the code below it.
+LOCATION_COMMENT = re.compile(
     r"^# (shop/tasks\.py|settings\.py|where a customer signs up)\n", re.M
 )
 TASKS, SETTINGS, SIGN_UP = "shop/tasks.py", "settings.py", "where a customer signs up"
@@ -18,32 +21,32 @@ ANYWHERE = "anywhere"
 
 
 class Snippet(NamedTuple):
-    place: str
+    location: str
     code: str
 
 
-def blocks(language, text=TEXT):
-    """Return the fenced blocks in a language, in order."""
+def blocks(language, text=README):
+    """Return the fenced code blocks of the given language, in order."""
     return re.findall(rf"^```{language}\n(.*?)^```$", text, re.M | re.S)
 
 
-def snippets(*places, text=TEXT):
-    """Return the Python of these places, in order."""
-    found = []
+def snippets(*locations, text=README):
+    """Return the Python snippets that belong in any of the given locations, in order."""
+    all_snippets = []
     for block in blocks("python", text):
-        start, *rest = PLACE.split(block)
-        found.append(Snippet(ANYWHERE, start))
-        found += map(Snippet, rest[::2], rest[1::2])
-    return [s for s in found if s.code.strip() and s.place in places]
+        unlabelled, *labelled = LOCATION_COMMENT.split(block)
+        all_snippets.append(Snippet(ANYWHERE, unlabelled))
+        all_snippets += map(Snippet, labelled[::2], labelled[1::2])
+    return [s for s in all_snippets if s.code.strip() and s.location in locations]
 
 
 def commands():
-    """Return the commands, without their comments."""
+    """Return the shell commands in the README, without prompts and comments."""
     lines = "".join(blocks("console")).splitlines()
     return [line.removeprefix("$ ").partition(" #")[0].strip() for line in lines]
 
 
-def table(heading, text=TEXT):
-    """Return the cells of the table whose first heading, or headings, this is, without its head."""
+def table(heading, text=README):
+    """Return the body rows, as lists of cells, of the table whose header starts with `heading`."""
     rows = text.partition(f"\n| {heading} |")[2].partition("\n\n")[0].splitlines()[2:]
     return [[cell.strip() for cell in row.strip("|").split("|")] for row in rows]

@@ -1,32 +1,34 @@
-"""Run jobs by an executor without the rest of a worker."""
+"""Run jobs in an Executor without the rest of a worker."""
 
 from functools import partial
 
 from django_leasequeue.worker.child.executor import Executor
 from django_leasequeue.worker.child.runs import HeldRuns
-from django_leasequeue.worker.database import DatabaseReach
-from django_leasequeue.worker.stopping import Stop
+from django_leasequeue.worker.database import DatabaseReachability
+from django_leasequeue.worker.stopping import StopState
 from tests.support.helpers import eventually
 from tests.support.job_rows import claim
 from tests.support.workers import options
 
 
-class Working:
-    """Runs an executor of one thread, and notes what became of its jobs."""
+class ExecutorHarness:
+    """A single-threaded Executor with a listener that records the outcome of each job."""
 
     is_supervised = False
 
-    def __init__(self, most_held=None, **given):
-        self.words, self.lines, self.running, self.wakes = {}, {}, HeldRuns(), []
-        self.stop = Stop(lambda: None)
-        given = options(**{"threads": 1, "async_tasks": 1, **given})
-        self.reach = DatabaseReach("default")
-        wake = partial(self.wakes.append, 1)
-        self.most_held = most_held or given.most_held
-        self.executor = Executor(given, self, self.running, self.stop, wake, self.reach)
+    def __init__(self, max_held_jobs=None, **worker_options):
+        self.outcomes, self.lines, self.running, self.wakeups = {}, {}, HeldRuns(), []
+        self.stop = StopState(lambda: None)
+        worker_options = options(**{"threads": 1, "async_tasks": 1, **worker_options})
+        self.reach = DatabaseReachability("default")
+        wake = partial(self.wakeups.append, 1)
+        self.max_held_jobs = max_held_jobs or worker_options.max_held_jobs
+        self.executor = Executor(
+            worker_options, self, self.running, self.stop, wake, self.reach
+        )
 
-    def finished(self, token, ids, word):
-        self.words |= dict.fromkeys(ids, word)
+    def finished(self, token, ids, outcome):
+        self.outcomes |= dict.fromkeys(ids, outcome)
 
     def started(self, job, line):
         self.lines[job.id] = line
@@ -37,10 +39,12 @@ class Working:
     def ended(self, job):
         pass
 
-    def word(self, job):
-        return eventually(lambda: self.words.get(job.id))
+    def wait_for_outcome(self, job):
+        """Wait until the job has finished and return its outcome, such as "succeeded"."""
+        return eventually(lambda: self.outcomes.get(job.id))
 
     def start_all(self):
+        """Claim all due jobs, submit them to the executor and return them."""
         jobs = claim()
         self.executor.start(jobs)
         return jobs

@@ -1,4 +1,4 @@
-"""Make jobs in every state, and workers. All times are expressions of the database's clock."""
+"""Factories for jobs in every state and for workers. Timestamps use the database's clock."""
 
 import uuid
 from datetime import timedelta
@@ -11,7 +11,10 @@ from django_leasequeue.states import Status
 
 
 class JobFactory(factory.django.DjangoModelFactory):
-    """A pending job that is due. `JobFactory(leased=True, using="other", queue="mail")`."""
+    """A factory for jobs, which are pending and due unless a trait is given.
+
+    For example: `JobFactory(leased=True, using="other", queue="mail")`.
+    """
 
     class Meta:
         model = "leasequeue.Job"
@@ -22,7 +25,8 @@ class JobFactory(factory.django.DjangoModelFactory):
     kwargs = {}
     run_at = DatabaseNow()
     created_at = DatabaseNow()
-    # For each trait without a default, factory_boy formats a long error and drops it.
+    # These defaults save time: for each trait that lacks one, factory_boy formats a
+    # long error message and then discards it.
     expired = succeeded = failed = cancelled = keyed = scheduled = False
 
     class Params:
@@ -69,13 +73,14 @@ class JobFactory(factory.django.DjangoModelFactory):
     @classmethod
     def _create(cls, model_class, *args, using="default", **kwargs):
         jobs = model_class.objects.using(using)
-        # Read back, so that expressions become times: refresh_from_db() would leave those
-        # out that Django 6 defers where the database returns nothing from an insert.
+        # Fetch the row again to turn the expressions into datetimes. refresh_from_db()
+        # would skip the fields that Django 6 defers on databases without INSERT ...
+        # RETURNING.
         return jobs.get(pk=jobs.create(*args, **kwargs).pk)
 
 
 def make_worker(*, using="default", **values):
-    """Store the row of a worker that was seen three seconds ago, and return it."""
+    """Create and return a Worker row that was last seen three seconds ago."""
     return Worker.objects.using(using).create(
         **{
             "name": "host:7:abc",

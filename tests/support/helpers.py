@@ -1,7 +1,7 @@
-"""Tools of the tests: threads that start together, handshakes, polling with a deadline.
+"""Concurrency helpers for tests: threads that start together, handshakes and polling.
 
-Every wait has a deadline of minutes, since machines can be slow, and fails with what it
-saw last. No test sleeps.
+Every wait has a timeout of minutes, because machines can be slow, and fails with the
+last state that it observed. Tests use these helpers instead of sleeping.
 """
 
 import contextlib
@@ -16,24 +16,25 @@ from unittest import mock
 
 from django.db import connections
 
-# Seconds for whatever a test waits for: a machine may be busy with much else.
+# The timeout in seconds for anything a test waits for. It is long because the machine may be busy.
 DEADLINE = 120
-# A factor for the rounds and rows of tests that repeat themselves; the whole matrix raises it.
-DEPTH = int(os.environ.get("LEASEQUEUE_TEST_ROUNDS", "1"))
+# Multiplies the iterations and row counts of repetitive tests. `--matrix` increases it.
+REPEAT_FACTOR = int(os.environ.get("LEASEQUEUE_TEST_ROUNDS", "1"))
 
 
 def together(count, function, *, return_exceptions=False, timeout=2 * DEADLINE):
-    """Run `function(0)` to `function(count - 1)`, each in a thread, from one start.
+    """Call `function(0)` to `function(count - 1)` in threads that start simultaneously.
 
-    Returns their results in order. An error of any of them is raised, or stands in its
-    place with `return_exceptions`. Each thread closes its own database connections.
+    Return the results in order. If a call raises an exception, re-raise it, or with
+    `return_exceptions` return it in place of the result. Each thread closes its own
+    database connections.
     """
     calls = [lambda number=number: function(number) for number in range(count)]
     return run_together(calls, return_exceptions=return_exceptions, timeout=timeout)
 
 
 def run_together(functions, *, return_exceptions=False, timeout=2 * DEADLINE):
-    """Run each of `functions` in a thread of its own, from one start. See together()."""
+    """Call each of `functions` in its own thread, starting simultaneously. See together()."""
     barrier = threading.Barrier(len(functions))
     results = [None] * len(functions)
 
@@ -44,7 +45,7 @@ def run_together(functions, *, return_exceptions=False, timeout=2 * DEADLINE):
         except BaseException as error:
             results[number] = error
             if not return_exceptions:
-                barrier.abort()  # those that still wait for the start need not
+                barrier.abort()  # Release the threads that are still waiting to start.
         finally:
             connections.close_all()
 
@@ -59,25 +60,29 @@ def run_together(functions, *, return_exceptions=False, timeout=2 * DEADLINE):
         thread.join(max(0, deadline - time.monotonic()))
     hanging = [thread for thread in threads if thread.is_alive()]
     if hanging:
-        raise AssertionError(f"Still running after {timeout} s:\n{_stacks(hanging)}")
+        raise AssertionError(
+            f"Still running after {timeout} s:\n{_format_stacks(hanging)}"
+        )
     errors = [result for result in results if isinstance(result, BaseException)]
     if errors and not return_exceptions:
-        real = [e for e in errors if not isinstance(e, threading.BrokenBarrierError)]
-        raise (real or errors)[0]
+        root_causes = [
+            e for e in errors if not isinstance(e, threading.BrokenBarrierError)
+        ]
+        raise (root_causes or errors)[0]
     return results
 
 
 @contextlib.contextmanager
 def in_thread(function):
-    """Run `function()` in a thread beside the block; yields a Background."""
-    background = Background(function)
+    """Run `function()` in a thread while the block runs, and yield a BackgroundCall."""
+    background = BackgroundCall(function)
     background.thread.start()
     yield background
     background.result()
 
 
-class Background:
-    """A call that runs in a thread of its own, with its own connections."""
+class BackgroundCall:
+    """A function call that runs in its own thread, with its own database connections."""
 
     def __init__(self, function):
         self.function = function
@@ -89,10 +94,10 @@ class Background:
         return self.thread.is_alive()
 
     def result(self, timeout=DEADLINE):
-        """Wait for the end; return what the function returned or raise its error."""
+        """Wait for the call to finish, and return its result or raise its exception."""
         self.thread.join(timeout)
         if self.thread.is_alive():
-            stack = _stacks([self.thread])
+            stack = _format_stacks([self.thread])
             raise AssertionError(f"Still running after {timeout} s:\n{stack}")
         if self._error is not None:
             raise self._error
@@ -108,86 +113,94 @@ class Background:
 
 
 def eventually(function, timeout=DEADLINE, interval=0.02):
-    """Call `function` until it returns something true, and return that.
+    """Call `function` until it returns a truthy value, and return that value.
 
-    An AssertionError counts as not yet. Fails with the last value or error. A long wait
-    polls less often, to leave the processor to what it waits for.
+    An AssertionError counts as a falsy result. On timeout, fail with the last value or
+    error. The polling interval grows over time, to leave CPU time for the code being
+    waited for.
     """
     started = time.monotonic()
     while True:
         try:
-            seen = function()
-            if seen:
-                return seen
+            last_result = function()
+            if last_result:
+                return last_result
         except AssertionError as error:
-            seen = error
+            last_result = error
         waited = time.monotonic() - started
         if waited > timeout:
-            raise AssertionError(f"Not within {timeout} s; last seen: {seen!r}")
+            raise AssertionError(f"Not within {timeout} s; last seen: {last_result!r}")
         time.sleep(min(interval + waited / 10, 5 * interval))
 
 
 @contextlib.contextmanager
-def announcement(folder):
-    """Open two FIFOs in `folder` through which tasks and a test shake hands.
+def announcement(directory):
+    """Yield an Announcement: a pair of FIFOs in `directory` for handshakes with tasks.
 
-    Yields an Announcement; pass its `path` to `tests.tasks.announce_then_wait`.
+    Pass its `path` to a task such as `tests.tasks.announce_then_wait`.
     """
-    said = Announcement(str(folder / f"announcement-{os.urandom(4).hex()}"))
+    handshake = Announcement(str(directory / f"announcement-{os.urandom(4).hex()}"))
     try:
-        yield said
+        yield handshake
     finally:
-        said.close()
+        handshake.close()
 
 
 class Announcement:
-    """The test's side: hears what tasks say, and lets them go on."""
+    """The test's end of a handshake with tasks, which may run in other processes.
+
+    A task announces its progress by writing a line to the FIFO at `path`. It can then
+    block on a second FIFO until the test calls `release()`.
+    """
 
     def __init__(self, path):
         self.path = path
         os.mkfifo(path)
         os.mkfifo(f"{path}.go")
-        # Open for both directions, so that no open() waits and no end is ever reached.
-        # Tasks that still wait when the test ends are let go by the close.
-        self._said = os.open(path, os.O_RDWR)
-        self._go = os.open(f"{path}.go", os.O_RDWR)
-        self._text = ""
+        # Open the FIFOs with O_RDWR, so that open() never blocks and reads never reach
+        # EOF. Closing them unblocks any task that is still waiting when the test ends.
+        self._announce_fd = os.open(path, os.O_RDWR)
+        self._release_fd = os.open(f"{path}.go", os.O_RDWR)
+        self._buffer = ""
 
     def wait(self, timeout=DEADLINE):
-        """Return the next line that a task said, without its newline."""
+        """Wait for the next line that a task writes, and return it without the newline."""
         deadline = time.monotonic() + timeout
-        while "\n" not in self._text:
-            left = deadline - time.monotonic()
-            if left <= 0 or not select.select([self._said], [], [], left)[0]:
+        while "\n" not in self._buffer:
+            remaining = deadline - time.monotonic()
+            if (
+                remaining <= 0
+                or not select.select([self._announce_fd], [], [], remaining)[0]
+            ):
                 raise AssertionError(f"Nothing announced within {timeout} s")
-            self._text += os.read(self._said, 65536).decode()
-        line, self._text = self._text.split("\n", 1)
+            self._buffer += os.read(self._announce_fd, 65536).decode()
+        line, self._buffer = self._buffer.split("\n", 1)
         return line
 
     def is_silent(self):
-        """Whether nothing has been said that `wait()` has not returned."""
-        return not self._text and not select.select([self._said], [], [], 0)[0]
+        """Return True if there is no announcement left for `wait()` to return."""
+        return not self._buffer and not select.select([self._announce_fd], [], [], 0)[0]
 
     def release(self, count=1):
-        """Let `count` waiting tasks go on."""
-        os.write(self._go, b"." * count)
+        """Unblock `count` waiting tasks."""
+        os.write(self._release_fd, b"." * count)
 
     def close(self):
-        os.close(self._said)
-        os.close(self._go)
+        os.close(self._announce_fd)
+        os.close(self._release_fd)
 
 
 @contextlib.contextmanager
 def paused(owner, name, *, after=False):
-    """Hold the first call of `owner.name` until the test resumes it; yields a Pause.
+    """Block the first call of `owner.name` until the test resumes it, and yield a Pause.
 
-    The call is held before it is made, or with `after` before its `result` is returned.
-    Later calls pass.
+    The call blocks before the real function runs or, with `after=True`, before its
+    result is returned. Later calls don't block.
     """
     real = getattr(owner, name)
     pause = Pause(name)
 
-    def held(*args, **kwargs):
+    def wrapper(*args, **kwargs):
         if after:
             result = real(*args, **kwargs)
             pause.hold(result)
@@ -195,7 +208,7 @@ def paused(owner, name, *, after=False):
         pause.hold()
         return real(*args, **kwargs)
 
-    with mock.patch.object(owner, name, held):
+    with mock.patch.object(owner, name, wrapper):
         try:
             yield pause
         finally:
@@ -203,26 +216,26 @@ def paused(owner, name, *, after=False):
 
 
 class Pause:
-    """One held call: `wait()` until it is there, then `resume()` it.
+    """A handle for a blocked call. Use `wait()` until the call is reached, then `resume()`.
 
-    `result`: what it will return, if it is held after it was made.
+    If the call is blocked after the real function ran, `result` is its return value.
     """
 
     def __init__(self, name):
         self.name, self.result = name, None
-        self._first = threading.Lock()
+        self._first_call_lock = threading.Lock()
         self._reached = threading.Event()
         self._resumed = threading.Event()
 
     def hold(self, result=None):
-        if self._first.acquire(blocking=False):
+        if self._first_call_lock.acquire(blocking=False):
             self.result = result
             self._reached.set()
             if not self._resumed.wait(2 * DEADLINE):
                 raise AssertionError(f"{self.name} was never resumed")
 
     def wait(self, timeout=DEADLINE):
-        """Return once the call is held."""
+        """Wait until another thread has reached the call and is blocked in it."""
         if not self._reached.wait(timeout):
             raise AssertionError(f"{self.name} was not called within {timeout} s")
 
@@ -232,7 +245,7 @@ class Pause:
 
 @contextlib.contextmanager
 def new_connection(alias="default"):
-    """Yield a second connection of this thread to the test database of `alias`."""
+    """Yield an additional connection to the test database `alias`, for use in this thread."""
     connection = connections[alias].copy()
     try:
         yield connection
@@ -241,28 +254,28 @@ def new_connection(alias="default"):
 
 
 @contextlib.contextmanager
-def failing(error, *, times=1, match="", using="default"):
+def failing_statements(error, *, times=1, match="", using="default"):
     """Make this thread's next `times` statements that contain `match` raise `error`.
 
-    `error`: an exception, or a function that makes one. Yields the list of the
-    statements that were refused.
+    `error` is an exception or a function that returns one. Yield a list that collects
+    the SQL of the failed statements.
     """
-    refused = []
+    failed_statements = []
 
     def wrapper(execute, sql, params, many, context):
-        if match.lower() in sql.lower() and len(refused) < times:
-            refused.append(sql)
+        if match.lower() in sql.lower() and len(failed_statements) < times:
+            failed_statements.append(sql)
             raise error if isinstance(error, BaseException) else error()
         return execute(sql, params, many, context)
 
     with connections[using].execute_wrapper(wrapper):
-        yield refused
+        yield failed_statements
 
 
 def worker_environment(settings=None):
-    """Return the environment in which another process uses this run's databases.
+    """Return the environment variables that make a subprocess use the test databases.
 
-    `settings`: what the setting LEASEQUEUE is there.
+    `settings` becomes the value of the LEASEQUEUE setting in that process.
     """
     names = {alias: connections[alias].settings_dict["NAME"] for alias in connections}
     return {
@@ -274,7 +287,7 @@ def worker_environment(settings=None):
     }
 
 
-def _stacks(threads):
+def _format_stacks(threads):
     frames = sys._current_frames()
     return "\n".join(
         f"{thread.name}:\n{''.join(traceback.format_stack(frames[thread.ident]))}"

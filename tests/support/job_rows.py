@@ -1,4 +1,4 @@
-"""Claim, read and lock rows of jobs in tests, and make the database refuse as it does in use."""
+"""Helpers that claim, read and lock job rows, and that simulate database errors."""
 
 import contextlib
 import uuid
@@ -10,7 +10,7 @@ from django.db import DatabaseError, OperationalError, connections
 from django_leasequeue import db, task
 from django_leasequeue.db import DatabaseNow, claims, errors
 from django_leasequeue.jobs.queues import QueueSelection
-from django_leasequeue.jobs.settle import Verdict
+from django_leasequeue.jobs.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.models.job import Expiry
 from django_leasequeue.outcomes import Succeeded
@@ -23,65 +23,68 @@ WORKER = "host:1"
 
 @contextlib.contextmanager
 def temporary_task(function, **options):
-    """Yield the function as a task, known until the block ends, as if of tests.tasks."""
+    """Register `function` as a task of tests.tasks for the duration of the block, and yield it."""
     function.__module__ = "tests.tasks"
     with mock.patch.dict(registry._tasks):
         yield task(**options)(function)
 
 
 def claim(limit=100, queues="*", exclude="", *, token=None, using="default", **options):
-    """Claim what is due, jobs that are to run alone last; returns the Claimed jobs."""
+    """Claim due jobs and return the ClaimedJobs. Jobs that need their own process come last."""
     token = token or uuid.uuid4()
     jobs, selection = Job.objects.using(using), QueueSelection.parse(queues, exclude)
-    found = jobs.claim(selection, limit, token, WORKER, **options)
-    left = limit - len(found.jobs)
-    if found.solo_due and left:
-        alone = jobs.claim(selection, left, token, WORKER, alone=True)
-        return found.jobs + alone.jobs
-    return found.jobs
+    result = jobs.claim(selection, limit, token, WORKER, **options)
+    remaining = limit - len(result.jobs)
+    if result.solo_due and remaining:
+        solo_result = jobs.claim(selection, remaining, token, WORKER, alone=True)
+        return result.jobs + solo_result.jobs
+    return result.jobs
 
 
-def settle_through(job, outcome=None):
-    """Settle as a worker does: again while another claim has the row locked for a moment."""
+def settle_with_retry(job, outcome=None):
+    """Record the job's outcome, retrying like a worker while another claim has the row locked."""
     while True:
         [settled] = Job.objects.settle([(job, outcome or Succeeded())])
-        if settled.verdict is not Verdict.BUSY:
+        if settled.verdict is not SettleStatus.BUSY:
             return settled
 
 
 @contextlib.contextmanager
-def claim_under_way():
-    """Hold the first claim while it has its rows, before its transaction ends; yields a Pause.
+def pause_during_claim():
+    """Pause the first claim after it has fetched its rows but before it commits. Yield a Pause.
 
-    Makes a job of a lane of its own, so that the claim is a transaction of several reads
-    wherever one statement would do for a single lane.
+    This creates an extra job with a different priority. With a single lane (queue and
+    priority), some databases claim in one statement and there would be no open
+    transaction to pause.
     """
     JobFactory(priority=-100)
     with paused(claims, "_fetch_claimed", after=True) as pause:
         yield pause
 
 
-def outrun_by_its_lease(hold, work):
-    """Let `work(job)` have the job's row locked in time, and go on when the lease has ended.
+def expire_lease_during(create_claimed_job, work):
+    """Run `work(job)` so that the job's lease expires just after the row has been locked.
 
-    `hold`: makes a job that this worker holds. Returns the job, and what the work returned.
+    `create_claimed_job()` must return a job that this worker holds. Return the job and
+    the result of `work`.
     """
     for seconds in (0.5, 5, 50):
-        job = hold()
+        job = create_claimed_job()
         Job.objects.filter(pk=job.id).update(processing_until=DatabaseNow(seconds))
         with (
             paused(db, "lock_available", after=True) as pause,
-            in_thread(lambda job=job: work(job)) as late,
+            in_thread(lambda job=job: work(job)) as background,
         ):
             pause.wait()
-            # Else this machine is too busy for so short a lease.
+            # If no row was locked, the lease expired too early on a busy machine. The
+            # loop then retries with a longer one.
             in_time = pause.result != []
             if in_time:
                 eventually(Job.objects.expired().exists)
-                # Still locked by its worker: passed over, not waited for.
+                # The worker still has the row locked, so a claim skips it without waiting.
                 assert claim() == []
             pause.resume()
-            result = late.result()
+            result = background.result()
         if in_time:
             return job, result
         Job.objects.all().delete()
@@ -89,33 +92,34 @@ def outrun_by_its_lease(hold, work):
 
 
 def expire(*jobs):
-    """Move the expiry of these jobs into the past, for all connections."""
+    """Move the jobs' expiry time into the past, as seen by all connections."""
     Job.objects.filter(pk__in=ids(jobs)).update(expires_at=DatabaseNow(-1))
     Expiry.objects.filter(pk__in=ids(jobs)).update(check_at=DatabaseNow(-1))
 
 
 def row(job, using="default"):
-    """Return every column of a job's row as a dict, None if there is no row."""
+    """Return all columns of a job's row as a dictionary, or None if the row doesn't exist."""
     pk = job if isinstance(job, int) else getattr(job, "id", job)
     return Job.objects.using(using).filter(pk=pk).values().first()
 
 
 def table(using="default"):
-    """Return every row of the table, by id."""
+    """Return all rows of the job table as dictionaries, keyed by id."""
     return {values["id"]: values for values in Job.objects.using(using).values()}
 
 
 def ids(jobs):
-    """Return the ids of jobs or Claimed, in their order."""
+    """Return the ids of the given Job or ClaimedJob objects, in order."""
     return [job.id for job in jobs]
 
 
 @contextlib.contextmanager
-def isolation(level, using="default", finds_hidden=False):
-    """Let this thread's connection work at an isolation level, such as "repeatable read".
+def isolation(level, using="default", read_past_snapshot=False):
+    """Use an isolation level, such as "repeatable read", on this thread's connection.
 
-    SQLite has but one, so that there nothing changes. `finds_hidden`: whether on MariaDB,
-    too, a locking read finds what a snapshot hides, which it may refuse instead.
+    This does nothing on SQLite, which has only one level. With `read_past_snapshot`, a
+    locking read on MariaDB returns rows that are newer than the transaction's snapshot,
+    where it might otherwise raise an error.
     """
     connection = connections[using]
     if connection.vendor == "sqlite":
@@ -126,23 +130,28 @@ def isolation(level, using="default", finds_hidden=False):
 
         level = IsolationLevel[level.upper().replace(" ", "_")]
     options = {"isolation_level": level}
-    if finds_hidden and connection.vendor == "mysql" and connection.mysql_is_mariadb:
+    if (
+        read_past_snapshot
+        and connection.vendor == "mysql"
+        and connection.mysql_is_mariadb
+    ):
         options["init_command"] = "SET SESSION innodb_snapshot_isolation = OFF"
-    with connected_with(using, **options):
+    with override_connection_options(using, **options):
         yield
 
 
 @contextlib.contextmanager
 def locked(jobs, using="default"):
-    """Keep the jobs' rows locked from another connection, on SQLite the whole file.
+    """Lock the jobs' rows, or on SQLite the whole database, from another connection.
 
-    Yields a function that lets them go before the block ends.
+    Yield a function that releases the locks before the block ends.
     """
     with new_connection(using) as connection:
         connection.set_autocommit(False)
         with connection.cursor() as cursor:
             if connection.features.has_select_for_update:
-                # One by one: MariaDB would scan for a list, and lock all that it passes.
+                # Lock one row at a time. For a list of ids, MariaDB would scan the
+                # table and lock every row that it reads.
                 for job in jobs:
                     cursor.execute(
                         "SELECT id FROM leasequeue_job WHERE id = %s FOR UPDATE",
@@ -158,14 +167,14 @@ def locked(jobs, using="default"):
 
 
 @contextlib.contextmanager
-def ending_after(passed, using="default"):
-    """Let this thread's next `passed` statements through and refuse all others."""
-    seen = 0
+def crash_after_statements(allowed, using="default"):
+    """Simulate a crash: let this thread run `allowed` more statements, then fail all others."""
+    count = 0
 
     def wrapper(execute, sql, params, many, context):
-        nonlocal seen
-        seen += 1
-        if seen > passed:
+        nonlocal count
+        count += 1
+        if count > allowed:
             raise DatabaseError("The process ends here.")
         return execute(sql, params, many, context)
 
@@ -174,10 +183,11 @@ def ending_after(passed, using="default"):
 
 
 @contextlib.contextmanager
-def time_of_reruns():
-    """Let the seconds of db.rerun() pass by its own pauses alone, however slow the machine is.
+def fake_retry_clock():
+    """Give the loop that retries transactions a fake clock, which only its own sleeps advance.
 
-    None of them is slept.
+    No real time is spent sleeping, and the number of retries doesn't depend on the
+    machine's speed.
     """
     now = [0.0]
 
@@ -192,20 +202,20 @@ def time_of_reruns():
 
 
 @contextlib.contextmanager
-def statements(using="default"):
-    """Yield the list of the statements that this thread sends while the block runs."""
-    seen = []
+def capture_statements(using="default"):
+    """Yield a list that collects the SQL that this thread executes inside the block."""
+    executed = []
 
     def wrapper(execute, sql, params, many, context):
-        seen.append(sql)
+        executed.append(sql)
         return execute(sql, params, many, context)
 
     with connections[using].execute_wrapper(wrapper):
-        yield seen
+        yield executed
 
 
 def prepend_statement(execute, sql, params, many, context):
-    """Execute a statement after another one in the same text, as django-pgtrigger does."""
+    """Execute `sql` with another statement prepended to it, as django-pgtrigger does."""
     status = context["connection"].connection.info.transaction_status
     if status.name == "INERROR":
         return execute(sql, params, many, context)
@@ -221,28 +231,33 @@ def append_comment(execute, sql, params, many, context):
     return execute(f"{sql} /*controller='order'*/", params, many, context)
 
 
-def deadlock(using="default"):
-    """Return the error by which this database tells a deadlock's victim, or a locked file."""
-    return _trouble(using, 1213, "DeadlockDetected", "database is locked")
+def deadlock_error(using="default"):
+    """Return this database's error for a deadlock, or on SQLite for a locked database."""
+    return _build_operational_error(
+        using, 1213, "DeadlockDetected", "database is locked"
+    )
 
 
-def lock_wait(using="default"):
-    """Return the error by which this database ends a wait for a lock."""
-    return _trouble(using, 1205, "LockNotAvailable", "database table is locked")
+def lock_timeout_error(using="default"):
+    """Return this database's error for a lock wait timeout."""
+    return _build_operational_error(
+        using, 1205, "LockNotAvailable", "database table is locked"
+    )
 
 
-def connection_lost(using="default"):
-    """Return the error of a statement whose answer never came."""
-    return _trouble(using, 2013, "OperationalError", "disk I/O error")
+def connection_lost_error(using="default"):
+    """Return this database's error for a connection that was lost during a statement."""
+    return _build_operational_error(using, 2013, "OperationalError", "disk I/O error")
 
 
-def unwritable(using="default"):
-    """Return the error by which this database says that it is read-only now."""
+def read_only_error(using="default"):
+    """Return this database's error for a write while it is read-only."""
     readonly = "attempt to write a readonly database"
-    return _trouble(using, 1290, "ReadOnlySqlTransaction", readonly)
+    return _build_operational_error(using, 1290, "ReadOnlySqlTransaction", readonly)
 
 
-def _trouble(using, mysql, postgres, sqlite):
+def _build_operational_error(using, mysql, postgres, sqlite):
+    """Build an OperationalError from a MySQL code, a psycopg class name or an SQLite message."""
     vendor = connections[using].vendor
     if vendor == "mysql":
         return OperationalError(mysql, "as the test asked")
@@ -255,17 +270,17 @@ def _trouble(using, mysql, postgres, sqlite):
 
 
 @contextlib.contextmanager
-def connected_with(using="default", **options):
-    """Connect this thread anew with these OPTIONS, and at the end with the usual ones."""
+def override_connection_options(using="default", **options):
+    """Reconnect this thread with extra database OPTIONS, and restore the original ones on exit."""
     connection = connections[using]
-    usual = connection.settings_dict
+    original = connection.settings_dict
     connection.close()
     connection.settings_dict = {
-        **usual,
-        "OPTIONS": {**usual.get("OPTIONS", {}), **options},
+        **original,
+        "OPTIONS": {**original.get("OPTIONS", {}), **options},
     }
     try:
         yield
     finally:
         connection.close()
-        connection.settings_dict = usual
+        connection.settings_dict = original

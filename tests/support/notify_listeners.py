@@ -1,25 +1,25 @@
-"""Ask PostgreSQL which sessions wait to be told of jobs: see django_leasequeue.db.notify."""
+"""Inspect the PostgreSQL sessions that wait for a NOTIFY. See django_leasequeue.db.notify."""
 
 from django.db import connection
 
 from django_leasequeue.db import notify
 
 
-def holders():
-    """Return the server's processes that hold the lock of those who wait (PostgreSQL)."""
+def listener_pids():
+    """Return the pids of the sessions that hold the listeners' shared advisory lock."""
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND granted"
             " AND mode = 'ShareLock' AND database ="
             " (SELECT oid FROM pg_database WHERE datname = current_database())"
             " AND classid = %s AND objid = 'leasequeue_job'::regclass::oid",
-            [notify._LOCK],
+            [notify._ADVISORY_LOCK_KEY],
         )
         return {pid for (pid,) in cursor.fetchall()}
 
 
-def all_sleep():
-    """Whether no other session has done anything for half a second (PostgreSQL)."""
+def all_sessions_idle():
+    """Return whether all other sessions have been idle for at least half a second."""
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT COUNT(*) FROM pg_stat_activity WHERE datname = current_database()"

@@ -22,49 +22,50 @@ from tests.support.helpers import (
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def _statuses(pattern):
-    """Yield (path, (state, parent's id, process group)) of what runs under /proc."""
-    # Not pathlib's: that of Python 3.11 breaks off if a process ends meanwhile.
+def _read_proc_stats(pattern):
+    """Yield (path, (state, parent pid, process group)) for each matching stat file in /proc."""
+    # Avoid Path.glob(), which on Python 3.11 aborts if a process exits during the scan.
     for path in map(Path, iglob(f"/proc/{pattern}")):
         try:
-            # After the name, which may hold anything.
+            # Parse the fields after the command name, which may contain any character.
             yield path, path.read_text().rpartition(")")[2].split()[:3]
         except OSError:
-            continue  # it has just ended
+            continue  # The process has just exited.
 
 
 def freeze(*pids):
-    """Stop processes, none of them in the middle of a write that others would wait for."""
+    """Suspend processes with SIGSTOP at a moment when none of them holds a lock on a job."""
 
     def are_stopped():
         states = [
             state
             for pid in pids
-            for _, (state, *_) in _statuses(f"{pid}/task/[0-9]*/stat")
+            for _, (state, *_) in _read_proc_stats(f"{pid}/task/[0-9]*/stat")
         ]
         assert set(states) <= set("TZX"), states
         return True
 
-    def are_out_of_the_way():
+    def try_to_freeze():
         for pid in pids:
             os.kill(pid, signal.SIGSTOP)
-        # What a thread does in the kernel it brings to an end.
+        # A thread may finish its current system call before it stops.
         eventually(are_stopped)
-        if _nobody_writes():
+        if _no_write_locks_held():
             return True
         thaw(*pids)
         return False
 
-    eventually(are_out_of_the_way)
+    eventually(try_to_freeze)
 
 
 def thaw(*pids):
-    """Let stopped processes go on."""
+    """Resume processes that freeze() has suspended."""
     for pid in pids:
         os.kill(pid, signal.SIGCONT)
 
 
-def _nobody_writes():
+def _no_write_locks_held():
+    """Return whether no other connection holds a lock on a job, or SQLite's write lock."""
     with new_connection() as other, other.cursor() as cursor:
         try:
             if other.vendor == "sqlite":
@@ -102,7 +103,7 @@ class WorkerProcess:
 
     @property
     def output(self):
-        """What it has printed so far, both streams."""
+        """Everything that the process has written to stdout and stderr so far."""
         return self.log.read_text(errors="replace")
 
     @property
@@ -110,44 +111,45 @@ class WorkerProcess:
         return self.process.poll() is None
 
     def children(self):
-        """Return the ids of the processes that it has started and that still run."""
+        """Return the pids of the child processes that are still running."""
         return sorted(
             int(path.parent.name)
-            for path, (state, parent, _) in _statuses("[0-9]*/stat")
+            for path, (state, parent, _) in _read_proc_stats("[0-9]*/stat")
             if parent == str(self.pid) and state != "Z"
         )
 
-    def family(self):
-        """Return its id and those of its children."""
+    def all_pids(self):
+        """Return the pids of this process and its children."""
         return [self.pid, *self.children()]
 
-    def send(self, number):
+    def send(self, signum):
         """Send a signal to the process itself, not to its children."""
-        self.process.send_signal(number)
+        self.process.send_signal(signum)
 
     def kill(self):
-        """Kill it with its children; return once no thread of them is left.
+        """Kill the process and its children, and wait until all their threads are gone.
 
-        Until then one that waits for a FIFO could still take what is meant for others: a
-        thread dies when it next gets a processor, and looks once more before it does.
+        Until then, a thread that is blocked on a FIFO could consume data meant for
+        another process: a killed thread only dies when it is next scheduled, and it
+        tries the read once more first.
         """
         os.killpg(self.pid, signal.SIGKILL)
         self.process.wait()
 
-        def none_left():
-            # A process is a zombie from the end of its first thread on.
-            left = [
+        def all_threads_exited():
+            # Check every thread, because a process shows as a zombie once its main thread exits.
+            live_threads = [
                 path
-                for path, (state, _, group) in _statuses("[0-9]*/task/*/stat")
+                for path, (state, _, group) in _read_proc_stats("[0-9]*/task/*/stat")
                 if group == str(self.pid) and state not in "ZX"
             ]
-            assert not left
+            assert not live_threads
             return True
 
-        eventually(none_left)
+        eventually(all_threads_exited)
 
     def wait(self, timeout=4 * DEADLINE):
-        """Return the exit code; negative for the signal that ended it."""
+        """Wait for the process and return its exit code, which is negative for a signal."""
         try:
             return self.process.wait(timeout)
         except subprocess.TimeoutExpired:
@@ -156,24 +158,24 @@ class WorkerProcess:
             ) from None
 
     def wait_for(self, text, timeout=DEADLINE):
-        """Return once it has printed `text`."""
+        """Wait until the process has printed `text`."""
 
-        def printed():
+        def has_printed():
             output = self.output
             assert text in output or self.is_running, f"It ended first:\n{output}"
             assert text in output, f"{text!r} is not in its output:\n{output}"
             return True
 
-        eventually(printed, timeout)
+        eventually(has_printed, timeout)
 
-    def assert_few_troubles(self):
-        """Assert that it has told of an outage, and not of each of its many tries."""
-        told = Counter(re.findall(r"Cannot (.+?), retrying", self.output))
-        # By each of a few processes, and again if it is interrupted.
-        assert max(told.values(), default=0) <= 6, told
+    def assert_few_retry_messages(self):
+        """Assert that the process didn't log each of its many retries during an outage."""
+        message_counts = Counter(re.findall(r"Cannot (.+?), retrying", self.output))
+        # Each of the worker's processes logs the outage, and logs it again if it recurs.
+        assert max(message_counts.values(), default=0) <= 6, message_counts
 
     def stop(self):
-        """End the process and what it has started, whatever state they are in."""
+        """Terminate the process and all its children, even if they are suspended or hung."""
         if self.is_running:
             self.send(signal.SIGCONT)
             self.send(signal.SIGTERM)
@@ -181,7 +183,7 @@ class WorkerProcess:
                 self.process.wait(5)
             except subprocess.TimeoutExpired:
                 self.process.kill()
-        # Its children share its process group, which nothing else is in.
+        # The process group contains only this process and its children.
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.pid, signal.SIGKILL)
         self.process.wait()

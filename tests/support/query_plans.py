@@ -1,4 +1,4 @@
-"""Explain and measure the statements that the package really sends a database."""
+"""Capture the query plan and the cost of each statement that the package executes."""
 
 import contextlib
 import json
@@ -7,73 +7,73 @@ from dataclasses import dataclass, field
 
 from django.db import connections, transaction
 
-TABLE, DEPENDENCIES = "leasequeue_job", "leasequeue_dependency"
-# What the databases call the way by primary key.
-PRIMARY = "primary key"
+JOB_TABLE, DEPENDENCY_TABLE = "leasequeue_job", "leasequeue_dependency"
+# A common name for the primary key's index, which each database names differently.
+PRIMARY_KEY_INDEX = "primary key"
 _SQLITE_STEP = re.compile(r"(SCAN|SEARCH) (\S+)(?: USING (?:COVERING )?(.*))?")
 
 
 @dataclass
 class Statement:
-    """One statement as it was carried out."""
+    """An executed statement with its query plan and cost."""
 
     sql: str
-    # Indexes through which the job table was read.
+    # The indexes that were used to read the job table.
     indexes: set[str] = field(default_factory=set)
-    # Whether it was read from end to end, and whether rows had to be sorted.
-    scans: bool = False
-    sorts: bool = False
-    # Rows and index entries looked at; on SQLite the steps of its machine by eight, which is
-    # about what a row costs.
-    touched: int = 0
+    # Whether the plan scans the whole job table, and whether it sorts rows.
+    has_full_scan: bool = False
+    has_sort: bool = False
+    # The number of rows and index entries read. On SQLite, this is the number of
+    # virtual machine instructions divided by eight, which is roughly the cost of one
+    # row.
+    rows_read: int = 0
     plan: str = ""
 
     @property
-    def picks(self):
-        """Whether it picks the first rows of many."""
+    def has_limit(self):
         return "LIMIT" in self.sql
 
     @property
     def locks(self):
-        """Whether it leaves rows locked."""
+        """Whether the statement takes row locks."""
         return "FOR UPDATE" in self.sql or self.sql.startswith(("UPDATE", "DELETE"))
 
 
 @contextlib.contextmanager
-def watched(using):
-    """Explain and measure what is sent to a database; yields the growing list of Statements.
+def capture_query_plans(using):
+    """Explain and measure the statements executed in the block. Yield a list that collects them.
 
-    Inserts and transaction control are left out.
+    INSERTs and transaction control statements are ignored.
     """
     connection = connections[using]
-    seen = []
-    busy = False
+    statements = []
+    is_explaining = False
 
     def wrapper(execute, sql, params, many, context):
-        nonlocal busy
-        if busy or sql.lstrip("(").split()[0] not in (
+        nonlocal is_explaining
+        if is_explaining or sql.lstrip("(").split()[0] not in (
             "SELECT",
             "UPDATE",
             "DELETE",
             "WITH",
         ):
             return execute(sql, params, many, context)
-        busy = True
+        is_explaining = True
         try:
             statement = Statement(sql.strip())
-            _EXPLAIN[connection.vendor](connection, statement, params)
-            with _MEASURE[connection.vendor](connection, statement):
+            _EXPLAIN_BY_VENDOR[connection.vendor](connection, statement, params)
+            with _MEASURE_BY_VENDOR[connection.vendor](connection, statement):
                 result = execute(sql, params, many, context)
-            seen.append(statement)
+            statements.append(statement)
             return result
         finally:
-            busy = False
+            is_explaining = False
 
     with connection.execute_wrapper(wrapper):
-        yield seen
+        yield statements
 
 
-def _rows(connection, sql, params=None):
+def _fetch_dicts(connection, sql, params=None):
     with connection.cursor() as cursor:
         cursor.execute(sql, params)
         names = [column[0] for column in cursor.description]
@@ -81,48 +81,58 @@ def _rows(connection, sql, params=None):
 
 
 def _explain_sqlite(connection, statement, params):
-    for row in _rows(connection, f"EXPLAIN QUERY PLAN {statement.sql}", params):
+    for row in _fetch_dicts(connection, f"EXPLAIN QUERY PLAN {statement.sql}", params):
         statement.plan += f"{row['detail']}\n"
         step = _SQLITE_STEP.match(row["detail"])
-        if step and step[2] in (TABLE, "U0"):
-            way = (step[3] or "").replace("INTEGER PRIMARY KEY", f"INDEX {PRIMARY}")
-            statement.scans |= step[1] == "SCAN"
-            for name in re.findall(r"INDEX ([^(]+?)(?: \(|$)", way):
-                statement.indexes.add(_sqlite_name(connection, name))
-        statement.sorts |= "USE TEMP B-TREE FOR" in row["detail"]
+        if step and step[2] in (JOB_TABLE, "U0"):
+            access_path = (step[3] or "").replace(
+                "INTEGER PRIMARY KEY", f"INDEX {PRIMARY_KEY_INDEX}"
+            )
+            statement.has_full_scan |= step[1] == "SCAN"
+            for name in re.findall(r"INDEX ([^(]+?)(?: \(|$)", access_path):
+                statement.indexes.add(_sqlite_index_name(connection, name))
+        statement.has_sort |= "USE TEMP B-TREE FOR" in row["detail"]
 
 
-def _sqlite_name(connection, name):
-    """Return the name of the constraint for which SQLite has made an index of its own name."""
+def _sqlite_index_name(connection, name):
+    """Return an index's name, or the constraint's name if SQLite named the index automatically."""
     if not name.startswith("sqlite_autoindex"):
         return name
-    columns = [row["name"] for row in _rows(connection, f"PRAGMA index_info({name})")]
-    found = connection.introspection.get_constraints(connection.cursor(), TABLE)
-    [constraint] = [key for key, value in found.items() if value["columns"] == columns]
+    columns = [
+        row["name"] for row in _fetch_dicts(connection, f"PRAGMA index_info({name})")
+    ]
+    constraints = connection.introspection.get_constraints(
+        connection.cursor(), JOB_TABLE
+    )
+    [constraint] = [
+        key for key, value in constraints.items() if value["columns"] == columns
+    ]
     return constraint
 
 
 def _explain_postgres(connection, statement, params):
-    # Carried out and undone, since only so it tells the rows.
+    # Only EXPLAIN ANALYZE reports actual row counts. It executes the statement, so roll back.
     with transaction.atomic(using=connection.alias):
         sql = f"EXPLAIN (ANALYZE, FORMAT JSON) {statement.sql}"
-        [row] = _rows(connection, sql, params)
+        [row] = _fetch_dicts(connection, sql, params)
         transaction.set_rollback(True, using=connection.alias)
     [plan] = row["QUERY PLAN"]
     statement.plan = json.dumps(plan, indent=1)
-    _walk(plan["Plan"], statement)
+    _visit_plan_node(plan["Plan"], statement)
 
 
-def _walk(node, statement, table=None):
+def _visit_plan_node(node, statement, table=None):
     kind = node["Node Type"]
-    # A bitmap is made below the node that names the table which it is for.
+    # A Bitmap Index Scan node doesn't name its table, so inherit the table from the parent node.
     table = node.get("Relation Name", table)
-    statement.sorts |= "Sort" in kind
-    if "Index Name" in node and table == TABLE:
+    statement.has_sort |= "Sort" in kind
+    if "Index Name" in node and table == JOB_TABLE:
         name = node["Index Name"]
-        statement.indexes.add(PRIMARY if name == f"{TABLE}_pkey" else name)
-    if kind.endswith("Scan") and table in (TABLE, DEPENDENCIES):
-        statement.scans |= kind == "Seq Scan" and table == TABLE
+        statement.indexes.add(
+            PRIMARY_KEY_INDEX if name == f"{JOB_TABLE}_pkey" else name
+        )
+    if kind.endswith("Scan") and table in (JOB_TABLE, DEPENDENCY_TABLE):
+        statement.has_full_scan |= kind == "Seq Scan" and table == JOB_TABLE
         if "Index Name" in node or kind == "Seq Scan":
             rows = sum(
                 node.get(name, 0)
@@ -132,21 +142,25 @@ def _walk(node, statement, table=None):
                     "Rows Removed by Index Recheck",
                 )
             )
-            # A look that finds nothing is a look, too.
-            statement.touched += round(max(rows, 1) * node["Actual Loops"])
+            # Count an index lookup that finds no rows as one row.
+            statement.rows_read += round(max(rows, 1) * node["Actual Loops"])
     for child in node.get("Plans", ()):
-        _walk(child, statement, table)
+        _visit_plan_node(child, statement, table)
 
 
 def _explain_mysql(connection, statement, params):
-    form = "" if connection.mysql_is_mariadb else "FORMAT=TRADITIONAL "
-    for row in _rows(connection, f"EXPLAIN {form}{statement.sql}", params):
+    format_clause = "" if connection.mysql_is_mariadb else "FORMAT=TRADITIONAL "
+    for row in _fetch_dicts(
+        connection, f"EXPLAIN {format_clause}{statement.sql}", params
+    ):
         statement.plan += f"{row}\n"
-        if row["table"] in (TABLE, "U0"):
+        if row["table"] in (JOB_TABLE, "U0"):
             key = row["key"]
-            statement.indexes.update({PRIMARY if key == "PRIMARY" else key} - {None})
-            statement.scans |= row["type"] in ("ALL", "index")
-        statement.sorts |= "filesort" in (row["Extra"] or "")
+            statement.indexes.update(
+                {PRIMARY_KEY_INDEX if key == "PRIMARY" else key} - {None}
+            )
+            statement.has_full_scan |= row["type"] in ("ALL", "index")
+        statement.has_sort |= "filesort" in (row["Extra"] or "")
 
 
 @contextlib.contextmanager
@@ -157,7 +171,7 @@ def _measure_nothing(connection, statement):
 @contextlib.contextmanager
 def _measure_sqlite(connection, statement):
     def step():
-        statement.touched += 1
+        statement.rows_read += 1
 
     connection.connection.set_progress_handler(step, 8)
     try:
@@ -170,21 +184,21 @@ def _measure_sqlite(connection, statement):
 def _measure_mysql(connection, statement):
     first, before = _handler_reads(connection), _handler_reads(connection)
     yield
-    # Asking is itself counted.
-    statement.touched = _handler_reads(connection) - before - (before - first)
+    # SHOW STATUS increments the counters too, so subtract the cost of one call.
+    statement.rows_read = _handler_reads(connection) - before - (before - first)
 
 
 def _handler_reads(connection):
-    rows = _rows(connection, "SHOW SESSION STATUS LIKE 'Handler_read_%%'", ())
+    rows = _fetch_dicts(connection, "SHOW SESSION STATUS LIKE 'Handler_read_%%'", ())
     return sum(int(row["Value"]) for row in rows)
 
 
-_EXPLAIN = {
+_EXPLAIN_BY_VENDOR = {
     "sqlite": _explain_sqlite,
     "postgresql": _explain_postgres,
     "mysql": _explain_mysql,
 }
-_MEASURE = {
+_MEASURE_BY_VENDOR = {
     "sqlite": _measure_sqlite,
     "postgresql": _measure_nothing,
     "mysql": _measure_mysql,

@@ -1,4 +1,4 @@
-"""Make schedules whose past is as a test wants it, without moving the clock."""
+"""Create backdated schedules, so that tests can have ticks due without changing the clock."""
 
 from datetime import timedelta
 
@@ -11,55 +11,64 @@ from django_leasequeue.schedules import firing
 from tests import tasks
 
 SECOND = timedelta(seconds=1)
-# Of most schedules here: long enough that a slow test does not get to the next tick.
-STEP = timedelta(hours=1)
-HALF, LONG = STEP / 2, 60 * STEP
+# The interval of most test schedules. It is long enough that a slow test won't reach
+# the next tick.
+INTERVAL = timedelta(hours=1)
+HALF_INTERVAL, MANY_INTERVALS = INTERVAL / 2, 60 * INTERVAL
 
 
 def database_now():
-    """Return the database's time."""
-    made = Duty.objects.create(
+    """Return the current time according to the database."""
+    created = Duty.objects.create(
         name="clock", held_until=DatabaseNow(), due_at=DatabaseNow()
     )
-    found = Duty.objects.get(pk=made.pk)
-    found.delete()
-    return found.due_at
+    stored = Duty.objects.get(pk=created.pk)
+    stored.delete()
+    return stored.due_at
 
 
-def a_schedule(rule=None, *, task="tests.tasks.add", ago=HALF, name="s", **columns):
-    """Store a schedule that was made so long ago, and none of whose ticks is dealt with.
+def create_schedule(
+    rule=None, *, task="tests.tasks.add", ago=HALF_INTERVAL, name="s", **columns
+):
+    """Create a schedule that is backdated by `ago` and has not dispatched any jobs yet.
 
-    `rule`: every hour unless given; with `ago=3 * STEP + HALF` three of its ticks are past.
+    `rule` defaults to hourly. With `ago=3 * INTERVAL + HALF_INTERVAL`, three ticks are
+    in the past.
     """
-    made = database_now() - ago
+    created_at = database_now() - ago
     rule = rule or every(hours=1, args=[1, 2])
-    values = {**rule.columns(task), "created_at": made, "since": made, **columns}
-    values.setdefault("next_tick", made)
+    values = {
+        **rule.columns(task),
+        "created_at": created_at,
+        "since": created_at,
+        **columns,
+    }
+    values.setdefault("next_tick", created_at)
     return Schedule.objects.create(name=name, **values)
 
 
-def put(name="s", when=None, task=tasks.add, args=(1, 2), **options):
-    """Call Schedule.objects.put(); every hour unless `when` is given."""
+def put_schedule(name="s", when=None, task=tasks.add, args=(1, 2), **options):
+    """Call Schedule.objects.put(), with an hourly rule unless `when` is given."""
     return Schedule.objects.put(name, task, when or every(hours=1), args, **options)
 
 
-def tick(schedule):
-    """Look at the schedule once, as a worker does that finds it due."""
+def fire_schedule(schedule):
+    """Create jobs for the schedule's due ticks in one transaction, as a worker does."""
     rows, jobs = QuerySet(Schedule, using="default"), QuerySet(Job, using="default")
     return firing.make_due_jobs(rows, jobs, schedule.pk)
 
 
-def tick_all(schedule):
-    """Look at it until nothing is due, however many transactions its ticks take."""
-    while tick(schedule) is not None:
+def fire_all_due_ticks(schedule):
+    """Create jobs for all of the schedule's due ticks, using as many transactions as needed."""
+    while fire_schedule(schedule) is not None:
         pass
 
 
-def nth(schedule, number):
-    """Return when the tick of this number is, of a schedule of hours."""
-    return schedule.created_at.replace(microsecond=0) + number * STEP
+def nth_tick(schedule, number):
+    """Return the time of tick `number` of an hourly schedule."""
+    return schedule.created_at.replace(microsecond=0) + number * INTERVAL
 
 
-def ticks():
-    """Return the ticks of all jobs, in order."""
+def job_ticks():
+    """Return the `tick` (scheduled time) of every job, in ascending order."""
     return list(Job.objects.order_by("tick").values_list("tick", flat=True))

@@ -1,4 +1,4 @@
-"""Run functions as tasks without a worker, by a claim made by hand or of a real row."""
+"""Run functions as tasks without a worker, using a fake ClaimedJob or a really claimed row."""
 
 import asyncio
 import contextlib
@@ -17,16 +17,16 @@ from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.run import runner
 from django_leasequeue.worker.run.connection_threads import ConnectionThreads
 
-NAME = "tests.made"
+TASK_NAME = "tests.made"
 WORKER = "host:1"
 
 
-def claimed(*args, **fields):
-    """Return a ClaimedJob with these arguments for its task, as if a row had been claimed."""
+def make_claimed_job(*args, **fields):
+    """Build a ClaimedJob with the given task arguments, without using the database."""
     values = {
         "id": 41,
         "queue": "default",
-        "task": NAME,
+        "task": TASK_NAME,
         "args": json.dumps(args),
         "kwargs": "{}",
         "meta": "{}",
@@ -47,35 +47,35 @@ def claimed(*args, **fields):
     return ClaimedJob(**{**values, **fields})
 
 
-def context_of(job, stopping=None):
-    """Return the context that a worker would pass for the job."""
+def make_context(job, stopping=None):
+    """Return the JobContext that a worker would pass to the job's task."""
     return JobContext(job, None, stopping or threading.Event())
 
 
 @contextlib.contextmanager
-def registered(function, *, name=NAME, **options):
-    """Register the function as a task of that name for the length of the block."""
+def registered_task(function, *, name=TASK_NAME, **options):
+    """Register `function` as the task `name` for the duration of the block."""
     with mock.patch.dict(registry._tasks):
         registry.register(TaskOptions(name=name, func=function, **options))
         yield
 
 
 def run(function, *args, options=None, job=None, context=None, **fields):
-    """Run a function as the task of a job with these arguments; return the outcome."""
-    job = job or claimed(*args, **fields)
-    with registered(function, **(options or {})):
-        return runner.run(job, context or context_of(job))
+    """Run `function` as a job's task with the given arguments, and return the outcome."""
+    job = job or make_claimed_job(*args, **fields)
+    with registered_task(function, **(options or {})):
+        return runner.run(job, context or make_context(job))
 
 
 def arun(function, *args, options=None, job=None, context=None, **fields):
-    """Run a coroutine function by the event loop, else as run() does."""
-    job = job or claimed(*args, **fields)
-    with registered(function, **(options or {})):
-        return asyncio.run(arun_here(job, context or context_of(job)))
+    """Like run(), but run a coroutine function in a new event loop."""
+    job = job or make_claimed_job(*args, **fields)
+    with registered_task(function, **(options or {})):
+        return asyncio.run(arun_in_current_loop(job, context or make_context(job)))
 
 
-async def arun_here(job, context):
-    """Run the job of a coroutine function in this event loop."""
+async def arun_in_current_loop(job, context):
+    """Run a job with an async task in the current event loop, and return the outcome."""
     threads = ConnectionThreads()
     try:
         return await runner.arun(job, context, threads)
@@ -84,10 +84,12 @@ async def arun_here(job, context):
 
 
 def claim(limit=1):
-    """Claim jobs as a worker does."""
-    found = Job.objects.claim(QueueSelection(), limit, uuid.uuid4(), WORKER)
-    jobs = found.jobs
-    if found.solo_due and not jobs:
+    """Claim jobs as a worker does. Return a list, or the job itself if `limit` is 1 and
+    one is due.
+    """
+    result = Job.objects.claim(QueueSelection(), limit, uuid.uuid4(), WORKER)
+    jobs = result.jobs
+    if result.solo_due and not jobs:
         jobs = Job.objects.claim(
             QueueSelection(), limit, uuid.uuid4(), WORKER, alone=True
         ).jobs

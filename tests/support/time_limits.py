@@ -8,13 +8,13 @@ from django.db import connections, transaction
 
 from django_leasequeue import clock
 from django_leasequeue.worker.context import JobContext
-from django_leasequeue.worker.run.timeout import Deadlines, RunTimeLimit
+from django_leasequeue.worker.run.timeout import DeadlineThread, RunTimeLimit
 from tests.models import Effect
 from tests.support.helpers import DEADLINE, eventually, in_thread
 
 
 class ManualLimit(RunTimeLimit):
-    """A limit that expires when the test says so, and counts its checks."""
+    """A task time limit that expires when the test calls expire(), and that counts its checks."""
 
     checks = 0
 
@@ -23,12 +23,14 @@ class ManualLimit(RunTimeLimit):
         self._deadlines.add(self, self.deadline)
 
     def check(self):
-        again_at = super().check()
+        next_check_at = super().check()
         self.checks += 1
-        return again_at
+        return next_check_at
 
     def wait_for_checks(self):
-        """Run Python code until two whole checks have had the chance to interrupt it."""
+        """Run Python code until two complete checks have had the chance to interrupt
+        this thread.
+        """
         checks = self.checks
         eventually(lambda: self.checks > checks + 2)
 
@@ -40,14 +42,15 @@ class ManualLimit(RunTimeLimit):
 
 @contextlib.contextmanager
 def manual_limit():
-    with contextlib.closing(Deadlines()) as deadlines:
+    with contextlib.closing(DeadlineThread()) as deadlines:
         yield ManualLimit(3600.0, deadlines)
 
 
 class SlowStatement:
     """A statement that runs until it is cancelled, or until the `with` block ends.
 
-    On a server it waits for a row that the block has locked. On SQLite it counts.
+    On a database server, it waits for a row that the block has locked. On SQLite, it
+    counts to two billion.
     """
 
     def __init__(self, alias="default"):
@@ -79,7 +82,8 @@ class SlowStatement:
             self._rows().update(name="changed")
             return
         with connections[self.alias].cursor() as cursor:
-            # A C function: JobTimeout would end the statement through a Python one.
+            # Register a C function. In a Python function, JobTimeout could be raised
+            # and would abort the statement.
             cursor.db.connection.create_function("started", 1, self._started.put)
             cursor.execute(
                 "WITH RECURSIVE n(i) AS (SELECT COALESCE(started(1), 0) UNION ALL "
@@ -93,7 +97,7 @@ class SlowStatement:
             eventually(self.is_running)
 
     def is_running(self):
-        """Whether the server runs the statement. SQLite has none beside the calling thread."""
+        """Return whether the server is executing the statement. This is always False on SQLite."""
         if self._is_sqlite:
             return False
         sql = (

@@ -1,9 +1,10 @@
-"""Refuses writes to the tables of jobs and steps that a lost lease would not stop.
+"""Reject writes to the job and step tables that would succeed after the lease was lost.
 
-In every worker process that the tests start (see apps.py) and in a `guarded()` block, an
-UPDATE or DELETE of jobs is let through only if its condition names the token, or rows that
-no worker runs; a write of steps, an INSERT too, only if it names the token, or removes those of
-which no job is left. Anything else could change a job that another worker has by now.
+The guard is active in every worker process that the tests start (see tests/apps.py) and
+inside `require_lease_token()`. An UPDATE or DELETE of jobs must filter on the lease
+token or exclude running jobs. Any write to steps, including an INSERT, must filter on
+the token or delete only steps whose job no longer exists. Other writes could change a
+job that another worker has since claimed.
 """
 
 import contextlib
@@ -15,46 +16,49 @@ import traceback
 from django.db import connections
 from django.db.backends.signals import connection_created
 
-TABLE, STEPS = "leasequeue_job", "leasequeue_step"
-# In the environment of a process that is to be guarded.
-VARIABLE = "LEASEQUEUE_TEST_GUARD"
-# What a worker process prints before it ends; no test may overlook it.
-ALARM = "A write without the token:"
-_WRITES = re.compile(
-    rf'^\s*(UPDATE|DELETE|DELETE FROM)\s+["`]?{TABLE}\b', re.IGNORECASE
+JOB_TABLE, STEP_TABLE = "leasequeue_job", "leasequeue_step"
+# Setting this environment variable enables the guard in a process.
+ENABLE_VARIABLE = "LEASEQUEUE_TEST_GUARD"
+# A worker prints this before it exits because of an unguarded write. Tests must fail if
+# it appears.
+VIOLATION_MESSAGE = "A write without the token:"
+_JOB_WRITE = re.compile(
+    rf'^\s*(UPDATE|DELETE|DELETE FROM)\s+["`]?{JOB_TABLE}\b', re.IGNORECASE
 )
-_STEP_WRITES = re.compile(
-    rf'^\s*(UPDATE|DELETE|INSERT)\b[^(]*["`]?{STEPS}\b', re.IGNORECASE
+_STEP_WRITE = re.compile(
+    rf'^\s*(UPDATE|DELETE|INSERT)\b[^(]*["`]?{STEP_TABLE}\b', re.IGNORECASE
 )
-_CONDITION = re.compile(r"\bWHERE\b(.*)", re.IGNORECASE | re.DOTALL)
-# Its values are parameters, or stand in the statement.
-_STATUS = re.compile(
+_WHERE_CLAUSE = re.compile(r"\bWHERE\b(.*)", re.IGNORECASE | re.DOTALL)
+# Matches a filter on `status`, whose values are either placeholders or string literals.
+_STATUS_FILTER = re.compile(
     r"""["`]?status["`]?\s*(=|IN)\s*\(?\s*((?:%s|'\w+')(?:\s*,\s*(?:%s|'\w+'))*)""",
     re.IGNORECASE,
 )
 
 
 class UnguardedWrite(AssertionError):
-    """A statement that writes around the lease."""
+    """A write that would succeed even if the worker had lost its lease."""
 
 
-def problem(sql, params):
-    """Return what is wrong with a statement, None for one that harms no other worker."""
-    if _STEP_WRITES.match(sql) and not _guards_steps(sql):
+def find_violation(sql, params):
+    """Return the SQL and parameters if the statement is an unguarded write, otherwise None."""
+    if _STEP_WRITE.match(sql) and not _is_guarded_step_write(sql):
         return f"{sql} {params!r}"
-    if not _WRITES.match(sql):
+    if not _JOB_WRITE.match(sql):
         return None
-    found = _CONDITION.search(sql)
-    condition = found[1] if found else ""
-    if "processing_token" in condition or _spares_running(sql, condition, params or ()):
+    match = _WHERE_CLAUSE.search(sql)
+    condition = match[1] if match else ""
+    if "processing_token" in condition or _excludes_running_jobs(
+        sql, condition, params or ()
+    ):
         return None
     return f"{sql} {params!r}"
 
 
-def _guards_steps(sql):
-    """Whether it names the token, or removes what no job is left of."""
-    found = _CONDITION.search(sql)
-    condition = found[1] if found else ""
+def _is_guarded_step_write(sql):
+    """Return whether a write to steps filters on the token or deletes only orphaned steps."""
+    match = _WHERE_CLAUSE.search(sql)
+    condition = match[1] if match else ""
     if "processing_token" in condition:
         return True
     is_delete = sql.lstrip().upper().startswith("DELETE")
@@ -63,52 +67,56 @@ def _guards_steps(sql):
     )
 
 
-def _spares_running(sql, condition, params):
-    """Whether the condition leaves every running job alone."""
-    # SQLite's way to take the write lock: no row has this id.
+def _excludes_running_jobs(sql, condition, params):
+    """Return whether the WHERE clause excludes all running jobs."""
+    # On SQLite, the package takes the write lock by updating id 0, which matches no row.
     if re.fullmatch(
         r'\s*["`]?leasequeue_job["`]?\.["`]?id["`]?\s*=\s*%s\s*', condition
     ):
         return tuple(params)[-1:] == (0,)
-    found = _STATUS.search(condition)
-    if not found:
+    match = _STATUS_FILTER.search(condition)
+    if not match:
         return False
-    before = sql[: len(sql) - len(condition) + found.start(2)].count("%s")
-    states = [str(one) for one in tuple(params)[before : before + found[2].count("%s")]]
-    return "running" not in [*states, *re.findall(r"'(\w+)'", found[2])]
+    first_param = sql[: len(sql) - len(condition) + match.start(2)].count("%s")
+    states = [
+        str(param)
+        for param in tuple(params)[first_param : first_param + match[2].count("%s")]
+    ]
+    return "running" not in [*states, *re.findall(r"'(\w+)'", match[2])]
 
 
-def guard(execute, sql, params, many, context):
-    """The execute wrapper: raises UnguardedWrite."""
-    wrong = problem(str(sql), params)
-    if wrong:
-        raise UnguardedWrite(f"{ALARM} {wrong}")
+def raise_on_violation(execute, sql, params, many, context):
+    """Raise UnguardedWrite for an unguarded write. This is an execute wrapper."""
+    violation = find_violation(str(sql), params)
+    if violation:
+        raise UnguardedWrite(f"{VIOLATION_MESSAGE} {violation}")
     return execute(sql, params, many, context)
 
 
 @contextlib.contextmanager
-def guarded(using="default"):
-    """Guard this thread's connection for the length of the block."""
-    with connections[using].execute_wrapper(guard):
+def require_lease_token(using="default"):
+    """Reject unguarded writes on this thread's connection for the duration of the block."""
+    with connections[using].execute_wrapper(raise_on_violation):
         yield
 
 
 def install():
-    """Guard every connection of this process from now on, if it was asked for."""
-    if VARIABLE in os.environ:
-        connection_created.connect(_watch, weak=False)
+    """Guard all new connections of this process if LEASEQUEUE_TEST_GUARD is set."""
+    if ENABLE_VARIABLE in os.environ:
+        connection_created.connect(_install_wrapper, weak=False)
 
 
-def _watch(connection, **_):
-    if _end_the_process not in connection.execute_wrappers:
-        connection.execute_wrappers.append(_end_the_process)
+def _install_wrapper(connection, **_):
+    if _exit_on_violation not in connection.execute_wrappers:
+        connection.execute_wrappers.append(_exit_on_violation)
 
 
-def _end_the_process(execute, sql, params, many, context):
-    wrong = problem(str(sql), params)
-    if wrong:
-        # Raised, it would be taken for an error of the database and tried again.
+def _exit_on_violation(execute, sql, params, many, context):
+    violation = find_violation(str(sql), params)
+    if violation:
+        # Exit instead of raising, because the worker would treat an exception as a
+        # database error and retry.
         traceback.print_stack(file=sys.stderr)
-        print(f"{ALARM} {wrong}", file=sys.stderr, flush=True)
+        print(f"{VIOLATION_MESSAGE} {violation}", file=sys.stderr, flush=True)
         os._exit(99)
     return execute(sql, params, many, context)

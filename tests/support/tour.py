@@ -1,6 +1,7 @@
-"""Use each feature once on the caller's connection, and check the results.
+"""A smoke test that uses each feature once on the caller's connection and checks the results.
 
-Tests take this tour under execute wrappers, connection options and other Django apps.
+Tests run it with execute wrappers, unusual connection options and third-party apps
+installed.
 """
 
 import io
@@ -13,7 +14,7 @@ from django_leasequeue.models import Job, Queue, Schedule
 from django_leasequeue.testing import run_jobs
 from tests.admin.actions import hidden_fields
 
-ADMIN = "/admin/leasequeue"
+ADMIN_URL = "/admin/leasequeue"
 
 
 @task
@@ -38,7 +39,7 @@ def fail():
 
 
 def dispatch_jobs(label):
-    """Dispatch in each way that has its own SQL; return the expected results by job id."""
+    """Dispatch jobs in every way that uses different SQL. Return the expected results by job id."""
     jobs = [double.dispatch(number).job for number in range(3)]
     keyed = double.using(dedup=label)
     holder = keyed.dispatch(0).job
@@ -54,7 +55,7 @@ def dispatch_jobs(label):
         [double.using(rate=Rate(label, 100, per=60)).spec(6)],
     ]
     for specs in batches:
-        added = [one.job for one in Job.objects.dispatch_many(specs)]
+        added = [result.job for result in Job.objects.dispatch_many(specs)]
         assert [job.pk for job in added] == sorted(job.pk for job in added)
         jobs += added
     return {job.pk: 2 * job.args[0] for job in jobs} | {holder.pk: 6}
@@ -76,20 +77,20 @@ def dispatch_and_run():
 
 def change_jobs():
     job = double.using(delay=600, dedup="later").dispatch(1).job
-    chosen = Job.objects.filter(pk=job.pk)
+    queryset = Job.objects.filter(pk=job.pk)
     assert job.why()
     with transaction.atomic():
-        assert job.pk in chosen.change(priority=5).changed
+        assert job.pk in queryset.change(priority=5).changed
     assert job.cancel()
     job.retry()
-    chosen.run_now()
+    queryset.run_now()
     assert Queue.objects.pause("default")
     assert run_jobs() == []
     assert Queue.objects.resume("default")
     run_jobs()
     assert job.wait(timeout=5) == 2
-    chosen.remove()
-    assert not chosen.exists()
+    queryset.remove()
+    assert not queryset.exists()
 
 
 def use_a_schedule():
@@ -99,8 +100,8 @@ def use_a_schedule():
 
 
 def run_commands():
-    for words in (["jobs", "stats"], ["jobs", "schedules"], ["prunejobs"]):
-        call_command(*words, stdout=io.StringIO())
+    for arguments in (["jobs", "stats"], ["jobs", "schedules"], ["prunejobs"]):
+        call_command(*arguments, stdout=io.StringIO())
     output = io.StringIO()
     call_command("jobs", "list", "--status", "failed", stdout=output)
     assert "ValueError" in output.getvalue()
@@ -110,15 +111,15 @@ def use_the_admin(client):
     job = double.using(delay=600).dispatch(1).job
     pages = ["job/dashboard/", "job/", "job/?q=double", f"job/{job.pk}/change/"]
     for page in [*pages, "queue/", "schedule/", "worker/"]:
-        assert client.get(f"{ADMIN}/{page}").status_code == 200, page
-    url = f"{ADMIN}/job/{job.pk}/cancel/"
+        assert client.get(f"{ADMIN_URL}/{page}").status_code == 200, page
+    url = f"{ADMIN_URL}/job/{job.pk}/cancel/"
     client.post(url, hidden_fields(client.get(url).text))
     job.refresh_from_db()
     assert job.status == "cancelled"
 
 
-def take(client):
-    """Take the whole tour. `client`: a test client that is logged in as a superuser."""
+def exercise_all_features(client):
+    """Exercise every feature. `client` is a test client that is logged in as a superuser."""
     dispatch_and_run()
     change_jobs()
     use_a_schedule()

@@ -1,4 +1,4 @@
-"""Give tests that start workers their options, their tasks and a gate to hold jobs at."""
+"""Options, task settings and a gate that blocks jobs, for tests that start workers."""
 
 import contextlib
 import fcntl
@@ -12,18 +12,18 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job
 from django_leasequeue.worker.options import WorkerOptions
 
-# With these, workers know tests.support.tasks.worker_tasks.
+# LEASEQUEUE settings that make workers load tests.support.tasks.worker_tasks.
 SETTINGS = {"TASK_MODULES": ["tests.support.tasks.worker_tasks"]}
 
 
 def with_worker_tasks(**settings):
-    """Return a decorator or context under which these tasks may be dispatched here."""
+    """Return an override_settings() under which the tasks in worker_tasks can be dispatched."""
     return override_settings(LEASEQUEUE={**SETTINGS, **settings})
 
 
-def options(**given):
-    """Return WorkerOptions for this run's default database."""
-    usual = {
+def options(**overrides):
+    """Return WorkerOptions for the default test database, with the given overrides."""
+    defaults = {
         "queues": "*",
         "exclude": "",
         "database": "default",
@@ -32,46 +32,46 @@ def options(**given):
         "async_tasks": 2,
         "shutdown_timeout": 30,
     }
-    return WorkerOptions(**{**usual, **given})
+    return WorkerOptions(**{**defaults, **overrides})
 
 
-def statuses():
-    """Return how many jobs there are in each status."""
+def status_counts():
+    """Return the number of jobs in each status."""
     return Counter(Job.objects.values_list("status", flat=True))
 
 
-def end_leases(jobs):
-    """Move the leases of these jobs into the past, as if their time had gone by."""
+def expire_leases(jobs):
+    """Expire the leases of the running jobs in the queryset `jobs`."""
     return jobs.running().update(processing_until=DatabaseNow(-3600))
 
 
 class Gate:
-    """A lock that worker_tasks.pass_gate waits for, and the runs that got past it."""
+    """A file lock that blocks the task worker_tasks.pass_gate, and a log of its completed runs."""
 
-    def __init__(self, folder):
-        self.path = str(folder / "runs")
+    def __init__(self, directory):
+        self.path = str(directory / "runs")
         Path(self.path).touch()
-        self._file = os.open(f"{self.path}.gate", os.O_CREAT | os.O_RDWR)
-        fcntl.flock(self._file, fcntl.LOCK_EX)
+        self._lock_fd = os.open(f"{self.path}.gate", os.O_CREAT | os.O_RDWR)
+        fcntl.flock(self._lock_fd, fcntl.LOCK_EX)
 
     def open(self):
-        """Let all waiting runs through."""
-        fcntl.flock(self._file, fcntl.LOCK_UN)
+        """Release the lock, so that all waiting tasks continue."""
+        fcntl.flock(self._lock_fd, fcntl.LOCK_UN)
 
     def close(self):
-        os.close(self._file)
+        os.close(self._lock_fd)
 
     def runs(self):
-        """Return (pid, word) of each run so far."""
+        """Return (pid, label) for each run that has passed the gate."""
         lines = Path(self.path).read_text().splitlines()
         return [tuple(line.split(" ", 1)) for line in lines]
 
 
 @contextlib.contextmanager
-def gate(folder):
-    """Yield a Gate that is shut."""
-    made = Gate(folder)
+def gate(directory):
+    """Yield a Gate that blocks tasks until its open() method is called."""
+    instance = Gate(directory)
     try:
-        yield made
+        yield instance
     finally:
-        made.close()
+        instance.close()

@@ -32,14 +32,14 @@ def misspelt_columns(rows: QuerySet[Job], job: Job) -> None:
 def helpers_keep_the_model(rows: QuerySet[Job]) -> None:
     db.with_ids(rows, [1]).update(statsu="running")  # type: ignore[misc]
     db.force_index(rows).filter(statsu="pending")  # type: ignore[misc]
-    slots.slots_of(rows).filter(status="pending")  # type: ignore[misc]
+    slots.slots_queryset(rows).filter(status="pending")  # type: ignore[misc]
     assert_type(db.lock_available(rows), list[Job])
     pairs = db.lock_rows(rows.values_list("pk", "group"))
     assert_type(pairs, list[tuple[int, str | None]])
 
 
 def dictionaries_of_columns() -> JobColumns:
-    return {**row_updates.cancelled(), "attemps": 0}  # type: ignore[typeddict-unknown-key]
+    return {**row_updates.cancelled_columns(), "attemps": 0}  # type: ignore[typeddict-unknown-key]
 
 
 def custom_fields(job: Job) -> None:

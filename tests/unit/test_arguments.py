@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from django_leasequeue.management.arguments import StoreOnce
-from django_leasequeue.management.commands.runjobs import worker_options
+from django_leasequeue.management.commands.runjobs import build_worker_options
 
 COMMANDS = find_commands(f"{apps.get_app_config('leasequeue').path}/management")
 
@@ -93,7 +93,9 @@ def test_comma_separated_and_repeated_queue_options_are_equivalent(texts, repeat
         argv = [f"{flag}={names[0]}"]
         for name, repeat in zip(names[1:], repeats, strict=False):
             argv += [f"{flag}={name}" if repeat else f"{argv.pop()}, {name}"]
-        return worker_options(vars(get_parser("runjobs").parse_args(argv))).selection
+        return build_worker_options(
+            vars(get_parser("runjobs").parse_args(argv))
+        ).selection
 
     assert selection("--queues").queues == tuple(names)
     assert selection("--exclude").exclude == set(names)
@@ -101,7 +103,7 @@ def test_comma_separated_and_repeated_queue_options_are_equivalent(texts, repeat
 
 def test_queues_may_be_a_list_in_call_command():
     arguments = vars(get_parser("runjobs").parse_args([])) | {"queues": ["a", "b"]}
-    assert worker_options(arguments).selection.queues == ("a", "b")
+    assert build_worker_options(arguments).selection.queues == ("a", "b")
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from queue import SimpleQueue
 import pytest
 
 from django_leasequeue.worker.child import autoreload
-from django_leasequeue.worker.child.autoreload import Watcher
+from django_leasequeue.worker.child.autoreload import FileWatcher
 from django_leasequeue.worker.supervisor.child_process import ChildProcess
 from tests.support.helpers import DEADLINE, worker_environment
 from tests.support.workers import options
@@ -20,7 +20,7 @@ def first_change(monkeypatch, tmp_path):
 
     The function's second argument is a callable that fixes the module.
     """
-    monkeypatch.setattr(autoreload, "_LOOK_EVERY", 0.01)
+    monkeypatch.setattr(autoreload, "_POLL_SECONDS", 0.01)
     monkeypatch.syspath_prepend(tmp_path)
 
     def watch(module, fix):
@@ -28,7 +28,7 @@ def first_change(monkeypatch, tmp_path):
         with pytest.raises((ImportError, SyntaxError)) as caught:
             __import__(module)
         assert module not in sys.modules
-        watcher = Watcher(changes.put, caught.value)
+        watcher = FileWatcher(changes.put, caught.value)
         fix()
         try:
             return changes.get(timeout=DEADLINE)
@@ -70,9 +70,9 @@ def test_child_waiting_for_a_change_obeys_a_stop_message(monkeypatch):
     ended = SimpleQueue()
     child = ChildProcess(1, options(reload=True), ended.put)
     try:
-        child.tell({"do": "stop", "why": "the code has changed"})
+        child.send({"do": "stop", "why": "the code has changed"})
         assert ended.get(timeout=DEADLINE) is child
         assert child.read() == [{"do": "leaving"}]
     finally:
-        child.end()
+        child.kill_quietly()
         child.close()

@@ -12,9 +12,9 @@ from django_leasequeue.backoff import (
     Fixed,
     Linear,
     delay_after,
-    problem_with,
+    get_backoff_error,
 )
-from django_leasequeue.clock import LONGEST
+from django_leasequeue.clock import MAX_DURATION_SECONDS
 
 attempts = st.integers(1, 100_000)
 jitters = st.floats(0, 1)
@@ -43,7 +43,7 @@ def test_exponential_never_overflows(attempt, factor, jitter):
 def test_unbounded_callable_is_capped(attempt):
     """The delay from an unbounded function is capped at a century and doesn't overflow."""
     wait = delay_after(lambda number: 5**number, attempt)
-    assert wait == timedelta(seconds=min(5**attempt, int(LONGEST)))
+    assert wait == timedelta(seconds=min(5**attempt, int(MAX_DURATION_SECONDS)))
 
 
 @given(base=waits, factor=st.floats(1, 1e300), attempt=attempts, jitter=jitters)
@@ -118,7 +118,9 @@ def test_a_callable_may_return_seconds_or_a_timedelta(wait):
 @pytest.mark.parametrize("wait", [10**400, 1e300, timedelta.max])
 def test_huge_delay_from_callable_is_capped_at_a_century(wait):
     """A delay too large for a database is reduced to the maximum duration."""
-    assert delay_after(lambda number: wait, 1) == timedelta(seconds=LONGEST)
+    assert delay_after(lambda number: wait, 1) == timedelta(
+        seconds=MAX_DURATION_SECONDS
+    )
 
 
 @pytest.mark.parametrize(
@@ -212,4 +214,4 @@ async def async_backoff(attempt):
 )
 def test_invalid_backoff_is_explained(backoff, why):
     """A class, a plain number and an async function each get a specific message."""
-    assert problem_with(backoff) == why
+    assert get_backoff_error(backoff) == why

@@ -41,13 +41,13 @@ def test_calls_keep_their_order_and_context(queue, unblock):
 
 
 def test_full_queue_drops_unimportant_calls_first(queue, unblock, monkeypatch):
-    monkeypatch.setattr(call_queue, "MAX_CALLS", 3)
+    monkeypatch.setattr(call_queue, "MAX_QUEUED_CALLS", 3)
     seen = []
     for number in range(10):
         queue.put(seen.append, f"info {number}")
     for number in range(10):
         queue.put(seen.append, f"error {number}", important=True)
-    assert (len(queue), queue.dropped) == (6, 15)
+    assert (len(queue), queue.dropped_count) == (6, 15)
     unblock()
     assert queue.wait(DEADLINE, DEADLINE)
     assert seen == ["info 0", "info 1", "error 0", "error 1", "error 2"]

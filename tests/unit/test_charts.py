@@ -6,11 +6,18 @@ import pytest
 from django.template.loader import render_to_string
 from django.utils import translation
 
-from django_leasequeue.admin.charts import HEIGHT, PANELS, Kind, chart, nice, short
+from django_leasequeue.admin.charts import (
+    HEIGHT,
+    PANELS,
+    ChartSpec,
+    abbreviate_number,
+    build_chart,
+    round_up_axis_max,
+)
 from django_leasequeue.monitoring import Bar
 
 START = datetime(2026, 7, 1, 12, 0, tzinfo=UTC)
-HOUR = Kind("hour", "The last hour", lambda at: at.minute % 15 == 0)
+HOUR = ChartSpec("hour", "The last hour", lambda at: at.minute % 15 == 0)
 
 
 def build_bars(*counts):
@@ -34,16 +41,16 @@ def build_bars(*counts):
     ],
 )
 def test_axis_maximum_is_rounded_and_abbreviated(count, most, text):
-    assert nice(count) == most
-    assert short(most) == text
+    assert round_up_axis_max(count) == most
+    assert abbreviate_number(most) == text
 
 
 def test_bars_are_drawn_to_scale():
     """A bar that would be too short to see is drawn with a minimum height."""
-    data = chart(HOUR, build_bars((100, 0), (50, 1), (1, 0), (0, 0)))
+    data = build_chart(HOUR, build_bars((100, 0), (50, 1), (1, 0), (0, 0)))
     succeeded, failed = data["panels"]
     _, top, height = PANELS[0]
-    assert succeeded["most"] == "100" and failed["most"] == "1"
+    assert succeeded["axis_max"] == "100" and failed["axis_max"] == "1"
     parts = succeeded["path"].split("z")
     assert [part.partition("v-")[2].partition("h")[0] for part in parts if part] == [
         f"{height:.1f}",
@@ -55,7 +62,7 @@ def test_bars_are_drawn_to_scale():
 
 
 def test_gaps_and_text_descriptions():
-    data = chart(HOUR, build_bars(None, None, (1200, 3, 1), None))
+    data = build_chart(HOUR, build_bars(None, None, (1200, 3, 1), None))
     assert [(gap["x"], gap["width"]) for gap in data["gaps"]] == [
         ("42.0", "185.0"),
         ("319.5", "92.5"),
@@ -72,15 +79,17 @@ def test_gaps_and_text_descriptions():
 
 
 def test_dispatched_jobs_line_shares_the_scale_of_succeeded_jobs():
-    data = chart(HOUR, build_bars((1, 0, 0, 100), (1, 0, 0, 50), (1,), (1, 0, 0, 0)))
+    data = build_chart(
+        HOUR, build_bars((1, 0, 0, 100), (1, 0, 0, 50), (1,), (1, 0, 0, 0))
+    )
     succeeded, failed = data["panels"]
-    assert succeeded["most"] == "100" and not failed["line"]
+    assert succeeded["axis_max"] == "100" and not failed["line"]
     assert succeeded["line"] == "M42.0 20.0h92.5L134.5 63.0h92.5M319.5 106.0h92.5"
     assert data["summary"].startswith("150 or more dispatched; 4 succeeded")
 
 
 def test_chart_without_data():
-    data = chart(HOUR, build_bars(None, None))
+    data = build_chart(HOUR, build_bars(None, None))
     assert data["summary"].startswith("No data yet")
     assert data["rows"] == []
 
@@ -88,7 +97,7 @@ def test_chart_without_data():
 def test_svg_is_accessible_and_not_localized():
     """The SVG has a title and a description, and uses decimal points even in German."""
     with translation.override("de"):
-        context = {"chart": chart(HOUR, build_bars((1, 0), (3, 1), None))}
+        context = {"chart": build_chart(HOUR, build_bars((1, 0), (3, 1), None))}
         html = render_to_string("admin/leasequeue/chart.html", context)
     assert 'role="img"' in html and "<title id=" in html and "<desc id=" in html
     svg = html.partition("<svg")[2].partition("</svg>")[0]

@@ -20,10 +20,13 @@ from django_leasequeue.checks import (
     tasks,
 )
 from django_leasequeue.checks import databases as databases_module
-from django_leasequeue.checks.databases import check_options, check_servers
+from django_leasequeue.checks.databases import (
+    check_database_servers,
+    check_database_settings,
+)
 from django_leasequeue.tasks import registry
 from tests.support.processes import ROOT
-from tests.support.task_runs import NAME, registered
+from tests.support.task_runs import TASK_NAME, registered_task
 
 
 @pytest.fixture(autouse=True)
@@ -176,11 +179,11 @@ def test_w209_tasks_that_workers_do_not_import(settings, tmp_path, monkeypatch):
     (tmp_path / "test_chores.py").write_text(source.format("sweep"))
     importlib.import_module("test_chores")
     settings.ROOT_URLCONF = "sites"
-    [found] = tasks.check_places()
+    [found] = tasks.check_task_locations()
     assert check_ids([found]) == ["W209"]
     assert "'chores.sweep' can't be dispatched: workers do not import 'ch" in found.msg
     settings.LEASEQUEUE = {"TASK_MODULES": ["chores"]}
-    assert tasks.check_places() == []
+    assert tasks.check_task_locations() == []
 
 
 def test_e201_duplicate_task_name(settings, tmp_path, monkeypatch):
@@ -220,11 +223,11 @@ def test_e203_callbacks_that_cannot_be_called():
         f"{here}.of_two": "is called with one argument",
     }
     for path, why in paths.items():
-        with registered(lambda: None, on_failure=path):
+        with registered_task(lambda: None, on_failure=path):
             found = tasks.check_hooks()
         assert check_ids(found) == (["E203"] if why else [])
         for message in found:
-            assert f"on_failure of the task {NAME!r}, {path!r}" in message.msg
+            assert f"on_failure of the task {TASK_NAME!r}, {path!r}" in message.msg
             assert why in message.msg
 
 
@@ -258,8 +261,8 @@ def test_e202_atomic_tasks_longer_than_a_lease(
         }
     }
     databases(default=sqlite())
-    with registered(print, atomic=True, timeout=timeout, queue=queue):
-        messages = [m.msg for m in tasks.check_atomic_tasks() if NAME in m.msg]
+    with registered_task(print, atomic=True, timeout=timeout, queue=queue):
+        messages = [m.msg for m in tasks.check_atomic_tasks() if TASK_NAME in m.msg]
         assert len(messages) == bool(found)
         assert found is None or f"has {found}." in messages[0]
         databases(default=postgres())
@@ -268,7 +271,7 @@ def test_e202_atomic_tasks_longer_than_a_lease(
 
 def test_e202_hint_gives_the_maximum_timeout(databases):
     databases(default=sqlite())
-    with registered(print, atomic=True):
+    with registered_task(print, atomic=True):
         [message] = tasks.check_atomic_tasks()
     assert check_ids([message]) == ["E202"]
     assert message.level == django_checks.ERROR
@@ -277,7 +280,7 @@ def test_e202_hint_gives_the_maximum_timeout(databases):
 
 def test_e202_ignores_non_atomic_tasks(databases):
     databases(default=sqlite())
-    with registered(print):
+    with registered_task(print):
         assert tasks.check_atomic_tasks() == []
 
 
@@ -285,7 +288,7 @@ def test_e202_not_reported_for_invalid_settings(databases, settings):
     """Invalid settings are reported by the settings checks instead."""
     databases(default=sqlite())
     settings.LEASEQUEUE = {"LEASE": "long"}
-    with registered(print, atomic=True):
+    with registered_task(print, atomic=True):
         assert tasks.check_atomic_tasks() == []
 
 
@@ -295,7 +298,7 @@ def test_import_error_does_not_hide_other_tasks(settings):
         "TASK_MODULES": ["not_there"],
         "QUEUES": {"mail": {"CONCURRENCY": 2}},
     }
-    with registered(print, queue="mail", concurrency="k"):
+    with registered_task(print, queue="mail", concurrency="k"):
         assert check_ids(tasks.check_limits()) == ["W206"]
 
 
@@ -313,8 +316,8 @@ def test_invalid_queue_setting_does_not_hide_other_queues_tasks(settings):
         "QUEUES": {"bad": {"CONCURRENCY": "two"}, "mail": {"CONCURRENCY": 2}}
     }
     with (
-        registered(print, name="a", queue="bad", concurrency="k"),
-        registered(print, name="b", queue="mail", concurrency="k"),
+        registered_task(print, name="a", queue="bad", concurrency="k"),
+        registered_task(print, name="b", queue="mail", concurrency="k"),
     ):
         [message] = tasks.check_limits()
     assert "'b'" in message.msg
@@ -322,22 +325,22 @@ def test_invalid_queue_setting_does_not_hide_other_queues_tasks(settings):
 
 def test_w206_task_concurrency_key_in_a_limited_queue(settings):
     settings.LEASEQUEUE = {"QUEUES": {"mail": {"CONCURRENCY": 2}}}
-    with registered(print, queue="mail", concurrency="k"):
+    with registered_task(print, queue="mail", concurrency="k"):
         [message] = tasks.check_limits()
     assert check_ids([message]) == ["W206"]
-    assert f"'{NAME}'" in message.msg and "'mail'" in message.msg
+    assert f"'{TASK_NAME}'" in message.msg and "'mail'" in message.msg
     for options in (
         {"queue": "mail"},
         {"queue": "other", "concurrency": "k"},
         {"queue": "mail", "concurrency": Concurrency("queue:mail", limit=2)},
     ):
-        with registered(print, **options):
+        with registered_task(print, **options):
             assert tasks.check_limits() == []
 
 
 def test_w210_names_the_schedule_in_english():
     rule = cron("*/90 * * * *", name="sync")
-    with registered(lambda: None, schedule=rule), translation.override("de"):
+    with registered_task(lambda: None, schedule=rule), translation.override("de"):
         [message] = [one for one in tasks.check_cron_lines() if "'sync'" in one.msg]
     assert message.id == "leasequeue.W210"
     assert message.hint.endswith("use every().")
@@ -348,13 +351,13 @@ def test_w207_dedup_id_that_looks_like_a_format_string():
         """Do nothing."""
 
     for dedup in ("charge:{order_id}", Dedup("charge:{order_id}", ttl=9)):
-        with registered(charge, dedup=dedup):
+        with registered_task(charge, dedup=dedup):
             [message] = tasks.check_dedup()
         assert check_ids([message]) == ["W207"]
         assert "order_id in braces" in message.msg
         assert 'lambda order_id: f"...:{order_id}"' in message.hint
     for dedup in ("nightly", "{other}", "{", "{}", lambda order_id: f"{order_id}"):
-        with registered(charge, dedup=dedup):
+        with registered_task(charge, dedup=dedup):
             assert tasks.check_dedup() == []
 
 
@@ -389,17 +392,17 @@ def test_e101_unsupported_database(databases):
     """Other databases are untested, and DatabaseNow has no SQL for them."""
     connection = databases(default=sqlite())["default"]
     connection.vendor, connection.display_name = "oracle", "Oracle"
-    [found] = check_options()
+    [found] = check_database_settings()
     assert check_ids([found]) == ["E101"]
     assert "'default' is Oracle" in found.msg
-    assert check_servers(databases=["default"]) == []
+    assert check_database_servers(databases=["default"]) == []
 
 
 @pytest.mark.parametrize("mode", [None, "DEFERRED", "deferred"])
 def test_w103_sqlite_without_the_write_lock(databases, mode):
     """DEFERRED causes the warning whether it's explicit or Django's default."""
     databases(default=sqlite(transaction_mode=mode))
-    [found] = check_options()
+    [found] = check_database_settings()
     assert check_ids([found]) == ["W103"]
     assert found.hint.startswith(
         "Set DATABASES['default']['OPTIONS']['transaction_mode']"
@@ -410,27 +413,27 @@ def test_w103_sqlite_without_the_write_lock(databases, mode):
 def test_sqlite_with_the_write_lock(databases, mode):
     """Both IMMEDIATE and EXCLUSIVE take the write lock when the transaction begins."""
     databases(default=sqlite(transaction_mode=mode))
-    assert check_options() == []
+    assert check_database_settings() == []
 
 
 @pytest.mark.parametrize("timeout", [0, 1, 4.9])
 def test_w104_sqlite_timeout_too_short(databases, timeout):
     """The configured timeout is below Python's default of 5 seconds."""
     databases(default=sqlite(timeout=timeout))
-    assert check_ids(check_options()) == ["W104"]
+    assert check_ids(check_database_settings()) == ["W104"]
 
 
 @pytest.mark.parametrize("timeout", [None, 5, 60.0])
 def test_sqlite_timeout_long_enough(databases, timeout):
     """Python's default of 5 seconds, or more, is accepted."""
     databases(default=sqlite(timeout=timeout))
-    assert check_options() == []
+    assert check_database_settings() == []
 
 
 def test_in_memory_sqlite_needs_no_options(databases):
     """No other connection can access an in-memory database."""
     databases(default={**sqlite(transaction_mode=None), "NAME": ":memory:"})
-    assert check_options() == []
+    assert check_database_settings() == []
 
 
 @pytest.mark.parametrize(
@@ -439,7 +442,7 @@ def test_in_memory_sqlite_needs_no_options(databases):
 def test_w106_postgresql_isolation(databases, level, name):
     """The warning names isolation levels that use one snapshot for a whole transaction."""
     databases(default=postgres(isolation_level=level))
-    [found] = check_options()
+    [found] = check_database_settings()
     assert check_ids([found]) == ["W106"]
     assert f"are {name}, so" in found.msg
 
@@ -450,22 +453,22 @@ def test_w106_postgresql_isolation(databases, level, name):
 def test_postgresql_read_committed(databases, options):
     """The default is accepted. PostgreSQL treats READ UNCOMMITTED as READ COMMITTED."""
     databases(default=postgres(**options))
-    assert check_options() == []
+    assert check_database_settings() == []
 
 
 def test_postgresql_invalid_isolation_level_is_ignored(databases):
     """Django reports an invalid isolation level itself."""
     databases(default=postgres(isolation_level=77))
-    assert check_options() == []
+    assert check_database_settings() == []
 
 
 def test_w113_psycopg2_cannot_wait_for_notifications(databases):
     """With psycopg2, workers have to poll. With psycopg 3, there is no warning."""
     databases(default=postgres())
-    assert check_options() == []
+    assert check_database_settings() == []
     # Patch only after the first use, as Django reads is_psycopg3 when it loads the backend.
     with mock.patch("django.db.backends.postgresql.psycopg_any.is_psycopg3", False):
-        assert check_ids(check_options()) == ["W113"]
+        assert check_ids(check_database_settings()) == ["W113"]
 
 
 @pytest.mark.parametrize(
@@ -482,14 +485,14 @@ def test_w117_a_pool_smaller_than_the_threads(databases, settings, pool, threads
     """Without explicit sizes, the pool has psycopg's default of four connections."""
     settings.LEASEQUEUE = {"THREADS": threads}
     databases(default=postgres(pool=pool))
-    assert check_ids(check_options()) == (["W117"] if told else [])
+    assert check_ids(check_database_settings()) == (["W117"] if told else [])
 
 
 @pytest.mark.parametrize("database", [postgres, mysql, sqlite])
 def test_e118_autocommit_off(databases, database):
     """A worker would run jobs and commit nothing."""
     databases(default={**database(), "AUTOCOMMIT": False})
-    [found] = check_options()
+    [found] = check_database_settings()
     assert (check_ids([found]), found.level) == (["E118"], django_checks.ERROR)
 
 
@@ -499,7 +502,7 @@ def test_e118_autocommit_off(databases, database):
 def test_w106_mysql_isolation(databases, level):
     """Any level but READ COMMITTED causes the warning, including READ UNCOMMITTED."""
     databases(default=mysql(isolation_level=level))
-    [found] = check_options()
+    [found] = check_database_settings()
     assert check_ids([found]) == ["W106"]
     assert level.upper() in found.msg
 
@@ -508,13 +511,13 @@ def test_w106_mysql_isolation(databases, level):
 def test_mysql_read_committed(databases, options):
     """READ COMMITTED is accepted whether it's explicit or Django's default."""
     databases(default=mysql(**options))
-    assert check_options() == []
+    assert check_database_settings() == []
 
 
 def test_mysql_isolation_left_to_the_server(databases):
-    """Only the server knows its default level, so check_servers() queries it."""
+    """Only the server knows its default level, so check_database_servers() queries it."""
     databases(default=mysql(isolation_level=None))
-    assert check_options() == []
+    assert check_database_settings() == []
 
 
 # --- Which databases are checked
@@ -541,36 +544,36 @@ class NoMigrationsRouter:
 def test_only_the_job_database_is_checked(databases, settings, at_hand):
     """The project's other databases don't matter, since no jobs are written there."""
     databases(default=sqlite(timeout=1), queue=sqlite(transaction_mode=None))
-    assert check_ids(check_options(databases=at_hand)) == ["W104"]
+    assert check_ids(check_database_settings(databases=at_hand)) == ["W104"]
     settings.DATABASE_ROUTERS = [QueueDatabaseRouter()]
-    assert check_ids(check_options(databases=at_hand)) == ["W103"]
+    assert check_ids(check_database_settings(databases=at_hand)) == ["W103"]
 
 
 def test_job_database_is_skipped_unless_selected(databases):
     """`check --database other` only checks that database."""
     databases(default=sqlite(timeout=1), other=sqlite(timeout=1))
-    assert check_options(databases=["other"]) == []
+    assert check_database_settings(databases=["other"]) == []
 
 
 def test_no_warning_if_router_allows_job_tables_nowhere(databases, settings):
     """A router that keeps the tables out of the job database is the project's choice."""
     databases(default=sqlite(timeout=1))
     settings.DATABASE_ROUTERS = [NoMigrationsRouter()]
-    assert check_options() == []
+    assert check_database_settings() == []
 
 
 def test_empty_default_database(databases, settings):
     """A project may leave the default database unconfigured."""
     databases(default={}, queue=sqlite(timeout=1))
-    assert check_options() == []
-    assert check_servers(databases=["default"]) == []
+    assert check_database_settings() == []
+    assert check_database_servers(databases=["default"]) == []
     settings.DATABASE_ROUTERS = [QueueDatabaseRouter()]
-    assert check_ids(check_options()) == ["W104"]
+    assert check_ids(check_database_settings()) == ["W104"]
 
 
 def test_databases_are_not_queried_unless_named():
     """This test has no database access, so any query would make it fail."""
-    assert check_servers() == check_servers(databases=[]) == []
+    assert check_database_servers() == check_database_servers(databases=[]) == []
 
 
 def test_w011_immediate_is_for_development(settings):
@@ -635,7 +638,7 @@ def test_each_check_id_has_a_test_named_after_it():
             ROOT / "tests/unit/test_backend_checks.py",
             ROOT / "tests/unit/test_conf.py",
             ROOT / "tests/database/test_checks.py",
-            ROOT / "tests/database/test_database_limits.py",
+            ROOT / "tests/database/test_statement_timeout.py",
             ROOT / "tests/database/test_schedule_checks.py",
         )
     )

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from django_leasequeue import clock
-from django_leasequeue.worker.supervisor.child_pool import ChildPlace, shares
+from django_leasequeue.worker.supervisor.child_pool import ChildSlot, split_quota
 from tests.support.workers import options
 
 
@@ -14,39 +14,39 @@ def child(ran=0.0, name="a"):
 
 
 def test_repeated_early_crashes_back_off():
-    slot = ChildPlace(1, None)
-    pauses = [slot.lost(child(), worked=True) for _ in range(12)]
+    slot = ChildSlot(1, None)
+    pauses = [slot.record_crash(child(), started_job=True) for _ in range(12)]
     assert pauses[:5] == [0, 0.5, 1, 2, 4]
     assert pauses[-1] == 30
     assert pauses == sorted(pauses)
 
 
 def test_long_running_child_resets_the_backoff():
-    slot = ChildPlace(1, None)
+    slot = ChildSlot(1, None)
     for _ in range(5):
-        slot.lost(child(), worked=True)
-    assert slot.lost(child(ran=61), worked=True) == 0
-    assert slot.lost(child(), worked=True) == 0.5
+        slot.record_crash(child(), started_job=True)
+    assert slot.record_crash(child(ran=61), started_job=True) == 0
+    assert slot.record_crash(child(), started_job=True) == 0.5
 
 
 def test_children_that_never_worked_count_as_failed_starts():
     """This includes a child that reported ready, then e.g. had no memory for its threads."""
-    slot = ChildPlace(1, None)
-    slot.lost(child(name=None), worked=False)
-    slot.lost(child(), worked=False)
+    slot = ChildSlot(1, None)
+    slot.record_crash(child(name=None), started_job=False)
+    slot.record_crash(child(), started_job=False)
     assert slot.failed_starts == 2
-    slot.lost(child(), worked=True)
+    slot.record_crash(child(), started_job=True)
     assert slot.failed_starts == 0
 
 
 def test_failed_start_is_retried_with_backoff():
-    slot = ChildPlace(1, None)
-    assert [slot.failed() for _ in range(3)] == [0.5, 1, 2]
+    slot = ChildSlot(1, None)
+    assert [slot.record_failed_start() for _ in range(3)] == [0.5, 1, 2]
     assert slot.failed_starts == 3
 
 
 def test_slot_is_idle_if_its_child_is_idle_or_it_is_done():
-    slot = ChildPlace(1, None)
+    slot = ChildSlot(1, None)
     assert slot.is_idle is False
     slot.child = child()
     assert slot.is_idle is False
@@ -58,7 +58,7 @@ def test_slot_is_idle_if_its_child_is_idle_or_it_is_done():
 
 def test_retired_child_keeps_its_slot_busy():
     """A drain waits for a retired child's jobs, and for their release if the child dies."""
-    slot = ChildPlace(1, None)
+    slot = ChildSlot(1, None)
     slot.start_at, slot.child = None, child()
     old = slot.child
     slot.retire()
@@ -67,21 +67,21 @@ def test_retired_child_keeps_its_slot_busy():
     slot.child = child()
     slot.child.is_idle = True
     assert slot.is_idle is False
-    slot.retired, slot.returning = [], 1
+    slot.retired, slot.pending_releases = [], 1
     assert slot.is_idle is False
-    slot.returning = 0
+    slot.pending_releases = 0
     assert slot.is_idle is True
 
 
 def test_max_jobs_is_randomized_to_stagger_replacements():
-    slot = ChildPlace(1, None)
-    numbers = {slot.options(options(max_jobs=100)).max_jobs for _ in range(200)}
+    slot = ChildSlot(1, None)
+    numbers = {slot.child_options(options(max_jobs=100)).max_jobs for _ in range(200)}
     assert len(numbers) > 5
     assert min(numbers) >= 80 and max(numbers) <= 100
-    assert {slot.options(options(max_jobs=1)).max_jobs for _ in range(9)} == {1}
-    assert slot.options(options()).max_jobs is None
-    solo_slot = ChildPlace(2, None, is_solo=True)
-    assert solo_slot.options(options(max_jobs=1)).max_jobs is None
+    assert {slot.child_options(options(max_jobs=1)).max_jobs for _ in range(9)} == {1}
+    assert slot.child_options(options()).max_jobs is None
+    solo_slot = ChildSlot(2, None, is_solo=True)
+    assert solo_slot.child_options(options(max_jobs=1)).max_jobs is None
 
 
 @pytest.mark.parametrize(
@@ -94,4 +94,4 @@ def test_max_jobs_is_randomized_to_stagger_replacements():
     ],
 )
 def test_job_limit_is_split_evenly_between_processes(jobs, processes, expected):
-    assert shares(jobs, processes) == expected
+    assert split_quota(jobs, processes) == expected

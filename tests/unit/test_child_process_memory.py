@@ -6,16 +6,16 @@ from types import SimpleNamespace
 from django_leasequeue.worker.supervisor import child_process as children_module
 from django_leasequeue.worker.supervisor.child_process import (
     ChildProcess,
+    can_measure_memory,
     resident_memory,
-    tells_memory,
 )
 
 MIB = 1024 * 1024
 
 
 def is_too_large(pid, *, has_finished=True):
-    child = SimpleNamespace(pid=pid, has_finished=has_finished)
-    return ChildProcess.is_too_large(child, 100)
+    child = SimpleNamespace(pid=pid, has_finished_job=has_finished)
+    return ChildProcess.exceeds_memory_limit(child, 100)
 
 
 def test_child_is_too_large_only_after_finishing_a_job(monkeypatch):
@@ -39,6 +39,6 @@ def test_memory_threshold_varies_between_children(monkeypatch):
 
 
 def test_resident_memory_is_read_from_the_system():
-    assert tells_memory()
+    assert can_measure_memory()
     assert 5 * MIB < resident_memory(os.getpid()) < 8000 * MIB
     assert resident_memory(2**30) == 0

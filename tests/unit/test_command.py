@@ -42,36 +42,40 @@ FULL_MATRIX_DATABASES = ["sqlite", *matrix.NEWEST_SERVERS, *matrix.OLDER_SERVERS
 
 def test_every_file_is_run_once():
     """Each file runs on SQLite by default, and on each newest server in the full matrix."""
-    assert count_runs_per_file(matrix.usual("sqlite")) == Counter(
-        FILES - {matrix.BENCHMARKS}
+    assert count_runs_per_file(matrix.default_parts("sqlite")) == Counter(
+        FILES - {matrix.BENCHMARK_TESTS}
     )
     with_a_server = {file for file in FILES if not file.startswith(SERVERLESS_DIRS)}
     for database in matrix.NEWEST_SERVERS:
-        parts = matrix.whole(database, is_newest=True, is_oldest=False)
-        elsewhere = [] if database.startswith("postgres") else matrix.ABOUT_PROCESSES
+        parts = matrix.full_matrix_parts(database, is_newest=True, is_oldest=False)
+        elsewhere = [] if database.startswith("postgres") else matrix.PROCESS_TESTS
         assert count_runs_per_file(parts) == Counter(with_a_server - {*elsewhere})
 
 
 def test_tests_skipped_on_mysql_run_on_mariadb():
-    expected = {*matrix.STATEMENTS, *matrix.PER_DATABASE}
-    assert expected <= set(count_runs_per_file(matrix.usual("mariadb-11.8")))
+    expected = {*matrix.SQL_TESTS, *matrix.DATABASE_SPECIFIC_TESTS}
+    assert expected <= set(count_runs_per_file(matrix.default_parts("mariadb-11.8")))
 
 
 @pytest.mark.parametrize("database", [*DATABASES, "mariadb-10.11"])
 def test_race_tests_run_on_every_database(database):
-    races = {file for file in FILES if file.startswith(matrix.RACES)}
-    races -= {*matrix.RACES_OF_WORKERS}
-    assert races <= set(count_runs_per_file(matrix.usual(database, is_matrix=True)))
-    assert races <= set(count_runs_per_file(matrix.usual(database)))
+    races = {file for file in FILES if file.startswith(matrix.RACE_TESTS)}
+    races -= {*matrix.WORKER_RACE_TESTS}
+    assert races <= set(
+        count_runs_per_file(matrix.default_parts(database, is_matrix=True))
+    )
+    assert races <= set(count_runs_per_file(matrix.default_parts(database)))
 
 
 @pytest.mark.parametrize("database", FULL_MATRIX_DATABASES)
 @pytest.mark.parametrize("place", [(True, False), (False, True), (False, False), None])
 def test_parts_are_known_and_list_existing_paths_once(database, place):
     if place is None:
-        parts = matrix.usual(database)
+        parts = matrix.default_parts(database)
     else:
-        parts = matrix.whole(database, is_newest=place[0], is_oldest=place[1])
+        parts = matrix.full_matrix_parts(
+            database, is_newest=place[0], is_oldest=place[1]
+        )
     assert set(count_runs_per_file(parts).values()) <= {1}
     for part, words in parts.items():
         assert part in matrix.PARTS

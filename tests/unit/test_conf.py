@@ -8,7 +8,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from django_leasequeue.backoff import Exponential, Fixed
 from django_leasequeue.conf import conf
-from django_leasequeue.conf.settings import PER_QUEUE, SETTINGS, Duration
+from django_leasequeue.conf.settings import PER_QUEUE_KEYS, SETTINGS, DurationSetting
 
 
 async def async_backoff(attempt):
@@ -106,7 +106,7 @@ def test_e002_unknown_key_without_a_suggestion(settings):
     assert single_problem(settings, {3: 4}).id == "E002"
     problem = single_problem(settings, {"QUEUES": {"mail": {"x" * 1_000: 1}}})
     assert len(problem.message) < 200
-    assert problem.hint == f"Valid keys are {', '.join(sorted(PER_QUEUE))}."
+    assert problem.hint == f"Valid keys are {', '.join(sorted(PER_QUEUE_KEYS))}."
 
 
 @pytest.mark.parametrize("key", ["THREADS", "MAX_ERRORS", "QUEUES"])
@@ -118,7 +118,9 @@ def test_e002_project_wide_key_inside_a_queue(settings, key):
 
 
 INTEGER_KEYS = sorted(key for key in SETTINGS if type(SETTINGS[key].default) is int)
-DURATION_KEYS = sorted(key for key in SETTINGS if type(SETTINGS[key]) is Duration)
+DURATION_KEYS = sorted(
+    key for key in SETTINGS if type(SETTINGS[key]) is DurationSetting
+)
 
 
 def test_integer_and_duration_key_lists_are_complete():

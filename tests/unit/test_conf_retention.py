@@ -6,7 +6,7 @@ import pytest
 from django.core.exceptions import ImproperlyConfigured
 
 from django_leasequeue.conf import conf
-from django_leasequeue.conf.settings import Rule, read
+from django_leasequeue.conf.settings import RetentionRule, parse_retention
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
 from tests.support.job_rows import temporary_task
@@ -26,24 +26,27 @@ def mine():
 @pytest.mark.parametrize(
     "value, rules",
     [
-        (0, for_all_statuses(Rule(0))),
-        (60, for_all_statuses(Rule(60))),
-        (timedelta(days=2), for_all_statuses(Rule(2 * DAY))),
-        (None, for_all_statuses(Rule())),
-        ({"age": 60}, for_all_statuses(Rule(60))),
-        ({"age": None}, for_all_statuses(Rule())),
-        ({"count": 5}, for_all_statuses(Rule(None, 5))),
-        ({"age": timedelta(1), "count": 5}, for_all_statuses(Rule(DAY, 5))),
+        (0, for_all_statuses(RetentionRule(0))),
+        (60, for_all_statuses(RetentionRule(60))),
+        (timedelta(days=2), for_all_statuses(RetentionRule(2 * DAY))),
+        (None, for_all_statuses(RetentionRule())),
+        ({"age": 60}, for_all_statuses(RetentionRule(60))),
+        ({"age": None}, for_all_statuses(RetentionRule())),
+        ({"count": 5}, for_all_statuses(RetentionRule(None, 5))),
+        ({"age": timedelta(1), "count": 5}, for_all_statuses(RetentionRule(DAY, 5))),
         ({}, {}),
-        ({"failed": None}, {Status.FAILED: Rule()}),
+        ({"failed": None}, {Status.FAILED: RetentionRule()}),
         (
             {"succeeded": {"count": 9}, "cancelled": 0},
-            {Status.SUCCEEDED: Rule(None, 9), Status.CANCELLED: Rule(0)},
+            {
+                Status.SUCCEEDED: RetentionRule(None, 9),
+                Status.CANCELLED: RetentionRule(0),
+            },
         ),
     ],
 )
 def test_valid_retention_values(settings, value, rules):
-    assert read("RETENTION", value) == rules
+    assert parse_retention("RETENTION", value) == rules
     settings.LEASEQUEUE = {"RETENTION": value, "QUEUES": {"mail": {"RETENTION": value}}}
     assert conf.problems() == []
     with temporary_task(mine, retention=value) as task:
@@ -99,9 +102,9 @@ def test_invalid_retention_values(settings, value, id, words):
 def test_defaults(settings):
     del settings.LEASEQUEUE
     assert conf.retention("mail") == {
-        Status.SUCCEEDED: Rule(DAY),
-        Status.FAILED: Rule(30 * DAY),
-        Status.CANCELLED: Rule(30 * DAY),
+        Status.SUCCEEDED: RetentionRule(DAY),
+        Status.FAILED: RetentionRule(30 * DAY),
+        Status.CANCELLED: RetentionRule(30 * DAY),
     }
 
 
@@ -111,25 +114,31 @@ def test_precedence_is_task_then_queue_then_project_then_default(settings):
         "RETENTION": {"failed": 3},
         "QUEUES": {"mail": {"RETENTION": {"succeeded": 2}}},
     }
-    cancelled = {Status.CANCELLED: Rule(30 * DAY)}
-    other = {Status.SUCCEEDED: Rule(DAY), Status.FAILED: Rule(3), **cancelled}
-    mail = {**other, Status.SUCCEEDED: Rule(2)}
+    cancelled = {Status.CANCELLED: RetentionRule(30 * DAY)}
+    other = {
+        Status.SUCCEEDED: RetentionRule(DAY),
+        Status.FAILED: RetentionRule(3),
+        **cancelled,
+    }
+    mail = {**other, Status.SUCCEEDED: RetentionRule(2)}
     assert (conf.retention("other"), conf.retention("mail")) == (other, mail)
     with temporary_task(mine, retention={"failed": 1}, aliases=["former"]) as task:
         for name in (task.name, "former"):
-            task_rules = registry.retention(name, "mail")
-            assert task_rules == {**mail, Status.FAILED: Rule(1)}
-    assert registry.retention("unknown", "mail") == mail
+            task_rules = registry.get_retention(name, "mail")
+            assert task_rules == {**mail, Status.FAILED: RetentionRule(1)}
+    assert registry.get_retention("unknown", "mail") == mail
     settings.LEASEQUEUE = {"QUEUES": {"mail": {"RETENTION": None}}}
-    assert conf.retention("mail") == for_all_statuses(Rule())
+    assert conf.retention("mail") == for_all_statuses(RetentionRule())
 
 
 def test_task_retention_none_keeps_jobs_forever():
     """As in the setting, None is different from omitting the option."""
     with temporary_task(mine, retention=None) as task:
-        assert registry.retention(task.name, "mail") == for_all_statuses(Rule())
+        assert registry.get_retention(task.name, "mail") == for_all_statuses(
+            RetentionRule()
+        )
     with temporary_task(mine) as task:
-        assert registry.retention(task.name, "mail") == conf.retention("mail")
+        assert registry.get_retention(task.name, "mail") == conf.retention("mail")
 
 
 def test_a_task_stays_hashable():

@@ -20,7 +20,7 @@ def test_pool_is_created_with_a_connection_check(pool):
         "OPTIONS": {"pool": pool},
     }
     with mock.patch.dict(connections.settings, {"pooled": database_settings}):
-        connection_pools.check_pools(lambda since: True)
+        connection_pools.enable_pool_health_checks(lambda since: True)
         pooled = connections["pooled"]
         try:
             assert pooled.pool._check is not None

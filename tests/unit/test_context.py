@@ -11,12 +11,14 @@ from django_leasequeue import clock
 from django_leasequeue.exceptions import JobCancelled, JobRunAborted
 from django_leasequeue.worker.child.runs import HeldRuns, Run
 from django_leasequeue.worker.context import JobContext
-from tests.support.task_runs import claimed, context_of
+from tests.support.task_runs import make_claimed_job, make_context
 
 
 def test_context_exposes_job_attributes():
-    job = claimed(id=7, attempts=2, recoveries=1, claims=5, meta='{"tenant":"a"}')
-    context = context_of(job)
+    job = make_claimed_job(
+        id=7, attempts=2, recoveries=1, claims=5, meta='{"tenant":"a"}'
+    )
+    context = make_context(job)
     assert context.job_id == 7
     assert context.attempt == 3
     assert context.recoveries == 1
@@ -30,20 +32,20 @@ def test_context_exposes_job_attributes():
 def test_stopping_is_read_live(form):
     event = threading.Event()
     stopping = event if form == "event" else event.is_set
-    context = JobContext(claimed(), None, stopping)
+    context = JobContext(make_claimed_job(), None, stopping)
     assert context.stopping is False
     event.set()
     assert context.stopping is True
 
 
 def test_check_passes_while_the_lease_is_held():
-    context = context_of(claimed())
+    context = make_context(make_claimed_job())
     assert context.lease_lost is False
     assert context.check() is None
 
 
 def test_check_raises_once_the_lease_is_lost():
-    context = context_of(claimed(id=7))
+    context = make_context(make_claimed_job(id=7))
     context.lose("another worker has claimed it since")
     assert context.lease_lost is True
     with pytest.raises(
@@ -55,8 +57,8 @@ def test_check_raises_once_the_lease_is_lost():
 
 def test_expired_lease_is_lost_without_notice_from_the_supervisor(caplog):
     """This happens after a system suspend, if the task's thread is the first to resume."""
-    job = claimed(lease=300, buffer=30)
-    context, running = context_of(job), HeldRuns()
+    job = make_claimed_job(lease=300, buffer=30)
+    context, running = make_context(job), HeldRuns()
     running.add([Run(job, None, context)])
     job.renewed_at = clock.now() - 200
     assert context.lease_lost is False
@@ -66,13 +68,13 @@ def test_expired_lease_is_lost_without_notice_from_the_supervisor(caplog):
     # A lost lease stays lost, even if a renewal is reported later.
     job.renewed_at = clock.now()
     assert context.lease_lost is True
-    running.lose_overdue()
-    running.lose_overdue()
+    running.log_expired_leases()
+    running.log_expired_leases()
     assert [record.levelname for record in caplog.records] == ["WARNING"]
 
 
 def test_first_reason_for_losing_the_lease_is_kept():
-    context = context_of(claimed())
+    context = make_context(make_claimed_job())
     context.lose("first")
     context.lose("second")
     with pytest.raises(JobRunAborted, match="first"):
@@ -80,7 +82,7 @@ def test_first_reason_for_losing_the_lease_is_kept():
 
 
 def test_a_cancel_is_seen_and_raised_by_check():
-    context = context_of(claimed())
+    context = make_context(make_claimed_job())
     context.check()
     context.cancel()
     assert context.cancel_requested
@@ -90,7 +92,7 @@ def test_a_cancel_is_seen_and_raised_by_check():
 
 def test_lost_lease_takes_precedence_over_cancellation():
     """Another worker has the job by now, so that worker handles the cancellation."""
-    context = context_of(claimed())
+    context = make_context(make_claimed_job())
     context.cancel()
     context.lose("taken")
     with pytest.raises(JobRunAborted):
@@ -98,7 +100,7 @@ def test_lost_lease_takes_precedence_over_cancellation():
 
 
 def test_progress_is_forwarded_as_json():
-    context, reports = context_of(claimed()), []
+    context, reports = make_context(make_claimed_job()), []
     context.progress(1)  # There is no listener yet.
     context.on_progress = reports.append
     context.progress(1, 4, "rows")
@@ -109,7 +111,7 @@ def test_progress_is_forwarded_as_json():
 
 def test_unstorable_progress_is_sanitized():
     """Unstorable text, NaN and other numeric types are converted and don't fail the job."""
-    context, reports = context_of(claimed()), []
+    context, reports = make_context(make_claimed_job()), []
     context.on_progress = reports.append
     context.progress(Decimal("1.5"), float("nan"), "a\0b\ud800")
     context.progress(True, NumpyLikeInteger(7), gettext_lazy("Yes"))

@@ -7,7 +7,7 @@ from django.db import OperationalError, connections
 
 from django_leasequeue.worker import database
 from django_leasequeue.worker.database import DatabaseRetry
-from tests.support.job_rows import deadlock
+from tests.support.job_rows import deadlock_error
 
 
 @pytest.fixture
@@ -18,9 +18,9 @@ def log_lines(caplog):
 
 def test_outage_is_logged_at_its_start_and_end(log_lines):
     outage = DatabaseRetry("claim jobs", "default")
-    pauses = [outage.failed(OperationalError("refused")) for _ in range(20)]
-    outage.worked()
-    outage.worked()
+    pauses = [outage.record_failure(OperationalError("refused")) for _ in range(20)]
+    outage.record_success()
+    outage.record_success()
     assert pauses[0] <= 0.1
     assert 2.5 <= pauses[-1] <= 5
     assert [level for level, _ in log_lines()] == ["WARNING", "WARNING"]
@@ -30,24 +30,24 @@ def test_outage_is_logged_at_its_start_and_end(log_lines):
 
 
 def test_long_outage_is_logged_repeatedly(log_lines, monkeypatch):
-    monkeypatch.setattr(database, "_LOG_EVERY", 0)
+    monkeypatch.setattr(database, "_LOG_INTERVAL_SECONDS", 0)
     outage = DatabaseRetry("claim jobs", "default")
-    outage.failed(OperationalError("refused"))
-    outage.failed(OperationalError("refused"))
+    outage.record_failure(OperationalError("refused"))
+    outage.record_failure(OperationalError("refused"))
     assert len(log_lines()) == 2
 
 
 def test_deadlock_is_retried_quickly_and_logged_at_debug_level(log_lines):
     outage = DatabaseRetry("claim jobs", "default")
-    assert outage.failed(deadlock()) <= 0.01
-    outage.worked()
+    assert outage.record_failure(deadlock_error()) <= 0.01
+    outage.record_success()
     assert [level for level, _ in log_lines()] == ["DEBUG"]
 
 
 def test_the_broken_connection_is_closed(monkeypatch):
     closed = []
     monkeypatch.setattr(connections["default"], "close", lambda: closed.append(True))
-    DatabaseRetry("claim jobs", "default").failed(OperationalError("gone"))
+    DatabaseRetry("claim jobs", "default").record_failure(OperationalError("gone"))
     assert closed
 
 
@@ -56,10 +56,13 @@ def test_error_while_closing_the_connection_is_ignored(monkeypatch):
         raise OperationalError("gone")
 
     monkeypatch.setattr(connections["default"], "close", close)
-    assert DatabaseRetry("claim jobs", "default").failed(OperationalError("gone")) > 0
+    assert (
+        DatabaseRetry("claim jobs", "default").record_failure(OperationalError("gone"))
+        > 0
+    )
 
 
 def test_debug_query_log_is_cleared():
     connections["default"].queries_log.append({"sql": "SELECT", "time": "0"})
-    DatabaseRetry("claim jobs", "default").worked()
+    DatabaseRetry("claim jobs", "default").record_success()
     assert not connections["default"].queries_log

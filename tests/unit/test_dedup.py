@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from django_leasequeue import Dedup
-from django_leasequeue.dedup import MAX_LENGTH
+from django_leasequeue.dedup import MAX_DEDUP_ID_LENGTH
 from django_leasequeue.validation import check_text
 
 
@@ -71,7 +71,15 @@ def test_postpone_requires_replace():
 
 
 @pytest.mark.parametrize(
-    "value", ["k", "k" * MAX_LENGTH, "\U0001f4a9" * MAX_LENGTH, " ", "a\nb", "é"]
+    "value",
+    [
+        "k",
+        "k" * MAX_DEDUP_ID_LENGTH,
+        "\U0001f4a9" * MAX_DEDUP_ID_LENGTH,
+        " ",
+        "a\nb",
+        "é",
+    ],
 )
 def test_valid_ids(value):
     """An id has 1 to 510 characters, regardless of bytes. Whitespace is allowed."""
@@ -88,7 +96,7 @@ def test_nul_in_id_is_rejected():
     "value, words",
     [
         ("", "must not be empty"),
-        ("k" * (MAX_LENGTH + 1), "has 511 characters; at most 510"),
+        ("k" * (MAX_DEDUP_ID_LENGTH + 1), "has 511 characters; at most 510"),
         ("a\ud83d", "unpaired surrogate"),
     ],
 )

@@ -3,8 +3,8 @@
 import pytest
 
 from django_leasequeue.worker.child import dependency_checker
-from django_leasequeue.worker.child.dependency_checker import GroupChecker
-from django_leasequeue.workflows.groups import GroupCheck
+from django_leasequeue.worker.child.dependency_checker import DependencyChecker
+from django_leasequeue.workflows.groups import DependencyCheckResult
 
 
 class ManualClock:
@@ -31,7 +31,7 @@ def checker(clock, monkeypatch):
     Each check returns the next item of `found`, or raises it if it's an exception.
     `made` counts the checks.
     """
-    looks = GroupChecker("default")
+    looks = DependencyChecker("default")
     looks.found, looks.made = [], 0
 
     class Jobs:
@@ -41,7 +41,9 @@ def checker(clock, monkeypatch):
         def start_after_groups(self, seen):
             looks.made += 1
             answer = (
-                looks.found.pop(0) if looks.found else GroupCheck(0, others_wait=False)
+                looks.found.pop(0)
+                if looks.found
+                else DependencyCheckResult(0, has_waiting_jobs=False)
             )
             if isinstance(answer, Exception):
                 raise answer
@@ -55,34 +57,37 @@ def checker(clock, monkeypatch):
 
 
 def test_checks_at_startup_and_then_periodically(checker, clock):
-    assert checker.due_in <= 0
-    assert checker.look() == 0
-    assert 8 <= checker.due_in <= 10
+    assert checker.seconds_until_check <= 0
+    assert checker.check() == 0
+    assert 8 <= checker.seconds_until_check <= 10
 
 
 def test_job_outcomes_trigger_at_most_one_check_per_second(checker, clock):
     """While no job waits for a group, the number of outcomes makes no difference."""
-    checker.look()
-    checker.has_cause = True
-    assert 0 < checker.due_in <= 1
+    checker.check()
+    checker.has_new_outcomes = True
+    assert 0 < checker.seconds_until_check <= 1
     clock.time += 1
-    assert checker.due_in <= 0
-    checker.look()
-    assert checker.due_in > 1
+    assert checker.seconds_until_check <= 0
+    checker.check()
+    assert checker.seconds_until_check > 1
     assert checker.made == 2
 
 
 def test_checks_sooner_while_jobs_are_waiting(checker, clock):
-    checker.found = [GroupCheck(0, others_wait=True)]
-    checker.look()
-    checker.has_cause = True
-    assert 0 < checker.due_in < 0.2
+    checker.found = [DependencyCheckResult(0, has_waiting_jobs=True)]
+    checker.check()
+    checker.has_new_outcomes = True
+    assert 0 < checker.seconds_until_check < 0.2
 
 
 def test_failed_check_is_retried(checker, clock):
-    checker.found = [ZeroDivisionError(), GroupCheck(3, others_wait=False)]
-    assert checker.look() == 0
-    assert checker.has_cause
-    assert 0 < checker.due_in <= 6
-    assert checker.look() == 3
-    assert not checker.has_cause
+    checker.found = [
+        ZeroDivisionError(),
+        DependencyCheckResult(3, has_waiting_jobs=False),
+    ]
+    assert checker.check() == 0
+    assert checker.has_new_outcomes
+    assert 0 < checker.seconds_until_check <= 6
+    assert checker.check() == 3
+    assert not checker.has_new_outcomes

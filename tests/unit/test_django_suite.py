@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.support.django_suite import FILES, SUITE, Left
+from tests.support.django_suite import FILES, SUITE, NotPorted
 from tests.support.processes import ROOT
 
 EQUIVALENT_TESTS = sorted(
@@ -12,7 +12,7 @@ EQUIVALENT_TESTS = sorted(
         one
         for tests in SUITE.values()
         for one in tests.values()
-        if not isinstance(one, Left)
+        if not isinstance(one, NotPorted)
     }
 )
 

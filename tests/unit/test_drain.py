@@ -14,7 +14,7 @@ from django_leasequeue.worker.drain import (
     DrainProgress,
     ProgressBar,
     ProgressLines,
-    drain_display,
+    create_progress_display,
 )
 from tests.support.helpers import together
 
@@ -26,14 +26,14 @@ class Terminal(io.StringIO):
 
 @pytest.mark.parametrize("stream", [Terminal, io.StringIO])
 def test_a_bar_is_for_terminals_only(stream):
-    display = drain_display(3, stream())
+    display = create_progress_display(3, stream())
     assert isinstance(display, ProgressBar if stream is Terminal else ProgressLines)
 
 
 def test_lines_report_the_start_the_counts_and_the_end(monkeypatch):
     stream = io.StringIO()
-    monkeypatch.setattr(drain, "_LINE_EVERY", 0)
-    progress = DrainProgress(drain_display(3, stream))
+    monkeypatch.setattr(drain, "_LINE_INTERVAL_SECONDS", 0)
+    progress = DrainProgress(create_progress_display(3, stream))
     progress.add(log.FAILED)
     progress.add(log.SUCCEEDED)
     progress.close("1 in paused queues (\x1b[2J).")
@@ -140,17 +140,17 @@ def test_closed_terminal_does_not_stop_the_drain():
 def test_messages_reach_the_terminal_regardless_of_logging(monkeypatch, caplog):
     terminal = Terminal()
     monkeypatch.setattr(sys, "stderr", terminal)
-    progress = DrainProgress(drain_display(3, terminal))
+    progress = DrainProgress(create_progress_display(3, terminal))
     previous_output = terminal.getvalue()
     with caplog.at_level(logging.INFO, "django_leasequeue"):
-        progress.tell("The worker stops.")
+        progress.report_state_change("The worker stops.")
         assert terminal.getvalue() == previous_output
-        progress.tell("The worker stops.", "[2] jobs run.", running=2)
+        progress.report_state_change("The worker stops.", "[2] jobs run.", running=2)
         assert "The worker stops. [2] jobs run." in terminal.getvalue()
         assert caplog.records[-1].running == 2
         # If the log already goes to the terminal, the message isn't printed twice.
         previous_output, handler = terminal.getvalue(), logging.StreamHandler(terminal)
         monkeypatch.setattr(log.logger.logger, "handlers", [handler])
-        progress.tell("The worker stops.", "Soon.")
+        progress.report_state_change("The worker stops.", "Soon.")
         assert terminal.getvalue() == f"{previous_output}The worker stops. Soon.\n"
     progress.close()

@@ -12,8 +12,8 @@ from django_leasequeue.outcomes import Failed, RetryLater
 from django_leasequeue.tasks import errors
 from django_leasequeue.tasks.redaction import HIDDEN
 from django_leasequeue.worker import log
-from django_leasequeue.worker.run.outcome_rules import failed
-from tests.support.task_runs import arun, claimed, registered, run
+from django_leasequeue.worker.run.outcome_rules import permanent_failure
+from tests.support.task_runs import arun, make_claimed_job, registered_task, run
 
 SECRET = "4111-1111"
 
@@ -38,8 +38,8 @@ def charge(card):
 def log_and_get_record(outcome, caplog, **options):
     """Log the outcome as a worker does after storing it, and return the log record."""
     caplog.clear()
-    with registered(charge, **options), caplog.at_level(logging.INFO):
-        log.log_outcome(claimed(SECRET), outcome, 0.1)
+    with registered_task(charge, **options), caplog.at_level(logging.INFO):
+        log.log_outcome(make_claimed_job(SECRET), outcome, 0.1)
     [record] = caplog.records
     return record
 
@@ -88,8 +88,10 @@ def test_worker_generated_error_has_a_frame_for_the_task(caplog):
         run(charge, 1, 2, 3),  # Too many arguments.
         run(charge, SECRET, recoveries=9, lost_alone=9),
     ]
-    with registered(charge):
-        outcomes.append(failed(claimed(), JobTimeout(3.0, killed_after=8.0)))
+    with registered_task(charge):
+        outcomes.append(
+            permanent_failure(make_claimed_job(), JobTimeout(3.0, killed_after=8.0))
+        )
     for outcome in outcomes:
         [first, *_] = traceback.extract_tb(outcome.exception.__traceback__)
         line = charge.__code__.co_firstlineno
@@ -97,7 +99,7 @@ def test_worker_generated_error_has_a_frame_for_the_task(caplog):
         assert log_and_get_record(outcome, caplog).exc_info[1] is outcome.exception
     # If the task no longer exists or the supervisor hasn't imported it, the frame is
     # built from its name.
-    gone = failed(claimed(task="shop.tasks.gone"), JobTimeout(3.0))
+    gone = permanent_failure(make_claimed_job(task="shop.tasks.gone"), JobTimeout(3.0))
     [frame] = [one for one, _ in traceback.walk_tb(gone.exception.__traceback__)]
     assert (frame.f_globals["__name__"], frame.f_code.co_name) == ("shop.tasks", "gone")
 
@@ -172,5 +174,5 @@ def test_deep_traceback_keeps_the_outer_and_inner_frames():
 
     outcome = run(dive, 200)
     steps = traceback_function_names(outcome.exception)
-    assert len(steps) == errors.OUTER_FRAMES + errors.INNER_FRAMES
+    assert len(steps) == errors.MAX_OUTER_FRAMES + errors.MAX_INNER_FRAMES
     assert steps[-1] == "dive"

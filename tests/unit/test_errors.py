@@ -9,7 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_leasequeue.tasks.errors import MESSAGE, TRACEBACK, describe_error
+from django_leasequeue.tasks.errors import (
+    MESSAGE_SIZE_LIMITS,
+    TRACEBACK_SIZE_LIMITS,
+    describe_error,
+)
 
 AT = datetime(2026, 3, 29, 2, 30, tzinfo=timezone(timedelta(hours=2)))
 
@@ -25,7 +29,10 @@ def describe_and_validate(exc):
         "at",
         "worker",
     }
-    for key, (chars, size) in {"message": MESSAGE, "traceback": TRACEBACK}.items():
+    for key, (chars, size) in {
+        "message": MESSAGE_SIZE_LIMITS,
+        "traceback": TRACEBACK_SIZE_LIMITS,
+    }.items():
         assert type(entry[key]) is str
         assert len(entry[key]) <= chars
         assert len(json.dumps(entry[key])) <= size

@@ -4,7 +4,7 @@ import functools
 
 import pytest
 
-from django_leasequeue.hooks import CALLBACKS, check_callback, load
+from django_leasequeue.hooks import CALLBACK_OPTIONS, check_callback, import_callable
 from tests.support.job_rows import temporary_task
 
 
@@ -50,7 +50,7 @@ def test_valid_callbacks(callback):
         (lambda *, ended: None, "is called with one argument"),
     ],
 )
-@pytest.mark.parametrize("option", CALLBACKS)
+@pytest.mark.parametrize("option", CALLBACK_OPTIONS)
 def test_invalid_callback_is_rejected_by_the_decorator(option, callback, why):
     with (
         pytest.raises(TypeError, match=f"^{option} .*{why}"),
@@ -62,6 +62,6 @@ def test_invalid_callback_is_rejected_by_the_decorator(option, callback, why):
 def test_dotted_path_is_imported_lazily():
     with temporary_task(lambda: None, on_failure="surely_not_installed.tell"):
         pass
-    assert load(f"{__name__}.tell") is tell
+    assert import_callable(f"{__name__}.tell") is tell
     with pytest.raises(TypeError, match="is a tuple, not a function"):
-        load("django_leasequeue.hooks.CALLBACKS")
+        import_callable("django_leasequeue.hooks.CALLBACK_OPTIONS")

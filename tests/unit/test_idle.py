@@ -10,13 +10,13 @@ from django_leasequeue.worker.sleeping import Wakeup
 def test_listener_polls_immediately_and_again_when_it_starts_waiting(monkeypatch):
     """A job dispatched just before sent no notification, because no worker was waiting."""
     monkeypatch.setattr(clock, "now", lambda: 1000.0)
-    monkeypatch.setattr(idle, "TimeLimit", mock.MagicMock())
+    monkeypatch.setattr(idle, "StatementTimeout", mock.MagicMock())
     wakeup, line = Wakeup(), mock.Mock()
-    listener = idle.Listener("default", wakeup)
-    listener._state, listener._is_asleep = idle.State.READY, True
-    listener._step(line)
+    listener = idle.NotifySleep("default", wakeup)
+    listener._state, listener._is_asleep = idle.NotifyState.READY, True
+    listener._update_state(line)
     listener.close()
-    line.wait.assert_called_once_with()
+    line.start_waiting.assert_called_once_with()
     assert wakeup.sleep(0)
     # Another poll is scheduled, as the dispatching transaction may commit a moment later.
-    assert listener._looks
+    assert listener._extra_poll_times

@@ -1,4 +1,4 @@
-"""Tests that db.inserted(), which skips Model.__init__(), builds equivalent instances."""
+"""Tests that db.build_inserted_instance() is equivalent to Model.__init__(), which it skips."""
 
 import pytest
 from django.db.models import DEFERRED
@@ -11,7 +11,7 @@ FIELD_VALUES = {"id": 7, "task": "a", "args": [1], "run_at": db.DatabaseNow()}
 
 
 def build_with_inserted():
-    return db.inserted(Job._base_manager.using("other"), FIELD_VALUES)
+    return db.build_inserted_instance(Job._base_manager.using("other"), FIELD_VALUES)
 
 
 def build_with_constructor():

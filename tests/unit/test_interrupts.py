@@ -12,20 +12,20 @@ from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.worker.run import interrupts, timeout
 from django_leasequeue.worker.run.interrupts import ThreadInterrupter
 from tests.support.helpers import DEADLINE, eventually, in_thread, paused
-from tests.support.task_runs import arun, claimed, run
+from tests.support.task_runs import arun, make_claimed_job, run
 from tests.support.time_limits import manual_limit
 
 
 @pytest.fixture
 def limit(monkeypatch):
-    monkeypatch.setattr(timeout, "GRACE", 3600.0)
+    monkeypatch.setattr(timeout, "TIMEOUT_GRACE_SECONDS", 3600.0)
     monkeypatch.setattr(timeout, "_POLL_INTERVAL", 0.005)
     with manual_limit() as time_limit:
         yield time_limit
 
 
 def get_timeout_error(task, limit, by=run):
-    job = claimed()
+    job = make_claimed_job()
     outcome = by(task, options={"timeout": 1}, job=job, context=limit.context(job))
     assert outcome.error["exception_class"].endswith(".JobTimeout")
     return outcome.error
@@ -96,7 +96,7 @@ def test_cleanup_after_the_except_block_has_the_grace_period(limit):
 
 
 def test_timeout_is_raised_repeatedly_after_the_grace_period(limit):
-    timeout.GRACE, caught = 0.0, []
+    timeout.TIMEOUT_GRACE_SECONDS, caught = 0.0, []
 
     def swallow(limit=None):
         try:
@@ -115,7 +115,7 @@ def test_timeout_is_raised_repeatedly_after_the_grace_period(limit):
 
 
 def test_a_handler_is_not_interrupted_after_the_grace_period(limit):
-    timeout.GRACE, done = 0.0, []
+    timeout.TIMEOUT_GRACE_SECONDS, done = 0.0, []
 
     def task():
         try:
@@ -132,7 +132,7 @@ def test_a_handler_is_not_interrupted_after_the_grace_period(limit):
 
 
 def test_a_coroutine_is_cancelled_again_after_the_grace_period(limit, monkeypatch):
-    monkeypatch.setattr(interrupts, "_RECANCEL_INTERVAL", 0.0)
+    monkeypatch.setattr(interrupts, "_RECANCEL_INTERVAL_SECONDS", 0.0)
     done = []
 
     async def task():
@@ -141,7 +141,7 @@ def test_a_coroutine_is_cancelled_again_after_the_grace_period(limit, monkeypatc
             await asyncio.sleep(DEADLINE)
         await asyncio.to_thread(limit.wait_for_checks)
         done.append("cleanup")
-        timeout.GRACE = 0.0
+        timeout.TIMEOUT_GRACE_SECONDS = 0.0
         await asyncio.sleep(DEADLINE)
         done.append("not cancelled")
 
@@ -170,7 +170,7 @@ def test_a_call_does_not_end_while_an_interrupt_is_being_sent():
         return sys._current_frames()[worker.thread.ident].f_code.co_name == "call"
 
     with (
-        paused(interrupts, "_raise_in") as sending,
+        paused(interrupts, "_raise_in_thread") as sending,
         in_thread(call_then_more) as worker,
     ):
         assert entered.wait(DEADLINE)

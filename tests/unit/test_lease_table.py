@@ -5,7 +5,7 @@ import uuid
 import pytest
 
 from django_leasequeue import clock
-from django_leasequeue.conf.settings import WrongSetting
+from django_leasequeue.conf.settings import InvalidSetting
 from django_leasequeue.jobs.queues import QueueSelection, shortest_lease
 from django_leasequeue.worker.supervisor.lease_table import LeaseTable
 
@@ -32,7 +32,7 @@ def leases(time):
 def hold(leases, *jobs, token=TOKEN, child="child"):
     leases.announce(token, child)
     for pk, lease, buffer in jobs:
-        leases.claimed(token, {(lease, buffer, clock.now()): [pk]})
+        leases.add_jobs(token, {(lease, buffer, clock.now()): [pk]})
 
 
 def tokens(holdings):
@@ -42,9 +42,9 @@ def tokens(holdings):
 def test_announced_token_uses_the_shortest_lease(leases, time):
     leases.announce(TOKEN, "child")
     assert leases.next_due() == 1020
-    assert leases.due() == []
+    assert leases.due_claims() == []
     time.now = 1020
-    assert tokens(leases.due()) == {TOKEN}
+    assert tokens(leases.due_claims()) == {TOKEN}
 
 
 def test_second_announcement_does_not_delay_the_renewal(leases, time):
@@ -62,64 +62,64 @@ def test_jobs_are_renewed_after_a_third_of_their_shortest_lease(leases):
 def test_a_lease_counts_from_its_claim_not_from_the_announcement(leases, time):
     leases.announce(TOKEN, "child")
     time.now = 5000
-    leases.claimed(TOKEN, {(30, 3, 4995): [1]})
-    [holding] = leases.leave("child")
-    assert holding.terms[1].over_at == 5022
+    leases.add_jobs(TOKEN, {(30, 3, 4995): [1]})
+    [holding] = leases.remove_child("child")
+    assert holding.terms[1].expires_at == 5022
 
 
 def test_a_renewal_counts_from_when_it_was_sent(leases, time):
     hold(leases, (1, 30, 3))
-    [holding] = leases._holdings.values()
+    [holding] = leases._claims.values()
     time.now = 1012
-    leases.renewed(holding, {1}, set(), sent_at=1010)
+    leases.record_renewal(holding, {1}, set(), sent_at=1010)
     assert leases.next_due() == 1020
-    assert holding.terms[1].over_at == 1037
+    assert holding.terms[1].expires_at == 1037
 
 
 def test_renewal_of_a_locked_row_is_retried_soon(leases, time):
     hold(leases, (1, 300, 30), (2, 300, 30))
     time.now = 1100
-    [holding] = leases.due()
-    leases.renewed(holding, {1}, {2}, sent_at=1100)
+    [holding] = leases.due_claims()
+    leases.record_renewal(holding, {1}, {2}, sent_at=1100)
     assert leases.next_due() == 1101
 
 
 def test_token_of_an_empty_claim_is_removed(leases):
     leases.announce(TOKEN, "child")
-    leases.unused(TOKEN)
+    leases.remove_token(TOKEN)
     assert leases.next_due() is None
-    leases.claimed(TOKEN, {(30, 3, 1000): [1]})
+    leases.add_jobs(TOKEN, {(30, 3, 1000): [1]})
     assert leases.next_due() is None
 
 
 def test_token_is_removed_when_its_last_job_finishes(leases):
     hold(leases, (1, 30, 3), (2, 30, 3))
-    leases.finished(TOKEN, [1])
+    leases.remove_jobs(TOKEN, [1])
     assert leases.next_due() is not None
-    leases.finished(TOKEN, [2, 5])
+    leases.remove_jobs(TOKEN, [2, 5])
     assert leases.next_due() is None
-    leases.finished(TOKEN, [2])
+    leases.remove_jobs(TOKEN, [2])
 
 
 def test_jobs_reported_in_several_messages_are_merged(leases):
     hold(leases, (1, 30, 3))
-    leases.claimed(TOKEN, {(30, 3, 1000): [2]})
-    [holding] = leases.leave("child")
+    leases.add_jobs(TOKEN, {(30, 3, 1000): [2]})
+    [holding] = leases.remove_child("child")
     assert set(holding.terms) == {1, 2}
 
 
 def test_leaving_child_returns_only_its_own_tokens(leases):
     hold(leases, (1, 30, 3))
     hold(leases, (2, 30, 3), token=OTHER_TOKEN, child="sibling")
-    assert tokens(leases.leave("child")) == {TOKEN}
-    assert tokens(leases.leave("child")) == set()
-    assert tokens(leases.leave("sibling")) == {OTHER_TOKEN}
+    assert tokens(leases.remove_child("child")) == {TOKEN}
+    assert tokens(leases.remove_child("child")) == set()
+    assert tokens(leases.remove_child("sibling")) == {OTHER_TOKEN}
 
 
 def test_a_job_that_finished_meanwhile_is_not_lost(leases):
     hold(leases, (1, 30, 3), (2, 30, 3))
-    [holding] = leases._holdings.values()
-    leases.finished(TOKEN, [1])
+    [holding] = leases._claims.values()
+    leases.remove_jobs(TOKEN, [1])
     assert leases.take_lost(holding, {1, 2}) == {2}
     assert leases.next_due() is None
 
@@ -144,5 +144,5 @@ def test_the_shortest_lease_of_a_selection(settings, queues, exclude, expected):
 def test_shortest_lease_raises_for_invalid_settings(settings, wrong):
     """The database checks call shortest_lease(), so it must raise the usual settings error."""
     settings.LEASEQUEUE = wrong
-    with pytest.raises(WrongSetting, match="must be a dict"):
+    with pytest.raises(InvalidSetting, match="must be a dict"):
         shortest_lease(QueueSelection())

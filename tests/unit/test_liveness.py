@@ -6,37 +6,37 @@ import threading
 import pytest
 
 from django_leasequeue.worker import liveness
-from django_leasequeue.worker.liveness import Paused, ProjectCode, Watched
+from django_leasequeue.worker.liveness import PauseWatch, ThreadWatch, UserCodeBlock
 
 
 def test_nested_pause_ends_with_the_outer_one():
-    with Watched() as watched:
-        with Paused():
-            with ProjectCode():
+    with ThreadWatch() as watched:
+        with PauseWatch():
+            with UserCodeBlock():
                 pass
             assert watched.is_waiting
-        assert (watched.is_waiting, watched.steps) == (False, 1)
-    assert watched not in liveness.all_watched()
+        assert (watched.is_waiting, watched.progress_count) == (False, 1)
+    assert watched not in liveness.active_watches()
 
 
 def test_another_thread_does_not_count_as_progress():
     def pause():
-        with Paused():
+        with PauseWatch():
             pass
 
-    with Watched() as watched:
+    with ThreadWatch() as watched:
         thread = threading.Thread(target=contextvars.copy_context().run, args=(pause,))
         thread.start()
         thread.join()
-    assert watched.steps == 0
+    assert watched.progress_count == 0
 
 
 def test_flag_is_set_while_any_project_code_runs(monkeypatch):
     flag = bytearray(1)
-    monkeypatch.setattr(liveness, "_project_code_flag", flag)
-    monkeypatch.setattr(liveness, "_open_project_code", set())
-    with pytest.raises(KeyError), ProjectCode():
-        with ProjectCode():
+    monkeypatch.setattr(liveness, "_user_code_flag", flag)
+    monkeypatch.setattr(liveness, "_open_user_code_blocks", set())
+    with pytest.raises(KeyError), UserCodeBlock():
+        with UserCodeBlock():
             pass
         assert flag[0] == 1
         raise KeyError

@@ -4,8 +4,8 @@ import logging
 from unittest import mock
 
 from django_leasequeue.worker import log
-from django_leasequeue.worker.run.outcome_rules import failed
-from tests.support.task_runs import claimed
+from django_leasequeue.worker.run.outcome_rules import permanent_failure
+from tests.support.task_runs import make_claimed_job
 
 
 def test_configure_can_be_undone():
@@ -36,10 +36,10 @@ def test_control_characters_and_forged_lines_are_escaped(capsys):
         undo = log.configure(1)
     log.logger.logger.addFilter(note := lambda record: records.append(record) or True)
     try:
-        job = claimed(task=evil, queue=evil)
-        outcome = failed(job, ValueError(evil))
+        job = make_claimed_job(task=evil, queue=evil)
+        outcome = permanent_failure(job, ValueError(evil))
         log.log_outcome(job, outcome, 0.1)
-        log.log_lost(job, outcome, evil, evil)
+        log.log_discarded_outcome(job, outcome, evil, evil)
         # Django's own loggers for tasks and for signal receivers are escaped too.
         for name in ("django.tasks", "django.dispatch"):
             logger = logging.getLogger(name)

@@ -13,24 +13,24 @@ SINGLE_JOB_CLAIM = Claim([object()], None)
 @pytest.mark.parametrize("running", [0, 1, 9])
 def test_leave_policy_claims_only_ordinary_jobs(running):
     policy = SoloPolicy("leave")
-    assert policy.choose(running) is False
-    assert policy.leaves(SOLO_DUE)
-    assert not policy.leaves(EMPTY_CLAIM)
+    assert policy.should_claim_solo(running) is False
+    assert policy.needs_solo_child(SOLO_DUE)
+    assert not policy.needs_solo_child(EMPTY_CLAIM)
 
 
 def test_only_policy_claims_one_solo_job_at_a_time():
     policy = SoloPolicy("only")
-    assert policy.choose(0) is True
-    assert policy.choose(1) is None
-    assert not policy.leaves(SOLO_DUE)
+    assert policy.should_claim_solo(0) is True
+    assert policy.should_claim_solo(1) is None
+    assert not policy.needs_solo_child(SOLO_DUE)
 
 
 def test_between_policy_claims_a_solo_job_when_nothing_else_runs():
     policy = SoloPolicy("between")
-    assert policy.choose(0) is False
-    policy.saw(False, SOLO_DUE)
-    assert policy.choose(2) is None
-    assert policy.choose(0) is True
-    policy.saw(True, SINGLE_JOB_CLAIM)
-    assert policy.choose(1) is None
-    assert policy.choose(0) is False
+    assert policy.should_claim_solo(0) is False
+    policy.record_claim(False, SOLO_DUE)
+    assert policy.should_claim_solo(2) is None
+    assert policy.should_claim_solo(0) is True
+    policy.record_claim(True, SINGLE_JOB_CLAIM)
+    assert policy.should_claim_solo(1) is None
+    assert policy.should_claim_solo(0) is False

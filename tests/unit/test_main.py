@@ -9,10 +9,10 @@ import pytest
 
 from django_leasequeue.worker.child import __main__ as bootstrap_module
 from django_leasequeue.worker.child.__main__ import (
-    VARIABLE,
+    BOOTSTRAP_ENV_VAR,
     ChildBootstrap,
-    _program,
-    command,
+    _detect_program,
+    build_command,
 )
 
 
@@ -34,13 +34,13 @@ def test_child_uses_the_import_path_of_its_parent(process, python_path):
     sys.path.insert(0, "")
     reading, writing = os.pipe()
     os.set_inheritable(reading, True)
-    environment = ChildBootstrap.make("{}", writing, 0, reading).environment()
+    environment = ChildBootstrap.create("{}", writing, 0, reading).build_environment()
     parents = [os.path.abspath(entry) for entry in sys.path]
     assert environment["PYTHONPATH"] == os.pathsep.join(parents)
 
     os.environ.update(environment)
     sys.path[:] = ["elsewhere"]
-    taken = ChildBootstrap.take()
+    taken = ChildBootstrap.from_environment()
     taken.apply()
     assert sys.path == parents
     assert os.environ.get("PYTHONPATH") == python_path
@@ -53,17 +53,17 @@ def test_child_inherits_interpreter_flags_and_uses_safe_path(monkeypatch):
     monkeypatch.setattr(sys, "warnoptions", ["error"])
     monkeypatch.setattr(sys, "_xoptions", {"dev": True, "utf8": "1"})
     flags = ["-Werror", "-Xdev", "-Xutf8=1", "-P"]
-    assert command(3) == [sys.executable, *flags, bootstrap_module.__file__, "3"]
+    assert build_command(3) == [sys.executable, *flags, bootstrap_module.__file__, "3"]
 
 
 def test_child_accepts_bootstrap_data_from_other_releases(process):
     """A supervisor keeps running during an upgrade, and starts children of the new release."""
     data = {"options": "{}", "reports": 5, "control": 6, "board": 7}
     data |= {"path": [], "python_path": None}
-    os.environ[VARIABLE] = json.dumps(data)
-    assert ChildBootstrap.take().program is None
-    os.environ[VARIABLE] = json.dumps({**data, "of_a_later_release": 1})
-    assert ChildBootstrap.take().reports == 5
+    os.environ[BOOTSTRAP_ENV_VAR] = json.dumps(data)
+    assert ChildBootstrap.from_environment().program is None
+    os.environ[BOOTSTRAP_ENV_VAR] = json.dumps({**data, "of_a_later_release": 1})
+    assert ChildBootstrap.from_environment().reports == 5
 
 
 # --- The parent's program
@@ -76,7 +76,7 @@ class ManagementUtility:
         self.argv = argv
 
     def execute(self):
-        return _program()
+        return _detect_program()
 
 
 @pytest.fixture
@@ -102,7 +102,7 @@ def test_program_is_the_script_that_called_management_utility(
     arguments = ["runjobs", "--drain"]
     assert ManagementUtility("x", "runjobs").execute() == (path, False, arguments)
     # No program is found outside ManagementUtility, as in a script that uses call_command().
-    assert _program() is None
+    assert _detect_program() is None
     # The script removed its own option from sys.argv, and needs it again in the child.
     fake_command_line("manage.py", "runjobs", "--env=a", argv=["manage.py", "runjobs"])
     program = ManagementUtility("x", "runjobs").execute()
@@ -142,20 +142,20 @@ def set_up(process, tmp_path):
 
         process.setattr(django, "setup", setup)
         process.setattr(sys, "done", done, raising=False)
-        os.environ[VARIABLE] = "{}"
+        os.environ[BOOTSTRAP_ENV_VAR] = "{}"
         program = tmp_path / "manage.py"
         program.write_text(f"import os, sys\nimport django\n{source}")
         main = sys.modules["__main__"]
 
         def work(failure):
             assert sys.modules["__main__"] is main
-            assert VARIABLE not in os.environ
+            assert BOOTSTRAP_ENV_VAR not in os.environ
             done.append(failure and str(failure))
 
-        bootstrap = ChildBootstrap.make("{}", 0, 0, 0)
+        bootstrap = ChildBootstrap.create("{}", 0, 0, 0)
         bootstrap.program, bootstrap.arguments = str(program), ["runjobs"]
         with pytest.raises(SystemExit) as exited:
-            bootstrap.set_up(work)
+            bootstrap.set_up_django(work)
         assert not exited.value.code
         assert django.setup is setup
         return done
@@ -165,7 +165,7 @@ def set_up(process, tmp_path):
 
 def test_program_runs_until_it_calls_django_setup(set_up):
     source = (
-        f"if __name__ == '__main__' and {VARIABLE!r} in os.environ:\n"
+        f"if __name__ == '__main__' and {BOOTSTRAP_ENV_VAR!r} in os.environ:\n"
         "    sys.done.append(sys.argv[1])\n"
         "    django.setup()\n"
         "    sys.done.append('the rest')\n"

@@ -15,7 +15,7 @@ def board(request, monkeypatch):
     """Return the supervisor's and the child's view of a StartedJobs with two slots."""
     if not request.param:
         monkeypatch.delattr(os, "memfd_create", raising=False)
-    supervisor_view, descriptor = StartedJobs.make(2)
+    supervisor_view, descriptor = StartedJobs.create(2)
     child_view = StartedJobs(descriptor)
     os.close(descriptor)
     yield supervisor_view, child_view
@@ -35,7 +35,7 @@ def test_each_slot_holds_its_latest_job(board):
 def test_child_holds_at_most_one_job_per_slot(board):
     """A supervisor from an older release allocates fewer slots than the child would."""
     _, child_view = board
-    assert PipeToSupervisor(None, child_view, drain=False).most_held == 2
+    assert PipeToSupervisor(None, child_view, drain=False).max_held_jobs == 2
 
 
 def test_unused_slot_has_a_nil_token(board):

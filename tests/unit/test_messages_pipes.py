@@ -7,7 +7,7 @@ from queue import SimpleQueue
 import pytest
 
 from django_leasequeue.worker import messages
-from django_leasequeue.worker.liveness import Watched
+from django_leasequeue.worker.liveness import ThreadWatch
 from django_leasequeue.worker.messages import Receiver, Sender
 from tests.support.helpers import DEADLINE, eventually, in_thread
 
@@ -29,7 +29,7 @@ def test_messages_arrive_in_order(pipe_ends):
     assert sender.send({"do": "stop", "why": "é"})
     assert sender.send({"do": "leave"})
     assert receiver.read() == [{"do": "stop", "why": "é"}, {"do": "leave"}]
-    assert receiver.ended is False
+    assert receiver.at_eof is False
 
 
 def test_a_closed_pipe_ends_the_messages(pipe_ends):
@@ -37,7 +37,7 @@ def test_a_closed_pipe_ends_the_messages(pipe_ends):
     sender.send({"do": "leave"})
     sender.close()
     assert list(receiver) == [{"do": "leave"}]
-    assert receiver.ended is True
+    assert receiver.at_eof is True
     assert sender.send({"do": "leave"}) is False
 
 
@@ -72,7 +72,7 @@ def test_partial_writes_do_not_corrupt_messages(pipe_ends, monkeypatch):
     """macOS writes part of a line if the pipe has no room for all of it."""
     sender, receiver = pipe_ends
     real, turns = os.write, itertools.cycle([True, True, False])
-    monkeypatch.setattr(messages, "_LONGEST_BACKLOG", 3)
+    monkeypatch.setattr(messages, "_MAX_BUFFERED_MESSAGES", 3)
 
     def write(descriptor, data):
         if next(turns):
@@ -102,7 +102,7 @@ def test_waiting_on_a_full_pipe_is_not_a_stall_and_blocks_no_one(pipe_ends):
     watches = SimpleQueue()
 
     def send_much():
-        with Watched() as watched:
+        with ThreadWatch() as watched:
             watches.put(watched)
             return sender.send({"n": "x" * 1_000_000}, DEADLINE)
 
@@ -116,7 +116,7 @@ def test_waiting_on_a_full_pipe_is_not_a_stall_and_blocks_no_one(pipe_ends):
 
 
 def test_the_backlog_is_bounded_and_drops_the_oldest(pipe_ends, monkeypatch):
-    monkeypatch.setattr(messages, "_LONGEST_BACKLOG", 3)
+    monkeypatch.setattr(messages, "_MAX_BUFFERED_MESSAGES", 3)
     reading, writing = os.pipe()
     sender, receiver = Sender(writing), Receiver(reading)
     while sender.send({"n": "first"}):

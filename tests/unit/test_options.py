@@ -114,7 +114,7 @@ def test_context_is_not_an_argument():
     """With takes_context=True, the worker supplies the first argument."""
     task_options = options(lambda context, a: None, takes_context=True)
     task_options.bind([1], {})
-    assert task_options.positional == ["a"]
+    assert task_options.positional_names == ["a"]
     with pytest.raises(TypeError, match="too many"):
         task_options.bind(["context", 1], {})
 

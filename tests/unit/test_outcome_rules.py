@@ -19,7 +19,7 @@ from django.utils.translation import gettext_lazy
 
 from django_leasequeue import Cancel, Discard, Retry, Snooze
 from django_leasequeue.backoff import Fixed
-from django_leasequeue.jobs.error_list import errors_with
+from django_leasequeue.jobs.error_list import append_error
 from django_leasequeue.outcomes import (
     Cancelled,
     Failed,
@@ -32,13 +32,13 @@ from django_leasequeue.worker.run import outcome_rules as outcome_module
 from django_leasequeue.worker.run import runner
 from tests.models import Effect
 from tests.support.task_runs import (
-    NAME,
+    TASK_NAME,
     WORKER,
     arun,
-    arun_here,
-    claimed,
-    context_of,
-    registered,
+    arun_in_current_loop,
+    make_claimed_job,
+    make_context,
+    registered_task,
     run,
 )
 
@@ -83,8 +83,8 @@ def test_keyword_arguments_are_passed():
 
 
 def test_the_context_is_the_first_argument():
-    job = claimed(5)
-    context = context_of(job)
+    job = make_claimed_job(5)
+    context = make_context(job)
 
     def task(context_given, number):
         return [context_given is context, number]
@@ -233,7 +233,7 @@ def test_very_long_error_is_truncated(task):
 
 
 def test_error_entry_has_worker_time_and_attempt():
-    job = claimed(attempts=1, max_attempts=2)
+    job = make_claimed_job(attempts=1, max_attempts=2)
     error = run(fail, job=job).error
     assert error["exception_class"] == "builtins.ValueError"
     assert error["message"] == "as asked"
@@ -423,8 +423,8 @@ def test_control_exceptions_work_inside_an_exception_group(error, kind):
 
 def test_external_cancel_inside_a_task_group_cancels_the_job():
     """JobCancelled raised in several coroutines must not be mistaken for a failure."""
-    job = claimed()
-    context = context_of(job)
+    job = make_claimed_job()
+    context = make_context(job)
     context.cancel()
 
     async def task(context):
@@ -464,26 +464,28 @@ def test_discard_on_takes_precedence_over_retry_on():
 
 
 def test_snooze_does_not_count_as_an_attempt():
-    job = claimed(max_attempts=3)
+    job = make_claimed_job(max_attempts=3)
     for _ in range(10):
         assert run(raising(Snooze(60)), job=job) == Snoozed(timedelta(seconds=60))
     assert isinstance(run(fail, job=job), RetryLater)
-    assert run(echo, job=claimed(1, attempts=1, max_attempts=3)) == Succeeded("1")
+    assert run(echo, job=make_claimed_job(1, attempts=1, max_attempts=3)) == Succeeded(
+        "1"
+    )
 
 
 # --- A job that can't be called
 
 
 def run_unknown_task(errors, **fields):
-    job = claimed(task="gone.away", errors_text=json.dumps(errors), **fields)
-    return runner.run(job, context_of(job))
+    job = make_claimed_job(task="gone.away", errors_text=json.dumps(errors), **fields)
+    return runner.run(job, make_context(job))
 
 
 def test_unknown_task_is_retried_ten_times_and_then_fails():
     errors, outcomes = [], []
     for _ in range(11):
         outcomes.append(run_unknown_task(errors, max_attempts=5))
-        errors = errors_with(errors, outcomes[-1].error, 1)
+        errors = append_error(errors, outcomes[-1].error, 1)
     assert [type(o) for o in outcomes] == [RetryLater] * 10 + [Failed]
     assert not any(outcome.counted for outcome in outcomes)
     assert {o.delay for o in outcomes[:10]} == {timedelta(seconds=30)}
@@ -494,22 +496,22 @@ def test_unknown_task_is_retried_ten_times_and_then_fails():
 
 @pytest.mark.parametrize("name", ["__main__.job", "os.system", "tests.tasks", "", "\0"])
 def test_task_name_in_a_row_is_never_imported_or_called(name):
-    job = claimed("touch /tmp/called", task=name)
-    outcome = runner.run(job, context_of(job))
+    job = make_claimed_job("touch /tmp/called", task=name)
+    outcome = runner.run(job, make_context(job))
     assert outcome.error["exception_class"].endswith("UnknownTask")
 
 
 def test_new_round_resets_the_unknown_task_retries():
     errors = []
     for _ in range(11):
-        errors = errors_with(errors, run_unknown_task(errors).error, 10)
+        errors = append_error(errors, run_unknown_task(errors).error, 10)
     assert isinstance(run_unknown_task(errors, round=2), RetryLater)
 
 
 def test_job_may_name_its_task_by_an_alias():
-    with registered(echo, aliases=("old.name",)):
-        job = claimed(1, task="old.name")
-        assert runner.run(job, context_of(job)) == Succeeded("1")
+    with registered_task(echo, aliases=("old.name",)):
+        job = make_claimed_job(1, task="old.name")
+        assert runner.run(job, make_context(job)) == Succeeded("1")
 
 
 INVALID_ARGUMENTS = {
@@ -580,8 +582,8 @@ def check(context):
 
 
 def test_run_aborted_for_a_lost_lease_is_not_a_failure():
-    job = claimed()
-    context = context_of(job)
+    job = make_claimed_job()
+    context = make_context(job)
     context.lose("another worker has claimed it since")
     options = {"takes_context": True}
     assert run(check, job=job, context=context, options=options) == Released(lost=True)
@@ -596,8 +598,8 @@ def test_aborting_without_a_lost_lease_is_an_error_like_any_other():
 def test_run_that_finishes_after_a_lost_lease_keeps_its_outcome():
     # Whether it counts is decided when the outcome is stored: after an outage, this
     # worker may still hold the lease.
-    job = claimed(1)
-    context = context_of(job)
+    job = make_claimed_job(1)
+    context = make_context(job)
     context.lose("it could not be renewed in time")
     assert run(echo, job=job, context=context) == Succeeded("1")
 
@@ -610,9 +612,9 @@ def test_nested_run_does_not_affect_the_outer_run():
         assert inner.error["attempt"] == 5
         return before == (context.job_id, context.attempt, context.fence)
 
-    with registered(outer, name="tests.outer", takes_context=True):
-        job = claimed(task="tests.outer", id=1)
-        assert runner.run(job, context_of(job)) == Succeeded("true")
+    with registered_task(outer, name="tests.outer", takes_context=True):
+        job = make_claimed_job(task="tests.outer", id=1)
+        assert runner.run(job, make_context(job)) == Succeeded("true")
 
 
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
@@ -687,8 +689,8 @@ def test_unusual_exceptions_and_exits_in_async_tasks(error, by):
 
 
 def test_async_unknown_task():
-    job = claimed(task="gone.away")
-    outcome = asyncio.run(arun_here(job, context_of(job)))
+    job = make_claimed_job(task="gone.away")
+    outcome = asyncio.run(arun_in_current_loop(job, make_context(job)))
     assert outcome.delay == timedelta(seconds=30)
 
 
@@ -705,13 +707,15 @@ def test_sys_exit_in_one_async_run_does_not_affect_others():
             await goes_on.wait()
             return "done"
 
-        jobs = claimed(task="tests.exit"), claimed(task="tests.on")
+        jobs = make_claimed_job(task="tests.exit"), make_claimed_job(task="tests.on")
         with (
-            registered(exit_it, name="tests.exit"),
-            registered(go_on, name="tests.on"),
+            registered_task(exit_it, name="tests.exit"),
+            registered_task(go_on, name="tests.on"),
         ):
-            other = asyncio.create_task(arun_here(jobs[1], context_of(jobs[1])))
-            first = await arun_here(jobs[0], context_of(jobs[0]))
+            other = asyncio.create_task(
+                arun_in_current_loop(jobs[1], make_context(jobs[1]))
+            )
+            first = await arun_in_current_loop(jobs[0], make_context(jobs[0]))
             goes_on.set()
             return first, await other
 
@@ -731,9 +735,9 @@ def test_a_caller_that_cancels_gets_no_outcome():
             finally:
                 cleaned.append(True)
 
-        with registered(task):
-            job = claimed()
-            running = asyncio.create_task(arun_here(job, context_of(job)))
+        with registered_task(task):
+            job = make_claimed_job()
+            running = asyncio.create_task(arun_in_current_loop(job, make_context(job)))
             await begun.wait()
             running.cancel()
             with pytest.raises(asyncio.CancelledError):
@@ -745,9 +749,9 @@ def test_a_caller_that_cancels_gets_no_outcome():
 
 def test_a_run_cancelled_before_it_began_has_no_outcome():
     async def cancelled():
-        with registered(aecho):
-            job = claimed(1)
-            running = asyncio.create_task(arun_here(job, context_of(job)))
+        with registered_task(aecho):
+            job = make_claimed_job(1)
+            running = asyncio.create_task(arun_in_current_loop(job, make_context(job)))
             running.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await running
@@ -766,9 +770,9 @@ def test_task_that_suppresses_cancellation_has_an_outcome():
             except asyncio.CancelledError:
                 return "saved"
 
-        with registered(task):
-            job = claimed()
-            running = asyncio.create_task(arun_here(job, context_of(job)))
+        with registered_task(task):
+            job = make_claimed_job()
+            running = asyncio.create_task(arun_in_current_loop(job, make_context(job)))
             await begun.wait()
             running.cancel()
             return await running
@@ -795,9 +799,9 @@ def test_each_async_run_has_a_thread_of_its_own_for_its_connections():
             await together.wait()
             return ident
 
-        with registered(task):
-            jobs = [claimed(), claimed()]
-            runs = (arun_here(job, context_of(job)) for job in jobs)
+        with registered_task(task):
+            jobs = [make_claimed_job(), make_claimed_job()]
+            runs = (arun_in_current_loop(job, make_context(job)) for job in jobs)
             return await asyncio.gather(*runs)
 
     first, second = asyncio.run(threads())
@@ -814,5 +818,5 @@ def test_an_async_run_that_uses_no_connection_starts_no_thread():
 
 
 def test_helper_task_name_is_not_left_registered():
-    job = claimed(task=NAME)
-    assert isinstance(runner.run(job, context_of(job)), RetryLater)
+    job = make_claimed_job(task=TASK_NAME)
+    assert isinstance(runner.run(job, make_context(job)), RetryLater)

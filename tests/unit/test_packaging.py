@@ -10,7 +10,7 @@ import zipfile
 import pytest
 
 from tests.support.processes import ROOT
-from tests.support.runner.matrix import PAIRS
+from tests.support.runner.matrix import DJANGO_BY_PYTHON
 
 
 @pytest.fixture(scope="module")
@@ -99,8 +99,8 @@ def test_classifiers_match_the_test_matrix(metadata):
     classifiers = metadata.get_all("Classifier")
     pythons = [c.rpartition(" ")[2] for c in classifiers if "Python :: 3." in c]
     djangos = [c.rpartition(" ")[2] for c in classifiers if "Django :: " in c]
-    assert pythons == list(PAIRS)
-    assert djangos == list(dict.fromkeys(PAIRS.values()))
+    assert pythons == list(DJANGO_BY_PYTHON)
+    assert djangos == list(dict.fromkeys(DJANGO_BY_PYTHON.values()))
 
 
 def test_core_needs_no_driver(metadata):

@@ -10,9 +10,9 @@ from django.utils import timezone
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from django_leasequeue.clock import LONGEST
+from django_leasequeue.clock import MAX_DURATION_SECONDS
 from django_leasequeue.parsing import (
-    other_reading,
+    get_alternative_meaning,
     parse_duration,
     parse_json,
     parse_time,
@@ -44,7 +44,7 @@ def test_any_text_is_a_valid_duration_or_a_value_error(text):
         seconds = parse_duration(text)
     except ValueError:
         return
-    assert 0 <= seconds <= LONGEST
+    assert 0 <= seconds <= MAX_DURATION_SECONDS
     assert set(text.strip()) <= set("0123456789.smhdw")
 
 
@@ -81,15 +81,17 @@ def test_every_date_that_is_also_a_number_is_recognised(day):
     ):
         # A whole number of days can look like a date in 2000: 130 days are 11232000 seconds.
         is_round = day.year == 2000 and form in ("%d%m%Y", "%m%d%Y")
-        assert is_round or other_reading(day.strftime(form), may_be_time=True), form
-    assert other_reading(f"{day.day}.{day.month}") == "a date"
+        assert is_round or get_alternative_meaning(
+            day.strftime(form), may_be_time=True
+        ), form
+    assert get_alternative_meaning(f"{day.day}.{day.month}") == "a date"
 
 
 @seeded
 @given(st.floats(1e9, 4e9))
 def test_every_timestamp_is_recognised(timestamp):
     for text in (f"{timestamp}", f"{timestamp:.0f}", f"{timestamp * 1000:.0f}"):
-        assert other_reading(text)
+        assert get_alternative_meaning(text)
 
 
 def test_round_numbers_of_seconds_are_unambiguous():
@@ -97,21 +99,23 @@ def test_round_numbers_of_seconds_are_unambiguous():
     usual += [3600 * hours for hours in range(49)]
     usual += [86400 * days for days in range(3651)]
     assert [
-        seconds for seconds in usual if other_reading(str(seconds), may_be_time=True)
+        seconds
+        for seconds in usual
+        if get_alternative_meaning(str(seconds), may_be_time=True)
     ] == []
 
 
 @pytest.mark.parametrize("text", ["1980", "2000", "2040"])
 def test_a_round_number_is_a_year_only_where_a_time_is_valid(text):
-    assert other_reading(text, may_be_time=True) == "a year"
-    assert other_reading(text) is None
+    assert get_alternative_meaning(text, may_be_time=True) == "a year"
+    assert get_alternative_meaning(text) is None
 
 
 @pytest.mark.parametrize("text", ["2412", "1224", "0600", "1830", "241226", "202612"])
 def test_short_forms_count_only_where_a_time_is_valid(text):
-    assert other_reading(text, may_be_time=True)
-    assert other_reading(text) is None
-    assert other_reading(f"{text}s", may_be_time=True) is None
+    assert get_alternative_meaning(text, may_be_time=True)
+    assert get_alternative_meaning(text) is None
+    assert get_alternative_meaning(f"{text}s", may_be_time=True) is None
 
 
 # --- Times

@@ -16,7 +16,8 @@ def test_process_that_exits_during_the_scan_is_skipped(monkeypatch):
 
     monkeypatch.setattr(os, "scandir", scandir)
     task_dirs = {
-        str(path.parent.parent) for path, _ in processes._statuses("*/task/*/stat")
+        str(path.parent.parent)
+        for path, _ in processes._read_proc_stats("*/task/*/stat")
     }
     assert task_dirs
     assert own_task_dir not in task_dirs

@@ -38,7 +38,7 @@ def test_excluded_is_never_taken():
 
 
 def test_named_omits_the_wildcard():
-    assert QueueSelection.parse("a,*,b").named == ("a", "b")
+    assert QueueSelection.parse("a,*,b").named_queues == ("a", "b")
 
 
 def test_names_are_exact():

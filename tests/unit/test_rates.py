@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from django_leasequeue import Concurrency, Rate
-from django_leasequeue.concurrency.window import EXACT, SECOND, Window
+from django_leasequeue.concurrency.window import MAX_EXACT_ENTRIES, SECOND, RateWindow
 from django_leasequeue.conf import conf
 from django_leasequeue.tasks.options import TaskOptions
 
@@ -59,20 +59,20 @@ def test_invalid_queue_rate_setting(settings, value, problem):
     assert [one.id for one in conf.problems()] == [problem]
 
 
-@pytest.mark.parametrize("limit", [1, 7, EXACT, 4 * EXACT])
+@pytest.mark.parametrize("limit", [1, 7, MAX_EXACT_ENTRIES, 4 * MAX_EXACT_ENTRIES])
 def test_window_agrees_with_a_full_history_of_starts(limit):
     """A start is never early and at most one step late, and the stored list is bounded."""
     rng, stored, starts, now = random.Random(limit), [], [], 0
-    tolerance = SECOND // EXACT if limit > EXACT else 0
+    tolerance = SECOND // MAX_EXACT_ENTRIES if limit > MAX_EXACT_ENTRIES else 0
     for _ in range(2500):
         now += rng.randrange(SECOND // limit)
         exact = max(now, starts[-limit] + SECOND) if len(starts) >= limit else now
-        now = Window(stored, 1, now).opens_at(limit)
+        now = RateWindow(stored, 1, now).next_start_at(limit)
         assert exact <= now <= exact + tolerance
-        window = Window(stored, 1, now)
-        assert window.opens_at(limit) == now
+        window = RateWindow(stored, 1, now)
+        assert window.next_start_at(limit) == now
         window.add_start()
         stored = window.starts
         starts.append(now)
         assert len(starts) - bisect_right(starts, now - SECOND) <= limit
-        assert len(stored) <= 2 * EXACT + 1
+        assert len(stored) <= 2 * MAX_EXACT_ENTRIES + 1

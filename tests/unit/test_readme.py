@@ -9,7 +9,7 @@ import tomllib
 from example_project import __main__ as demo
 from example_project import bootstrap
 from tests.support import documents
-from tests.support.databases.server_programs import NAMES
+from tests.support.databases.server_programs import DISPLAY_NAMES
 from tests.support.processes import ROOT
 from tests.support.runner import matrix
 
@@ -25,23 +25,25 @@ COMMANDS = {
 
 
 def test_versions_match_the_test_matrix():
-    for python, django in matrix.PAIRS.items():
+    for python, django in matrix.DJANGO_BY_PYTHON.items():
         assert re.search(
-            rf"{django} on (Python )?([\d. and]+ )?{python}\b", documents.TEXT
+            rf"{django} on (Python )?([\d. and]+ )?{python}\b", documents.README
         )
     for server in [*matrix.NEWEST_SERVERS, *matrix.OLDER_SERVERS]:
         kind, _, series = server.partition("-")
-        row = re.search(rf"^\| {NAMES[kind]} \|[^|]+\|([^|]+)\|", documents.TEXT, re.M)
+        row = re.search(
+            rf"^\| {DISPLAY_NAMES[kind]} \|[^|]+\|([^|]+)\|", documents.README, re.M
+        )
         assert series in row[1].replace(",", " ").split()
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     oldest = project["requires-python"].removeprefix(">=")
-    assert f"Python {oldest} or newer" in documents.TEXT
-    for extra in re.findall(r'"\.\[(\w+)\]"', documents.TEXT):
+    assert f"Python {oldest} or newer" in documents.README
+    for extra in re.findall(r'"\.\[(\w+)\]"', documents.README):
         assert extra in project["optional-dependencies"]
 
 
 def test_links_are_not_broken():
-    for target in re.findall(r"\]\(([^)]+)\)", documents.TEXT):
+    for target in re.findall(r"\]\(([^)]+)\)", documents.README):
         page, _, heading = target.partition("#")
         file = ROOT / (page or "README.md")
         assert file.exists(), target
@@ -52,21 +54,21 @@ def test_links_are_not_broken():
 
 def test_every_page_is_linked():
     pages = {f"docs/{page.name}" for page in (ROOT / "docs").glob("*.md")}
-    assert pages <= set(re.findall(r"\]\(([^)#]+)", documents.TEXT))
+    assert pages <= set(re.findall(r"\]\(([^)#]+)", documents.README))
 
 
 def test_quick_start_is_in_order_and_near_the_top():
     order = ["pip install", "INSTALLED_APPS", "manage.py migrate", "@task"]
     order += [".dispatch(", "manage.py runjobs", "(example_project)", "it promises"]
-    positions = [documents.TEXT.index(text) for text in order]
+    positions = [documents.README.index(text) for text in order]
     assert positions == sorted(positions)
-    assert documents.TEXT.partition("manage.py runjobs")[0].count("\n") < 65
-    assert len(documents.TEXT.splitlines()) < 300
+    assert documents.README.partition("manage.py runjobs")[0].count("\n") < 65
+    assert len(documents.README.splitlines()) < 300
 
 
 def test_each_command_is_run_by_a_test():
     assert documents.commands() == list(COMMANDS)
-    languages = re.findall(r"^```(\w+)$", documents.TEXT, re.M)
+    languages = re.findall(r"^```(\w+)$", documents.README, re.M)
     assert set(languages) == {"python", "console"}
 
 

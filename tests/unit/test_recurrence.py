@@ -12,14 +12,14 @@ from benchmarks import zones as walk
 from django_leasequeue import Concurrency, Dedup, cron, every
 from django_leasequeue.schedules import preview
 from django_leasequeue.schedules.cron import (
-    CronLine,
-    Interval,
-    changes_that_day,
+    CronTicks,
+    IntervalTicks,
     find_zone,
     make_ticks,
+    offset_changes_on_day,
 )
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.recurrence import Recurrence, due
+from django_leasequeue.tasks.recurrence import Recurrence, get_due_ticks
 from tests.support.job_rows import temporary_task
 from tests.tasks import add
 
@@ -37,7 +37,8 @@ def local_ticks(text, tz, start, count):
     """Return the next `count` ticks of a cron expression as local times with UTC offsets."""
     zone = ZoneInfo(tz)
     ticks = [
-        tick.astimezone(zone) for tick in islice(CronLine(text, tz).after(start), count)
+        tick.astimezone(zone)
+        for tick in islice(CronTicks(text, tz).after(start), count)
     ]
     return [local_tick.strftime("%d %H:%M %z") for local_tick in ticks]
 
@@ -48,7 +49,7 @@ def local_ticks(text, tz, start, count):
 def test_daily_job_keeps_its_local_hour_across_dst():
     for tz in (BERLIN, "America/New_York"):
         zone = ZoneInfo(tz)
-        ticks = list(islice(CronLine("0 12 * * *", tz).after(utc(2026, 1, 1)), 365))
+        ticks = list(islice(CronTicks("0 12 * * *", tz).after(utc(2026, 1, 1)), 365))
         assert {tick.astimezone(zone).hour for tick in ticks} == {12}
         assert {b - a for a, b in pairwise(ticks)} == {
             23 * HOUR,
@@ -134,7 +135,7 @@ INSTANTS = st.datetimes(
     st.sampled_from(sorted(SAMPLE_ZONES)), st.sampled_from(sorted(walk.LINES)), INSTANTS
 )
 def test_ticks_ascend_and_do_not_depend_on_the_start(name, text, start):
-    line = CronLine(text, name)
+    line = CronTicks(text, name)
     ticks = list(islice(line.after(start), 30))
     assert all(a < b for a, b in pairwise([start, *ticks]))
     middle = ticks[14] + (ticks[15] - ticks[14]) / 2
@@ -144,7 +145,7 @@ def test_ticks_ascend_and_do_not_depend_on_the_start(name, text, start):
 @given(INSTANTS, INSTANTS, st.integers(1, 10**7))
 def test_intervals_do_not_drift(anchor, start, step):
     """Tick n is always at the anchor plus n intervals, whenever it's computed."""
-    ticks = list(islice(Interval(str(step), anchor).after(start), 3))
+    ticks = list(islice(IntervalTicks(str(step), anchor).after(start), 3))
     assert all((tick - anchor) % (step * SECOND) == timedelta(0) for tick in ticks)
     assert ticks[0] > start and ticks[0] - step * SECOND <= max(start, anchor)
     assert ticks[2] - ticks[0] == 2 * step * SECOND
@@ -152,10 +153,12 @@ def test_intervals_do_not_drift(anchor, start, step):
 
 def test_days_with_a_clock_change_are_detected():
     zone = find_zone(BERLIN)
-    assert changes_that_day(utc(2026, 3, 29, 20), zone)
-    assert changes_that_day(utc(2026, 10, 24, 22, 30), zone)  # Just after midnight.
-    assert not changes_that_day(utc(2026, 3, 28, 20), zone)
-    assert not changes_that_day(utc(2026, 3, 29, 22, 30), zone)
+    assert offset_changes_on_day(utc(2026, 3, 29, 20), zone)
+    assert offset_changes_on_day(
+        utc(2026, 10, 24, 22, 30), zone
+    )  # Just after midnight.
+    assert not offset_changes_on_day(utc(2026, 3, 28, 20), zone)
+    assert not offset_changes_on_day(utc(2026, 3, 29, 22, 30), zone)
 
 
 # --- Invalid schedules
@@ -184,14 +187,14 @@ def test_invalid_cron_expression_is_rejected(text, why):
 @pytest.mark.parametrize("text", ["0 0 29 2 *", "*/5 * 29 2 *", "0 0 * 2 MON#5"])
 def test_rarely_matching_cron_expression_is_found(text):
     """The search advances by days rather than minutes, so it takes few steps."""
-    tick = next(CronLine(text, BERLIN).after(utc(2096, 3, 1)))
+    tick = next(CronTicks(text, BERLIN).after(utc(2096, 3, 1)))
     assert tick.year in (2104, 2112)
 
 
 def test_ticks_stop_at_the_maximum_datetime():
     last = datetime(9999, 12, 31, 12, tzinfo=UTC)
-    assert list(CronLine("0 * * * *", "UTC").after(last))[-1].hour == 23
-    assert list(Interval("3600", NOON).after(last))[-1].hour == 23
+    assert list(CronTicks("0 * * * *", "UTC").after(last))[-1].hour == 23
+    assert list(IntervalTicks("3600", NOON).after(last))[-1].hour == 23
 
 
 @pytest.mark.parametrize("zone", ["Asia/Tokyo", "America/New_York"])
@@ -199,7 +202,7 @@ def test_ticks_stop_at_the_maximum_datetime():
 def test_ticks_near_the_maximum_datetime_in_other_time_zones(line, zone):
     """A schedule gets there if it uses the year 9999 as a start that means "never"."""
     last = datetime(9999, 12, 31, 23, 50, tzinfo=UTC)
-    assert all(tick > last for tick in CronLine(line, zone).after(last))
+    assert all(tick > last for tick in CronTicks(line, zone).after(last))
     rule = cron(line, tz=zone, starts=last)
     ticks = make_ticks(rule.kind, rule.text, zone, NOON, rule.starts)
     assert all(firing.at >= last for firing in preview(ticks, zone, NOON, 20))
@@ -272,29 +275,42 @@ def interval_ticks(step, anchor=NOON):
 
 def test_missed_latest_returns_only_the_last_tick():
     ticks, now = interval_ticks(60), NOON + 3 * HOUR + SECOND
-    assert due(ticks, NOON, now, "latest", 100) == (
+    assert get_due_ticks(ticks, NOON, now, "latest", 100) == (
         [NOON + 3 * HOUR],
         NOON + 3 * HOUR,
         False,
     )
-    assert due(ticks, NOON + 3 * HOUR, now, "latest", 100) == ([], None, False)
+    assert get_due_ticks(ticks, NOON + 3 * HOUR, now, "latest", 100) == (
+        [],
+        None,
+        False,
+    )
 
 
 def test_missed_all_returns_ticks_up_to_the_cap():
-    found = due(interval_ticks(60), NOON, NOON + 3 * HOUR, "all", 5)
+    found = get_due_ticks(interval_ticks(60), NOON, NOON + 3 * HOUR, "all", 5)
     assert found.ticks == [NOON + 3 * HOUR - n * MINUTE for n in (4, 3, 2, 1, 0)]
-    assert len(due(interval_ticks(60), NOON, NOON + 4 * MINUTE, "all", 5).ticks) == 4
+    assert (
+        len(get_due_ticks(interval_ticks(60), NOON, NOON + 4 * MINUTE, "all", 5).ticks)
+        == 4
+    )
 
 
 def test_missed_none_skips_late_ticks():
     ticks = interval_ticks(3600)
-    assert due(ticks, NOON, NOON + HOUR + MINUTE, "none", 5).ticks == [NOON + HOUR]
-    late = due(ticks, NOON, NOON + HOUR + 61 * SECOND, "none", 5)
+    assert get_due_ticks(ticks, NOON, NOON + HOUR + MINUTE, "none", 5).ticks == [
+        NOON + HOUR
+    ]
+    late = get_due_ticks(ticks, NOON, NOON + HOUR + 61 * SECOND, "none", 5)
     assert late == ([], NOON + HOUR, True)
 
 
 def test_no_ticks_are_due_after_the_clock_goes_back():
-    assert due(interval_ticks(60), NOON + HOUR, NOON, "all", 5) == ([], None, False)
+    assert get_due_ticks(interval_ticks(60), NOON + HOUR, NOON, "all", 5) == (
+        [],
+        None,
+        False,
+    )
 
 
 def test_years_of_missed_ticks_are_not_all_computed():
@@ -302,11 +318,11 @@ def test_years_of_missed_ticks_are_not_all_computed():
 
     class Counted:
         def after(self, instant):
-            for tick in CronLine("* * * * *", "UTC").after(instant):
+            for tick in CronTicks("* * * * *", "UTC").after(instant):
                 computed.append(tick)
                 yield tick
 
-    assert len(due(Counted(), utc(2006, 1, 1), NOON, "all", 100).ticks) == 100
+    assert len(get_due_ticks(Counted(), utc(2006, 1, 1), NOON, "all", 100).ticks) == 100
     assert len(computed) < 1000
 
 
@@ -316,15 +332,15 @@ def test_years_of_missed_ticks_are_not_all_computed():
 def test_a_task_names_its_schedules():
     rule = every(minutes=5, args=[1, 2])
     with temporary_task(lambda a, b: None, name="sum", schedule=rule):
-        (task, found) = registry.declared()["sum"]
-        assert task.name == "sum" and found == rule.called("sum")
+        (task, found) = registry.get_declared_schedules()["sum"]
+        assert task.name == "sum" and found == rule.with_default_name("sum")
     several = [
         cron("0 0 * * *", args=[1, 2]),
         every(hours=1, name="hourly", args=(3, 4)),
     ]
     with temporary_task(lambda a, b: None, name="sum", schedule=several):
-        assert {"sum", "hourly"} <= registry.declared().keys()
-    assert "hourly" not in registry.declared()
+        assert {"sum", "hourly"} <= registry.get_declared_schedules().keys()
+    assert "hourly" not in registry.get_declared_schedules()
 
 
 @pytest.mark.parametrize(

@@ -7,15 +7,15 @@ import pytest
 
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.redaction import (
-    CLOSED,
     HIDDEN,
+    REDACT_ALL,
     Redaction,
-    arguments,
-    as_redact,
+    get_arguments_by_name,
+    normalize_redact,
 )
 from django_leasequeue.worker import log
 from tests.support.job_rows import temporary_task
-from tests.support.task_runs import claimed, context_of, registered, run
+from tests.support.task_runs import make_claimed_job, make_context, registered_task, run
 
 
 def send(user, password, *rest, note=None, **options):
@@ -24,7 +24,7 @@ def send(user, password, *rest, note=None, **options):
 
 def build_redaction(redact, function=send):
     signature = inspect.signature(function)
-    return Redaction(as_redact("shop.send", redact, signature), signature)
+    return Redaction(normalize_redact("shop.send", redact, signature), signature)
 
 
 # --- The option
@@ -42,7 +42,7 @@ def build_redaction(redact, function=send):
     ],
 )
 def test_valid_redact_values(redact, kept):
-    assert as_redact("shop.send", redact, inspect.signature(send)) == kept
+    assert normalize_redact("shop.send", redact, inspect.signature(send)) == kept
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def test_arguments_are_redacted_by_name():
         "result": 3,
         "queue": "mail",
     }
-    assert rule.shown(row) == {
+    assert rule.redact_columns(row) == {
         "args": ["ann", HIDDEN, HIDDEN, HIDDEN],
         "kwargs": {"note": "n", "token": HIDDEN, "other": 1},
         "next_args": ["ann", HIDDEN],
@@ -94,20 +94,22 @@ def test_arguments_are_redacted_by_name():
         "result": 3,
         "queue": "mail",
     }
-    rest = build_redaction(["options"]).shown({"kwargs": {"note": "n", "other": 1}})
+    rest = build_redaction(["options"]).redact_columns(
+        {"kwargs": {"note": "n", "other": 1}}
+    )
     assert rest == {"kwargs": {"note": "n", "other": HIDDEN}}
 
 
 def test_result_is_redacted():
     """ "return" also hides the results of steps, of which only the beginning is read."""
     rule = build_redaction("return")
-    assert rule.shown({"args": ["ann"], "result": 3}) == {
+    assert rule.redact_columns({"args": ["ann"], "result": 3}) == {
         "args": ["ann"],
         "result": HIDDEN,
     }
-    assert rule.result(None) is None
-    assert rule.head_of_result('"abc', False) == HIDDEN
-    assert build_redaction("password").head_of_result('"abc', False) == '"abc'
+    assert rule.redact_result(None) is None
+    assert rule.redact_result_json('"abc', False) == HIDDEN
+    assert build_redaction("password").redact_result_json('"abc', False) == '"abc'
 
 
 def test_redact_function():
@@ -117,14 +119,14 @@ def test_redact_function():
         return f"…{value[-2:]}" if name in ("password", "return") else value
 
     rule = build_redaction(last_digits)
-    assert rule.shown({"args": ["ann", "hunter2"], "result": "1234"}) == {
+    assert rule.redact_columns({"args": ["ann", "hunter2"], "result": "1234"}) == {
         "args": ["ann", "…r2"],
         "result": "…34",
     }
-    assert rule.shown({"args": ["ann", 7]}) == {"args": ["ann", HIDDEN]}
-    assert rule.head_of_result('"abcd"', True) == '"\\u2026cd"'
-    assert rule.head_of_result('"abc', False) == HIDDEN
-    assert build_redaction(lambda name, value: {1}).result(1) == HIDDEN
+    assert rule.redact_columns({"args": ["ann", 7]}) == {"args": ["ann", HIDDEN]}
+    assert rule.redact_result_json('"abcd"', True) == '"\\u2026cd"'
+    assert rule.redact_result_json('"abc', False) == HIDDEN
+    assert build_redaction(lambda name, value: {1}).redact_result(1) == HIDDEN
 
 
 def test_arguments_not_matching_the_signature_are_hidden():
@@ -134,7 +136,7 @@ def test_arguments_not_matching_the_signature_are_hidden():
         pass
 
     rule = build_redaction("a", one)
-    assert rule.shown({"args": [1, 2], "kwargs": "x"}) == {
+    assert rule.redact_columns({"args": [1, 2], "kwargs": "x"}) == {
         "args": [HIDDEN, HIDDEN],
         "kwargs": HIDDEN,
     }
@@ -142,19 +144,21 @@ def test_arguments_not_matching_the_signature_are_hidden():
 
 def test_unknown_task_is_fully_redacted_if_imports_fail(monkeypatch):
     """If imports fail, an unknown task's rule may exist. Otherwise the task has no rule."""
-    assert registry.redaction("shop.gone") is None
+    assert registry.get_redaction("shop.gone") is None
     with temporary_task(
         lambda a: None, name="shop.send", aliases=("shop.mail",), redact="a"
     ):
         monkeypatch.setattr(registry, "autodiscover", raise_import_error)
-        assert registry.redaction("shop.gone") is CLOSED
-        assert CLOSED.shown({"args": [1], "kwargs": {"a": 1}, "result": 1}) == {
+        assert registry.get_redaction("shop.gone") is REDACT_ALL
+        assert REDACT_ALL.redact_columns(
+            {"args": [1], "kwargs": {"a": 1}, "result": 1}
+        ) == {
             "args": [HIDDEN],
             "kwargs": {"a": HIDDEN},
             "result": HIDDEN,
         }
-        rule = registry.redaction("shop.mail")
-        assert rule.shown({"args": [1]}) == {"args": [HIDDEN]}
+        rule = registry.get_redaction("shop.mail")
+        assert rule.redact_columns({"args": [1]}) == {"args": [HIDDEN]}
 
 
 def raise_import_error():
@@ -163,7 +167,9 @@ def raise_import_error():
 
 def test_arguments_by_name():
     signature = inspect.signature(send)
-    by_name = arguments(signature, ["ann", "x", 1, 2], {"note": "n", "z": 3})
+    by_name = get_arguments_by_name(
+        signature, ["ann", "x", 1, 2], {"note": "n", "z": 3}
+    )
     assert list(by_name.items()) == [
         *[
             ("user", "ann"),
@@ -173,9 +179,9 @@ def test_arguments_by_name():
             ("z", 3),
         ]
     ]
-    assert arguments(signature, ["ann"], {"user": 1}) is None
-    assert arguments(signature, "[1", {}) is None
-    assert arguments(None, [], {}) is None
+    assert get_arguments_by_name(signature, ["ann"], {"user": 1}) is None
+    assert get_arguments_by_name(signature, "[1", {}) is None
+    assert get_arguments_by_name(None, [], {}) is None
 
 
 # --- In errors and in the log
@@ -199,8 +205,8 @@ def test_redacted_values_are_removed_from_errors(caplog):
     assert "secret" not in text and "12345" not in text
     assert outcome.error["message"].startswith(f'ann: no "{HIDDEN}"')
     assert outcome.error["traceback"].count(HIDDEN) >= 4
-    job = claimed("ann", {"new": secret})
-    with registered(work, redact="password"), caplog.at_level(logging.INFO):
+    job = make_claimed_job("ann", {"new": secret})
+    with registered_task(work, redact="password"), caplog.at_level(logging.INFO):
         log.log_outcome(job, outcome, 0.1)
     assert "secret" not in caplog.text and HIDDEN in caplog.text
 
@@ -214,10 +220,10 @@ def test_keys_of_a_redacted_dict_are_removed_from_errors():
 
 
 def test_redacted_values_are_removed_from_progress():
-    job, reports = claimed("ann", {"new": "hunter2"}), []
-    context = context_of(job)
+    job, reports = make_claimed_job("ann", {"new": "hunter2"}), []
+    context = make_context(job)
     context.on_progress = reports.append
-    with registered(lambda user, password: None, redact="password"):
+    with registered_task(lambda user, password: None, redact="password"):
         context.progress(1, 2, "trying hunter2")
     context.progress(1, 2, "trying hunter2")
     assert HIDDEN in reports[0] and "hunter2" not in reports[0]

@@ -13,7 +13,7 @@ from django.dispatch import Signal
 import django_leasequeue.management.commands as commands
 from django_leasequeue import backoff, conf, signals
 from django_leasequeue.clock import INHERIT
-from django_leasequeue.conf.settings import PER_QUEUE, SETTINGS, read
+from django_leasequeue.conf.settings import PER_QUEUE_KEYS, SETTINGS, parse_retention
 from django_leasequeue.models import Job
 from django_leasequeue.tasks.job_spec import JobSpec
 from django_leasequeue.tasks.options import TaskOptions
@@ -30,7 +30,7 @@ WORKER_ONLY_ATTRIBUTES = {
     "end",
     "has_ended",
     "is_settled",
-    "committed",
+    "committed_outcome",
     "told_why",
     "connection",
     "cancel",
@@ -65,7 +65,7 @@ def test_settings_are_documented():
         documents.table("key", section(page("settings"), title))
         for title in ("Per queue", "For the whole project")
     )
-    assert set(first_column_names(per_queue)) == set(PER_QUEUE)
+    assert set(first_column_names(per_queue)) == set(PER_QUEUE_KEYS)
     rows = per_queue + others
     assert first_column_names(rows) == [*SETTINGS, "QUEUES"]
     for key, default, _ in rows[:-1]:
@@ -74,7 +74,7 @@ def test_settings_are_documented():
         if text.startswith("Exponential"):
             assert eval(text, vars(backoff)) == actual
         elif strip_backticks(key) == "RETENTION":
-            assert read(key, eval(text)) == actual
+            assert parse_retention(key, eval(text)) == actual
         else:
             assert eval(text) == (list(actual) if actual == () else actual), key
 
@@ -90,7 +90,7 @@ def test_settings_example_is_valid(settings):
 
 def test_task_options_are_documented():
     options = {field.name: field for field in fields(TaskOptions)}
-    for name in ("func", "module", "place", "adapter", "inherits_timeout"):
+    for name in ("func", "module", "definition_site", "adapter", "inherits_timeout"):
         del options[name]
     rows = documents.table("option | default", section(page("options"), "Of a task"))
     assert sorted(first_column_names(rows)) == sorted(options)

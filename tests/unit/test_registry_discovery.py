@@ -79,7 +79,7 @@ def test_task_imported_during_django_setup_is_discoverable(package):
     """Workers also import whatever models or ready() import, but not modules loaded later."""
     source = "from django_leasequeue import task\n@task\ndef {}(): pass\n"
     package({"chores/__init__": "", "chores/early": source.format("a")})
-    with mock.patch.object(registry, "known_from_setup", set()):
+    with mock.patch.object(registry, "modules_imported_during_setup", set()):
         with mock.patch.object(apps, "ready", False):
             early = importlib.import_module("chores.early")
         registry.check_discoverable(early.a.options)

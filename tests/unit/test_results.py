@@ -27,7 +27,7 @@ def poll_times(monkeypatch):
             now[0] += seconds
 
         monkeypatch.setattr(wait.time, "sleep", sleep)
-        assert wait.Wait(is_over, timeout).sync() is False
+        assert wait.Poller(is_over, timeout).wait() is False
         return seen
 
     return looks

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from django_leasequeue.worker.child import runs
-from django_leasequeue.worker.child.runs import Rest, ThreadPool, TooManyThreads
+from django_leasequeue.worker.child.runs import ThreadParker, ThreadPool, TooManyThreads
 
 
 def test_thread_start_failure_raises_and_stops_the_started_threads(monkeypatch):
@@ -34,31 +34,38 @@ class SimulatedPool:
 
     def __init__(self, monkeypatch, per_job, cores):
         self.per_job, self.cores = per_job, cores
-        self.free, self.done, self.at, self.used = -100_000, 0, 0.0, 0.0
+        self.free_capacity, self.finished_count, self.at, self.used = (
+            -100_000,
+            0,
+            0.0,
+            0.0,
+        )
         clocks = SimpleNamespace(
             now=lambda: self.at, process_time=lambda: self.used, sleep=self.work
         )
         monkeypatch.setattr(runs, "clock", clocks)
         monkeypatch.setattr(runs, "time", clocks)
-        self.rest = Rest(self)
+        self.rest = ThreadParker(self)
 
     def work(self, seconds):
         self.at += seconds
         self.used += seconds * self.cores
-        self.done += int(seconds / self.per_job)
-        self.free += int(seconds / self.per_job)
+        self.finished_count += int(seconds / self.per_job)
+        self.free_capacity += int(seconds / self.per_job)
 
     def count_checks_while_parked(self):
         start = self.at
-        self.rest.take()
-        return round((self.at - start) / runs._LOOK_EVERY)
+        self.rest.park_if_due()
+        return round((self.at - start) / runs._PARK_CHECK_SECONDS)
 
 
 @pytest.mark.parametrize(
     ("per_job", "cores", "looks"),
     [
-        pytest.param(0.0005, 1, runs._MOST_LOOKS, id="quick"),
-        pytest.param(0.00005, 0.5, runs._MOST_LOOKS, id="empty, on a busy machine"),
+        pytest.param(0.0005, 1, runs._MAX_PARK_CHECKS, id="quick"),
+        pytest.param(
+            0.00005, 0.5, runs._MAX_PARK_CHECKS, id="empty, on a busy machine"
+        ),
         pytest.param(0.0005, 0.5, 1, id="waiting for a server"),
         pytest.param(1, 1, 1, id="slow"),
         pytest.param(0.0005, 2, 0, id="computing in parallel"),
@@ -74,14 +81,14 @@ def test_threads_are_parked_only_while_one_thread_is_enough(
 
 def test_parking_ends_when_the_backlog_is_empty(monkeypatch):
     pool = SimulatedPool(monkeypatch, 0.0005, 1)
-    pool.free = -30
+    pool.free_capacity = -30
     assert pool.count_checks_while_parked() == 2
 
 
 def test_parking_becomes_rare_if_it_does_not_help(monkeypatch):
     pool, looks = SimulatedPool(monkeypatch, 0.0005, 0.5), 0
     for _ in range(1000):
-        pool.work(runs._LOOK_EVERY)
+        pool.work(runs._PARK_CHECK_SECONDS)
         looks += pool.count_checks_while_parked()
     assert 5 < looks < 10
 
@@ -90,23 +97,29 @@ def test_parking_becomes_rare_if_another_job_keeps_the_cpu_busy(monkeypatch):
     """The fast jobs wait for a server, so four threads have four times the throughput."""
     pool, looks = SimulatedPool(monkeypatch, 0.001, 1), 0
     for _ in range(1000):
-        pool.free, pool.per_job = -1000, 0.00025
-        pool.work(runs._LOOK_EVERY)
+        pool.free_capacity, pool.per_job = -1000, 0.00025
+        pool.work(runs._PARK_CHECK_SECONDS)
         pool.per_job = 0.001
         looks += pool.count_checks_while_parked()
-    assert looks < 10 * runs._MOST_LOOKS
+    assert looks < 10 * runs._MAX_PARK_CHECKS
 
 
 def test_parking_is_repeated_while_it_helps(monkeypatch):
     pool = SimulatedPool(monkeypatch, 0.0005, 1)
     for _ in range(3):
-        pool.work(2 * runs._SHORTEST_PAUSE)
-        assert pool.count_checks_while_parked() == runs._MOST_LOOKS
+        pool.work(2 * runs._MIN_PARK_INTERVAL_SECONDS)
+        assert pool.count_checks_while_parked() == runs._MAX_PARK_CHECKS
 
 
 def test_parked_threads_resume_for_jobs_that_need_them_all(monkeypatch):
-    rests, barrier, watch = threading.Event(), threading.Barrier(5), Rest._watch
-    monkeypatch.setattr(Rest, "_watch", lambda rest: rests.set() or watch(rest))
+    rests, barrier, watch = (
+        threading.Event(),
+        threading.Barrier(5),
+        ThreadParker._sleep_while_keeping_up,
+    )
+    monkeypatch.setattr(
+        ThreadParker, "_sleep_while_keeping_up", lambda rest: rests.set() or watch(rest)
+    )
 
     def quick():
         if threading.current_thread() is pool.threads[0]:

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from django_leasequeue import cron
-from django_leasequeue.schedules.cron import CronLine
+from django_leasequeue.schedules.cron import CronTicks
 from django_leasequeue.schedules.warnings import schedule_warnings
 
 seeded = settings(derandomize=True, database=None, max_examples=60)
@@ -55,7 +55,7 @@ def test_common_expressions_have_no_warning():
 )
 def test_step_warns_unless_it_is_the_actual_interval(field, step):
     line, unit = field[0].format(step), field[1]
-    ticks = CronLine(line, "UTC").after(datetime(2049, 1, 1, tzinfo=UTC))
+    ticks = CronTicks(line, "UTC").after(datetime(2049, 1, 1, tzinfo=UTC))
     gaps = [(b - a).total_seconds() for a, b in pairwise(islice(ticks, 7))]
     is_usual = gaps.count(step * unit) > len(gaps) / 2
     assert bool(schedule_warnings("cron", line)) is not is_usual

@@ -99,7 +99,7 @@ def is_identical(one, other):
 @given(values)
 def test_valid_values_round_trip(value):
     """A value that dump() accepts is loaded with the same types and key order."""
-    text = dump(value, what="value", max_bytes=MIB)
+    text = dump(value, label="value", max_bytes=MIB)
     assert text.isascii()
     assert is_identical(load(text), value)
 
@@ -107,7 +107,7 @@ def test_valid_values_round_trip(value):
 @given(anything)
 def test_any_value_round_trips_or_is_rejected(value):
     try:
-        text = dump(value, what="value", max_bytes=MIB)
+        text = dump(value, label="value", max_bytes=MIB)
     except (TypeError, ValueError) as error:
         assert str(error).startswith("value")
     else:
@@ -117,9 +117,9 @@ def test_any_value_round_trips_or_is_rejected(value):
 @given(values)
 def test_json_is_compact_and_canonical(value):
     """Each value has one encoding, so dispatching a stored value again stores the same JSON."""
-    text = dump(value, what="value", max_bytes=MIB)
+    text = dump(value, label="value", max_bytes=MIB)
     assert text == json.dumps(value, separators=(",", ":"))
-    assert dump(load(text), what="value", max_bytes=len(text)) == text
+    assert dump(load(text), label="value", max_bytes=len(text)) == text
 
 
 # Values of unsupported types, each with a pattern for the expected error message.
@@ -186,7 +186,7 @@ UNSUPPORTED_VALUES = [
 def test_unsupported_types_are_rejected(value, says, wrap, where):
     """The error names the value's path, its type, and what to use instead."""
     with pytest.raises(TypeError, match=says) as caught:
-        dump(wrap(value), what="kwargs", max_bytes=MIB)
+        dump(wrap(value), label="kwargs", max_bytes=MIB)
     assert str(caught.value).startswith(f"{where} is ")
 
 
@@ -196,18 +196,18 @@ def test_error_names_a_positional_argument():
     with pytest.raises(
         TypeError, match=r"^Argument 'customer' \(args\[1\]\) is of type"
     ):
-        dump([1, Decimal(1)], what="args", max_bytes=MIB, names=names)
+        dump([1, Decimal(1)], label="args", max_bytes=MIB, names=names)
     with pytest.raises(
         TypeError, match=r"^Argument 'order' \(args\[0\]\[1\]\) is of type"
     ):
-        dump([[1, b""]], what="args", max_bytes=MIB, names=names)
+        dump([[1, b""]], label="args", max_bytes=MIB, names=names)
     with pytest.raises(TypeError, match=r"^args\[2\] is of type"):
-        dump([1, 2, b""], what="args", max_bytes=MIB, names=names)
+        dump([1, 2, b""], label="args", max_bytes=MIB, names=names)
 
 
 def test_first_invalid_value_is_reported():
     with pytest.raises(TypeError, match=r"^args\[0\]\.a is of type bytes"):
-        dump([{"a": b"", "b": ()}, ()], what="args", max_bytes=MIB)
+        dump([{"a": b"", "b": ()}, ()], label="args", max_bytes=MIB)
 
 
 @pytest.mark.parametrize(
@@ -219,25 +219,25 @@ def test_non_string_keys_are_rejected(value):
     with pytest.raises(
         TypeError, match=r"has a key of type .*: keys must be strings\.$"
     ):
-        dump(value, what="kwargs", max_bytes=MIB)
+        dump(value, label="kwargs", max_bytes=MIB)
 
 
 @pytest.mark.parametrize("value", [(1, 2), [1, (2,)], {"a": ({"b": ()},)}])
 def test_tuples_are_rejected(value):
     """JSON would convert a tuple to a list, so the task would receive a different type."""
     with pytest.raises(TypeError, match="JSON has no tuples"):
-        dump(value, what="kwargs", max_bytes=MIB)
+        dump(value, label="kwargs", max_bytes=MIB)
 
 
 def test_safe_string_is_accepted_as_a_plain_str():
     """SafeString, as returned by template rendering, is the only str subclass accepted."""
     value = {mark_safe("key"): [mark_safe("<p>é</p>")]}
-    loaded = load(dump(value, what="kwargs", max_bytes=MIB))
+    loaded = load(dump(value, label="kwargs", max_bytes=MIB))
     assert loaded == value
     assert type(loaded["key"][0]) is str
     assert type(next(iter(loaded))) is str
     with pytest.raises(ValueError, match="holds a NUL"):
-        dump(SafeString("\0"), what="kwargs", max_bytes=MIB)
+        dump(SafeString("\0"), label="kwargs", max_bytes=MIB)
 
 
 @pytest.mark.parametrize(
@@ -254,13 +254,13 @@ def test_safe_string_is_accepted_as_a_plain_str():
 def test_nul_and_lone_surrogates_are_rejected(value, where):
     """A string that one database can't store is rejected on all, and its path is reported."""
     with pytest.raises(ValueError, match=f"^{where}"):
-        dump(value, what="kwargs", max_bytes=MIB)
+        dump(value, label="kwargs", max_bytes=MIB)
 
 
 def test_four_byte_characters_are_stored_as_ascii():
     """ASCII JSON is unaffected by the character set of a table or connection."""
     value = {"🐎": "é 漢 😀"}
-    text = dump(value, what="kwargs", max_bytes=MIB)
+    text = dump(value, label="kwargs", max_bytes=MIB)
     assert text == r'{"\ud83d\udc0e":"\u00e9 \u6f22 \ud83d\ude00"}'
     assert load(text) == value
 
@@ -271,19 +271,19 @@ def test_nan_and_infinity_are_rejected(value):
     with pytest.raises(
         ValueError, match=r"^args\[0\] is -?(nan|inf), which is not valid"
     ):
-        dump([value], what="args", max_bytes=MIB)
+        dump([value], label="args", max_bytes=MIB)
 
 
 @pytest.mark.parametrize("sign", [1, -1])
 def test_integer_above_the_default_digit_limit_is_rejected(sign):
     """Python's default limit applies even if this process lifts it, since workers may not."""
     largest = sign * (10**MAX_DIGITS - 1)
-    assert load(dump(largest, what="n", max_bytes=MIB)) == largest
+    assert load(dump(largest, label="n", max_bytes=MIB)) == largest
     original_limit = sys.get_int_max_str_digits()
     sys.set_int_max_str_digits(0)
     try:
         with pytest.raises(ValueError, match="n is a number of more than 4,300 digits"):
-            dump(largest + sign, what="n", max_bytes=MIB)
+            dump(largest + sign, label="n", max_bytes=MIB)
     finally:
         sys.set_int_max_str_digits(original_limit)
 
@@ -294,14 +294,14 @@ def test_integer_above_this_process_digit_limit_is_rejected():
     sys.set_int_max_str_digits(640)
     try:
         with pytest.raises(ValueError, match=r"^n: Exceeds the limit \(640"):
-            dump(10**1_000, what="n", max_bytes=MIB)
+            dump(10**1_000, label="n", max_bytes=MIB)
     finally:
         sys.set_int_max_str_digits(original_limit)
 
 
 @pytest.mark.parametrize("value", [0.1, -0.0, 5e-324, 1.7976931348623157e308, 1e16])
 def test_floats_round_trip_exactly(value):
-    assert is_identical(load(dump(value, what="x", max_bytes=MIB)), value)
+    assert is_identical(load(dump(value, label="x", max_bytes=MIB)), value)
 
 
 def nested(levels, make):
@@ -315,12 +315,12 @@ def nested(levels, make):
 def test_nesting_has_a_limit(make):
     """A value nested MAX_DEPTH levels deep round-trips. Any deeper value is rejected."""
     value = nested(MAX_DEPTH, make)
-    assert is_identical(load(dump(value, what="x", max_bytes=MIB)), value)
+    assert is_identical(load(dump(value, label="x", max_bytes=MIB)), value)
     for levels in (MAX_DEPTH + 1, 100_000):
         with pytest.raises(
             ValueError, match="is nested deeper than 100 levels"
         ) as caught:
-            dump(nested(levels, make), what="x", max_bytes=MIB)
+            dump(nested(levels, make), label="x", max_bytes=MIB)
         assert len(str(caught.value)) < 300
 
 
@@ -329,9 +329,9 @@ def test_circular_reference_is_rejected():
     circle = {"a": [1]}
     circle["a"].append(circle)
     with pytest.raises(ValueError, match=r"contains a circular reference\.$"):
-        dump({"x": circle}, what="kwargs", max_bytes=MIB)
+        dump({"x": circle}, label="kwargs", max_bytes=MIB)
     shared = [1]
-    assert dump([shared, shared], what="args", max_bytes=MIB) == "[[1],[1]]"
+    assert dump([shared, shared], label="args", max_bytes=MIB) == "[[1],[1]]"
 
 
 @pytest.mark.parametrize(
@@ -341,16 +341,16 @@ def test_circular_reference_is_rejected():
 def test_size_has_a_limit(value):
     """An oversized value is rejected before it's fully encoded, which could take forever."""
     with pytest.raises(ValueError, match=r"^args is longer than the 100 bytes of JSON"):
-        dump(value, what="args", max_bytes=100)
+        dump(value, label="args", max_bytes=100)
 
 
 @given(values)
 def test_size_limit_is_inclusive(value):
     """A limit equal to the encoded size passes, and a limit one byte lower fails."""
-    text = dump(value, what="x", max_bytes=MIB)
-    assert dump(value, what="x", max_bytes=len(text)) == text
+    text = dump(value, label="x", max_bytes=MIB)
+    assert dump(value, label="x", max_bytes=len(text)) == text
     with pytest.raises(ValueError, match="longer than"):
-        dump(value, what="x", max_bytes=len(text) - 1)
+        dump(value, label="x", max_bytes=len(text) - 1)
 
 
 @pytest.mark.parametrize(
@@ -418,4 +418,4 @@ def test_result_is_converted_where_an_argument_is_rejected(value, stored):
     text, problem = try_dump_result(value, 1_000)
     assert (load(text), problem) == (stored, None)
     with pytest.raises(TypeError):
-        dump([value], what="args", max_bytes=1_000)
+        dump([value], label="args", max_bytes=1_000)

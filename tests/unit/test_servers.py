@@ -24,7 +24,7 @@ def test_no_defaults_flag_is_passed_only_once(tmp_path, text, first):
     program.write_text(text)
     server = servers.MySQL(Program("mysql", program, "9.7"))
     try:
-        assert ("--no-defaults" in server.place()) is first
+        assert ("--no-defaults" in server.base_arguments()) is first
     finally:
         server.stop()
 

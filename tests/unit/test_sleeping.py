@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from django_leasequeue.worker.sleeping import Pace, Wakeup
+from django_leasequeue.worker.sleeping import PollBackoff, Wakeup
 from tests.support.helpers import DEADLINE, in_thread
 
 
@@ -41,23 +41,23 @@ def test_wake_works_from_a_signal_handler():
 
 
 def test_an_idle_worker_sleeps_for_about_the_poll_interval():
-    pauses = [Pace().pause(None, 0.2) for _ in range(100)]
+    pauses = [PollBackoff().next_delay(None, 0.2) for _ in range(100)]
     assert all(0.16 <= pause <= 0.2 for pause in pauses)
     assert len(set(pauses)) > 1
 
 
 @pytest.mark.parametrize(("due_in", "least"), [(0.05, 0.05), (5, 0.16)])
 def test_pause_ends_when_the_next_job_is_due(due_in, least):
-    assert least <= Pace().pause(due_in, 0.2) <= min(due_in, 0.2)
+    assert least <= PollBackoff().next_delay(due_in, 0.2) <= min(due_in, 0.2)
 
 
 def test_polling_backs_off_while_other_workers_take_the_due_jobs():
-    pace = Pace()
-    pauses = [pace.pause(0, 0.2) for _ in range(20)]
+    pace = PollBackoff()
+    pauses = [pace.next_delay(0, 0.2) for _ in range(20)]
     assert pauses[0] <= 0.01
     assert 0.1 <= pauses[-1] <= 0.2
-    pace.found()
-    assert pace.pause(-3, 0.2) <= 0.01
+    pace.reset()
+    assert pace.next_delay(-3, 0.2) <= 0.01
 
 
 @pytest.mark.parametrize("interval", [0.2, 1.0])
@@ -73,18 +73,18 @@ def test_idle_workers_poll_rarely_and_at_different_times(interval):
 
 def test_long_idle_worker_starts_a_job_immediately():
     wakeup = Wakeup()
-    pace = Pace()
+    pace = PollBackoff()
     for _ in range(1000):
-        pace.pause(None, 1.0)
+        pace.next_delay(None, 1.0)
     with in_thread(wakeup.wake):
-        assert wakeup.sleep(pace.pause(None, DEADLINE)) is True
-    pace.found()
-    assert pace.pause(0, 1.0) <= 0.01
+        assert wakeup.sleep(pace.next_delay(None, DEADLINE)) is True
+    pace.reset()
+    assert pace.next_delay(0, 1.0) <= 0.01
 
 
 def idle_poll_times(interval, seconds):
     """Yield the times at which a worker polls while it finds no jobs for `seconds`."""
-    pace, now = Pace(), 0.0
+    pace, now = PollBackoff(), 0.0
     while now < seconds:
         yield now
-        now += pace.pause(None, interval)
+        now += pace.next_delay(None, interval)

@@ -13,7 +13,7 @@ TIMEOUT = 30
 
 @pytest.fixture
 def file():
-    watchdog_file = WatchdogFile.make()
+    watchdog_file = WatchdogFile.create()
     yield watchdog_file
     watchdog_file.close()
 

@@ -45,14 +45,14 @@ def returned_columns(module, sql):
 def test_claims_select_the_fields_of_claimed_row(module, statements_class):
     statements = build(statements_class)
     expected = [COLUMNS.get(name, name) for name in ClaimedRow._fields]
-    assert returned_columns(module, statements.claimed()) == expected
+    assert returned_columns(module, statements.select_claimed()) == expected
     if module is not mysql:
         assert returned_columns(module, statements.start_due()) == expected
     # These read a row before it is started, so they compute the last two columns.
     for sql in (
         statements.lock_due(False),
         statements.lock_due(True),
-        statements.lock_one(),
+        statements.lock_by_id(),
     ):
         columns = returned_columns(module, sql)
         assert columns[: len(expected) - 1] == [*expected[:-2], "claims + 1"]

@@ -20,7 +20,7 @@ from django_leasequeue.worker.run import steps
 from django_leasequeue.worker.run.steps import StoreUnavailable
 from django_leasequeue.worker.run.timeout import RunTimeLimit
 from tests.support.helpers import DEADLINE, eventually, in_thread, together
-from tests.support.task_runs import arun, claimed, context_of, run
+from tests.support.task_runs import arun, make_claimed_job, make_context, run
 
 # A sentinel for a store response that never arrives.
 NEVER = object()
@@ -70,7 +70,7 @@ def outage_error(pause=0.0, is_away=True):
 
 
 def context(store, **fields):
-    job_context = context_of(claimed(**fields))
+    job_context = make_context(make_claimed_job(**fields))
     job_context.step_store = store
     return job_context
 
@@ -340,7 +340,7 @@ def test_astep_does_not_block_the_event_loop():
 
 def test_astep_is_cancelled_like_any_await(monkeypatch):
     """The cancellation is briefly delayed, to record the finished step if possible."""
-    monkeypatch.setattr(steps, "_RECORDING", 0.01)
+    monkeypatch.setattr(steps, "_RECORD_AFTER_CANCEL_SECONDS", 0.01)
     job_context = context(InMemoryStepStore([NEVER]))
 
     async def task():
@@ -373,7 +373,7 @@ def test_step_in_async_code_or_with_a_coroutine_raises():
 
 def run_with(store, task, by=run, seconds=None):
     """Run a task with this step store. Return the outcome and the events that it noted."""
-    job, events = claimed(max_attempts=5), []
+    job, events = make_claimed_job(max_attempts=5), []
     job_context = JobContext(job, None, threading.Event(), RunTimeLimit(seconds))
     job_context.step_store = store
 

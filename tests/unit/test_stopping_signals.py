@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from django_leasequeue.management.commands import runjobs
-from django_leasequeue.worker.stopping import handled
+from django_leasequeue.worker.stopping import handle_stop_signals
 
 
 @pytest.fixture
@@ -28,7 +28,7 @@ def hangup():
 def test_signal_is_handled_and_the_previous_handler_is_restored(hangup):
     signal.signal(hangup, signal.default_int_handler)
     received = []
-    with handled(received.append):
+    with handle_stop_signals(received.append):
         os.kill(os.getpid(), hangup)
     assert received == [hangup]
     assert signal.getsignal(hangup) is signal.default_int_handler
@@ -37,7 +37,7 @@ def test_signal_is_handled_and_the_previous_handler_is_restored(hangup):
 def test_ignored_sighup_stays_ignored_for_nohup(hangup):
     signal.signal(hangup, signal.SIG_IGN)
     received = []
-    with handled(received.append):
+    with handle_stop_signals(received.append):
         os.kill(os.getpid(), hangup)
         assert signal.getsignal(hangup) is signal.SIG_IGN
     assert received == []
@@ -52,7 +52,7 @@ def test_sigterm_is_handled_even_if_inherited_as_ignored_or_blocked(
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, [terminate])
     received = []
     try:
-        with handled(received.append) as reinstall_handlers:
+        with handle_stop_signals(received.append) as reinstall_handlers:
             os.kill(os.getpid(), terminate)
             assert received == [terminate]
             # Simulate a module that changes the handler when it's imported.

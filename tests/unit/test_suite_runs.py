@@ -23,22 +23,22 @@ from tests.support.runner import suite_runs
     ],
 )
 def test_counts_are_read_from_the_last_line(line, counts):
-    assert suite_runs.counted(f"dots\n{line}\n") == counts
+    assert suite_runs.parse_counts(f"dots\n{line}\n") == counts
 
 
 def test_earlier_summary_lines_are_ignored():
     log = "=== 99 passed in 1.00s ===\nthat was a test's own output\n== 1 passed in 1.00s =="
-    assert suite_runs.counted(log) == {"passed": 1}
+    assert suite_runs.parse_counts(log) == {"passed": 1}
 
 
 def test_counts_are_formatted_in_pytest_order():
     counts = {"errors": 1, "skipped": 2, "passed": 3, "failed": 0}
-    assert suite_runs.in_words(counts) == "3 passed, 2 skipped, 1 error"
-    assert suite_runs.in_words({}) == ""
+    assert suite_runs.format_counts(counts) == "3 passed, 2 skipped, 1 error"
+    assert suite_runs.format_counts({}) == ""
 
 
 def test_run_without_a_summary_is_an_error(tmp_path, monkeypatch):
-    monkeypatch.setattr(suite_runs, "RESULTS", tmp_path)
+    monkeypatch.setattr(suite_runs, "RESULTS_DIR", tmp_path)
     run = suite_runs.Run(
         "3.13 6.1 sqlite", [sys.executable, "-c", "raise SystemExit(3)"]
     )
@@ -49,7 +49,7 @@ def test_run_without_a_summary_is_an_error(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(("code", "word"), [(0, "passed"), (1, "failed")])
 def test_non_pytest_command_counts_as_one_test(tmp_path, monkeypatch, code, word):
-    monkeypatch.setattr(suite_runs, "RESULTS", tmp_path)
+    monkeypatch.setattr(suite_runs, "RESULTS_DIR", tmp_path)
     command = [sys.executable, "-c", f"raise SystemExit({code})"]
     run = suite_runs.Run("chaos sqlite", command, is_pytest=False)
     suite_runs.Runner(1, lambda run: None).run([run])
@@ -57,7 +57,7 @@ def test_non_pytest_command_counts_as_one_test(tmp_path, monkeypatch, code, word
 
 
 def test_run_is_marked_and_leaves_no_process(tmp_path, monkeypatch):
-    monkeypatch.setattr(suite_runs, "RESULTS", tmp_path)
+    monkeypatch.setattr(suite_runs, "RESULTS_DIR", tmp_path)
     leave = "import subprocess, sys; print(subprocess.Popen(sys.argv[1:]).pid)"
     sleep = [sys.executable, "-c", "import time; time.sleep(600)"]
     run = suite_runs.Run("left over", [sys.executable, "-c", leave, *sleep])

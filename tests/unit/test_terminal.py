@@ -10,8 +10,8 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.core.management.base import OutputWrapper
 
-from django_leasequeue.management.terminal import Screen, as_json
-from django_leasequeue.worker.log import safe
+from django_leasequeue.management.terminal import TerminalWriter, to_json
+from django_leasequeue.worker.log import escape_for_terminal
 
 # Escape sequences that clear the screen, set the window title, write to the clipboard,
 # hide text and reverse its direction, followed by rich markup.
@@ -28,7 +28,7 @@ class Terminal(io.StringIO):
 
 
 def render(stream, draw, **options):
-    draw(Screen(OutputWrapper(stream), **options))
+    draw(TerminalWriter(OutputWrapper(stream), **options))
     return stream.getvalue()
 
 
@@ -45,16 +45,16 @@ def render(stream, draw, **options):
     ],
 )
 def test_safe_escapes_control_characters(text, shown):
-    assert safe(text) == shown
+    assert escape_for_terminal(text) == shown
 
 
 def test_safe_can_keep_newlines_and_tabs():
-    assert safe("a\r\nb\tc\x1b\rd", lines=True) == "a\nb\tc\\x1b\\rd"
+    assert escape_for_terminal("a\r\nb\tc\x1b\rd", lines=True) == "a\nb\tc\\x1b\\rd"
 
 
 def test_safe_escapes_characters_outside_the_encoding():
-    assert safe("Zoë 漢", "latin-1") == r"Zoë \u6f22"
-    assert safe("Zoë", "ascii") == r"Zo\xeb"
+    assert escape_for_terminal("Zoë 漢", "latin-1") == r"Zoë \u6f22"
+    assert escape_for_terminal("Zoë", "ascii") == r"Zo\xeb"
 
 
 @pytest.mark.parametrize("color", [True, False])
@@ -63,13 +63,13 @@ def test_screen_output_has_no_control_characters_from_data(stream, color):
     """The only control characters left are newlines and the command's own color codes."""
 
     def draw(screen):
-        screen.table(
+        screen.write_table(
             ["id", CONTROL_SEQUENCES],
             [[CONTROL_SEQUENCES, "failed"], [None, 3]],
             {CONTROL_SEQUENCES},
         )
-        screen.facts([("error", f"{CONTROL_SEQUENCES}\n{CONTROL_SEQUENCES}")])
-        screen.text(CONTROL_SEQUENCES)
+        screen.write_pairs([("error", f"{CONTROL_SEQUENCES}\n{CONTROL_SEQUENCES}")])
+        screen.write_text(CONTROL_SEQUENCES)
 
     text = render(stream(), draw, color=color)
     for style in ("\x1b[1m", "\x1b[0m", "\x1b[2m", "\x1b[31m", "\x1b[1;31m"):
@@ -84,27 +84,28 @@ def test_closed_output_pipe_is_ignored():
     reader, writer = os.pipe()
     os.close(reader)
     with open(writer, "w") as stream:
-        screen = Screen(OutputWrapper(stream))
-        screen.text("one")
-        screen.text("two")
+        screen = TerminalWriter(OutputWrapper(stream))
+        screen.write_text("one")
+        screen.write_text("two")
 
 
 def test_text_is_word_wrapped_on_a_terminal(monkeypatch):
     monkeypatch.setenv("COLUMNS", "20")
     text = "5 jobs in queue web-hooks"
-    assert render(Terminal(), lambda screen: screen.text(text)).splitlines() == [
+    assert render(Terminal(), lambda screen: screen.write_text(text)).splitlines() == [
         "5 jobs in queue",
         "    web-hooks",
     ]
-    assert render(io.StringIO(), lambda screen: screen.text(text)) == f"{text}\n"
-    kept = render(Terminal(), lambda screen: screen.text(text, lines=True))
+    assert render(io.StringIO(), lambda screen: screen.write_text(text)) == f"{text}\n"
+    kept = render(Terminal(), lambda screen: screen.write_text(text, lines=True))
     assert kept == f"{text}\n"
 
 
 def test_table_layout():
     rows = [[1, "failed", None], [22, "pending", "x" * 300]]
     text = render(
-        io.StringIO(), lambda screen: screen.table(["id", "status", "q"], rows, "q")
+        io.StringIO(),
+        lambda screen: screen.write_table(["id", "status", "q"], rows, "q"),
     )
     assert text.splitlines() == [
         "id  status   q",
@@ -115,7 +116,7 @@ def test_table_layout():
 
 def test_colours_are_for_terminals_only():
     def draw(screen):
-        screen.table(["status"], [["failed"]], ())
+        screen.write_table(["status"], [["failed"]], ())
 
     assert "\x1b[31m" in render(Terminal(), draw)
     assert "\x1b" not in render(Terminal(), draw, color=False)
@@ -130,7 +131,7 @@ def test_json_is_ascii():
         "span": timedelta(minutes=1),
         "token": UUID(int=7),
     }
-    text = as_json(value)
+    text = to_json(value)
     assert text.isascii() and not [c for c in text if c < " " and c != "\n"]
     assert json.loads(text) == {
         "text": CONTROL_SEQUENCES,
@@ -139,7 +140,7 @@ def test_json_is_ascii():
         "token": str(UUID(int=7)),
     }
     with pytest.raises(TypeError, match="object"):
-        as_json(object())
+        to_json(object())
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from tests.support.processes import ROOT
 
 PROGRAM = """
 import sys, threading
-from django_leasequeue.worker.threads import essential_thread as vital_thread
+from django_leasequeue.worker.threads import create_essential_thread as vital_thread
 
 def fail(error):
     raise error

@@ -24,17 +24,20 @@ from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.messages import PipeToSupervisor
 from django_leasequeue.worker.run import runner, timeout
-from django_leasequeue.worker.run.timeout import Deadlines, RunTimeLimit
-from django_leasequeue.worker.supervisor.child_pool import ChildPlace
-from django_leasequeue.worker.supervisor.killed_runs import GRACE, TimedRun
+from django_leasequeue.worker.run.timeout import DeadlineThread, RunTimeLimit
+from django_leasequeue.worker.supervisor.child_pool import ChildSlot
+from django_leasequeue.worker.supervisor.killed_runs import (
+    TIMEOUT_GRACE_SECONDS,
+    TimedRun,
+)
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
-from tests.support.helpers import DEADLINE, Background, eventually
+from tests.support.helpers import DEADLINE, BackgroundCall, eventually
 from tests.support.task_runs import (
     arun,
-    arun_here,
-    claimed,
-    context_of,
-    registered,
+    arun_in_current_loop,
+    make_claimed_job,
+    make_context,
+    registered_task,
     run,
 )
 from tests.support.workers import options as worker_options
@@ -49,7 +52,7 @@ LONG_TIMEOUT = 3600.0
 
 @pytest.fixture
 def deadlines():
-    made = Deadlines()
+    made = DeadlineThread()
     yield made
     made.close()
 
@@ -61,7 +64,7 @@ def context_with_limit(job, seconds, deadlines=None):
 
 
 def run_limited(function, seconds, deadlines=None, *, by=run, options=None, **fields):
-    job = claimed(**fields)
+    job = make_claimed_job(**fields)
     options = {"timeout": seconds, **(options or {})}
     context = context_with_limit(job, seconds, deadlines)
     return by(function, options=options, job=job, context=context)
@@ -117,15 +120,15 @@ def test_invalid_timeout_options_are_rejected(given, error, message):
 
 
 def test_a_run_without_a_timeout_has_no_deadline():
-    job = claimed()
-    context = context_of(job)
+    job = make_claimed_job()
+    context = make_context(job)
     assert run(lambda: None, job=job, context=context) == Succeeded("null")
     assert context.deadline is None
 
 
 @pytest.mark.parametrize("by", [run, arun])
 def test_the_deadline_is_set_when_the_task_is_called(by):
-    job, seen = claimed(), []
+    job, seen = make_claimed_job(), []
     context = context_with_limit(job, LONG_TIMEOUT)
     assert context.deadline is None
 
@@ -142,7 +145,7 @@ def test_the_deadline_is_set_when_the_task_is_called(by):
 
 
 def test_context_without_a_worker_uses_the_task_timeout():
-    context = JobContext(claimed(), options(timeout=30), threading.Event())
+    context = JobContext(make_claimed_job(), options(timeout=30), threading.Event())
     context.limit.start()
     assert context.deadline <= clock.now() + 30
 
@@ -178,18 +181,20 @@ def test_timeout_does_not_affect_other_coroutines(deadlines):
     waiting = [True]
 
     async def both():
-        first = arun_here(
+        first = arun_in_current_loop(
             jobs[0], context_with_limit(jobs[0], SHORT_TIMEOUT, deadlines)
         )
-        second = asyncio.create_task(arun_here(jobs[1], context_of(jobs[1])))
+        second = asyncio.create_task(
+            arun_in_current_loop(jobs[1], make_context(jobs[1]))
+        )
         outcomes = [await first]
         waiting.clear()
         return [*outcomes, await second]
 
-    jobs = [claimed(task="tests.wait"), claimed(task="tests.work")]
+    jobs = [make_claimed_job(task="tests.wait"), make_claimed_job(task="tests.work")]
     with (
-        registered(wait, name="tests.wait", timeout=SHORT_TIMEOUT),
-        registered(work, name="tests.work", takes_context=True),
+        registered_task(wait, name="tests.wait", timeout=SHORT_TIMEOUT),
+        registered_task(work, name="tests.work", takes_context=True),
     ):
         first, second = asyncio.run(both())
     get_timeout_error(first)
@@ -276,7 +281,7 @@ def test_error_raised_during_cleanup_is_in_the_traceback(deadlines):
 @pytest.mark.parametrize("by", [run, arun])
 def test_late_result_is_a_timeout_even_without_an_interrupt(by):
     """A task can't be interrupted in a C call that holds the GIL, or outside a worker."""
-    job = claimed()
+    job = make_claimed_job()
     context = context_with_limit(job, SHORT_TIMEOUT)
 
     def task():
@@ -293,7 +298,7 @@ def test_late_result_is_a_timeout_even_without_an_interrupt(by):
 
 
 def test_lost_lease_takes_precedence_over_a_timeout(deadlines):
-    job = claimed()
+    job = make_claimed_job()
     context = context_with_limit(job, MEDIUM_TIMEOUT, deadlines)
 
     def task(context):
@@ -308,7 +313,7 @@ def test_lost_lease_takes_precedence_over_a_timeout(deadlines):
 
 
 def test_cancellation_takes_precedence_over_a_timeout(deadlines):
-    job = claimed()
+    job = make_claimed_job()
     context = context_with_limit(job, MEDIUM_TIMEOUT, deadlines)
 
     def task(context):
@@ -341,15 +346,15 @@ def test_cancelling_a_run_with_a_time_limit_propagates(deadlines):
 
     async def main():
         running = asyncio.create_task(
-            arun_here(job, context_with_limit(job, LONG_TIMEOUT, deadlines))
+            arun_in_current_loop(job, context_with_limit(job, LONG_TIMEOUT, deadlines))
         )
         await started.wait()
         running.cancel()
         await running
 
-    job, started = claimed(), asyncio.Event()
+    job, started = make_claimed_job(), asyncio.Event()
     with (
-        registered(task, timeout=LONG_TIMEOUT),
+        registered_task(task, timeout=LONG_TIMEOUT),
         pytest.raises(asyncio.CancelledError),
     ):
         asyncio.run(main())
@@ -431,11 +436,11 @@ def test_run_ending_at_its_deadline_does_not_affect_the_next(
 
     number, outcomes = [0], []
     given = {"timeout": 0.0003, "takes_context": True, "name": "tests.timed"}
-    with registered(until_the_deadline, **given), registered(next_one):
+    with registered_task(until_the_deadline, **given), registered_task(next_one):
         for _ in range(1500):
-            job, after = claimed(task="tests.timed"), claimed()
+            job, after = make_claimed_job(task="tests.timed"), make_claimed_job()
             outcomes.append(runner.run(job, context_with_limit(job, 0.0003, deadlines)))
-            assert runner.run(after, context_of(after)) == Succeeded('"untouched"')
+            assert runner.run(after, make_context(after)) == Succeeded('"untouched"')
     in_time = [outcome for outcome in outcomes if outcome == Succeeded('"in time"')]
     for outcome in outcomes:
         if outcome not in in_time:
@@ -447,7 +452,7 @@ def test_repeated_interrupts_never_arrive_after_the_call(
     deadlines, frequent_thread_switches, monkeypatch
 ):
     """The task swallows interrupts and returns while more are being sent."""
-    monkeypatch.setattr(timeout, "GRACE", 0.0)
+    monkeypatch.setattr(timeout, "TIMEOUT_GRACE_SECONDS", 0.0)
     monkeypatch.setattr(timeout, "_POLL_INTERVAL", 0.0)
     caught, seen = [], [0]
 
@@ -484,7 +489,7 @@ def test_several_threads_race_with_one_watcher(deadlines, frequent_thread_switch
             work(seen)
         return len(seen)
 
-    racers = [Background(race) for _ in range(4)]
+    racers = [BackgroundCall(race) for _ in range(4)]
     for racer in racers:
         racer.thread.start()
     assert [racer.result() for racer in racers] == [1] * 4
@@ -506,16 +511,18 @@ def test_coroutine_ending_at_its_deadline_does_not_affect_the_next(
 
     async def both():
         for _ in range(300):
-            job, after = claimed(task="tests.timed"), claimed()
+            job, after = make_claimed_job(task="tests.timed"), make_claimed_job()
             outcomes.append(
-                await arun_here(job, context_with_limit(job, 0.001, deadlines))
+                await arun_in_current_loop(
+                    job, context_with_limit(job, 0.001, deadlines)
+                )
             )
-            done = await arun_here(after, context_of(after))
+            done = await arun_in_current_loop(after, make_context(after))
             assert done == Succeeded('"untouched"')
 
     number, outcomes = [0], []
     given = {"timeout": 0.001, "takes_context": True, "name": "tests.timed"}
-    with registered(until_the_deadline, **given), registered(next_one):
+    with registered_task(until_the_deadline, **given), registered_task(next_one):
         asyncio.run(both())
     kinds = {type(outcome) for outcome in outcomes}
     assert kinds == {Succeeded, Failed}
@@ -561,7 +568,9 @@ def test_discarded_item_is_never_checked(deadlines, monkeypatch):
 
 
 def test_an_earlier_deadline_shortens_the_sleep(deadlines, monkeypatch):
-    monkeypatch.setattr("django_leasequeue.worker.run.timeout._MAX_SLEEP", LONG_TIMEOUT)
+    monkeypatch.setattr(
+        "django_leasequeue.worker.run.timeout._MAX_SLEEP_SECONDS", LONG_TIMEOUT
+    )
     deadlines.add(DeadlineItem(0), clock.now() + LONG_TIMEOUT)
     for _ in range(20):
         item = DeadlineItem(clock.now() + 0.001)
@@ -576,7 +585,7 @@ class FakeReportPipe:
     """A fake pipe that delivers a child's reports to a real Supervisor."""
 
     def __init__(self):
-        self.lines, self.timed = [], {}
+        self.lines, self.timed_runs = [], {}
         self.reports = PipeToSupervisor(self, None, drain=False)
         self.supervisor = Supervisor(worker_options(), DrainProgress())
         self.supervisor._wakeup.close()  # The supervisor never runs.
@@ -589,8 +598,8 @@ class FakeReportPipe:
         return lines
 
     def read_timed_runs(self):
-        self.supervisor._read_reports(ChildPlace(1, None), self)
-        return list(self.timed.values())
+        self.supervisor._read_reports(ChildSlot(1, None), self)
+        return list(self.timed_runs.values())
 
 
 @pytest.mark.parametrize(
@@ -602,27 +611,27 @@ class FakeReportPipe:
     ],
 )
 def test_child_reports_the_kill_time_and_retry_delay(given, fields, wait):
-    pipe, job = FakeReportPipe(), claimed(**fields)
+    pipe, job = FakeReportPipe(), make_claimed_job(**fields)
     pipe.reports.began(job, options(timeout=2, **given), 100.0)
     assert pipe.read_timed_runs() == [TimedRun(job.token, job.id, 2.0, 100.0, wait)]
-    assert pipe.read_timed_runs()[0].kill_at == 100.0 + GRACE
+    assert pipe.read_timed_runs()[0].kill_at == 100.0 + TIMEOUT_GRACE_SECONDS
 
 
 def test_an_update_postpones_the_kill_for_old_supervisors_too():
-    pipe, job = FakeReportPipe(), claimed()
+    pipe, job = FakeReportPipe(), make_claimed_job()
     update = pipe.reports.began(job, options(timeout=2), 100.0)
     update(7.0, [("default", 12)])
-    # Earlier releases kill at the reported deadline plus GRACE.
+    # Earlier releases kill at the reported deadline plus TIMEOUT_GRACE_SECONDS.
     assert pipe.lines[-1]["deadline"] == 107.0
     [run] = pipe.read_timed_runs()
-    assert (run.deadline, run.kill_at) == (100.0, 107.0 + GRACE)
+    assert (run.deadline, run.kill_at) == (100.0, 107.0 + TIMEOUT_GRACE_SECONDS)
     assert run.sessions == (("default", 12),)
 
 
 @pytest.mark.parametrize("last", ["ended", "finished"])
 def test_ended_run_does_not_get_its_process_killed(last):
     """Either report is enough: "ended" before the outcome is stored, or "finished" alone."""
-    pipe, jobs = FakeReportPipe(), [claimed(), claimed(id=42)]
+    pipe, jobs = FakeReportPipe(), [make_claimed_job(), make_claimed_job(id=42)]
     for job in jobs:
         pipe.reports.began(job, options(timeout=2), 100.0)
     if last == "ended":

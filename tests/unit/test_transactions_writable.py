@@ -33,4 +33,4 @@ def test_read_only_flag_is_parsed(monkeypatch, answer, takes_writes):
         answer,
     )
     monkeypatch.setattr(transactions, "connections", {"default": connection})
-    assert db.takes_writes("default") is takes_writes
+    assert db.accepts_writes("default") is takes_writes

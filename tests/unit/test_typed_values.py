@@ -15,13 +15,13 @@ from hypothesis import strategies as st
 
 from django_leasequeue import Concurrency, Dedup, every, task, testing
 from django_leasequeue.admin import job_actions, job_periods
-from django_leasequeue.concurrency import check_format, filled_in
-from django_leasequeue.conf.settings import SETTINGS, Rule, WrongSetting
-from django_leasequeue.dedup import FLAGS
+from django_leasequeue.concurrency import validate_key_format, with_formatted_key
+from django_leasequeue.conf.settings import SETTINGS, InvalidSetting, RetentionRule
+from django_leasequeue.dedup import DEDUP_FLAGS
 from django_leasequeue.jobs.search import Search
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import Limits
-from django_leasequeue.schedules.cron import Interval
+from django_leasequeue.schedules.cron import IntervalTicks
 from django_leasequeue.states import FINAL
 from django_leasequeue.tasks.job_spec import prepare_job
 from django_leasequeue.views import HealthView, MetricsView
@@ -33,7 +33,7 @@ NUMERIC_TEXT = st.text("0123456789.,:-+_ eT٣", max_size=8)
 # --- Flags and lists
 
 FUNCTIONS_BY_FLAG = {
-    **dict.fromkeys(FLAGS, lambda **flag: Dedup("a", ttl=1, **flag)),
+    **dict.fromkeys(DEDUP_FLAGS, lambda **flag: Dedup("a", ttl=1, **flag)),
     "atomic": lambda **flag: task(**flag)(lambda context: None),
     "takes_context": lambda **flag: task(**flag)(lambda context: None),
     "dry_run": lambda **flag: Job.objects.prune(**flag),
@@ -142,8 +142,8 @@ def test_unusable_options_of_a_view_fail_at_startup(view, options, message):
 @given(NUMERIC_TEXT | st.sampled_from(["False", "None", "shop.tasks"]))
 def test_no_setting_accepts_a_string(text):
     for key, setting in SETTINGS.items():
-        with pytest.raises(WrongSetting, match=key):
-            setting.read(key, text)
+        with pytest.raises(InvalidSetting, match=key):
+            setting.parse(key, text)
 
 
 @seeded
@@ -158,15 +158,15 @@ def test_retention_keeps_age_and_count_of_each_status_apart(rules):
         status.value: age if count is None else {"count": count, "age": age}
         for status, (age, count) in rules.items()
     }
-    expected = {status: Rule(*rule) for status, rule in rules.items()}
-    assert SETTINGS["RETENTION"].read("RETENTION", written) == expected
+    expected = {status: RetentionRule(*rule) for status, rule in rules.items()}
+    assert SETTINGS["RETENTION"].parse("RETENTION", written) == expected
 
 
 @seeded
 @given(st.lists(st.tuples(st.integers(1, 10**9), st.integers(1, 10**9)), max_size=3))
 def test_rates_keep_their_limits_and_windows(rates):
     written = [{"per": timedelta(seconds=per), "limit": limit} for limit, per in rates]
-    assert SETTINGS["RATE"].read("RATE", written) == tuple(rates)
+    assert SETTINGS["RATE"].parse("RATE", written) == tuple(rates)
 
 
 @seeded
@@ -175,9 +175,9 @@ def test_an_interval_is_plain_digits(text):
     anchor = datetime.fromisoformat("2049-01-01T00:00Z")
     if not (text.strip("0") and set(text) <= set("0123456789")):
         with pytest.raises(ValueError, match="whole number of seconds"):
-            Interval(text, anchor)
+            IntervalTicks(text, anchor)
         return
-    tick = next(Interval(text, anchor).after(anchor))
+    tick = next(IntervalTicks(text, anchor).after(anchor))
     assert (tick - anchor).total_seconds() == int(every(seconds=int(text)).text)
 
 
@@ -188,20 +188,22 @@ def test_an_interval_is_plain_digits(text):
 def test_key_that_passes_validation_can_be_formatted(parts):
     key, parameters = Concurrency("".join(parts[:5])), signature(lambda a: None)
     try:
-        check_format("task", key, parameters)
+        validate_key_format("task", key, parameters)
     except ValueError:
         return
-    assert filled_in(key, "task", parameters, [7], {}).key == key.key.format(a=7)
+    assert with_formatted_key(key, "task", parameters, [7], {}).key == key.key.format(
+        a=7
+    )
 
 
 @seeded
 @given(
     st.datetimes(datetime(1970, 1, 1), datetime(9998, 1, 1)),  # noqa: DTZ001
-    st.sampled_from(list(job_periods.UNITS)),
+    st.sampled_from(list(job_periods.UNIT_FORMATS)),
     NUMERIC_TEXT,
 )
 def test_a_period_has_exactly_one_spelling(instant, unit, junk):
-    period = job_periods.of(instant, unit)
+    period = job_periods.period_containing(instant, unit)
     assert job_periods.Period.parse(str(period)) == period
     assert period.start <= instant < period.end
     try:
@@ -219,7 +221,10 @@ def test_a_period_has_exactly_one_spelling(instant, unit, junk):
 def test_ids_and_claims_of_an_admin_form_round_trip(claims, junk):
     ids = ",".join(map(str, claims))
     assert job_actions.parse_ids(ids, len(claims)) == sorted(claims)
-    assert job_actions.claims(",".join(f"{a}:{b}" for a, b in claims.items())) == claims
+    assert (
+        job_actions.parse_claims(",".join(f"{a}:{b}" for a, b in claims.items()))
+        == claims
+    )
     with pytest.raises(BadRequest):
         job_actions.parse_ids(f"{ids},{junk}.", 1000)
 
@@ -236,6 +241,8 @@ def test_a_search_by_argument_matches_that_value_only(path, value):
         return leaf
 
     search = Search(f" args.{'.'.join(path)}: {value} ", in_arguments=True)
-    assert search._is_in(nested(value)) and search._is_in(nested([None, value]))
-    assert not search._is_in(nested(f"{value}0"))
-    assert not search._is_in({"other": nested(value)})
+    assert search._matches_at_path(nested(value)) and search._matches_at_path(
+        nested([None, value])
+    )
+    assert not search._matches_at_path(nested(f"{value}0"))
+    assert not search._matches_at_path({"other": nested(value)})

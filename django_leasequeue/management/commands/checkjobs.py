@@ -1,4 +1,4 @@
-"""`manage.py checkjobs`: whether the queue is well, by the exit code."""
+"""`manage.py checkjobs`: report the health of the queues through the exit code."""
 
 import contextlib
 import socket
@@ -11,47 +11,50 @@ from django.db import Error
 from django_leasequeue import db
 from django_leasequeue.management.arguments import (
     StrictCommand,
-    a_name,
-    a_queue,
-    a_span,
-    add_database,
-    database_of,
+    add_database_argument,
+    duration_type,
+    get_database_alias,
+    nonempty_string_type,
+    queue_name_type,
 )
-from django_leasequeue.management.job_selection import misspelt_queues
-from django_leasequeue.management.terminal import Screen, as_json, told
+from django_leasequeue.management.job_selection import get_unknown_queue_warnings
+from django_leasequeue.management.terminal import TerminalWriter, format_error, to_json
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import Health, Limits, health
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.log import plural
-from django_leasequeue.worker.statement_timeout import TimeLimit, lift_time_limit
+from django_leasequeue.worker.statement_timeout import (
+    StatementTimeout,
+    remove_statement_timeout,
+)
 
 
 class Command(StrictCommand):
-    """Ask the database and judge by thresholds: for monitoring, and as a probe."""
+    """Check queue statistics against thresholds, for monitoring and liveness probes."""
 
     help = (
         "Checks the health of the queues. Exits with 0 if they are healthy, 1 if a threshold "
         "is exceeded, or 2 if the check could not run. Give durations in seconds or as 15m, "
         "2h, 7d."
     )
-    # A probe, which also has to work when the project's code is broken.
+    # Skip the system checks, since a probe must work even when the project's code is broken.
     requires_system_checks = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         super().add_arguments(parser)
-        usual = Limits()
+        defaults = Limits()
         parser.add_argument(
             "--max-age",
-            type=_span_or_none,
-            default=usual.max_age,
+            type=_optional_duration_type,
+            default=defaults.max_age,
             metavar="SPAN",
             help="How long a job that nothing holds back may wait for a worker; 'none' skips "
             "this check. Default: 300.",
         )
         parser.add_argument(
             "--max-late",
-            type=_span_or_none,
-            default=usual.max_late,
+            type=_optional_duration_type,
+            default=defaults.max_late,
             metavar="SPAN",
             help="How long a schedule may be overdue; 'none' or --queue skips this check. "
             "Default: 300.",
@@ -64,8 +67,8 @@ class Command(StrictCommand):
         )
         parser.add_argument(
             "--window",
-            type=a_span,
-            default=usual.window,
+            type=duration_type,
+            default=defaults.window,
             metavar="SPAN",
             help="How far back failures are counted. Default: 1h.",
         )
@@ -78,7 +81,7 @@ class Command(StrictCommand):
         )
         parser.add_argument(
             "--queue",
-            type=a_queue,
+            type=queue_name_type,
             action="append",
             default=[],
             metavar="NAME",
@@ -86,7 +89,7 @@ class Command(StrictCommand):
         )
         parser.add_argument(
             "--host",
-            type=a_name,
+            type=nonempty_string_type,
             nargs="?",
             const=socket.gethostname(),
             metavar="NAME",
@@ -99,12 +102,12 @@ class Command(StrictCommand):
             help="Don't require a live worker for each queue with ready jobs.",
         )
         parser.add_argument("--json", action="store_true", help="Print JSON.")
-        add_database(parser)
+        add_database_argument(parser)
 
-    # Only some parts of what it says are translated.
+    # Only parts of the output have translations, so disable them to avoid mixing languages.
     @no_translations
     def handle(self, *args: Any, **arguments: Any) -> None:
-        """Print what is wrong. Raise CommandError if anything is."""
+        """Print the problems and warnings. Raise CommandError if there are any problems."""
         try:
             limits = Limits(
                 max_age=arguments["max_age"],
@@ -118,57 +121,61 @@ class Command(StrictCommand):
             )
         except (TypeError, ValueError) as error:
             raise CommandError(str(error), returncode=2) from None
-        database = database_of(arguments)
-        found = _asked(database, limits)
-        screen = Screen(self.stdout)
+        database = get_database_alias(arguments)
+        report = _query_health(database, limits)
+        stdout = TerminalWriter(self.stdout)
         if arguments["json"]:
-            answer = {**found.as_dict(), "figures": found.figures.as_dict()}
-            screen.text(as_json(answer), lines=True)
+            document = {**report.as_dict(), "figures": report.figures.as_dict()}
+            stdout.write_text(to_json(document), lines=True)
         elif arguments["verbosity"] > 0:
-            for problem in found.problems:
-                screen.text(problem.sentence)
-            for warning in found.warnings:
-                screen.text(f"Warning: {warning.sentence}")
-            if found.is_well and not found.warnings:
-                screen.text("No problems found.")
+            for problem in report.problems:
+                stdout.write_text(problem.sentence)
+            for warning in report.warnings:
+                stdout.write_text(f"Warning: {warning.sentence}")
+            if report.is_well and not report.warnings:
+                stdout.write_text("No problems found.")
         if arguments["verbosity"] > 0:
-            self._warn(database, limits, found)
-        if not found.is_well:
-            number = plural(found.number, "problem")
+            self._warn_about_unknown_queues(database, limits, report)
+        if not report.is_well:
+            number = plural(report.number, "problem")
             raise CommandError(f"{number} found.", returncode=1)
 
-    def _warn(self, database: str, limits: Limits, found: Health) -> None:
-        """Say which queues may be misspelt, as far as that can be told."""
-        seen = {queue.name for queue in found.figures.queues}
+    def _warn_about_unknown_queues(
+        self, database: str, limits: Limits, report: Health
+    ) -> None:
+        """Warn about --queue names that may be misspelt. Any error in this check is ignored."""
+        seen = {queue.name for queue in report.figures.queues}
         names = [name for name in limits.queues if name not in seen]
         if not names:
             return
         with contextlib.suppress(Exception):
-            # Before the time limit: a project may take longer to import.
+            # Import the tasks before starting the timeout, since importing may take longer.
             registry.autodiscover()
             try:
-                with TimeLimit(database):
-                    warnings = misspelt_queues(names, Job.objects.using(database))
+                with StatementTimeout(database):
+                    warnings = get_unknown_queue_warnings(
+                        names, Job.objects.using(database)
+                    )
             finally:
-                lift_time_limit(database)
+                remove_statement_timeout(database)
             for text in warnings:
                 self.stderr.write(self.style.WARNING(text))
 
 
-def _asked(database: str, limits: Limits) -> Health:
+def _query_health(database: str, limits: Limits) -> Health:
     try:
-        # A database that does not answer is the very thing to tell.
+        # Use a timeout, since an unresponsive database is exactly what this command must report.
         jobs = Job.objects.using(database)
-        with TimeLimit(database), db.saying_what_to_migrate(jobs):
+        with StatementTimeout(database), db.add_migration_hint(jobs):
             return health(database, limits)
     except Error as error:
-        why = told(error)
+        message = format_error(error)
         raise CommandError(
-            f"The database {database!r} could not be queried: {why}", returncode=2
+            f"The database {database!r} could not be queried: {message}", returncode=2
         ) from error
     finally:
-        lift_time_limit(database)
+        remove_statement_timeout(database)
 
 
-def _span_or_none(text: str) -> float | None:
-    return None if text == "none" else a_span(text)
+def _optional_duration_type(text: str) -> float | None:
+    return None if text == "none" else duration_type(text)

@@ -1,4 +1,4 @@
-"""`manage.py jobs VERB`: jobs, schedules and workers, for people."""
+"""`manage.py jobs`: subcommands to inspect and manage jobs, schedules and workers."""
 
 import os
 from argparse import ArgumentParser
@@ -13,78 +13,92 @@ from django_leasequeue.management import job_reports as reports
 from django_leasequeue.management import schedule_actions
 from django_leasequeue.management.arguments import (
     StrictCommand,
-    database_of,
+    get_database_alias,
     make_strict,
 )
 from django_leasequeue.management.job_actions import (
-    CHANGES,
-    add_change_arguments,
-    change_jobs,
+    ACTION_SUBCOMMANDS,
+    add_action_arguments,
+    run_action,
 )
-from django_leasequeue.management.job_selection import Console, add_common
+from django_leasequeue.management.job_selection import (
+    CommandContext,
+    add_common_arguments,
+)
 from django_leasequeue.management.relative_times import resolve_times
 from django_leasequeue.management.terminal import (
-    Screen,
-    database_errors_told,
+    TerminalWriter,
+    convert_database_errors,
 )
 from django_leasequeue.models import Job
 
 
-class Verb(NamedTuple):
-    """A verb: its help, its options, and what it does.
+class Subcommand(NamedTuple):
+    """A subcommand of `manage.py jobs`.
 
-    `run` returns what could not be done, which ends the process with 1.
+    `run` returns None on success, or an error message, which makes the command exit
+    with 1.
     """
 
     help: str
     add_arguments: Callable[[ArgumentParser], None]
-    run: Callable[[Console], str | None]
+    run: Callable[[CommandContext], str | None]
 
 
-VERBS = {
-    "list": Verb(reports.LIST_HELP, reports.add_list_arguments, reports.list_jobs),
-    "show": Verb(reports.SHOW_HELP, reports.add_id_arguments, reports.show_job),
-    "why": Verb(reports.WHY_HELP, reports.add_id_arguments, reports.tell_why),
+SUBCOMMANDS = {
+    "list": Subcommand(
+        reports.LIST_HELP, reports.add_list_arguments, reports.list_jobs
+    ),
+    "show": Subcommand(reports.SHOW_HELP, reports.add_id_arguments, reports.show_job),
+    "why": Subcommand(reports.WHY_HELP, reports.add_id_arguments, reports.explain_job),
     **{
-        name: Verb(
+        name: Subcommand(
             change.help,
-            partial(add_change_arguments, change),
-            partial(change_jobs, change),
+            partial(add_action_arguments, change),
+            partial(run_action, change),
         )
-        for name, change in CHANGES.items()
+        for name, change in ACTION_SUBCOMMANDS.items()
     },
-    "group": Verb(reports.GROUP_HELP, reports.add_group_arguments, reports.show_group),
-    "stats": Verb(reports.STATS_HELP, reports.add_stats_arguments, reports.show_stats),
-    "schedules": Verb(
+    "group": Subcommand(
+        reports.GROUP_HELP, reports.add_group_arguments, reports.show_group
+    ),
+    "stats": Subcommand(
+        reports.STATS_HELP, reports.add_stats_arguments, reports.show_stats
+    ),
+    "schedules": Subcommand(
         schedule_actions.HELP, schedule_actions.add_arguments, schedule_actions.run
     ),
-    "workers": Verb(reports.WORKERS_HELP, add_common, reports.list_workers),
+    "workers": Subcommand(
+        reports.WORKERS_HELP, add_common_arguments, reports.list_workers
+    ),
 }
 
 
 class Command(StrictCommand):
-    """Look at jobs, ask why they don't run, and change what becomes of them."""
+    """Inspect jobs, explain why they aren't running, and change them."""
 
     help = (
         "Shows jobs, explains why they are not running, and changes them. Exits with 0 on "
         "success, 1 if any part failed (for example, a job does not exist), or 2 for a usage "
         "error."
     )
-    # It has to work also, and above all, when the project's code is broken.
+    # Skip the system checks: this command is needed most when the project's code is broken.
     requires_system_checks = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        verbs = parser.add_subparsers(dest="verb", metavar="VERB")
-        for name, verb in VERBS.items():
-            subparser = verbs.add_parser(name, help=verb.help, description=verb.help)
+        subparsers = parser.add_subparsers(dest="verb", metavar="VERB")
+        for name, subcommand in SUBCOMMANDS.items():
+            subparser = subparsers.add_parser(
+                name, help=subcommand.help, description=subcommand.help
+            )
             make_strict(subparser)
-            verb.add_arguments(subparser)
+            subcommand.add_arguments(subparser)
 
     def handle(self, *args: Any, **arguments: Any) -> None:
-        """Do what was asked for. Raise CommandError unless all of it was done."""
+        """Run the subcommand. Raise CommandError if any part of it fails."""
         if arguments["verb"] is None:
             raise CommandError(
-                f"Choose a subcommand: manage.py jobs {'|'.join(VERBS)}. Add --help to a "
+                f"Choose a subcommand: manage.py jobs {'|'.join(SUBCOMMANDS)}. Add --help to a "
                 "subcommand to see its options.",
                 returncode=2,
             )
@@ -93,18 +107,25 @@ class Command(StrictCommand):
             color = False
         elif arguments["force_color"]:
             color = True
-        screen, warnings = Screen(self.stdout, color), Screen(self.stderr, color)
-        verb, database = arguments["verb"], database_of(arguments)
-        # The sentences of `why` are translated whole, of what other verbs say only some parts.
-        language = translation.get_language() if verb == "why" else None
+        stdout, warnings = (
+            TerminalWriter(self.stdout, color),
+            TerminalWriter(self.stderr, color),
+        )
+        subcommand, database = arguments["verb"], get_database_alias(arguments)
+        # Only the output of `why` is fully translated. Disable translation for the
+        # other subcommands, to avoid mixing languages.
+        language = translation.get_language() if subcommand == "why" else None
         with (
             translation.override(language),
-            database_errors_told(Job.objects.using(database)),
+            convert_database_errors(Job.objects.using(database)),
         ):
             times = resolve_times(
-                arguments, database, changes_jobs=verb in CHANGES, warn=warnings.text
+                arguments,
+                database,
+                changes_jobs=subcommand in ACTION_SUBCOMMANDS,
+                warn=warnings.write_text,
             )
-            console = Console(database, screen, warnings, arguments, times)
-            undone = VERBS[verb].run(console)
-        if undone:
-            raise CommandError(undone, returncode=1)
+            context = CommandContext(database, stdout, warnings, arguments, times)
+            error_message = SUBCOMMANDS[subcommand].run(context)
+        if error_message:
+            raise CommandError(error_message, returncode=1)

@@ -1,6 +1,6 @@
-"""`manage.py pausequeue NAME`: let no job of a queue start.
+"""`manage.py pausequeue NAME`: stop workers from starting the jobs of a queue.
 
-QueueCommand is what it has in common with `resumequeue`.
+QueueCommand is the base class that it shares with `resumequeue`.
 """
 
 import shlex
@@ -11,23 +11,23 @@ from django.core.management.base import CommandError
 
 from django_leasequeue.management.arguments import (
     StrictCommand,
-    add_database,
-    database_of,
+    add_database_argument,
+    get_database_alias,
 )
-from django_leasequeue.management.job_selection import misspelt_queues
+from django_leasequeue.management.job_selection import get_unknown_queue_warnings
 from django_leasequeue.management.terminal import (
-    Screen,
-    database_errors_told,
-    system_user,
+    TerminalWriter,
+    convert_database_errors,
+    get_system_username,
 )
 from django_leasequeue.models import Job, Queue
-from django_leasequeue.time_formats import local_time
+from django_leasequeue.time_formats import format_local_time
 
 
 class QueueCommand(StrictCommand):
-    """A command that changes one queue, in the name of the user who calls it."""
+    """Base class for commands that change one queue and record who changed it."""
 
-    # It has to work also, and above all, when the project's code is broken.
+    # Skip the system checks: this command is needed most when the project's code is broken.
     requires_system_checks = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
@@ -37,30 +37,34 @@ class QueueCommand(StrictCommand):
             "--by",
             help="The name to record for this change. Default: the operating system user.",
         )
-        add_database(parser)
+        add_database_argument(parser)
 
     def handle(self, *args: Any, **arguments: Any) -> None:
-        """Do it and say what came of it. Raise CommandError for what can't be a name."""
-        queues = Queue.objects.using(database_of(arguments))
+        """Change the queue and print the result. Raise CommandError if the name is invalid."""
+        queues = Queue.objects.using(get_database_alias(arguments))
         name = arguments["name"]
-        by = system_user() if arguments["by"] is None else arguments["by"]
+        by = get_system_username() if arguments["by"] is None else arguments["by"]
         try:
-            with database_errors_told(queues):
-                said = self.act(queues, name, by, arguments)
+            with convert_database_errors(queues):
+                message = self.change_queue(queues, name, by, arguments)
         except ValueError as error:
             raise CommandError(str(error)) from error
         if arguments["verbosity"] > 0:
-            Screen(self.stdout).text(said, lines=True)
-            for text in misspelt_queues([name], Job.objects.using(queues.db)):
+            TerminalWriter(self.stdout).write_text(message, lines=True)
+            for text in get_unknown_queue_warnings(
+                [name], Job.objects.using(queues.db)
+            ):
                 self.stderr.write(self.style.WARNING(text))
 
-    def act(self, queues: Any, name: str, by: str, arguments: dict[str, Any]) -> str:
-        """Do it; return a sentence about it."""
+    def change_queue(
+        self, queues: Any, name: str, by: str, arguments: dict[str, Any]
+    ) -> str:
+        """Pause or resume the queue, and return a message that describes the result."""
         raise NotImplementedError
 
 
 class Command(QueueCommand):
-    """Pause a queue at all workers of the database."""
+    """Pause a queue for all workers that use the database."""
 
     help = (
         "Pauses a queue: no worker starts its jobs until it is resumed. Running jobs continue, "
@@ -76,7 +80,9 @@ class Command(QueueCommand):
             help="The reason for the pause, shown to other users.",
         )
 
-    def act(self, queues: Any, name: str, by: str, arguments: dict[str, Any]) -> str:
+    def change_queue(
+        self, queues: Any, name: str, by: str, arguments: dict[str, Any]
+    ) -> str:
         if queues.pause(name, by=by, reason=arguments["reason"]):
             return (
                 f"Paused queue {name!r}. None of its jobs will start until you run 'manage.py "
@@ -87,7 +93,9 @@ class Command(QueueCommand):
             return (
                 f"Queue {name!r} was paused, but has just been resumed by someone else."
             )
-        since = local_time(row.paused_at)
+        since = format_local_time(row.paused_at)
         by = f" by {row.paused_by}" if row.paused_by else ""
-        why = f": {row.reason}" if row.reason else "."
-        return f"Queue {name!r} has already been paused since {since}{by}{why}"
+        reason_suffix = f": {row.reason}" if row.reason else "."
+        return (
+            f"Queue {name!r} has already been paused since {since}{by}{reason_suffix}"
+        )

@@ -1,4 +1,4 @@
-"""`manage.py prunejobs`: remove finished jobs that are to be kept no longer."""
+"""`manage.py prunejobs`: delete finished jobs that are past their retention period."""
 
 from argparse import ArgumentParser
 from collections import Counter
@@ -6,22 +6,26 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from django_leasequeue.jobs.queues import tasks_own, unknown_queues
+from django_leasequeue.jobs.queues import format_task_queues, unknown_queues
 from django_leasequeue.management.arguments import (
     StrictCommand,
-    a_queue,
-    add_database,
-    database_of,
+    add_database_argument,
+    get_database_alias,
+    queue_name_type,
 )
-from django_leasequeue.management.terminal import database_errors_told
+from django_leasequeue.management.terminal import convert_database_errors
 from django_leasequeue.models import Job
-from django_leasequeue.monitoring.run_counts import sum_reports
+from django_leasequeue.monitoring.run_counts import merge_reports
 from django_leasequeue.tasks import registry
-from django_leasequeue.worker.stopping import Stop, handled, stopper
+from django_leasequeue.worker.stopping import (
+    StopState,
+    create_stop_handler,
+    handle_stop_signals,
+)
 
 
 class Command(StrictCommand):
-    """Prune once, as workers do in the background. May be run by hand or by cron beside them."""
+    """Prune once, as workers do in the background. It is safe to run while workers are active."""
 
     help = (
         "Removes finished jobs that are past their RETENTION and prints how many. Workers do "
@@ -37,40 +41,45 @@ class Command(StrictCommand):
             help="Count the jobs without removing them.",
         )
         parser.add_argument(
-            "--queue", type=a_queue, help="Only the jobs of this queue."
+            "--queue", type=queue_name_type, help="Only the jobs of this queue."
         )
-        add_database(parser)
+        add_database_argument(parser)
 
     def handle(self, *args: Any, **arguments: Any) -> None:
-        """Prune to the end, or until a signal comes."""
-        # A task that can't be imported could keep its jobs longer: nothing is removed then.
+        """Prune until no expired jobs remain or a stop signal arrives."""
+        # Let an import error abort the command: the task that failed to import might
+        # have a longer retention, and its jobs would be deleted too early.
         registry.autodiscover()
-        stop = Stop(lambda: None)
-        jobs = Job.objects.using(database_of(arguments))
-        with database_errors_told(jobs), handled(stopper(stop)):
+        stop = StopState(lambda: None)
+        jobs = Job.objects.using(get_database_alias(arguments))
+        with (
+            convert_database_errors(jobs),
+            handle_stop_signals(create_stop_handler(stop)),
+        ):
             counts = jobs.prune(
                 queue=arguments["queue"],
                 dry_run=arguments["dry_run"],
-                after_step=lambda: not stop.asked,
+                after_step=lambda: not stop.is_requested,
             )
-            if not arguments["dry_run"] and not stop.asked:
-                # Workers that live for only some seconds never get to it.
-                sum_reports(jobs.db)
+            if not arguments["dry_run"] and not stop.is_requested:
+                # Also aggregate the workers' statistics, which short-lived workers
+                # never get to do.
+                merge_reports(jobs.db)
             queues = [arguments["queue"]] if arguments["queue"] and not counts else []
             if unknown_queues(queues, jobs):
                 raise CommandError(
                     f"No task or job uses the queue {arguments['queue']!r}. Check the spelling. "
-                    f"The tasks declare these queues: {tasks_own()}."
+                    f"The tasks declare these queues: {format_task_queues()}."
                 )
         if arguments["verbosity"] > 0:
-            self.stdout.write(_sentence(counts, arguments["dry_run"]))
-            if stop.asked:
-                self.stdout.write(f"Interrupted by {stop.why}.")
+            self.stdout.write(_format_summary(counts, arguments["dry_run"]))
+            if stop.is_requested:
+                self.stdout.write(f"Interrupted by {stop.reason}.")
 
 
-def _sentence(counts: Counter[str], dry_run: bool) -> str:
+def _format_summary(counts: Counter[str], dry_run: bool) -> str:
     total = counts.total()
     jobs = "1 job" if total == 1 else f"{total:,} jobs"
-    done = f"Would remove {jobs}" if dry_run else f"Removed {jobs}"
+    summary = f"Would remove {jobs}" if dry_run else f"Removed {jobs}"
     parts = [f"{count:,} {status}" for status, count in sorted(counts.items())]
-    return f"{done}: {', '.join(parts)}." if parts else f"{done}."
+    return f"{summary}: {', '.join(parts)}." if parts else f"{summary}."

@@ -6,14 +6,16 @@ from django_leasequeue.management.commands.pausequeue import QueueCommand
 
 
 class Command(QueueCommand):
-    """End the pause of a queue."""
+    """Resume a paused queue."""
 
     help = (
         "Resumes a paused queue and wakes idle workers. Exits with 0 if the queue is now "
         "active (or already was), otherwise with 1."
     )
 
-    def act(self, queues: Any, name: str, by: str, arguments: dict[str, Any]) -> str:
+    def change_queue(
+        self, queues: Any, name: str, by: str, arguments: dict[str, Any]
+    ) -> str:
         if queues.resume(name, by=by):
             return f"Resumed queue {name!r}."
         return f"Queue {name!r} was not paused."

@@ -1,7 +1,7 @@
-"""`manage.py runjobs`: start a worker, which runs the jobs of the queue.
+"""`manage.py runjobs`: start a worker that runs queued jobs.
 
-The command checks its options and the database, and then hands over to a supervisor with child
-processes, or with --in-process and --job to a worker in this process.
+The command validates its options and the database, then starts a supervisor with child
+processes. With --in-process or --job, it runs the jobs in the current process instead.
 """
 
 import os
@@ -19,50 +19,53 @@ from django.core.management.base import CommandError
 from django.db import Error, InterfaceError, OperationalError, connections
 
 from django_leasequeue.conf import conf
-from django_leasequeue.db.transactions import is_as_configured
+from django_leasequeue.db.transactions import is_configured_database
 from django_leasequeue.exceptions import JobNotRunnable
 from django_leasequeue.jobs.queues import (
     declared_queues,
-    tasks_own,
+    format_task_queues,
     unknown_queues,
 )
 from django_leasequeue.management.arguments import (
     JoinWithCommas,
     LastWins,
     StrictCommand,
-    add_database,
-    database_of,
+    add_database_argument,
+    get_database_alias,
 )
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
 from django_leasequeue.user_code import StoppedBySignal
 from django_leasequeue.worker import log, output, threads
 from django_leasequeue.worker.child.runs import TooManyThreads
-from django_leasequeue.worker.database import IN_TRANSACTION, missing_migrations
+from django_leasequeue.worker.database import IN_TRANSACTION_MESSAGE, missing_migrations
 from django_leasequeue.worker.drain import (
     DrainProgress,
+    count_due_jobs,
+    create_progress_display,
     describe_remaining,
-    drain_display,
-    due_jobs,
 )
-from django_leasequeue.worker.log import logger, safe
-from django_leasequeue.worker.options import WorkerOptions, WrongOption
-from django_leasequeue.worker.run.connections import close_idle
-from django_leasequeue.worker.statement_timeout import TimeLimit, lift_time_limit
-from django_leasequeue.worker.stopping import handled
+from django_leasequeue.worker.log import escape_for_terminal, logger
+from django_leasequeue.worker.options import InvalidOption, WorkerOptions
+from django_leasequeue.worker.run.connections import close_connections_outside_atomic
+from django_leasequeue.worker.statement_timeout import (
+    StatementTimeout,
+    remove_statement_timeout,
+)
+from django_leasequeue.worker.stopping import handle_stop_signals
 from django_leasequeue.worker.threads import untraced
 
 if TYPE_CHECKING:
-    from django_leasequeue.worker.in_process import InProcess
+    from django_leasequeue.worker.in_process import InProcessWorker
     from django_leasequeue.worker.supervisor.supervisor import Supervisor
 
 T = TypeVar("T")
 
 
 class Command(StrictCommand):
-    """Start a worker. The defaults of its options are the settings in LEASEQUEUE."""
+    """Start a worker. Options default to the values in the LEASEQUEUE setting."""
 
-    # False under call_command().
+    # True when run from the command line, False when run by call_command().
     _is_command_line = False
     help = (
         "Runs jobs until it receives SIGTERM, SIGINT or SIGHUP. It then stops claiming, waits "
@@ -156,104 +159,122 @@ class Command(StrictCommand):
             action="store_true",
             help="Run jobs in the current process, for debuggers. The default on Windows.",
         )
-        add_database(parser)
+        add_database_argument(parser)
 
     def run_from_argv(self, argv: list[str]) -> None:
-        """See BaseCommand. From here on a signal ends it with 0, as once it runs.
+        """Run the command, and exit with 0 if a stop signal arrives while it is starting up.
 
-        The first process of a container is sent no signal at all that it does not handle.
+        The handler is installed this early because PID 1 in a container doesn't receive
+        signals for which it has no handler.
         """
 
         def stop(_: object) -> NoReturn:
             raise StoppedBySignal
 
         self._is_command_line = True
-        with handled(stop):
+        with handle_stop_signals(stop):
             super().run_from_argv(argv)
 
     def check(self, *args: Any, **kwargs: Any) -> None:
-        """Run the system checks, as far as that is possible without a database."""
+        """Run the system checks, but only log a warning if a database is unreachable."""
         try:
             with ExitStack() as stack:
                 for alias in connections:
-                    stack.callback(lift_time_limit, alias)
-                    stack.enter_context(TimeLimit(alias))
+                    stack.callback(remove_statement_timeout, alias)
+                    stack.enter_context(StatementTimeout(alias))
                 with untraced():
                     super().check(*args, **kwargs)
         except (InterfaceError, OperationalError) as error:
             log.logger.warning("Some system checks were skipped: %s", error)
 
     def handle(self, *args: Any, **arguments: Any) -> None:
-        """Run the worker to its end. Raise CommandError if a drained job failed."""
+        """Run the worker until it stops. With --drain, raise CommandError if a job failed."""
         if arguments["drain"] and sys.stderr.isatty():
-            # A line for each job would tear the progress bar to pieces.
+            # Lower the verbosity, since a log line for each job would break up the progress bar.
             arguments["verbosity"] = max(arguments["verbosity"], 1) - 1
-        undo = log.configure(arguments["verbosity"])
+        restore_logging = log.configure(arguments["verbosity"])
         try:
-            with output.deferred(), untraced():
-                self._handle(arguments)
+            with output.queued_output(), untraced():
+                self._run_worker(arguments)
         finally:
             if not self._is_command_line:
-                undo()  # as in a test, whose other tests write no log
+                # Under call_command(), restore the logging configuration, so later
+                # tests aren't affected.
+                restore_logging()
 
-    def _handle(self, arguments: dict[str, Any]) -> None:
+    def _run_worker(self, arguments: dict[str, Any]) -> None:
         try:
-            options = _prepared(arguments)
+            options = _prepare_worker(arguments)
         except CommandError as error:
             if arguments["job"] is not None:
-                error.returncode = 2  # 1 says that it ran and has not succeeded
+                # Exit code 1 is reserved for a job that ran and did not succeed.
+                error.returncode = 2
             raise
         if options.job is not None:
-            self._run_one(options)
+            self._run_single_job(options)
             return
-        make = _worker_class(options, arguments["in_process"])
+        worker_class = _get_worker_class(options, arguments["in_process"])
         progress = DrainProgress(
-            drain_display(_as_told(due_jobs, options, 0)) if options.drain else None
+            create_progress_display(_query_or_default(count_due_jobs, options, 0))
+            if options.drain
+            else None
         )
-        # A supervisor uses the database in its keeper's thread only.
-        close_idle()
-        worker = make(options, progress)
+        # Close this thread's connections, since a supervisor only queries from a
+        # background thread.
+        close_connections_outside_atomic()
+        worker = worker_class(options, progress)
         try:
-            left = worker.run()
+            still_running = worker.run()
         except TooManyThreads as error:
             raise CommandError(f"{error} Use a lower value for --threads.") from error
         finally:
-            # The last lines of the log come before the summary.
+            # Flush the log first, so that the summary is printed after it.
             output.flush(worker.stop.seconds_left(options.shutdown_timeout))
-            can_tell = options.drain and worker.database_answers
+            can_query_remaining = options.drain and worker.database_answers
             progress.close(
-                _as_told(describe_remaining, options, "") if can_tell else ""
+                _query_or_default(describe_remaining, options, "")
+                if can_query_remaining
+                else ""
             )
         if worker.gave_up:
             raise CommandError("The child processes died during startup.", returncode=1)
         failed = progress.failed if options.drain else 0
-        # What waits for the database would hold up the end, too.
-        self._leave_behind(left or not worker.database_answers, 1 if failed else 0)
+        # A thread that is blocked on an unresponsive database would also delay the exit.
+        self._force_exit_if_busy(
+            still_running or not worker.database_answers, 1 if failed else 0
+        )
         if failed:
             raise CommandError(f"{log.plural(failed, 'job')} failed.", returncode=1)
 
-    def _run_one(self, options: WorkerOptions) -> None:
+    def _run_single_job(self, options: WorkerOptions) -> None:
         """Run the job `options.job`. Raise CommandError unless it succeeds."""
         from django_leasequeue.worker.in_process import OneJobWorker
 
-        single = OneJobWorker(options)
-        # The job may run for long, in other threads.
-        close_idle()
+        worker = OneJobWorker(options)
+        # Close this thread's idle connections, since the job runs in other threads and
+        # may be slow.
+        close_connections_outside_atomic()
         try:
-            left = single.run()
+            still_running = worker.run()
         except (Error, JobNotRunnable) as error:
-            raise CommandError(safe(error, lines=True), returncode=2) from error
-        output.flush(single.stop.seconds_left(options.shutdown_timeout))
-        succeeded = single.word == log.SUCCEEDED
-        left = left or not single.database_answers
-        self._leave_behind(left, 0 if succeeded else 1)
+            raise CommandError(
+                escape_for_terminal(error, lines=True), returncode=2
+            ) from error
+        output.flush(worker.stop.seconds_left(options.shutdown_timeout))
+        succeeded = worker.outcome_label == log.SUCCEEDED
+        still_running = still_running or not worker.database_answers
+        self._force_exit_if_busy(still_running, 0 if succeeded else 1)
         if not succeeded:
-            raise CommandError(f"Job {options.job}: {single.word}.", returncode=1)
+            raise CommandError(
+                f"Job {options.job}: {worker.outcome_label}.", returncode=1
+            )
 
-    def _leave_behind(self, left: int, code: int) -> None:
-        """Exit at once if jobs, callbacks or log handlers still run and would delay the exit."""
-        if self._is_command_line and (left or not output.flush(0)):
-            threads.exit_worker(code)
+    def _force_exit_if_busy(self, still_running: int, exit_code: int) -> None:
+        """Exit immediately if jobs, callbacks or log handlers are running and would
+        delay the exit.
+        """
+        if self._is_command_line and (still_running or not output.flush(0)):
+            threads.exit_worker(exit_code)
 
 
 def _can_supervise() -> bool:
@@ -261,12 +282,13 @@ def _can_supervise() -> bool:
     return hasattr(signal, "SIGHUP") and hasattr(signal, "pthread_sigmask")
 
 
-def _worker_class(
+def _get_worker_class(
     options: WorkerOptions, in_process: bool
-) -> "type[InProcess | Supervisor]":
-    """Return the class of a worker that runs jobs in this process, or in children of it.
+) -> "type[InProcessWorker | Supervisor]":
+    """Return the worker class to use: InProcessWorker, or Supervisor for child processes.
 
-    Raises CommandError if children could not run the jobs that are meant.
+    Raise CommandError if child processes could not load the same project and database
+    as this process.
     """
     if not in_process and not _can_supervise():
         logger.warning(
@@ -275,24 +297,24 @@ def _worker_class(
         )
         in_process = True
     if in_process:
-        from django_leasequeue.worker.in_process import InProcess
+        from django_leasequeue.worker.in_process import InProcessWorker
 
-        return InProcess
-    # Not at the top: Windows has not all that it imports.
-    from django_leasequeue.worker.child.__main__ import VARIABLE
+        return InProcessWorker
+    # Import these here, since they depend on modules that Windows doesn't have.
+    from django_leasequeue.worker.child.__main__ import BOOTSTRAP_ENV_VAR
     from django_leasequeue.worker.supervisor.supervisor import Supervisor
 
-    if VARIABLE in os.environ:
+    if BOOTSTRAP_ENV_VAR in os.environ:
         raise CommandError(
             "The project starts runjobs before it sets up Django, and so would each child "
-            f"process. Start runjobs there only if {VARIABLE} is not in the environment."
+            f"process. Start runjobs there only if {BOOTSTRAP_ENV_VAR} is not in the environment."
         )
     if not os.environ.get("DJANGO_SETTINGS_MODULE"):
         raise CommandError(
             "Child processes load the project from DJANGO_SETTINGS_MODULE, which is not set. Set "
             "it, or use --in-process."
         )
-    if not is_as_configured(connections[options.database]):
+    if not is_configured_database(connections[options.database]):
         raise CommandError(
             "Child processes would open the database that the settings define for "
             f"{options.database!r}, but this process uses a different one, such as a test "
@@ -301,11 +323,14 @@ def _worker_class(
     return Supervisor
 
 
-def _prepared(arguments: dict[str, Any]) -> WorkerOptions:
-    """Return the options. Raises CommandError if no job could be run with them."""
-    options = worker_options(arguments)
+def _prepare_worker(arguments: dict[str, Any]) -> WorkerOptions:
+    """Return the worker's options, after checking the database and loading the tasks.
+
+    Raise CommandError if the worker would not be able to run any job.
+    """
+    options = build_worker_options(arguments)
     if connections[options.database].in_atomic_block:
-        raise CommandError(f"runjobs {IN_TRANSACTION}")
+        raise CommandError(f"runjobs {IN_TRANSACTION_MESSAGE}")
     missing = missing_migrations(options.database)
     if missing:
         raise CommandError(
@@ -314,31 +339,35 @@ def _prepared(arguments: dict[str, Any]) -> WorkerOptions:
             f"{options.database}' first."
         )
     try:
-        # Without any task, children would be started anew without end.
+        # Fail now if the tasks can't be loaded, or child processes would be restarted endlessly.
         registry.load()
     except ImproperlyConfigured as error:
         raise CommandError(str(error)) from error
     except Exception:
-        pass  # a database that is away, or the checks had told it; the children try again
+        # Other errors were either reported by the system checks or come from a database
+        # outage. The child processes will try loading the tasks again.
+        pass
     if not arguments["skip_checks"]:
-        warn_of_unknown_queues(options)
+        warn_about_unknown_queues(options)
     return options
 
 
-def _as_told(ask: Callable[[WorkerOptions], T], options: WorkerOptions, other: T) -> T:
-    """Return what the database answers; `other` if it does not, which a drain can do with."""
+def _query_or_default(
+    query: Callable[[WorkerOptions], T], options: WorkerOptions, default: T
+) -> T:
+    """Return `query(options)`, or `default` after a database error, which a drain can ignore."""
     try:
-        return ask(options)
+        return query(options)
     except Error:
-        return other
+        return default
     finally:
-        close_idle()
+        close_connections_outside_atomic()
 
 
-# --- The options: WorkerOptions, or the reason why they can't be
+# --- Validating the options
 
-# Options that can't be given together, with what is said of the second.
-_CONTRADICTIONS = (
+# Pairs of options that conflict, each with the error message for the second option.
+_CONFLICTING_OPTIONS = (
     ("in_process", "reload", "restarts child processes; --in-process has none."),
     ("in_process", "max_jobs", "replaces child processes; --in-process has none."),
     ("in_process", "max_memory", "replaces child processes; --in-process has none."),
@@ -354,8 +383,8 @@ _CONTRADICTIONS = (
     ),
     ("drain", "reload", "is for a long-running worker and can't be used with --drain."),
 )
-# Options that are not for --job, with the values that they have if they are not given.
-_OF_MANY = {
+# Options that can't be combined with --job, and their default values.
+_MULTI_JOB_OPTION_DEFAULTS = {
     "queues": "*",
     "exclude": "",
     "processes": None,
@@ -369,16 +398,19 @@ _OF_MANY = {
 }
 
 
-def worker_options(arguments: dict[str, Any]) -> WorkerOptions:
-    """Return the options, with settings for what is not given. Raises CommandError."""
-    for name, other, problem in _CONTRADICTIONS:
+def build_worker_options(arguments: dict[str, Any]) -> WorkerOptions:
+    """Build WorkerOptions from the command's arguments, using settings as the defaults.
+
+    Raise CommandError if the options are invalid or conflict.
+    """
+    for name, other, problem in _CONFLICTING_OPTIONS:
         if arguments[name] and arguments[other]:
-            raise CommandError(f"{_flag(other)} {problem}")
+            raise CommandError(f"{_option_flag(other)} {problem}")
     if arguments["job"] is not None:
-        for name, absent in _OF_MANY.items():
-            if arguments[name] != absent:
+        for name, default in _MULTI_JOB_OPTION_DEFAULTS.items():
+            if arguments[name] != default:
                 raise CommandError(
-                    f"{_flag(name)} can't be used with --job, which runs one job."
+                    f"{_option_flag(name)} can't be used with --job, which runs one job."
                 )
     if arguments["in_process"] and (arguments["processes"] or 1) > 1:
         raise CommandError(
@@ -386,24 +418,24 @@ def worker_options(arguments: dict[str, Any]) -> WorkerOptions:
             "none."
         )
     if not _can_supervise():
-        _refuse_child_options(arguments)
+        _reject_child_process_options(arguments)
     if arguments["max_memory"] is not None:
-        # Not at the top: Windows has not all that it imports.
-        from django_leasequeue.worker.supervisor.child_process import tells_memory
+        # Import this here, since it depends on modules that Windows doesn't have.
+        from django_leasequeue.worker.supervisor.child_process import can_measure_memory
 
-        if not tells_memory():
+        if not can_measure_memory():
             raise CommandError(
                 "--max-memory needs /proc, which this system does not have. Use --max-jobs "
                 "instead."
             )
-    database = database_of(arguments)
+    database = get_database_alias(arguments)
     if database not in connections:
         raise CommandError(
             f"There is no database {database!r}. DATABASES has {', '.join(connections)}."
         )
     arguments = {**arguments, "database": database}
     for name in ("queues", "exclude"):
-        if isinstance(arguments[name], list | tuple):  # a keyword of call_command()
+        if isinstance(arguments[name], list | tuple):  # call_command() may pass a list.
             arguments[name] = ",".join(arguments[name])
     if arguments["job"] is not None:
         for name in ("processes", "threads", "async_tasks", "stop_after"):
@@ -414,48 +446,48 @@ def worker_options(arguments: dict[str, Any]) -> WorkerOptions:
                 arguments[name] = getattr(conf, name)
         names = {field.name for field in fields(WorkerOptions)} & arguments.keys()
         return WorkerOptions(**{name: arguments[name] for name in names})
-    except WrongOption as error:
-        raise CommandError(f"{_flag(error.name)} {error.problem}") from error
+    except InvalidOption as error:
+        raise CommandError(f"{_option_flag(error.name)} {error.problem}") from error
     except ImproperlyConfigured as error:
         raise CommandError(str(error)) from error
     except ValueError as error:
         raise CommandError(f"--queues and --exclude: {error}") from error
 
 
-def _refuse_child_options(arguments: dict[str, Any]) -> None:
+def _reject_child_process_options(arguments: dict[str, Any]) -> None:
     """Raise CommandError for an option that needs child processes."""
     names = [
         other
-        for name, other, _ in _CONTRADICTIONS
+        for name, other, _ in _CONFLICTING_OPTIONS
         if name == "in_process" and arguments[other]
     ]
     if (arguments["processes"] or 1) > 1:
         names.append("processes")
     if names:
         raise CommandError(
-            f"{_flag(names[0])} needs child processes, which this system can't supervise. Omit it "
-            "to run jobs as with --in-process."
+            f"{_option_flag(names[0])} needs child processes, which this system can't "
+            "supervise. Omit it to run jobs as with --in-process."
         )
 
 
-def _flag(name: str) -> str:
+def _option_flag(name: str) -> str:
     return f"--{name.replace('_', '-')}"
 
 
-def warn_of_unknown_queues(options: WorkerOptions) -> None:
-    """Log the queues that are named but of which there is no task and no job: maybe misspelt.
+def warn_about_unknown_queues(options: WorkerOptions) -> None:
+    """Warn about names in --queues and --exclude that no task or job uses, as likely typos.
 
-    The tasks have to be imported. Raises CommandError if a drain would take no other: it would
-    find nothing, and end as if all were done.
+    The tasks must already be imported. Raise CommandError if --drain selects only
+    unknown queues, since it would find no jobs and appear to succeed.
     """
     jobs = Job.objects.using(options.database)
     try:
-        unknown = unknown_queues(options.selection.named, jobs)
+        unknown = unknown_queues(options.selection.named_queues, jobs)
         excluded = unknown_queues(sorted(options.selection.exclude), jobs)
     except Error:
-        return  # the worker waits for its database, and says so
+        return  # The worker reports the outage itself, and waits for the database.
     for name in excluded:
-        # A queue that is not in use yet may be excluded on purpose.
+        # Warn only if there is a similar name, since an unused queue may be excluded on purpose.
         for similar in get_close_matches(name, declared_queues(), n=1):
             logger.warning(
                 "--exclude names the queue %r, which no task or job uses. Did you mean %r?",
@@ -470,17 +502,17 @@ def warn_of_unknown_queues(options: WorkerOptions) -> None:
     if (
         options.drain
         and not selection.accepts_all
-        and len(unknown) == len(selection.named)
+        and len(unknown) == len(selection.named_queues)
     ):
         raise CommandError(
             f"--queues names only queues that no task or job uses: {names}. Check the spelling. "
-            f"The tasks declare these queues: {tasks_own()}. To use another queue, add it to the "
-            "QUEUES setting."
+            f"The tasks declare these queues: {format_task_queues()}. To use another queue, "
+            "add it to the QUEUES setting."
         )
     logger.warning(
         "--queues names queues that no task or job uses: %s. Check the spelling. The tasks "
         "declare these queues: %s.",
         names,
-        tasks_own(),
+        format_task_queues(),
         extra={"queues": unknown},
     )

@@ -1,13 +1,16 @@
-"""`manage.py syncschedules`: store what the code declares now, as workers do at their start."""
+"""`manage.py syncschedules`: store the schedules declared in code, as workers do at startup."""
 
 from typing import Any
 
 from django_leasequeue.management.arguments import (
     StrictCommand,
-    add_database,
-    database_of,
+    add_database_argument,
+    get_database_alias,
 )
-from django_leasequeue.management.terminal import Screen, database_errors_told
+from django_leasequeue.management.terminal import (
+    TerminalWriter,
+    convert_database_errors,
+)
 from django_leasequeue.models import Schedule
 from django_leasequeue.schedules.declarations import declare
 from django_leasequeue.tasks import registry
@@ -23,26 +26,28 @@ class Command(StrictCommand):
 
     def add_arguments(self, parser: Any) -> None:
         super().add_arguments(parser)
-        add_database(parser)
+        add_database_argument(parser)
 
     def handle(self, *args: Any, **arguments: Any) -> None:
-        """Declare, and say what has changed."""
+        """Store the declared schedules and print what changed."""
         registry.autodiscover()
-        schedules = Schedule.objects.using(database_of(arguments))
-        with database_errors_told(schedules):
-            done = declare(schedules.db)
-        said = [
-            f"{word.capitalize()}: {', '.join(sorted(names))}."
-            for word, names in done._asdict().items()
-            if names and word not in ("clashing", "busy")
+        schedules = Schedule.objects.using(get_database_alias(arguments))
+        with convert_database_errors(schedules):
+            result = declare(schedules.db)
+        summary_lines = [
+            f"{outcome.capitalize()}: {', '.join(sorted(names))}."
+            for outcome, names in result._asdict().items()
+            if names and outcome not in ("clashing", "busy")
         ]
-        Screen(self.stdout).text("\n".join(said) or "No changes detected.", lines=True)
-        for name in sorted(done.clashing):
+        TerminalWriter(self.stdout).write_text(
+            "\n".join(summary_lines) or "No changes detected.", lines=True
+        )
+        for name in sorted(result.clashing):
             self.stderr.write(
                 f"The schedule {name} was created in the admin or by put(), so its declaration "
                 "in the code is ignored."
             )
-        for name in sorted(done.busy):
+        for name in sorted(result.busy):
             self.stderr.write(
                 f"Another process is changing the schedule {name}. Run this command again."
             )

@@ -1,5 +1,5 @@
-// Refreshes the dashboard: fetches the region that changes, and puts it in the old one's place.
-// Without this the page works as well, and has a link to reload it.
+// Refreshes the dashboard by periodically fetching and replacing its dynamic region.
+// The page also works without JavaScript, through its Reload link.
 "use strict";
 (() => {
     const region = document.getElementById("leasequeue-region");
@@ -10,138 +10,138 @@
         return;
     }
 
-    const every = Number(region.dataset.every) * 1000;
-    const longest = 60000; // between two tries while the server can't be reached
-    const patience = 20000; // for an answer
+    const intervalMs = Number(region.dataset.every) * 1000;
+    const maxIntervalMs = 60000; // The limit of the backoff while the server is unreachable.
+    const requestTimeoutMs = 20000;
     let timer = null;
-    let asking = null; // the controller of the request under way
-    let stopped = false; // by the reader, or since the server refuses
-    let leaving = false; // a form was sent
+    let activeRequest = null; // The AbortController of the request in progress.
+    let stopped = false; // The user stopped refreshing, or the server denied access.
+    let leaving = false; // A form was submitted, so the page is about to unload.
     let failures = 0;
-    let took = 0; // the last answer, in milliseconds
+    let lastDurationMs = 0;
 
-    function say(text) {
-        // Only what is new is read out.
+    function showStatus(text) {
+        // Skip unchanged text, so that screen readers don't announce it again.
         if (status.textContent !== text) {
             status.textContent = text;
         }
     }
 
-    function later() {
+    function scheduleRefresh() {
         clearTimeout(timer);
         timer = null;
         if (!stopped && !leaving && !document.hidden) {
-            timer = setTimeout(refresh, Math.min(Math.max(every, 10 * took) * 2 ** failures, longest));
+            timer = setTimeout(refresh, Math.min(Math.max(intervalMs, 10 * lastDurationMs) * 2 ** failures, maxIntervalMs));
         }
     }
 
-    function isBusy() {
-        // A user who marks a text or holds a button would lose it.
+    function isUserInteracting() {
+        // A refresh would discard a text selection or a click in progress.
         const selection = document.getSelection();
-        const marks = selection && !selection.isCollapsed && region.contains(selection.anchorNode);
-        return marks || region.querySelector("a:active, button:active, summary:active") !== null;
+        const hasSelection = selection && !selection.isCollapsed && region.contains(selection.anchorNode);
+        return hasSelection || region.querySelector("a:active, button:active, summary:active") !== null;
     }
 
-    function keyed(key) {
-        return [...region.querySelectorAll("[data-key]")].find((one) => one.dataset.key === key);
+    function findByKey(key) {
+        return [...region.querySelectorAll("[data-key]")].find((element) => element.dataset.key === key);
     }
 
-    function replace(html) {
+    function replaceRegion(html) {
         const focused = region.contains(document.activeElement)
             ? document.activeElement.dataset.key
             : undefined;
-        const open = [...region.querySelectorAll("details[open][data-key]")].map((one) => one.dataset.key);
+        const open = [...region.querySelectorAll("details[open][data-key]")].map((element) => element.dataset.key);
         const scrolled = [...region.querySelectorAll("[data-key]")]
-            .filter((one) => one.scrollLeft)
-            .map((one) => [one.dataset.key, one.scrollLeft]);
-        // What the reader looks at stays where it is, though what is above it may grow.
-        const seen = window.scrollY > 0
-            ? [...region.querySelectorAll("[data-key]")].find((one) => one.getBoundingClientRect().top >= 0)
+            .filter((element) => element.scrollLeft)
+            .map((element) => [element.dataset.key, element.scrollLeft]);
+        // Keep the first visible element in place, even if the content above it grows.
+        const anchor = window.scrollY > 0
+            ? [...region.querySelectorAll("[data-key]")].find((element) => element.getBoundingClientRect().top >= 0)
             : undefined;
-        const top = seen && seen.getBoundingClientRect().top;
+        const top = anchor && anchor.getBoundingClientRect().top;
 
-        const fresh = new DOMParser().parseFromString(html, "text/html");
-        region.replaceChildren(...fresh.body.childNodes);
+        const newDocument = new DOMParser().parseFromString(html, "text/html");
+        region.replaceChildren(...newDocument.body.childNodes);
 
         open.forEach((key) => {
-            const one = keyed(key);
-            if (one) {
-                one.open = true;
+            const element = findByKey(key);
+            if (element) {
+                element.open = true;
             }
         });
         scrolled.forEach(([key, left]) => {
-            const one = keyed(key);
-            if (one) {
-                one.scrollLeft = left;
+            const element = findByKey(key);
+            if (element) {
+                element.scrollLeft = left;
             }
         });
-        const same = seen && keyed(seen.dataset.key);
-        if (same) {
-            window.scrollBy(0, same.getBoundingClientRect().top - top);
+        const newAnchor = anchor && findByKey(anchor.dataset.key);
+        if (newAnchor) {
+            window.scrollBy(0, newAnchor.getBoundingClientRect().top - top);
         }
-        const again = focused === undefined ? null : keyed(focused);
-        if (again) {
-            again.focus({preventScroll: true});
+        const toFocus = focused === undefined ? null : findByKey(focused);
+        if (toFocus) {
+            toFocus.focus({preventScroll: true});
         }
     }
 
-    function worked() {
+    function onSuccess() {
         failures = 0;
         document.body.classList.remove("leasequeue-stale");
-        say(stopped ? status.dataset.stopped : "");
+        showStatus(stopped ? status.dataset.stopped : "");
     }
 
-    function failed(text) {
+    function onFailure(text) {
         failures += 1;
         document.body.classList.add("leasequeue-stale");
-        say(text);
+        showStatus(text);
     }
 
     async function refresh() {
         clearTimeout(timer);
         timer = null;
-        if (asking || leaving) {
+        if (activeRequest || leaving) {
             return;
         }
-        if (isBusy()) {
-            later();
+        if (isUserInteracting()) {
+            scheduleRefresh();
             return;
         }
-        const mine = new AbortController();
-        asking = mine;
-        const began = performance.now();
-        const limit = setTimeout(() => mine.abort(), patience);
+        const controller = new AbortController();
+        activeRequest = controller;
+        const startedAt = performance.now();
+        const timeoutId = setTimeout(() => controller.abort(), requestTimeoutMs);
         try {
             const response = await fetch(region.dataset.url, {
                 credentials: "same-origin",
-                redirect: "manual", // to the page where one logs in
-                signal: mine.signal,
+                redirect: "manual", // Don't follow a redirect to the login page.
+                signal: controller.signal,
             });
             if (response.type === "opaqueredirect" || response.status === 403 || response.status === 404) {
                 stop();
-                failed(status.dataset.refused);
+                onFailure(status.dataset.refused);
             } else if (!response.ok) {
-                failed(status.dataset.unreachable);
+                onFailure(status.dataset.unreachable);
             } else {
                 const html = await response.text();
-                if (!leaving && !mine.signal.aborted) {
-                    replace(html);
-                    worked();
+                if (!leaving && !controller.signal.aborted) {
+                    replaceRegion(html);
+                    onSuccess();
                 }
             }
         } catch {
-            if (!leaving && mine.signal.reason !== "stopped") {
-                failed(status.dataset.unreachable);
+            if (!leaving && controller.signal.reason !== "stopped") {
+                onFailure(status.dataset.unreachable);
             }
         } finally {
-            clearTimeout(limit);
-            took = performance.now() - began; // a slow database is asked less often
-            asking = null;
-            later();
+            clearTimeout(timeoutId);
+            lastDurationMs = performance.now() - startedAt; // Slow responses lengthen the interval.
+            activeRequest = null;
+            scheduleRefresh();
         }
     }
 
-    function name() {
+    function updateToggleLabel() {
         toggle.textContent = stopped ? toggle.dataset.start : toggle.dataset.stop;
     }
 
@@ -149,24 +149,24 @@
         stopped = true;
         clearTimeout(timer);
         timer = null;
-        if (asking) {
-            asking.abort("stopped"); // what is under way must not change the page any more
+        if (activeRequest) {
+            activeRequest.abort("stopped"); // A late response must not update the page.
         }
-        name();
+        updateToggleLabel();
     }
 
     toggle.addEventListener("click", () => {
         if (stopped) {
             stopped = false;
-            name();
+            updateToggleLabel();
             refresh();
         } else {
             stop();
-            say(status.dataset.stopped);
+            showStatus(status.dataset.stopped);
         }
     });
     reload.addEventListener("click", (event) => {
-        // Plain clicks only; and where the server refuses, the page itself leads on.
+        // Handle only plain clicks. After a failure, reload the whole page, which can show the login form.
         if (event.button === 0 && !event.ctrlKey && !event.metaKey && !event.shiftKey && failures === 0) {
             event.preventDefault();
             refresh();
@@ -175,8 +175,8 @@
     region.addEventListener("submit", () => {
         leaving = true;
         clearTimeout(timer);
-        if (asking) {
-            asking.abort();
+        if (activeRequest) {
+            activeRequest.abort();
         }
     });
     document.addEventListener("visibilitychange", () => {
@@ -189,11 +189,11 @@
     window.addEventListener("pageshow", (event) => {
         if (event.persisted) {
             leaving = false;
-            later();
+            scheduleRefresh();
         }
     });
 
-    name();
+    updateToggleLabel();
     toggle.hidden = false;
-    later();
+    scheduleRefresh();
 })();

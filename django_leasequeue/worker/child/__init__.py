@@ -1,1 +1,1 @@
-"""A child process: claims jobs and has them run."""
+"""The worker's child process, which claims and runs jobs."""

@@ -1,8 +1,8 @@
-"""The start of a child: what its supervisor hands to it, and the project's own set-up.
+"""The entry point of a child process: read the supervisor's parameters and set up Django.
 
-This file is also the program that a child process runs. Until the project has set up Django it
-imports the standard library and the bare `django` alone: what manage.py does first, such as
-patching or tracing modules, has to come before they are imported.
+Until the project has set up Django, this module imports only the standard library and
+the top-level `django` package. manage.py may patch or instrument modules, which must
+happen before they are imported.
 """
 
 import gc
@@ -18,41 +18,48 @@ from typing import NoReturn
 
 import django
 
-# Set until the project has set up Django. What may be done only once on a machine, such as
-# opening a port in manage.py, can ask for it.
-VARIABLE = "LEASEQUEUE_CHILD"
-# Signals that are held back while a child starts, until it has said how it takes them.
-HELD_BACK = (signal.SIGINT, signal.SIGHUP, signal.SIGTERM)
-# More objects than imports make.
-_NO_SEARCH = 100_000_000
+# The environment variable that carries the ChildBootstrap. It stays set until Django is
+# set up, so manage.py can check it to skip work that may happen only once per machine,
+# such as opening a port.
+BOOTSTRAP_ENV_VAR = "LEASEQUEUE_CHILD"
+# Signals that are blocked while a child starts, until it has installed its handlers.
+STARTUP_BLOCKED_SIGNALS = (signal.SIGINT, signal.SIGHUP, signal.SIGTERM)
+# A garbage collection threshold so high that imports never trigger a collection.
+_GC_SUSPENDED_THRESHOLD = 100_000_000
 
 
 @dataclass(slots=True, kw_only=True)
 class ChildBootstrap:
-    """A child's options; as file descriptors its ends of the two pipes and its board."""
+    """The startup parameters that a supervisor passes to a new child process.
+
+    `options` is the WorkerOptions as JSON. The integers are file descriptors: `reports`
+    is the pipe to the supervisor, `control` the pipe from it, and `board` the
+    StartedJobs shared memory.
+    """
 
     options: str
     reports: int
     control: int
     board: int
-    # The descriptor of its WatchdogFile. None from a supervisor of an earlier release.
+    # The file descriptor of the WatchdogFile, or None if the supervisor is an older release.
     watchdog: int | None = None
-    # The parent's sys.path: a project may be importable only by what manage.py added.
+    # The parent's sys.path. The project may be importable only through entries added by manage.py.
     path: list[str]
-    # PYTHONPATH as the project's own processes are to see it.
+    # The original PYTHONPATH, restored for subprocesses that the project starts.
     python_path: str | None
-    # The program that called Django's command line in the parent, and its arguments: a file,
-    # or a module that was started by `python -m`. None if it was another kind of program.
+    # The script, or the module run with `python -m`, that invoked the management
+    # command in the parent, and its arguments. None if the parent was started in
+    # another way.
     program: str | None = None
     is_module: bool = False
     arguments: list[str] = field(default_factory=list)
-    # Set by the child once all that it runs is imported.
+    # Set by the child once it has imported all the code that it runs.
     is_ready: bool = False
-    # What gc.get_threshold() was before the imports.
+    # The result of gc.get_threshold() before garbage collection was suspended for the imports.
     thresholds: tuple[int, ...] = ()
 
     @classmethod
-    def make(
+    def create(
         cls,
         options: str,
         reports: int,
@@ -60,8 +67,8 @@ class ChildBootstrap:
         board: int,
         watchdog: int | None = None,
     ) -> "ChildBootstrap":
-        """Return the bootstrap of a new child of this process."""
-        program, is_module, arguments = _program() or (None, False, [])
+        """Build the startup parameters for a new child of this process."""
+        program, is_module, arguments = _detect_program() or (None, False, [])
         return cls(
             options=options,
             reports=reports,
@@ -75,24 +82,26 @@ class ChildBootstrap:
             arguments=arguments,
         )
 
-    def environment(self) -> dict[str, str]:
-        """Return the child's environment: this one's, and the bootstrap."""
+    def build_environment(self) -> dict[str, str]:
+        """Return the child's environment: os.environ plus these parameters as JSON."""
         return {
             **os.environ,
-            VARIABLE: json.dumps(asdict(self)),
-            # To find Django and this package; apply() puts the project's own value back.
+            BOOTSTRAP_ENV_VAR: json.dumps(asdict(self)),
+            # Lets the child find Django and this package. apply() restores the original value.
             "PYTHONPATH": os.pathsep.join(self.path),
         }
 
     @classmethod
-    def take(cls) -> "ChildBootstrap":
-        """Return the bootstrap of this process, which a newer supervisor may have written."""
-        known = {field.name for field in fields(cls)}
-        raw = json.loads(os.environ[VARIABLE])
-        return cls(**{key: value for key, value in raw.items() if key in known})
+    def from_environment(cls) -> "ChildBootstrap":
+        """Read the parameters from the environment, ignoring keys of a newer supervisor."""
+        field_names = {field.name for field in fields(cls)}
+        raw = json.loads(os.environ[BOOTSTRAP_ENV_VAR])
+        return cls(**{key: value for key, value in raw.items() if key in field_names})
 
     def apply(self) -> None:
-        """Make imports work as in the parent, here and in processes started from here."""
+        """Restore the parent's sys.path and PYTHONPATH, and make the descriptors
+        non-inheritable.
+        """
         sys.path[:] = self.path
         if self.python_path is None:
             os.environ.pop("PYTHONPATH", None)
@@ -102,37 +111,39 @@ class ChildBootstrap:
             if descriptor is not None:
                 os.set_inheritable(descriptor, False)
 
-    def search_for_garbage(self) -> None:
-        """Have Python search for garbage as usual, unless the project has set when it does."""
-        if gc.get_threshold()[0] == _NO_SEARCH:
+    def restore_gc_thresholds(self) -> None:
+        """Restore the garbage collection thresholds, unless the project has set its own."""
+        if gc.get_threshold()[0] == _GC_SUSPENDED_THRESHOLD:
             gc.set_threshold(*self.thresholds)
 
-    def set_up(self, then: Callable[[BaseException | None], None]) -> NoReturn:
-        """Have the project set up Django as it did in the parent, call `then(None)` and exit.
+    def set_up_django(
+        self, callback: Callable[[BaseException | None], None]
+    ) -> NoReturn:
+        """Set up Django in the same way as the parent did, call `callback(None)` and exit.
 
-        The parent's program is run once more, with its arguments, as far as to
-        django.setup(): what follows there is not run. If it fails before, Django is set up
-        without it, and `then` gets what it raised.
+        The parent's program (usually manage.py) is run again with the same arguments,
+        but only up to its call of django.setup(). If it fails before that call, Django
+        is set up directly and the exception is passed to `callback`.
         """
-        process, setup, main = os.getpid(), django.setup, sys.modules["__main__"]
+        pid, setup, main = os.getpid(), django.setup, sys.modules["__main__"]
 
-        def go_on(failure: BaseException | None = None) -> NoReturn:
-            # Processes that tasks start by multiprocessing import it.
+        def run_callback_and_exit(failure: BaseException | None = None) -> NoReturn:
+            # Restore __main__, which processes started by tasks with multiprocessing import.
             sys.modules["__main__"] = main
-            os.environ.pop(VARIABLE, None)
-            then(failure)
+            os.environ.pop(BOOTSTRAP_ENV_VAR, None)
+            callback(failure)
             sys.exit()
 
-        def set_up_and_go_on(set_prefix: bool = True) -> None:
+        def patched_setup(set_prefix: bool = True) -> None:
             django.setup = setup
             setup(set_prefix)
-            if os.getpid() == process:  # else it is a copy that the program has forked
-                go_on()
+            if os.getpid() == pid:  # not in a fork made by the program
+                run_callback_and_exit()
 
         if self.program is None:
             setup()
-            go_on()
-        django.setup = set_up_and_go_on
+            run_callback_and_exit()
+        django.setup = patched_setup
         try:
             sys.argv = [self.program, *self.arguments]
             if self.is_module:
@@ -141,33 +152,33 @@ class ChildBootstrap:
                 runpy.run_path(self.program, run_name="__main__")
             raise RuntimeError(f"{self.program} ended without setting up Django.")
         except BaseException as error:
-            if django.setup is setup or os.getpid() != process:
+            if django.setup is setup or os.getpid() != pid:
                 raise
             failure = error
         django.setup = setup
         try:
             setup()
         except Exception:
-            # Most likely for the same reason, of which the first error tells more.
+            # The cause is probably the same, and the first error is more informative.
             raise failure from None
-        go_on(failure)
+        run_callback_and_exit(failure)
 
 
-def command(number: int) -> list[str]:
-    """Return the command of a child. `number` is only for people who list processes."""
+def build_command(number: int) -> list[str]:
+    """Return the command line that starts a child. `number` only labels it in `ps` output."""
     flags = [f"-W{option}" for option in sys.warnoptions]
     for name, value in sys._xoptions.items():
         flags.append(f"-X{name}" if value is True else f"-X{name}={value}")
-    # This file keeps its place: a later release may be installed by the time this is run.
-    # Without -P, Python would look for modules in this file's folder first.
+    # Don't move this file: a running supervisor uses this path after a newer release is
+    # installed. -P stops Python from adding this file's directory to sys.path.
     return [sys.executable, *flags, "-P", __file__, str(number)]
 
 
-def _program() -> tuple[str, bool, list[str]] | None:
-    """Return the program and the arguments by which Django's command line is running.
+def _detect_program() -> tuple[str, bool, list[str]] | None:
+    """Return (program, is_module, arguments) for the running management command, or None.
 
-    Only if the command is named among the arguments: a program that runs commands of its own
-    choice may do more beside, which is not to be done once more by each child.
+    Return None unless the command's name is among the arguments. A program that chooses
+    its own commands may have other side effects, which children must not repeat.
     """
     frame = sys._getframe()
     while frame.f_code.co_qualname != "ManagementUtility.execute":
@@ -189,37 +200,38 @@ def _program() -> tuple[str, bool, list[str]] | None:
 
 
 def _arguments_after(names: set[str]) -> list[str]:
-    """Return the arguments as they were given, since a program may take out its own."""
-    for place, word in enumerate(sys.orig_argv):
-        if word in names:
-            return sys.orig_argv[place + 1 :]
+    """Return the original command line arguments; the program may have altered sys.argv."""
+    for index, argument in enumerate(sys.orig_argv):
+        if argument in names:
+            return sys.orig_argv[index + 1 :]
     return sys.argv[1:]
 
 
 def main() -> None:
-    """Set up the project, run jobs until told to stop, and exit with 0."""
-    pid, bootstrap = os.getpid(), ChildBootstrap.take()
+    """Set up the project, run jobs until asked to stop, and exit with status 0."""
+    pid, bootstrap = os.getpid(), ChildBootstrap.from_environment()
     bootstrap.apply()
-    # What imports make stays. To search it for garbage again and again while they go on takes
-    # a fifth of the time of a start.
+    # Suspend garbage collection during imports. The objects they create are permanent,
+    # and scanning them repeatedly takes a fifth of the startup time.
     bootstrap.thresholds = gc.get_threshold()
-    gc.set_threshold(_NO_SEARCH)
-    # Ctrl-C and a closing terminal reach the whole process group; what follows is for the
-    # supervisor to say. It starts its children with all blocked, so that none comes early.
-    # Ignored rather than handled: so programs that a task runs live on, too.
+    gc.set_threshold(_GC_SUSPENDED_THRESHOLD)
+    # Ctrl-C and a terminal hangup reach the whole process group, but only the
+    # supervisor should react. It starts children with these signals blocked, so none
+    # arrives before this point. Unlike a handler, SIG_IGN is inherited, so subprocesses
+    # started by tasks survive too.
     for number in (signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
-    early: list[int] = []
-    signal.signal(signal.SIGTERM, lambda number, _: early.append(number))
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, HELD_BACK)
+    early_signals: list[int] = []
+    signal.signal(signal.SIGTERM, lambda number, _: early_signals.append(number))
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, STARTUP_BLOCKED_SIGNALS)
 
     def work(failure: BaseException | None) -> None:
         from django_leasequeue.worker.child import process
 
-        process.work(bootstrap, failure, early)
+        process.run_child(bootstrap, failure, early_signals)
 
     try:
-        bootstrap.set_up(work)
+        bootstrap.set_up_django(work)
     except BaseException as error:
         if bootstrap.is_ready or os.getpid() != pid:
             raise
@@ -231,6 +243,6 @@ def main() -> None:
         process.wait_for_change(bootstrap, error)
 
 
-# command() runs this file by its path, a supervisor of release 0.1.0 by `python -m`.
+# build_command() runs this file by its path; a 0.1.0 supervisor runs it with `python -m`.
 if __name__ == "__main__":
     main()

@@ -18,78 +18,83 @@ if TYPE_CHECKING:
     pass
 
 
-# Django's own StatReloader looks once a second, too.
-_LOOK_EVERY = 1.0
+# Seconds between checks for changed files, the same as Django's StatReloader.
+_POLL_SECONDS = 1.0
 
 
-class Watcher(BackgroundThread):
-    """A thread that calls `changed(path)` once, for the first file that changes.
+class FileWatcher(BackgroundThread):
+    """A thread that calls `on_change(path)` once, for the first source file that changes.
 
-    `error`: what kept the code from being loaded. The files that it came from are watched,
-    too, and so is a module that it missed: once that is there, it counts as changed.
+    `error` is the exception that prevented the code from loading, if any. The files in
+    its traceback are watched too. If it was caused by a missing module, the appearance
+    of that module counts as a change.
     """
 
     def __init__(
-        self, changed: Callable[[str], object], error: BaseException | None = None
+        self, on_change: Callable[[str], object], error: BaseException | None = None
     ) -> None:
         super().__init__("leasequeue-reload")
-        self._changed = changed
-        self._times: dict[Path, float] = {}
-        # Files that are no modules of this process: manage.py, and those that did not load.
-        self._more = {Path(file) for file in (sys.argv[0], *_files_of(error))}
-        self._missing = [name for name in _missing_in(error) if not _is_there(name)]
-        self._look()
+        self._on_change = on_change
+        self._mtimes: dict[Path, float] = {}
+        # Files that aren't in sys.modules: manage.py and files that failed to import.
+        self._extra_files = {
+            Path(file) for file in (sys.argv[0], *_traceback_files(error))
+        }
+        self._missing_modules = [
+            name for name in _missing_module_names(error) if not _module_exists(name)
+        ]
+        self._find_change()
         self.start()
 
     def work(self) -> None:
-        while not self._stop.wait(_LOOK_EVERY):
-            changed = self._look()
+        while not self._stop.wait(_POLL_SECONDS):
+            changed = self._find_change()
             if changed is not None:
-                self._changed(str(changed))
+                self._on_change(str(changed))
                 return
 
-    def _look(self) -> Path | str | None:
-        """Return a file that has changed since the last look, or a module that has appeared."""
-        for path in iter_all_python_module_files() | self._more:
+    def _find_change(self) -> Path | str | None:
+        """Return a file modified since the last check, or a missing module that now exists."""
+        for path in iter_all_python_module_files() | self._extra_files:
             try:
                 time = path.stat().st_mtime
             except OSError:
-                # Removed, or about to be replaced by an editor.
+                # The file was deleted, or an editor is replacing it.
                 continue
-            if self._times.setdefault(path, time) != time:
+            if self._mtimes.setdefault(path, time) != time:
                 return path
-        return next(filter(_is_there, self._missing), None)
+        return next(filter(_module_exists, self._missing_modules), None)
 
 
-def _chain(error: BaseException | None) -> Iterator[BaseException]:
-    """Yield an error and its causes."""
+def _exception_chain(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an exception and its chained causes."""
     while error is not None:
         yield error
         error = error.__cause__ or error.__context__
 
 
-def _files_of(error: BaseException | None) -> Iterator[str]:
-    """Yield the files that an error came through; the modules in them are not loaded."""
-    for cause in _chain(error):
+def _traceback_files(error: BaseException | None) -> Iterator[str]:
+    """Yield the files in an exception's traceback, which may be missing from sys.modules."""
+    for cause in _exception_chain(error):
         for frame, _ in traceback.walk_tb(cause.__traceback__):
             yield frame.f_code.co_filename
         if isinstance(cause, SyntaxError) and cause.filename:
             yield cause.filename
 
 
-def _missing_in(error: BaseException | None) -> Iterator[str]:
-    """Yield the names of modules that may be what an import has missed."""
-    for cause in _chain(error):
+def _missing_module_names(error: BaseException | None) -> Iterator[str]:
+    """Yield the names of modules whose absence may have caused an ImportError."""
+    for cause in _exception_chain(error):
         if isinstance(cause, ImportError) and cause.name:
             yield cause.name
-            # "tasks" of "from shop import tasks"; Python 3.11 does not tell it.
+            # name_from is "tasks" in "from shop import tasks". Python 3.11 doesn't set it.
             if part := getattr(cause, "name_from", None):
                 yield f"{cause.name}.{part}"
 
 
-def _is_there(module: str) -> bool:
+def _module_exists(module: str) -> bool:
     importlib.invalidate_caches()
     try:
         return find_spec(module) is not None
-    except Exception:  # the package that it is in may be as broken
+    except Exception:  # Importing its parent package may fail too.
         return False

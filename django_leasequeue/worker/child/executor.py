@@ -1,8 +1,8 @@
-"""Runs the claimed jobs of a child process, in threads and coroutines.
+"""Run the jobs that a child process has claimed, in threads and coroutines.
 
-Each run goes this way: `start()` gives it to a thread, or to the event loop if its task is
-`async def`; there the runner calls the task; the settler stores the outcome; then callbacks
-are called, and the job is no longer held.
+`Executor.start()` passes each job to a thread, or to the event loop if its task is
+`async def`. The runner calls the task, the Settler stores the outcome, the callbacks
+are called, and then the process no longer holds the job.
 """
 
 import asyncio
@@ -18,12 +18,16 @@ from django_leasequeue.conf import conf
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.jobs import events
 from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.settle import SettleResult, Verdict
+from django_leasequeue.jobs.settle import SettleResult, SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled, Outcome, Released
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker import output
-from django_leasequeue.worker.child.claimer import HORIZON, PATIENCE, ClaimAhead
+from django_leasequeue.worker.child.claimer import (
+    PREFETCH_GRACE_SECONDS,
+    PREFETCH_SECONDS,
+    PrefetchEstimator,
+)
 from django_leasequeue.worker.child.run_counter import RunCounter
 from django_leasequeue.worker.child.runs import (
     CoroutinePool,
@@ -33,13 +37,13 @@ from django_leasequeue.worker.child.runs import (
     ThreadPool,
 )
 from django_leasequeue.worker.child.settler import Settler
-from django_leasequeue.worker.child.timeout_policy import TimeLimits
+from django_leasequeue.worker.child.timeout_policy import TimeoutPolicy
 from django_leasequeue.worker.context import JobContext
-from django_leasequeue.worker.database import DatabaseReach
-from django_leasequeue.worker.liveness import Watched
-from django_leasequeue.worker.log import log_about, log_start, logger
+from django_leasequeue.worker.database import DatabaseReachability
+from django_leasequeue.worker.liveness import ThreadWatch
+from django_leasequeue.worker.log import log_job_message, log_start, logger
 from django_leasequeue.worker.messages import SupervisorLink
-from django_leasequeue.worker.options import LARGEST_CLAIM, WorkerOptions
+from django_leasequeue.worker.options import MAX_CLAIM_SIZE, WorkerOptions
 from django_leasequeue.worker.run import (
     atomic,
     callbacks,
@@ -47,270 +51,307 @@ from django_leasequeue.worker.run import (
     runner,
     transaction_renewal,
 )
-from django_leasequeue.worker.run.callbacks import CallbackThreads, warn_not_called
-from django_leasequeue.worker.run.outcome_rules import failure, let_go
+from django_leasequeue.worker.run.callbacks import (
+    CallbackThreads,
+    warn_callbacks_skipped,
+)
+from django_leasequeue.worker.run.outcome_rules import (
+    failed_attempt_outcome,
+    strip_traceback_locals,
+)
 from django_leasequeue.worker.run.progress_writer import ProgressWriter
 from django_leasequeue.worker.run.step_store import StepStore
-from django_leasequeue.worker.stopping import Stop
+from django_leasequeue.worker.stopping import StopState
 from django_leasequeue.worker.threads import untraced
 
-# Seconds that threads have to close their connections.
-_CLOSING = 5.0
-# Seconds for callbacks of the last outcomes, at a stop that has taken all its time: less than
-# a supervisor grants besides.
-_CALLING = 1.0
-# Seconds that coroutines which did not end in time have to clean up.
-_CANCELLING = 1.0
+# Seconds to wait at shutdown for threads to close their database connections.
+_THREAD_CLOSE_SECONDS = 5.0
+# Seconds to wait for the last callbacks after the shutdown timeout is used up. This
+# must be less than the extra time that the supervisor allows before it kills the child.
+_CALLBACK_WAIT_SECONDS = 1.0
+# Seconds that unfinished coroutines get to clean up after they are cancelled at shutdown.
+_CANCEL_WAIT_SECONDS = 1.0
 
 
 class Executor:
-    """Runs jobs and has their outcomes stored, for the loop of one process.
+    """Runs the jobs that the worker loop has claimed, and stores their outcomes.
 
-    `wake` is called when a run has ended and there may be room for more jobs.
+    `wake` is called when a run has ended and there may be capacity for more jobs.
     """
 
     def __init__(
         self,
         options: WorkerOptions,
-        leases: SupervisorLink,
-        running: HeldRuns,
-        stop: Stop,
+        link: SupervisorLink,
+        held_runs: HeldRuns,
+        stop: StopState,
         wake: Callable[[], None],
-        reach: DatabaseReach,
+        reachability: DatabaseReachability,
     ) -> None:
         self._database = options.database
-        self._leases, self._running = leases, running
-        self._stop, self._wake, self._reach = stop, wake, reach
-        self._is_stopping = lambda: stop.asked
+        self._link, self._held_runs = link, held_runs
+        self._stop, self._wake, self._reachability = stop, wake, reachability
+        self._is_stopping = lambda: stop.is_requested
         self._tracer = conf.tracer
         self.counter = RunCounter(options.database)
         self._progress = ProgressWriter(options.database)
         self._callbacks = CallbackThreads(
-            options.threads, options.database, self._callbacks_over
+            options.threads, options.database, self._on_callbacks_finished
         )
         self._steps = StepStore(options.database)
-        self._settler = Settler(options.database, self._settled, lambda: self.free < 0)
-        self.time_limits = TimeLimits(leases, running, stop)
-        self._threads = ThreadPool(options.threads, self._run, self._freed)
+        self._settler = Settler(
+            options.database, self._on_settled, lambda: self.free_capacity < 0
+        )
+        self.time_limits = TimeoutPolicy(link, held_runs, stop)
+        self._threads = ThreadPool(options.threads, self._run, self._on_capacity_freed)
         self._coroutines = CoroutinePool(
-            options.async_tasks, self._arun_watched, self._freed
+            options.async_tasks, self._arun_watched, self._on_capacity_freed
         )
-        # With `stop_after` jobs are counted as they are claimed, so none may be given back
-        # unstarted; and solo jobs are never claimed ahead.
-        self._may_claim_ahead = (
-            options.stop_after is None and options.suspects != "only"
-        )
-        self._forecast = ClaimAhead()
-        # The runs whose task is being called, in a thread or a coroutine.
-        self._active: set[Run] = set()
-        # How many jobs may be held, each with a line in StartedJobs, and the free lines.
-        self._most_held = leases.most_held
-        self._lines = deque(range(self._most_held))
-        # How many places have to be free before the loop is woken, and whether it was.
-        self._wake_from, self._woken = 1, False
-        # Whether the loop claims nothing because too much is held: see _has_enough.
-        self._held_up = False
-        # Ids of jobs whose outcomes were stored, until the loop takes them, and whether the loop
-        # wants to be woken for them.
-        self.stored: deque[list[int]] = deque()
-        self.wakes_on_store = False
-        # Atomic runs that had committed, and were in their on_commit() callbacks at abandon().
-        self._in_on_commit = 0
+        # `stop_after` counts jobs when they are claimed, so it can't use prefetching,
+        # which may release jobs unstarted. Jobs that need a process of their own are
+        # never prefetched.
+        self._can_prefetch = options.stop_after is None and options.suspects != "only"
+        self._estimator = PrefetchEstimator()
+        # The runs whose task is currently executing, in a thread or a coroutine.
+        self._active_runs: set[Run] = set()
+        # The maximum number of jobs held, and the indexes of the unused StartedJobs entries.
+        self._max_held_jobs = link.max_held_jobs
+        self._free_entries = deque(range(self._max_held_jobs))
+        # The free capacity at which to wake the loop, and whether it has already been woken.
+        self._wake_threshold, self._woken = 1, False
+        # Whether the loop has stopped claiming because `_is_saturated` was true.
+        self._is_claiming_paused = False
+        # Batches of ids of jobs whose outcomes were stored, which the loop consumes,
+        # and whether to wake the loop when a batch is added.
+        self.stored_ids: deque[list[int]] = deque()
+        self.wake_on_store = False
+        # The number of atomic runs that had committed and were still in their
+        # on_commit() callbacks when abandon() was called.
+        self._runs_in_on_commit = 0
 
     @property
-    def free(self) -> int:
-        """How many jobs would start at once, whether they are `async def` or not."""
-        return min(self._threads.free, self._coroutines.free)
+    def free_capacity(self) -> int:
+        """The number of jobs, sync or async, that could start immediately."""
+        return min(self._threads.free_capacity, self._coroutines.free_capacity)
 
-    def room(self) -> int:
-        """Return how many jobs to claim now: as many as would start at once or very soon.
+    def claim_limit(self) -> int:
+        """Return how many jobs to claim now: as many as could start immediately or very soon.
 
-        0 while enough are held; then `wake` is called once that changes.
+        Return 0 if the process holds too many jobs; `wake` is called when that changes.
         """
         self._woken = False
-        if self._has_enough:
-            self._held_up = True
+        if self._is_saturated:
+            self._is_claiming_paused = True
             return 0
-        ahead = self._ahead()
-        # Few claims of many jobs cost less than many claims of few.
-        self._wake_from = 1 - ahead // 2
-        free = self.free
-        return min(free + ahead, LARGEST_CLAIM) if free >= self._wake_from else 0
-
-    @property
-    def _has_enough(self) -> bool:
-        """Whether a whole claim would be more than it may hold, or callbacks pile up."""
-        held = len(self._running)
-        return self._callbacks.have_enough or held > self._most_held - LARGEST_CLAIM
-
-    @property
-    def _starts_no_jobs(self) -> bool:
-        return self._stop.asked or self.time_limits.is_retiring
-
-    def _ahead(self) -> int:
-        """Return how many jobs to claim beyond the free places."""
-        if not self._may_claim_ahead:
-            return 0
-        since = clock.now() - HORIZON
-        slow = [run for run in tuple(self._active) if (run.started_at or since) < since]
-        slow_coroutines = sum(run.is_async for run in slow)
-        # Which part of the places is not taken by slow runs.
-        parts = (
-            1 - (len(slow) - slow_coroutines) / self._threads.places,
-            1 - slow_coroutines / self._coroutines.places,
+        prefetch = self._prefetch_count()
+        # Wait until half of the prefetched jobs have started: a few large claims are
+        # cheaper than many small ones.
+        self._wake_threshold = 1 - prefetch // 2
+        free = self.free_capacity
+        return (
+            min(free + prefetch, MAX_CLAIM_SIZE) if free >= self._wake_threshold else 0
         )
-        return self._forecast.ahead(min(parts))
+
+    @property
+    def _is_saturated(self) -> bool:
+        """Whether a full claim could exceed the limit on held jobs, or callbacks are piling up."""
+        held = len(self._held_runs)
+        return self._callbacks.is_full or held > self._max_held_jobs - MAX_CLAIM_SIZE
+
+    @property
+    def _is_winding_down(self) -> bool:
+        return self._stop.is_requested or self.time_limits.is_retiring
+
+    def _prefetch_count(self) -> int:
+        """Return how many jobs to claim in addition to those that can start immediately."""
+        if not self._can_prefetch:
+            return 0
+        since = clock.now() - PREFETCH_SECONDS
+        slow = [
+            run for run in tuple(self._active_runs) if (run.started_at or since) < since
+        ]
+        slow_coroutines = sum(run.is_async for run in slow)
+        # The fractions of thread and coroutine capacity that aren't occupied by slow runs.
+        fractions = (
+            1 - (len(slow) - slow_coroutines) / self._threads.capacity,
+            1 - slow_coroutines / self._coroutines.capacity,
+        )
+        return self._estimator.prefetch_count(min(fractions))
 
     def start(self, jobs: list[ClaimedJob]) -> None:
-        """Run jobs as places become free, or release them if this process starts no more."""
+        """Queue claimed jobs for execution, or release them if this process is stopping."""
         now = clock.now()
-        runs = [self._run_of(job, now) for job in jobs]
-        self._running.add(runs)
-        if self._starts_no_jobs:
+        runs = [self._create_run(job, now) for job in jobs]
+        self._held_runs.add(runs)
+        if self._is_winding_down:
             for run in runs:
-                self._ended(run, Released())
+                self._submit_outcome(run, Released())
             return
-        plain: list[Run] = []
-        coroutines: list[Run] = []
+        sync_runs: list[Run] = []
+        async_runs: list[Run] = []
         for run in runs:
-            (coroutines if run.is_async else plain).append(run)
-        if coroutines:
-            self._coroutines.start(coroutines)
-        self._threads.start(plain)
+            (async_runs if run.is_async else sync_runs).append(run)
+        if async_runs:
+            self._coroutines.start(async_runs)
+        self._threads.start(sync_runs)
 
-    def give_back_late(self) -> None:
-        """Give back the jobs that should have started by now, for others to run."""
-        seconds = 0 if self.time_limits.is_retiring else HORIZON + PATIENCE
-        for run in self._running.close_late(seconds):
+    def release_unstarted(self) -> None:
+        """Release prefetched jobs that haven't started in time, so other workers can run them."""
+        seconds = (
+            0
+            if self.time_limits.is_retiring
+            else PREFETCH_SECONDS + PREFETCH_GRACE_SECONDS
+        )
+        for run in self._held_runs.close_unstarted(seconds):
             self._settler.put(run, Released())
 
-    def call_for_killed(self) -> None:
-        """Have the callbacks called of runs that were killed with another process."""
-        for killed in self._running.take_killed():
+    def queue_killed_callbacks(self) -> None:
+        """Queue the callbacks of runs that were killed along with another child process."""
+        for killed in self._held_runs.take_killed():
             self._callbacks.put(killed)
 
-    def rescue(self, stalled: list[threading.Thread]) -> None:
-        """Replace the settler if it has stalled, so that finished jobs don't run again."""
+    def recover_from_stall(self, stalled: list[threading.Thread]) -> None:
+        """Replace the settler thread if it has stalled, so that finished jobs don't run again."""
         if self._settler.thread in stalled:
-            self._settler = self._settler.successor()
+            self._settler = self._settler.create_replacement()
 
-    def abandon(self, give_back: bool) -> int:
-        """Stop waiting for the jobs that still run; return how many.
+    def abandon(self, release: bool) -> int:
+        """Stop waiting for the jobs that are still running, and return how many there are.
 
-        `give_back`: whether to give them back here, or to leave that to the supervisor.
+        If `release` is true, release the jobs here; otherwise the supervisor releases
+        them.
         """
-        left = [run for run in self._running.unfinished() if self._running.close(run)]
-        for run in left:
-            # Its thread goes on for as long as the process does.
+        unfinished = [
+            run for run in self._held_runs.unfinished() if self._held_runs.close(run)
+        ]
+        for run in unfinished:
+            # The run's thread can't be stopped, so notify the task that it has lost its lease.
             run.context.lose("the worker stopped")
-            if (success := run.context.committed) is not None:
-                self._in_on_commit += 1
-                written = SettleResult(Verdict.WRITTEN)
-                self._settled([(run, callbacks.run_ended(run, success, written))])
-            elif give_back:
+            if (success := run.context.committed_outcome) is not None:
+                self._runs_in_on_commit += 1
+                written = SettleResult(SettleStatus.WRITTEN)
+                self._on_settled(
+                    [(run, callbacks.record_run_end(run, success, written))]
+                )
+            elif release:
                 self._settler.put(run, Released(why=events.WORKER_STOPS))
             elif run.span is not None:
                 run.span.end(Released())
-        return len(left) - self._in_on_commit
+        return len(unfinished) - self._runs_in_on_commit
 
-    def close(self, seconds: float, left: int) -> int:
-        """Store the outcomes that are left, for `seconds` at the most, and end all threads.
+    def close(self, seconds: float, unfinished: int) -> int:
+        """Spend up to `seconds` storing the remaining outcomes, then stop all threads.
 
-        `left`: how many jobs still run; their threads can't be ended. Returns how many
-        callbacks still run, in threads that can't be ended either.
+        `unfinished` is the number of jobs still running, whose threads can't be
+        stopped. Return the number of callbacks still running, which can't be stopped
+        either.
         """
         self._settler.close(seconds)
-        self.call_for_killed()
-        calling = self._callbacks.close(_CALLING) + self._in_on_commit
-        self._progress.close(_CLOSING)
-        self._steps.close(_CLOSING)
-        self._coroutines.close(_CANCELLING if left else _CLOSING)
-        self._threads.close(0 if left or self._in_on_commit else _CLOSING)
+        self.queue_killed_callbacks()
+        running_callbacks = (
+            self._callbacks.close(_CALLBACK_WAIT_SECONDS) + self._runs_in_on_commit
+        )
+        self._progress.close(_THREAD_CLOSE_SECONDS)
+        self._steps.close(_THREAD_CLOSE_SECONDS)
+        self._coroutines.close(
+            _CANCEL_WAIT_SECONDS if unfinished else _THREAD_CLOSE_SECONDS
+        )
+        self._threads.close(
+            0 if unfinished or self._runs_in_on_commit else _THREAD_CLOSE_SECONDS
+        )
         self.time_limits.close()
-        # Those that have arrived since then, if any.
-        warn_not_called(self._running.take_killed())
-        return calling
+        # Warn about killed runs that were reported too late for their callbacks to be called.
+        warn_callbacks_skipped(self._held_runs.take_killed())
+        return running_callbacks
 
-    def _run_of(self, job: ClaimedJob, came_at: float) -> Run:
+    def _create_run(self, job: ClaimedJob, received_at: float) -> Run:
         try:
             task = registry.get(job.task)
         except UnknownTask:
-            task = None  # the runner returns the outcome for that
+            task = None  # The runner handles an unknown task.
         limit = self.time_limits.limit_for(job, task)
         context = JobContext(job, task, self._is_stopping, limit)
         context.step_store, context.database = self._steps, self._database
-        run = Run(job, task, context, came_at)
-        if (task and task.takes_context) or middleware.loaded():
-            # Only then can progress be reported: the reference cycle that this makes takes
-            # time to collect.
+        run = Run(job, task, context, received_at)
+        if (task and task.takes_context) or middleware.load_middleware():
+            # Set on_progress only if the task or middleware can use it: it creates a
+            # reference cycle, which is slow to garbage collect.
             context.on_progress = partial(self._progress.put, run)
         return run
 
     def _run(self, run: Run) -> None:
         """Run a job in this thread."""
-        if not self._take_turn(run):
+        if not self._try_start(run):
             return
         try:
             if run.task is not None and run.task.atomic:
                 self._run_atomic(run)
             else:
-                begin = partial(self._begin, run)
-                self._ended(run, runner.run(run.job, run.context, begin))
+                begin = partial(self._before_task, run)
+                self._submit_outcome(run, runner.run(run.job, run.context, begin))
         except BaseException as error:
-            self._ended(run, _broken(run, error))
+            self._submit_outcome(run, _internal_error_outcome(run, error))
         finally:
-            self._leave(run)
+            self._deactivate(run)
 
-    def _take_turn(self, run: Run) -> bool:
-        """Note that a job's turn has come; return whether it is still to be run."""
-        if not self._running.begin(run):
+    def _try_start(self, run: Run) -> bool:
+        """Mark a run as started; return False if it must be released or cancelled instead."""
+        if not self._held_runs.mark_started(run):
             return False
-        # Before the start, the clock is reason enough: see own_lease.may_last().
+        # A job that hasn't started is dropped as soon as its lease has expired by the
+        # local clock, without the check in transaction_renewal.may_still_own_job().
         is_lost = run.context.told_why is not None or not run.job.is_held
-        # Whether such a job has expired, the database's clock decides once it is given back.
+        # Release a job that is past its start deadline. The database's clock then
+        # decides whether it has expired.
         is_late = run.job.start_by is not None and clock.now() >= run.job.start_by
-        if self._starts_no_jobs or is_lost or is_late or self._reach.is_lost:
-            # Given back, if this process still has the lease.
-            self._ended(run, Released())
+        if (
+            self._is_winding_down
+            or is_lost
+            or is_late
+            or self._reachability.is_unreachable
+        ):
+            # The release only takes effect if this process still holds the lease.
+            self._submit_outcome(run, Released())
             return False
         if run.context.cancel_requested:
-            self._ended(run, Cancelled())
+            self._submit_outcome(run, Cancelled())
             return False
-        transaction_renewal.enter(run)
-        self._active.add(run)
-        run.line = self._lines.popleft()
+        transaction_renewal.set_current_run(run)
+        self._active_runs.add(run)
+        run.entry_index = self._free_entries.popleft()
         run.job.began_at = run.started_at
         if self._tracer is not None:
             run.span = self._tracer.start_run(run.job)
         return True
 
-    def _leave(self, run: Run) -> None:
+    def _deactivate(self, run: Run) -> None:
         if run.span is not None:
             run.span.leave()
-        self._active.discard(run)
+        self._active_runs.discard(run)
         assert run.started_at is not None
-        self._forecast.ended(run.started_at)
+        self._estimator.record_run(run.started_at)
 
-    def _freed(self) -> None:
-        if self._woken or self._threads.free < self._wake_from:
+    def _on_capacity_freed(self) -> None:
+        """Wake the loop once enough threads and coroutines are free for another claim."""
+        if self._woken or self._threads.free_capacity < self._wake_threshold:
             return
-        if self._coroutines.free >= self._wake_from:
+        if self._coroutines.free_capacity >= self._wake_threshold:
             self._woken = True
             self._wake()
 
     def _run_atomic(self, run: Run) -> None:
-        """Run the job of an atomic task, whose success is settled in its own transaction."""
+        """Run an atomic task, whose success is stored in the task's own transaction."""
         outcome, settled = atomic.run_and_settle(
             run.job,
             run.context,
             using=self._database,
             settle=self._settle_now,
-            begin=partial(self._begin, run),
+            begin=partial(self._before_task, run),
         )
         if settled is None:
-            self._ended(run, outcome)
-        elif self._running.close(run):
-            self._settled([(run, callbacks.run_ended(run, outcome, settled))])
+            self._submit_outcome(run, outcome)
+        elif self._held_runs.close(run):
+            self._on_settled([(run, callbacks.record_run_end(run, outcome, settled))])
 
     def _settle_now(self, job: ClaimedJob, outcome: Outcome) -> SettleResult:
         jobs = Job.objects.using(self._database)
@@ -319,90 +360,96 @@ class Executor:
             return jobs.settle([(job, outcome)], with_writes=True)[0]
 
     async def _arun_watched(self, run: Run) -> None:
-        watched = Watched([run], asyncio.current_task()).start()
+        watched = ThreadWatch([run], asyncio.current_task()).start()
         await self._arun(run)
         watched.stop()
 
     async def _arun(self, run: Run) -> None:
         """Run a job of an `async def` task in this event loop."""
-        if not self._take_turn(run):
+        if not self._try_start(run):
             return
         try:
             outcome = await runner.arun(
                 run.job,
                 run.context,
                 self._coroutines.connection_threads,
-                partial(self._abegin, run),
+                partial(self._abefore_task, run),
             )
         except asyncio.CancelledError:
             outcome = Released(why=events.WORKER_STOPS)
         except BaseException as error:
-            outcome = _broken(run, error)
+            outcome = _internal_error_outcome(run, error)
         finally:
-            self._leave(run)
-        self._ended(run, outcome)
+            self._deactivate(run)
+        self._submit_outcome(run, outcome)
 
-    def _begin(self, run: Run) -> None:
+    def _before_task(self, run: Run) -> None:
         """Report that the task is about to be called."""
         self._report_start(run)
-        callbacks.started(run.job, run.task, self._database)
+        callbacks.send_job_started(run.job, run.task, self._database)
 
-    async def _abegin(self, run: Run) -> None:
+    async def _abefore_task(self, run: Run) -> None:
         self._report_start(run)
-        await callbacks.astarted(run.job, run.task, self._database)
+        await callbacks.asend_job_started(run.job, run.task, self._database)
 
     def _report_start(self, run: Run) -> None:
-        # First of all, so that the supervisor knows which jobs ran if the task ends the process.
-        assert run.line is not None
-        self._leases.started(run.job, run.line)
+        # Report the start first, so that the supervisor knows the job ran if it crashes
+        # the process.
+        assert run.entry_index is not None
+        self._link.started(run.job, run.entry_index)
         log_start(run.job)
-        output.catch_up()
+        output.wait_for_backlog()
 
-    def _ended(self, run: Run, outcome: Outcome) -> None:
-        """Have the outcome of a run stored, unless its job was given back meanwhile."""
+    def _submit_outcome(self, run: Run, outcome: Outcome) -> None:
+        """Queue a run's outcome for storing, unless its job has already been released."""
         if run.context.lost_database:
-            self._reach.lose()
-        if self._running.close(run):
+            self._reachability.mark_unreachable()
+        if self._held_runs.close(run):
             self._settler.put(run, outcome)
 
-    def _settled(self, done: list[tuple[Run, str]]) -> None:
-        """Let go of runs whose outcomes are stored or refused; `done`: see Settler."""
+    def _on_settled(self, done: list[tuple[Run, str]]) -> None:
+        """Clean up after runs whose outcomes were stored, or refused after a lost lease.
+
+        `done` contains (run, outcome label) pairs, as passed by Settler.
+        """
         runs = [run for run, _ in done]
         self.counter.count(runs)
-        self._running.remove(self._callbacks.take(runs))
-        ids_by_word: defaultdict[tuple[UUID, str], list[int]] = defaultdict(list)
-        # Neighbours are mostly alike, and hashing a UUID is slow.
-        for key, alike in groupby(done, lambda one: (one[0].job.token, one[1])):
-            ids_by_word[key] += [run.job.id for run, _ in alike]
-        for (token, word), ids in ids_by_word.items():
-            self._leases.finished(token, ids, word)
-        self._lines.extend([run.line for run in runs if run.line is not None])
-        self.stored.extend(ids_by_word.values())
-        if self.wakes_on_store:
+        self._held_runs.remove(self._callbacks.queue_callbacks(runs))
+        ids_by_label: defaultdict[tuple[UUID, str], list[int]] = defaultdict(list)
+        # Group adjacent runs first: they usually share a key, and hashing a UUID is slow.
+        for key, group in groupby(done, lambda one: (one[0].job.token, one[1])):
+            ids_by_label[key] += [run.job.id for run, _ in group]
+        for (token, label), ids in ids_by_label.items():
+            self._link.finished(token, ids, label)
+        self._free_entries.extend(
+            [run.entry_index for run in runs if run.entry_index is not None]
+        )
+        self.stored_ids.extend(ids_by_label.values())
+        if self.wake_on_store:
             self._wake()
-        self._wake_if_awaited()
+        self._wake_loop_if_waiting()
 
-    def _callbacks_over(self, run: Run | KilledRun) -> None:
-        """Note that all callbacks of a run have ended."""
+    def _on_callbacks_finished(self, run: Run | KilledRun) -> None:
+        """Stop holding a run after all of its callbacks have finished."""
         if isinstance(run, KilledRun):
-            self._running.remove_killed(run)
+            self._held_runs.remove_killed(run)
         else:
-            self._running.remove([run])
-        self._wake_if_awaited()
+            self._held_runs.remove([run])
+        self._wake_loop_if_waiting()
 
-    def _wake_if_awaited(self) -> None:
-        """Wake the loop if it waits until fewer jobs are held."""
-        if self._held_up and not self._has_enough:
-            self._held_up = False
+    def _wake_loop_if_waiting(self) -> None:
+        """Wake the loop if it is waiting for the number of held jobs to drop."""
+        if self._is_claiming_paused and not self._is_saturated:
+            self._is_claiming_paused = False
             self._wake()
-        # A stop, a drain and a job that is to run solo wait for what is stored.
-        if self._stop.asked or not self._running:
+        # A shutdown, a drain and a job that must run alone all wait for held jobs to finish.
+        if self._stop.is_requested or not self._held_runs:
             self._wake()
 
 
-def _broken(run: Run, error: BaseException) -> Outcome:
-    """Return the outcome of a run in which the worker's own code raised."""
+def _internal_error_outcome(run: Run, error: BaseException) -> Outcome:
+    """Log an internal error of the worker and return the outcome for the affected run."""
     job = run.job
     text = ": this run was ended by an internal error in the worker."
-    log_about(logger.critical, job, text, error=error)
-    return let_go(failure(job, None, error))
+    log_job_message(logger.critical, job, text, error=error)
+    return strip_traceback_locals(failed_attempt_outcome(job, None, error))

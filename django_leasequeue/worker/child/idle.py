@@ -1,8 +1,9 @@
-"""Wakes an idle child when there may be a job.
+"""Wake an idle child process when a job may be available.
 
-The loop sleeps after a claim that found nothing. Listener ends the sleep when PostgreSQL
-notifies of a dispatch; WatchChanges when the database has changed, on SQLite, MySQL and
-MariaDB; IdleSleep itself lets the loop look at each POLL_INTERVAL.
+The worker loop sleeps after a claim that found nothing. On PostgreSQL, NotifySleep ends
+the sleep when a dispatch sends a notification. On SQLite, MySQL and MariaDB,
+ChangeDetectingSleep ends it when the database changes. The base class, IdleSleep,
+simply polls every POLL_INTERVAL.
 """
 
 import threading
@@ -19,50 +20,54 @@ from django_leasequeue.worker.database import DatabaseRetry
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.sleeping import SelfPipe, Wakeup
-from django_leasequeue.worker.statement_timeout import TimeLimit
+from django_leasequeue.worker.statement_timeout import StatementTimeout
 from django_leasequeue.worker.threads import call_untraced
 
-# Seconds between two looks of a loop that is woken, of which up to a fifth is taken off: for
-# jobs that come without a notification, such as by a long transaction that began before the
-# loop slept.
-SAFETY_NET = 1.25
-# Seconds after which to look again once the worker is known to wait: a dispatch may have
-# seen that no worker does, and commit only after the first look.
-_LOOKS = (0.02, 0.1)
-# Seconds between two signs of life, and until the server ends a session that gives none.
-_CHECK_EVERY = 30.0
-_IDLE_AT_MOST = 90
-# Notifications that came while the loop was awake, and wake-ups in a row that found no job:
-# from there on notifications cost those that dispatch more than they are worth.
-_UNHEEDED = 3
-_FRUITLESS = 20
-# Seconds without notifications after that, doubled up to the second one while that is so, and
-# how often the loop looks meanwhile.
-_FIRST_REST, _LONGEST_REST = 0.1, 1.6
-_LOOKS_IN_A_REST = 10
-# Seconds at the end for the thread to close its connection.
-_CLOSING = 2.0
+# Seconds between polls while wake-ups are working (less up to 20% jitter). These polls
+# catch jobs that arrive without a notification, such as from a long transaction that
+# began before the sleep.
+FALLBACK_POLL_SECONDS = 1.25
+# Delays, in seconds, of the extra polls after the worker registers as waiting. A
+# dispatch that saw no waiting worker, and so didn't notify, may commit after the first
+# poll.
+_EXTRA_POLL_DELAYS = (0.02, 0.1)
+# Seconds between keepalives on the listening connection, and the idle time after which
+# the server closes that session.
+_KEEPALIVE_SECONDS = 30.0
+_SESSION_IDLE_TIMEOUT_SECONDS = 90
+# Notifications are suspended after this many arrive while the loop is awake, or after
+# this many consecutive wake-ups find no job. They then cost dispatchers more than they
+# save.
+_MAX_PENDING_NOTIFICATIONS = 3
+_MAX_EMPTY_WAKEUPS = 20
+# Initial and maximum seconds for which notifications are suspended (doubling while the
+# overload lasts), and the number of polls during one suspension.
+_MIN_SUSPEND_SECONDS, _MAX_SUSPEND_SECONDS = 0.1, 1.6
+_POLLS_PER_SUSPENSION = 10
+# Seconds to wait at shutdown for the listener thread to close its connection.
+_THREAD_CLOSE_SECONDS = 2.0
 
-# Of WatchChanges:
-# Seconds between two looks at the mark that changes with each write, of which a job waits half.
-# Each costs some tenth of a millisecond of processor time, mostly for waking up: fifty a second
-# are half a percent.
-_FILE_EVERY, _SERVER_EVERY = 0.02, 0.05
-# The same where a file's mark is looked at soon after a job.
-_FILE_RECENTLY = 0.008
-# On servers any statement of any client changes the mark, so looks for jobs are limited: so
-# many in a row after a job was found, and so many a second beside them.
-_WATCH_LOOKS = 100.0
-_LOOKS_A_SECOND = 1.0
-# How many seconds "recently" is. On a server the mark is not relied on for so long: nodes of
-# a cluster count their own statements only.
-_RECENTLY = 10.0
+# Seconds between reads of the database's change marker by ChangeDetectingSleep, for
+# SQLite and for database servers. A new job waits half of this on average. A read costs
+# about 0.1 ms of CPU time, mostly for waking up, so fifty per second use 0.5% of a
+# core.
+_SQLITE_CHECK_SECONDS, _SERVER_CHECK_SECONDS = 0.02, 0.05
+# The shorter interval for reading SQLite's change marker soon after a job was found.
+_SQLITE_FAST_CHECK_SECONDS = 0.008
+# On a database server, any client's statement changes the marker, so the resulting
+# polls are rate limited by a token bucket. These are its size and refill rate; finding
+# a job refills it.
+_MAX_POLL_BURST = 100.0
+_POLLS_PER_SECOND = 1.0
+# Seconds for which a found job counts as recent. During this time a server's change
+# marker isn't relied on, because each node of a cluster counts only its own statements.
+_RECENT_JOB_SECONDS = 10.0
 
 
 class IdleSleep:
-    """The loop's sleep after a claim that found nothing. For the loop's thread only.
+    """Sleeps between polls after a claim found no job. Use it only in the loop's thread.
 
-    No job that comes ends this one; subclasses know of them.
+    This base class doesn't wake up when a job is dispatched; its subclasses do.
     """
 
     def __init__(self, wakeup: Wakeup) -> None:
@@ -70,60 +75,65 @@ class IdleSleep:
 
     @property
     def interval(self) -> float:
-        """The longest sleep, in seconds: for so long it may be relied on."""
+        """The maximum number of seconds that the loop should sleep between polls."""
         return conf.poll_interval
 
     def sleep(self, seconds: float) -> None:
-        """Sleep for so long at the most. What happened since the last look ends it at once."""
+        """Sleep for up to `seconds`. Return immediately if woken since the last poll."""
         self._wakeup.sleep(seconds)
 
-    def found(self) -> None:
-        """Note that a look has found jobs."""
+    def note_jobs_found(self) -> None:
+        """Record that a poll has found jobs."""
 
     def close(self) -> None:
-        """End what watches for jobs."""
+        """Stop watching for new jobs."""
 
 
-def idle_sleep(options: WorkerOptions, wakeup: Wakeup) -> IdleSleep:
-    """Return the sleep that suits the database."""
+def create_idle_sleep(options: WorkerOptions, wakeup: Wakeup) -> IdleSleep:
+    """Return the IdleSleep implementation that suits the database."""
     connection = connections[options.database]
-    # A drain sleeps only for moments, and in a caller's transaction, as in a test, the next look
-    # sees the jobs that were dispatched in it anyway.
+    # Plain polling is enough for a drain, which only sleeps briefly, and inside a
+    # caller's transaction (as in a test), where the next poll sees the jobs dispatched
+    # in it.
     if options.drain or connection.in_atomic_block:
         return IdleSleep(wakeup)
     if connection.vendor != "postgresql":
-        return WatchChanges(options.database, wakeup)
+        return ChangeDetectingSleep(options.database, wakeup)
     if not (conf.notify and db.can_listen(connection)):
         return IdleSleep(wakeup)
-    return Listener(options.database, wakeup)
+    return NotifySleep(options.database, wakeup)
 
 
-class State(Enum):
+class NotifyState(Enum):
     """Whether dispatches notify this worker."""
 
-    AWAY = "no connection"
+    DISCONNECTED = "no connection"
     READY = "connected"
     WAITING = "dispatches notify"
-    RESTING = "too many notifications"
+    SUSPENDED = "too many notifications"
 
 
-class Listener(IdleSleep):
-    """The sleep on PostgreSQL: see db.notify. Has a thread with its own connection."""
+class NotifySleep(IdleSleep):
+    """An IdleSleep that PostgreSQL notifications interrupt (see db.notify).
+
+    A background thread listens on its own connection.
+    """
 
     def __init__(self, database: str, wakeup: Wakeup) -> None:
         super().__init__(wakeup)
         self._database = database
         self._pipe = SelfPipe()
         self._lock = threading.Lock()
-        self._state = State.AWAY
-        # Notifications since the loop last woke up; wake-ups since it last found a job.
-        self._unheeded = self._fruitless = 0
+        self._state = NotifyState.DISCONNECTED
+        # Notifications received since the loop last woke up, and wake-ups since it last
+        # found a job.
+        self._pending_notifications = self._empty_wakeups = 0
         self._is_asleep = self._stopping = False
-        self._rest = _FIRST_REST
-        # By clock.now(): when the state began, and when to wake the loop once more.
-        self._since = 0.0
-        self._looks: list[float] = []
-        # Started by the first sleep: a busy worker needs no notifications.
+        self._suspend_seconds = _MIN_SUSPEND_SECONDS
+        # When the current state began, and the times of the extra polls, as `clock.now()` values.
+        self._state_since = 0.0
+        self._extra_poll_times: list[float] = []
+        # The first sleep() starts the thread, since a busy worker needs no notifications.
         self._thread = threading.Thread(
             target=call_untraced,
             args=(self._run,),
@@ -131,39 +141,41 @@ class Listener(IdleSleep):
             daemon=True,
         )
 
-    # For the loop's thread: see IdleSleep.
+    # Methods called in the loop's thread (the IdleSleep interface).
 
     @property
     def interval(self) -> float:
-        if self._state is State.AWAY:
+        if self._state is NotifyState.DISCONNECTED:
             return conf.poll_interval
-        if self._state is State.RESTING:
-            return min(self._rest / _LOOKS_IN_A_REST, conf.poll_interval)
-        return max(conf.poll_interval, SAFETY_NET)
+        if self._state is NotifyState.SUSPENDED:
+            return min(
+                self._suspend_seconds / _POLLS_PER_SUSPENSION, conf.poll_interval
+            )
+        return max(conf.poll_interval, FALLBACK_POLL_SECONDS)
 
-    def found(self) -> None:
-        self._fruitless = 0
+    def note_jobs_found(self) -> None:
+        self._empty_wakeups = 0
 
     def sleep(self, seconds: float) -> None:
         if self._thread.ident is None:
             self._thread.start()
         with self._lock:
-            self._is_asleep = not self._unheeded
-            # What has come so far is covered by the look that follows.
-            self._unheeded = 0
+            self._is_asleep = not self._pending_notifications
+            # The next poll covers all notifications received so far.
+            self._pending_notifications = 0
             if not self._is_asleep:
                 return
-            must_ask = self._state is State.READY
-        if must_ask:
+            must_register = self._state is NotifyState.READY
+        if must_register:
             self._pipe.wake()
         self._wakeup.sleep(seconds)
         with self._lock:
             self._is_asleep = False
-            if self._unheeded:
-                self._fruitless += 1
-            self._unheeded = 0
-            must_rest = self._fruitless >= _FRUITLESS
-        if must_rest:
+            if self._pending_notifications:
+                self._empty_wakeups += 1
+            self._pending_notifications = 0
+            must_suspend = self._empty_wakeups >= _MAX_EMPTY_WAKEUPS
+        if must_suspend:
             self._pipe.wake()
 
     def close(self) -> None:
@@ -172,196 +184,218 @@ class Listener(IdleSleep):
             self._pipe.close()
             return
         self._pipe.wake()
-        self._thread.join(_CLOSING)
+        self._thread.join(_THREAD_CLOSE_SECONDS)
 
-    # The listener's own thread.
+    # Methods called in the listener thread.
 
     def _run(self) -> None:
-        outage = DatabaseRetry("listen for jobs", self._database)
+        retry = DatabaseRetry("listen for jobs", self._database)
         while not self._stopping:
             try:
-                with TimeLimit(self._database):
-                    line = db.Listener(
-                        self._database, Job._meta.db_table, _IDLE_AT_MOST
+                with StatementTimeout(self._database):
+                    listener = db.NotifyListener(
+                        self._database,
+                        Job._meta.db_table,
+                        _SESSION_IDLE_TIMEOUT_SECONDS,
                     )
-                outage.worked()
-                self._serve(line)
-            except db.SharedSession as error:
+                retry.record_success()
+                self._listen(listener)
+            except db.PooledConnectionError as error:
                 logger.warning(
                     "Workers poll for jobs, since %s: set NOTIFY to False, or connect them "
                     "directly to the database server.",
                     error,
                     extra={"database": self._database},
                 )
-                self._enter(State.AWAY)
+                self._set_state(NotifyState.DISCONNECTED)
                 break
             except Exception as error:
-                pause = outage.failed(error)
-                self._enter(State.AWAY)
-                # The loop sleeps for as long as if notifications came.
+                pause = retry.record_failure(error)
+                self._set_state(NotifyState.DISCONNECTED)
+                # Wake the loop, which chose a long sleep because it expected notifications.
                 self._wakeup.wake()
-                self._pause(pause)
+                self._sleep_unless_stopping(pause)
         connections[self._database].close()
         self._pipe.close()
 
-    def _serve(self, line: db.Listener) -> None:
-        """Listen until told to stop. Raises the database's errors."""
+    def _listen(self, listener: db.NotifyListener) -> None:
+        """Listen for notifications until close() is called. Database errors are propagated."""
         checked_at = clock.now()
-        self._enter(State.READY)
-        self._wakeup.wake()  # so that the loop comes to wait for this
+        self._set_state(NotifyState.READY)
+        self._wakeup.wake()  # The loop's next sleep enables notifications.
         with DefaultSelector() as selector:
-            selector.register(line, EVENT_READ)
-            selector.register(self._pipe.descriptor, EVENT_READ)
+            selector.register(listener, EVENT_READ)
+            selector.register(self._pipe.read_fd, EVENT_READ)
             while not self._stopping:
-                ends = self._next_step(checked_at + _CHECK_EVERY)
-                ready = selector.select(max(ends - clock.now(), 0))
+                deadline = self._next_wakeup_at(checked_at + _KEEPALIVE_SECONDS)
+                ready = selector.select(max(deadline - clock.now(), 0))
                 self._pipe.clear()
-                if any(key.fileobj is line for key, _ in ready):
-                    self._tell(line.hear())
-                if clock.now() >= checked_at + _CHECK_EVERY:
+                if any(key.fileobj is listener for key, _ in ready):
+                    self._handle_notifications(listener.drain_notifications())
+                if clock.now() >= checked_at + _KEEPALIVE_SECONDS:
                     checked_at = clock.now()
-                    with TimeLimit(self._database):
-                        line.check()
-                self._step(line)
+                    with StatementTimeout(self._database):
+                        listener.ping()
+                self._update_state(listener)
 
-    def _step(self, line: db.Listener) -> None:
-        """Change the state as the loop and the notifications require, and wake the loop."""
+    def _update_state(self, listener: db.NotifyListener) -> None:
+        """Enable or suspend notifications as needed, and wake the loop for extra polls."""
         now = clock.now()
         with self._lock:
-            asleep, too_much = self._is_asleep, self._told_too_much()
-        if self._state is State.RESTING and now >= self._since + self._rest:
-            self._enter(State.READY)
+            asleep, is_overloaded = self._is_asleep, self._check_overload()
+        if (
+            self._state is NotifyState.SUSPENDED
+            and now >= self._state_since + self._suspend_seconds
+        ):
+            self._set_state(NotifyState.READY)
         match self._state:
-            case State.READY if asleep:
-                with TimeLimit(self._database):
-                    line.wait()
-                self._enter(State.WAITING)
-                self._looks = [now + seconds for seconds in (0.0, *_LOOKS)]
-            case State.WAITING if too_much:
-                lasted = now - self._since
-                with TimeLimit(self._database):
-                    line.rest()
-                self._rest = min(2 * self._rest, _LONGEST_REST)
-                if lasted > self._rest:
-                    self._rest = _FIRST_REST
-                self._enter(State.RESTING)
-                self._looks = []
-                self._wakeup.wake()  # so that it looks more often
-        while self._looks and self._looks[0] <= clock.now():
-            del self._looks[0]
+            case NotifyState.READY if asleep:
+                with StatementTimeout(self._database):
+                    listener.start_waiting()
+                self._set_state(NotifyState.WAITING)
+                self._extra_poll_times = [
+                    now + seconds for seconds in (0.0, *_EXTRA_POLL_DELAYS)
+                ]
+            case NotifyState.WAITING if is_overloaded:
+                lasted = now - self._state_since
+                with StatementTimeout(self._database):
+                    listener.stop_waiting()
+                self._suspend_seconds = min(
+                    2 * self._suspend_seconds, _MAX_SUSPEND_SECONDS
+                )
+                if lasted > self._suspend_seconds:
+                    self._suspend_seconds = _MIN_SUSPEND_SECONDS
+                self._set_state(NotifyState.SUSPENDED)
+                self._extra_poll_times = []
+                self._wakeup.wake()  # The loop must now poll more often.
+        while self._extra_poll_times and self._extra_poll_times[0] <= clock.now():
+            del self._extra_poll_times[0]
             self._wakeup.wake()
 
-    def _told_too_much(self) -> bool:
-        if self._unheeded >= _UNHEEDED or self._fruitless >= _FRUITLESS:
-            self._fruitless = 0
+    def _check_overload(self) -> bool:
+        if (
+            self._pending_notifications >= _MAX_PENDING_NOTIFICATIONS
+            or self._empty_wakeups >= _MAX_EMPTY_WAKEUPS
+        ):
+            self._empty_wakeups = 0
             return True
         return False
 
-    def _tell(self, notifications: int) -> None:
+    def _handle_notifications(self, notifications: int) -> None:
         with self._lock:
-            self._unheeded += notifications
-            wakes = self._is_asleep and self._unheeded > 0
+            self._pending_notifications += notifications
+            wakes = self._is_asleep and self._pending_notifications > 0
         if wakes:
             self._wakeup.wake()
 
-    def _enter(self, state: State) -> None:
+    def _set_state(self, state: NotifyState) -> None:
         with self._lock:
-            self._state, self._since = state, clock.now()
+            self._state, self._state_since = state, clock.now()
 
-    def _next_step(self, at: float) -> float:
-        if self._looks:
-            at = min(at, self._looks[0])
-        if self._state is State.RESTING:
-            at = min(at, self._since + self._rest)
+    def _next_wakeup_at(self, at: float) -> float:
+        if self._extra_poll_times:
+            at = min(at, self._extra_poll_times[0])
+        if self._state is NotifyState.SUSPENDED:
+            at = min(at, self._state_since + self._suspend_seconds)
         return at
 
-    def _pause(self, seconds: float) -> None:
+    def _sleep_unless_stopping(self, seconds: float) -> None:
         with DefaultSelector() as selector:
-            selector.register(self._pipe.descriptor, EVENT_READ)
-            ends = clock.now() + seconds
-            while not self._stopping and (left := ends - clock.now()) > 0:
-                selector.select(left)
+            selector.register(self._pipe.read_fd, EVENT_READ)
+            deadline = clock.now() + seconds
+            while not self._stopping and (remaining := deadline - clock.now()) > 0:
+                selector.select(remaining)
                 self._pipe.clear()
 
 
-class WatchChanges(IdleSleep):
-    """The sleep on SQLite, MySQL and MariaDB: writes of others end it."""
+class ChangeDetectingSleep(IdleSleep):
+    """An IdleSleep for SQLite, MySQL and MariaDB that ends when another connection writes."""
 
     def __init__(self, database: str, wakeup: Wakeup) -> None:
         super().__init__(wakeup)
-        self._marks = db.ChangeDetector(database)
-        # The mark as it was read last, before the look that found nothing.
-        self._seen: Hashable | None = None
+        self._detector = db.ChangeDetector(database)
+        # The change marker as last read, before the poll that found no job.
+        self._last_marker: Hashable | None = None
         self._is_reliable = True
-        self._look_again = False
-        self._looks, self._looked_at = _WATCH_LOOKS, clock.now()
-        self._found_at = clock.now()
+        self._should_poll_again = False
+        self._poll_budget, self._budget_updated_at = _MAX_POLL_BURST, clock.now()
+        self._job_found_at = clock.now()
 
     @property
     def interval(self) -> float:
         poll = conf.poll_interval
         if not self._is_reliable:
             return poll
-        if self._marks.counts_own and self._is_recent:
+        if self._detector.counts_own_statements and self._found_job_recently:
             return poll
-        return max(poll, SAFETY_NET)
+        return max(poll, FALLBACK_POLL_SECONDS)
 
-    def found(self) -> None:
-        self._found_at, self._looks = clock.now(), _WATCH_LOOKS
+    def note_jobs_found(self) -> None:
+        self._job_found_at, self._poll_budget = clock.now(), _MAX_POLL_BURST
 
     def sleep(self, seconds: float) -> None:
-        if not self._begin():
+        if not self._prepare_sleep():
             return
-        every = _SERVER_EVERY
-        if not self._marks.counts_own:
-            every = _FILE_RECENTLY if self._is_recent else _FILE_EVERY
-        ends = clock.now() + seconds
-        while (left := ends - clock.now()) > 0:
-            if self._wakeup.sleep(min(left, every)):
+        interval = _SERVER_CHECK_SECONDS
+        if not self._detector.counts_own_statements:
+            interval = (
+                _SQLITE_FAST_CHECK_SECONDS
+                if self._found_job_recently
+                else _SQLITE_CHECK_SECONDS
+            )
+        deadline = clock.now() + seconds
+        while (remaining := deadline - clock.now()) > 0:
+            if self._wakeup.sleep(min(remaining, interval)):
                 break
-            if self._look_again:
-                self._look_again = False
+            if self._should_poll_again:
+                self._should_poll_again = False
                 break
-            if not self._is_reliable or self._marks.is_unchanged():
+            if not self._is_reliable or self._detector.is_unchanged():
                 continue
-            if self._has_changed() and self._may_look():
-                # Its transaction may commit only after the look that follows.
-                self._look_again = self._marks.counts_own
+            if self._has_changed() and self._consume_poll_budget():
+                # Poll once more later: the writer's transaction may commit after the next poll.
+                self._should_poll_again = self._detector.counts_own_statements
                 break
 
     @property
-    def _is_recent(self) -> bool:
-        return clock.now() - self._found_at < _RECENTLY
+    def _found_job_recently(self) -> bool:
+        return clock.now() - self._job_found_at < _RECENT_JOB_SECONDS
 
-    def _begin(self) -> bool:
-        """Return whether to sleep: not if the database has changed since before the look."""
-        if not self._marks.counts_own:
+    def _prepare_sleep(self) -> bool:
+        """Read the change marker; return False if it changed since before the last poll."""
+        if not self._detector.counts_own_statements:
             return not self._has_changed()
-        former, self._seen = self._seen, self._read()
-        # The look itself was a statement; a proxy may answer for a server without asking it.
-        self._is_reliable = self._seen is not None and self._seen != former
+        previous, self._last_marker = self._last_marker, self._read_marker()
+        # The poll's own statement must have changed the marker. If it didn't, a proxy
+        # may be answering in place of the server, so the marker can't be trusted.
+        self._is_reliable = (
+            self._last_marker is not None and self._last_marker != previous
+        )
         return True
 
     def _has_changed(self) -> bool:
-        former, self._seen = self._seen, self._read()
-        if self._seen is None:
+        previous, self._last_marker = self._last_marker, self._read_marker()
+        if self._last_marker is None:
             self._is_reliable = False
-        return self._seen != former
+        return self._last_marker != previous
 
-    def _read(self) -> Hashable | None:
+    def _read_marker(self) -> Hashable | None:
         try:
-            return self._marks.read()
+            return self._detector.read()
         except Exception:
-            # The loop's next look meets the same error, and deals with it.
+            # Report a change, so that the loop polls, hits the same error and handles it.
             return object()
 
-    def _may_look(self) -> bool:
-        if not self._marks.counts_own:
+    def _consume_poll_budget(self) -> bool:
+        if not self._detector.counts_own_statements:
             return True
         now = clock.now()
-        more = (now - self._looked_at) * _LOOKS_A_SECOND
-        self._looks, self._looked_at = min(self._looks + more, _WATCH_LOOKS), now
-        if self._looks < 1:
+        refill = (now - self._budget_updated_at) * _POLLS_PER_SECOND
+        self._poll_budget, self._budget_updated_at = (
+            min(self._poll_budget + refill, _MAX_POLL_BURST),
+            now,
+        )
+        if self._poll_budget < 1:
             return False
-        self._looks -= 1
+        self._poll_budget -= 1
         return True

@@ -1,8 +1,8 @@
-"""The loop of a child process: it claims jobs, has them run, and waits for more.
+"""The main loop of a child process: claim jobs, start them, and wait for more.
 
-It claims as many jobs as would start at once or very soon, until it is asked to stop or has
-started as many as it may. Then it claims nothing more, and waits for what runs: until all has
-ended, until the shutdown timeout, or until it is told to go at once.
+The loop claims as many jobs as can start immediately or very soon, until it is asked to
+stop or reaches its job limit. It then waits until the running jobs finish, the shutdown
+timeout expires, or an immediate shutdown is requested.
 """
 
 import threading
@@ -16,277 +16,311 @@ from django_leasequeue.private_api.framework import has_receivers
 from django_leasequeue.schedules.scheduler import Scheduler
 from django_leasequeue.signals import worker_started, worker_stopped
 from django_leasequeue.worker import output
-from django_leasequeue.worker.child.claimer import Claimer, Claims
-from django_leasequeue.worker.child.dependency_checker import GroupChecker
+from django_leasequeue.worker.child.claimer import Claimer, JobSource
+from django_leasequeue.worker.child.dependency_checker import DependencyChecker
 from django_leasequeue.worker.child.executor import Executor
-from django_leasequeue.worker.child.idle import idle_sleep
+from django_leasequeue.worker.child.idle import create_idle_sleep
 from django_leasequeue.worker.child.pruner import Pruner
 from django_leasequeue.worker.child.runs import HeldRuns
-from django_leasequeue.worker.database import DatabaseReach
-from django_leasequeue.worker.liveness import Watched
+from django_leasequeue.worker.database import DatabaseReachability
+from django_leasequeue.worker.liveness import ThreadWatch
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.messages import SupervisorLink
 from django_leasequeue.worker.options import WorkerOptions
-from django_leasequeue.worker.run.callbacks import send_about_worker
-from django_leasequeue.worker.run.connections import close_idle
-from django_leasequeue.worker.sleeping import Pace, Wakeup
-from django_leasequeue.worker.statement_timeout import lift_time_limit
-from django_leasequeue.worker.stopping import Level, Stop
+from django_leasequeue.worker.run.callbacks import send_worker_signal
+from django_leasequeue.worker.run.connections import close_connections_outside_atomic
+from django_leasequeue.worker.sleeping import PollBackoff, Wakeup
+from django_leasequeue.worker.statement_timeout import remove_statement_timeout
+from django_leasequeue.worker.stopping import StopLevel, StopState
 from django_leasequeue.worker.threads import untraced
 
-# Seconds between looks at leases that end and at jobs that do not start.
-_LOOK_EVERY = 0.5
-# Seconds to store the last outcomes, at a graceful stop and at one at once. What is not
-# stored by then is run again.
-_FLUSH, _FLUSH_AT_ONCE = 5.0, 1.0
-# Seconds in which threads that wait for a job start it, since one thread runs at a time. After
-# an idle time they take longer, which is granted if the claim has left no job behind.
-_OUT_OF_THE_WAY, _LONG_OUT_OF_THE_WAY = 0.0001, 0.0005
-# Seconds for the last step of the pruner and of the scheduler; what does not end in time is
-# rolled back.
-_BACKGROUND = 1.0
-# Seconds to export the last spans.
-_EXPORT = 1.0
-# More seconds than all the waits for threads at the end of the loop add up to.
+# Seconds between checks for expired leases and for prefetched jobs that haven't started.
+_RUN_CHECK_SECONDS = 0.5
+# Seconds allowed for storing the last outcomes in a graceful and in an immediate
+# shutdown. Jobs whose outcomes aren't stored by then run again.
+_FLUSH_SECONDS, _IMMEDIATE_FLUSH_SECONDS = 5.0, 1.0
+# Seconds to sleep after a claim, so that the job threads get the GIL and start their
+# jobs. Threads that were idle need longer, so the long value is used if the claim took
+# all due jobs.
+_GIL_YIELD_SECONDS, _LONG_GIL_YIELD_SECONDS = 0.0001, 0.0005
+# Seconds to wait at shutdown for the pruner and the scheduler. Unfinished work is rolled back.
+_BACKGROUND_CLOSE_SECONDS = 1.0
+# Seconds to wait at shutdown for the last tracing spans and log output to be flushed.
+_EXPORT_SECONDS = 1.0
+# An upper bound on the total seconds spent waiting for threads when the loop shuts down.
 _MAX_CLOSE_SECONDS = 60.0
 
 
-class Loop:
-    """Claims jobs as `worker` and has them run, in the thread that calls `run()`.
+class WorkerLoop:
+    """Claims jobs under the name `worker` and starts them, in the thread that calls `run()`.
 
-    `claimer`: what claims the jobs; a Claimer unless given.
+    `claimer` is the source of jobs and defaults to a Claimer.
     """
 
     def __init__(
         self,
         options: WorkerOptions,
         worker: str,
-        leases: SupervisorLink,
-        running: HeldRuns,
-        stop: Stop,
+        link: SupervisorLink,
+        held_runs: HeldRuns,
+        stop: StopState,
         wakeup: Wakeup,
-        claimer: Claims | None = None,
+        claimer: JobSource | None = None,
     ) -> None:
         self._options, self._worker = options, worker
-        self._leases, self._running = leases, running
+        self._link, self._held_runs = link, held_runs
         self._stop, self._wakeup = stop, wakeup
-        self._idle, self._pace = idle_sleep(options, wakeup), Pace()
-        # How many jobs this process may still start, and how many until a fresh process
-        # replaces it; None for any number.
-        self._left = options.stop_after
-        self._left_until_retired = options.max_jobs
-        # When to look at what runs and waits, by `clock.now()`.
-        self._look_at = 0.0
-        self._solo = SoloPolicy(options.suspects)
-        reach = DatabaseReach(options.database)
-        self._claimer = claimer or Claimer(options, worker, leases, wakeup, reach)
-        self._executor = Executor(options, leases, running, stop, wakeup.wake, reach)
-        self._background: list[Pruner | Scheduler] = []
-        # A caller that asked for one job alone waits for no other work.
+        self._idle_sleep, self._pace = create_idle_sleep(options, wakeup), PollBackoff()
+        # The number of jobs left before reaching --stop-after, and before --max-jobs
+        # causes this process to be replaced. None means no limit.
+        self._jobs_until_stop = options.stop_after
+        self._jobs_until_retirement = options.max_jobs
+        # The `clock.now()` time of the next check on running and prefetched jobs.
+        self._next_run_check_at = 0.0
+        self._solo_policy = SoloPolicy(options.suspects)
+        reachability = DatabaseReachability(options.database)
+        self._claimer = claimer or Claimer(options, worker, link, wakeup, reachability)
+        self._executor = Executor(
+            options, link, held_runs, stop, wakeup.wake, reachability
+        )
+        self._background_threads: list[Pruner | Scheduler] = []
+        # Skip the background threads when the caller asked to run only one specific job.
         if options.job is None:
-            self._background.append(Pruner(options.database, worker))
+            self._background_threads.append(Pruner(options.database, worker))
             if not options.drain:
-                self._background.append(Scheduler(options.database))
-        self._groups = GroupChecker(options.database)
+                self._background_threads.append(Scheduler(options.database))
+        self._dependencies = DependencyChecker(options.database)
 
     def run(self) -> int:
-        """Work; return how many jobs and callbacks still ran when it ended.
+        """Run the loop; return the number of jobs and callbacks still running at the end.
 
-        Their threads can't be ended, and are in the way of an orderly end of the process.
+        Their threads can't be stopped and would block a normal interpreter exit.
         """
         is_worker, using = self._options.job is None, self._options.database
         if is_worker:
-            send_about_worker(worker_started, self._worker, using)
+            send_worker_signal(worker_started, self._worker, using)
         try:
-            with untraced(), Watched() as watched:
-                left = self._work(watched)
+            with untraced(), ThreadWatch() as watched:
+                unfinished = self._work(watched)
         finally:
             if is_worker and has_receivers(worker_stopped):
-                # A receiver may flush an exporter, which needs the last spans and lines by then.
-                output.flush(_EXPORT)
-                # The receivers pause only the inner watch. Without the outer one, a child that
-                # is being replaced could keep its place for ever.
-                with Watched() as outer, Watched():
+                # Flush first: a receiver may flush an exporter, which needs the last
+                # spans and log lines.
+                output.flush(_EXPORT_SECONDS)
+                # Signal receivers pause only the inner stall watch. Without the outer
+                # one, a hanging receiver could keep a child that is being replaced
+                # alive forever.
+                with ThreadWatch() as outer, ThreadWatch():
                     outer.extra_seconds = self._options.shutdown_timeout
-                    send_about_worker(worker_stopped, self._worker, using)
-        if left and conf.tracing:
-            # The process will skip its exit handlers, in which the SDK exports its last spans.
-            conf.tracer.flush(_EXPORT)
-        return left
+                    send_worker_signal(worker_stopped, self._worker, using)
+        if unfinished and conf.tracing:
+            # Flush now: the process will skip the exit handlers that normally export
+            # the last spans.
+            conf.tracer.flush(_EXPORT_SECONDS)
+        return unfinished
 
-    def rescue(self, stalled: list[threading.Thread]) -> None:
-        """Store the outcomes that wait for one of these stalled threads. For another thread."""
-        self._executor.rescue(stalled)
+    def recover_from_stall(self, stalled: list[threading.Thread]) -> None:
+        """Store outcomes that are queued behind a stalled thread. Called by the watchdog."""
+        self._executor.recover_from_stall(stalled)
 
-    def _work(self, watched: Watched) -> int:
+    def _work(self, watched: ThreadWatch) -> int:
         self._executor.counter.start()
-        for thread in self._background:
+        for thread in self._background_threads:
             thread.start()
         try:
-            while not self._stop.asked and self._left != 0 and not self._stop.retires:
-                self._turn()
-                watched.step()
-            for thread in self._background:
+            while (
+                not self._stop.is_requested
+                and self._jobs_until_stop != 0
+                and not self._stop.retire_reason
+            ):
+                self._run_once()
+                watched.record_progress()
+            for thread in self._background_threads:
                 thread.stop()
-            # With --stop-after, the next child's share is known only once this one has ended.
-            if self._stop.retires and not self._stop.asked and self._left is None:
-                self._leases.retiring(self._executor.time_limits.is_retiring)
-            self._log_end()
+            # With --stop-after, a replacement can't start early: its job quota is known
+            # only after this child has exited.
+            if (
+                self._stop.retire_reason
+                and not self._stop.is_requested
+                and self._jobs_until_stop is None
+            ):
+                self._link.retiring(self._executor.time_limits.is_retiring)
+            self._log_stop_reason()
             self._claimer.close()
             self._wait_for_runs()
             watched.extra_seconds = _MAX_CLOSE_SECONDS
-            left = self._executor.abandon(give_back=not self._leases.gives_back)
-            at_once = self._stop.level is Level.AT_ONCE
-            calling = self._executor.close(_FLUSH_AT_ONCE if at_once else _FLUSH, left)
-            self._look_at_groups(last=not at_once)
+            unfinished = self._executor.abandon(release=not self._link.releases_jobs)
+            is_immediate = self._stop.level is StopLevel.IMMEDIATE
+            running_callbacks = self._executor.close(
+                _IMMEDIATE_FLUSH_SECONDS if is_immediate else _FLUSH_SECONDS, unfinished
+            )
+            self._check_dependencies(final=not is_immediate)
         finally:
-            spare = self._stop.ends_at(self._options.shutdown_timeout) - clock.now()
-            self._executor.counter.close(min(max(spare, _BACKGROUND), _FLUSH))
-            for thread in self._background:
-                thread.close(_BACKGROUND)
-            self._idle.close()
-            lift_time_limit(self._options.database)
-            close_idle()
-        if left:
+            spare = (
+                self._stop.get_deadline(self._options.shutdown_timeout) - clock.now()
+            )
+            self._executor.counter.close(
+                min(max(spare, _BACKGROUND_CLOSE_SECONDS), _FLUSH_SECONDS)
+            )
+            for thread in self._background_threads:
+                thread.close(_BACKGROUND_CLOSE_SECONDS)
+            self._idle_sleep.close()
+            remove_statement_timeout(self._options.database)
+            close_connections_outside_atomic()
+        if unfinished:
             logger.warning(
                 "Releasing jobs that did not finish in time (%s): %s.",
-                self._stop.why,
-                left,
-                extra={"jobs": left},
+                self._stop.reason,
+                unfinished,
+                extra={"jobs": unfinished},
             )
-        return left + calling
+        return unfinished + running_callbacks
 
-    def _turn(self) -> None:
-        """Claim once, and start what was claimed or sleep until there may be a job."""
-        self._look_at_runs()
-        self._executor.call_for_killed()
-        limit = self._executor.room()
-        for left in (self._left, self._left_until_retired):
-            limit = limit if left is None else min(limit, left)
-        solo = self._solo.choose(len(self._running))
+    def _run_once(self) -> None:
+        """Claim once, then start the claimed jobs or sleep until there may be new ones."""
+        self._check_runs()
+        self._executor.queue_killed_callbacks()
+        limit = self._executor.claim_limit()
+        for remaining in (self._jobs_until_stop, self._jobs_until_retirement):
+            limit = limit if remaining is None else min(limit, remaining)
+        solo = self._solo_policy.should_claim_solo(len(self._held_runs))
         if limit < 1 or solo is None:
-            self._wakeup.sleep(_LOOK_EVERY)
+            self._wakeup.sleep(_RUN_CHECK_SECONDS)
             return
-        # Looked at before the claim: what ends after it may leave another job due.
-        busy = len(self._running) > 0
-        claim = self._claimer.claim(1 if solo else limit, solo, self._executor.free)
+        # Read this before claiming: a job that finishes after the claim may make another job due.
+        busy = len(self._held_runs) > 0
+        claim = self._claimer.claim(
+            1 if solo else limit, solo, self._executor.free_capacity
+        )
         if claim is None:
             return
-        self._solo.saw(solo, claim)
-        if self._solo.leaves(claim):
-            self._leases.solo_due()
+        self._solo_policy.record_claim(solo, claim)
+        if self._solo_policy.needs_solo_child(claim):
+            self._link.solo_due()
         if claim.jobs:
             self._executor.start(claim.jobs)
-            self._idle.found()
-            self._pace.found()
-            self._count(len(claim.jobs))
-            if self._executor.free >= 0:
-                # All of them start at once, if this thread is out of the way.
+            self._idle_sleep.note_jobs_found()
+            self._pace.reset()
+            self._count_claimed(len(claim.jobs))
+            if self._executor.free_capacity >= 0:
+                # All claimed jobs can start now, so yield the GIL to their threads.
                 took_all = len(claim.jobs) < limit
-                time.sleep(_LONG_OUT_OF_THE_WAY if took_all else _OUT_OF_THE_WAY)
+                time.sleep(_LONG_GIL_YIELD_SECONDS if took_all else _GIL_YIELD_SECONDS)
             return
-        if claim.moved_lines and (claim.due_in or 0) < 0:
-            return  # jobs behind those that wait now may start
-        if self._solo.choose(len(self._running)) != solo:
-            return  # by what the claim saw it is the turn of the others
-        if not busy and (claim.due_in is None or claim.due_in > 0):
-            # A drain ends as soon as all children are idle, so it must look at groups first.
-            if self._options.drain and self._look_at_all():
+        if claim.moved_lines and (claim.seconds_until_due or 0) < 0:
+            return  # Waiting lines changed, so another claim may find jobs.
+        if self._solo_policy.should_claim_solo(len(self._held_runs)) != solo:
+            return  # Switch between solo and ordinary jobs without sleeping.
+        if not busy and (
+            claim.seconds_until_due is None or claim.seconds_until_due > 0
+        ):
+            # A drain ends when all children are idle, so check for unblockable jobs first.
+            if self._options.drain and self._check_all_dependencies():
                 return
-            self._leases.idle()
-        pause = self._pace.pause(claim.due_in, self._idle.interval)
-        at_most = _LOOK_EVERY if self._running else inf
-        self._idle.sleep(min(pause, at_most, max(self._groups.due_in, 0)))
+            self._link.idle()
+        pause = self._pace.next_delay(
+            claim.seconds_until_due, self._idle_sleep.interval
+        )
+        max_sleep = _RUN_CHECK_SECONDS if self._held_runs else inf
+        self._idle_sleep.sleep(
+            min(pause, max_sleep, max(self._dependencies.seconds_until_check, 0))
+        )
 
-    def _count(self, claimed: int) -> None:
-        if self._left is not None:
-            self._left = max(self._left - claimed, 0)
-        if self._left_until_retired is not None:
-            self._left_until_retired = max(self._left_until_retired - claimed, 0)
-            if self._left_until_retired == 0:
+    def _count_claimed(self, claimed: int) -> None:
+        """Count claimed jobs against --stop-after and --max-jobs."""
+        if self._jobs_until_stop is not None:
+            self._jobs_until_stop = max(self._jobs_until_stop - claimed, 0)
+        if self._jobs_until_retirement is not None:
+            self._jobs_until_retirement = max(self._jobs_until_retirement - claimed, 0)
+            if self._jobs_until_retirement == 0:
                 self._stop.retire(f"it has run {self._options.max_jobs} jobs")
 
-    def _look_at_runs(self) -> None:
-        """Note leases that are lost, and give back jobs that do not come to start."""
-        if clock.now() >= self._look_at:
-            self._look_at = clock.now() + _LOOK_EVERY
-            self._running.lose_overdue()
-            self._executor.give_back_late()
-        self._look_at_groups()
+    def _check_runs(self) -> None:
+        """Detect expired leases, release jobs that haven't started, and check dependencies."""
+        if clock.now() >= self._next_run_check_at:
+            self._next_run_check_at = clock.now() + _RUN_CHECK_SECONDS
+            self._held_runs.log_expired_leases()
+            self._executor.release_unstarted()
+        self._check_dependencies()
 
-    def _look_at_groups(self, *, last: bool = False) -> None:
-        """Let jobs start whose groups are done, if a look is due.
+    def _check_dependencies(self, *, final: bool = False) -> None:
+        """Unblock jobs whose groups or predecessors have finished, if a check is due.
 
-        `last`: look in any case if outcomes were stored here since the last look.
+        If `final` is true, also check when it isn't due but new outcomes have been
+        stored.
         """
-        self._take_stored()
-        is_due = self._groups.due_in <= 0 and self._options.job is None
-        if is_due or (last and self._groups.has_cause):
-            self._groups.look()
-        self._executor.wakes_on_store = self._groups.wants_outcomes
+        self._forward_stored_ids()
+        is_due = (
+            self._dependencies.seconds_until_check <= 0 and self._options.job is None
+        )
+        if is_due or (final and self._dependencies.has_new_outcomes):
+            self._dependencies.check()
+        self._executor.wake_on_store = self._dependencies.should_wake_on_outcome
 
-    def _look_at_all(self) -> int:
-        """Let jobs start before a drain may end; return how many."""
-        self._take_stored()
-        return self._groups.look(thorough=True)
+    def _check_all_dependencies(self) -> int:
+        """Check all dependencies before a drain ends; return the number of jobs unblocked."""
+        self._forward_stored_ids()
+        return self._dependencies.check(thorough=True)
 
-    def _take_stored(self) -> None:
-        while self._executor.stored:
-            self._groups.note_outcomes(self._executor.stored.popleft())
+    def _forward_stored_ids(self) -> None:
+        while self._executor.stored_ids:
+            self._dependencies.note_outcomes(self._executor.stored_ids.popleft())
 
-    def _log_end(self) -> None:
+    def _log_stop_reason(self) -> None:
         logger.info(
             "Worker %s stopped claiming jobs: %s.",
             self._worker,
-            self._stop.why
-            or self._stop.retires
+            self._stop.reason
+            or self._stop.retire_reason
             or "it has run its share of --stop-after",
             extra={"worker": self._worker},
         )
 
     def _wait_for_runs(self) -> None:
-        """Wait for the jobs that run, as long as the stop allows."""
-        while len(self._running) and self._stop.level is not Level.AT_ONCE:
-            self._look_at_runs()
-            self._executor.call_for_killed()
-            left = self._stop.ends_at(self._options.shutdown_timeout) - clock.now()
-            if left <= 0:
+        """Wait for running jobs until the shutdown timeout or an immediate shutdown."""
+        while len(self._held_runs) and self._stop.level is not StopLevel.IMMEDIATE:
+            self._check_runs()
+            self._executor.queue_killed_callbacks()
+            remaining = (
+                self._stop.get_deadline(self._options.shutdown_timeout) - clock.now()
+            )
+            if remaining <= 0:
                 return
-            self._wakeup.sleep(min(left, _LOOK_EVERY))
+            self._wakeup.sleep(min(remaining, _RUN_CHECK_SECONDS))
 
 
 class SoloPolicy:
-    """Chooses what to claim next: a job that runs solo, or others. Never both at a time.
+    """Decides whether to claim a solo job (one that must run alone) or ordinary jobs next.
 
-    `choice`: what this process does about solo jobs: "leave" them to another child, run
-    "only" them, or run one "between" others whenever nothing else runs.
+    `mode` is how this process treats solo jobs: "leave" them to another child, run
+    "only" solo jobs, or run one "between" ordinary jobs when nothing else is running.
     """
 
-    def __init__(self, choice: str) -> None:
-        self._choice = choice
-        self._one_runs = self._one_is_due = False
+    def __init__(self, mode: str) -> None:
+        self._mode = mode
+        self._is_solo_running = self._is_solo_due = False
 
-    def choose(self, running: int) -> bool | None:
-        """Return whether to claim a solo job; None to claim nothing now.
+    def should_claim_solo(self, running: int) -> bool | None:
+        """Return True to claim a solo job, False for ordinary jobs, or None to claim nothing.
 
-        `running`: how many jobs run here.
+        `running` is the number of jobs that this process holds.
         """
-        if self._choice == "leave":
+        if self._mode == "leave":
             return False
-        if self._choice == "only":
-            # The last one's outcome is stored before the next one can end the process.
+        if self._mode == "only":
+            # Wait until the previous outcome is stored, since the next job may crash the process.
             return None if running else True
         if running:
-            # Nothing new starts while a solo job runs, nor while one waits for its turn.
-            return None if self._one_runs or self._one_is_due else False
-        self._one_runs = False
-        return self._one_is_due
+            # Claim nothing while a solo job is running or waiting for the other jobs to finish.
+            return None if self._is_solo_running or self._is_solo_due else False
+        self._is_solo_running = False
+        return self._is_solo_due
 
-    def saw(self, solo: bool, claim: Claim) -> None:
-        """Note the answer to a claim for solo jobs, or for others."""
-        self._one_runs = solo and bool(claim.jobs)
-        self._one_is_due = claim.solo_due and not (solo and not claim.jobs)
+    def record_claim(self, solo: bool, claim: Claim) -> None:
+        """Update the state from a claim's result. `solo` is whether it asked for a solo job."""
+        self._is_solo_running = solo and bool(claim.jobs)
+        self._is_solo_due = claim.solo_due and not (solo and not claim.jobs)
 
-    def leaves(self, claim: Claim) -> bool:
-        """Whether a claim saw solo jobs due that are for another child."""
-        return claim.solo_due and self._choice == "leave"
+    def needs_solo_child(self, claim: Claim) -> bool:
+        """Return whether the claim saw due solo jobs that another child should run."""
+        return claim.solo_due and self._mode == "leave"

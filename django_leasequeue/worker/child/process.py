@@ -1,12 +1,12 @@
-"""The work of a child process, once __main__.py has set up the project.
+"""Run a child process after __main__.py has set up the project.
 
-Only a supervisor starts such a process.
-The main thread owns the signals and the loop; another one hears what the supervisor says.
-A child ends when it is told to, when it has had its share of --stop-after or its number of
---max-jobs, or when the pipe from the supervisor ends, since then its leases are not renewed.
+Only a supervisor starts such a process. The main thread handles signals and runs the
+worker loop; a second thread reads the supervisor's messages. The child exits when asked
+to, when it reaches its share of --stop-after or its --max-jobs, or when the
+supervisor's pipe closes, since its leases are then no longer renewed.
 
-With --reload it is imported even if Django could not be set up, so what needs models is
-imported in the functions.
+With --reload, this module is imported even if Django couldn't be set up, so modules
+that need models are imported inside functions.
 """
 
 import faulthandler
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Protocol
 from uuid import UUID
 
 from django_leasequeue.worker import liveness, log, output
-from django_leasequeue.worker.child.autoreload import Watcher
+from django_leasequeue.worker.child.autoreload import FileWatcher
 from django_leasequeue.worker.child.runs import HeldRuns, KilledRun, TooManyThreads
 from django_leasequeue.worker.messages import (
     Message,
@@ -30,17 +30,17 @@ from django_leasequeue.worker.messages import (
 )
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.sleeping import Wakeup
-from django_leasequeue.worker.stopping import Level, Stop
-from django_leasequeue.worker.threads import essential_thread, exit_worker
+from django_leasequeue.worker.stopping import StopLevel, StopState
+from django_leasequeue.worker.threads import create_essential_thread, exit_worker
 
 if TYPE_CHECKING:
-    from django_leasequeue.worker.child.loop import Loop
+    from django_leasequeue.worker.child.loop import WorkerLoop
 
-_SIGTERM = "the child received SIGTERM"
+_SIGTERM_REASON = "the child received SIGTERM"
 
 
 class Bootstrap(Protocol):
-    """What this module uses of the ChildBootstrap of __main__.py."""
+    """The attributes of __main__.ChildBootstrap that this module uses."""
 
     options: str
     reports: int
@@ -50,22 +50,25 @@ class Bootstrap(Protocol):
     program: str | None
     is_ready: bool
 
-    def search_for_garbage(self) -> None: ...
+    def restore_gc_thresholds(self) -> None: ...
 
 
-def work(bootstrap: Bootstrap, failure: BaseException | None, early: list[int]) -> None:
-    """Run jobs until told to stop. Django is set up.
+def run_child(
+    bootstrap: Bootstrap, failure: BaseException | None, early_signals: list[int]
+) -> None:
+    """Run jobs until asked to stop. Django must already be set up.
 
-    `failure`: the error for which the project's own program could not set it up, if any.
-    `early`: the SIGTERMs that came before this function handles them.
+    `failure` is the exception raised by the project's program (usually manage.py)
+    before it set up Django, if any. `early_signals` lists the SIGTERMs received before
+    this function was called.
     """
     wakeup = Wakeup()
-    stop = Stop(wakeup.wake)
-    _own_sigterm(stop)
-    if early:
-        stop.request(Level.GRACEFUL, _SIGTERM)
+    stop = StopState(wakeup.wake)
+    _install_sigterm_handler(stop)
+    if early_signals:
+        stop.request(StopLevel.GRACEFUL, _SIGTERM_REASON)
     options = WorkerOptions.from_json(bootstrap.options)
-    reports = _reports(bootstrap, options)
+    link = _create_link(bootstrap, options)
     log.configure(options.verbosity)
     if failure is not None:
         log.logger.warning(
@@ -74,144 +77,158 @@ def work(bootstrap: Bootstrap, failure: BaseException | None, early: list[int]) 
             failure,
             exc_info=failure,
         )
-    with output.deferred():
+    with output.queued_output():
         try:
-            left = _work(options, reports, stop, wakeup, bootstrap)
+            unfinished = _run_loop(options, link, stop, wakeup, bootstrap)
         except TooManyThreads as error:
             log.logger.error("%s Use a lower value for --threads.", error)
             exit_worker(1)
-        reports.leaving()
-        if left or not output.flush(stop.seconds_left(options.shutdown_timeout)):
-            # Threads whose task or handler does not return would be in the way of an orderly
-            # end, and so would the one in which asgiref awaits an `async def` callback.
+        link.leaving()
+        if unfinished or not output.flush(stop.seconds_left(options.shutdown_timeout)):
+            # Exit forcibly. A normal exit would wait for threads stuck in a task or a
+            # log handler, and for the thread in which asgiref awaits an `async def`
+            # callback.
             exit_worker(0)
 
 
-def _reports(bootstrap: Bootstrap, options: WorkerOptions) -> PipeToSupervisor:
-    board = StartedJobs(bootstrap.board)
-    return PipeToSupervisor(Sender(bootstrap.reports), board, options.drain)
+def _create_link(bootstrap: Bootstrap, options: WorkerOptions) -> PipeToSupervisor:
+    started_jobs = StartedJobs(bootstrap.board)
+    return PipeToSupervisor(Sender(bootstrap.reports), started_jobs, options.drain)
 
 
-def _own_sigterm(stop: Stop) -> None:
-    """Have SIGTERM stop this child gracefully, however often it comes.
+def _install_sigterm_handler(stop: StopState) -> None:
+    """Make SIGTERM stop this child gracefully, however many times it is received.
 
-    A service manager may send it to the whole group, so only the supervisor counts signals.
+    A service manager may signal the whole process group, so only the supervisor treats
+    a second signal as a request to stop immediately.
     """
-    signal.signal(signal.SIGTERM, lambda *_: stop.request(Level.GRACEFUL, _SIGTERM))
+    signal.signal(
+        signal.SIGTERM, lambda *_: stop.request(StopLevel.GRACEFUL, _SIGTERM_REASON)
+    )
 
 
-def _work(
+def _run_loop(
     options: WorkerOptions,
-    reports: PipeToSupervisor,
-    stop: Stop,
+    link: PipeToSupervisor,
+    stop: StopState,
     wakeup: Wakeup,
     bootstrap: Bootstrap,
 ) -> int:
-    """Run the loop; return how many jobs and callbacks still ran when it ended."""
+    """Run the worker loop; return the number of jobs and callbacks still running at the end."""
     from django_leasequeue.tasks import registry
-    from django_leasequeue.worker.child.loop import Loop
+    from django_leasequeue.worker.child.loop import WorkerLoop
     from django_leasequeue.worker.run import middleware
     from django_leasequeue.worker.supervisor.heartbeat import remove_worker, worker_name
 
     tasks = registry.load()
-    middleware.loaded()
-    # A module of the project's may have set its own handler.
-    _own_sigterm(stop)
-    # What is there by now stays, and each search through it for garbage would hold up jobs
-    # for some hundredths of a second.
+    middleware.load_middleware()
+    # Install the handler again, since a module of the project may have replaced it.
+    _install_sigterm_handler(stop)
+    # Freeze the objects created so far. They are permanent, and each garbage collection
+    # that scanned them would delay jobs by tens of milliseconds.
     gc.collect()
     gc.freeze()
-    bootstrap.search_for_garbage()
-    running, control = HeldRuns(), Receiver(bootstrap.control)
-    # Not before the code is loaded: if that fails, wait_for_change() reads the pipe.
-    essential_thread(
-        _hear, control, reports, stop, running, wakeup, name="leasequeue-control"
+    bootstrap.restore_gc_thresholds()
+    held_runs, control = HeldRuns(), Receiver(bootstrap.control)
+    # Start reading the pipe only after the code has loaded. If loading fails,
+    # wait_for_change() reads it instead.
+    create_essential_thread(
+        _read_control_messages,
+        control,
+        link,
+        stop,
+        held_runs,
+        wakeup,
+        name="leasequeue-control",
     ).start()
     name = worker_name()
-    # Before the child is ready: the loop raises TooManyThreads if it can't start them.
-    loop = Loop(options, name, reports, running, stop, wakeup)
-    watcher = Watcher(reports.changed) if options.reload else None
+    # Create the loop before reporting readiness, since it may raise TooManyThreads.
+    loop = WorkerLoop(options, name, link, held_runs, stop, wakeup)
+    watcher = FileWatcher(link.changed) if options.reload else None
     bootstrap.is_ready = True
-    reports.ready(name, tasks)
+    link.ready(name, tasks)
     try:
-        with _watchdog(bootstrap, options, name, loop, running):
+        with _watch_for_stalls(bootstrap, options, name, loop, held_runs):
             return loop.run()
     finally:
         if watcher:
             watcher.close()
-        if not reports.gives_back:
+        if not link.releases_jobs:
             remove_worker(name, options.database)
 
 
-def _watchdog(
+def _watch_for_stalls(
     bootstrap: Bootstrap,
     options: WorkerOptions,
     name: str,
-    loop: "Loop",
-    running: HeldRuns,
+    loop: "WorkerLoop",
+    held_runs: HeldRuns,
 ) -> AbstractContextManager[None]:
-    """Return a block in which stalls of this child are reported to the supervisor."""
+    """Return a context manager that reports this child's stalls to the supervisor."""
     from django_leasequeue.worker.child import watchdog
 
     if bootstrap.watchdog is None:
-        # A supervisor of an earlier release, which would not replace this child.
-        return watchdog.watching(options.database, watchdog.LogStalls(name))
+        # An older supervisor doesn't replace stalled children, so only log the stall.
+        return watchdog.run_watchdog(options.database, watchdog.StallLogger(name))
     file = WatchdogFile(bootstrap.watchdog)
-    liveness.share_project_code_flag(file.memory)
+    liveness.share_user_code_flag(file.memory)
     has_handler = callable(signal.getsignal(stacks_signal()))
     faulthandler.register(stacks_signal(), file.descriptor, chain=has_handler)
-    report = watchdog.ReportToSupervisor(file, running, loop.rescue)
-    return watchdog.watching(options.database, report, file)
+    report = watchdog.StallReporter(file, held_runs, loop.recover_from_stall)
+    return watchdog.run_watchdog(options.database, report, file)
 
 
-def _hear(
+def _read_control_messages(
     control: Receiver,
-    reports: PipeToSupervisor,
-    stop: Stop,
-    running: HeldRuns,
+    link: PipeToSupervisor,
+    stop: StopState,
+    held_runs: HeldRuns,
     wakeup: Wakeup,
 ) -> None:
-    """Do what the supervisor says, until the supervisor is gone."""
+    """Handle the supervisor's messages, and stop the child when the pipe closes."""
     for message in control:
-        with liveness.Watched():
-            _obey(message, stop, running, wakeup)
-    reports.gives_back = False
+        with liveness.ThreadWatch():
+            _handle_control_message(message, stop, held_runs, wakeup)
+    link.releases_jobs = False
     log.logger.warning("The supervisor is gone, so this child is stopping.")
-    stop.request(Level.GRACEFUL, "the supervisor is gone")
+    stop.request(StopLevel.GRACEFUL, "the supervisor is gone")
 
 
-def _obey(message: Message, stop: Stop, running: HeldRuns, wakeup: Wakeup) -> None:
+def _handle_control_message(
+    message: Message, stop: StopState, held_runs: HeldRuns, wakeup: Wakeup
+) -> None:
     match message:
         case {"do": "stop", "why": why}:
-            stop.request(Level.GRACEFUL, why)
+            stop.request(StopLevel.GRACEFUL, why)
         case {"do": "retire", "why": why}:
             stop.retire(why)
         case {"do": "leave"}:
-            stop.request(Level.AT_ONCE, "immediate shutdown")
+            stop.request(StopLevel.IMMEDIATE, "immediate shutdown")
         case {"do": "killed"}:
-            running.add_killed(KilledRun.from_message(message))
+            held_runs.add_killed(KilledRun.from_message(message))
             wakeup.wake()
         case {"do": "renewed", "token": token, "ids": ids, "at": at}:
-            running.renewed(UUID(token), ids, at)
+            held_runs.renewed(UUID(token), ids, at)
         case {"do": "cancel", "token": token, "ids": ids}:
-            running.cancel(UUID(token), ids)
+            held_runs.cancel(UUID(token), ids)
         case {"do": "lost", "token": token, "ids": ids, "why": why}:
-            running.lose(UUID(token), ids, why)
+            held_runs.lose(UUID(token), ids, why)
 
 
 def wait_for_change(bootstrap: Bootstrap, error: BaseException) -> None:
-    """Watch the code that could not be loaded, until the supervisor ends this process.
+    """Watch code that failed to load for changes, until the supervisor ends this process.
 
-    For --reload: the supervisor does so once it hears of a change, and starts another child.
-    One of release 0.1.0 asks it to stop, and would kill it only after the shutdown timeout.
+    This is used with --reload. When a change is reported, the supervisor kills this
+    child and starts another. A 0.1.0 supervisor sends a stop message instead and would
+    kill the child only after the shutdown timeout, so that message is handled too.
     """
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     options = WorkerOptions.from_json(bootstrap.options)
-    reports = _reports(bootstrap, options)
-    Watcher(reports.changed, error)
+    link = _create_link(bootstrap, options)
+    FileWatcher(link.changed, error)
     log.configure(options.verbosity)
     log.logger.error("The code could not be loaded. Waiting for it to change.")
     for message in Receiver(bootstrap.control):
         if message["do"] in ("stop", "leave"):
-            reports.leaving()
+            link.leaving()
             return

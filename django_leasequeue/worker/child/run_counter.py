@@ -6,58 +6,61 @@ from collections import defaultdict
 from django.db import connections
 
 from django_leasequeue.monitoring import run_counts
-from django_leasequeue.outcomes import NAMES
+from django_leasequeue.outcomes import OUTCOME_NAMES
 from django_leasequeue.worker.child.runs import Run
 from django_leasequeue.worker.database import DatabaseRetry
-from django_leasequeue.worker.statement_timeout import TimeLimit
+from django_leasequeue.worker.statement_timeout import StatementTimeout
 from django_leasequeue.worker.threads import BackgroundThread
 
 # Seconds between two reports: Prometheus' usual scrape interval.
-_REPORT_EVERY = 15.0
+_REPORT_INTERVAL_SECONDS = 15.0
 
 
 class RunCounter(BackgroundThread):
-    """Counts the runs of this process, and stores a report every 15 s and at its end."""
+    """Counts this process's runs, and stores the counts every 15 seconds and at shutdown."""
 
     def __init__(self, database: str) -> None:
         super().__init__("leasequeue-counter")
         self._database = database
-        self._bounded = TimeLimit(database)
-        self._outage = DatabaseRetry("store run counts", database)
+        self._statement_timeout = StatementTimeout(database)
+        self._retry = DatabaseRetry("store run counts", database)
         self._lock = threading.Lock()
-        self._counts: run_counts.Counts = defaultdict(run_counts.RunStats)
-        self._unsent: run_counts.Report | None = None
+        self._counts: run_counts.StatsByQueueAndTask = defaultdict(run_counts.RunStats)
+        self._unsent_report: run_counts.RunCountReport | None = None
 
-    def count(self, ended: list[Run]) -> None:
-        """Count runs whose outcomes are stored or refused, but no job that did not start."""
+    def count(self, runs: list[Run]) -> None:
+        """Add finished runs to the statistics, skipping jobs that never started."""
         with self._lock:
-            for run in ended:
+            for run in runs:
                 job = run.job
-                if job.seconds is not None:
-                    # A row can name any task, and must not use up the labels.
-                    name = job.task if run.task else run_counts.OTHER
-                    outcome = NAMES[type(run.stored)]
-                    self._counts[job.queue, name].add(outcome, job.waited, job.seconds)
+                if job.run_seconds is not None:
+                    # Count unknown tasks under one name, so arbitrary names can't
+                    # exhaust the metric labels.
+                    name = job.task if run.task else run_counts.OTHER_LABEL
+                    outcome = OUTCOME_NAMES[type(run.stored)]
+                    self._counts[job.queue, name].add(
+                        outcome, job.wait_seconds, job.run_seconds
+                    )
 
     def work(self) -> None:
         is_last = False
         while not is_last:
-            is_last = self._stop.wait(_REPORT_EVERY)
-            if self._counts or self._unsent:
-                with self._outage, self._bounded:
+            is_last = self._stop.wait(_REPORT_INTERVAL_SECONDS)
+            if self._counts or self._unsent_report:
+                with self._retry, self._statement_timeout:
                     self.report()
                 connections.close_all()
 
     def report(self) -> None:
-        """Store what was counted since the last report. After an error the next call does."""
-        self._send()
+        """Store the counts collected since the last report. On error, the next call retries."""
+        self._send_pending_report()
         with self._lock:
             counts, self._counts = self._counts, defaultdict(run_counts.RunStats)
         if counts:
-            self._unsent = run_counts.Report(self._database, counts)
-            self._send()
+            self._unsent_report = run_counts.RunCountReport(self._database, counts)
+            self._send_pending_report()
 
-    def _send(self) -> None:
-        if self._unsent is not None:
-            self._unsent.send()
-            self._unsent = None
+    def _send_pending_report(self) -> None:
+        if self._unsent_report is not None:
+            self._unsent_report.send()
+            self._unsent_report = None

@@ -1,7 +1,7 @@
-"""The jobs that a child process holds, and the threads and the event loop that run them.
+"""The jobs that a child process holds, and the thread and coroutine pools that run them.
 
-A job is held from its claim until its outcome is stored, and with callbacks until these are
-over.
+A job is held from its claim until its outcome is stored and its callbacks have
+finished.
 """
 
 import asyncio
@@ -25,79 +25,83 @@ from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, RetryLater
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.context import JobContext
-from django_leasequeue.worker.liveness import WatchedEventLoop
-from django_leasequeue.worker.log import log_about, logger
+from django_leasequeue.worker.liveness import EventLoopWatch
+from django_leasequeue.worker.log import log_job_message, logger
 from django_leasequeue.worker.run.connection_threads import (
     ConnectionThreads,
     DefaultExecutor,
     QueueThreads,
 )
-from django_leasequeue.worker.threads import essential_thread
+from django_leasequeue.worker.threads import create_essential_thread
 
-# Threads rest only while more jobs than this wait. Only quick ones are claimed so far ahead.
-_BACKLOG = 20
-# Seconds between two looks at the thread that works alone, and the most looks of one rest.
-_LOOK_EVERY, _MOST_LOOKS = 0.01, 25
-# Seconds between two rests. The pause grows with each rest that did not pay.
-_SHORTEST_PAUSE, _LONGEST_PAUSE = 0.01, 2.0
-# Seconds per job: of quick ones, and of those that take less than their own claim and settle.
-_QUICK, _INSTANT = 0.002, 0.0001
-# Cores in use: by jobs that hardly wait, and by jobs that compute outside the interpreter's lock.
-_BUSY, _PARALLEL = 0.75, 1.4
+# Threads are parked only while more than this many jobs are queued. Only fast jobs are
+# prefetched in such numbers.
+_MIN_BACKLOG_FOR_PARKING = 20
+# Seconds between checks of the single active thread, and the maximum checks per parking period.
+_PARK_CHECK_SECONDS, _MAX_PARK_CHECKS = 0.01, 25
+# Minimum and maximum seconds between parking periods. The interval grows after each
+# period that didn't help.
+_MIN_PARK_INTERVAL_SECONDS, _MAX_PARK_INTERVAL_SECONDS = 0.01, 2.0
+# Maximum seconds per job for a fast job, and for a trivial job (one that takes less
+# time than claiming it and storing its outcome).
+_FAST_JOB_SECONDS, _TRIVIAL_JOB_SECONDS = 0.002, 0.0001
+# CPU cores in use that indicate jobs that rarely wait, and jobs that compute without the GIL.
+_BUSY_CORES, _PARALLEL_CORES = 0.75, 1.4
 
 
 class TooManyThreads(RuntimeError):
-    """The system gives this process fewer threads than it was told to have."""
+    """Raised when the operating system can't start the requested number of job threads."""
 
 
 @dataclass(slots=True, eq=False)
 class Run:
-    """One job in one claim. `task`: None if this process knows none of that name."""
+    """One execution of a claimed job. `task` is None if the task isn't registered here."""
 
     job: ClaimedJob
     task: TaskOptions | None
     context: JobContext
-    # When this process got it, and when its turn came: None while it waits for a place.
-    came_at: float = field(default_factory=clock.now)
+    # When this process received the job, and when it started (None while it is queued).
+    received_at: float = field(default_factory=clock.now)
     started_at: float | None = None
-    # Its line in StartedJobs, from its start until its outcome is stored.
-    line: int | None = None
-    # Whether its outcome is decided: by its end, or because the job was given back.
+    # The index of the run's StartedJobs entry, reserved until its outcome is stored.
+    entry_index: int | None = None
+    # Whether the outcome is decided, because the task ended or the job was released.
     closed: bool = False
     # Whether the loss of its lease has been logged.
     loss_is_logged: bool = False
     # Its outcome, once it is stored.
     stored: Outcome | None = None
-    # Its tracing.RunSpan, with the setting TRACING.
+    # The run's tracing.RunSpan, if the TRACING setting is enabled.
     span: Any = None
 
     @property
     def needs_lease(self) -> bool:
-        """Whether a lost lease or a cancel request still concerns the task."""
+        """Whether the run is unfinished, so that a lost lease or a cancel request affects it."""
         return not (self.closed or self.context.is_settled)
 
     @property
     def is_async(self) -> bool:
-        """Whether it runs in the event loop."""
+        """Whether the task is `async def` and so runs in the event loop."""
         return self.task is not None and self.task.is_async
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class KilledRun:
-    """A run that was killed with its child, and the outcome that the supervisor has stored.
+    """A run that was killed with its child process, and the outcome stored by the supervisor.
 
-    The supervisor tells another child of it, over the pipe. The rest that callbacks need the
-    child reads in the row, which may be that of another round by then, with other arguments.
+    The supervisor sends it to another child, which calls the callbacks. That child
+    reads the remaining data from the job's row, although the job may have been rerun
+    with other arguments by then.
     """
 
     job_id: int
     round: int
     outcome: Outcome
-    # See ClaimedJob.identity. None from a supervisor of an earlier release.
+    # See ClaimedJob.identity. None if the supervisor is an older release.
     identity: str | None = None
 
     def to_message(self) -> dict[str, Any]:
-        """Return the message for the child that is to call the callbacks."""
+        """Serialize this run as a message for the child that will call its callbacks."""
         outcome, wait = self.outcome, None
         if isinstance(outcome, RetryLater):
             wait = outcome.delay.total_seconds()
@@ -113,7 +117,7 @@ class KilledRun:
 
     @classmethod
     def from_message(cls, message: dict[str, Any]) -> "KilledRun":
-        """Return the run from the supervisor's message."""
+        """Build a KilledRun from the supervisor's message."""
         error, wait = message["error"], message["wait"]
         outcome: Outcome = Cancelled()
         if wait is not None:
@@ -126,182 +130,201 @@ class KilledRun:
 class ThreadPool(QueueThreads[Run]):
     """A fixed number of threads, each of which runs one job at a time.
 
-    `work(run)` runs a job and must not raise; `freed()` is called when a job has ended.
+    `run_job(run)` runs a job and must not raise. `on_freed()` is called when a job has
+    ended.
     """
 
     def __init__(
-        self, number: int, work: Callable[[Run], None], freed: Callable[[], None]
+        self,
+        capacity: int,
+        run_job: Callable[[Run], None],
+        on_freed: Callable[[], None],
     ) -> None:
-        super().__init__("leasequeue", work)
-        self._freed = freed
+        super().__init__("leasequeue", run_job)
+        self._on_freed = on_freed
         self._lock = threading.Lock()
-        self.places = number
-        # How many more jobs would start at once; below 0 while some wait for a thread.
-        self.free = number
-        # How many jobs have ended.
-        self.done = 0
-        self._rest = Rest(self)
-        for place in range(number):
+        self.capacity = capacity
+        # The number of idle threads; negative while jobs are queued for a thread.
+        self.free_capacity = capacity
+        # The total number of jobs that this pool has finished.
+        self.finished_count = 0
+        self._parker = ThreadParker(self)
+        for started in range(capacity):
             try:
-                self.start_one()
+                self.start_thread()
             except RuntimeError as error:
                 self.close(0)
                 raise TooManyThreads(
-                    f"Only {place} of {number} job threads could be started."
+                    f"Only {started} of {capacity} job threads could be started."
                 ) from error
 
     def start(self, runs: list[Run]) -> None:
-        """Have jobs run by the next free threads, in this order."""
+        """Queue jobs to be run, in order, by the next free threads."""
         with self._lock:
-            self.free -= len(runs)
+            self.free_capacity -= len(runs)
         for run in runs:
             self.queue.put(run)
 
-    def _ended(self, item: Run) -> None:
+    def _on_item_done(self, item: Run) -> None:
         with self._lock:
-            self.free += 1
-            self.done += 1
-        self._freed()
-        if self.free < -_BACKLOG and threading.current_thread() is not self.threads[0]:
-            self._rest.take()
+            self.free_capacity += 1
+            self.finished_count += 1
+        self._on_freed()
+        if (
+            self.free_capacity < -_MIN_BACKLOG_FOR_PARKING
+            and threading.current_thread() is not self.threads[0]
+        ):
+            self._parker.park_if_due()
 
 
-class _Reading(NamedTuple):
-    """The clock, the processor time of this process, and the jobs done so far."""
+class _Sample(NamedTuple):
+    """A sample of the clock, this process's CPU time, and the number of finished jobs."""
 
     at: float
-    used: float
-    done: int
+    cpu_seconds: float
+    finished_count: int
 
 
-class Rest:
-    """Has the other threads of a pool rest while the first is quicker alone.
+class ThreadParker:
+    """Parks all but the first thread of a pool while that thread is faster on its own.
 
-    That is so for quick jobs that wait for nothing: several threads would only pass the
-    interpreter's lock around, and SQLite's. Whether jobs are such is found out by trying.
+    This helps with fast jobs that never wait, for which several threads would only
+    contend for the GIL and SQLite's lock. Such jobs are detected by parking the threads
+    and measuring the throughput.
     """
 
     def __init__(self, pool: ThreadPool) -> None:
         self._pool = pool
         self._lock = threading.Lock()
-        self._pause, self._next_at = _SHORTEST_PAUSE, 0.0
-        self._last_end = self._read()
+        self._interval, self._next_at = _MIN_PARK_INTERVAL_SECONDS, 0.0
+        self._last_end = self._take_sample()
 
-    def take(self) -> None:
-        """Rest in this thread, if a rest is due, and for as long as it pays."""
+    def park_if_due(self) -> None:
+        """Park the calling thread if a parking period is due, for as long as that helps."""
         if clock.now() < self._next_at:
             return
-        # One thread watches, and the others wait here.
+        # One parked thread measures the throughput while the others block on this lock.
         with self._lock:
             if clock.now() < self._next_at:
                 return
-            longer = min(self._pause * 4, _LONGEST_PAUSE)
-            start = self._read()
-            kept_up = self._watch()
-            end = self._read()
-            # Jobs that wait look busy beside one that computes. Only their rate gives them away.
-            together = _per_job(self._last_end, start)
-            paid = kept_up and _per_job(start, end) <= max(2 * together, _INSTANT)
-            self._pause = _SHORTEST_PAUSE if paid else longer
-            self._last_end, self._next_at = end, end.at + self._pause
+            longer_interval = min(self._interval * 4, _MAX_PARK_INTERVAL_SECONDS)
+            start = self._take_sample()
+            kept_up = self._sleep_while_keeping_up()
+            end = self._take_sample()
+            # Compare throughput too: CPU usage alone makes waiting jobs look busy when
+            # another job is CPU-bound.
+            shared_seconds_per_job = _seconds_per_job(self._last_end, start)
+            has_helped = kept_up and _seconds_per_job(start, end) <= max(
+                2 * shared_seconds_per_job, _TRIVIAL_JOB_SECONDS
+            )
+            self._interval = (
+                _MIN_PARK_INTERVAL_SECONDS if has_helped else longer_interval
+            )
+            self._last_end, self._next_at = end, end.at + self._interval
 
-    def _watch(self) -> bool:
-        """Sleep while jobs wait and the first thread keeps up; return whether it did."""
-        first = last = self._read()
-        if _uses_more(_PARALLEL, self._last_end, first):
+    def _sleep_while_keeping_up(self) -> bool:
+        """Sleep while jobs are queued and the first thread keeps up; return whether it did."""
+        first = last = self._take_sample()
+        if _exceeds_cpu_usage(_PARALLEL_CORES, self._last_end, first):
             return False
-        for look in range(_MOST_LOOKS):
-            time.sleep(_LOOK_EVERY)
-            if self._pool.free >= 0:
+        for check in range(_MAX_PARK_CHECKS):
+            time.sleep(_PARK_CHECK_SECONDS)
+            if self._pool.free_capacity >= 0:
                 break
-            now = self._read()
-            longest = _QUICK if _uses_more(_BUSY, first, now) else _INSTANT
-            if _per_job(last, now) >= longest:
-                # The first look also counts jobs that other threads had begun.
-                return look > 1
+            now = self._take_sample()
+            max_seconds = (
+                _FAST_JOB_SECONDS
+                if _exceeds_cpu_usage(_BUSY_CORES, first, now)
+                else _TRIVIAL_JOB_SECONDS
+            )
+            if _seconds_per_job(last, now) >= max_seconds:
+                # Discount the first check, which includes jobs that other threads had started.
+                return check > 1
             last = now
         return True
 
-    def _read(self) -> _Reading:
-        return _Reading(clock.now(), time.process_time(), self._pool.done)
+    def _take_sample(self) -> _Sample:
+        return _Sample(clock.now(), time.process_time(), self._pool.finished_count)
 
 
-def _per_job(start: _Reading, end: _Reading) -> float:
-    done = end.done - start.done
+def _seconds_per_job(start: _Sample, end: _Sample) -> float:
+    done = end.finished_count - start.finished_count
     return (end.at - start.at) / done if done else inf
 
 
-def _uses_more(cores: float, start: _Reading, end: _Reading) -> bool:
-    return end.used - start.used > cores * (end.at - start.at)
+def _exceeds_cpu_usage(cores: float, start: _Sample, end: _Sample) -> bool:
+    return end.cpu_seconds - start.cpu_seconds > cores * (end.at - start.at)
 
 
 class CoroutinePool:
-    """A thread with an event loop that runs up to `places` jobs at a time.
+    """A thread with an event loop that runs up to `capacity` async jobs concurrently.
 
-    It starts with the first job. `work(run)` runs a job and must not raise; `freed()` is called
-    when a job has ended.
+    The thread is started by the first job. `run_job(run)` runs a job and must not
+    raise. `on_freed()` is called when a job has ended.
     """
 
     def __init__(
         self,
-        places: int,
-        work: Callable[[Run], Coroutine[Any, Any, None]],
-        freed: Callable[[], None],
+        capacity: int,
+        run_job: Callable[[Run], Coroutine[Any, Any, None]],
+        on_freed: Callable[[], None],
     ) -> None:
-        self._work, self._freed = work, freed
+        self._run_job, self._on_freed = run_job, on_freed
         self._lock = threading.Lock()
-        self.places = places
-        # How many more jobs would start at once; below 0 while some wait for a place.
-        self.free = places
+        self.capacity = capacity
+        # The number of jobs that could start immediately; negative while jobs are queued.
+        self.free_capacity = capacity
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._is_closed = False
         self._waiting: deque[Run] = deque()
-        #: Where the runs use Django's connections.
+        #: The threads in which async tasks use Django's database connections.
         self.connection_threads = ConnectionThreads()
         self._tasks: set[asyncio.Task[None]] = set()
 
     def start(self, runs: list[Run]) -> None:
-        """Have jobs run as places become free, in this order."""
+        """Queue jobs to be run, in order, as capacity becomes available."""
         with self._lock:
-            self.free -= len(runs)
+            self.free_capacity -= len(runs)
         if self._loop is None:
             self._loop = asyncio.new_event_loop()
             self._loop.set_default_executor(DefaultExecutor())
-            self._thread = essential_thread(self._run_loop, name="leasequeue-async")
+            self._thread = create_essential_thread(
+                self._run_loop, name="leasequeue-async"
+            )
             self._thread.start()
         self._waiting.extend(runs)
-        # An empty context: else all would begin with that of this thread.
-        self._loop.call_soon_threadsafe(self._begin_next, context=Context())
+        # Pass an empty Context, or every job would inherit this thread's context variables.
+        self._loop.call_soon_threadsafe(self._start_queued, context=Context())
 
     def close(self, seconds: float) -> None:
-        """Cancel what still runs, and end the loop and its thread."""
+        """Cancel the running jobs, and stop the event loop and its thread."""
         if self._loop is None or self._thread is None:
             return
         asyncio.run_coroutine_threadsafe(self._cancel(seconds), self._loop)
         self._thread.join(seconds + 1)
 
-    def _begin_next(self) -> None:
+    def _start_queued(self) -> None:
         assert self._loop is not None
-        while self._waiting and len(self._tasks) < self.places:
-            task = self._loop.create_task(self._work(self._waiting.popleft()))
-            # The loop itself keeps only weak references.
+        while self._waiting and len(self._tasks) < self.capacity:
+            task = self._loop.create_task(self._run_job(self._waiting.popleft()))
+            # Keep a strong reference, since the event loop only keeps weak ones to its tasks.
             self._tasks.add(task)
-            task.add_done_callback(self._ended)
+            task.add_done_callback(self._on_task_done)
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         with self._lock:
-            self.free += 1
-        self._freed()
-        self._begin_next()
+            self.free_capacity += 1
+        self._on_freed()
+        self._start_queued()
 
     def _run_loop(self) -> None:
         assert self._loop is not None
         asyncio.set_event_loop(self._loop)
         try:
-            with WatchedEventLoop(self._loop):
-                # A task may have stopped the loop, which other jobs need too.
+            with EventLoopWatch(self._loop):
+                # Restart the event loop if a task stops it, since other jobs still need it.
                 while not self._is_closed:
                     self._loop.run_forever()
         finally:
@@ -321,74 +344,74 @@ class CoroutinePool:
 
 
 class HeldRuns:
-    """The runs of all jobs that this process holds. Its methods may be called in any thread.
+    """A thread-safe collection of the runs of all jobs that this process holds.
 
-    A job that is retried at once may be in it twice, by two tokens.
+    A job that is retried immediately may appear twice, under different tokens.
     """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        # By token, then by id: most calls concern one token.
+        # Runs are keyed by token and then by job id, because most calls concern a single token.
         self._runs: dict[UUID, dict[int, Run]] = {}
-        # Runs that were killed with another process and whose callbacks this one calls, and
-        # those of them that take_killed() has not returned yet.
+        # Runs killed with another child whose callbacks this process calls, and the
+        # subset that take_killed() hasn't returned yet.
         self._killed: set[KilledRun] = set()
-        self._arrived: deque[KilledRun] = deque()
+        self._new_killed: deque[KilledRun] = deque()
 
     def __len__(self) -> int:
-        runs = sum(len(of_token) for of_token in tuple(self._runs.values()))
+        runs = sum(len(token_runs) for token_runs in tuple(self._runs.values()))
         return runs + len(self._killed)
 
     def add_killed(self, killed: KilledRun) -> None:
-        """Enter a run that was killed with another process."""
+        """Add a run that was killed with another child process."""
         with self._lock:
             self._killed.add(killed)
-            self._arrived.append(killed)
+            self._new_killed.append(killed)
 
     def take_killed(self) -> list[KilledRun]:
-        """Return the killed runs that have been entered since the last call."""
+        """Return the killed runs added since the last call."""
         killed: list[KilledRun] = []
-        while self._arrived:
-            killed.append(self._arrived.popleft())
+        while self._new_killed:
+            killed.append(self._new_killed.popleft())
         return killed
 
     def remove_killed(self, killed: KilledRun) -> None:
-        """Remove a killed run, whose callbacks are over."""
+        """Remove a killed run after its callbacks have finished."""
         with self._lock:
             self._killed.discard(killed)
 
     def add(self, runs: Iterable[Run]) -> None:
-        """Enter the runs of jobs that were claimed."""
+        """Add the runs of newly claimed jobs."""
         with self._lock:
-            for token, of_token in groupby(runs, _token_of):
+            for token, token_runs in groupby(runs, _get_token):
                 held = self._runs.setdefault(token, {})
-                held.update({run.job.id: run for run in of_token})
+                held.update({run.job.id: run for run in token_runs})
 
     def remove(self, runs: Iterable[Run]) -> None:
-        """Remove runs whose outcomes are stored or refused."""
+        """Remove runs whose outcomes were stored, or refused after a lost lease."""
         with self._lock:
-            for token, of_token in groupby(runs, _token_of):
+            for token, token_runs in groupby(runs, _get_token):
                 held = self._runs.get(token, {})
-                for run in of_token:
+                for run in token_runs:
                     held.pop(run.job.id, None)
                 if not held:
                     self._runs.pop(token, None)
 
-    def begin(self, run: Run) -> bool:
-        """Note that a run's turn has come; return False if its job was given back."""
+    def mark_started(self, run: Run) -> bool:
+        """Set a run's start time; return False if its job has already been released."""
         with self._lock:
             run.started_at = clock.now()
             return not run.closed
 
-    def close_late(self, seconds: float) -> list[Run]:
-        """Give up runs that have waited for `seconds` without a start; return them."""
+    def close_unstarted(self, seconds: float) -> list[Run]:
+        """Close and return the runs that have waited `seconds` or longer without starting."""
         late_since = clock.now() - seconds
         with self._lock:
             late = [
                 run
-                for run in self._all()
+                for run in self._iter_runs()
                 if run.started_at is None
-                and run.came_at <= late_since
+                and run.received_at <= late_since
                 and not run.closed
             ]
             for run in late:
@@ -396,7 +419,7 @@ class HeldRuns:
         return late
 
     def close(self, run: Run) -> bool:
-        """Note that a run's outcome is decided; return False if another thread was first."""
+        """Mark a run's outcome as decided; return False if another thread already did."""
         with self._lock:
             if run.closed:
                 return False
@@ -407,7 +430,7 @@ class HeldRuns:
     def unfinished(self) -> list[Run]:
         """Return the runs whose outcome is not decided."""
         with self._lock:
-            return [run for run in self._all() if not run.closed]
+            return [run for run in self._iter_runs() if not run.closed]
 
     def snapshot(self) -> list[Run]:
         """Return all runs without taking the lock, which a stalled thread may hold."""
@@ -415,57 +438,57 @@ class HeldRuns:
         return [run for held in tokens for run in held.copy().values()]
 
     def renewed(self, token: UUID, ids: Iterable[int], at: float) -> None:
-        """Note an acknowledged renewal, sent at `at` by `clock.now()`."""
-        for run in self._of(token, ids):
+        """Record that these jobs' leases were renewed at the `clock.now()` time `at`."""
+        for run in self._get_runs(token, ids):
             run.job.renewed_at = at
 
-    def lose(self, token: UUID, ids: Iterable[int], why: str) -> None:
-        """Tell runs that have not ended that their lease is lost."""
-        for run in self._of(token, ids):
-            # If a run has ended, the settler finds out from the row.
+    def lose(self, token: UUID, ids: Iterable[int], reason: str) -> None:
+        """Notify unfinished runs that their leases were lost."""
+        for run in self._get_runs(token, ids):
+            # For a finished run, the lost lease is detected when its outcome is stored.
             if run.needs_lease:
-                run.context.lose(why)
-                _log_loss(run)
+                run.context.lose(reason)
+                _log_lost_lease(run)
 
     def cancel(self, token: UUID, ids: Iterable[int]) -> None:
-        """Tell runs that their jobs are to be cancelled."""
-        for run in self._of(token, ids):
+        """Notify runs that cancellation of their jobs was requested."""
+        for run in self._get_runs(token, ids):
             if run.needs_lease and not run.context.cancel_requested:
                 run.context.cancel()
-                log_about(
+                log_job_message(
                     logger.info,
                     run.job,
                     " was asked to cancel. If the task does not check for cancellation, it runs "
                     "to completion.",
                 )
 
-    def lose_overdue(self) -> None:
-        """Log the runs whose lease has ended by the clock, before the supervisor says so."""
+    def log_expired_leases(self) -> None:
+        """Log runs whose leases have expired by the local clock, ahead of the supervisor."""
         for run in self.unfinished():
             if run.context.lease_lost:
-                _log_loss(run)
+                _log_lost_lease(run)
 
-    def _of(self, token: UUID, ids: Iterable[int]) -> list[Run]:
+    def _get_runs(self, token: UUID, ids: Iterable[int]) -> list[Run]:
         with self._lock:
             held = self._runs.get(token, {})
-            found = (held.get(job_id) for job_id in ids)
-            return [run for run in found if run is not None]
+            runs = (held.get(job_id) for job_id in ids)
+            return [run for run in runs if run is not None]
 
-    def _all(self) -> Iterator[Run]:
+    def _iter_runs(self) -> Iterator[Run]:
         return chain.from_iterable(held.values() for held in self._runs.values())
 
 
-_token_of = attrgetter("job.token")
+_get_token = attrgetter("job.token")
 
 
-def _log_loss(run: Run) -> None:
-    why = run.context.lost_why
+def _log_lost_lease(run: Run) -> None:
+    reason = run.context.lost_why
     # An atomic run may have written its success since the caller checked.
-    if run.loss_is_logged or why is None:
+    if run.loss_is_logged or reason is None:
         return
     run.loss_is_logged = True
     text = (
         ": the lease of %s was lost: %s. The run was notified, its outcome will be discarded, "
         "and another worker will run the job."
     )
-    log_about(logger.warning, run.job, text, run.job.worker, why)
+    log_job_message(logger.warning, run.job, text, run.job.worker, reason)

@@ -1,1 +1,1 @@
-"""One run of one job."""
+"""The execution of a single job: its task, middleware, steps, timeout and callbacks."""

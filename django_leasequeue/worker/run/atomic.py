@@ -1,9 +1,10 @@
-"""Runs the job of a task with `atomic=True`: its writes and its success commit together.
+"""Run a task with `atomic=True`, whose writes commit together with the job's success.
 
-The task and its settle run in one transaction on the job's alias, at READ COMMITTED: under
-a snapshot the settle would fail, since the row has been renewed since the task began.
-Anything but a success rolls the task's writes back, Snooze and Retry included, and is
-settled afterwards like any other outcome.
+The task runs and its outcome is stored (settled) in one transaction on the job's
+database, at READ COMMITTED. With snapshot isolation the settle would fail, since lease
+renewals update the row while the task runs. Any outcome other than success, including
+Snooze and Retry, rolls back the task's writes and is settled afterwards in the usual
+way.
 """
 
 import random
@@ -19,44 +20,52 @@ from django_leasequeue import db, origins
 from django_leasequeue.db.transactions import read_committed
 from django_leasequeue.jobs import error_list
 from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.settle import SettleResult, Verdict, why_not_written
+from django_leasequeue.jobs.settle import (
+    SettleResult,
+    SettleStatus,
+    classify_unwritten_outcomes,
+)
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Outcome, Released, RetryLater, Succeeded
-from django_leasequeue.tasks.errors import message_of
+from django_leasequeue.tasks.errors import safe_str
 from django_leasequeue.worker.context import JobContext
-from django_leasequeue.worker.error_redaction import loggable, redactor
-from django_leasequeue.worker.liveness import Paused, Watched, current_runs
-from django_leasequeue.worker.log import log_about, logger
+from django_leasequeue.worker.error_redaction import get_redactor, redact_error
+from django_leasequeue.worker.liveness import PauseWatch, ThreadWatch, current_runs
+from django_leasequeue.worker.log import log_job_message, logger
 from django_leasequeue.worker.run import transaction_renewal
 from django_leasequeue.worker.run.connections import JobConnections
 from django_leasequeue.worker.run.forks import ForkBarrier
-from django_leasequeue.worker.run.middleware import MiddlewareStack, around
+from django_leasequeue.worker.run.middleware import (
+    MiddlewareStack,
+    get_middleware_stack,
+)
 from django_leasequeue.worker.run.outcome_rules import (
-    error_entry,
-    failure,
-    let_go,
-    timed_out,
+    build_error_entry,
+    failed_attempt_outcome,
+    strip_traceback_locals,
+    timeout_outcome,
 )
 from django_leasequeue.worker.run.runner import (
-    Call,
-    perform_within,
-    prepare,
-    unexpected,
+    TaskCall,
+    execute_task,
+    internal_error_outcome,
+    prepare_call,
 )
 
-# How often in a row a success may be undone by others before it counts as a failed attempt,
-# and the longest wait before it is tried again, in seconds.
-_UNDONE_TIMES = 10
-_UNDONE_DELAY = 2.0
-# Seconds between two tries to settle a row that is locked, doubled up to the second one.
-_FIRST_PAUSE, _LONGEST_PAUSE = 0.01, 0.5
+# How many times in a row a database error may roll back a success before it counts as a
+# failed attempt, and the maximum delay before such a job runs again.
+_MAX_UNCOUNTED_ROLLBACKS = 10
+_MAX_ROLLBACK_DELAY_SECONDS = 2.0
+# Bounds of the exponential backoff between attempts to settle a locked row.
+_INITIAL_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS = 0.01, 0.5
 
 
-class Ended(NamedTuple):
-    """How an atomic run ended.
+class AtomicResult(NamedTuple):
+    """The result of an atomic run.
 
-    `settled`: None if the outcome is still to be settled, as that of any run. With the verdict
-    WRITTEN it is stored. With LOST neither it nor the task's writes are, and it must not be.
+    `settled` is None if the caller still has to store the outcome. Its verdict is
+    WRITTEN if the outcome is already stored. With the verdict LOST, the outcome and the
+    task's writes were rolled back, and the outcome must not be stored.
     """
 
     outcome: Outcome
@@ -70,150 +79,167 @@ def run_and_settle(
     using: str,
     settle: Callable[[ClaimedJob, Outcome], SettleResult],
     begin: Callable[[], None] | None = None,
-) -> Ended:
-    """Run the job of an atomic task, and settle its success in the same transaction.
+) -> AtomicResult:
+    """Run an atomic task, and store its success in the same transaction. Never raises.
 
-    `using`: the alias the job was claimed on. `settle(job, outcome)` writes one outcome on
-    that alias, in this thread, and may raise the database's errors. `begin`: see runner.run().
-    Never raises.
+    `using` is the alias on which the job was claimed. `settle(job, outcome)` writes one
+    outcome on that alias, in this thread, and may raise database errors. For `begin`,
+    see runner.run().
     """
     try:
-        call = prepare(job, context)
-        if not isinstance(call, Call):
-            return Ended(call, None)
+        call = prepare_call(job, context)
+        if not isinstance(call, TaskCall):
+            return AtomicResult(call, None)
         if begin is not None:
             begin()
-        # Outside of the transaction, which an error in it could break.
-        within = around(job, context)
-        own = JobConnections()
-        with within or nullcontext():
+        # Middleware runs outside the transaction, which a database error in it could break.
+        middleware = get_middleware_stack(job, context)
+        job_connections = JobConnections()
+        with middleware or nullcontext():
             try:
-                with own:
-                    ended = _Attempt(job, context, call, within, using, settle).run()
+                with job_connections:
+                    result = _AtomicAttempt(
+                        job, context, call, middleware, using, settle
+                    ).run()
                     if context.limit.is_exceeded:
-                        own.distrust()
+                        job_connections.discard_on_exit()
             finally:
                 context.limit.end()
-        let_go(ended.outcome)
-        return ended
+        strip_traceback_locals(result.outcome)
+        return result
     except Exception as error:
-        return Ended(unexpected(job, error), None)
+        return AtomicResult(internal_error_outcome(job, error), None)
 
 
 class _RollBack(Exception):
-    """Leaves the atomic block with nothing committed."""
+    """Raised to leave the atomic block and roll back its transaction."""
 
 
-class _Attempt:
-    """One run of an atomic task, up to its commit."""
+class _AtomicAttempt:
+    """One run of an atomic task, from the start of its transaction to the commit or rollback."""
 
     def __init__(
         self,
         job: ClaimedJob,
         context: JobContext,
-        call: Call,
-        within: MiddlewareStack | None,
+        call: TaskCall,
+        middleware: MiddlewareStack | None,
         using: str,
         settle: Callable[[ClaimedJob, Outcome], SettleResult],
     ) -> None:
         self.job, self.context, self.call = job, context, call
-        self.within = within
+        self.middleware = middleware
         self.using, self.settle = using, settle
-        self.outcome: Outcome = Released()  # until the task has been called
+        # The default until the task has been called.
+        self.outcome: Outcome = Released()
         self.settled: SettleResult | None = None
 
-    def run(self) -> Ended:
-        """Call the task, settle its success and commit, or roll back."""
+    def run(self) -> AtomicResult:
+        """Call the task, then store its success and commit, or else roll back."""
         try:
-            # Callbacks that the task gave to on_commit() may fork, too.
+            # The guard also covers the task's on_commit() callbacks, which may fork too.
             with (
                 ForkBarrier(),
-                origins.dispatched_by(origins.of_job(self.job.id)),
+                origins.dispatched_by(origins.format_job_origin(self.job.id)),
                 read_committed(self.using),
-                # Ends before the commit, whose triggers and callbacks are the project's.
-                Watched(current_runs()),
+                # The watch ends before the commit, since triggers and on_commit()
+                # callbacks are user code.
+                ThreadWatch(current_runs()),
             ):
-                self._work()
+                self._call_and_settle()
         except _RollBack:
             pass
-        except BaseException as error:  # a callback may raise even SystemExit
-            self._failed(error)
-        return Ended(self.outcome, self.settled)
+        # An on_commit() callback may raise anything, even SystemExit.
+        except BaseException as error:
+            self._handle_error(error)
+        return AtomicResult(self.outcome, self.settled)
 
-    def _work(self) -> None:
-        # Before the task's callbacks, so that a failed commit can be told from a failed callback.
-        transaction.on_commit(self._note_commit, using=self.using)
-        self.outcome = perform_within(self.within, self.job, self.context, self.call)
+    def _call_and_settle(self) -> None:
+        # Register this before the task's callbacks, to distinguish a failed commit from
+        # a failed callback.
+        transaction.on_commit(self._record_commit, using=self.using)
+        self.outcome = execute_task(self.middleware, self.job, self.context, self.call)
         if isinstance(self.outcome, Succeeded):
             self.settled = self._settle()
-            if self.settled.verdict is Verdict.WRITTEN:
-                # Before the commit: from then on a renewal misses the job and reports a loss.
+            if self.settled.verdict is SettleStatus.WRITTEN:
+                # Set this before the commit. After it, a lease renewal no longer finds
+                # the job and would report the lease as lost.
                 self.context.is_settled = True
                 return
         raise _RollBack
 
-    def _note_commit(self) -> None:
-        self.context.committed = self.outcome
+    def _record_commit(self) -> None:
+        self.context.committed_outcome = self.outcome
 
     def _settle(self) -> SettleResult:
-        """Settle the success, waiting while another transaction has the row locked."""
+        """Store the success, retrying while another transaction has the job's row locked."""
         transaction_renewal.renew_if_due(self.job, self.context)
-        pause = _FIRST_PAUSE
+        pause = _INITIAL_BACKOFF_SECONDS
         while True:
             settled = self.settle(self.job, self.outcome)
-            if settled.verdict is not Verdict.BUSY:
+            if settled.verdict is not SettleStatus.BUSY:
                 return settled
-            with Paused():
+            with PauseWatch():
                 time.sleep(random.uniform(pause / 2, pause))
-            pause = min(pause * 2, _LONGEST_PAUSE)
+            pause = min(pause * 2, _MAX_BACKOFF_SECONDS)
 
-    def _failed(self, error: BaseException) -> None:
-        """Decide what holds after the begin, the settle, the commit or a callback raised."""
-        if self.context.committed is None and self._is_committed():
-            self._note_commit()
+    def _handle_error(self, error: BaseException) -> None:
+        """Determine the outcome after BEGIN, the settle, COMMIT or an on_commit()
+        callback raised.
+        """
+        if self.context.committed_outcome is None and self._is_committed():
+            self._record_commit()
             if db.is_connection_lost(error, connections[self.using]):
-                return  # only the commit's answer was lost
-        if self.context.committed is not None:
-            log_about(
+                return  # The commit succeeded, and only the server's response was lost.
+        if self.context.committed_outcome is not None:
+            log_job_message(
                 logger.error,
                 self.job,
                 " succeeded, but one of its on_commit() callbacks raised after the commit: %s. "
                 "Further callbacks were not called.",
-                redactor(self.job)(message_of(error)),
-                error=loggable(self.job, error),
+                get_redactor(self.job)(safe_str(error)),
+                error=redact_error(self.job, error),
             )
         else:
             self.settled, self.context.is_settled = None, False
-            self.outcome = self._undone(error)
+            self.outcome = self._outcome_after_rollback(error)
 
     def _is_committed(self) -> bool:
-        """Whether the row shows that the success was committed, though _note_commit() did not run.
+        """Return whether the job's row shows a commit that _record_commit() has missed.
 
-        The commit's answer may be lost, or a callback of this package may have raised first.
+        The response to COMMIT may have been lost, or one of this package's callbacks
+        may have raised first.
         """
         if not self.context.is_settled:
             return False
         jobs = Job.objects.using(self.using)
         try:
-            found = why_not_written(jobs, [(self.job, self.outcome)])
+            results = classify_unwritten_outcomes(jobs, [(self.job, self.outcome)])
         except Error:
-            # The database is away. The failure that is settled once it is back is taken
-            # for written if the row has an outcome by then.
+            # The database is unreachable, so assume a rollback. If the row turns out to
+            # have an outcome when the failure is settled later, that settle counts as
+            # written.
             return False
-        return found[self.job].verdict is Verdict.WRITTEN
+        return results[self.job].verdict is SettleStatus.WRITTEN
 
-    def _undone(self, error: BaseException) -> Outcome:
+    def _outcome_after_rollback(self, error: BaseException) -> Outcome:
         """Return the outcome of a run whose writes were rolled back by this error."""
         if self.context.limit.was_interrupted:
-            # The interrupt broke the connection, so this is no outage.
-            return timed_out(self.job, self.call.task, error)
+            # The timeout's interrupt broke the connection, so the error is not an outage.
+            return timeout_outcome(self.job, self.call.task, error)
         connection = connections[self.using]
-        self.context.lost_database |= db.comes_of_outage(error, self.using)
+        self.context.lost_database |= db.is_caused_by_outage(error, self.using)
         database_causes = (db.is_transient, db.is_connection_lost, db.is_unwritable)
         if any(is_cause(error, connection) for is_cause in database_causes):
-            # Neither the task nor its data is at fault, and nothing of the run is left.
-            entry = error_list.repeatable(error_entry(self.job, error), self.job.round)
-            if error_list.times_in_a_row(self.job.errors, entry) < _UNDONE_TIMES:
-                wait = timedelta(seconds=random.uniform(0, _UNDONE_DELAY))
+            # The task is not at fault and all its writes were rolled back, so don't
+            # count the attempt.
+            entry = error_list.as_repeatable(
+                build_error_entry(self.job, error), self.job.round
+            )
+            if (
+                error_list.count_consecutive(self.job.errors, entry)
+                < _MAX_UNCOUNTED_ROLLBACKS
+            ):
+                wait = timedelta(seconds=random.uniform(0, _MAX_ROLLBACK_DELAY_SECONDS))
                 return RetryLater(wait, entry, counted=False)
-        return failure(self.job, self.call.task, error)
+        return failed_attempt_outcome(self.job, self.call.task, error)

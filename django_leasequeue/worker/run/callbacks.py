@@ -1,9 +1,10 @@
-"""Calls what the project wants called about a run: receivers of signals, and callbacks.
+"""Send the signals of a run and call the task's callbacks.
 
-Before the task, the receivers of job_started. Once the outcome is stored, first the receivers of
-job_settled, then the task's own `on_success`, `on_failure` or `on_retry`: at most once, by the
-process that stored the outcome, in threads of their own, so that a slow one holds up neither
-other outcomes nor jobs. What any of them raises is logged and changes nothing of the job.
+job_started is sent before the task. Once the outcome is stored, job_settled is sent,
+and then the task's `on_success`, `on_failure` or `on_retry` is called. This happens at
+most once, in the process that stored the outcome. It uses separate threads, so that a
+slow callback delays neither other outcomes nor jobs. Exceptions from receivers and
+callbacks are logged and don't affect the job.
 """
 
 import threading
@@ -18,175 +19,200 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.dispatch import Signal
 
 from django_leasequeue import origins, signals
-from django_leasequeue.hooks import Callback, EndedRun, load
+from django_leasequeue.hooks import Callback, EndedRun, import_callable
 from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.settle import SettleResult, Verdict
+from django_leasequeue.jobs.settle import SettleResult, SettleStatus
 from django_leasequeue.loggers import worker_thread
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, RetryLater, Succeeded
 from django_leasequeue.private_api.framework import has_receivers
 from django_leasequeue.signals import job_settled
 from django_leasequeue.tasks import serialization
-from django_leasequeue.tasks.options import Answers, TaskOptions
+from django_leasequeue.tasks.options import SignalResponses, TaskOptions
 from django_leasequeue.worker import output
 from django_leasequeue.worker.child.runs import KilledRun, Run
-from django_leasequeue.worker.error_redaction import loggable
+from django_leasequeue.worker.error_redaction import redact_error
 from django_leasequeue.worker.log import (
     LOST,
-    log_about,
-    log_lost,
+    get_outcome_label,
+    log_discarded_outcome,
+    log_job_message,
     log_outcome,
     logger,
-    word_for,
 )
 from django_leasequeue.worker.run.connection_threads import QueueThreads
 from django_leasequeue.worker.run.connections import JobConnections, close_all
 from django_leasequeue.worker.run.forks import ForkBarrier
-from django_leasequeue.worker.supervisor.killed_runs import read_killed
+from django_leasequeue.worker.supervisor.killed_runs import load_killed_run
 
-# So many runs whose callbacks are not over keep the process from claiming more jobs, or
-# callbacks would pile up without end.
-_ENOUGH = 500
-# The task's option with the callback for each kind of outcome.
-_OPTIONS = {Succeeded: "on_success", Failed: "on_failure", RetryLater: "on_retry"}
+# The process stops claiming jobs while this many runs have unfinished callbacks.
+# Otherwise callbacks could pile up without limit.
+_MAX_UNFINISHED_RUNS = 500
+# The name of the task option that holds the callback for each outcome type.
+_CALLBACK_OPTION_NAMES = {
+    Succeeded: "on_success",
+    Failed: "on_failure",
+    RetryLater: "on_retry",
+}
 
 
-def started(
+def send_job_started(
     job: ClaimedJob, task: TaskOptions | None = None, using: str | None = None
 ) -> None:
-    """Send job_started, in the thread that is about to run the job.
+    """Send job_started in the thread that is about to run the job.
 
-    A task of django.tasks has its own signal sent, too. `using`: the job's alias.
+    For a django.tasks task, also send Django's task_started. `using` is the job's
+    database alias.
     """
-    send(signals.job_started, job)
+    send_job_signal(signals.job_started, job)
     if task is not None and task.adapter is not None:
-        _send("task_started", job, partial(task.adapter.started, job, using))
-        output.catch_up()  # Django has logged the start, too.
+        _send_and_log_errors(
+            "task_started", job, partial(task.adapter.send_started, job, using)
+        )
+        # Django has logged the start too, so wait for that record.
+        output.wait_for_backlog()
 
 
-async def astarted(job: ClaimedJob, task: TaskOptions | None, using: str) -> None:
-    """Do the same for a job of an `async def` task, in a thread."""
+async def asend_job_started(
+    job: ClaimedJob, task: TaskOptions | None, using: str
+) -> None:
+    """Send job_started for an `async def` task, in a separate thread."""
     has_adapter = task is not None and task.adapter is not None
     if has_adapter or has_receivers(signals.job_started, Job):
-        await sync_to_async(_started_elsewhere, thread_sensitive=False)(
+        await sync_to_async(_send_started_and_clean_up, thread_sensitive=False)(
             job, task, using
         )
 
 
-def _started_elsewhere(job: ClaimedJob, task: TaskOptions | None, using: str) -> None:
+def _send_started_and_clean_up(
+    job: ClaimedJob, task: TaskOptions | None, using: str
+) -> None:
     try:
-        # No task follows in this thread, so nothing that a receiver sets may be left for one.
+        # The task doesn't run in this thread, so undo whatever receivers set on its connections.
         with JobConnections():
-            started(job, task, using)
+            send_job_started(job, task, using)
     finally:
         close_all()
 
 
-def run_ended(run: Run, outcome: Outcome, result: SettleResult) -> str:
-    """Log how a run ended, and note it in the run, once its outcome was written or refused.
+def record_run_end(run: Run, outcome: Outcome, result: SettleResult) -> str:
+    """Log how a run ended and record it on `run`, after its outcome was stored or refused.
 
-    Returns the word under which it is counted: see `log.WORDS`.
+    Return the outcome label, one of `log.OUTCOME_LABELS`.
     """
     job = run.job
-    if result.verdict is not Verdict.WRITTEN:
+    if result.verdict is not SettleStatus.WRITTEN:
         run.context.lose(result.why)
-        log_lost(job, outcome, result.holder, result.why)
+        log_discarded_outcome(job, outcome, result.holder, result.why)
         if run.span is not None:
             run.span.lose(result.why)
         return LOST
-    ended_as = outcome
+    original_outcome = outcome
     if result.cancelled and not isinstance(outcome, Cancelled):
         outcome = Cancelled()
     run.stored = outcome
-    log_outcome(job, outcome, job.seconds or 0.0, ended_as)
+    log_outcome(job, outcome, job.run_seconds or 0.0, original_outcome)
     if run.span is not None:
         run.span.end(outcome)
-    return word_for(run.stored)
+    return get_outcome_label(run.stored)
 
 
 class CallbackThreads(QueueThreads[Run | KilledRun]):
-    """Up to `number` threads that call callbacks, each started when all others are busy.
+    """A pool of up to `max_threads` threads, started on demand, that call callbacks.
 
-    `over(run)` is called, in one of them, once all callbacks of a run have ended.
+    `on_done(run)` is called in one of the threads once all callbacks of a run have
+    finished.
     """
 
     def __init__(
-        self, number: int, database: str, over: Callable[[Run | KilledRun], None]
+        self,
+        max_threads: int,
+        database: str,
+        on_done: Callable[[Run | KilledRun], None],
     ) -> None:
-        super().__init__("leasequeue-callbacks", self._call)
-        self._number, self._database, self._over = number, database, over
+        super().__init__("leasequeue-callbacks", self._call_callbacks)
+        self._max_threads, self._database, self._on_done = (
+            max_threads,
+            database,
+            on_done,
+        )
         self._lock = threading.Lock()
-        # Runs whose callbacks have not ended, including those that wait for a thread.
-        self._open: set[Run | KilledRun] = set()
+        # Runs with unfinished callbacks, including those that are waiting for a thread.
+        self._unfinished_runs: set[Run | KilledRun] = set()
 
     @property
-    def have_enough(self) -> bool:
-        """Whether no more jobs are to be claimed before some callbacks have ended."""
-        return len(self._open) >= _ENOUGH
+    def is_full(self) -> bool:
+        """Whether so many callbacks are unfinished that the process must stop claiming jobs."""
+        return len(self._unfinished_runs) >= _MAX_UNFINISHED_RUNS
 
-    def take(self, runs: list[Run]) -> list[Run]:
-        """Have the callbacks of runs called; return the runs that have none. Never waits."""
-        # Most jobs have none, and for them this must cost next to nothing.
-        is_observed = has_receivers(job_settled, Job)
-        wanted = [
+    def queue_callbacks(self, runs: list[Run]) -> list[Run]:
+        """Queue the runs that have callbacks, and return those that have none. Never blocks."""
+        # Most jobs have no callbacks, so this check must be very cheap.
+        has_signal_receivers = has_receivers(job_settled, Job)
+        selected = [
             run
             for run in runs
-            if run.stored and (is_observed or _wants(run.task, run.stored))
+            if run.stored
+            and (has_signal_receivers or _has_callback(run.task, run.stored))
         ]
-        if not wanted:
+        if not selected:
             return runs
-        self.put(*wanted)
-        with_callbacks = set(wanted)
+        self.put(*selected)
+        with_callbacks = set(selected)
         return [run for run in runs if run not in with_callbacks]
 
     def put(self, *runs: Run | KilledRun) -> None:
-        """Have the callbacks of these runs called. Never waits."""
+        """Queue the callbacks of these runs, starting threads as needed. Never blocks."""
         with self._lock:
-            self._open.update(runs)
-            wanted = min(len(self._open), self._number)
+            self._unfinished_runs.update(runs)
+            thread_count = min(len(self._unfinished_runs), self._max_threads)
             try:
-                while len(self.threads) < wanted:
-                    self.start_one()
+                while len(self.threads) < thread_count:
+                    self.start_thread()
             except RuntimeError as error:
-                # The settler calls this, and must go on.
+                # Don't raise: the caller is the thread that stores outcomes, which must
+                # keep running.
                 logger.error("Could not start another thread for callbacks: %s.", error)
             has_threads = bool(self.threads)
             if not has_threads:
-                self._open.difference_update(runs)
+                self._unfinished_runs.difference_update(runs)
         if not has_threads:
-            _warn("No thread can be started, so callbacks are not called", set(runs))
+            _warn_about_runs(
+                "No thread can be started, so callbacks are not called", set(runs)
+            )
             for run in runs:
-                self._over(run)
+                self._on_done(run)
             return
         for run in runs:
             self.queue.put(run)
 
     def close(self, seconds: float) -> int:
-        """Wait for callbacks, for `seconds` at the most, and end the threads.
+        """Wait up to `seconds` for the callbacks, and stop the threads.
 
-        Returns how many threads go on, each with a callback that has not ended.
+        Return the number of threads that are still running a callback.
         """
         super().close(seconds)
-        self._log_left()
-        # That has also taken from the queue what ends the threads that are still busy.
+        self._log_unfinished()
+        # Logging emptied the queue, including the stop sentinels of busy threads, so
+        # queue those again.
         return super().close(0)
 
-    def _ended(self, item: Run | KilledRun) -> None:
+    def _on_item_done(self, item: Run | KilledRun) -> None:
         with self._lock:
-            self._open.discard(item)
-        self._over(item)
+            self._unfinished_runs.discard(item)
+        self._on_done(item)
 
-    def _call(self, run: Run | KilledRun) -> None:
-        ended = self._read(run) if isinstance(run, KilledRun) else run
+    def _call_callbacks(self, run: Run | KilledRun) -> None:
+        ended = self._load_killed_run(run) if isinstance(run, KilledRun) else run
         if ended is not None and ended.stored is not None:
             with ended.span.current() if ended.span else nullcontext():
-                call_all(ended.job, ended.task, ended.stored, self._database)
+                run_callbacks(ended.job, ended.task, ended.stored, self._database)
 
-    def _read(self, killed: KilledRun) -> Run | None:
-        """Read what callbacks need from the row of a killed run; None if there is none."""
+    def _load_killed_run(self, killed: KilledRun) -> Run | None:
+        """Load a killed run from the job's row for its callbacks, or return None if that fails."""
         try:
             with JobConnections():
-                return read_killed(killed, self._database)
+                return load_killed_run(killed, self._database)
         except Exception as error:
             logger.error(
                 "Job %s: its callbacks are not called, since its row can't be read: %s",
@@ -197,8 +223,10 @@ class CallbackThreads(QueueThreads[Run | KilledRun]):
             )
             return None
 
-    def _log_left(self) -> None:
-        """Log the runs whose callbacks were not called, or have not ended."""
+    def _log_unfinished(self) -> None:
+        """Empty the queue, and log the runs whose callbacks were not called or have not
+        finished.
+        """
         waiting: set[Run | KilledRun | None] = set()
         try:
             while True:
@@ -206,29 +234,31 @@ class CallbackThreads(QueueThreads[Run | KilledRun]):
         except Empty:
             pass
         with self._lock:
-            open_now = set(self._open)
-        warn_not_called(open_now & waiting)
-        _warn(
+            unfinished = set(self._unfinished_runs)
+        warn_callbacks_skipped(unfinished & waiting)
+        _warn_about_runs(
             "The worker is stopping, and callbacks did not finish in time",
-            open_now - waiting,
+            unfinished - waiting,
         )
 
 
-def _wants(task: TaskOptions | None, outcome: Outcome) -> bool:
-    """Whether the task has something to be called after this outcome."""
-    if callback_of(task, outcome) is not None:
+def _has_callback(task: TaskOptions | None, outcome: Outcome) -> bool:
+    """Return whether the task has a callback or a django.tasks signal for this outcome."""
+    if get_callback(task, outcome) is not None:
         return True
     return (
-        task is not None and task.adapter is not None and task.adapter.is_told(outcome)
+        task is not None
+        and task.adapter is not None
+        and task.adapter.is_final_outcome(outcome)
     )
 
 
-def warn_not_called(runs: Iterable[Run | KilledRun | None]) -> None:
-    """Log the runs, if any, whose callbacks are not called because the worker stops."""
-    _warn("The worker is stopping, so callbacks are not called", set(runs))
+def warn_callbacks_skipped(runs: Iterable[Run | KilledRun | None]) -> None:
+    """Log the runs, if any, whose callbacks are skipped because the worker is stopping."""
+    _warn_about_runs("The worker is stopping, so callbacks are not called", set(runs))
 
 
-def _warn(what: str, runs: Set[Run | KilledRun | None]) -> None:
+def _warn_about_runs(message: str, runs: Set[Run | KilledRun | None]) -> None:
     if not runs:
         return
     ids = sorted(
@@ -236,159 +266,199 @@ def _warn(what: str, runs: Set[Run | KilledRun | None]) -> None:
     )
     logger.warning(
         "%s (%s %s).",
-        what,
+        message,
         "job" if len(ids) == 1 else "jobs",
         ", ".join(map(str, ids)),
         extra={"job_ids": ids},
     )
 
 
-def call_all(
+def run_callbacks(
     job: ClaimedJob,
     task: TaskOptions | None,
     outcome: Outcome,
     using: str | None = None,
 ) -> None:
-    """Call the receivers of job_settled and the task's callback, in this thread. Never raises.
+    """Send job_settled and call the task's callback, in this thread. Never raises.
 
-    `using`: the job's alias.
+    `using` is the job's database alias.
     """
-    settled(job, task, outcome, using)
-    callback = callback_of(task, outcome)
+    send_job_settled(job, task, outcome, using)
+    callback = get_callback(task, outcome)
     if callback is None:
         return
     try:
-        # A transaction that the callback leaves open must not reach the next one.
+        # JobConnections rolls back any transaction left open, so it can't affect the
+        # next callback.
         with (
             JobConnections(),
             ForkBarrier(),
-            origins.dispatched_by(origins.of_job(job.id)),
+            origins.dispatched_by(origins.format_job_origin(job.id)),
         ):
-            _call(callback, ended_run(job, outcome))
-    except BaseException as error:  # it may raise even SystemExit
+            _call_callback(callback, build_ended_run(job, outcome))
+    except BaseException as error:  # A callback may raise anything, even SystemExit.
         text = ": its callback %s raised %s; the job's outcome is not affected."
-        option = _OPTIONS[type(outcome)]
-        kind, shown = type(error).__name__, loggable(job, error)
-        log_about(logger.error, job, text, option, kind, error=shown, callback=option)
+        option = _CALLBACK_OPTION_NAMES[type(outcome)]
+        error_name, redacted_error = type(error).__name__, redact_error(job, error)
+        log_job_message(
+            logger.error,
+            job,
+            text,
+            option,
+            error_name,
+            error=redacted_error,
+            callback=option,
+        )
 
 
-def _call(callback: Callback, ended: EndedRun) -> None:
-    function = load(callback) if isinstance(callback, str) else callback
+def _call_callback(callback: Callback, ended: EndedRun) -> None:
+    function = import_callable(callback) if isinstance(callback, str) else callback
     result = function(ended)
     if isawaitable(result):
-        async_to_sync(_awaited)(result)
+        async_to_sync(_await_callback)(result)
 
 
-async def _awaited(awaitable: Any) -> None:
+async def _await_callback(awaitable: Any) -> None:
     try:
-        # A process that is forked here has only this thread, not the one that waits for it.
+        # A process forked here has only the event loop's thread, so the caller's guard
+        # can't stop it.
         with ForkBarrier():
             await awaitable
     except (SystemExit, KeyboardInterrupt) as error:
-        # These would end the event loop on their way out.
+        # These exceptions would stop the event loop if they propagated.
         raise RuntimeError(f"It raised {type(error).__name__}.") from error
 
 
-def ended_run(job: ClaimedJob, outcome: Outcome) -> EndedRun:
-    """Return what a callback gets."""
-    more: dict[str, Any] = {}
+def build_ended_run(job: ClaimedJob, outcome: Outcome) -> EndedRun:
+    """Build the EndedRun object that is passed to a callback."""
+    fields: dict[str, Any] = {}
     match outcome:
         case Succeeded(result):
-            more = {"result": None if result is None else serialization.load(result)}
+            fields = {"result": None if result is None else serialization.load(result)}
         case Failed(error):
-            more = {"error": error}
+            fields = {"error": error}
         case RetryLater(delay, error):
-            more = {"error": error, "retry_in": delay}
+            fields = {"error": error, "retry_in": delay}
         case _:
             pass
     return EndedRun(
         job_id=job.id,
         task=job.task,
         queue=job.queue,
-        args=_read(job.args, list),
-        kwargs=_read(job.kwargs, dict),
-        meta=_read(job.meta, dict),
+        args=_parse_json_or_none(job.args, list),
+        kwargs=_parse_json_or_none(job.kwargs, dict),
+        meta=_parse_json_or_none(job.meta, dict),
         attempt=job.attempts + 1,
         worker=job.worker,
-        **more,
+        **fields,
     )
 
 
-def _read(text: str, kind: type) -> Any:
-    """Return the value of a JSON text; None if it is no `kind`, for which the job has failed."""
+def _parse_json_or_none(text: str, expected_type: type) -> Any:
+    """Parse a JSON string; return None if it is invalid or not of `expected_type`.
+
+    Such a value is the reason why the job has failed, so the callback must still be
+    called.
+    """
     try:
         value = serialization.load(text)
     except (TypeError, ValueError):
         return None
-    return value if isinstance(value, kind) else None
+    return value if isinstance(value, expected_type) else None
 
 
-def callback_of(task: TaskOptions | None, outcome: Outcome) -> Callback | None:
-    """Return what the task wants called after this outcome."""
+def get_callback(task: TaskOptions | None, outcome: Outcome) -> Callback | None:
+    """Return the task's callback for this outcome, or None."""
     if isinstance(outcome, RetryLater) and not outcome.counted:
-        return None  # the database was the cause: no attempt has failed
-    option = _OPTIONS.get(type(outcome))
+        return None  # A database error caused the retry, so no attempt has failed.
+    option = _CALLBACK_OPTION_NAMES.get(type(outcome))
     return None if task is None or option is None else getattr(task, option)
 
 
-def settled(
+def send_job_settled(
     job: ClaimedJob, task: TaskOptions | None, outcome: Outcome, using: str | None
 ) -> None:
-    """Send job_settled, and the signal that a task of django.tasks has for the outcome."""
-    send(signals.job_settled, job, outcome=outcome)
-    if task is not None and task.adapter is not None and task.adapter.is_told(outcome):
-        _send("task_finished", job, partial(task.adapter.ended, job, outcome, using))
+    """Send job_settled, and for a django.tasks task also Django's task_finished."""
+    send_job_signal(signals.job_settled, job, outcome=outcome)
+    if (
+        task is not None
+        and task.adapter is not None
+        and task.adapter.is_final_outcome(outcome)
+    ):
+        _send_and_log_errors(
+            "task_finished",
+            job,
+            partial(task.adapter.send_finished, job, outcome, using),
+        )
 
 
-def send(signal: Signal, job: ClaimedJob, **more: Any) -> None:
+def send_job_signal(signal: Signal, job: ClaimedJob, **kwargs: Any) -> None:
     """Send a signal about a job in this thread. Never raises."""
     if has_receivers(signal, Job):
         name = "job_started" if signal is signals.job_started else "job_settled"
-        _send(name, job, partial(signal.send_robust, Job, claimed=job, **more))
+        _send_and_log_errors(
+            name, job, partial(signal.send_robust, Job, claimed=job, **kwargs)
+        )
 
 
-def send_about_worker(signal: Signal, worker: str, using: str) -> None:
+def send_worker_signal(signal: Signal, worker: str, using: str) -> None:
     """Send worker_started or worker_stopped in this thread. Never raises."""
     if not has_receivers(signal, Worker):
         return
     try:
         with JobConnections(), ForkBarrier(), worker_thread():
-            answers = signal.send_robust(Worker, worker=worker, using=using)
+            responses = signal.send_robust(Worker, worker=worker, using=using)
         errors: list[BaseException] = [
-            one for _, one in answers if isinstance(one, Exception)
+            response for _, response in responses if isinstance(response, Exception)
         ]
-    except BaseException as error:  # a receiver may raise even SystemExit
+    except BaseException as error:  # A receiver may raise anything, even SystemExit.
         errors = [error]
     close_all()
     name = "worker_started" if signal is signals.worker_started else "worker_stopped"
-    for one in errors:
-        facts = {"worker": worker, "signal": name}
+    for response in errors:
+        extra = {"worker": worker, "signal": name}
         logger.error(
             "A receiver of %s raised %s.",
             name,
-            type(one).__name__,
-            exc_info=one,
-            extra=facts,
+            type(response).__name__,
+            exc_info=response,
+            extra=extra,
         )
 
 
-def _send(name: str, job: ClaimedJob, call: Callable[[], Answers]) -> None:
-    """Send a signal by `call()`, and log what its receivers raise."""
+def _send_and_log_errors(
+    name: str, job: ClaimedJob, call: Callable[[], SignalResponses]
+) -> None:
+    """Send a signal by calling `call()`, and log the exceptions of its receivers."""
     try:
-        # A transaction that a receiver leaves open must not reach the job. Django logs the
-        # signals of its tasks and the errors of receivers, which must not wait for a handler.
-        own = JobConnections(before_task=name in ("job_started", "task_started"))
-        with own, ForkBarrier(), worker_thread():
-            answers = call()
-    except BaseException as error:  # a receiver may raise even SystemExit
-        _log_error(name, job, "a receiver, the last that was called", error)
+        # JobConnections keeps a transaction that a receiver leaves open from reaching
+        # the job. worker_thread() queues what Django logs about task signals and
+        # receiver errors, so a slow log handler can't block.
+        job_connections = JobConnections(
+            before_task=name in ("job_started", "task_started")
+        )
+        with job_connections, ForkBarrier(), worker_thread():
+            responses = call()
+    except BaseException as error:  # A receiver may raise anything, even SystemExit.
+        _log_receiver_error(name, job, "a receiver, the last that was called", error)
         return
-    for receiver, answer in answers:
-        if isinstance(answer, Exception):
-            _log_error(name, job, repr(receiver), answer)
+    for receiver, response in responses:
+        if isinstance(response, Exception):
+            _log_receiver_error(name, job, repr(receiver), response)
 
 
-def _log_error(name: str, job: ClaimedJob, who: str, error: BaseException) -> None:
+def _log_receiver_error(
+    name: str, job: ClaimedJob, receiver_name: str, error: BaseException
+) -> None:
     text = ": in %s, %s raised %s; the job is not affected."
-    kind, shown = type(error).__name__, loggable(job, error)
-    log_about(logger.error, job, text, name, who, kind, error=shown, signal=name)
+    error_name, redacted_error = type(error).__name__, redact_error(job, error)
+    log_job_message(
+        logger.error,
+        job,
+        text,
+        name,
+        receiver_name,
+        error_name,
+        error=redacted_error,
+        signal=name,
+    )

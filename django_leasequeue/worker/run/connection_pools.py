@@ -13,19 +13,19 @@ import django
 from django.db import connections
 
 from django_leasequeue import clock
-from django_leasequeue.private_api.postgresql import get_lending_pool
+from django_leasequeue.private_api.postgresql import get_owning_pool
 
-# Maps each driver's connection to the time of its last checkout.
-_handed_out_at: weakref.WeakKeyDictionary[Any, float] = weakref.WeakKeyDictionary()
-#: The pools' connections that any thread has used since their last reset.
-used: weakref.WeakSet[Any] = weakref.WeakSet()
+# The time of the last checkout of each pooled driver connection.
+_checked_out_at: weakref.WeakKeyDictionary[Any, float] = weakref.WeakKeyDictionary()
+#: The pooled driver connections that have been used since their last reset.
+used_since_reset: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
-def check_pools(is_doubtful: Callable[[float], bool]) -> None:
-    """Make pools that open after this call test a connection that may be dead at checkout.
+def enable_pool_health_checks(needs_check: Callable[[float], bool]) -> None:
+    """Make pools opened after this call test possibly dead connections at checkout.
 
-    `is_doubtful(since)` says whether to test a connection that was last checked out at `since`.
-    The test is an empty statement, as with CONN_HEALTH_CHECKS.
+    `needs_check(since)` returns whether to test a connection that was last checked out
+    at `since`. The test is an empty statement, as with CONN_HEALTH_CHECKS.
     """
     for alias, entry in connections.settings.items():
         pool = entry["OPTIONS"].get("pool")
@@ -33,35 +33,35 @@ def check_pools(is_doubtful: Callable[[float], bool]) -> None:
         if not is_postgres or entry["CONN_HEALTH_CHECKS"]:
             continue
         if django.VERSION < (6, 1):
-            # These versions refuse `check` in the pool's options, so test every connection.
+            # These Django versions reject `check` in the pool options, so test every connection.
             entry["CONN_HEALTH_CHECKS"] = True
             continue
         options = pool if isinstance(pool, dict) else {}
-        check = partial(_check, is_doubtful)
+        check = partial(_check_on_checkout, needs_check)
         entry["OPTIONS"]["pool"] = {"check": check, **options}
 
 
-def _check(is_doubtful: Callable[[float], bool], driver: Any) -> None:
-    if is_doubtful(_handed_out_at.get(driver, 0)):
+def _check_on_checkout(needs_check: Callable[[float], bool], driver: Any) -> None:
+    if needs_check(_checked_out_at.get(driver, 0)):
         # Imported here, since psycopg_pool is an optional dependency.
         from psycopg_pool import ConnectionPool
 
         ConnectionPool.check_connection(driver)
-    _handed_out_at[driver] = clock.now()
+    _checked_out_at[driver] = clock.now()
 
 
 def is_pooled(connection: Any, driver: Any) -> bool:
-    """Return whether the driver is checked out from the connection's pool."""
-    return get_lending_pool(connection, driver) is not None
+    """Return whether the driver connection is checked out from the Django connection's pool."""
+    return get_owning_pool(connection, driver) is not None
 
 
 def disconnect(driver: Any) -> None:
-    """Close a pool's connection, so that the pool replaces it once it is returned."""
-    # The driver's own close() may only return it, if the pool's options say so.
+    """Close a pooled connection, so that the pool replaces it once it is returned."""
+    # Depending on the pool's options, the driver's close() may only return it to the pool.
     driver.pgconn.finish()
 
 
 def discard_pooled(connection: Any, driver: Any) -> None:
-    """Close a pool's connection, and have the pool open another one in its place."""
+    """Close a pooled connection and return it to the pool, which opens a replacement."""
     disconnect(driver)
-    get_lending_pool(connection, driver).putconn(driver)
+    get_owning_pool(connection, driver).putconn(driver)

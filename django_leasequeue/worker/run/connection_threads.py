@@ -1,10 +1,11 @@
-"""The threads in which tasks and callbacks run, and use Django's connections.
+"""The threads in which tasks and callbacks run and use Django's connections.
 
-They keep their connections, and clients of caches, from one run to the next.
+The threads keep their database connections and cache clients from one run to the next.
 
-Each connection belongs to a thread. So whatever a coroutine does with them, asgiref has done in one
-thread, that of its ThreadSensitiveContext. Here a run gets that thread once it uses the database,
-and the next run may have it afterwards, with its connections, as plain tasks do.
+A Django connection belongs to one thread, so asgiref runs all database calls of a
+coroutine in the thread of its ThreadSensitiveContext. Here an async run gets such a
+thread when it first uses the database. The next run can reuse the thread and its
+connections, as sync tasks do.
 """
 
 import asyncio
@@ -26,30 +27,31 @@ from django_leasequeue.private_api.framework import (
     add_lazy_connections,
     get_context_executors,
 )
-from django_leasequeue.worker.liveness import Watched, current_runs
+from django_leasequeue.worker.liveness import ThreadWatch, current_runs
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.run.connections import (
     JobConnections,
     close_all,
-    keep_connections,
-    next_job,
+    enable_connection_reuse,
+    wait_for_next_item,
 )
-from django_leasequeue.worker.run.sessions import IDLE
+from django_leasequeue.worker.run.sessions import IDLE_SECONDS
 
 try:
     from django.tasks import task_backends
-except ImportError:  # came with Django 6.0
+except ImportError:  # django.tasks was added in Django 6.0.
     task_backends = None  # type: ignore[assignment]
 
 Item = TypeVar("Item")
 
 
-def keep_clients() -> None:
-    """Have the runs of this thread share the clients of caches and task backends.
+def share_backend_clients() -> None:
+    """Make all runs in this thread share the clients of caches and task backends.
 
-    Django keeps them in the context, and each run has a context of its own: one that a run was the
-    first to use would go with it, and the next run would connect anew. Each is made at its first
-    use. To be called in the context that those of the runs are copies of.
+    Django stores these clients in context variables, and each run has its own context.
+    A client created by a run would be discarded with it, and the next run would have to
+    reconnect. Clients are still created lazily. Call this in the context from which the
+    runs' contexts are copied.
     """
     handlers: tuple[Any, ...] = (caches, task_backends)
     for handler in filter(None, handlers):
@@ -57,9 +59,9 @@ def keep_clients() -> None:
 
 
 class QueueThreads(Generic[Item]):
-    """Threads that call `work(item)` for what is put into their queue, each in a new context.
+    """A pool of threads that call `work(item)` for each queued item, in a new context.
 
-    It must not raise.
+    `work` must not raise.
     """
 
     def __init__(self, name: str, work: Callable[[Item], None]) -> None:
@@ -67,18 +69,19 @@ class QueueThreads(Generic[Item]):
         self.queue: SimpleQueue[Item | None] = SimpleQueue()
         self.threads: list[threading.Thread] = []
 
-    def start_one(self) -> None:
-        """Start one more thread. Raises RuntimeError if the system gives no more."""
+    def start_thread(self) -> None:
+        """Start one more thread. Raises RuntimeError if the system is out of threads."""
         name = f"{self._name}-{len(self.threads) + 1}"
-        # A daemon: a task that never returns must not keep the process from ending.
-        thread = threading.Thread(target=self._loop, name=name, daemon=True)
+        # Use a daemon thread, so that a task that never returns can't keep the process
+        # from exiting.
+        thread = threading.Thread(target=self._process_queue, name=name, daemon=True)
         thread.start()
         self.threads.append(thread)
 
     def close(self, seconds: float) -> int:
-        """End the threads once they are free, and wait for that, for `seconds` at the most.
+        """Stop the threads once they are idle, and wait up to `seconds` for them to exit.
 
-        Returns how many go on.
+        Return the number of threads that are still running.
         """
         for _ in self.threads:
             self.queue.put(None)
@@ -87,70 +90,72 @@ class QueueThreads(Generic[Item]):
             thread.join(max(deadline - clock.now(), 0))
         return sum(thread.is_alive() for thread in self.threads)
 
-    def _ended(self, item: Item) -> None:
-        """Note, in its thread, that the work is done. For subclasses."""
+    def _on_item_done(self, item: Item) -> None:
+        """Hook for subclasses, called in the pool's thread after an item has been processed."""
 
-    def _loop(self) -> None:
-        watched = Watched().start()
-        keep_clients()
-        keep_connections()
+    def _process_queue(self) -> None:
+        watched = ThreadWatch().start()
+        share_backend_clients()
+        enable_connection_reuse()
         try:
-            while (item := next_job(self.queue)) is not None:
+            while (item := wait_for_next_item(self.queue)) is not None:
                 watched.runs = (item,)
-                watched.step()
+                watched.record_progress()
                 try:
                     copy_context().run(self._work, item)
                 finally:
-                    self._ended(item)
+                    self._on_item_done(item)
             watched.stop()
         finally:
             connections.close_all()
 
 
 class ConnectionThreads:
-    """The threads that the runs of one event loop have used, and others may have.
+    """A pool of reusable threads for the database calls of the async runs of one event loop.
 
-    There are never more than runs that used the database at one time.
+    The pool never has more threads than the peak number of runs that used the database
+    concurrently.
     """
 
     def __init__(self) -> None:
-        # Each with the time since when it is free; the last one is taken first.
-        self._free: deque[tuple[ThreadPoolExecutor, float]] = deque()
+        # The idle threads, each with the time when it became idle. The most recent one
+        # is reused first.
+        self._idle_threads: deque[tuple[ThreadPoolExecutor, float]] = deque()
         self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
 
-    def take(self) -> ThreadPoolExecutor:
-        """Return a thread for one run."""
-        if self._free:
-            return self._free.pop()[0]
-        return ThreadPoolExecutor(1, "leasequeue-async-db", keep_connections)
+    def acquire(self) -> ThreadPoolExecutor:
+        """Return an idle or new thread for the exclusive use of one run."""
+        if self._idle_threads:
+            return self._idle_threads.pop()[0]
+        return ThreadPoolExecutor(1, "leasequeue-async-db", enable_connection_reuse)
 
-    def give_back(self, thread: ThreadPoolExecutor) -> None:
-        """Let other runs have a thread; if none wants it for a moment, it ends."""
-        self._free.append((thread, clock.now()))
+    def release(self, thread: ThreadPoolExecutor) -> None:
+        """Return a thread to the pool. The thread exits if no run reuses it soon."""
+        self._idle_threads.append((thread, clock.now()))
         if self._is_closed:
-            self._end_free_since(clock.now())
+            self._stop_threads_idle_since(clock.now())
         elif self._timer is None:
             self._set_timer()
 
     def close(self) -> None:
-        """End each thread once it is free, without waiting for it."""
+        """Stop each thread once it is idle, without waiting for it."""
         self._is_closed = True
-        self._end_free_since(clock.now())
+        self._stop_threads_idle_since(clock.now())
 
     def _set_timer(self) -> None:
         loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(IDLE, self._end_idle)
+        self._timer = loop.call_later(IDLE_SECONDS, self._stop_idle_threads)
 
-    def _end_idle(self) -> None:
+    def _stop_idle_threads(self) -> None:
         self._timer = None
-        self._end_free_since(clock.now() - IDLE)
-        if self._free:
+        self._stop_threads_idle_since(clock.now() - IDLE_SECONDS)
+        if self._idle_threads:
             self._set_timer()
 
-    def _end_free_since(self, instant: float) -> None:
-        while self._free and self._free[0][1] <= instant:
-            thread, _ = self._free.popleft()
+    def _stop_threads_idle_since(self, cutoff: float) -> None:
+        while self._idle_threads and self._idle_threads[0][1] <= cutoff:
+            thread, _ = self._idle_threads.popleft()
             thread.submit(close_all)
             thread.shutdown(wait=False)
 
@@ -162,36 +167,38 @@ class DefaultExecutor(ThreadPoolExecutor):
     """
 
     def __init__(self) -> None:
-        super().__init__(thread_name_prefix="asyncio", initializer=keep_connections)
+        super().__init__(
+            thread_name_prefix="asyncio", initializer=enable_connection_reuse
+        )
 
     def submit(self, call: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Schedule the call, and the cleanup of its thread's connections."""
+        """Schedule the call, followed by the cleanup of its thread's connections."""
         return super().submit(_call_in_own_sessions, partial(call, *args, **kwargs))
 
 
 def _call_in_own_sessions(call: Callable[[], Any]) -> Any:
-    with JobConnections() as own:
+    with JobConnections() as job_connections:
         result = call()
-    if own.left_open:
+    if job_connections.open_transaction_aliases:
         logger.error(
             "A call in the event loop's default executor left a transaction open on %s. "
             "It was rolled back.",
-            ", ".join(own.left_open),
-            extra={"databases": own.left_open},
+            ", ".join(job_connections.open_transaction_aliases),
+            extra={"databases": job_connections.open_transaction_aliases},
         )
     return result
 
 
 def _call_watched(function: Callable[[], object]) -> None:
-    """Call the worker's own code in a thread that otherwise runs a task's."""
-    with Watched(current_runs()):
+    """Call worker code with stall detection, in a thread that otherwise runs task code."""
+    with ThreadWatch(current_runs()):
         function()
 
 
 class CoroutineConnections(Executor):
-    """The connections of an `async def` task, for the length of the `async with` block around it.
+    """An async context manager that manages the database connections of an `async def` task.
 
-    It is what asgiref takes for the thread of the task.
+    It acts as asgiref's thread-sensitive executor for the task.
     """
 
     def __init__(self, threads: ConnectionThreads) -> None:
@@ -206,10 +213,10 @@ class CoroutineConnections(Executor):
         return self._connections
 
     def submit(self, call: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Call it in the task's thread, which there is from the first call on."""
+        """Run `call` in the task's database thread, which is acquired on first use."""
         if self._thread is None:
-            self._thread = self._threads.take()
-            # In the context of the run, by which its lease is known.
+            self._thread = self._threads.acquire()
+            # Use the run's context, which identifies the lease that its transactions must renew.
             self._thread.submit(
                 copy_context().run, _call_watched, self._connections.__enter__
             )
@@ -221,16 +228,16 @@ class CoroutineConnections(Executor):
         if self._thread is None:
             return
         if error is not None:
-            self._connections.distrust()
-        thread, own = self._thread, self._connections
-        end = asyncio.wrap_future(
-            thread.submit(copy_context().run, _call_watched, own.__exit__)
+            self._connections.discard_on_exit()
+        thread, job_connections = self._thread, self._connections
+        cleanup = asyncio.wrap_future(
+            thread.submit(copy_context().run, _call_watched, job_connections.__exit__)
         )
         try:
-            await asyncio.shield(end)
+            await asyncio.shield(cleanup)
         finally:
-            if end.done():
-                self._threads.give_back(thread)
+            if cleanup.done():
+                self._threads.release(thread)
             else:
-                # A call that the run has given up may keep the thread busy for long.
-                end.add_done_callback(lambda _: self._threads.give_back(thread))
+                # A call that the run has abandoned may keep the thread busy for a long time.
+                cleanup.add_done_callback(lambda _: self._threads.release(thread))

@@ -1,8 +1,8 @@
-"""Cleans up a thread's database connections around each job.
+"""Clean up a thread's database connections before and after each job.
 
-A transaction that the task left open is rolled back, however it was begun. Then each connection
-that the job used is closed, or reset and kept for the next job: see sessions.py. A job that uses
-no connection costs no statement.
+A transaction that the task left open is rolled back, however it was started. Then each
+connection that the job used is closed, or reset and kept for the next job (see
+sessions.py). No statement is sent for a job that uses no connection.
 """
 
 import contextlib
@@ -23,7 +23,7 @@ from django_leasequeue.private_api.transactions import (
     get_atomic_depth,
     roll_back_to_depth,
 )
-from django_leasequeue.worker.liveness import Paused
+from django_leasequeue.worker.liveness import PauseWatch
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.run import (
     connection_pools,
@@ -33,95 +33,109 @@ from django_leasequeue.worker.run import (
 )
 
 _Item = TypeVar("_Item")
-# Seconds after which a thread asks Django for its connections again.
-_ASK_EVERY = 10.0
-# For each thread: `connections`, those that Django has created; `block`, the outermost open
-# JobConnections; and `keeps`, whether it reuses connections although CONN_MAX_AGE is 0.
-_thread = threading.local()
+# Interval at which a thread refreshes its cached list of Django's connections.
+_REFRESH_INTERVAL_SECONDS = 10.0
+# Thread-local state. `connections` is the cached list of Django's connections, `block`
+# is the outermost open JobConnections, and `reuse_connections` is whether to reuse
+# connections even if CONN_MAX_AGE is 0.
+_thread_state = threading.local()
 
 
 class JobConnections:
-    """This thread's connections, for the length of the `with` block around a job.
+    """A context manager that cleans up this thread's database connections around a job.
 
-    A transaction that is open at the start is left alone, so that a job can be run inside
-    one. Neither start nor end raises.
+    A transaction that is already open on entry is left alone, so that a job can run
+    inside one. Neither entering nor exiting raises.
 
-    Blocks may be nested, as a task's is in that of its middleware. They share their sessions,
-    which end with the outermost block.
+    Blocks may be nested, as a task's block is inside that of its middleware. Nested
+    blocks share their database sessions, which end with the outermost block.
 
-    `before_task`: whether the task follows in this thread. It then sees the attributes and execute
-    wrappers that were set in the block, and they are removed after the task.
+    Pass `before_task=True` if the task runs next in this thread. The task then sees the
+    connection attributes and execute wrappers that were set in the block, and they are
+    removed after the task.
     """
 
     def __init__(self, *, before_task: bool = False) -> None:
         self._before_task = before_task
-        #: Set by the end of the block: aliases on which a transaction was left open.
-        self.left_open: list[str] = []
-        self._distrusted = False
+        #: The aliases on which a transaction was left open. Set when the block exits.
+        self.open_transaction_aliases: list[str] = []
+        self._discard_on_exit = False
         self._is_outermost = False
-        self._before: dict[Any, _Before] = {}
+        self._initial_states: dict[Any, _InitialState] = {}
 
     def __enter__(self) -> Self:
-        guard()
-        self._is_outermost = getattr(_thread, "block", None) is None
+        install_connection_hooks()
+        self._is_outermost = getattr(_thread_state, "block", None) is None
         if self._is_outermost:
-            _thread.block = self
-        for connection in _of_this_thread():
-            transaction_renewal.watch(connection)
+            _thread_state.block = self
+        for connection in _get_thread_connections():
+            transaction_renewal.install_renewal_hooks(connection)
             if connection.connection is not None or connection.in_atomic_block:
-                before = _or_drop(connection, _Before) or _Before(connection)
-                self._before[connection] = before
+                before = _call_or_drop(connection, _InitialState) or _InitialState(
+                    connection
+                )
+                self._initial_states[connection] = before
                 if before.in_transaction:
                     continue
             if self._is_outermost:
                 if connection.connection is not None:
-                    # Other code has used it since the last job, such as a log handler.
-                    _or_drop(connection, _release)
-                sessions.of(connection).begin_job(keep=getattr(_thread, "keeps", False))
+                    # Other code, such as a log handler, has used the connection since
+                    # the last job.
+                    _call_or_drop(connection, _end_session)
+                sessions.get_session_manager(connection).begin_job(
+                    keep=getattr(_thread_state, "reuse_connections", False)
+                )
         return self
 
-    def distrust(self) -> None:
-        """Close the connections at the end: the job may have left them in any state."""
-        self._distrusted = True
+    def discard_on_exit(self) -> None:
+        """Close the connections when the block exits, since their state is unknown."""
+        self._discard_on_exit = True
 
     def __exit__(self, *_: object) -> None:
         if self._is_outermost:
-            _thread.block = None
-        for connection in _of_this_thread():
+            _thread_state.block = None
+        for connection in _get_thread_connections():
             if connection.connection is not None or connection.in_atomic_block:
-                self._clean_up(connection, self._before.get(connection, _NEW))
+                self._clean_up(
+                    connection, self._initial_states.get(connection, _UNOPENED_STATE)
+                )
             if self._is_outermost and not self._before_task:
-                sessions.of(connection).end_job()
+                sessions.get_session_manager(connection).end_job()
 
-    def _clean_up(self, connection: Any, before: "_Before") -> None:
-        if self._distrusted and not before.in_transaction:
-            _drop(connection)
-        elif _or_drop(connection, before.has_left_open):
-            self.left_open.append(connection.alias)
+    def _clean_up(self, connection: Any, before: "_InitialState") -> None:
+        if self._discard_on_exit and not before.in_transaction:
+            _drop_connection(connection)
+        elif _call_or_drop(connection, before.roll_back_open_transaction):
+            self.open_transaction_aliases.append(connection.alias)
         elif connection.connection is not None and not before.in_transaction:
-            _or_drop(connection, _release if self._is_outermost else _end_if_broken)
+            _call_or_drop(
+                connection, _end_session if self._is_outermost else _discard_if_broken
+            )
 
 
-def keep_connections() -> None:
-    """Have this thread keep its connections from job to job, if KEEP_CONNECTIONS says so.
+def enable_connection_reuse() -> None:
+    """Make this thread reuse its connections between jobs, if KEEP_CONNECTIONS is enabled.
 
-    The caller closes them once the thread has had no job for a moment, as next_job() does.
+    The caller must close them when the thread becomes idle, as wait_for_next_item()
+    does.
     """
-    # Before the first job, whose start may already be logged to a database.
-    guard()
+    # Install the hooks before the first job, since a log handler may write its start to
+    # a database.
+    install_connection_hooks()
     for alias in connections:
-        # Create Django's wrapper now, to know its attributes before a task changes them. A
-        # backend that can't be loaded is an error only for the tasks that use it.
+        # Create Django's connection object now, to record its attributes before a task
+        # changes them. A backend that can't be loaded is an error only for the tasks
+        # that use it.
         with contextlib.suppress(Exception):
             connections[alias]
-    _of_this_thread()
-    _thread.keeps = conf.keep_connections
+    _get_thread_connections()
+    _thread_state.reuse_connections = conf.keep_connections
 
 
-def next_job(queue: SimpleQueue[_Item]) -> _Item:
-    """Wait for what is next in the queue of a thread that keeps its connections.
+def wait_for_next_item(queue: SimpleQueue[_Item]) -> _Item:
+    """Wait for the next item of the queue, in a thread that reuses its connections.
 
-    If nothing comes for a moment, those that CONN_MAX_AGE does not keep are closed.
+    If no item arrives soon, close the connections whose CONN_MAX_AGE is 0.
     """
     try:
         return queue.get_nowait()
@@ -129,74 +143,78 @@ def next_job(queue: SimpleQueue[_Item]) -> _Item:
         pass
     to_close = [
         connection
-        for connection in _of_this_thread()
+        for connection in _get_thread_connections()
         if connection.settings_dict["CONN_MAX_AGE"] == 0
-        and sessions.driver_of(connection) is not None
+        and sessions.get_driver_connection(connection) is not None
     ]
     if to_close:
-        with contextlib.suppress(Empty), Paused():
-            return queue.get(timeout=sessions.IDLE)
+        with contextlib.suppress(Empty), PauseWatch():
+            return queue.get(timeout=sessions.IDLE_SECONDS)
         for connection in to_close:
-            _or_drop(connection, _close)
-    with Paused():
+            _call_or_drop(connection, _close)
+    with PauseWatch():
         return queue.get()
 
 
 def close_all() -> None:
-    """Close this thread's connections, in whatever state they are."""
+    """Close all of this thread's connections, even broken ones."""
     for connection in connections.all(initialized_only=True):
-        _or_drop(connection, _close)
+        _call_or_drop(connection, _close)
 
 
-def distrust_idle() -> None:
-    """Have each thread open new connections for its next job instead of those that it kept."""
-    sessions.distrust_idle()
+def invalidate_idle_connections() -> None:
+    """Make every thread open new connections for its next job instead of reusing idle ones."""
+    sessions.invalidate_idle()
     for pool in list(get_pools_by_alias().values()):
-        if hasattr(pool, "drain"):  # since psycopg_pool 3.3
+        if hasattr(pool, "drain"):  # drain() was added in psycopg_pool 3.3.
             pool.drain()
 
 
-def close_idle() -> None:
-    """Close this thread's connections, but for one on which the caller has a transaction.
+def close_connections_outside_atomic() -> None:
+    """Close this thread's connections, except those inside an atomic block.
 
-    That is so if a worker is run from code that is in one, as in a test.
+    A block is open if the worker was started inside a transaction, as in a test.
     """
     for connection in connections.all(initialized_only=True):
         if not connection.in_atomic_block:
             connection.close()
 
 
-def _of_this_thread() -> Sequence[Any]:
+def _get_thread_connections() -> Sequence[Any]:
     """Return this thread's connections that may be open.
 
-    Django looks at every alias when it is asked, which takes longer than all else that is done
-    around a job without connections. So it is asked now and then, and connection_created adds
-    each that is opened meanwhile. That signal does not come if the last step of opening one fails.
+    connections.all() checks every alias, which takes longer than all other work around
+    a job that uses no connection. So the list is cached, and the connection_created
+    receiver adds new connections. The cache is refreshed periodically, because that
+    signal isn't sent if the last step of connecting fails.
     """
     now = clock.now()
-    if now - getattr(_thread, "asked_at", -_ASK_EVERY) >= _ASK_EVERY:
-        _thread.connections = connections.all(initialized_only=True)
-        _thread.asked_at = now
-    return _thread.connections
+    if (
+        now - getattr(_thread_state, "refreshed_at", -_REFRESH_INTERVAL_SECONDS)
+        >= _REFRESH_INTERVAL_SECONDS
+    ):
+        _thread_state.connections = connections.all(initialized_only=True)
+        _thread_state.refreshed_at = now
+    return _thread_state.connections
 
 
-def _opened(connection: Any, **_: Any) -> None:
-    """Take note of a new connection: the receiver of connection_created."""
+def _on_connection_created(connection: Any, **_: Any) -> None:
+    """Start tracking a new connection. This is a receiver of connection_created."""
     forks.track(connection)
-    transaction_renewal.watch(connection)
+    transaction_renewal.install_renewal_hooks(connection)
     if connection_pools.is_pooled(connection, connection.connection):
-        connection_pools.used.add(connection.connection)
-    known = getattr(_thread, "connections", None)
-    if known is None:
-        return  # no job has run in this thread
-    if connection not in known:
-        known.append(connection)
-        if getattr(_thread, "block", None) is not None:
-            sessions.of(connection).begin_job(keep=False)
-    sessions.of(connection).connected()
+        connection_pools.used_since_reset.add(connection.connection)
+    cached_connections = getattr(_thread_state, "connections", None)
+    if cached_connections is None:
+        return  # No job has run in this thread.
+    if connection not in cached_connections:
+        cached_connections.append(connection)
+        if getattr(_thread_state, "block", None) is not None:
+            sessions.get_session_manager(connection).begin_job(keep=False)
+    sessions.get_session_manager(connection).on_connected()
 
 
-class _Before:
+class _InitialState:
     """The state of a connection at the start of a job."""
 
     def __init__(self, connection: Any) -> None:
@@ -204,74 +222,77 @@ class _Before:
         if connection is None:
             return
         self.depth = get_atomic_depth(connection)
-        self.in_transaction = connection.in_atomic_block or _is_manual(connection)
+        self.in_transaction = connection.in_atomic_block or _has_manual_transaction(
+            connection
+        )
 
-    def has_left_open(self, connection: Any) -> bool:
+    def roll_back_open_transaction(self, connection: Any) -> bool:
         """Roll back a transaction that the job left open; return whether there was one."""
         if self.in_transaction:
             return roll_back_to_depth(connection, self.depth)
         if not connection.settings_dict["AUTOCOMMIT"]:
-            # By the project's own choice there is always one.
-            _roll_back(connection)
+            # With AUTOCOMMIT off a transaction is always open, so it is not the job's fault.
+            _roll_back_and_discard(connection)
             return False
-        if connection.in_atomic_block or transactions.open_transaction(connection):
-            _roll_back(connection)
+        if connection.in_atomic_block or transactions.has_open_transaction(connection):
+            _roll_back_and_discard(connection)
             return True
         return False
 
 
-# That of a connection that the job itself was the first to use.
-_NEW = _Before(None)
+# The initial state of a connection that was not open when the job started.
+_UNOPENED_STATE = _InitialState(None)
 
 
-def _release(connection: Any) -> None:
+def _end_session(connection: Any) -> None:
     """End the connection's session: reset the connection and keep it, or close it."""
-    sessions.of(connection).release()
+    sessions.get_session_manager(connection).release()
 
 
-def _end_if_broken(connection: Any) -> None:
-    """Close a connection that middleware could not go on using after the task."""
+def _discard_if_broken(connection: Any) -> None:
+    """Close the connection if the task has left it unusable for the enclosing middleware."""
     is_broken = has_had_errors(connection) and not connection.is_usable()
     if is_broken or not connection.autocommit:
-        _end(connection)
+        _discard_connection(connection)
 
 
-def _is_manual(connection: Any) -> bool:
-    """Whether the caller manages a transaction by hand, without an atomic block."""
+def _has_manual_transaction(connection: Any) -> bool:
+    """Return whether the caller has opened a transaction manually, without an atomic block."""
     if connection.connection is None:
         return False
     if connection.autocommit != connection.settings_dict["AUTOCOMMIT"]:
         return True
-    tells = transactions.tells_open_transaction(connection)
-    return tells and transactions.open_transaction(connection)
+    can_detect = transactions.driver_tracks_transactions(connection)
+    return can_detect and transactions.has_open_transaction(connection)
 
 
-def _roll_back(connection: Any) -> None:
-    """Roll back and close: the job may have changed other things of the session, too."""
+def _roll_back_and_discard(connection: Any) -> None:
+    """Roll back and close the connection, since the job may have changed other session state."""
     driver = connection.connection
-    sessions.forget(connection)
+    sessions.reset_to_unopened(connection)
     connection.connection = driver
     with contextlib.suppress(Exception):
         connection.rollback()
         connection.set_autocommit(connection.settings_dict["AUTOCOMMIT"])
-    _end(connection)
+    _discard_connection(connection)
 
 
-def _end(connection: Any) -> None:
-    """Close a connection that no other job may have."""
-    # A pool would only take it back, and hand it to another task as it is.
+def _discard_connection(connection: Any) -> None:
+    """Close a connection so that no other job can reuse it."""
+    # close() would only return a pooled connection to the pool, which would reuse it
+    # without a reset.
     is_pooled = connection_pools.is_pooled(connection, connection.connection)
-    _or_drop(connection, _drop if is_pooled else _close)
+    _call_or_drop(connection, _drop_connection if is_pooled else _close)
 
 
 def _close(connection: Any) -> None:
     connection.close()
 
 
-def _or_drop(connection: Any, step: Callable[[Any], Any]) -> Any:
-    """Return step(connection); if that fails, drop the connection and return None."""
+def _call_or_drop(connection: Any, operation: Callable[[Any], Any]) -> Any:
+    """Return operation(connection). If that raises, drop the connection and return None."""
     try:
-        return step(connection)
+        return operation(connection)
     except Exception as error:
         logger.debug(
             "Dropped connection %r: %s",
@@ -279,14 +300,14 @@ def _or_drop(connection: Any, step: Callable[[Any], Any]) -> Any:
             error,
             extra={"database": connection.alias},
         )
-        _drop(connection)
+        _drop_connection(connection)
         return None
 
 
-def _drop(connection: Any) -> None:
-    """Close a connection that may be broken, without a statement."""
+def _drop_connection(connection: Any) -> None:
+    """Close a possibly broken connection without sending any statement."""
     driver = connection.connection
-    sessions.forget(connection)
+    sessions.reset_to_unopened(connection)
     with contextlib.suppress(Exception):
         if connection_pools.is_pooled(connection, driver):
             connection_pools.discard_pooled(connection, driver)
@@ -294,19 +315,20 @@ def _drop(connection: Any) -> None:
             driver.close()
 
 
-_guarding = False
+_hooks_installed = False
 
 
-def guard() -> None:
-    """From now on, give up inherited connections in every forked process, and test pooled ones.
+def install_connection_hooks() -> None:
+    """Install the hooks that track connections, protect them from forks and test pooled ones.
 
-    Covers those that are opened after this call. Calling it again does nothing.
+    The hooks apply to connections opened after this call. Further calls do nothing.
     """
-    global _guarding
-    if not _guarding:
-        # Only now, so that it is called after the project's own receivers.
-        connection_created.connect(_opened)
-        connection_pools.check_pools(sessions.is_doubtful)
-        forks.register_handler()
-        # Last, for other threads; that two of them may come here does no harm.
-        _guarding = True
+    global _hooks_installed
+    if not _hooks_installed:
+        # Connect this late, so that the receiver runs after the project's own receivers.
+        connection_created.connect(_on_connection_created)
+        connection_pools.enable_pool_health_checks(sessions.needs_health_check)
+        forks.register_fork_handler()
+        # Set the flag last, so other threads never skip the setup. Running the setup
+        # twice is harmless.
+        _hooks_installed = True

@@ -12,65 +12,66 @@ from typing import Any
 
 from django_leasequeue.private_api.postgresql import get_pools_by_alias
 from django_leasequeue.worker import threads
-from django_leasequeue.worker.liveness import ProjectCode
+from django_leasequeue.worker.liveness import UserCodeBlock
 from django_leasequeue.worker.run import sessions
 
-_known: weakref.WeakSet[Any] = weakref.WeakSet()
-# Kept for ever in a forked process: a driver's connection that is garbage-collected takes leave
-# of the server, which ends the worker's own.
-_inherited: list[Any] = []
+_tracked_connections: weakref.WeakSet[Any] = weakref.WeakSet()
+# A forked process keeps these references forever. A garbage-collected driver connection
+# would send a disconnect message, which ends the worker's session too.
+_inherited_connections: list[Any] = []
 
 
 def track(connection: Any) -> None:
-    """Have forked processes give up this connection."""
-    _known.add(connection)
+    """Register a connection that forked processes must not use."""
+    _tracked_connections.add(connection)
 
 
-def register_handler() -> None:
-    """Give up the tracked connections in every process that is forked from now on."""
+def register_fork_handler() -> None:
+    """Make every process forked from now on abandon the tracked connections."""
     if hasattr(os, "register_at_fork"):  # Windows cannot fork.
-        os.register_at_fork(after_in_child=_give_up_connections)
+        os.register_at_fork(after_in_child=_abandon_connections)
 
 
-class ForkBarrier(ProjectCode):
-    """A block for code of the project's, at whose end a process that was forked in it ends.
+class ForkBarrier(UserCodeBlock):
+    """A context manager around user code that exits any process forked inside the block.
 
-    It must not go on as a second worker with the first one's jobs.
+    Otherwise the forked process would continue as a second worker with the same jobs.
     """
 
-    __slots__ = ("_process",)
+    __slots__ = ("_pid",)
 
     def __enter__(self) -> None:
-        self._process = os.getpid()
-        ProjectCode.__enter__(self)
+        self._pid = os.getpid()
+        UserCodeBlock.__enter__(self)
 
     def __exit__(
         self, kind: object, error: BaseException | None, trace: object
     ) -> None:
-        if os.getpid() == self._process:
-            ProjectCode.__exit__(self, kind, error, trace)
+        if os.getpid() == self._pid:
+            UserCodeBlock.__exit__(self, kind, error, trace)
             return
-        # The exit status is what Python would give for the exception, if any.
+        # Use the exit status that Python would use for the exception, if there is one.
         status: Any = 0 if error is None else 1
         if isinstance(error, SystemExit):
             status = 0 if error.code is None else error.code
         threads.exit_now(status if isinstance(status, int) else 1)
 
 
-def _give_up_connections() -> None:
-    # Pools lead to the worker's sockets, and their threads are not here: new ones are opened.
+def _abandon_connections() -> None:
+    # Inherited pools hold the worker's sockets and have lost their threads, so make
+    # Django open new pools.
     by_alias = get_pools_by_alias()
-    _inherited.append(dict(by_alias))
+    _inherited_connections.append(dict(by_alias))
     by_alias.clear()
-    nowhere = os.open(os.devnull, os.O_RDWR)
-    for connection in list(_known):
-        driver = sessions.driver_of(connection)
+    devnull = os.open(os.devnull, os.O_RDWR)
+    for connection in list(_tracked_connections):
+        driver = sessions.get_driver_connection(connection)
         if driver is None:
             continue
-        _inherited.append(driver)
-        # SQLite has no socket, and a closed connection has none any more.
+        _inherited_connections.append(driver)
+        # SQLite connections and closed connections have no socket.
         with contextlib.suppress(Exception):
-            # What the driver still sends goes to /dev/null.
-            os.dup2(nowhere, driver.fileno(), inheritable=False)
-        sessions.forget(connection)
-    os.close(nowhere)
+            # Redirect anything that the driver still sends to /dev/null.
+            os.dup2(devnull, driver.fileno(), inheritable=False)
+        sessions.reset_to_unopened(connection)
+    os.close(devnull)

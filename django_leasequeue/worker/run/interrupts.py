@@ -1,7 +1,7 @@
-"""Interrupts a task from another thread: raises JobTimeout in it, or cancels its coroutine.
+"""Interrupt a task from another thread, by raising JobTimeout or cancelling its coroutine.
 
-An interrupt arrives only within the call of the task, never after it. RunTimeLimit decides when
-to send one.
+An interrupt is only delivered during the call of the task, never after it. RunTimeLimit
+decides when to send one.
 """
 
 import asyncio
@@ -16,123 +16,133 @@ from typing import Any, Self
 from django_leasequeue import clock
 from django_leasequeue.exceptions import JobTimeout
 
-# Seconds between two cancels of a coroutine that keeps running.
-_RECANCEL_INTERVAL = 1.0
-_RLOCK = type(threading.RLock())
+# Interval between repeated cancellations of a coroutine that keeps running.
+_RECANCEL_INTERVAL_SECONDS = 1.0
+_RLOCK_TYPE = type(threading.RLock())
 
-# Makes a thread raise an exception class as soon as it runs Python code.
-_raise_in = ctypes.pythonapi.PyThreadState_SetAsyncExc
-_raise_in.argtypes = (ctypes.c_ulong, ctypes.py_object)
-_raise_in.restype = ctypes.c_int
+# This C function makes another thread raise an exception class as soon as it runs Python code.
+_raise_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
+_raise_in_thread.argtypes = (ctypes.c_ulong, ctypes.py_object)
+_raise_in_thread.restype = ctypes.c_int
 
 # The JobTimeout that each interrupted thread has received, by thread id.
-_received: dict[int, JobTimeout | None] = {}
+_received_timeouts: dict[int, JobTimeout | None] = {}
 
 
 class _RecordedTimeout(JobTimeout):
-    """Creates a plain JobTimeout and records it, since _raise_in() accepts only a class."""
+    """Creates a plain JobTimeout and records it, since _raise_in_thread() only accepts a class."""
 
     def __new__(cls, created: JobTimeout | None = None) -> JobTimeout:  # type: ignore[misc]
         # While another exception is handled, Python 3.11 calls this again with the first result.
         thread, error = threading.get_ident(), created or JobTimeout()
-        _received[thread] = error
+        _received_timeouts[thread] = error
         return error
 
 
 class ThreadInterrupter:
-    """Raises JobTimeout in the thread that creates it, for as long as `call()` lasts.
+    """Raises JobTimeout in the thread that created this object, while that thread is in call().
 
-    `on_interrupt()` is called before each exception, in the interrupting thread.
+    `on_interrupt()` is called in the interrupting thread before each exception.
     """
 
     def __init__(self, on_interrupt: Callable[[], None]) -> None:
         self._on_interrupt = on_interrupt
-        self._thread = threading.get_ident()
-        self._is_open = self.has_interrupted = False
+        self._thread_id = threading.get_ident()
+        self._is_interruptible = self.has_interrupted = False
         # Held while an exception is sent. interrupt() never waits for it, because an exception
         # may leave it locked in the task's thread.
-        self._sending = threading.Lock()
+        self._send_lock = threading.Lock()
 
     def call(self, function: Callable[[], Any]) -> Any:
-        """Return function(), which may be interrupted."""
+        """Call `function` and return its result, allowing interrupt() to interrupt it."""
         try:
-            self._is_open = True
+            self._is_interruptible = True
             return function()
         finally:
-            # First, and without a call: Python raises a pending exception only at calls and at
-            # the ends of loops. After this line at most one more can arrive.
-            self._is_open = False
-            with self._sending:
+            # This assignment must come first and involve no call, because Python only
+            # raises a pending exception at calls and loop ends. After this line at most
+            # one more exception can arrive.
+            self._is_interruptible = False
+            with self._send_lock:
                 if self.has_interrupted:
-                    _consume_pending(self._thread)
+                    _consume_pending_timeout(self._thread_id)
 
     def close(self) -> None:
         """Release the logging locks that an exception has left held. Call it after `call()`."""
-        # A debugger's trace function can be interrupted before any line of call().
-        self._is_open = False
+        # Clear the flag again: under a debugger, the trace function can be interrupted
+        # before any line of call().
+        self._is_interruptible = False
         if self.has_interrupted:
-            _received.pop(self._thread, None)
+            _received_timeouts.pop(self._thread_id, None)
             _release_logging_locks()
 
     @property
     def is_pending(self) -> bool:
-        """Whether the last exception has yet to arrive, because the thread is in a C call."""
-        return self._is_open and self.has_interrupted and self._thread not in _received
+        """Whether the last exception is still undelivered because the thread is in a C call."""
+        return (
+            self._is_interruptible
+            and self.has_interrupted
+            and self._thread_id not in _received_timeouts
+        )
 
     def is_due(self, is_grace_over: bool) -> bool:
-        """Whether to interrupt the task now. Its deadline has passed.
+        """Return whether to interrupt the task now, given that its deadline has passed.
 
-        Cleanup is never interrupted while it handles JobTimeout, nor during the grace period.
+        The task is not interrupted again while it handles JobTimeout, or during the
+        grace period.
         """
-        if not self._is_open:
+        if not self._is_interruptible:
             return False
         if not self.has_interrupted:
             return True
-        if self.is_pending or _is_handling_timeout(self._thread):
+        if self.is_pending or _is_handling_timeout(self._thread_id):
             return False
-        # Dropped, because its traceback keeps the variables of finished frames alive.
-        error, _received[self._thread] = _received.get(self._thread), None
+        # Drop the reference, because the traceback keeps the variables of finished frames alive.
+        error, _received_timeouts[self._thread_id] = (
+            _received_timeouts.get(self._thread_id),
+            None,
+        )
         return is_grace_over or _was_swallowed_by_stdlib(error)
 
     def interrupt(self) -> None:
         """Raise JobTimeout in the task's thread, unless the call has ended."""
-        if not self._sending.acquire(blocking=False):
+        if not self._send_lock.acquire(blocking=False):
             return
         try:
-            if self._is_open:
+            if self._is_interruptible:
                 self._on_interrupt()
-                _received.pop(self._thread, None)
+                _received_timeouts.pop(self._thread_id, None)
                 self.has_interrupted = True
-                _raise_in(self._thread, _RecordedTimeout)
+                _raise_in_thread(self._thread_id, _RecordedTimeout)
         finally:
-            self._sending.release()
+            self._send_lock.release()
 
 
-def _consume_pending(thread: int) -> None:
-    """Make sure that no JobTimeout is pending in this thread, by raising one in its place.
+def _consume_pending_timeout(thread: int) -> None:
+    """Clear any pending JobTimeout in this thread by raising and catching one in its place.
 
-    Clearing it instead would make Python 3.11 and 3.12 check for it at every later call, at half
-    their speed.
+    Clearing it through the C API would make Python 3.11 and 3.12 check for it at every
+    later call, which halves their speed.
     """
     with contextlib.suppress(JobTimeout):
-        _raise_in(thread, JobTimeout)
+        _raise_in_thread(thread, JobTimeout)
         _spin()
 
 
 def _spin() -> None:
-    """Run Python code until the exception arrives.
+    """Loop until the pending exception is raised.
 
-    A separate function, because Python 3.12 and 3.13 leave the jump at a loop's end out of the
-    surrounding `with` or `try`.
+    This is a separate function because Python 3.12 and 3.13 don't cover the jump at the
+    end of a loop with the surrounding `with` or `try`.
     """
     while True:
         pass
 
 
 def _is_handling_timeout(thread: int) -> bool:
-    """Whether a thread is in an `except`, `finally` or `__exit__` because of a JobTimeout."""
+    """Return whether a thread is in an `except`, `finally` or `__exit__` due to a JobTimeout."""
     error: Any = sys._current_exceptions().get(thread)
-    if isinstance(error, tuple):  # Python 3.11
+    if isinstance(error, tuple):  # Python 3.11 returns an exc_info tuple.
         error = error[1]
     seen = set()
     while error is not None and id(error) not in seen:
@@ -144,10 +154,10 @@ def _is_handling_timeout(thread: int) -> bool:
 
 
 def _was_swallowed_by_stdlib(error: JobTimeout | None) -> bool:
-    """Whether the standard library caught the exception, so that the task never saw it.
+    """Return whether the standard library caught the exception, so that the task never saw it.
 
-    That is the usual fate of a timeout in a task that logs: a thread is interrupted where it last
-    released the GIL, and Handler.emit() writes inside `except Exception`.
+    This is common in a task that logs: a thread is interrupted where it last released
+    the GIL, and Handler.emit() writes inside `except Exception`.
     """
     if error is None or error.__traceback__ is None:
         return False
@@ -166,22 +176,22 @@ def _release_logging_locks() -> None:
     locks = [getattr(handler, "lock", None) for handler in handlers]
     for lock in (*locks, getattr(logging, "_lock", None)):
         with contextlib.suppress(RuntimeError):
-            while isinstance(lock, _RLOCK):
+            while isinstance(lock, _RLOCK_TYPE):
                 lock.release()
 
 
 class CoroutineInterrupter:
-    """Cancels the asyncio task that creates it, for as long as the `with` block lasts."""
+    """Cancels the asyncio task that created this object, while the `with` block is open."""
 
     def __init__(self) -> None:
         self._loop, self._task = asyncio.get_running_loop(), asyncio.current_task()
-        self._is_open = self.has_interrupted = False
-        #: Whether the last cancel has yet to arrive, because the event loop is blocked.
+        self._is_interruptible = self.has_interrupted = False
+        #: Whether the last cancellation is still undelivered because the event loop is blocked.
         self.is_pending = False
         self._interrupted_at = 0.0
 
     def __enter__(self) -> Self:
-        self._is_open = True
+        self._is_interruptible = True
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -189,27 +199,29 @@ class CoroutineInterrupter:
 
     def close(self) -> None:
         """Stop cancelling the task."""
-        self._is_open = False
+        self._is_interruptible = False
 
     def is_due(self, is_grace_over: bool) -> bool:
-        """Whether to cancel the task now. Its deadline has passed."""
-        if not self._is_open or self.is_pending:
+        """Return whether to cancel the task now, given that its deadline has passed."""
+        if not self._is_interruptible or self.is_pending:
             return False
         if not self.has_interrupted:
             return True
         return (
-            is_grace_over and clock.now() >= self._interrupted_at + _RECANCEL_INTERVAL
+            is_grace_over
+            and clock.now() >= self._interrupted_at + _RECANCEL_INTERVAL_SECONDS
         )
 
     def interrupt(self) -> None:
         """Cancel the task, unless the block has ended."""
         self.has_interrupted = self.is_pending = True
         self._interrupted_at = clock.now()
-        with contextlib.suppress(RuntimeError):  # the loop has been closed meanwhile
+        # The loop may have been closed in the meantime.
+        with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._cancel)
 
     def _cancel(self) -> None:
-        # In the event loop's thread, so this can't race with the end of the block.
+        # This runs in the event loop's thread, so it can't race with the end of the block.
         self.is_pending = False
-        if self._is_open and self._task is not None:
+        if self._is_interruptible and self._task is not None:
             self._task.cancel("The run took longer than its timeout.")

@@ -1,12 +1,14 @@
-"""Enters the project's middleware, context managers, around each run.
+"""Run the project's job middleware, which are context managers, around each run.
 
-The setting MIDDLEWARE lists callables, each of which gets the run's context and returns a
-context manager. They are entered in this order and left in reverse, with the exception that
-the task raised, if any. Nothing that they raise, or would swallow, changes the outcome.
+The MIDDLEWARE setting lists callables that take the run's context and return a context
+manager. These are entered in order and exited in reverse order, with the task's
+exception, if any. Middleware can't change the outcome by raising or suppressing an
+exception.
 
-A transaction that one of them leaves open is rolled back, and logged. Around an `async def`
-task it can't be told from one that the task left open, since both use the connections of one
-thread, which are looked at only at the end: there the job fails for it.
+A transaction that middleware leaves open is rolled back and logged. Around an `async
+def` task it can't be distinguished from one that the task left open, since both use the
+same thread's connections, which are only checked at the end. In that case the job
+fails.
 """
 
 import asyncio
@@ -21,124 +23,139 @@ from django_leasequeue import hooks
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.worker.context import JobContext
-from django_leasequeue.worker.error_redaction import loggable
-from django_leasequeue.worker.log import log_about, logger
+from django_leasequeue.worker.error_redaction import redact_error
+from django_leasequeue.worker.log import log_job_message, logger
 from django_leasequeue.worker.run.connections import JobConnections
 from django_leasequeue.worker.run.forks import ForkBarrier
 
 
 @lru_cache(maxsize=1)
-def loaded() -> tuple[tuple[str, Callable[[JobContext], Any]], ...]:
-    """Return what MIDDLEWARE lists, imported: (dotted path, callable).
+def load_middleware() -> tuple[tuple[str, Callable[[JobContext], Any]], ...]:
+    """Import the MIDDLEWARE setting, and return (dotted path, callable) pairs.
 
-    Raises what an import does. Workers call it at their start, so that later none does.
+    Import errors propagate. Workers call this at startup, so that the cached result
+    can't fail later.
     """
-    return tuple((path, hooks.load(path)) for path in conf.middleware)
+    return tuple((path, hooks.import_callable(path)) for path in conf.middleware)
 
 
 @receiver(setting_changed)
-def _forget(*, setting: str, **kwargs: Any) -> None:
+def _clear_middleware_cache(*, setting: str, **kwargs: Any) -> None:
     if setting == "LEASEQUEUE":
-        loaded.cache_clear()
+        load_middleware.cache_clear()
 
 
-def around(job: ClaimedJob, context: JobContext) -> "MiddlewareStack | None":
-    """Return the middleware of one run; None if there is none, as in most projects."""
-    return MiddlewareStack(job, context) if loaded() else None
+def get_middleware_stack(
+    job: ClaimedJob, context: JobContext
+) -> "MiddlewareStack | None":
+    """Return the middleware stack for one run, or None if no middleware is configured."""
+    return MiddlewareStack(job, context) if load_middleware() else None
 
 
 class MiddlewareStack:
-    """The middleware of one run: a block, `with` or `async with`, that never raises.
+    """A sync and async context manager that applies all middleware to one run.
 
-    The one exception: `async with` lets the CancelledError through by which the worker ends the
-    run before its task is called.
+    It never raises, with one exception: `async with` propagates the CancelledError with
+    which the worker aborts a run before its task is called.
     """
 
-    __slots__ = ("_connections", "_context", "_job", "_leave", "error")
+    __slots__ = ("_connections", "_context", "_exit_methods", "_job", "error")
 
     def __init__(self, job: ClaimedJob, context: JobContext) -> None:
         self._job, self._context = job, context
-        #: What the task raised; the runner sets it.
+        #: The exception that the task raised. The runner sets it.
         self.error: BaseException | None = None
-        self._leave: list[tuple[str, Callable[..., Any]]] = []
+        self._exit_methods: list[tuple[str, Callable[..., Any]]] = []
         self._connections: JobConnections | None = None
 
     def __enter__(self) -> "MiddlewareStack":
-        for path, make in loaded():
+        for path, factory in load_middleware():
             if self._connections is None:
-                # So a transaction that middleware leaves open is not taken for the task's.
+                # A separate block ensures that a transaction left open by middleware
+                # isn't blamed on the task.
                 self._connections = JobConnections()
                 self._connections.__enter__()
             try:
                 with ForkBarrier():
-                    manager = make(self._context)
-                    leave = manager.__exit__
+                    manager = factory(self._context)
+                    exit_method = manager.__exit__
                     manager.__enter__()
             except BaseException as error:
-                self._failed(path, error)
+                self._log_error(path, error)
             else:
-                self._leave.append((path, leave))
+                self._exit_methods.append((path, exit_method))
         return self
 
     def __exit__(self, *_: object) -> None:
-        for path, leave in reversed(self._leave):
+        for path, exit_method in reversed(self._exit_methods):
             try:
                 with ForkBarrier():
-                    leave(*self._raised())
+                    exit_method(*self._exc_info())
             except BaseException as error:
-                self._failed(path, error)
-        self.error = None  # its traceback refers to this object: a cycle
+                self._log_error(path, error)
+        # Break the reference cycle: the traceback refers to this object.
+        self.error = None
         if self._connections is not None:
             self._connections.__exit__()
-            if aliases := self._connections.left_open:
+            if aliases := self._connections.open_transaction_aliases:
                 text = ": middleware left a transaction open on %s. It was rolled back."
-                where = ", ".join(aliases)
-                log_about(logger.error, self._job, text, where, databases=aliases)
+                alias_list = ", ".join(aliases)
+                log_job_message(
+                    logger.error, self._job, text, alias_list, databases=aliases
+                )
 
     async def __aenter__(self) -> "MiddlewareStack":
-        for path, make in loaded():
+        for path, factory in load_middleware():
             try:
                 with ForkBarrier():
-                    manager = make(self._context)
+                    manager = factory(self._context)
                     if hasattr(manager, "__aenter__"):
-                        leave = manager.__aexit__
+                        exit_method = manager.__aexit__
                         await manager.__aenter__()
                     else:
-                        leave = manager.__exit__
+                        exit_method = manager.__exit__
                         manager.__enter__()
             except BaseException as error:
                 if isinstance(error, asyncio.CancelledError) and _is_cancelled():
                     await self.__aexit__()
                     raise
-                self._failed(path, error)
+                self._log_error(path, error)
             else:
-                self._leave.append((path, leave))
+                self._exit_methods.append((path, exit_method))
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        for path, leave in reversed(self._leave):
+        for path, exit_method in reversed(self._exit_methods):
             try:
                 with ForkBarrier():
-                    left = leave(*self._raised())
-                    if hasattr(left, "__await__"):
-                        await left
+                    result = exit_method(*self._exc_info())
+                    if hasattr(result, "__await__"):
+                        await result
             except BaseException as error:
-                self._failed(path, error)
+                self._log_error(path, error)
         self.error = None
 
-    def _raised(self) -> tuple[Any, Any, Any]:
+    def _exc_info(self) -> tuple[Any, Any, Any]:
         error = self.error
         if error is None:
             return None, None, None
         return type(error), error, error.__traceback__
 
-    def _failed(self, path: str, error: BaseException) -> None:
+    def _log_error(self, path: str, error: BaseException) -> None:
         if error is self.error:
-            return  # middleware may pass the task's own error on
+            return  # Middleware may re-raise the task's own exception.
         text = ": the middleware %s raised %s, which does not affect the run."
-        job, kind = self._job, type(error).__name__
-        shown = loggable(job, error)
-        log_about(logger.error, job, text, path, kind, error=shown, middleware=path)
+        job, error_name = self._job, type(error).__name__
+        redacted_error = redact_error(job, error)
+        log_job_message(
+            logger.error,
+            job,
+            text,
+            path,
+            error_name,
+            error=redacted_error,
+            middleware=path,
+        )
 
 
 def _is_cancelled() -> bool:

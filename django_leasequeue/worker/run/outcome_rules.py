@@ -1,25 +1,25 @@
-"""Says what the value that a task returned, or the exception that it raised, means for the job.
+"""Convert a task's return value or exception into the outcome to store in the job's row.
 
-The answer is an outcome, which settle writes into the job's row.
+The first matching rule below applies to an exception. An exception group is treated
+like a member that is one of this package's control exceptions, if it has one.
 
-What an exception means, by the first line that fits, of an exception group as well if one of its
-members is named there:
-
-- JobRunAborted once the lease is lost: the run no longer counts. Its outcome is Released,
-  which settle refuses, or which gives the job back if the lease was still ours after all.
-- JobCancelled once a cancel was asked for: the job ends as cancelled.
-- Whatever comes of an outage of the jobs' database, Snooze, Discard and Cancel apart: the job
-  runs again, no attempt counted, up to MAX_RECOVERIES times in a row. This doesn't apply once the
-  task has been interrupted at its timeout.
-- Anything, a value included, after the task's timeout: an attempt; the job runs again
-  after its backoff, while attempts are left and unless `on_timeout` is "fail".
-- Snooze: the job runs again later, no attempt counted.
-- Cancel: the job ends as cancelled, no attempt counted.
-- Retry: an attempt; the job runs again after its delay, while attempts are left.
-- Discard, UnsupportedResult, or a class in `discard_on`: the job fails, whatever attempts are left.
-- With a `retry_on` that is not empty, any other class than those in it: the job fails too.
-- Everything else, SystemExit (whatever its code) and KeyboardInterrupt among it: an
-  attempt; the job runs again after its backoff, while attempts are left.
+- JobRunAborted after the lease is lost: the outcome is Released. Storing it is refused,
+  or releases the job if the worker still held the lease after all.
+- JobCancelled after cancellation was requested: the job is cancelled.
+- Any error caused by an outage of the job database, except Snooze, Discard and Cancel:
+  the job runs again without counting an attempt, up to MAX_RECOVERIES times in a row.
+  This doesn't apply once the task has been interrupted at its timeout.
+- Any exception or return value after the task's timeout: an attempt is counted. The job
+  is retried after its backoff if attempts remain, unless `on_timeout` is "fail".
+- Snooze: the job runs again later without counting an attempt.
+- Cancel: the job is cancelled without counting an attempt.
+- Retry: an attempt is counted, and the job is retried after the delay if attempts
+  remain.
+- Discard, UnsupportedResult, or a class in `discard_on`: the job fails even if attempts
+  remain.
+- Any class not in `retry_on`, if that is not empty: the job also fails.
+- Everything else, including SystemExit with any code and KeyboardInterrupt: an attempt
+  is counted, and the job is retried after its backoff if attempts remain.
 """
 
 from collections.abc import Iterator
@@ -55,49 +55,59 @@ from django_leasequeue.outcomes import (
     Succeeded,
 )
 from django_leasequeue.storable_text import clean_text
-from django_leasequeue.tasks.errors import describe_error, forget_variables, message_of
+from django_leasequeue.tasks.errors import (
+    clear_traceback_locals,
+    describe_error,
+    safe_str,
+)
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.serialization import try_dump_result
 from django_leasequeue.worker.context import JobContext
-from django_leasequeue.worker.error_redaction import add_task_frame, loggable, redactor
-from django_leasequeue.worker.log import log_about, logger, plural
+from django_leasequeue.worker.error_redaction import (
+    add_task_frame,
+    get_redactor,
+    redact_error,
+)
+from django_leasequeue.worker.log import log_job_message, logger, plural
 
-# A deploy puts the new code everywhere within five minutes, or something else is wrong.
+# A job with an unknown task is retried for five minutes, by which time a deploy should
+# have reached every worker.
 UNKNOWN_TASK_DELAY = timedelta(seconds=30)
-UNKNOWN_TASK_TIMES = 10
+MAX_UNKNOWN_TASK_TRIES = 10
 
-_NOTHING = Succeeded("null")
-# What says by itself what becomes of the job. In an exception group the first that it has counts.
-_SAYING = (JobRunAborted, JobCancelled, Cancel, Discard, Snooze, Retry)
+_SUCCEEDED_WITH_NONE = Succeeded("null")
+# Exceptions that directly determine the outcome, in their order of precedence within an
+# exception group.
+_CONTROL_EXCEPTIONS = (JobRunAborted, JobCancelled, Cancel, Discard, Snooze, Retry)
 
 
 def outcome_of_value(
     job: ClaimedJob, task: TaskOptions, context: JobContext, value: Any
 ) -> Outcome:
-    """Return the outcome of a run whose task returned `value`: after its timeout, too late.
+    """Return the outcome of a run whose task returned `value`. A late return is a timeout.
 
     A value that can't be stored is dropped, with a warning and an event on the job.
     """
     if context.limit.is_exceeded:
-        return timed_out(job, task, None)
+        return timeout_outcome(job, task, None)
     if value is None:
-        return _NOTHING
+        return _SUCCEEDED_WITH_NONE
     text, problem = try_dump_result(value, conf.max_result_bytes)
     if problem is None:
         return Succeeded(text)
-    # The message may quote keys of the value.
-    problem = clean_text(redactor(job)(problem), *events.LONGEST_REASON)
+    # Redact the message, since it may quote keys of the returned value.
+    problem = clean_text(get_redactor(job)(problem), *events.MAX_REASON_SIZE)
     line = " succeeded, but its return value could not be stored: %s"
-    log_about(logger.warning, job, line, problem, problem=problem)
+    log_job_message(logger.warning, job, line, problem, problem=problem)
     return Succeeded(None, problem)
 
 
 def outcome_of_error(
     job: ClaimedJob, task: TaskOptions, context: JobContext, error: BaseException
 ) -> Outcome:
-    """Return the outcome of a run whose task raised `error`: see the table above."""
+    """Return the outcome of a run whose task raised `error`. See the module docstring."""
     if isinstance(error, BaseExceptionGroup):
-        error = said_in(error)
+        error = find_control_exception(error)
     match error:
         case JobRunAborted() if context.lease_lost:
             return Released(lost=True)
@@ -106,187 +116,195 @@ def outcome_of_error(
         case Snooze() | Discard() | Cancel() | UnsupportedResult():
             pass
         case _ if context.limit.was_interrupted:
-            # An interrupt can break the connection, which would pass for an outage.
+            # The timeout's interrupt can break the connection, which must not be
+            # mistaken for an outage.
             pass
-        case _ if again := after_outage(job, task, context, error):
-            return again
+        case _ if outage_retry := retry_after_outage(job, task, context, error):
+            return outage_retry
     match error:
         case _ if context.limit.is_exceeded:
-            return timed_out(job, task, error)
+            return timeout_outcome(job, task, error)
         case Snooze(delay=delay):
-            return snoozed(job, task, delay)
+            return snooze_outcome(job, task, delay)
         case Cancel(reason=reason):
-            return cancelled_by_task(job, reason)
+            return cancel_outcome(job, reason)
         case Retry(delay=None):
-            return failure(job, task, error)
+            return failed_attempt_outcome(job, task, error)
         case Retry(delay=delay):
-            return retry(job, task, error, delay)
+            return retry_outcome(job, task, error, delay)
         case Discard() | UnsupportedResult():
-            return failed(job, error)
+            return permanent_failure(job, error)
     if isinstance(error, task.discard_on):
-        return failed(job, error)
+        return permanent_failure(job, error)
     if task.retry_on and not isinstance(error, task.retry_on):
-        return failed(job, error)
-    return failure(job, task, error)
+        return permanent_failure(job, error)
+    return failed_attempt_outcome(job, task, error)
 
 
-def said_in(group: BaseExceptionGroup[Any]) -> BaseException:
-    """Return the member by which the task says what becomes of its job; without one, the group."""
-    found = list(_members(group))
-    for kind in _SAYING:
-        for error in found:
-            if isinstance(error, kind):
+def find_control_exception(group: BaseExceptionGroup[Any]) -> BaseException:
+    """Return the group's control exception of highest precedence, or else the group itself."""
+    members = list(_flatten_group(group))
+    for exception_class in _CONTROL_EXCEPTIONS:
+        for error in members:
+            if isinstance(error, exception_class):
                 return error
     return group
 
 
-def _members(error: BaseException) -> Iterator[BaseException]:
-    """Yield the exceptions of a group and of the groups in it."""
+def _flatten_group(error: BaseException) -> Iterator[BaseException]:
+    """Yield the exceptions of a group, flattening nested groups."""
     if isinstance(error, BaseExceptionGroup):
-        for one in error.exceptions:
-            yield from _members(one)
+        for member in error.exceptions:
+            yield from _flatten_group(member)
     else:
         yield error
 
 
-def failed(job: ClaimedJob, error: BaseException, counted: bool = True) -> Failed:
-    """Return the outcome of a job that has failed for good with this error."""
-    described = error_entry(job, error)
+def permanent_failure(
+    job: ClaimedJob, error: BaseException, counted: bool = True
+) -> Failed:
+    """Return the outcome of a job that has failed permanently with this error."""
+    entry = build_error_entry(job, error)
     add_task_frame(job.task, error)
-    return Failed(described, counted, loggable(job, error))
+    return Failed(entry, counted, redact_error(job, error))
 
 
-def let_go(outcome: Outcome) -> Outcome:
-    """Return the outcome of a run that is over, without the variables of its frames.
+def strip_traceback_locals(outcome: Outcome) -> Outcome:
+    """Clear the local variables in the traceback of the outcome's exception; return the outcome.
 
-    It may have to wait for the database, and only now has middleware seen the error.
+    The outcome may wait a long time for the database and should not keep those objects
+    alive. This can't be done earlier, because middleware must see the intact exception.
     """
     if isinstance(outcome, Failed) and outcome.exception is not None:
-        forget_variables(outcome.exception)
+        clear_traceback_locals(outcome.exception)
     return outcome
 
 
-def after_outage(
+def retry_after_outage(
     job: ClaimedJob, task: TaskOptions, context: JobContext, error: BaseException
 ) -> RetryLater | None:
-    """Return the outcome of a run that failed because the jobs' database was out of reach.
+    """Return an uncounted retry if the run failed because the job database was unreachable.
 
-    The same attempt is made again. The first time the job is due at once, since no job starts
-    before the database is back. Later it waits, for processes that have yet to notice. None
-    if the database is not the cause, or was it too often in a row: the task itself may break
-    its connection.
+    The first retry is due immediately, since this process starts no job until the
+    database is back. Later retries are delayed, because other processes may not have
+    noticed the outage yet. Return None if the error is not an outage, or if it has
+    happened too often in a row, since the task itself may be breaking its connection.
     """
-    if context.database is None or not db.comes_of_outage(error, context.database):
+    if context.database is None or not db.is_caused_by_outage(error, context.database):
         return None
     context.lost_database = True
-    described = error_list.repeatable(error_entry(job, error), job.round)
-    times = error_list.times_in_a_row(job.errors, described)
+    entry = error_list.as_repeatable(build_error_entry(job, error), job.round)
+    times = error_list.count_consecutive(job.errors, entry)
     if times >= max_recoveries(job, task):
         return None
     wait = delay_after(Exponential(), times) if times else timedelta(0)
-    return RetryLater(wait, described, counted=False)
+    return RetryLater(wait, entry, counted=False)
 
 
 def max_recoveries(job: ClaimedJob, task: TaskOptions) -> int:
-    """Return how often the job may be run again through no fault of its own."""
-    own = task.max_recoveries
-    return conf.max_recoveries(job.queue) if own is None else own
+    """Return how many times the job may run again after a lost worker or an outage."""
+    task_limit = task.max_recoveries
+    return conf.max_recoveries(job.queue) if task_limit is None else task_limit
 
 
-def failure(job: ClaimedJob, task: TaskOptions | None, error: BaseException) -> Outcome:
-    """Return the outcome of a failed attempt: a retry after the backoff, or the job's failure."""
-    if _is_last(job):
-        return failed(job, error)
-    return RetryLater(_backoff(job, task), error_entry(job, error))
+def failed_attempt_outcome(
+    job: ClaimedJob, task: TaskOptions | None, error: BaseException
+) -> Outcome:
+    """Return the outcome of a failed attempt: a retry, or a failure if no attempts remain."""
+    if _is_last_attempt(job):
+        return permanent_failure(job, error)
+    return RetryLater(_get_backoff_delay(job, task), build_error_entry(job, error))
 
 
-def timed_out(
+def timeout_outcome(
     job: ClaimedJob, task: TaskOptions, error: BaseException | None
 ) -> Outcome:
-    """Return the outcome of a run that took too long. `error`: what its task raised, if any."""
-    timeout = JobTimeout(task.timeout_in(job.queue, job.timeout))
+    """Return the outcome of a run that timed out. `error` is the task's exception, if any."""
+    timeout = JobTimeout(task.get_timeout(job.queue, job.timeout))
     if isinstance(error, JobTimeout):
-        # The one that was raised in the task: its traceback says where that was.
+        # Keep the traceback of the JobTimeout raised in the task, which shows where it
+        # was interrupted.
         timeout.with_traceback(error.__traceback__)
         error = error.__cause__ or error.__context__
     timeout.__cause__ = error
-    wait = wait_after_timeout(job, task)
+    wait = retry_delay_after_timeout(job, task)
     if wait is None:
-        return failed(job, timeout)
-    return RetryLater(wait, error_entry(job, timeout))
+        return permanent_failure(job, timeout)
+    return RetryLater(wait, build_error_entry(job, timeout))
 
 
-def wait_after_timeout(job: ClaimedJob, task: TaskOptions) -> timedelta | None:
-    """Return how long the job waits for its retry if this run takes too long; None: no retry."""
-    if task.on_timeout == "fail" or _is_last(job):
+def retry_delay_after_timeout(job: ClaimedJob, task: TaskOptions) -> timedelta | None:
+    """Return the retry delay that applies if this run times out, or None if it isn't retried."""
+    if task.on_timeout == "fail" or _is_last_attempt(job):
         return None
-    return _backoff(job, task)
+    return _get_backoff_delay(job, task)
 
 
-def retry(
+def retry_outcome(
     job: ClaimedJob, task: TaskOptions, error: BaseException, delay: Any
 ) -> Outcome:
-    """Return the outcome of a task that raised Retry with a delay of its own."""
-    if _is_last(job):
-        return failed(job, error)
+    """Return the outcome of a task that raised Retry with an explicit delay."""
+    if _is_last_attempt(job):
+        return permanent_failure(job, error)
     try:
-        wait = clock.delay_seconds(delay, what="The delay of Retry")
-    except (TypeError, ValueError) as wrong:
-        return failure(job, task, wrong)
-    return RetryLater(timedelta(seconds=wait), error_entry(job, error))
+        wait = clock.delay_seconds(delay, label="The delay of Retry")
+    except (TypeError, ValueError) as delay_error:
+        return failed_attempt_outcome(job, task, delay_error)
+    return RetryLater(timedelta(seconds=wait), build_error_entry(job, error))
 
 
-def snoozed(job: ClaimedJob, task: TaskOptions, delay: Any) -> Outcome:
-    """Return the outcome of a task that raised Snooze; with a wrong delay, a failed attempt."""
+def snooze_outcome(job: ClaimedJob, task: TaskOptions, delay: Any) -> Outcome:
+    """Return the outcome of a task that raised Snooze. An invalid delay is a failed attempt."""
     try:
-        wait = clock.delay_seconds(delay, what="The delay of Snooze")
-    except (TypeError, ValueError) as wrong:
-        return failure(job, task, wrong)
+        wait = clock.delay_seconds(delay, label="The delay of Snooze")
+    except (TypeError, ValueError) as delay_error:
+        return failed_attempt_outcome(job, task, delay_error)
     return Snoozed(timedelta(seconds=wait))
 
 
-def cancelled_by_task(job: ClaimedJob, reason: Any) -> Cancelled:
-    """Return the outcome of a task that raised Cancel, without what the task hides."""
-    text = "" if reason is None else redactor(job)(message_of(reason))
-    return Cancelled(clean_text(text.strip(), *events.LONGEST_REASON))
+def cancel_outcome(job: ClaimedJob, reason: Any) -> Cancelled:
+    """Return the outcome of a task that raised Cancel, with the reason redacted."""
+    text = "" if reason is None else get_redactor(job)(safe_str(reason))
+    return Cancelled(clean_text(text.strip(), *events.MAX_REASON_SIZE))
 
 
-def transaction_left_open(
+def open_transaction_outcome(
     job: ClaimedJob, task: TaskOptions, outcome: Outcome, aliases: list[str]
 ) -> Outcome:
     """Return the outcome of a run that left a transaction open on `aliases`.
 
-    What the task wrote there was rolled back, so a success becomes a failed attempt; any other
-    outcome stays, with a warning.
+    The task's writes in that transaction were rolled back, so a success becomes a
+    failed attempt. Any other outcome is kept, and a warning is logged.
     """
-    where = ", ".join(aliases)
+    alias_list = ", ".join(aliases)
     if isinstance(outcome, Succeeded):
         error = TransactionLeftOpen(
-            f"The task returned with a transaction open on {where}. It was rolled back, so "
+            f"The task returned with a transaction open on {alias_list}. It was rolled back, so "
             "what the task wrote in it is lost. Use transaction.atomic() as a context "
             "manager or decorator, or commit before the task returns."
         )
-        return failure(job, task, error)
+        return failed_attempt_outcome(job, task, error)
     text = " also left a transaction open on %s. It was rolled back."
-    log_about(logger.warning, job, text, where, databases=aliases)
+    log_job_message(logger.warning, job, text, alias_list, databases=aliases)
     return outcome
 
 
-def unknown_task(job: ClaimedJob, error: UnknownTask) -> Outcome:
-    """Return the outcome of a job whose task this process does not have: try again later.
+def unknown_task_outcome(job: ClaimedJob, error: UnknownTask) -> Outcome:
+    """Return the outcome of a job whose task is not registered in this process.
 
-    Another process may have the task, or will have it after its deploy.
+    The job is retried a limited number of times, since another process may have the
+    task, or will have it after a deploy.
     """
-    described = error_list.repeatable(error_entry(job, error), job.round)
-    described["message"] += (
+    entry = error_list.as_repeatable(build_error_entry(job, error), job.round)
+    entry["message"] += (
         " A worker keeps running the code that it started with: restart it after a deploy."
     )
-    if error_list.times_in_a_row(job.errors, described) < UNKNOWN_TASK_TIMES:
-        return RetryLater(UNKNOWN_TASK_DELAY, described, counted=False)
-    return replace(failed(job, error, counted=False), error=described)
+    if error_list.count_consecutive(job.errors, entry) < MAX_UNKNOWN_TASK_TRIES:
+        return RetryLater(UNKNOWN_TASK_DELAY, entry, counted=False)
+    return replace(permanent_failure(job, error, counted=False), error=entry)
 
 
-def workers_lost(job: ClaimedJob, limit: int) -> Failed:
+def workers_lost_outcome(job: ClaimedJob, limit: int) -> Failed:
     """Return the failure of a job that was running in too many workers that died."""
     lost = plural(
         job.recoveries,
@@ -299,30 +317,30 @@ def workers_lost(job: ClaimedJob, limit: int) -> Failed:
         "memory, or call os._exit(); each observed loss is listed in the job's errors. Fix the "
         "task, then call job.retry()."
     )
-    return failed(job, error, counted=False)
+    return permanent_failure(job, error, counted=False)
 
 
-def error_entry(job: ClaimedJob, error: BaseException) -> error_list.Entry:
-    """Return an error as it is stored among the job's errors, without what its task hides."""
+def build_error_entry(job: ClaimedJob, error: BaseException) -> error_list.ErrorEntry:
+    """Return the redacted entry for an error, as it is stored in `job.errors`."""
     return describe_error(
         error,
         attempt=job.attempts + 1,
         worker=job.worker,
         at=job.database_time(),
-        cleaned=redactor(job),
+        redact=get_redactor(job),
         started_at=job.claimed_at,
     )
 
 
-def _is_last(job: ClaimedJob) -> bool:
+def _is_last_attempt(job: ClaimedJob) -> bool:
     return job.attempts + 1 >= job.max_attempts
 
 
-def _backoff(job: ClaimedJob, task: TaskOptions | None) -> timedelta:
+def _get_backoff_delay(job: ClaimedJob, task: TaskOptions | None) -> timedelta:
     try:
         backoff = task.backoff if task else None
         return delay_after(backoff or conf.backoff(job.queue), job.attempts + 1)
     except Exception as error:
         text = " uses the default backoff. %s"
-        log_about(logger.warning, job, text, error, error=error)
+        log_job_message(logger.warning, job, text, error, error=error)
         return delay_after(Exponential(), job.attempts + 1)

@@ -9,73 +9,78 @@ import threading
 from django.db import connections
 
 from django_leasequeue import clock, db
-from django_leasequeue.jobs.lease_guard import own_row
+from django_leasequeue.jobs.lease_guard import row_with_claim_token
 from django_leasequeue.models import Job
 from django_leasequeue.worker.child.runs import Run
 from django_leasequeue.worker.log import logger
-from django_leasequeue.worker.statement_timeout import TimeLimit
-from django_leasequeue.worker.threads import essential_thread
+from django_leasequeue.worker.statement_timeout import StatementTimeout
+from django_leasequeue.worker.threads import create_essential_thread
 
-# Seconds between two rounds of writes.
-_EVERY = 1.0
+# Minimum interval between two batches of progress writes.
+_WRITE_INTERVAL_SECONDS = 1.0
 
 
 class ProgressWriter:
-    """Stores the newest progress of each run on `database`, at most once a second.
+    """Stores the latest progress report of each run on `database`, at most once a second.
 
-    What was reported in between is skipped, and a failure is only logged, since the next report
-    comes. The last one, if it is not written by the run's end, is stored with the outcome. The
-    thread starts with the first report.
+    Intermediate reports are skipped. A failed write is only logged, since another
+    report will follow. If the last report is still unwritten when the run ends, it is
+    stored with the outcome. The thread starts with the first report.
     """
 
     def __init__(self, database: str) -> None:
-        self._database, self._bounded = database, TimeLimit(database)
+        self._database, self._statement_timeout = database, StatementTimeout(database)
         self._lock = threading.Lock()
-        self._newest: dict[Run, str] = {}
-        self._has_news, self._closing = threading.Event(), threading.Event()
+        self._latest_reports: dict[Run, str] = {}
+        self._has_reports, self._closing = threading.Event(), threading.Event()
         self._thread: threading.Thread | None = None
 
     def put(self, run: Run, text: str) -> None:
-        """Have a run's progress stored, a JSON text. Never waits."""
+        """Queue a run's progress report, a JSON string, for storing. Never blocks."""
         with self._lock:
-            self._newest[run] = run.job.unstored_progress = text
+            self._latest_reports[run] = run.job.unstored_progress = text
             if self._thread is None:
-                self._thread = essential_thread(self._work, name="leasequeue-progress")
+                self._thread = create_essential_thread(
+                    self._write_periodically, name="leasequeue-progress"
+                )
                 self._thread.start()
-        self._has_news.set()
+        self._has_reports.set()
 
     def close(self, seconds: float) -> None:
-        """End the thread. Progress that is not stored by then is stored with the outcomes."""
+        """Stop the thread. Reports that are still unwritten are stored with the outcomes."""
         self._closing.set()
-        self._has_news.set()
+        self._has_reports.set()
         if self._thread is not None:
             self._thread.join(seconds)
 
-    def _work(self) -> None:
+    def _write_periodically(self) -> None:
         try:
             while True:
-                self._has_news.wait()
+                self._has_reports.wait()
                 if self._closing.is_set():
                     return
-                self._has_news.clear()
+                self._has_reports.clear()
                 written_at = clock.now()
-                self._write()
-                self._closing.wait(max(written_at + _EVERY - clock.now(), 0))
+                self._write_reports()
+                self._closing.wait(
+                    max(written_at + _WRITE_INTERVAL_SECONDS - clock.now(), 0)
+                )
         finally:
             connections.close_all()
 
-    def _write(self) -> None:
+    def _write_reports(self) -> None:
         with self._lock:
-            newest, self._newest = self._newest, {}
-        for run, text in newest.items():
+            reports, self._latest_reports = self._latest_reports, {}
+        for run, text in reports.items():
             if run.closed:
                 continue
             try:
-                with self._bounded:
+                with self._statement_timeout:
                     jobs = Job.objects.using(self._database)
                     is_held = jobs.progress(run.job, text)
-                    # One that is past may still be renewed, by a transaction of the run itself.
-                    is_own = is_held or own_row(jobs, run.job).exists()
+                    # An expired lease is not lost yet: the run's own transaction may
+                    # still renew it.
+                    owns_job = is_held or row_with_claim_token(jobs, run.job).exists()
             except Exception as error:
                 logger.debug("Could not store progress: %s", error)
                 connection = connections[self._database]
@@ -86,5 +91,5 @@ class ProgressWriter:
                 with self._lock:
                     if run.job.unstored_progress is text:
                         run.job.unstored_progress = None
-            elif not is_own and not run.closed:
+            elif not owns_job and not run.closed:
                 run.context.lose("the job no longer belongs to this worker")

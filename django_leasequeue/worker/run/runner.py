@@ -1,8 +1,9 @@
-"""Calls the task of one job, and returns the outcome. It does not write the job's row.
+"""Call the task of one job and return the outcome, without writing the job's row.
 
-It looks the task up, refuses a job that keeps ending its workers, reads the arguments, calls
-the task, and has outcome_rules.py say what the returned value or the exception means. Whatever a
-task does ends its own run and no more. Tasks with `atomic=True` are run by atomic.py.
+The runner looks up the task, fails a job that keeps crashing its workers, parses the
+arguments and calls the task. outcome_rules.py converts the return value or exception
+into an outcome. An exception in a task only ends that task's run. Tasks with
+`atomic=True` are run by atomic.py.
 """
 
 import asyncio
@@ -23,28 +24,32 @@ from django_leasequeue.outcomes import Cancelled, Failed, Outcome, Succeeded
 from django_leasequeue.tasks import registry, serialization
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.context import JobContext
-from django_leasequeue.worker.log import log_about, logger
+from django_leasequeue.worker.log import log_job_message, logger
 from django_leasequeue.worker.run.connection_threads import (
     ConnectionThreads,
     CoroutineConnections,
 )
 from django_leasequeue.worker.run.connections import JobConnections
 from django_leasequeue.worker.run.forks import ForkBarrier
-from django_leasequeue.worker.run.middleware import MiddlewareStack, around
+from django_leasequeue.worker.run.middleware import (
+    MiddlewareStack,
+    get_middleware_stack,
+)
 from django_leasequeue.worker.run.outcome_rules import (
-    failure,
-    let_go,
+    failed_attempt_outcome,
     max_recoveries,
+    open_transaction_outcome,
     outcome_of_error,
     outcome_of_value,
-    transaction_left_open,
-    unknown_task,
-    workers_lost,
+    strip_traceback_locals,
+    unknown_task_outcome,
+    workers_lost_outcome,
 )
 from django_leasequeue.worker.run.timeout import RunTimeLimit
 
-# What a task returns that has done no work yet.
-_NOT_RUN = {
+# Return types that mean that the task's body has not run, with their description for
+# the error message.
+_LAZY_RESULT_TYPES = {
     CoroutineType: "a coroutine that was not awaited",
     GeneratorType: "a generator that was never iterated",
     AsyncGeneratorType: "an async generator that was never iterated",
@@ -56,19 +61,19 @@ def run(
 ) -> Outcome:
     """Run a job's task in this thread and return the outcome. Never raises.
 
-    For `async def` tasks too, in an event loop of its own. A process that the task forked and
-    that comes back from the task is ended. `begin()` is called before the task, unless the
-    task can't be called at all.
+    An `async def` task runs in its own event loop. If the task forks and the forked
+    process returns from the task, that process exits. `begin()` is called before the
+    task, unless the task can't be called at all.
     """
     try:
-        call = prepare(job, context)
-        if not isinstance(call, Call):
+        call = prepare_call(job, context)
+        if not isinstance(call, TaskCall):
             return call
         if begin is not None:
             begin()
-        return let_go(perform(job, context, call))
+        return strip_traceback_locals(execute_with_middleware(job, context, call))
     except Exception as error:
-        return unexpected(job, error)
+        return internal_error_outcome(job, error)
 
 
 async def arun(
@@ -77,111 +82,128 @@ async def arun(
     threads: ConnectionThreads,
     begin: Callable[[], Awaitable[None]] | None = None,
 ) -> Outcome:
-    """Run the job of an `async def` task in this event loop; otherwise as run() does.
+    """Async version of run(), which runs an `async def` task in the current event loop.
 
-    Once it uses Django's connections, it has a thread of `threads` to itself. Raises
-    CancelledError if the caller cancels it: such a run has no outcome, and the job is to be given
-    back. A CancelledError of the task's own making is a failed attempt.
+    When the task first uses a Django connection, it gets its own thread from `threads`.
+    If the caller cancels this coroutine, CancelledError is raised: the run has no
+    outcome, and the job must be released. A CancelledError that the task causes itself
+    is a failed attempt.
     """
     try:
-        call = prepare(job, context)
-        if not isinstance(call, Call):
+        call = prepare_call(job, context)
+        if not isinstance(call, TaskCall):
             return call
         if begin is not None:
             await begin()
-        return let_go(await _perform_here(job, context, call, threads))
+        return strip_traceback_locals(
+            await _execute_in_event_loop(job, context, call, threads)
+        )
     except Exception as error:
-        return unexpected(job, error)
+        return internal_error_outcome(job, error)
     finally:
         context.limit.end()
 
 
-def unexpected(job: ClaimedJob, error: Exception) -> Outcome:
-    """Return the outcome of a run in which the worker's own code raised: a failed attempt.
+def internal_error_outcome(job: ClaimedJob, error: Exception) -> Outcome:
+    """Log an exception in the worker's own code, and return a failed attempt as the outcome.
 
-    So the fault neither loses the job nor has it run for ever.
+    This way a bug in the worker neither loses the job nor retries it forever.
     """
-    log_about(logger.error, job, " could not be run.", error=error)
-    return let_go(failure(job, None, error))
+    log_job_message(logger.error, job, " could not be run.", error=error)
+    return strip_traceback_locals(failed_attempt_outcome(job, None, error))
 
 
 @dataclass(slots=True)
-class Call:
-    """A task with its arguments in place: `function()` runs it."""
+class TaskCall:
+    """A task bound to its arguments. Calling `function()` runs it."""
 
     task: TaskOptions
     function: Callable[[], Any]
 
 
-def prepare(job: ClaimedJob, context: JobContext) -> Call | Outcome:
-    """Return the call of the job's task, or the outcome of a job that can't be called."""
+def prepare_call(job: ClaimedJob, context: JobContext) -> TaskCall | Outcome:
+    """Return the job's task bound to its arguments, or an outcome if it can't be called."""
     try:
         task = registry.get(job.task)
     except UnknownTask as error:
-        return unknown_task(job, error)
+        return unknown_task_outcome(job, error)
     if job.recoveries or job.lost_alone:
         limit = max_recoveries(job, task)
-        # A worker that was lost while it ran other jobs too may be their doing. That counts
-        # only with a limit of 0: such a task is never run again after a loss.
+        # If a worker was lost while it also ran other jobs, one of those may be at
+        # fault. Such a loss only counts with a limit of 0, which means that the task
+        # never runs again after a loss.
         if max(job.lost_alone, min(job.recoveries, 1)) > limit:
-            return workers_lost(job, limit)
+            return workers_lost_outcome(job, limit)
     try:
-        args = _parsed(job.args, "args", list)
-        kwargs = {} if job.kwargs == "{}" else _parsed(job.kwargs, "kwargs", dict)
+        args = _parse_arguments(job.args, "args", list)
+        kwargs = (
+            {} if job.kwargs == "{}" else _parse_arguments(job.kwargs, "kwargs", dict)
+        )
         task.bind(args, kwargs)
     except (TypeError, ValueError) as error:
-        return failure(job, task, error)
+        return failed_attempt_outcome(job, task, error)
     if task.takes_context:
         args = [context, *args]
-    return Call(task, partial(task.func, *args, **kwargs))
+    return TaskCall(task, partial(task.func, *args, **kwargs))
 
 
-def _parsed(text: str, what: str, kind: type) -> Any:
-    """Return the value of a JSON text. Raises ValueError or TypeError if it is no `kind`."""
+def _parse_arguments(text: str, field_name: str, expected_type: type) -> Any:
+    """Parse the job's args or kwargs. Raises ValueError for bad JSON, TypeError for a
+    wrong type.
+    """
     try:
         value = serialization.load(text)
     except (TypeError, ValueError) as error:
-        raise ValueError(f"The job's {what} are not JSON: {error}") from error
-    if not isinstance(value, kind):
+        raise ValueError(f"The job's {field_name} are not JSON: {error}") from error
+    if not isinstance(value, expected_type):
         raise TypeError(
-            f"The job's {what} are a {type(value).__name__}, not a {kind.__name__}."
+            f"The job's {field_name} are a {type(value).__name__}, not a {expected_type.__name__}."
         )
     return value
 
 
-def perform(job: ClaimedJob, context: JobContext, call: Call) -> Outcome:
-    """Call the task in this thread, within the middleware; see perform_within()."""
-    within = around(job, context)
+def execute_with_middleware(
+    job: ClaimedJob, context: JobContext, call: TaskCall
+) -> Outcome:
+    """Call the task in this thread, inside its middleware. See execute_task()."""
+    middleware = get_middleware_stack(job, context)
     # The middleware of an async task is entered in the event loop.
-    with nullcontext() if within is None or call.task.is_async else within:
+    with nullcontext() if middleware is None or call.task.is_async else middleware:
         try:
-            return perform_within(within, job, context, call)
+            return execute_task(middleware, job, context, call)
         finally:
             context.limit.end()
 
 
-def perform_within(
-    within: MiddlewareStack | None, job: ClaimedJob, context: JobContext, call: Call
+def execute_task(
+    middleware: MiddlewareStack | None,
+    job: ClaimedJob,
+    context: JobContext,
+    call: TaskCall,
 ) -> Outcome:
-    """Call the task in this thread, with its connections looked after.
+    """Call the task in this thread, and clean up its connections afterwards.
 
-    `within`: the middleware, which has been entered, unless the task is `async def`. The caller
-    ends the time limit.
+    The caller has already entered `middleware`, unless the task is `async def`. The
+    caller must also end the time limit.
     """
-    with JobConnections() as own:
+    with JobConnections() as job_connections:
         with context.limit.track_connections():
             if call.task.is_async:
-                # Around it all: what the task raises must not reach the event loop, which
-                # SystemExit and KeyboardInterrupt would end.
-                outcome = async_to_sync(_awaited)(within, job, context, call)
+                # The coroutine catches the task's exceptions itself, because SystemExit
+                # and KeyboardInterrupt would stop the event loop.
+                outcome = async_to_sync(_await_async_task)(
+                    middleware, job, context, call
+                )
             else:
-                outcome = _called(within, job, context, call)
+                outcome = _call_sync_task(middleware, job, context, call)
         if context.limit.is_exceeded or context.lost_database:
             # The task may have been interrupted in the middle of a statement, or the
-            # connection lead to a server that takes no writes any more.
-            own.distrust()
-    if own.left_open:
-        return transaction_left_open(job, call.task, outcome, own.left_open)
+            # connection may point to a server that no longer accepts writes.
+            job_connections.discard_on_exit()
+    if job_connections.open_transaction_aliases:
+        return open_transaction_outcome(
+            job, call.task, outcome, job_connections.open_transaction_aliases
+        )
     return outcome
 
 
@@ -200,34 +222,40 @@ class _TrackedConnections(CoroutineConnections):
             return call()
 
 
-async def _perform_here(
-    job: ClaimedJob, context: JobContext, call: Call, threads: ConnectionThreads
+async def _execute_in_event_loop(
+    job: ClaimedJob, context: JobContext, call: TaskCall, threads: ConnectionThreads
 ) -> Outcome:
-    """Await an `async def` task in this event loop; see arun()."""
-    within = around(job, context)
-    async with _TrackedConnections(threads, context.limit) as own:
-        # In an asyncio.Task of its own, so that a task that cancels itself is told apart from a
+    """Await an `async def` task in the current event loop. See arun()."""
+    middleware = get_middleware_stack(job, context)
+    async with _TrackedConnections(threads, context.limit) as job_connections:
+        # Use a separate asyncio.Task to distinguish a task that cancels itself from a
         # caller that cancels this run.
         running = asyncio.create_task(
-            _awaited(within, job, context, call, asyncio.current_task())
+            _await_async_task(middleware, job, context, call, asyncio.current_task())
         )
         outcome = await running
         if context.limit.is_exceeded or context.lost_database:
-            own.distrust()
-    if own.left_open:
-        return transaction_left_open(job, call.task, outcome, own.left_open)
+            job_connections.discard_on_exit()
+    if job_connections.open_transaction_aliases:
+        return open_transaction_outcome(
+            job, call.task, outcome, job_connections.open_transaction_aliases
+        )
     return outcome
 
 
-def _called(
-    within: MiddlewareStack | None, job: ClaimedJob, context: JobContext, call: Call
+def _call_sync_task(
+    middleware: MiddlewareStack | None,
+    job: ClaimedJob,
+    context: JobContext,
+    call: TaskCall,
 ) -> Outcome:
-    """Call a plain task, within its time limit, and return the outcome.
+    """Call a sync task under its time limit, and return the outcome.
 
-    Without success its steps in other threads have ended, too, before the job may run again.
+    If the task doesn't succeed, wait for its steps in other threads, so that they end
+    before the job can run again.
     """
     limit = context.limit
-    before = origins.enter(origins.of_job(job.id))
+    previous_origin = origins.set_origin(origins.format_job_origin(job.id))
     limit.start()
     try:
         try:
@@ -236,34 +264,34 @@ def _called(
             value = value_to_store(call, value)
         except BaseException as error:
             limit.stop()
-            if within is not None:
-                within.error = error
+            if middleware is not None:
+                middleware.error = error
             outcome = outcome_of_error(job, call.task, context, error)
         else:
             limit.stop()
             outcome = outcome_of_value(job, call.task, context, value)
         if type(outcome) is not Succeeded and (steps := context.end()) is not None:
-            steps.finish(_patience(context, outcome))
+            steps.finish(_get_steps_deadline(context, outcome))
         return outcome
     finally:
-        _end_if_in_time(limit)
-        origins.leave(before)
+        _end_limit_unless_exceeded(limit)
+        origins.restore_origin(previous_origin)
 
 
-async def _awaited(
-    within: MiddlewareStack | None,
+async def _await_async_task(
+    middleware: MiddlewareStack | None,
     job: ClaimedJob,
     context: JobContext,
-    call: Call,
+    call: TaskCall,
     caller: asyncio.Task[Any] | None = None,
 ) -> Outcome:
-    """Await an `async def` task, within the middleware and its time limit.
+    """Await an `async def` task inside its middleware and time limit, and return the outcome.
 
-    `caller`: the asyncio.Task of the worker that awaits this one, if there is one.
+    `caller` is the worker's asyncio.Task that awaits this coroutine, if there is one.
     """
-    async with within or nullcontext():
+    async with middleware or nullcontext():
         limit = context.limit
-        before = origins.enter(origins.of_job(job.id))
+        previous_origin = origins.set_origin(origins.format_job_origin(job.id))
         limit.start()
         try:
             try:
@@ -272,8 +300,8 @@ async def _awaited(
                 value = value_to_store(call, value)
             except BaseException as error:
                 limit.stop()
-                if within is not None:
-                    within.error = error
+                if middleware is not None:
+                    middleware.error = error
                 is_cancel = isinstance(error, asyncio.CancelledError)
                 if is_cancel and caller and caller.cancelling():
                     raise
@@ -282,43 +310,45 @@ async def _awaited(
                 limit.stop()
                 outcome = outcome_of_value(job, call.task, context, value)
             if type(outcome) is not Succeeded and (steps := context.end()) is not None:
-                await steps.afinish(_patience(context, outcome))
+                await steps.afinish(_get_steps_deadline(context, outcome))
             return outcome
         finally:
-            _end_if_in_time(limit)
-            origins.leave(before)
+            _end_limit_unless_exceeded(limit)
+            origins.restore_origin(previous_origin)
 
 
-def _end_if_in_time(limit: RunTimeLimit) -> None:
+def _end_limit_unless_exceeded(limit: RunTimeLimit) -> None:
     """End the time limit, unless the run has timed out.
 
-    Then the limit lasts until the run's connections are closed. That can hang on a lock that the
-    interrupt left held, or on a sync_to_async() call that outlasts its coroutine.
+    After a timeout the limit stays active until the run's connections are closed.
+    Closing can hang on a lock that the interrupt left held, or on a sync_to_async()
+    call that outlasts its coroutine.
     """
     if not limit.is_exceeded:
         limit.end()
 
 
-def _patience(context: JobContext, outcome: Outcome) -> float | None:
-    """Return until when to wait for steps that outlast their task; None: until they end.
+def _get_steps_deadline(context: JobContext, outcome: Outcome) -> float | None:
+    """Return the deadline for steps that outlast their task, or None to wait indefinitely.
 
-    A job that has ended must not be run again because one of them takes longer than the timeout,
-    after which the process is killed.
+    A step that exceeds the timeout gets the process killed. That must not cause a
+    failed or cancelled job to run again, so such a job stops waiting at its deadline.
     """
     return context.limit.deadline if isinstance(outcome, Failed | Cancelled) else None
 
 
-def value_to_store(call: Call, value: Any) -> Any:
-    """Return what the task returned, as the API that made the task wants it stored.
+def value_to_store(call: TaskCall, value: Any) -> Any:
+    """Return the task's return value, converted by the django.tasks adapter if it has one.
 
-    Raises UnsupportedResult, and TypeError for a coroutine or generator that has not run.
+    Raises UnsupportedResult, or TypeError for a coroutine or generator that has not
+    run.
     """
-    if type(value) in _NOT_RUN:
-        what = _NOT_RUN[type(value)]
+    if type(value) in _LAZY_RESULT_TYPES:
+        description = _LAZY_RESULT_TYPES[type(value)]
         if hasattr(value, "close"):
-            value.close()  # else Python warns that it was never awaited
+            value.close()  # Avoid Python's "never awaited" warning.
         raise TypeError(
-            f"The task returned {what}. Make the task a plain function or `async def` that "
+            f"The task returned {description}. Make the task a plain function or `async def` that "
             "does the work before it returns."
         )
     return (

@@ -1,13 +1,14 @@
-"""Gives each job a new database session without opening a new connection for it.
+"""Give each job a fresh database session without opening a new connection for it.
 
-Opening a connection takes longer than most jobs. So after a job the server resets the session
-(db/session_reset.py), and the driver's connection is detached from Django's wrapper, which then
-counts as closed. The next connect() gets that driver back, as it would get one from a pool: Django
-sets it up and sends connection_created. A wrapper that is still closed after a job was not used, by
-whatever means, and costs nothing.
+Opening a connection takes longer than most jobs. So after a job the session is reset on
+the server (db/session_reset.py), and the driver connection is detached from Django's
+DatabaseWrapper, which then appears closed. The next connect() gets that driver
+connection back, as if from a pool: Django initializes it and sends connection_created.
+A wrapper that is still closed after a job can't have been used, and needs no reset.
 
-Packages keep state on Django's wrapper too, such as the tenant of django-tenants. Its attributes
-and execute wrappers are restored after each job.
+Third-party packages also keep state on the wrapper, such as the tenant of
+django-tenants. So the wrapper's attributes and execute wrappers are restored after each
+job.
 """
 
 import contextlib
@@ -19,8 +20,8 @@ from django.db import Error
 from django.utils.functional import cached_property
 
 from django_leasequeue import clock
-from django_leasequeue.db.session_reset import SessionReset, session_reset
-from django_leasequeue.db.transactions import open_transaction
+from django_leasequeue.db.session_reset import SessionReset, create_session_reset
+from django_leasequeue.db.transactions import has_open_transaction
 from django_leasequeue.private_api.connections import (
     clear_query_log,
     detach_driver,
@@ -32,91 +33,102 @@ from django_leasequeue.private_api.connections import (
 from django_leasequeue.private_api.transactions import clear_transaction_state
 from django_leasequeue.worker.run import connection_pools
 
-# A connection unused for so many seconds is closed, or, if there is a job or CONN_MAX_AGE keeps it,
-# tested before its next use: servers and firewalls drop idle ones, and neither the first job after
-# a quiet night nor one that needs its connection late must fail for that.
-IDLE = 1.0
-# Seconds after which a busy thread opens a new connection where CONN_MAX_AGE is 0. It costs next
-# to nothing, and the server gets back what memory a session has gathered.
-_MAX_AGE = 60.0
-# When distrust_idle() was called: connections idle since before are not used again.
-_distrusted_until = -1.0
+# A connection that is idle for this long is closed. If a job is running or CONN_MAX_AGE
+# keeps it open, it is tested before its next use instead. Servers and firewalls drop
+# idle connections, which must not fail the first job after a quiet period, or a job
+# that uses its connection late.
+IDLE_SECONDS = 1.0
+# If CONN_MAX_AGE is 0, a busy thread reconnects after this many seconds. That is cheap,
+# and frees the memory that the session has accumulated on the server.
+_MAX_AGE_SECONDS = 60.0
+# The time of the last invalidate_idle() call. Connections that were idle by then are not reused.
+_invalidated_at = -1.0
 
 
-def of(connection: Any) -> "Sessions":
-    """Return the sessions of one of Django's connections."""
-    found = getattr(connection, "leasequeue_sessions", None)
-    if found is None:
-        found = connection.leasequeue_sessions = Sessions(connection)
-    return found
+def get_session_manager(connection: Any) -> "SessionManager":
+    """Return the SessionManager of a Django connection, creating it on first use."""
+    manager = getattr(connection, "leasequeue_sessions", None)
+    if manager is None:
+        manager = connection.leasequeue_sessions = SessionManager(connection)
+    return manager
 
 
-def driver_of(connection: Any) -> Any:
-    """Return the driver's connection, whether in use or kept for the next job, or None."""
+def get_driver_connection(connection: Any) -> Any:
+    """Return the driver connection, whether in use or kept for the next job, or None."""
     driver = connection.connection
-    return of(connection).kept if driver is None else driver
+    return get_session_manager(connection).idle_driver if driver is None else driver
 
 
-def distrust_idle() -> None:
-    """Have all connections that are now kept closed instead of reused."""
-    global _distrusted_until
-    _distrusted_until = clock.now()
+def invalidate_idle() -> None:
+    """Make all currently idle connections be closed instead of reused."""
+    global _invalidated_at
+    _invalidated_at = clock.now()
 
 
-def is_doubtful(since: float) -> bool:
-    """Whether a connection that has been idle `since` then must be tested before it is used."""
-    return clock.now() - since > IDLE or since <= _distrusted_until
+def needs_health_check(since: float) -> bool:
+    """Return whether a connection that has been idle since this time must be tested before use."""
+    return clock.now() - since > IDLE_SECONDS or since <= _invalidated_at
 
 
-class Sessions:
-    """The successive sessions of one of Django's connections, one for each job.
+class SessionManager:
+    """Gives each job a fresh session on one Django connection, reusing the driver connection.
 
-    It replaces the wrapper's get_new_connection() and close().
+    It replaces the get_new_connection() and close() methods of the DatabaseWrapper.
     """
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
-        # Not Exception: this code also runs inside tasks, where JobTimeout must get through.
+        # Catch only database errors: this code also runs inside tasks, where JobTimeout
+        # must propagate.
         driver_module = getattr(
             connection, "Database", None
-        )  # the dummy backend has none
-        self._errors = (Error, getattr(driver_module, "Error", Error))
-        self._open, self._close = get_driver_factory(connection), connection.close
+        )  # The dummy backend has no driver module.
+        self._database_errors = (Error, getattr(driver_module, "Error", Error))
+        self._original_connect, self._original_close = (
+            get_driver_factory(connection),
+            connection.close,
+        )
         set_driver_factory(connection, self._get_driver)
         connection.close = self.close
-        #: The driver's connection, from its reset until the next connect().
-        self.kept: Any = None
-        self._keep = False
-        # The wrapper's attributes before the job; None between jobs.
-        self._attributes: _Attributes | None = None
-        # Of the driver's connection: how to reset it (None if it can't be reused), the parameters
-        # that it was opened with, when it becomes too old, and when it was last reset.
-        self._reset: SessionReset | None = None
+        #: The idle driver connection, between its reset and the next connect().
+        self.idle_driver: Any = None
+        self._reuse_connections = False
+        # The wrapper's attributes before the current job, or None between jobs.
+        self._saved_attributes: _AttributeSnapshot | None = None
+        # The state of the driver connection: how to reset it (None if it can't be
+        # reused), its connection parameters, when it expires, and when it was last
+        # reset.
+        self._session_reset: SessionReset | None = None
         self._params: dict[str, Any] = {}
         self._expires_at = self._idle_since = 0.0
 
     def begin_job(self, *, keep: bool) -> None:
-        """Save the wrapper's attributes. `keep`: reuse connections even if CONN_MAX_AGE is 0."""
-        self._keep = keep
-        if self._attributes is None:
-            self._attributes = _Attributes(self._connection)
+        """Save the wrapper's attributes. If `keep` is true, reuse connections even if
+        CONN_MAX_AGE is 0.
+        """
+        self._reuse_connections = keep
+        if self._saved_attributes is None:
+            self._saved_attributes = _AttributeSnapshot(self._connection)
 
     def end_job(self) -> None:
         """Restore the wrapper's attributes."""
-        attributes, self._attributes = self._attributes, None
+        attributes, self._saved_attributes = self._saved_attributes, None
         if attributes is not None:
             attributes.restore(self._connection)
 
-    def connected(self) -> None:
-        """Note that Django and the receivers of connection_created have set the session up."""
-        if self._reset is None:
+    def on_connected(self) -> None:
+        """Record that Django and the receivers of connection_created have initialized
+        the session.
+        """
+        if self._session_reset is None:
             return
-        self._reset.mark_set_up()
+        self._session_reset.mark_set_up()
         connection = self._connection
         is_pooled = connection_pools.is_pooled(connection, connection.connection)
         if connection.settings_dict["CONN_MAX_AGE"] == 0 and not is_pooled:
-            # Otherwise a task that calls close_old_connections() would close it.
-            extend_max_age(connection, _MAX_AGE)
+            # Extend the lifetime, or a task that calls close_old_connections() would
+            # close the connection.
+            extend_max_age(connection, _MAX_AGE_SECONDS)
 
     def release(self) -> None:
         """End the session: reset the connection and keep it, or close it.
@@ -127,36 +139,37 @@ class Sessions:
         driver = connection.connection
         if connection_pools.is_pooled(self._connection, driver):
             self._reset_for_pool(driver)
-            self._close()
+            self._original_close()
         elif clock.now() < self._expires_at and self._try_reset(driver):
-            self.kept, connection.connection = driver, None
+            self.idle_driver, connection.connection = driver, None
             self._idle_since = clock.now()
-            # For the backend to forget what it has cached about the session.
-            self._close()
+            # Call the original close(), so that the backend clears its cached session state.
+            self._original_close()
         else:
             self.close()
 
     def close(self) -> None:
-        """Close the connection, whether in use or kept."""
-        if (kept := self.kept) is not None:
+        """Close the driver connection, whether it is in use or idle."""
+        if (idle_driver := self.idle_driver) is not None:
             self.forget()
-            with contextlib.suppress(*self._errors):
-                kept.close()
+            with contextlib.suppress(*self._database_errors):
+                idle_driver.close()
         driver = self._connection.connection
-        if self._attributes is not None and connection_pools.is_pooled(
+        if self._saved_attributes is not None and connection_pools.is_pooled(
             self._connection, driver
         ):
-            # A task closes it, and the pool could hand it to another job at once.
+            # A task is closing a pooled connection. Reset it first, since another job
+            # may get it immediately.
             self._reset_for_pool(driver)
-        self._close()
+        self._original_close()
 
     def forget(self) -> None:
-        """Give up the driver's connection without closing it."""
-        self.kept = self._reset = None
+        """Drop the reference to the idle driver connection without closing it."""
+        self.idle_driver = self._session_reset = None
 
     def _try_reset(self, driver: Any) -> bool:
-        """Reset the session if that is possible; return whether it was done."""
-        connection, reset = self._connection, self._reset
+        """Reset the session if possible, and return whether it was reset."""
+        connection, reset = self._connection, self._session_reset
         return (
             reset is not None
             and reset.driver is driver
@@ -168,29 +181,30 @@ class Sessions:
     def _reset_for_pool(self, driver: Any) -> None:
         is_reset = False
         try:
-            with contextlib.suppress(*self._errors):
-                # The pool would roll a reset back along with the transaction.
-                if not open_transaction(self._connection):
+            with contextlib.suppress(*self._database_errors):
+                # Inside a transaction the reset is useless, since the pool would roll it back.
+                if not has_open_transaction(self._connection):
                     is_reset = self._try_reset(driver)
         finally:
-            self._reset = None
+            self._session_reset = None
             if is_reset:
-                connection_pools.used.discard(driver)
+                connection_pools.used_since_reset.discard(driver)
             else:
                 connection_pools.disconnect(driver)
 
     def _get_driver(self, params: dict[str, Any]) -> Any:
-        """Return the kept connection, or else open one. Django's connect() calls this."""
-        # Taken first, so that a timeout that interrupts the next lines leaves nothing to reuse.
-        kept, self.kept = self.kept, None
-        if kept is not None:
-            with contextlib.suppress(*self._errors):
-                if self._resume(kept, params):
-                    return kept
-            with contextlib.suppress(*self._errors):
-                kept.close()
+        """Return the idle driver connection, or open a new one. Django's connect() calls this."""
+        # Clear the attribute first, so that a timeout in the next lines leaves no
+        # half-resumed connection to reuse.
+        idle_driver, self.idle_driver = self.idle_driver, None
+        if idle_driver is not None:
+            with contextlib.suppress(*self._database_errors):
+                if self._resume(idle_driver, params):
+                    return idle_driver
+            with contextlib.suppress(*self._database_errors):
+                idle_driver.close()
         driver = self._open_driver(params)
-        while self._attributes is not None and not self._ensure_clean(driver):
+        while self._saved_attributes is not None and not self._ensure_clean(driver):
             connection_pools.discard_pooled(self._connection, driver)
             driver = self._open_driver(params)
         return driver
@@ -198,83 +212,86 @@ class Sessions:
     def _ensure_clean(self, driver: Any) -> bool:
         """Reset a pooled connection that was last used outside a job; return False on failure.
 
-        Requests and the threads that tasks start return theirs to the pool without a reset.
+        Web requests and threads started by tasks return their connections to the pool
+        without a reset.
         """
         if (
             not connection_pools.is_pooled(self._connection, driver)
-            or driver not in connection_pools.used
+            or driver not in connection_pools.used_since_reset
         ):
             return True
         connection, is_reset = self._connection, False
-        # If a timeout interrupts the reset, the end of the job finds the driver here.
+        # Attach the driver connection, so that the job's cleanup finds it if a timeout
+        # interrupts the reset.
         connection.connection = driver
-        with contextlib.suppress(*self._errors):
+        with contextlib.suppress(*self._database_errors):
             driver.autocommit = True
-            is_reset = self._reset is not None and self._reset.reset()
+            is_reset = self._session_reset is not None and self._session_reset.reset()
         detach_driver(connection)
-        # For the backend to forget what it has cached about the session.
-        self._close()
+        # Call the original close(), so that the backend clears its cached session state.
+        self._original_close()
         return is_reset
 
     def _open_driver(self, params: dict[str, Any]) -> Any:
         """Open a connection, or take one from the pool."""
         connection = self._connection
-        self._reset = None
-        driver = self._open(params)
+        self._session_reset = None
+        driver = self._original_connect(params)
         max_age = connection.settings_dict["CONN_MAX_AGE"]
         if (
-            self._keep
+            self._reuse_connections
             or max_age != 0
             or connection_pools.is_pooled(self._connection, driver)
         ):
-            self._reset = session_reset(connection, driver, params)
+            self._session_reset = create_session_reset(connection, driver, params)
             self._params = params
-            lifetime = math.inf if max_age is None else max_age or _MAX_AGE
+            lifetime = math.inf if max_age is None else max_age or _MAX_AGE_SECONDS
             self._expires_at = clock.now() + lifetime
         return driver
 
     def _resume(self, driver: Any, params: dict[str, Any]) -> bool:
-        """Prepare the kept connection for a new session; return whether it can be used."""
+        """Prepare the idle connection for a new session, and return whether it is usable."""
         connection = self._connection
         if (
-            self._reset is None
+            self._session_reset is None
             or params != self._params
             or clock.now() >= self._expires_at
-            or self._idle_since <= _distrusted_until
-            or _was_cut(driver)
+            or self._idle_since <= _invalidated_at
+            or _was_closed_by_server(driver)
         ):
             return False
         connection.connection = driver
         try:
             always_test = connection.settings_dict["CONN_HEALTH_CHECKS"]
-            must_test = always_test or is_doubtful(self._idle_since)
+            must_test = always_test or needs_health_check(self._idle_since)
             if must_test and not connection.is_usable():
                 return False
-            self._reset.resume()
+            self._session_reset.resume()
             return True
         finally:
             detach_driver(connection)
 
 
-def _was_cut(driver: Any) -> bool:
-    """Whether the server has ended the session since its last answer, as far as it said so.
+def _was_closed_by_server(driver: Any) -> bool:
+    """Return whether the server has closed the idle connection.
 
-    An idle connection has nothing to read before that. The check takes some microseconds.
+    An idle socket only becomes readable when the server ends the session. This check
+    takes microseconds, but can't detect a silent network failure.
     """
     if not hasattr(driver, "fileno") or not hasattr(select, "poll"):
-        return False  # SQLite has no server, and Windows has no poll()
+        return False  # SQLite has no socket, and Windows has no poll().
     poll = select.poll()
     poll.register(driver.fileno(), select.POLLIN)
     return bool(poll.poll(0))
 
 
-class _Attributes:
-    """A shallow copy of the attributes and execute wrappers of one of Django's connections."""
+class _AttributeSnapshot:
+    """A shallow copy of the attributes and execute wrappers of a Django connection."""
 
     __slots__ = ("_values", "_wrappers")
 
     def __init__(self, connection: Any) -> None:
-        # With DEBUG on, Django keeps every statement, and forgets them at each request.
+        # With DEBUG on, Django records every query and only clears that log at each request.
         clear_query_log(connection)
         self._values = vars(connection).copy()
         self._wrappers = get_execute_wrappers(connection).copy()
@@ -283,19 +300,20 @@ class _Attributes:
         """Undo all changes since the copy was made."""
         values, saved = vars(connection), self._values
         if values["connection"] is not saved["connection"]:
-            return  # SQLite in memory, whose connection Django never closes
+            # Django never closes the connection to an in-memory SQLite database.
+            return
         values.update(saved)
         get_execute_wrappers(connection)[:] = self._wrappers
         if len(values) == len(saved):
             return
         for name in values.keys() - saved.keys():
-            # These cache facts about the server, some of which cost a statement.
+            # Keep cached properties: they hold facts about the server, some of which cost a query.
             if not isinstance(getattr(type(connection), name, None), cached_property):
                 del values[name]
 
 
-def forget(connection: Any) -> None:
-    """Reset Django's wrapper to a connection that was never opened; the server is not told."""
-    of(connection).forget()
+def reset_to_unopened(connection: Any) -> None:
+    """Reset a Django connection to the unopened state, without contacting the server."""
+    get_session_manager(connection).forget()
     connection.connection = None
     clear_transaction_state(connection)

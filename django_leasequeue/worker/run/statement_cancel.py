@@ -1,17 +1,18 @@
-"""Tracks the database connections of a run with a time limit, and cancels their statements.
+"""Track the database connections of a run with a time limit, and cancel their statements.
 
-A thread that waits for the database can't be interrupted, and a server finishes a statement even
-after its client has died. So a timeout has to cancel the statement too.
+A thread that waits for the database can't be interrupted, and a server finishes a
+statement even after its client has died. So a timeout has to cancel the statement too.
 
-A cancel request hits whichever statement is running when it arrives. Until the server has
-confirmed the request, the run therefore can't send another statement, return the connection to a
-pool, or hand its thread to the next job.
+A cancel request hits whichever statement is running when it arrives. Until the server
+has confirmed the request, the run therefore must not send another statement, return the
+connection to a pool, or pass its thread to the next job.
 
-An exception inside the driver leaves a result unread, and the connection then refuses the
-statements of the task's cleanup. So the interrupt waits until the thread has left the driver.
+An exception inside the driver leaves a result unread, and the connection then rejects
+the statements of the task's cleanup code. So the interrupt waits until the thread has
+left the driver.
 
-JobTimeout can be raised at any line that the task's thread executes here, so those lines take no
-lock.
+JobTimeout can be raised at any line that the task's thread executes here, so those
+lines take no lock.
 """
 
 import contextlib
@@ -28,33 +29,34 @@ from django_leasequeue import clock
 from django_leasequeue.db.statement_cancel import cancel_statement, session_id
 from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.private_api.connections import get_execute_wrappers
-from django_leasequeue.worker.liveness import Paused
+from django_leasequeue.worker.liveness import PauseWatch
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.threads import call_untraced
 
-# Seconds before an interrupt, in which a short statement, commit or fetch can finish.
-_INTERRUPT_DELAY = 0.05
-# Seconds that an interrupt waits for a cancelled statement to return.
-_MAX_RETURN_WAIT = 1.0
-# Seconds before a cancel is sent. Most interrupted threads show by then that they are not in a
-# statement, which saves a connection on MySQL and spares their open cursors on SQLite.
-_CANCEL_DELAY = 0.05
-# Seconds that a run waits for a cancel, because older drivers send it without a timeout.
-_MAX_CANCEL_WAIT = 10.0
+# Delay before the task is interrupted, which lets a short statement, commit or fetch finish.
+_INTERRUPT_DELAY_SECONDS = 0.05
+# Maximum time that an interrupt waits for a cancelled statement to return.
+_MAX_RETURN_WAIT_SECONDS = 1.0
+# Delay before the cancel request is sent. By then most interrupted threads are known
+# not to be in a statement. Skipping their cancel saves a connection on MySQL and keeps
+# open cursors intact on SQLite.
+_CANCEL_DELAY_SECONDS = 0.05
+# Maximum time that a run waits for a cancel request, which older drivers send without a timeout.
+_MAX_CANCEL_WAIT_SECONDS = 10.0
 _POLL_INTERVAL = 0.005
 
 
 class _ThreadState(threading.local):
-    # Registers a new connection with the run that this thread works for.
+    # A function that registers a new connection with the run that this thread is working for.
     register: Callable[[Any], None] | None = None
 
 
-_thread = _ThreadState()
+_thread_state = _ThreadState()
 
 
-def _register_new(connection: Any, **_: Any) -> None:
-    if _thread.register is not None:
-        _thread.register(connection)
+def _register_new_connection(connection: Any, **_: Any) -> None:
+    if _thread_state.register is not None:
+        _thread_state.register(connection)
 
 
 class StatementCanceller:
@@ -62,72 +64,80 @@ class StatementCanceller:
 
     def __init__(self, on_session: Callable[[], None]) -> None:
         self._on_session = on_session
-        # The server's id of each connection that the run has used.
-        self._sessions: dict[Any, int] = {}
-        # The connections of each thread that is in track().
-        self._tracked: dict[int, list[Any]] = {}
-        # Orders cancel() and the end of track(). Neither can be interrupted.
+        # The server-side session id of each connection that the run has used.
+        self._session_ids: dict[Any, int] = {}
+        # The connections of each thread that is inside track(), by thread id.
+        self._connections_by_thread: dict[int, list[Any]] = {}
+        # Serializes cancel() and the end of track(). JobTimeout can't be raised in either of them.
         self._lock = threading.Lock()
         self._is_cancelling = self._refuses_statements = False
         #: Whether cancel() has yet to call its `interrupt()`.
         self.is_interrupt_delayed = False
         # Connections whose threads have left the driver since the last cancel() began.
-        self._idle: set[Any] = set()
-        # Connections whose threads are in _execute().
-        self._executing: set[Any] = set()
-        # For each connection whose close() is guarded, the function that removes the guard.
-        self._guards: dict[Any, Callable[[], None]] = {}
+        self._idle_connections: set[Any] = set()
+        # Connections whose threads are currently inside _execute().
+        self._executing_connections: set[Any] = set()
+        # For each connection whose close() is patched, the function that restores the original.
+        self._close_restorers: dict[Any, Callable[[], None]] = {}
 
     @contextlib.contextmanager
     def track(self) -> Iterator[None]:
-        """Count this thread's connections as the run's until the block ends."""
-        if _thread.register is not None:
-            yield  # a step in the task's own thread
+        """Track this thread's connections as part of the run until the `with` block exits."""
+        if _thread_state.register is not None:
+            # The thread is already tracked, as for a step in the task's own thread.
+            yield
             return
-        connection_created.connect(_register_new)
-        own = self._tracked[threading.get_ident()] = []
-        _thread.register = partial(self._register, own)
+        connection_created.connect(_register_new_connection)
+        thread_connections = self._connections_by_thread[threading.get_ident()] = []
+        _thread_state.register = partial(self._register, thread_connections)
         try:
             for connection in connections.all(initialized_only=True):
                 if connection.connection is not None:
-                    self._register(own, connection)
+                    self._register(thread_connections, connection)
             yield
         finally:
-            _thread.register = None
+            _thread_state.register = None
             with self._lock:
-                del self._tracked[threading.get_ident()]
-            for connection in own:
-                if connection in self._guards:
-                    with Paused():
+                del self._connections_by_thread[threading.get_ident()]
+            for connection in thread_connections:
+                if connection in self._close_restorers:
+                    with PauseWatch():
                         self._wait_for_cancel(connection)
-                    self._guards.pop(connection)()
+                    self._close_restorers.pop(connection)()
                 with contextlib.suppress(ValueError):
                     get_execute_wrappers(connection).remove(self._execute)
 
     @property
     def sessions(self) -> list[tuple[str, int]]:
-        """The alias and the server's id of each connection that the run has used."""
-        return [(one.alias, session) for one, session in self._sessions.copy().items()]
+        """The alias and server-side session id of each connection that the run has used."""
+        return [
+            (connection.alias, session)
+            for connection, session in self._session_ids.copy().items()
+        ]
 
     @property
     def has_transaction(self) -> bool:
         """Whether the run has a transaction open, and so may hold locks."""
-        return any(not one.autocommit or one.in_atomic_block for one in self._open())
+        return any(
+            not connection.autocommit or connection.in_atomic_block
+            for connection in self._open_connections()
+        )
 
     def cancel(self, interrupt: Callable[[], None] | None = None) -> None:
-        """Cancel the running statements in a new thread. Never waits for the database.
+        """Cancel the running statements from a new thread. Never waits for the database.
 
-        Further statements and the driver's errors are held back until `interrupt()` has been
-        called, so that the task sees its timeout instead.
+        New statements and the driver's errors are delayed until `interrupt()` has been
+        called, so that the task sees JobTimeout rather than a database error.
         """
         with self._lock:
-            targets = self._open()
+            targets = self._open_connections()
             for connection in targets:
                 self._guard_close(connection)
             if self._is_cancelling:
-                targets = []  # their next statements are still held back
+                # A cancel is in progress, and is still blocking new statements.
+                targets = []
             elif targets:
-                self._is_cancelling, self._idle = True, set()
+                self._is_cancelling, self._idle_connections = True, set()
         if targets:
             self.is_interrupt_delayed = interrupt is not None
             try:
@@ -138,7 +148,7 @@ class StatementCanceller:
                     daemon=True,
                 ).start()
                 return
-            except RuntimeError:  # the system has no more threads
+            except RuntimeError:  # The system is out of threads.
                 self._is_cancelling = self.is_interrupt_delayed = False
         if interrupt is not None:
             interrupt()
@@ -149,28 +159,36 @@ class StatementCanceller:
             self._refuses_statements = True
             self.cancel()
 
-    def _open(self) -> list[Any]:
-        tracked = [one for own in list(self._tracked.values()) for one in list(own)]
-        return [one for one in tracked if one.connection is not None]
+    def _open_connections(self) -> list[Any]:
+        tracked = [
+            connection
+            for thread_connections in list(self._connections_by_thread.values())
+            for connection in list(thread_connections)
+        ]
+        return [
+            connection for connection in tracked if connection.connection is not None
+        ]
 
-    def _register(self, own: list[Any], connection: Any) -> None:
-        if connection not in own:
-            own.append(connection)
+    def _register(self, thread_connections: list[Any], connection: Any) -> None:
+        if connection not in thread_connections:
+            thread_connections.append(connection)
         if self._execute not in get_execute_wrappers(connection):
             get_execute_wrappers(connection).insert(0, self._execute)
         try:
             session = session_id(connection)
         except connection.Database.Error:
-            return  # the connection is broken, so it runs no statement
-        if session is not None and self._sessions.get(connection) != session:
-            self._sessions[connection] = session
+            return  # The connection is broken, so it has no statement to cancel.
+        if session is not None and self._session_ids.get(connection) != session:
+            self._session_ids[connection] = session
             self._on_session()
 
     def _guard_close(self, connection: Any) -> None:
-        """Make the connection's close() wait while a cancel is under way."""
-        if connection not in self._guards:
-            own_close = vars(connection).get("close")
-            self._guards[connection] = partial(_restore_close, connection, own_close)
+        """Patch the connection's close() to wait while a cancel request is in progress."""
+        if connection not in self._close_restorers:
+            original_close = vars(connection).get("close")
+            self._close_restorers[connection] = partial(
+                _restore_close, connection, original_close
+            )
             connection.close = partial(self._close, connection, connection.close)
 
     def _execute(
@@ -183,7 +201,7 @@ class StatementCanceller:
     ) -> Any:
         connection = context["connection"]
         try:
-            self._executing.add(connection)
+            self._executing_connections.add(connection)
             self._wait_for_cancel(connection)
             if self._refuses_statements:
                 raise JobTimeout
@@ -192,57 +210,60 @@ class StatementCanceller:
             finally:
                 self._wait_for_cancel(connection)
         finally:
-            self._executing.discard(connection)
+            self._executing_connections.discard(connection)
 
     def _close(self, connection: Any, close: Callable[[], None]) -> None:
         self._wait_for_cancel(connection)
         close()
 
     def _wait_for_cancel(self, connection: Any) -> None:
-        until = clock.now() + _MAX_CANCEL_WAIT
-        while self._is_cancelling and clock.now() < until:
-            self._idle.add(connection)
+        deadline = clock.now() + _MAX_CANCEL_WAIT_SECONDS
+        while self._is_cancelling and clock.now() < deadline:
+            self._idle_connections.add(connection)
             time.sleep(_POLL_INTERVAL)
 
     def _send_cancels(
         self, targets: list[Any], interrupt: Callable[[], None] | None
     ) -> None:
         if interrupt is not None:
-            time.sleep(_INTERRUPT_DELAY)
+            time.sleep(_INTERRUPT_DELAY_SECONDS)
             if not self._is_in_statement:
                 self._send_interrupt(interrupt)
                 interrupt = None
         errors = {}
-        time.sleep(_CANCEL_DELAY)
+        time.sleep(_CANCEL_DELAY_SECONDS)
         for connection in targets:
-            session = self._sessions.get(connection)
+            session = self._session_ids.get(connection)
             try:
-                cancel_statement(connection, session, connection in self._idle)
+                cancel_statement(
+                    connection, session, connection in self._idle_connections
+                )
             except Exception as error:
                 errors[connection.alias] = error
         if interrupt is not None:
-            until = clock.now() + _MAX_RETURN_WAIT
-            while self._is_in_statement and clock.now() < until:
+            deadline = clock.now() + _MAX_RETURN_WAIT_SECONDS
+            while self._is_in_statement and clock.now() < deadline:
                 time.sleep(_POLL_INTERVAL)
             self._send_interrupt(interrupt)
-        # Before logging, which may have to wait for a lock of the interrupted thread.
+        # Clear the flag before logging, which may block on a lock that the interrupted
+        # thread holds.
         self._is_cancelling = False
         for alias, failure in errors.items():
             log_cancel_failure(alias, failure)
 
     @property
     def _is_in_statement(self) -> bool:
-        return not self._executing.copy() <= self._idle.copy()
+        return not self._executing_connections.copy() <= self._idle_connections.copy()
 
     def _send_interrupt(self, interrupt: Callable[[], None]) -> None:
         interrupt()
         self.is_interrupt_delayed = False
 
 
-def _restore_close(connection: Any, own_close: Any) -> None:
+def _restore_close(connection: Any, original_close: Any) -> None:
     vars(connection).pop("close", None)
-    if own_close is not None:
-        connection.close = own_close
+    if original_close is not None:
+        connection.close = original_close
 
 
 def log_cancel_failure(alias: str, error: Exception) -> None:

@@ -13,70 +13,73 @@ from typing import Any
 from django.db import DataError, Error, IntegrityError, connections
 
 from django_leasequeue.worker.database import DatabaseRetry
-from django_leasequeue.worker.liveness import Watched
-from django_leasequeue.worker.run.steps import StepQuestions, StoreUnavailable
-from django_leasequeue.worker.statement_timeout import TimeLimit
-from django_leasequeue.worker.threads import essential_thread
+from django_leasequeue.worker.liveness import ThreadWatch
+from django_leasequeue.worker.run.steps import BaseStepStore, StoreUnavailable
+from django_leasequeue.worker.statement_timeout import StatementTimeout
+from django_leasequeue.worker.threads import create_essential_thread
 
 
-class StepStore(StepQuestions):
-    """Reads and records steps in a thread of its own, which starts with the first call.
+class StepStore(BaseStepStore):
+    """Reads and records steps in a separate thread, which starts on first use.
 
-    A Future fails with StoreUnavailable, caused by the database's error, if the call may work
-    later.
+    If a query may succeed on a retry, its Future fails with StoreUnavailable, whose
+    cause is the database error.
     """
 
     def __init__(self, database: str) -> None:
         self.database = database
-        self._bounded = TimeLimit(database)
-        self._outage = DatabaseRetry("store the steps of jobs", database)
-        self._asked: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        self._statement_timeout = StatementTimeout(database)
+        self._retry = DatabaseRetry("store the steps of jobs", database)
+        self._requests: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
 
     def close(self, seconds: float) -> None:
-        """End the thread. The worker no longer waits for runs that still use it."""
-        self._asked.put(None)
+        """Stop the thread. By now the worker has abandoned any runs that still use the store."""
+        self._requests.put(None)
         if self._thread is not None:
             self._thread.join(seconds)
 
-    def _ask(self, call: Callable[[], Any]) -> Future[Any]:
+    def _submit(self, call: Callable[[], Any]) -> Future[Any]:
         future: Future[Any] = Future()
         with self._lock:
             if self._thread is None:
-                self._thread = essential_thread(self._work, name="leasequeue-steps")
+                self._thread = create_essential_thread(
+                    self._process_requests, name="leasequeue-steps"
+                )
                 self._thread.start()
-        self._asked.put((call, future))
+        self._requests.put((call, future))
         return future
 
-    def _work(self) -> None:
+    def _process_requests(self) -> None:
         try:
-            while (asked := self._asked.get()) is not None:
-                with Watched():
-                    self._answer(*asked)
-                del asked  # what a step returned is not to be kept until the next
+            while (request := self._requests.get()) is not None:
+                with ThreadWatch():
+                    self._execute_request(*request)
+                # Don't keep the step's result in memory while waiting for the next request.
+                del request
         finally:
             connections.close_all()
 
-    def _answer(self, call: Callable[[], Any], future: Future[Any]) -> None:
+    def _execute_request(self, call: Callable[[], Any], future: Future[Any]) -> None:
         if not future.set_running_or_notify_cancel():
             return
         try:
-            with self._bounded:
-                answer = call()
+            with self._statement_timeout:
+                result = call()
         except Exception as error:
-            future.set_exception(self._judged(error))
+            future.set_exception(self._wrap_error(error))
         else:
-            self._outage.worked()
-            future.set_result(answer)
+            self._retry.record_success()
+            future.set_result(result)
 
-    def _judged(self, error: Exception) -> Exception:
-        """Return the exception for the run: StoreUnavailable if another try may work."""
+    def _wrap_error(self, error: Exception) -> Exception:
+        """Return the exception to raise in the run: StoreUnavailable if a retry may succeed."""
         if not isinstance(error, Error) or isinstance(
             error, (DataError, IntegrityError)
         ):
             return error
-        is_away = self._bounded.is_away(error)
-        again = StoreUnavailable(self._outage.failed(error), is_away)
-        again.__cause__ = error
-        return again
+        is_outage = self._statement_timeout.is_outage(error)
+        unavailable = StoreUnavailable(self._retry.record_failure(error), is_outage)
+        unavailable.__cause__ = error
+        return unavailable

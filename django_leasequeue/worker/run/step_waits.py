@@ -1,7 +1,7 @@
-"""Wait for what a step needs: answers of the database, and the ends of functions in threads.
+"""Helpers with which steps wait for database queries and for functions in other threads.
 
-What a run has to wait for is yielded by a generator, so that the same code serves a thread and an
-event loop.
+The step logic is written as generators that yield the futures to wait for, so that the
+same code works in a thread and in an event loop.
 """
 
 import asyncio
@@ -15,101 +15,104 @@ from asgiref.sync import sync_to_async
 
 from django_leasequeue import clock
 
-# The longest sleep before a look at a function that a thread runs, in seconds.
-_LONG = 60.0
+# The timeout of each wait for a function in another thread. The wait repeats until it returns.
+_WAIT_TIMEOUT_SECONDS = 60.0
 
 
-# Yields what a run has to wait for, an answer, and for how many seconds at the most.
-Waiting = Generator[tuple[Future[Any], float], None, Any]
+# A generator that yields (future, timeout in seconds) for each wait, and returns a result.
+WaitGenerator = Generator[tuple[Future[Any], float], None, Any]
 
 
-def waited(waiting: Waiting) -> Any:
-    """Return what a generator of waits returns, waiting in this thread."""
+def run_blocking(generator: WaitGenerator) -> Any:
+    """Run a WaitGenerator to completion, blocking this thread, and return its result."""
     while True:
         try:
-            future, seconds = next(waiting)
+            future, seconds = next(generator)
         except StopIteration as done:
             return done.value
         wait([future], seconds)
 
 
-async def awaited(
-    waiting: Waiting,
-    after_cancel: float = 0.0,
+async def run_async(
+    generator: WaitGenerator,
+    cancel_grace_seconds: float = 0.0,
     cancel: asyncio.CancelledError | None = None,
 ) -> Any:
-    """Return the same without holding up the event loop.
+    """Run a WaitGenerator to completion without blocking the event loop; return its result.
 
-    If this coroutine is cancelled, it goes on for `after_cancel` seconds at the most before it
-    raises that. `cancel`: what it was cancelled by before.
+    If this coroutine is cancelled, it continues for up to `cancel_grace_seconds` before
+    it raises the CancelledError. `cancel` is a CancelledError that the caller has
+    already caught.
     """
-    ends = clock.now() + after_cancel
+    deadline = clock.now() + cancel_grace_seconds
     while True:
         try:
-            future, seconds = next(waiting)
+            future, seconds = next(generator)
         except StopIteration as done:
             if cancel is not None:
                 raise cancel from None
             return done.value
         try:
-            await _done(future, seconds)
+            await _await_future(future, seconds)
         except asyncio.CancelledError as error:
             if cancel is None:
-                cancel, ends = error, clock.now() + after_cancel
-        if cancel is not None and clock.now() >= ends:
-            waiting.close()
+                cancel, deadline = error, clock.now() + cancel_grace_seconds
+        if cancel is not None and clock.now() >= deadline:
+            generator.close()
             raise cancel
 
 
-async def in_thread(
+async def call_in_thread(
     function: Callable[..., Any], *args: Any
 ) -> tuple[Any, asyncio.CancelledError | None]:
-    """Return what a plain function returns, which a thread calls, and a cancel that came meanwhile.
+    """Call a sync function in a thread; return its result and any CancelledError received.
 
-    A cancel keeps the function from being called. Once it has begun, it is waited for: what it did
-    is to be recorded.
+    A cancellation before the function starts prevents the call. Once the function has
+    started, this waits for it despite a cancellation, so that its result can be
+    recorded.
     """
-    call: Future[Any] = Future()
+    future: Future[Any] = Future()
 
     def work() -> None:
-        if not call.set_running_or_notify_cancel():
+        if not future.set_running_or_notify_cancel():
             return
         try:
-            call.set_result(function(*args))
+            future.set_result(function(*args))
         except BaseException as error:
-            call.set_exception(error)
+            future.set_exception(error)
 
     try:
         await sync_to_async(work)()
     except asyncio.CancelledError as cancel:
-        if call.cancel():
+        if future.cancel():
             raise
         with contextlib.suppress(asyncio.CancelledError):
-            await awaited(_end_of(call), float("inf"), cancel)
-        value = call.result()
+            await run_async(_wait_until_done(future), float("inf"), cancel)
+        value = future.result()
         if inspect.isawaitable(value):
-            # Nothing of it has run.
+            # The awaitable has not started, so there is nothing to record.
             if inspect.iscoroutine(value):
                 value.close()
             raise
         return value, cancel
-    return call.result(), None
+    return future.result(), None
 
 
-def _end_of(call: Future[Any]) -> Waiting:
-    while not call.done():
-        yield call, _LONG
+def _wait_until_done(future: Future[Any]) -> WaitGenerator:
+    while not future.done():
+        yield future, _WAIT_TIMEOUT_SECONDS
 
 
-async def _done(future: Future[Any], seconds: float) -> None:
-    """Wait for a future of another thread, for `seconds` at the most."""
+async def _await_future(future: Future[Any], seconds: float) -> None:
+    """Wait up to `seconds` for a future that another thread completes."""
     loop, done = asyncio.get_running_loop(), asyncio.Event()
 
-    def tell(_: Future[Any]) -> None:
-        with contextlib.suppress(RuntimeError):  # the loop is closed by now
+    def notify(_: Future[Any]) -> None:
+        # The loop may have been closed in the meantime.
+        with contextlib.suppress(RuntimeError):
             loop.call_soon_threadsafe(done.set)
 
-    future.add_done_callback(tell)
+    future.add_done_callback(notify)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await done.wait()

@@ -1,7 +1,7 @@
-"""Runs the durable steps of a task: each once in a round of its job, whatever happens.
+"""Run the durable steps of a task, whose results are stored so that later runs skip them.
 
-What a step returned is recorded before the run goes on, and returned in its place by every
-later run of the round. See docs/steps.md.
+A step's result is recorded before the run continues. Every later run in the same round
+of the job returns that result instead of calling the step again. See docs/steps.md.
 """
 
 import asyncio
@@ -24,92 +24,100 @@ from django_leasequeue.conf import conf
 from django_leasequeue.exceptions import JobRunAborted, StepRefused
 from django_leasequeue.fields import BrokenJSON
 from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.steps import LONGEST_STEP, step_names, step_result
+from django_leasequeue.jobs.steps import MAX_STEP_NAME_LENGTH, step_names, step_result
 from django_leasequeue.private_api.transactions import is_test_case_block
-from django_leasequeue.storable_text import breaks_databases
+from django_leasequeue.storable_text import find_unstorable_character
 from django_leasequeue.tasks import serialization
-from django_leasequeue.worker.liveness import Paused
-from django_leasequeue.worker.log import log_about, logger
-from django_leasequeue.worker.run.step_waits import Waiting, awaited, in_thread, waited
+from django_leasequeue.worker.liveness import PauseWatch
+from django_leasequeue.worker.log import log_job_message, logger
+from django_leasequeue.worker.run.step_waits import (
+    WaitGenerator,
+    call_in_thread,
+    run_async,
+    run_blocking,
+)
 
-# Seconds after which a run that waits for the database looks whether it has lost its lease.
-_LOOK_EVERY = 0.2
-# Seconds after which the log tells that a run waits for steps in threads.
-_TOLD_AFTER = 10.0
-# Seconds until a row that is locked is tried again, doubled up to the second number.
-_FIRST_BUSY_PAUSE = 0.01
-_LONGEST_BUSY_PAUSE = 1.0
-# Seconds for which a step that is cancelled goes on being recorded once its function has returned:
-# less than the grace of a run that is past its timeout.
-_RECORDING = 2.0
-# So many refusals by a server that answers mean that it does not accept this step.
-_SUSPICIOUS = 3
+# While a run waits for the database, it checks at this interval whether it has lost its lease.
+_LEASE_CHECK_SECONDS = 0.2
+# Log a message when a run has waited this long for steps in other threads.
+_LOG_WAIT_AFTER_SECONDS = 10.0
+# Bounds of the exponential backoff while the job's row is locked.
+_INITIAL_BACKOFF_SECONDS = 0.01
+_MAX_BACKOFF_SECONDS = 1.0
+# How long a cancelled step keeps trying to record its result after its function has
+# returned. This must be less than the grace period of a timed-out run.
+_RECORD_AFTER_CANCEL_SECONDS = 2.0
+# Give up on a step's query after a reachable server has rejected it this many times.
+_MAX_REJECTIONS = 3
 
 
 class StoreUnavailable(Exception):
-    """The database gave no answer this time.
+    """A step query failed, but may succeed on a retry.
 
-    `pause`: seconds to wait before the next try. `is_away`: whether the database is out of
-    reach; else the server answers, and may not accept the statement.
+    `retry_delay` is the time to wait first, in seconds. `is_outage` is True if the
+    database is unreachable, and False if the server responds but may be rejecting the
+    statement.
     """
 
-    def __init__(self, pause: float, is_away: bool) -> None:
-        self.pause, self.is_away = pause, is_away
+    def __init__(self, retry_delay: float, is_outage: bool) -> None:
+        self.retry_delay, self.is_outage = retry_delay, is_outage
 
 
-class StepQuestions:
-    """Reads and records steps on `database`. Each method returns a Future at once.
+class BaseStepStore:
+    """Base class for reading and recording steps. Each method immediately returns a Future.
 
-    A subclass says in `_ask` which thread does it.
+    Subclasses implement `_submit()`, which determines the thread that runs the query.
     """
 
     database: str
 
     def names(self, job: ClaimedJob) -> Future[Any]:
         """Read the names of the steps that are recorded for the job's round."""
-        return self._ask(lambda: step_names(self._jobs(), job))
+        return self._submit(lambda: step_names(self._jobs(), job))
 
     def result(self, job: ClaimedJob, name: str) -> Future[Any]:
-        """Read the result of a step that is recorded."""
-        return self._ask(lambda: step_result(self._jobs(), job, name))
+        """Read the result of a recorded step."""
+        return self._submit(lambda: step_result(self._jobs(), job, name))
 
     def record(
         self, job: ClaimedJob, name: str, result: str, seconds: float, first: bool
     ) -> Future[Any]:
-        """Record a step; see jobs.steps for the result."""
-        return self._ask(
+        """Record a step's result. The Future's value is that of record_step() in jobs/steps.py."""
+        return self._submit(
             lambda: self._jobs().record_step(job, name, result, seconds, first=first)
         )
 
     def _jobs(self) -> Any:
-        # By name: tasks import this module, with JobContext, before the models can be imported.
+        # Look up the model lazily, since tasks may import this module (through
+        # JobContext) before the models are loaded.
         return apps.get_model("leasequeue", "Job").objects.using(self.database)
 
-    def _ask(self, call: Callable[[], Any]) -> Future[Any]:
+    def _submit(self, call: Callable[[], Any]) -> Future[Any]:
         raise NotImplementedError
 
 
-class _Found(NamedTuple):
-    """What a step returned in an earlier run."""
+class _RecordedStep(NamedTuple):
+    """The result that a step returned in an earlier run."""
 
     result: Any
 
 
 class Steps:
-    """The steps of one run. May be used in any thread and any coroutine of its task."""
+    """The steps of one run. Any thread or coroutine of the task may use this object."""
 
-    def __init__(self, context: Any, job: ClaimedJob, store: StepQuestions) -> None:
+    def __init__(self, context: Any, job: ClaimedJob, store: BaseStepStore) -> None:
         self._context, self._job, self._store = context, job, store
-        self._process = os.getpid()
+        self._pid = os.getpid()
         self._lock = threading.Lock()
-        # The names of steps that this run has begun.
-        self._used: set[str] = set()
-        # Of each step that runs now a future that is done once it has ended, and its thread.
-        self._running: dict[Future[None], int] = {}
-        # What has taken steps in an event loop and has not ended.
+        # The names of the steps that this run has started.
+        self._used_names: set[str] = set()
+        # For each running step, a future that completes when it ends, mapped to the id
+        # of its thread.
+        self._running_steps: dict[Future[None], int] = {}
+        # The unfinished asyncio tasks that have started steps.
         self._coroutines: set[asyncio.Task[Any]] = set()
-        # The names of steps that earlier runs recorded; None until they are read.
-        self._known: set[str] | None = None
+        # The names of the steps that earlier runs recorded, or None until they are loaded.
+        self._recorded_names: set[str] | None = None
         self._has_recorded = False
 
     def run(
@@ -119,22 +127,22 @@ class Steps:
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
     ) -> Any:
-        """Return what the step returned, once it is recorded. See JobContext.step."""
-        _refuse_event_loop()
+        """Run a step, record its result and return it. See JobContext.step()."""
+        _check_not_in_event_loop()
         if iscoroutinefunction(func):
             raise TypeError(
                 f"Step {name!r} is a coroutine function. Make the task `async def`, and use "
                 "'await context.astep(...)'."
             )
-        with self._using(name):
-            found = waited(self._begin(name))
-            if found is not None:
-                return found.result
+        with self._reserve_step(name):
+            recorded = run_blocking(self._load_recorded_result(name))
+            if recorded is not None:
+                return recorded.result
             started_at = clock.now()
-            value = self._called(name, func, args, kwargs)
+            value = self._call_sync_step(name, func, args, kwargs)
             seconds = clock.now() - started_at
-            value, text = _as_recorded(name, value)
-            waited(self._end(name, text, seconds))
+            value, text = _serialize_result(name, value)
+            run_blocking(self._record_result(name, text, seconds))
             return value
 
     async def arun(
@@ -144,220 +152,243 @@ class Steps:
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
     ) -> Any:
-        """Do the same in an event loop; a thread runs a plain function.
+        """Async version of run(). A sync function is called in a thread.
 
-        What has been done is recorded although the step is cancelled meanwhile: a thread is waited
-        for, and so is the answer of the database, for a moment.
+        Finished work is recorded even if the step is cancelled in the meantime: this
+        method waits for the thread, and briefly for the database.
         """
         caller = asyncio.current_task()
         if caller is not None and caller not in self._coroutines:
             self._coroutines.add(caller)
             caller.add_done_callback(self._coroutines.discard)
-        with self._using(name):
-            found = await awaited(self._begin(name))
-            if found is not None:
-                return found.result
+        with self._reserve_step(name):
+            recorded = await run_async(self._load_recorded_result(name))
+            if recorded is not None:
+                return recorded.result
             started_at, cancel = clock.now(), None
             if iscoroutinefunction(func):
                 value = await func(*args, **kwargs)
             else:
-                value, cancel = await in_thread(self._called, name, func, args, kwargs)
+                value, cancel = await call_in_thread(
+                    self._call_sync_step, name, func, args, kwargs
+                )
                 if inspect.isawaitable(value):
                     value = await value
             seconds = clock.now() - started_at
-            value, text = _as_recorded(name, value)
-            await awaited(self._end(name, text, seconds), _RECORDING, cancel)
+            value, text = _serialize_result(name, value)
+            await run_async(
+                self._record_result(name, text, seconds),
+                _RECORD_AFTER_CANCEL_SECONDS,
+                cancel,
+            )
             return value
 
-    def finish(self, until: float | None) -> None:
-        """Wait for the steps that other threads run, once the task has ended without success.
+    def finish(self, deadline: float | None) -> None:
+        """Wait for the steps running in other threads, after the task has ended without success.
 
-        No further one begins by then: see JobContext.end(). `until`: by `clock.now()`, when to give
-        up; None: never.
+        No new step can start by then (see JobContext.end()). `deadline` is the
+        `clock.now()` time at which to give up, or None to wait indefinitely.
         """
-        with Paused():
-            waited(self._others_ended(until))
+        with PauseWatch():
+            run_blocking(self._wait_for_other_threads(deadline))
 
-    async def afinish(self, until: float | None) -> None:
-        """Do the same for a task in an event loop; its coroutines that take steps are cancelled."""
-        here, loop = asyncio.current_task(), asyncio.get_running_loop()
+    async def afinish(self, deadline: float | None) -> None:
+        """Async version of finish(), which first cancels other coroutines that have run steps."""
+        current_task, loop = asyncio.current_task(), asyncio.get_running_loop()
         others = [
-            one
-            for one in tuple(self._coroutines)
-            if one is not here and one.get_loop() is loop
+            task
+            for task in tuple(self._coroutines)
+            if task is not current_task and task.get_loop() is loop
         ]
-        for one in others:
-            one.cancel("The task of its job has ended.")
+        for task in others:
+            task.cancel("The task of its job has ended.")
         if others:
-            left = None if until is None else max(until - clock.now(), 0)
-            await asyncio.wait(others, timeout=left)
-        await awaited(self._others_ended(until))
+            remaining = None if deadline is None else max(deadline - clock.now(), 0)
+            await asyncio.wait(others, timeout=remaining)
+        await run_async(self._wait_for_other_threads(deadline))
 
-    def _others_ended(self, until: float | None) -> Waiting:
-        """Wait for the steps of other threads. One of this thread was left by its coroutine."""
+    def _wait_for_other_threads(self, deadline: float | None) -> WaitGenerator:
+        """Wait for the steps running in other threads.
+
+        A step that is still registered for this thread was abandoned by its coroutine,
+        and is skipped.
+        """
         is_logged = False
-        for step, thread in tuple(self._running.items()):
+        for step, thread in tuple(self._running_steps.items()):
             while thread != threading.get_ident() and not step.done():
-                left = _TOLD_AFTER if until is None else until - clock.now()
-                if left <= 0:
+                remaining = (
+                    _LOG_WAIT_AFTER_SECONDS
+                    if deadline is None
+                    else deadline - clock.now()
+                )
+                if remaining <= 0:
                     return
-                yield step, min(left, _TOLD_AFTER)
+                yield step, min(remaining, _LOG_WAIT_AFTER_SECONDS)
                 if not is_logged and not step.done():
                     is_logged = True
                     text = (
                         ": its task has returned, and the run is waiting for steps in other "
                         "threads."
                     )
-                    log_about(logger.info, self._job, text)
+                    log_job_message(logger.info, self._job, text)
 
-    def _called(
+    def _call_sync_step(
         self,
         name: str,
         func: Callable[..., Any],
         args: Sequence[Any],
         kwargs: Mapping[str, Any],
     ) -> Any:
-        """Call a plain function, outside of any transaction."""
-        self._refuse_where_nothing_lasts(name)
+        """Call a sync step function, checking that no transaction is open before or after it."""
+        self._check_step_is_durable(name)
         with self._context.limit.track_connections():
             value = func(*args, **kwargs)
-        # Once more, since the function may have left a transaction open.
-        self._refuse_where_nothing_lasts(name)
+        # Check again, since the function may have left a transaction open.
+        self._check_step_is_durable(name)
         return value
 
     @contextlib.contextmanager
-    def _using(self, name: str) -> Iterator[None]:
-        """Reserve the name for this step, unless it fails, and note that it runs.
+    def _reserve_step(self, name: str) -> Iterator[None]:
+        """Reserve the step's name and mark the step as running for the `with` block.
 
-        Raises StepRefused.
+        The name is freed again if the step raises. Raises StepRefused if the step can't
+        run.
         """
         _check_name(name)
-        self._refuse_where_nothing_lasts(name)
+        self._check_step_is_durable(name)
         with self._lock:
-            if name in self._used:
-                why = "its name was already used in this run"
-                raise StepRefused(self._job.id, name, why)
-            self._used.add(name)
+            if name in self._used_names:
+                reason = "its name was already used in this run"
+                raise StepRefused(self._job.id, name, reason)
+            self._used_names.add(name)
         ended: Future[None] = Future()
-        self._running[ended] = threading.get_ident()
+        self._running_steps[ended] = threading.get_ident()
         try:
             yield
         except BaseException:
-            self._used.discard(name)
+            self._used_names.discard(name)
             raise
         finally:
-            del self._running[ended]
+            del self._running_steps[ended]
             ended.set_result(None)
 
-    def _refuse_where_nothing_lasts(self, name: str) -> None:
-        """Raise StepRefused where what a step does could be rolled back after it is recorded."""
-        why = None
+    def _check_step_is_durable(self, name: str) -> None:
+        """Raise StepRefused if the step's effects could be rolled back after it is recorded."""
+        reason = None
         if self._context.task is not None and self._context.task.atomic:
-            why = "the task is atomic, so a rollback would undo the step too"
-        elif os.getpid() != self._process:
-            why = "this is a process that the task has forked"
+            reason = "the task is atomic, so a rollback would undo the step too"
+        elif os.getpid() != self._pid:
+            reason = "this is a process that the task has forked"
         else:
             for connection in connections.all(initialized_only=True):
                 if _is_in_transaction(connection):
-                    why = (
+                    reason = (
                         f"a transaction is open on {connection.alias!r}, which may yet be "
                         "rolled back. End it before the step, or open it inside the step"
                     )
-        if why is not None:
-            raise StepRefused(self._job.id, name, why)
+        if reason is not None:
+            raise StepRefused(self._job.id, name, reason)
 
-    def _begin(self, name: str) -> Waiting:
-        """Return the step's result if it is recorded; else None, and it is to be run."""
+    def _load_recorded_result(self, name: str) -> WaitGenerator:
+        """Return the step's recorded result, or None if the step has to be run."""
         self._context.check()
         if self._context.has_ended:
             raise JobRunAborted(self._job.id, "its task has ended")
-        if self._known is None:
-            # Before the job's first claim no step can have been recorded.
-            known: set[str] = set()
+        if self._recorded_names is None:
+            # On the job's first claim no step can have been recorded yet, so skip the query.
+            recorded_names: set[str] = set()
             if self._job.claims > 1:
-                known = yield from self._ask(lambda: self._store.names(self._job))
-            self._known = known
-        if name not in self._known:
+                recorded_names = yield from self._query_with_retries(
+                    lambda: self._store.names(self._job)
+                )
+            self._recorded_names = recorded_names
+        if name not in self._recorded_names:
             return None
-        result = yield from self._ask(lambda: self._store.result(self._job, name))
+        result = yield from self._query_with_retries(
+            lambda: self._store.result(self._job, name)
+        )
         if isinstance(result, BrokenJSON):
             raise ValueError(f"The recorded result of step {name!r} is not JSON.")
-        return _Found(result)
+        return _RecordedStep(result)
 
-    def _end(self, name: str, text: str, seconds: float) -> Waiting:
-        """Record what the step returned, a JSON text."""
-        pause = _FIRST_BUSY_PAUSE
+    def _record_result(self, name: str, text: str, seconds: float) -> WaitGenerator:
+        """Record the step's result, a JSON string, retrying while the job's row is locked."""
+        pause = _INITIAL_BACKOFF_SECONDS
         self._job.has_steps = True
         first = not self._has_recorded
         while True:
-            is_recorded = yield from self._ask(
+            is_recorded = yield from self._query_with_retries(
                 lambda: self._store.record(self._job, name, text, seconds, first)
             )
             if is_recorded:
                 self._has_recorded = True
                 return
-            yield from self._pause(pause)
-            pause = min(pause * 2, _LONGEST_BUSY_PAUSE)
+            yield from self._sleep(pause)
+            pause = min(pause * 2, _MAX_BACKOFF_SECONDS)
 
-    def _ask(self, ask: Callable[[], Future[Any]]) -> Waiting:
-        """Return the answer, asking until there is one. Raises JobRunAborted without a lease."""
-        refused = 0
+    def _query_with_retries(self, submit: Callable[[], Future[Any]]) -> WaitGenerator:
+        """Run a query with retries, and return its result. Raises JobRunAborted if the
+        lease is lost.
+        """
+        rejections = 0
         while True:
-            future = ask()
+            future = submit()
             while not future.done():
-                yield future, _LOOK_EVERY
+                yield future, _LEASE_CHECK_SECONDS
                 if not future.done() and self._context.lease_lost:
                     future.cancel()
-                    self._refuse_if_lost()
+                    self._check_lease()
             try:
                 return future.result()
             except JobRunAborted as error:
                 self._context.lose(error.why)
                 raise
-            except StoreUnavailable as again:
-                refused += not again.is_away
-                if refused >= _SUSPICIOUS and again.__cause__ is not None:
-                    raise again.__cause__ from None
-                pause = again.pause
-            yield from self._pause(pause)
+            except StoreUnavailable as unavailable:
+                rejections += not unavailable.is_outage
+                if rejections >= _MAX_REJECTIONS and unavailable.__cause__ is not None:
+                    raise unavailable.__cause__ from None
+                pause = unavailable.retry_delay
+            yield from self._sleep(pause)
 
-    def _pause(self, seconds: float) -> Waiting:
-        # In slices: a JobTimeout reaches this thread only between two of them.
-        until = clock.now() + seconds
-        while (left := until - clock.now()) > 0:
-            self._refuse_if_lost()
-            yield Future(), min(left, _LOOK_EVERY)  # which nothing ends early
-        self._refuse_if_lost()
+    def _sleep(self, seconds: float) -> WaitGenerator:
+        # Sleep in short intervals, since JobTimeout can only be raised in this thread
+        # between them.
+        deadline = clock.now() + seconds
+        while (remaining := deadline - clock.now()) > 0:
+            self._check_lease()
+            # This future never completes, so the wait is a plain sleep.
+            yield Future(), min(remaining, _LEASE_CHECK_SECONDS)
+        self._check_lease()
 
-    def _refuse_if_lost(self) -> None:
-        why = self._context.lost_why
-        if why is not None:
-            raise JobRunAborted(self._job.id, why)
+    def _check_lease(self) -> None:
+        reason = self._context.lost_why
+        if reason is not None:
+            raise JobRunAborted(self._job.id, reason)
 
 
 def _check_name(name: Any) -> None:
     if not isinstance(name, str):
         raise TypeError(f"The name of a step must be a str, not {name!r}.")
-    if not 0 < len(name) <= LONGEST_STEP:
+    if not 0 < len(name) <= MAX_STEP_NAME_LENGTH:
         raise ValueError(
-            f"The name of a step must have 1 to {LONGEST_STEP} characters, not {len(name)}."
+            f"The name of a step must have 1 to {MAX_STEP_NAME_LENGTH} characters, not {len(name)}."
         )
-    broken = breaks_databases(name)
-    if broken:
-        raise ValueError(f"The name of a step contains {broken}: {name!r}.")
+    invalid_text = find_unstorable_character(name)
+    if invalid_text:
+        raise ValueError(f"The name of a step contains {invalid_text}: {name!r}.")
 
 
-def _as_recorded(name: str, value: Any) -> tuple[Any, str]:
-    """Return a step's result as later runs will get it, and its JSON text."""
+def _serialize_result(name: str, value: Any) -> tuple[Any, str]:
+    """Return a step's result as later runs will load it, together with its JSON string."""
     dump = partial(
         serialization.dump,
         value,
-        what=f"step {name!r}",
+        label=f"step {name!r}",
         max_bytes=conf.max_result_bytes,
     )
     try:
         if inspect.iscoroutine(value):
-            value.close()  # else Python warns that it was never awaited
+            value.close()  # Avoid Python's "never awaited" warning.
         with contextlib.suppress(TypeError):
             return value, dump()
         text = dump(convert=True)
@@ -371,7 +402,7 @@ def _as_recorded(name: str, value: Any) -> tuple[Any, str]:
 
 
 def _is_in_transaction(connection: Any) -> bool:
-    """Whether this thread has a transaction open there, other than that of a TestCase."""
+    """Return whether the connection has an open transaction, other than that of a TestCase."""
     if connection.in_atomic_block:
         return not is_test_case_block(connection, -1)
     settings = connection.settings_dict
@@ -380,7 +411,7 @@ def _is_in_transaction(connection: Any) -> bool:
     )
 
 
-def _refuse_event_loop() -> None:
+def _check_not_in_event_loop() -> None:
     try:
         asyncio.get_running_loop()
     except RuntimeError:

@@ -1,4 +1,4 @@
-"""Enforces the time limit of a run.
+"""Enforce the time limit of a run.
 
 At the deadline the task is interrupted (interrupts.py) and its statements are cancelled
 (statement_cancel.py). If it is still running after the grace period, both are repeated.
@@ -18,56 +18,60 @@ from django_leasequeue.worker.run.interrupts import (
 from django_leasequeue.worker.run.statement_cancel import StatementCanceller
 from django_leasequeue.worker.sleeping import Wakeup
 
-# Seconds after the deadline in which a task can clean up undisturbed.
-GRACE = 5.0
+# Seconds after the deadline during which a task can clean up without being interrupted again.
+TIMEOUT_GRACE_SECONDS = 5.0
 # Seconds between two checks of a run that is past its deadline.
 _POLL_INTERVAL = 0.05
-# In seconds. A sleep pauses while the machine is suspended, but deadlines don't.
-_MAX_SLEEP = 5.0
-_NO_BLOCK = nullcontext()
+# Wake up at least this often, because a sleep pauses while the machine is suspended but
+# deadlines don't.
+_MAX_SLEEP_SECONDS = 5.0
+_NULL_CONTEXT = nullcontext()
 
 
 class Timer(Protocol):
-    """An item of Deadlines."""
+    """An object whose check() method a DeadlineThread calls at a scheduled time."""
 
     def check(self) -> float | None:
-        """Do the work that is due; return when to be called again. Must not block or raise."""
+        """Do any due work, and return the time of the next check or None. Must not
+        block or raise.
+        """
 
 
-class Deadlines:
-    """A thread that calls the `check()` of each timer when it is due.
+class DeadlineThread:
+    """A thread that calls the `check()` method of each timer when it is due.
 
-    Takes no lock, since the thread that adds a timer may be interrupted at any line.
+    It uses no locks, since JobTimeout may interrupt a thread that adds a timer at any
+    line.
     """
 
     def __init__(self) -> None:
-        # When each timer is due. Single operations of a dict are atomic.
+        # The due time of each timer. No lock is needed, since single dict operations are atomic.
         self._timers: dict[Timer, float] = {}
         self._wakeup = Wakeup()
         self._wakes_at = 0.0
         self._is_closed = False
         self._thread = threading.Thread(
-            target=self._work, name="leasequeue-deadlines", daemon=True
+            target=self._run_timers, name="leasequeue-deadlines", daemon=True
         )
         self._thread.start()
 
     def add(self, timer: Timer, due_at: float) -> None:
-        """Schedule the timer's next check, by `clock.now()`."""
+        """Schedule the timer's next check for the `clock.now()` time `due_at`."""
         self._timers[timer] = due_at
         if due_at < self._wakes_at:
             self._wakeup.wake()
 
     def discard(self, timer: Timer) -> None:
-        """Remove a timer. If its check is under way, one more may follow."""
+        """Remove a timer. If its check is in progress, one more check may follow."""
         self._timers.pop(timer, None)
 
     def close(self) -> None:
-        """End the thread."""
+        """Stop the thread and wait for it to exit."""
         self._is_closed = True
         self._wakeup.wake()
         self._thread.join()
 
-    def _work(self) -> None:
+    def _run_timers(self) -> None:
         while not self._is_closed:
             # From here on add() wakes this thread, so no timer is missed.
             self._wakes_at = float("inf")
@@ -75,28 +79,31 @@ class Deadlines:
             for timer, due_at in self._timers.copy().items():
                 if due_at <= now:
                     self._timers.pop(timer, None)
-                    if (again_at := timer.check()) is not None:
-                        # A concurrent add() wins.
-                        self._timers.setdefault(timer, again_at)
-            self._wakes_at = min([now + _MAX_SLEEP, *self._timers.copy().values()])
+                    if (next_check_at := timer.check()) is not None:
+                        # setdefault() keeps the due time of a concurrent add().
+                        self._timers.setdefault(timer, next_check_at)
+            self._wakes_at = min(
+                [now + _MAX_SLEEP_SECONDS, *self._timers.copy().values()]
+            )
             self._wakeup.sleep(self._wakes_at - clock.now())
 
 
 class RunTimeLimit:
-    """The time limit of one run, from `start()` to `end()`; `seconds`: None for no limit.
+    """The time limit of one run, active from `start()` to `end()`.
 
-    In between, the task is called by `call()` or awaited in `in_coroutine()`, and `stop()`
-    follows. Without `deadlines` nothing interrupts the task: it has to check the deadline itself.
+    In between, the task is called through `call()` or awaited inside `in_coroutine()`,
+    followed by `stop()`. `seconds` is None for no limit. Without `deadlines`, nothing
+    interrupts the task, so it has to check the deadline itself.
     """
 
     def __init__(
-        self, seconds: float | None, deadlines: Deadlines | None = None
+        self, seconds: float | None, deadlines: DeadlineThread | None = None
     ) -> None:
         self._seconds = seconds
         self._deadlines = None if seconds is None else deadlines
-        # By `clock.now()`; None without a limit, and before the start.
+        # A `clock.now()` time. None before start(), or if there is no limit.
         self.deadline: float | None = None
-        # Whether the task took too long; known once it has stopped.
+        # Whether the task exceeded the limit. Set by stop().
         self.is_exceeded = False
         self._interrupter: ThreadInterrupter | CoroutineInterrupter | None = None
         self._statements = StatementCanceller(self._session_opened)
@@ -108,7 +115,7 @@ class RunTimeLimit:
         return self._interrupter is not None and self._interrupter.has_interrupted
 
     def start(self) -> None:
-        """Set the deadline."""
+        """Start the time limit by computing and scheduling the deadline."""
         if self._seconds is None:
             return
         self.deadline = clock.now() + self._seconds
@@ -116,20 +123,20 @@ class RunTimeLimit:
             self._deadlines.add(self, self.deadline)
 
     def track_connections(self) -> AbstractContextManager[None]:
-        """Return a block in which this thread's statements are cancelled at the deadline."""
-        return _NO_BLOCK if self._deadlines is None else self._statements.track()
+        """Return a context manager that cancels this thread's statements at the deadline."""
+        return _NULL_CONTEXT if self._deadlines is None else self._statements.track()
 
     def call(self, function: Callable[[], Any]) -> Any:
-        """Return function(), in which JobTimeout is raised at the deadline."""
+        """Call `function` and return its result, raising JobTimeout in it at the deadline."""
         if self._deadlines is None:
             return function()
         interrupter = self._interrupter = ThreadInterrupter(self._thread_interrupted)
         return interrupter.call(function)
 
     def in_coroutine(self) -> AbstractContextManager[object]:
-        """Return a block in which this asyncio task is cancelled at the deadline."""
+        """Return a context manager that cancels the current asyncio task at the deadline."""
         if self._deadlines is None:
-            return _NO_BLOCK
+            return _NULL_CONTEXT
         interrupter = self._interrupter = CoroutineInterrupter()
         return interrupter
 
@@ -147,12 +154,12 @@ class RunTimeLimit:
         self._has_ended = True
         self._deadlines.discard(self)
         if clock.now() >= self.deadline and not self._has_cancelled:
-            # Steps in other threads may outlast the run.
+            # Cancel any statements of steps in other threads, which may outlast the run.
             self._statements.cancel()
         self._run_ended()
 
     def check(self) -> float | None:
-        """Interrupt the task if that is due. See Timer."""
+        """Interrupt the task if necessary, and return the time of the next check. See Timer."""
         if self._has_ended or self.deadline is None:
             return None
         now, interrupter = clock.now(), self._interrupter
@@ -160,7 +167,9 @@ class RunTimeLimit:
             return self.deadline
         if self._statements.is_interrupt_delayed:
             return now + _POLL_INTERVAL
-        if interrupter is not None and interrupter.is_due(now >= self.deadline + GRACE):
+        if interrupter is not None and interrupter.is_due(
+            now >= self.deadline + TIMEOUT_GRACE_SECONDS
+        ):
             self._statements.cancel(interrupter.interrupt)
         elif not self._has_cancelled:
             self._statements.cancel()
@@ -170,14 +179,16 @@ class RunTimeLimit:
     # Hooks for subclasses.
 
     def _session_opened(self) -> None:
-        """Handle a new database session of the run. May be interrupted at any line."""
+        """Called when the run opens a database session. JobTimeout may interrupt this
+        at any line.
+        """
 
     def _thread_interrupted(self) -> None:
-        """Handle a JobTimeout that is about to be raised. Must not block."""
+        """Called just before JobTimeout is raised in the task's thread. Must not block."""
 
     def _run_ended(self) -> None:
-        """Handle the end of the run."""
+        """Called once when the run has ended."""
 
 
-#: Shared by all runs without a time limit: nothing about it ever changes.
+#: The shared, never modified limit of all runs that have no timeout.
 NO_TIME_LIMIT = RunTimeLimit(None)

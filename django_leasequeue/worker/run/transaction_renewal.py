@@ -1,7 +1,8 @@
-"""Renews a run's lease in the run's own transactions, right before they end.
+"""Renew a run's lease inside the run's own transactions, just before they commit.
 
-On SQLite a transaction that writes keeps all others from writing; elsewhere a task may lock its
-job's row. Then no other worker can take the job, but the supervisor can't renew its lease either.
+On SQLite a write transaction blocks all other writers, and on other databases a task
+may lock its job's row. No other worker can take the job then, but the supervisor can't
+renew its lease either.
 """
 
 import contextlib
@@ -18,7 +19,7 @@ from django_leasequeue import clock
 from django_leasequeue.db import transactions
 from django_leasequeue.db.errors import in_transaction
 from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.lease_guard import own_row
+from django_leasequeue.jobs.lease_guard import row_with_claim_token
 from django_leasequeue.private_api.connections import get_execute_wrappers
 from django_leasequeue.private_api.transactions import (
     needs_rollback,
@@ -26,8 +27,8 @@ from django_leasequeue.private_api.transactions import (
 )
 
 
-class _Context(Protocol):
-    """What this module uses of a JobContext."""
+class _RunContext(Protocol):
+    """The attributes of JobContext that this module uses."""
 
     database: str | None
     connection: Any
@@ -38,78 +39,88 @@ class _Run(Protocol):
     job: ClaimedJob
 
     @property
-    def context(self) -> _Context: ...
+    def context(self) -> _RunContext: ...
 
 
-# The part of a lease after which the supervisor has missed a renewal, which it does at a third.
-_PART = 0.5
+# Renew once this fraction of the lease has passed. The supervisor renews after a third,
+# so by then it has missed a renewal.
+_RENEW_AFTER_FRACTION = 0.5
 # The run that this thread or coroutine belongs to.
-_run: ContextVar[_Run | None] = ContextVar("leasequeue_run", default=None)
+_current_run: ContextVar[_Run | None] = ContextVar("leasequeue_run", default=None)
 
 
-def enter(run: _Run | None) -> None:
-    """Have the transactions that follow in this context renew the lease of `run`, if any."""
-    _run.set(run)
+def set_current_run(run: _Run | None) -> None:
+    """Make later transactions in this context renew the lease of `run`. None turns that off."""
+    _current_run.set(run)
 
 
-def watch(connection: Any) -> None:
-    """Have the transactions on this connection renew the lease of the run that uses it."""
-    run = _run.get()
+def install_renewal_hooks(connection: Any) -> None:
+    """Patch the connection so that its transactions renew the lease of the current run."""
+    run = _current_run.get()
     if run is None or run.context.database != connection.alias:
         return
     run.context.connection = connection
     if "commit" not in vars(connection):
-        connection.commit = partial(_commit, connection.commit)
-        connection.rollback = partial(_roll_back, connection.rollback, connection)
+        connection.commit = partial(_renew_and_commit, connection.commit)
+        connection.rollback = partial(
+            _roll_back_and_renew, connection.rollback, connection
+        )
         if not connection.features.has_select_for_update:
-            get_execute_wrappers(connection).insert(0, _execute)
+            get_execute_wrappers(connection).insert(0, _execute_and_renew)
 
 
-def _commit(commit: Callable[[], None]) -> None:
-    run, now = _run.get(), clock.now()
+def _renew_and_commit(commit: Callable[[], None]) -> None:
+    run, now = _current_run.get(), clock.now()
     is_renewed = run is not None and renew_if_due(run.job, run.context)
     commit()
     if run is not None and is_renewed:
         run.job.renewed_at = now
 
 
-def _roll_back(roll_back: Callable[[], None], connection: Any) -> None:
+def _roll_back_and_renew(roll_back: Callable[[], None], connection: Any) -> None:
     roll_back()
-    run = _run.get()
-    if run is not None and _is_due(run.job):
-        connection.commit()  # which renews it
+    run = _current_run.get()
+    if run is not None and _is_renewal_due(run.job):
+        connection.commit()  # The patched commit() renews the lease.
 
 
-def _execute(
+def _execute_and_renew(
     execute: Callable[..., Any],
     sql: str,
     params: Any,
     many: bool,
     context: dict[str, Any],
 ) -> Any:
-    """Send a statement; renew the lease at once if it was a transaction of its own, on SQLite."""
+    """Execute a statement on SQLite, and renew the lease if it ran in autocommit mode."""
     try:
         return execute(sql, params, many, context)
     finally:
-        # One that returns rows may not have ended, and BEGIN is what this sends itself.
+        # Skip statements that return rows, which may still be running, and BEGIN, which
+        # the renewal itself sends.
         if context["cursor"].description is None and not sql.startswith("BEGIN"):
-            _renew_apart(context["connection"])
+            _renew_in_new_transaction(context["connection"])
 
 
-def _renew_apart(connection: Any) -> None:
-    run = _run.get()
-    if run is None or run.context.told_why is not None or not _is_due(run.job):
+def _renew_in_new_transaction(connection: Any) -> None:
+    run = _current_run.get()
+    if run is None or run.context.told_why is not None or not _is_renewal_due(run.job):
         return
-    if in_transaction(connection) or transactions.open_transaction(connection):
+    if in_transaction(connection) or transactions.has_open_transaction(connection):
         return
     with contextlib.suppress(Error), transactions.read_committed(connection.alias):
-        pass  # its commit renews the lease
+        pass  # Committing this empty transaction renews the lease.
 
 
-def renew_if_due(job: ClaimedJob, context: _Context) -> bool:
-    """Renew a run's lease in this thread's transaction, if due; return whether that was done."""
-    # A run that was told that it is lost must not have its outcome accepted.
-    if context.database is None or context.told_why is not None or not _is_due(job):
+def renew_if_due(job: ClaimedJob, context: _RunContext) -> bool:
+    """Renew the lease in this thread's transaction if that is due; return whether it
+    was renewed.
+    """
+    # Never renew a lease that was reported as lost, or the run's outcome could still be accepted.
+    if (
+        context.database is None
+        or context.told_why is not None
+        or not _is_renewal_due(job)
+    ):
         return False
     try:
         return _renew(job, context.database)
@@ -117,28 +128,37 @@ def renew_if_due(job: ClaimedJob, context: _Context) -> bool:
         connection = connections[context.database]
         if not needs_rollback(connection):
             return False
-        # The server has undone the whole transaction, as after a deadlock, and not only the
-        # renewal. It must not seem to be committed.
+        # The server has rolled back the whole transaction, as after a deadlock, and not
+        # only the renewal. Raise, so that the task doesn't assume that it has
+        # committed.
         set_needs_rollback(connection, connection.in_atomic_block)
         raise
 
 
-def may_last(job: ClaimedJob, context: _Context) -> bool:
-    """Whether a job may still be the run's, though by the clock its lease has ended."""
+def may_still_own_job(job: ClaimedJob, context: _RunContext) -> bool:
+    """Return whether the run may still own its job, although its lease has expired by the clock."""
     if context.database is None:
         return False
-    mine, used = connections[context.database], context.connection
-    if not mine.features.has_select_for_update:
-        # On SQLite a transaction that keeps the lease from being renewed keeps other workers from
-        # the job, too.
+    thread_connection, task_connection = (
+        connections[context.database],
+        context.connection,
+    )
+    if not thread_connection.features.has_select_for_update:
+        # On SQLite, a transaction that blocks the renewal also keeps other workers from
+        # claiming the job.
         try:
-            return own_row(_jobs(context.database), job).exists()
+            return row_with_claim_token(_jobs(context.database), job).exists()
         except (Error, SynchronousOnlyOperation):
-            return True  # the supervisor tells once another worker has it
-    if used is None or used.connection is None or used.autocommit:
+            # The supervisor reports the loss if another worker claims the job.
+            return True
+    if (
+        task_connection is None
+        or task_connection.connection is None
+        or task_connection.autocommit
+    ):
         return False
-    if used is not mine:
-        return True  # only the transaction's own thread can find out
+    if task_connection is not thread_connection:
+        return True  # Only the thread that owns the transaction can check.
     try:
         return _renew(job, context.database)
     except Error:
@@ -150,9 +170,9 @@ def _renew(job: ClaimedJob, database: str) -> bool:
 
 
 def _jobs(database: str) -> Any:
-    # A child imports this module even where Django can't be set up, and there are no models.
+    # Look up the model lazily, since a child imports this module even if Django can't be set up.
     return apps.get_model("leasequeue", "Job").objects.using(database)
 
 
-def _is_due(job: ClaimedJob) -> bool:
-    return clock.now() - job.renewed_at > job.lease * _PART
+def _is_renewal_due(job: ClaimedJob) -> bool:
+    return clock.now() - job.renewed_at > job.lease * _RENEW_AFTER_FRACTION

@@ -1,1 +1,1 @@
-"""The parent process: runs no job and outlives its children."""
+"""The worker's parent process, which manages child processes and runs no jobs itself."""

@@ -1,4 +1,4 @@
-"""One child process as its supervisor sees it: its start, its pipes, its memory and its death."""
+"""The supervisor's handle on one child process: start it, exchange messages, and kill it."""
 
 import os
 import random
@@ -11,7 +11,11 @@ from pathlib import Path
 from uuid import UUID
 
 from django_leasequeue import clock
-from django_leasequeue.worker.child.__main__ import HELD_BACK, ChildBootstrap, command
+from django_leasequeue.worker.child.__main__ import (
+    STARTUP_BLOCKED_SIGNALS,
+    ChildBootstrap,
+    build_command,
+)
 from django_leasequeue.worker.log import logger, plural
 from django_leasequeue.worker.messages import (
     JobKey,
@@ -27,59 +31,66 @@ from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun, TimedRu
 from django_leasequeue.worker.supervisor.stalls import StallMonitor
 
 _MIB = 1024 * 1024
-# The part of --max-memory from which on a child may be replaced: it differs from child to
-# child, so that those that grow alike are not replaced together.
-_FROM = 0.9
-# The states of a process that a signal has stopped, and a debugger (proc_pid_stat(5)).
+# Each child's memory limit is a random fraction of --max-memory between this value and
+# 1, so that children that grow at the same rate aren't replaced together.
+_MIN_MEMORY_FRACTION = 0.9
+# The process states for "stopped by a signal" and "stopped by a debugger"; see proc_pid_stat(5).
 _STOPPED, _TRACED = "T", "t"
 
 
 class ChildProcess:
-    """One running child. `ended(self)` is called, in another thread, once it is dead.
+    """A running child process. `on_exit(self)` is called in another thread when it exits.
 
-    Only `tell()` and `is_stopped()` may be called in other threads than the supervisor's.
+    Only `send()` and `is_stopped()` may be called outside the supervisor's main thread.
     """
 
     def __init__(
         self,
         number: int,
         options: WorkerOptions,
-        ended: Callable[["ChildProcess"], None],
+        on_exit: Callable[["ChildProcess"], None],
     ) -> None:
         self.number = number
         self.started_at = clock.now()
-        # Its worker name in the jobs' rows; None until it is ready to work.
+        # The worker name that the child stores in job rows. None until the child is ready.
         self.name: str | None = None
-        # The names of the tasks that it knows, as far as it has reported them.
+        # The names of the registered tasks that the child has reported so far.
         self.tasks: list[str] = []
-        # Whether it has reported that it finds no jobs; whether it was told to claim no more;
-        # and whether it has reported that it ends.
-        self.is_idle = self.was_told = self.is_leaving = False
-        # Whether a signal had stopped it at the last look.
+        # Whether the child has reported finding no jobs, has been asked to stop
+        # claiming, and has reported that it is exiting.
+        self.is_idle = self.stop_requested = self.is_exiting = False
+        # Whether the child was stopped by a signal at the last is_stopped() call.
         self._was_stopped = False
-        # Whether it has run a job to its end; whether it claims no more; and whether another
-        # child has its place already.
-        self.has_finished = self.is_retiring = self.was_replaced = False
+        # Whether the child has finished a job, has stopped claiming, and has already
+        # been replaced.
+        self.has_finished_job = self.is_retiring = self.was_replaced = False
         # Whether the child retires because one of its runs has timed out.
         self.retires_after_timeout = False
-        # When to kill it, by `clock.now()`; and whether that was done.
+        # The `clock.now()` time at which to kill the child, and whether it has been killed.
         self.kill_at: float | None = None
         self.was_killed = False
-        # Its runs with a time limit, and those of them that it was killed for.
-        self.timed: dict[tuple[UUID, int], TimedRun] = {}
-        self.overdue: list[TimedOutRun] = []
+        # The child's current runs that have a timeout, and the runs that had timed out
+        # when it ended.
+        self.timed_runs: dict[tuple[UUID, int], TimedRun] = {}
+        self.timed_out_runs: list[TimedOutRun] = []
         # Set by check_for_stall().
         self.stall: Stall | None = None
         self._process = self._spawn(number, options)
         self._monitor = StallMonitor(
-            self._watchdog, self.pid, lambda: _state(self.pid) in (_STOPPED, _TRACED)
+            self._watchdog,
+            self.pid,
+            lambda: _read_process_state(self.pid) in (_STOPPED, _TRACED),
         )
         watcher = threading.Thread(
-            target=self._wait, args=(ended,), name=f"leasequeue-{self.pid}", daemon=True
+            target=self._wait_for_exit,
+            args=(on_exit,),
+            name=f"leasequeue-{self.pid}",
+            daemon=True,
         )
         try:
             watcher.start()
-        except RuntimeError:  # no more threads, so its death would go unnoticed
+        # Without this thread, the child's exit would go unnoticed.
+        except RuntimeError:
             self._process.kill()
             self._process.wait()
             self.close()
@@ -87,53 +98,52 @@ class ChildProcess:
 
     @property
     def pid(self) -> int:
-        """The process id."""
         return self._process.pid
 
     @property
     def descriptor(self) -> int:
-        """The file descriptor of the pipe with its reports."""
+        """The file descriptor of the pipe from which the child's messages are read."""
         return self._reports.descriptor
 
     @property
-    def said_all(self) -> bool:
-        """Whether it has closed the pipe, so that no more reports come."""
-        return self._reports.ended
+    def is_pipe_closed(self) -> bool:
+        """Whether the child has closed its pipe, so that no more messages will arrive."""
+        return self._reports.at_eof
 
     @property
-    def has_worked(self) -> bool:
+    def has_started_job(self) -> bool:
         """Whether the child has started a job."""
-        return self.has_finished or any(job_id for _, job_id in self.ran())
+        return self.has_finished_job or any(job_id for _, job_id in self.started_jobs())
 
-    def ran(self) -> set[tuple[UUID, int]]:
-        """Return jobs that it has run or runs, by token and id: see StartedJobs.read()."""
-        return self._board.read()
+    def started_jobs(self) -> set[tuple[UUID, int]]:
+        """Return (token, job id) for the child's current and recent jobs; see StartedJobs."""
+        return self._started_jobs.read()
 
     def read(self) -> list[Message]:
-        """Return the reports that are there."""
-        return [] if self._reports.ended else self._reports.read()
+        """Return the messages received from the child, without blocking."""
+        return [] if self._reports.at_eof else self._reports.read()
 
-    def tell(self, message: Message) -> None:
-        """Send a message to the child. Never waits."""
+    def send(self, message: Message) -> None:
+        """Send a message to the child, without blocking."""
         self._control.send(message)
 
     @property
-    def dies_at(self) -> float:
-        """When it is to be killed, for one of its runs or for itself."""
+    def kill_deadline(self) -> float:
+        """The earliest time at which to kill the child, for a timed-out run or a late exit."""
         if self.was_killed:
             return float("inf")
-        times = [run.kill_at for run in self.timed.values()]
+        times = [run.kill_at for run in self.timed_runs.values()]
         return min([*times, float("inf") if self.kill_at is None else self.kill_at])
 
     def is_stopped(self) -> bool:
-        """Whether a signal has stopped it, so that it does nothing for its jobs."""
+        """Return whether the child is stopped by a signal (e.g. SIGSTOP), and log any change."""
         stopped = is_stopped(self.pid)
         if stopped != self._was_stopped:
             self._was_stopped = stopped
-            what = "was resumed"
+            state = "was resumed"
             if stopped:
-                what = "was stopped by a signal, so its leases are not renewed until it is resumed"
-            logger.warning("Child %s %s.", self.number, what)
+                state = "was stopped by a signal, so its leases are not renewed until it is resumed"
+            logger.warning("Child %s %s.", self.number, state)
         return stopped
 
     def check_for_stall(self, timeout: float) -> Stall | None:
@@ -142,85 +152,92 @@ class ChildProcess:
         return self.stall
 
     def has_work_to_finish(self, held: set[JobKey]) -> bool:
-        """Whether a stalled child may still finish one of the `held` jobs, or a callback."""
+        """Return whether a stalled child may still finish one of the `held` jobs or a callback."""
         assert self.stall is not None
         if self.stall.jobs is None:
             return False
-        unaffected = (held & self.ran()) - self.stall.jobs
-        return bool(unaffected) or self._watchdog.runs_project_code
+        unaffected = (held & self.started_jobs()) - self.stall.jobs
+        return bool(unaffected) or self._watchdog.is_running_user_code
 
-    def lost_to_stall(self) -> set[JobKey] | None:
-        """Return the jobs for which its stall counts as a crash; None if it has not stalled.
+    def stalled_jobs(self) -> set[JobKey] | None:
+        """Return the jobs for which the child's stall counts as a crash, or None if not stalled.
 
-        The tasks of its other jobs were still running, so the stall was not their doing.
+        The child's other jobs were still running their tasks, so they didn't cause the
+        stall.
         """
         if self.stall is None:
             return None
         if self.stall.jobs is None:
-            return self.ran()
+            return self.started_jobs()
         return self.stall.jobs | self._watchdog.read_unstored()
 
-    def is_too_large(self, most: int) -> bool:
-        """Whether it has run a job and uses more than `most` MiB of resident memory.
+    def exceeds_memory_limit(self, max_mib: int) -> bool:
+        """Return whether the child has finished a job and uses too much resident memory.
 
-        Without the first condition a limit below what the project itself needs would have
-        children replaced for ever.
+        Requiring a finished job prevents endless restarts when `max_mib` is less than
+        the project needs just to start.
         """
-        # The same part for a child at each look.
-        part = random.Random(self.pid).uniform(_FROM, 1)
-        return self.has_finished and resident_memory(self.pid) > most * _MIB * part
+        # Seed with the pid, so that a child gets the same limit on every check.
+        fraction = random.Random(self.pid).uniform(_MIN_MEMORY_FRACTION, 1)
+        return (
+            self.has_finished_job
+            and resident_memory(self.pid) > max_mib * _MIB * fraction
+        )
 
     def kill(self) -> None:
-        """End it by SIGKILL, since it or one of its runs did not end in time."""
+        """Send SIGKILL and log it, because the child or one of its runs didn't end in time."""
         now = clock.now()
-        self.overdue = [
+        self.timed_out_runs = [
             TimedOutRun(run, run.timeout + now - run.deadline)
-            for run in self.timed.values()
+            for run in self.timed_runs.values()
             if run.deadline <= now
         ]
         self.was_killed = True
         self._process.kill()
-        jobs, why = [late.run.job_id for late in self.overdue], "did not exit in time"
+        jobs, reason = (
+            [late.run.job_id for late in self.timed_out_runs],
+            "did not exit in time",
+        )
         if jobs:
             late = plural(
                 len(jobs),
                 "job that did not stop at its timeout",
                 "jobs that did not stop at their timeouts",
             )
-            why = f"is running {late} ({', '.join(map(str, jobs))})"
+            reason = f"is running {late} ({', '.join(map(str, jobs))})"
         logger.warning(
             "Child %s %s and was killed.",
             self.number,
-            why,
+            reason,
             extra={"child_pid": self.pid, "job_ids": jobs},
         )
 
     def record_stuck_runs(self) -> None:
-        """Count as timed out the runs whose kill was postponed until the child had ended anyway."""
+        """Mark runs as timed out if the child exited while their kill was being postponed."""
         now = clock.now()
-        self.overdue = [
+        self.timed_out_runs = [
             TimedOutRun(run, run.timeout + now - run.deadline, caused_kill=False)
-            for run in self.timed.values()
+            for run in self.timed_runs.values()
             if run.kill_at - run.postponed <= now
         ]
 
-    def end(self) -> None:
-        """End it by SIGKILL, since it has no jobs that it can finish."""
+    def kill_quietly(self) -> None:
+        """Send SIGKILL without logging, for a child that has no jobs it could finish."""
         self.was_killed = True
         self._process.kill()
 
     def close(self) -> None:
-        """Close the pipes and the shared memory of a child that is dead."""
+        """Close the pipes and the shared memory after the child has exited."""
         self._control.close()
-        self._board.close()
+        self._started_jobs.close()
         self._watchdog.close()
         os.close(self._reports.descriptor)
 
     @property
-    def death(self) -> str | None:
-        """How it died, such as "killed by SIGKILL"; None if it left as it was told to."""
+    def crash_reason(self) -> str | None:
+        """How the child crashed, e.g. "killed by SIGKILL", or None if its exit was intended."""
         code = self._process.returncode
-        if self.was_killed or (self.is_leaving and code == 0):
+        if self.was_killed or (self.is_exiting and code == 0):
             return None
         if code >= 0:
             return f"exited with code {code}"
@@ -230,68 +247,71 @@ class ChildProcess:
             return f"killed by signal {-code}"
 
     def _spawn(self, number: int, options: WorkerOptions) -> subprocess.Popen[bytes]:
-        """Start the process, with a pipe in each direction and memory that both share.
+        """Start the process, with a pipe in each direction and shared memory.
 
-        `mine` closes the supervisor's ends if that fails, `its` the child's ends in any case.
+        `parent_cleanup` closes the supervisor's descriptors if that fails.
+        `child_cleanup` always closes this process's copies of the child's descriptors.
         """
-        with ExitStack() as mine, ExitStack() as its:
+        with ExitStack() as parent_cleanup, ExitStack() as child_cleanup:
             reports_in, reports_out = os.pipe()
-            mine.callback(os.close, reports_in)
-            its.callback(os.close, reports_out)
+            parent_cleanup.callback(os.close, reports_in)
+            child_cleanup.callback(os.close, reports_out)
             control_in, control_out = os.pipe()
-            mine.callback(os.close, control_out)
-            its.callback(os.close, control_in)
+            parent_cleanup.callback(os.close, control_out)
+            child_cleanup.callback(os.close, control_in)
             os.set_blocking(reports_in, False)
             self._reports, self._control = Receiver(reports_in), Sender(control_out)
-            self._board, board = StartedJobs.make(options.most_held)
-            mine.callback(self._board.close)
-            its.callback(os.close, board)
-            self._watchdog = WatchdogFile.make()
-            mine.callback(self._watchdog.close)
+            self._started_jobs, started_jobs_fd = StartedJobs.create(
+                options.max_held_jobs
+            )
+            parent_cleanup.callback(self._started_jobs.close)
+            child_cleanup.callback(os.close, started_jobs_fd)
+            self._watchdog = WatchdogFile.create()
+            parent_cleanup.callback(self._watchdog.close)
             watchdog = self._watchdog.descriptor
-            bootstrap = ChildBootstrap.make(
-                options.to_json(), reports_out, control_in, board, watchdog
+            bootstrap = ChildBootstrap.create(
+                options.to_json(), reports_out, control_in, started_jobs_fd, watchdog
             )
-            mask = signal.pthread_sigmask(signal.SIG_BLOCK, HELD_BACK)
-            its.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
+            mask = signal.pthread_sigmask(signal.SIG_BLOCK, STARTUP_BLOCKED_SIGNALS)
+            child_cleanup.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
             process = subprocess.Popen(
-                command(number),
-                env=bootstrap.environment(),
+                build_command(number),
+                env=bootstrap.build_environment(),
                 stdin=subprocess.DEVNULL,
-                pass_fds=(reports_out, control_in, board, watchdog),
+                pass_fds=(reports_out, control_in, started_jobs_fd, watchdog),
             )
-            mine.pop_all()  # from here on close() does it
+            parent_cleanup.pop_all()  # From now on, close() does the cleanup.
         return process
 
-    def _wait(self, ended: Callable[["ChildProcess"], None]) -> None:
+    def _wait_for_exit(self, on_exit: Callable[["ChildProcess"], None]) -> None:
         self._process.wait()
-        ended(self)
+        on_exit(self)
 
 
-# What the operating system says of another process.
+# Process information from /proc.
 
 
 def is_stopped(pid: int) -> bool:
-    """Whether a signal has stopped a process; False where the system doesn't say."""
-    return _state(pid) == _STOPPED
+    """Return whether a process is stopped by a signal, or False if /proc is unavailable."""
+    return _read_process_state(pid) == _STOPPED
 
 
-def _state(pid: int) -> str | None:
+def _read_process_state(pid: int) -> str | None:
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
     except OSError:
         return None
-    # The state follows the name, which stands in brackets and may hold anything.
+    # The state follows the process name, which is in parentheses and may contain any character.
     return stat.rpartition(")")[2].split()[0]
 
 
-def tells_memory() -> bool:
-    """Whether the system says how much memory a process uses."""
+def can_measure_memory() -> bool:
+    """Return whether this system reports the memory usage of processes through /proc."""
     return Path("/proc/self/statm").exists()
 
 
 def resident_memory(pid: int) -> int:
-    """Return the bytes of memory that a process uses now; 0 where the system doesn't say."""
+    """Return a process's resident memory in bytes, or 0 if it is unavailable."""
     try:
         pages = Path(f"/proc/{pid}/statm").read_text().split()[1]
     except (OSError, IndexError):

@@ -16,100 +16,107 @@ from django_leasequeue import clock, db
 from django_leasequeue.models import Worker
 from django_leasequeue.private_api.querysets import raw_delete
 from django_leasequeue.worker.options import WorkerOptions
-from django_leasequeue.worker.statement_timeout import TimeLimit, lift_time_limit
+from django_leasequeue.worker.statement_timeout import (
+    StatementTimeout,
+    remove_statement_timeout,
+)
 
-# Seconds between two beats.
-BEAT_EVERY = 10.0
-# Seconds after which the row of a worker that died without removing it is removed.
-_FORGOTTEN = 24 * 3600.0
-# The `worker` column holds 255 characters; a host name alone may have that many.
-_LONGEST_HOST = 200
+# Seconds between heartbeats.
+HEARTBEAT_SECONDS = 10.0
+# Seconds after which the row of a worker that died without cleaning up is deleted.
+_STALE_ROW_SECONDS = 24 * 3600.0
+# The `worker` column holds 255 characters, and a host name alone can be that long.
+_MAX_HOST_LENGTH = 200
 
 
 def worker_name() -> str:
-    """Return a new name for a worker, host:pid:random.
+    """Return a new worker name of the form host:pid:random.
 
-    A restarted container has the host name and the process id of its dead predecessor, so
-    these two alone would let it take the other's jobs for its own.
+    The random part is needed because a restarted container has the same host name and
+    pid as its predecessor, and would otherwise mistake the predecessor's jobs for its
+    own.
     """
-    # Plain ASCII, since the column may be in a charset that has little more.
+    # Use only ASCII, since the column's character set may not support much else.
     host = socket.gethostname().encode("ascii", "replace").decode()
-    return f"{host[:_LONGEST_HOST]}:{os.getpid()}:{secrets.token_hex(4)}"
+    return f"{host[:_MAX_HOST_LENGTH]}:{os.getpid()}:{secrets.token_hex(4)}"
 
 
 class Heartbeat:
-    """Keeps a row for each running worker, and renews its `last_seen_at`.
+    """Maintains a Worker row for each running worker and refreshes its `last_seen_at`.
 
-    The rows are for people and for health checks: no lease depends on them. A worker of several
-    processes has a row for each child. While a worker is stalled, its `stalled_at` is renewed
-    instead, and its row outlasts it, so that health checks see the stall.
+    The rows are only for monitoring; no lease depends on them. A multi-process worker
+    has one row per child. While a worker is stalled, `stalled_at` is refreshed instead,
+    and the row is kept after the worker exits so that health checks see the stall.
 
-    `enter()`, `leave()` and `set_stalled()` may be called in any thread; `beat()` and `close()`,
-    which use the database, only in the lease keeper's.
+    `register()`, `unregister()` and `set_stalled()` may be called in any thread.
+    `beat()` and `close()` use the database and may only be called in the lease keeper's
+    thread.
     """
 
     def __init__(self, options: WorkerOptions) -> None:
         self._options = options
         self._lock = threading.Lock()
-        # By name, the process id and the names of the tasks.
-        self._here: dict[str, tuple[int, list[str]]] = {}
-        self._gone: set[str] = set()
+        # Maps each running worker's name to its process id and task names.
+        self._workers: dict[str, tuple[int, list[str]]] = {}
+        self._exited: set[str] = set()
         self._stalled: set[str] = set()
-        # Stalls that are not stored yet, with the values of `_here`.
+        # Stalled workers not yet written to the database, in the same format as `_workers`.
         self._new_stalls: dict[str, tuple[int, list[str]]] = {}
-        # When to write next, by `clock.now()`.
+        # The `clock.now()` time of the next heartbeat.
         self.due_at = 0.0
 
-    def enter(self, name: str, pid: int, tasks: list[str]) -> None:
-        """Show the worker `name`: a process that runs these tasks."""
+    def register(self, name: str, pid: int, tasks: list[str]) -> None:
+        """Add a worker, whose row is created by the next heartbeat."""
         with self._lock:
-            self._here[name] = pid, tasks
+            self._workers[name] = pid, tasks
             self.due_at = 0.0
 
-    def leave(self, name: str) -> None:
-        """Remove a worker at the next beat."""
+    def unregister(self, name: str) -> None:
+        """Remove a worker. The next heartbeat deletes its row, unless it has stalled."""
         with self._lock:
-            if self._here.pop(name, None) is not None and name not in self._stalled:
-                self._gone.add(name)
+            if self._workers.pop(name, None) is not None and name not in self._stalled:
+                self._exited.add(name)
                 self.due_at = 0.0
             self._stalled.discard(name)
 
     def set_stalled(self, name: str, is_stalled: bool) -> None:
-        """Show at the next beat that a worker has stalled, or that it works again."""
+        """Mark a worker as stalled or recovered; the next heartbeat updates its row."""
         with self._lock:
             if is_stalled:
                 self._stalled.add(name)
-                self._new_stalls[name] = self._here[name]
+                self._new_stalls[name] = self._workers[name]
             else:
                 self._stalled.discard(name)
             self.due_at = 0.0
 
     def beat(self) -> None:
-        """Write the rows if it is time. Raises the database's errors."""
+        """Write the Worker rows if a heartbeat is due. Database errors are propagated."""
         if clock.now() < self.due_at:
             return
         with self._lock:
-            self.due_at = clock.now() + BEAT_EVERY
-            here, gone = dict(self._here), set(self._gone)
-            stalled = {name: here.pop(name) for name in self._stalled}
+            self.due_at = clock.now() + HEARTBEAT_SECONDS
+            running, exited = dict(self._workers), set(self._exited)
+            stalled = {name: running.pop(name) for name in self._stalled}
         self._store_stalls(stalled)
         workers, now = self._rows(), db.DatabaseNow()
-        if gone:
-            _delete(workers.filter(name__in=gone))
-            self._gone -= gone
-        mine = workers.filter(name__in=here)
-        # Rows are missing at the first beat, or after they were deleted by hand.
-        if here and mine.update(last_seen_at=now) < len(here):
-            _delete(workers.filter(last_seen_at__lt=db.DatabaseNow(-_FORGOTTEN)))
-            for name in here.keys() - set(mine.values_list("name", flat=True)):
-                self._insert(name, here[name])
+        if exited:
+            _delete_workers(workers.filter(name__in=exited))
+            self._exited -= exited
+        own_rows = workers.filter(name__in=running)
+        # Rows are missing on the first heartbeat, or if someone deleted them manually.
+        if running and own_rows.update(last_seen_at=now) < len(running):
+            _delete_workers(
+                workers.filter(last_seen_at__lt=db.DatabaseNow(-_STALE_ROW_SECONDS))
+            )
+            for name in running.keys() - set(own_rows.values_list("name", flat=True)):
+                self._insert(name, running[name])
 
     def close(self) -> None:
-        """Remove the rows; without a database they grow old and are removed later."""
+        """Delete the Worker rows. If that fails, they become stale and are deleted later."""
         with contextlib.suppress(Error):
             self._store_stalls({})
-            names = {*self._here, *self._gone} - self._stalled
-            _delete(self._rows().filter(name__in=names))
+            names = {*self._workers, *self._exited} - self._stalled
+            _delete_workers(self._rows().filter(name__in=names))
 
     def _store_stalls(self, ongoing: dict[str, tuple[int, list[str]]]) -> None:
         now = db.DatabaseNow()
@@ -118,16 +125,18 @@ class Heartbeat:
                 self._insert(name, process, stalled_at=now)
             self._new_stalls.pop(name, None)
 
-    def _insert(self, name: str, process: tuple[int, list[str]], **more: Any) -> None:
-        now, described = db.DatabaseNow(), self._described(name, *process)
-        row = Worker(started_at=now, last_seen_at=now, **described, **more)
-        # Not create(), which would call the project's post_save receivers.
+    def _insert(
+        self, name: str, process: tuple[int, list[str]], **extra_fields: Any
+    ) -> None:
+        now, values = db.DatabaseNow(), self._field_values(name, *process)
+        row = Worker(started_at=now, last_seen_at=now, **values, **extra_fields)
+        # Use bulk_create(), since create() would call the project's post_save receivers.
         self._rows().bulk_create([row])
 
     def _rows(self) -> models.QuerySet[Worker]:
         return Worker.objects.using(self._options.database)
 
-    def _described(self, name: str, pid: int, tasks: list[str]) -> dict[str, object]:
+    def _field_values(self, name: str, pid: int, tasks: list[str]) -> dict[str, object]:
         selection = self._options.selection
         return {
             "name": name,
@@ -139,31 +148,31 @@ class Heartbeat:
             "versions": {
                 "python": platform.python_version(),
                 "django": django.get_version(),
-                "django_leasequeue": _own_version(),
-                # Tells other workers that this one reads the Declaration table.
+                "django_leasequeue": _package_version(),
+                # Signals to other workers that this one reads the Declaration table.
                 "protocol": 1,
             },
         }
 
 
-def _delete(workers: models.QuerySet[Worker]) -> None:
-    """Delete rows without signals, since renewals must not wait for the project's receivers."""
+def _delete_workers(workers: models.QuerySet[Worker]) -> None:
+    """Delete Worker rows without sending signals, so that receivers can't delay lease renewals."""
     fields = Worker._meta.get_fields(include_hidden=True)
     if any(field.is_relation for field in fields):
-        workers.delete()  # A model of the project refers to workers, and has an on_delete.
+        workers.delete()  # A project model refers to Worker, so apply its on_delete.
     else:
         raw_delete(workers)
 
 
-def _own_version() -> str:
+def _package_version() -> str:
     try:
         return metadata.version("django-leasequeue")
     except metadata.PackageNotFoundError:
-        return ""  # run from a checkout
+        return ""  # The package isn't installed, e.g. in a source checkout.
 
 
 def remove_worker(name: str, database: str) -> None:
-    """Remove the row of a child whose supervisor has died, and so can't do it."""
-    with contextlib.suppress(Error), TimeLimit(database):
-        _delete(Worker.objects.using(database).filter(name=name))
-    lift_time_limit(database)
+    """Delete a child's Worker row. The child calls this if its supervisor has died."""
+    with contextlib.suppress(Error), StatementTimeout(database):
+        _delete_workers(Worker.objects.using(database).filter(name=name))
+    remove_statement_timeout(database)

@@ -1,10 +1,10 @@
-"""Renews the leases of running jobs, in a thread of the supervisor.
+"""Renew the leases of running jobs, in a thread of the supervisor.
 
-Every token is renewed at a third of its shortest lease. While the database is away the keeper
-tries again soon; the process that runs the jobs knows by itself when their leases end. Because
-this thread is the only one of the supervisor that uses the database, it also gives back the
-jobs of children that are gone, looks for cancels, and shows the workers. With `--in-process`
-it is a thread of the one process.
+Each token is renewed after a third of its shortest lease. During a database outage the
+keeper retries frequently; the process that runs the jobs tracks lease expiry by itself.
+This is the supervisor's only long-lived thread that uses the database, so it also
+releases the jobs of exited children, polls for cancel requests and writes heartbeats.
+With `--in-process`, it runs in the same process as the jobs.
 """
 
 from collections import defaultdict
@@ -22,47 +22,48 @@ from django_leasequeue.worker.child.runs import KilledRun
 from django_leasequeue.worker.database import DatabaseRetry
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.sleeping import Wakeup
-from django_leasequeue.worker.statement_timeout import TimeLimit
+from django_leasequeue.worker.statement_timeout import StatementTimeout
 from django_leasequeue.worker.supervisor.heartbeat import Heartbeat
 from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun
-from django_leasequeue.worker.supervisor.lease_table import Holding, LeaseTable
+from django_leasequeue.worker.supervisor.lease_table import HeldClaim, LeaseTable
 from django_leasequeue.worker.supervisor.orphaned_jobs import OrphanedJobs
-from django_leasequeue.worker.threads import essential_thread
+from django_leasequeue.worker.threads import create_essential_thread
 
-# The longest sleep, in seconds: sleeping stops with the machine's own clock, while leases
-# go on ending when it is suspended.
-_LOOK_EVERY = 5.0
-# Tokens that are renewed at once.
-_TOKENS = 500
-# Seconds between looks for cancels: one small indexed read, only while jobs run.
-_CANCELS_EVERY = 1.0
+# Maximum seconds to sleep. The sleep timer stops while the machine is suspended, but
+# leases keep expiring.
+_MAX_SLEEP_SECONDS = 5.0
+# Maximum number of tokens renewed in one batch.
+_RENEWAL_BATCH_SIZE = 500
+# Seconds between polls for cancel requests. A poll is one small indexed query, made
+# only while jobs are running.
+_CANCEL_POLL_SECONDS = 1.0
 
 
 class KeeperEvents(Protocol):
-    """What the keeper asks and reports. All methods are called in its thread."""
+    """The callbacks of a LeaseKeeper. All of them are called in the keeper's thread."""
 
     def is_stopped(self, child: Any) -> bool:
-        """Whether the child does nothing at all, so that its jobs are for others to run."""
+        """Return whether the child is suspended, in which case its leases aren't renewed."""
         ...
 
     def renewed(self, child: Any, token: UUID, ids: set[int], at: float) -> None:
-        """These leases start anew at `at`, by `clock.now()`."""
+        """Called when these jobs' leases were renewed at the `clock.now()` time `at`."""
 
     def lost(self, child: Any, token: UUID, ids: set[int], why: str) -> None:
-        """These jobs are no longer the child's."""
+        """Called when the child has lost its leases on these jobs."""
 
     def cancelled(self, child: Any, token: UUID, ids: set[int]) -> None:
-        """A cancel was requested for these jobs. Repeated until they have ended."""
+        """Called when these jobs have cancel requests, repeatedly until the jobs end."""
 
     def settled(self, child: Any, killed: KilledRun) -> None:
-        """The keeper has stored the outcome of a run that this child, now dead, had."""
+        """Called when the keeper has stored the outcome of a run killed with this child."""
 
     def released(self, child: Any, ids: set[int]) -> None:
-        """All that this child left is pending again, or its leases have ended."""
+        """Called when all jobs of an exited child are released or their leases have expired."""
 
 
 class LeaseKeeper:
-    """Renews leases and gives jobs back, in its own thread from `start()` to `close()`."""
+    """A thread that renews leases and releases orphaned jobs, from `start()` to `close()`."""
 
     def __init__(
         self,
@@ -73,57 +74,62 @@ class LeaseKeeper:
     ) -> None:
         self._database, self._leases, self._events = database, leases, events
         self._heartbeat = heartbeat
-        # What dead or stopped children left, until it is given back.
-        self._releases: list[OrphanedJobs] = []
-        self._bounded = TimeLimit(database)
-        self._outage = DatabaseRetry("renew leases", database)
-        self._release_outage = DatabaseRetry("release jobs", database)
-        self._cancels_outage = DatabaseRetry(
+        # The jobs of exited children that haven't been released yet.
+        self._orphans: list[OrphanedJobs] = []
+        self._statement_timeout = StatementTimeout(database)
+        self._renew_retry = DatabaseRetry("renew leases", database)
+        self._release_retry = DatabaseRetry("release jobs", database)
+        self._cancel_poll_retry = DatabaseRetry(
             "check for cancellation requests", database
         )
-        self._showing_outage = DatabaseRetry("record this worker's heartbeat", database)
+        self._heartbeat_retry = DatabaseRetry(
+            "record this worker's heartbeat", database
+        )
         self._wakeup = Wakeup()
-        # When to renew again after a failure, by `clock.now()`.
+        # The `clock.now()` time at which to retry after a failed renewal.
         self._retry_at = 0.0
-        # When to look for cancels next, by `clock.now()`, while jobs are held.
-        self._cancels_at = 0.0
+        # The `clock.now()` time of the next poll for cancel requests.
+        self._next_cancel_poll_at = 0.0
         # When the thread must end; None until close() is called.
         self._deadline: float | None = None
-        self._thread = essential_thread(self._work, name="leasequeue-keeper")
+        self._thread = create_essential_thread(self._work, name="leasequeue-keeper")
 
     def start(self) -> None:
-        """Start the thread."""
         self._thread.start()
 
     def announce(self, token: UUID, child: Any) -> None:
-        """Renew, from now on, a token that a claim is about to use."""
+        """Start renewing a token that a claim is about to use."""
         self._leases.announce(token, child)
         self._wakeup.wake()
 
     def claimed(self, token: UUID, terms: Mapping[LeaseTerms, list[int]]) -> None:
-        """Renew the leases of claimed jobs: see LeaseTable.claimed."""
-        self._leases.claimed(token, terms)
+        """Start renewing the leases of claimed jobs. See LeaseTable.add_jobs()."""
+        self._leases.add_jobs(token, terms)
         self._wakeup.wake()
 
-    def give_back(
+    def release_jobs(
         self,
         child: Any,
-        death: str | None,
-        overdue: Sequence[TimedOutRun] = (),
-        ran: Set[tuple[UUID, int]] = frozenset(),
-        lost_to_stall: Set[tuple[UUID, int]] | None = None,
+        crash_reason: str | None,
+        timed_out_runs: Sequence[TimedOutRun] = (),
+        started_jobs: Set[tuple[UUID, int]] = frozenset(),
+        stalled_jobs: Set[tuple[UUID, int]] | None = None,
     ) -> None:
-        """Give back all that a child holds. The other arguments: see OrphanedJobs."""
-        holdings = self._leases.leave(child)
-        self._releases.append(
-            OrphanedJobs(child, holdings, death, overdue, ran, lost_to_stall)
+        """Schedule the release of all jobs that a child holds. See OrphanedJobs for the
+        arguments.
+        """
+        claims = self._leases.remove_child(child)
+        self._orphans.append(
+            OrphanedJobs(
+                child, claims, crash_reason, timed_out_runs, started_jobs, stalled_jobs
+            )
         )
         self._wakeup.wake()
 
     def close(self, seconds: float) -> bool:
-        """Finish giving jobs back, for `seconds` at the most, and end the thread.
+        """Spend up to `seconds` finishing pending releases, and stop the thread.
 
-        Returns whether the thread has ended: otherwise it still waits for the database.
+        Return False if the thread is still waiting for the database.
         """
         self._deadline = clock.now() + seconds
         self._wakeup.wake()
@@ -132,10 +138,10 @@ class LeaseKeeper:
 
     def _work(self) -> None:
         try:
-            self._turn()
+            self._run_once()
             while not self._is_done():
-                self._wakeup.sleep(self._pause())
-                self._turn()
+                self._wakeup.sleep(self._seconds_until_due())
+                self._run_once()
             if self._heartbeat is not None:
                 self._heartbeat.close()
         finally:
@@ -144,142 +150,146 @@ class LeaseKeeper:
     def _is_done(self) -> bool:
         if self._deadline is None:
             return False
-        return not self._releases or clock.now() >= self._deadline
+        return not self._orphans or clock.now() >= self._deadline
 
-    def _pause(self) -> float:
-        """Return the seconds until something is due."""
+    def _seconds_until_due(self) -> float:
+        """Return the seconds until the keeper next has work to do."""
         now = clock.now()
-        times = [now + _LOOK_EVERY]
+        times = [now + _MAX_SLEEP_SECONDS]
         next_due = self._leases.next_due()
         if next_due is not None:
             times.append(next_due)
-        if self._leases.held():
-            times.append(self._cancels_at)
+        if self._leases.children_by_token():
+            times.append(self._next_cancel_poll_at)
         if self._heartbeat is not None:
             times.append(self._heartbeat.due_at)
         times = [max(time, self._retry_at) for time in times]
-        times += [release.due_at for release in self._releases]
+        times += [orphans.due_at for orphans in self._orphans]
         if self._deadline is not None:
             times.append(self._deadline)
-        return min(*times, now + _LOOK_EVERY) - now
+        return min(*times, now + _MAX_SLEEP_SECONDS) - now
 
-    def _turn(self) -> None:
-        # The leases come first, and each step catches its own errors: no failure may keep
-        # the other leases from being renewed.
+    def _run_once(self) -> None:
+        # Renew leases first. Each step catches its own errors, so that no failure can
+        # prevent other leases from being renewed.
         if clock.now() >= self._retry_at:
             self._renew_due()
-        for release in list(self._releases):
-            self._go_on_with(release)
+        for orphans in list(self._orphans):
+            self._try_release(orphans)
         if clock.now() >= self._retry_at:
-            # No lease depends on these. Each sets itself when it is due again.
-            with self._cancels_outage, self._bounded:
-                self._look_for_cancels()
+            # Cancel polls and heartbeats don't affect leases. Each schedules its own next run.
+            with self._cancel_poll_retry, self._statement_timeout:
+                self._poll_cancel_requests()
             if self._heartbeat is not None and self._heartbeat.due_at <= clock.now():
-                with self._showing_outage, self._bounded:
+                with self._heartbeat_retry, self._statement_timeout:
                     self._heartbeat.beat()
-        for release in list(self._releases):
-            if release.is_settled or release.is_over:
-                self._releases.remove(release)
-                self._report(release)
+        for orphans in list(self._orphans):
+            if orphans.is_complete or orphans.leases_have_expired:
+                self._orphans.remove(orphans)
+                self._report_release(orphans)
 
     def _renew_due(self) -> None:
-        """Renew what is due; a failure of one token does not concern the others."""
-        due, failure = self._leases.due(), None
-        stopped = [holding for holding in due if self._events.is_stopped(holding.child)]
+        """Renew the tokens that are due. An error for one token doesn't affect the others."""
+        due, failure = self._leases.due_claims(), None
+        stopped = [claim for claim in due if self._events.is_stopped(claim.child)]
         self._leases.postpone(stopped)
-        due = [holding for holding in due if holding not in stopped]
-        parts = [due[start : start + _TOKENS] for start in range(0, len(due), _TOKENS)]
-        while parts:
-            part = parts.pop(0)
+        due = [claim for claim in due if claim not in stopped]
+        batches = [
+            due[start : start + _RENEWAL_BATCH_SIZE]
+            for start in range(0, len(due), _RENEWAL_BATCH_SIZE)
+        ]
+        while batches:
+            batch = batches.pop(0)
             try:
-                self._renew(part)
+                self._renew(batch)
             except Exception as error:
                 if db.is_connection_lost(error, connections[self._database]):
                     failure = error
                     break
-                if len(part) > 1:
-                    # The error may concern only one of them.
-                    parts += [[holding] for holding in part]
+                if len(batch) > 1:
+                    # Retry the tokens one by one, since only one may have caused the error.
+                    batches += [[claim] for claim in batch]
                 else:
                     failure = error
         if failure is not None:
-            self._retry_at = clock.now() + self._outage.failed(failure)
+            self._retry_at = clock.now() + self._renew_retry.record_failure(failure)
         elif due:
-            self._outage.worked()
+            self._renew_retry.record_success()
 
-    def _renew(self, holdings: list[Holding]) -> None:
-        """Renew the leases of these tokens, and report what became of their jobs."""
+    def _renew(self, claims: list[HeldClaim]) -> None:
+        """Renew the leases of these tokens, and report which jobs were renewed or lost."""
         sent_at = clock.now()
-        # Read before the statement: what is claimed meanwhile must not count as lost.
-        known = [(holding, self._leases.ids(holding)) for holding in holdings]
-        tokens = [holding.token for holding in holdings]
-        with self._bounded:
+        # Read the job ids before renewing, so that jobs claimed meanwhile don't count as lost.
+        ids_by_claim = [(claim, self._leases.ids(claim)) for claim in claims]
+        tokens = [claim.token for claim in claims]
+        with self._statement_timeout:
             renewals = Job.objects.using(self._database).renew_all(tokens)
-        for holding, ids in known:
-            renewed, past, busy = renewals[holding.token]
-            self._leases.renewed(holding, renewed, busy, sent_at)
+        for claim, ids in ids_by_claim:
+            renewed, overdue, busy = renewals[claim.token]
+            self._leases.record_renewal(claim, renewed, busy, sent_at)
             if renewed:
-                self._events.renewed(holding.child, holding.token, renewed, sent_at)
-            # What is past may still be renewed, by a transaction of the run itself.
-            lost = self._leases.take_lost(holding, ids - renewed - past - busy)
-            for why, lost_ids in self._reasons(lost).items():
-                self._events.lost(holding.child, holding.token, lost_ids, why)
+                self._events.renewed(claim.child, claim.token, renewed, sent_at)
+            # An overdue lease isn't lost yet: the run's own transaction may still renew it.
+            lost = self._leases.take_lost(claim, ids - renewed - overdue - busy)
+            for reason, lost_ids in self._group_by_loss_reason(lost).items():
+                self._events.lost(claim.child, claim.token, lost_ids, reason)
 
-    def _reasons(self, lost: set[int]) -> dict[str, set[int]]:
-        """Return why these jobs are held no more, by what their rows say now."""
+    def _group_by_loss_reason(self, lost: set[int]) -> dict[str, set[int]]:
+        """Group lost jobs by the reason for the loss, according to their current rows."""
         if not lost:
             return {}
         rows = Job.objects.using(self._database).filter(pk__in=lost).order_by()
         values = rows.values_list("pk", "status", "worker")
-        found = {pk: (status, worker) for pk, status, worker in values}
+        rows_by_id = {pk: (status, worker) for pk, status, worker in values}
         reasons: dict[str, set[int]] = defaultdict(set)
         for job_id in lost:
-            status, worker = found.get(job_id, (None, ""))
-            why = f"it is {status}, and was last held by {worker}"
+            status, worker = rows_by_id.get(job_id, (None, ""))
+            reason = f"it is {status}, and was last held by {worker}"
             if status is None:
-                why = "its row was removed"
+                reason = "its row was removed"
             elif status == Status.RUNNING:
-                why = f"the job is now held by {worker}"
-            reasons[why].add(job_id)
+                reason = f"the job is now held by {worker}"
+            reasons[reason].add(job_id)
         return reasons
 
-    def _look_for_cancels(self) -> None:
-        children = self._leases.held()
-        if not children or clock.now() < self._cancels_at:
+    def _poll_cancel_requests(self) -> None:
+        children = self._leases.children_by_token()
+        if not children or clock.now() < self._next_cancel_poll_at:
             return
-        self._cancels_at = clock.now() + _CANCELS_EVERY
+        self._next_cancel_poll_at = clock.now() + _CANCEL_POLL_SECONDS
         jobs = Job.objects.using(self._database)
         for token, ids in jobs.cancel_requested(list(children)).items():
             self._events.cancelled(children[token], token, ids)
 
-    def _go_on_with(self, release: OrphanedJobs) -> None:
-        """Give back what can be given back now."""
-        if release.due_at <= clock.now() and not release.is_settled:
-            with self._release_outage, self._bounded:
-                release.give_back(self._database)
-            if self._release_outage.pause:
-                release.due_at = clock.now() + self._release_outage.pause
-            # Reported now: their callbacks need not wait for the rest of the release.
-            for killed in release.take_killed():
-                self._events.settled(release.child, killed)
+    def _try_release(self, orphans: OrphanedJobs) -> None:
+        """Try to release an exited child's remaining jobs, if an attempt is due."""
+        if orphans.due_at <= clock.now() and not orphans.is_complete:
+            with self._release_retry, self._statement_timeout:
+                orphans.release_jobs(self._database)
+            if self._release_retry.retry_delay:
+                orphans.due_at = clock.now() + self._release_retry.retry_delay
+            # Report killed runs now, so that their callbacks don't wait for the other
+            # jobs' release.
+            for killed in orphans.take_killed():
+                self._events.settled(orphans.child, killed)
 
-    def _report(self, release: OrphanedJobs) -> None:
-        for what, ids in (
-            ("Released, to be run again", release.ids - release.cancelled),
-            ("Cancelled instead of being run again", release.cancelled),
+    def _report_release(self, orphans: OrphanedJobs) -> None:
+        for action, ids in (
+            ("Released, to be run again", orphans.ids - orphans.cancelled),
+            ("Cancelled instead of being run again", orphans.cancelled),
         ):
             if ids:
                 logger.warning(
                     "%s: %s %s (%s).",
-                    what,
+                    action,
                     "job" if len(ids) == 1 else "jobs",
                     ", ".join(map(str, sorted(ids))),
-                    release.why,
-                    extra={"job_ids": sorted(ids), "death": release.death},
+                    orphans.release_reason,
+                    extra={"job_ids": sorted(ids), "death": orphans.crash_reason},
                 )
-        if not release.is_settled:
+        if not orphans.is_complete:
             logger.error(
                 "Could not release the jobs of a process that has exited; another worker will "
                 "run them when their leases expire."
             )
-        self._events.released(release.child, release.ids)
+        self._events.released(orphans.child, orphans.ids)

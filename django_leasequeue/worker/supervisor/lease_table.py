@@ -1,8 +1,8 @@
 """Track which leases a supervisor renews, and for which child process.
 
-Leases are grouped by token: one claim, one token, any number of jobs. A token comes in before
-its claim is sent, gets its jobs, loses them as they finish, and goes with the last one, or
-when the child that runs its jobs is let go. With `--in-process` None stands for the child.
+Leases are grouped by token; each claim has one token and any number of jobs. A token is
+added before its claim is sent, and removed when its last job finishes or its child
+exits. With `--in-process`, the child is None.
 """
 
 import threading
@@ -14,167 +14,183 @@ from uuid import UUID
 from django_leasequeue import clock
 from django_leasequeue.jobs.claimed_job import LeaseTerms
 
-# A lease is renewed after this part of it, so that two renewals in a row may fail.
-_PART = 3
-# Seconds until a renewal is tried again for a job whose row another transaction has locked,
-# or whose child is stopped.
-_BUSY_PAUSE = 1.0
+# A lease is renewed this many times per lease period, so that it survives failed renewals.
+_RENEWALS_PER_LEASE = 3
+# Seconds before retrying a renewal when the job's row is locked or its child is suspended.
+_RETRY_DELAY_SECONDS = 1.0
 
 
 @dataclass(slots=True)
-class Term:
-    """The lease of one job. `lease` and `buffer` in seconds, `renewed_at` by `clock.now()`."""
+class JobLease:
+    """The lease of one job. `lease` and `buffer` are seconds; `renewed_at` is a
+    clock.now() time.
+    """
 
     lease: float
     buffer: float
     renewed_at: float
 
     @property
-    def over_at(self) -> float:
-        """When the lease must be taken for over: no write would be accepted any more."""
+    def expires_at(self) -> float:
+        """When the lease effectively expires: from the safety buffer on, writes are refused."""
         return self.renewed_at + self.lease - self.buffer
 
 
 @dataclass(slots=True, eq=False)
-class Holding:
-    """A token and the jobs that its child holds by it."""
+class HeldClaim:
+    """A claim token, the child that owns it, and the leases of the jobs claimed with it."""
 
     token: UUID
     child: Any
-    # When to renew it next.
+    # When the token's next renewal is due.
     due_at: float
-    # By job id; None until the answer to the claim is known.
-    terms: dict[int, Term] | None = None
+    # The leases by job id, or None until the child has reported the claim's result.
+    terms: dict[int, JobLease] | None = None
 
 
 class LeaseTable:
-    """The tokens with their jobs. Every method may be called in any thread.
+    """A thread-safe registry of claim tokens and the leases of their jobs.
 
-    All times are by `clock.now()`. `shortest_lease`: the seconds to go by until a token's
-    jobs are known.
+    All times are `clock.now()` values. `shortest_lease` is the lease, in seconds, that
+    is assumed until a token's jobs are known.
     """
 
     def __init__(self, shortest_lease: float) -> None:
-        self._shortest = shortest_lease
+        self._shortest_lease = shortest_lease
         self._lock = threading.Lock()
-        self._holdings: dict[UUID, Holding] = {}
+        self._claims: dict[UUID, HeldClaim] = {}
 
-    # What the children report.
+    # Methods that record the children's reports.
 
     def announce(self, token: UUID, child: Any) -> None:
-        """Enter a token that a claim is about to use; a second call changes nothing."""
+        """Add a token that a claim is about to use, unless it is already present."""
         now = clock.now()
-        holding = Holding(token, child, now + self._shortest / _PART)
+        claim = HeldClaim(
+            token, child, now + self._shortest_lease / _RENEWALS_PER_LEASE
+        )
         with self._lock:
-            self._holdings.setdefault(token, holding)
+            self._claims.setdefault(token, claim)
 
-    def claimed(self, token: UUID, terms: Mapping[LeaseTerms, list[int]]) -> None:
-        """Enter the jobs that were claimed with a token, as `terms_of` returns them."""
+    def add_jobs(self, token: UUID, terms: Mapping[LeaseTerms, list[int]]) -> None:
+        """Add the jobs claimed with a token. `terms` maps lease terms to job ids."""
         with self._lock:
-            holding = self._holdings.get(token)
-            if holding is None:
+            claim = self._claims.get(token)
+            if claim is None:
                 return
-            known = holding.terms = holding.terms or {}
+            leases = claim.terms = claim.terms or {}
             for values, ids in terms.items():
-                known.update((job_id, Term(*values)) for job_id in ids)
+                leases.update((job_id, JobLease(*values)) for job_id in ids)
                 lease, _, renewed_at = values
-                holding.due_at = min(holding.due_at, renewed_at + lease / _PART)
+                claim.due_at = min(
+                    claim.due_at, renewed_at + lease / _RENEWALS_PER_LEASE
+                )
 
-    def unused(self, token: UUID) -> None:
-        """Remove a token with which nothing was claimed."""
+    def remove_token(self, token: UUID) -> None:
+        """Remove a token whose claim returned no jobs."""
         with self._lock:
-            self._holdings.pop(token, None)
+            self._claims.pop(token, None)
 
-    def finished(self, token: UUID, ids: Iterable[int]) -> None:
-        """Remove jobs whose runs are settled."""
+    def remove_jobs(self, token: UUID, ids: Iterable[int]) -> None:
+        """Remove jobs whose outcomes are stored, and the token if it has no jobs left."""
         with self._lock:
-            holding = self._holdings.get(token)
-            if holding is None or holding.terms is None:
+            claim = self._claims.get(token)
+            if claim is None or claim.terms is None:
                 return
             for job_id in ids:
-                holding.terms.pop(job_id, None)
-            # `due_at` stays: it is never later than the other jobs need.
-            if not holding.terms:
-                del self._holdings[token]
+                claim.terms.pop(job_id, None)
+            # `due_at` needs no update: it is already early enough for the remaining jobs.
+            if not claim.terms:
+                del self._claims[token]
 
-    def leave(self, child: Any) -> list[Holding]:
-        """Remove and return everything that a child holds."""
+    def remove_child(self, child: Any) -> list[HeldClaim]:
+        """Remove and return all claims of a child."""
         with self._lock:
-            left = [h for h in self._holdings.values() if h.child is child]
-            for holding in left:
-                del self._holdings[holding.token]
-            return left
+            removed = [h for h in self._claims.values() if h.child is child]
+            for claim in removed:
+                del self._claims[claim.token]
+            return removed
 
-    # What is held.
+    # Methods that query the held jobs.
 
-    def held(self) -> dict[UUID, Any]:
-        """Return the tokens by which jobs are held, with their children."""
+    def children_by_token(self) -> dict[UUID, Any]:
+        """Return a dict that maps each token that has jobs to its child."""
         with self._lock:
-            return {h.token: h.child for h in self._holdings.values() if h.terms}
+            return {
+                claim.token: claim.child
+                for claim in self._claims.values()
+                if claim.terms
+            }
 
     def jobs(self) -> set[tuple[UUID, int]]:
-        """Return the jobs that are held, by token and id."""
+        """Return (token, job id) for every held job."""
         with self._lock:
-            holdings = list(self._holdings.values())
-            return {(h.token, job_id) for h in holdings for job_id in h.terms or ()}
+            claims = list(self._claims.values())
+            return {
+                (claim.token, job_id)
+                for claim in claims
+                for job_id in claim.terms or ()
+            }
 
-    def ids(self, holding: Holding) -> set[int]:
-        """Return the ids of the jobs that are held by one token."""
+    def ids(self, claim: HeldClaim) -> set[int]:
+        """Return the ids of the jobs held under one claim's token."""
         with self._lock:
-            return set(holding.terms or ())
+            return set(claim.terms or ())
 
-    # What the keeper renews.
+    # Methods that the lease keeper uses for renewals.
 
     def next_due(self) -> float | None:
-        """Return when the next token is to be renewed; None if there is none."""
+        """Return when the next renewal is due, or None if there are no tokens."""
         with self._lock:
-            return min((h.due_at for h in self._holdings.values()), default=None)
+            return min((claim.due_at for claim in self._claims.values()), default=None)
 
-    def due(self) -> list[Holding]:
-        """Return what is to be renewed now, together with what is due soon anyway.
+    def due_claims(self) -> list[HeldClaim]:
+        """Return the claims that are due for renewal and, if any, those that are due soon.
 
-        So the tokens of many claims come to be renewed together, in few statements.
+        Renewing some early aligns the tokens' schedules, so that fewer statements are
+        needed.
         """
         now = clock.now()
         with self._lock:
-            holdings = list(self._holdings.values())
-            if not any(holding.due_at <= now for holding in holdings):
+            claims = list(self._claims.values())
+            if not any(claim.due_at <= now for claim in claims):
                 return []
-            soon = self._shortest / _PART / 2
-            return [holding for holding in holdings if holding.due_at <= now + soon]
+            soon = self._shortest_lease / _RENEWALS_PER_LEASE / 2
+            return [claim for claim in claims if claim.due_at <= now + soon]
 
-    def renewed(
+    def record_renewal(
         self,
-        holding: Holding,
+        claim: HeldClaim,
         ids: set[int],
         busy: set[int],
         sent_at: float,
     ) -> None:
-        """Note a renewal, sent at `sent_at`: `ids` are renewed, `busy` had locked rows."""
+        """Record a renewal sent at `sent_at`: `ids` were renewed; `busy` rows were locked."""
         with self._lock:
-            terms = holding.terms or {}
+            terms = claim.terms or {}
             for job_id in ids & terms.keys():
                 terms[job_id].renewed_at = sent_at
-            shortest = min((t.lease for t in terms.values()), default=self._shortest)
-            holding.due_at = sent_at + shortest / _PART
+            shortest = min(
+                (t.lease for t in terms.values()), default=self._shortest_lease
+            )
+            claim.due_at = sent_at + shortest / _RENEWALS_PER_LEASE
             if busy:
-                pause = min(_BUSY_PAUSE, shortest / _PART)
-                holding.due_at = min(holding.due_at, clock.now() + pause)
+                pause = min(_RETRY_DELAY_SECONDS, shortest / _RENEWALS_PER_LEASE)
+                claim.due_at = min(claim.due_at, clock.now() + pause)
 
-    def postpone(self, holdings: list[Holding]) -> None:
-        """Note that these are not renewed now, and are due again soon."""
+    def postpone(self, claims: list[HeldClaim]) -> None:
+        """Postpone the renewal of these claims for a short time."""
         with self._lock:
-            for holding in holdings:
-                holding.due_at = clock.now() + _BUSY_PAUSE
+            for claim in claims:
+                claim.due_at = clock.now() + _RETRY_DELAY_SECONDS
 
-    def take_lost(self, holding: Holding, ids: set[int]) -> set[int]:
-        """Remove those of `ids` that have not finished meanwhile, and return them."""
+    def take_lost(self, claim: HeldClaim, ids: set[int]) -> set[int]:
+        """Remove and return the jobs among `ids` that haven't finished in the meantime."""
         with self._lock:
-            terms = holding.terms or {}
+            terms = claim.terms or {}
             lost = ids & terms.keys()
             for job_id in lost:
                 del terms[job_id]
-            # `due_at` stays: it is never later than the other jobs need.
+            # `due_at` needs no update: it is already early enough for the remaining jobs.
             if lost and not terms:
-                self._holdings.pop(holding.token, None)
+                self._claims.pop(claim.token, None)
             return lost

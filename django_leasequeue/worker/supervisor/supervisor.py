@@ -1,13 +1,15 @@
-"""Starts the child processes of a worker, keeps their leases renewed, and outlives them.
+"""Start a worker's child processes, renew their leases, and replace them when they exit.
 
-The supervisor runs no task, so nothing that a task does keeps it from renewing. A child that
-dies is noticed at once: its jobs are given back, and another child takes its place. Everything
-that happens (a report, a death, a signal, news from the keeper) wakes one loop in one thread;
-only the keeper uses the database. A child that stalls is replaced too: see stalls.py.
+The supervisor runs no tasks, so a task can't prevent it from renewing leases. When a
+child dies, the supervisor immediately releases its jobs and starts a replacement.
+Stalled children are replaced too (see stalls.py). All events (child messages, child
+exits, signals and lease keeper callbacks) are handled by one loop in one thread, which
+leaves database access to the keeper.
 
-A first signal stops gracefully: children claim nothing more and leave once their jobs have
-ended, at the latest after the shutdown timeout. At a second one they leave at once. Either
-way the supervisor gives back what a child leaves behind, when it can run no longer.
+The first signal starts a graceful shutdown: children stop claiming and exit when their
+jobs finish or the shutdown timeout expires. A second signal makes them exit
+immediately. In both cases, the supervisor releases a child's remaining jobs only after
+the child has exited.
 """
 
 import selectors
@@ -24,23 +26,23 @@ from django_leasequeue.jobs.queues import shortest_lease
 from django_leasequeue.worker.child.runs import KilledRun
 from django_leasequeue.worker.child.watchdog import log_stall, tick_interval
 from django_leasequeue.worker.drain import DrainProgress
-from django_leasequeue.worker.log import RELEASED, logger, plural, word_for
+from django_leasequeue.worker.log import RELEASED, get_outcome_label, logger, plural
 from django_leasequeue.worker.messages import Message, Stall
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.sleeping import SelfPipe
 from django_leasequeue.worker.stopping import (
-    GIVING_BACK,
-    GRACE,
-    Level,
-    Stop,
-    handled,
-    stopper,
-    what_follows,
+    EXIT_GRACE_SECONDS,
+    RELEASE_TIMEOUT_SECONDS,
+    StopLevel,
+    StopState,
+    create_stop_handler,
+    describe_graceful_stop,
+    handle_stop_signals,
 )
 from django_leasequeue.worker.supervisor.child_pool import (
     MAX_RETIRED_AFTER_TIMEOUTS,
-    ChildPlace,
     ChildPool,
+    ChildSlot,
 )
 from django_leasequeue.worker.supervisor.child_process import ChildProcess
 from django_leasequeue.worker.supervisor.heartbeat import Heartbeat
@@ -48,150 +50,164 @@ from django_leasequeue.worker.supervisor.killed_runs import TimedRun
 from django_leasequeue.worker.supervisor.lease_keeper import LeaseKeeper
 from django_leasequeue.worker.supervisor.lease_table import LeaseTable
 
-# Minimum seconds that a child has to end after it has said that it leaves. It holds no job by
-# then, so this only bounds its log handlers and exit handlers.
-_LEAVING = 30.0
-# Seconds between two looks at the children's memory.
-_LOOK_EVERY = 2.0
-# Seconds of the longest wait: poll() takes no more than 24 days.
-_LONGEST_PAUSE = 3600.0
-# Added to the log line for the death of a child that was never ready to work.
-_UNREADY = " during startup (see its output above)"
+# Minimum seconds that a child gets to exit after announcing that it will. It holds no
+# jobs by then, so this only limits its log handlers and exit handlers.
+_MIN_EXIT_WAIT_SECONDS = 30.0
+# Seconds between checks of the children's memory usage.
+_MEMORY_CHECK_SECONDS = 2.0
+# Maximum seconds for one wait, since poll() rejects timeouts of more than 24 days.
+_MAX_WAIT_SECONDS = 3600.0
+# Appended to the log message when a child dies before it is ready.
+_DURING_STARTUP_SUFFIX = " during startup (see its output above)"
 
 
 class Supervisor:
-    """A worker of several processes. From another thread, `stop.request()` ends it."""
+    """The parent of a multi-process worker. Call `stop.request()` from any thread to stop it."""
 
     def __init__(self, options: WorkerOptions, progress: DrainProgress) -> None:
         self._options = options
         self._wakeup = SelfPipe()
-        self.stop = Stop(self._wakeup.wake)
-        # Whether a drain was given up, and whether the database answered in the end.
+        self.stop = StopState(self._wakeup.wake)
+        # Whether a drain was aborted, and whether the database was responding at shutdown.
         self.gave_up, self.database_answers = False, True
-        # The level of the stop that the children have been told.
-        self._stopping = Level.NO
-        # When to end, whether the children have or not.
-        self._leave_at = inf
-        # What other threads want done in the loop's thread.
+        # The shutdown level that has been sent to the children.
+        self._sent_stop_level = StopLevel.NONE
+        # The time at which the supervisor exits even if children are still running.
+        self._exit_deadline = inf
+        # Callables queued by other threads to be run in the main loop.
         self._inbox: SimpleQueue[Callable[[], None]] = SimpleQueue()
-        # Runs that were killed, until a child is told to call their callbacks.
-        self._untold: list[KilledRun] = []
-        self._pool = ChildPool(options, self._ended)
+        # Killed runs that haven't yet been sent to a child that will call their callbacks.
+        self._unsent_killed_runs: list[KilledRun] = []
+        self._pool = ChildPool(options, self._on_child_exit)
         self._leases = LeaseTable(shortest_lease(options.selection))
         self._progress = progress
         self._heartbeat = Heartbeat(options)
         self._keeper = LeaseKeeper(
             options.database, self._leases, self, self._heartbeat
         )
-        # When to look at the children's memory next, by `clock.now()`.
+        # The `clock.now()` time of the next check of the children's memory usage.
         self._memory_due_at = inf if options.max_memory is None else clock.now()
         # When to check the children for stalls next.
         self._stalls_due_at = inf if conf.stall_timeout is None else clock.now()
         self._selector = selectors.DefaultSelector()
 
     def run(self) -> int:
-        """Work until stopped or done; return 0, as no job runs in this process."""
-        children = plural(self._pool.expected, "child", "children")
-        queues, without = self._options.queues, self._options.exclude
-        self._selector.register(self._wakeup.descriptor, selectors.EVENT_READ)
-        # The pipe is closed once no signal is written to it.
+        """Run until stopped or drained. Return the number of jobs running here, always 0."""
+        children = plural(self._pool.active_slot_count, "child", "children")
+        queues, excluded = self._options.queues, self._options.exclude
+        self._selector.register(self._wakeup.read_fd, selectors.EVENT_READ)
+        # The order matters: restore the signal handlers before closing the pipe that
+        # they write to.
         with (
             closing(self._wakeup),
-            handled(stopper(self.stop), self._wakeup.waking),
+            handle_stop_signals(create_stop_handler(self.stop), self._wakeup.write_fd),
         ):
             logger.info(
                 "Starting the worker with %s for queues %s of database %r.",
                 children,
-                f"{queues} without {without}" if without else queues,
+                f"{queues} without {excluded}" if excluded else queues,
                 self._options.database,
             )
             self._keeper.start()
             try:
-                while self._pool.expected > 0 and clock.now() < self._leave_at:
+                while (
+                    self._pool.active_slot_count > 0
+                    and clock.now() < self._exit_deadline
+                ):
                     self._start_next()
-                    self._listen()
-                    # Before any child is told to stop.
-                    self._tell_killed()
-                    self._look_at_drain()
+                    self._wait_and_handle_events()
+                    # Send killed runs before the steps below can ask the children to stop.
+                    self._send_killed_runs()
+                    self._check_drain_finished()
                     self._pool.stop_solo_child()
-                    self._look_at_memory()
+                    self._check_memory()
                     self._check_for_stalls()
-                    self._look_at_stop()
+                    self._forward_stop_request()
                     self._kill_overdue()
             finally:
-                self._end()
-        logger.info("The worker has stopped: %s.", self.stop.why or "all jobs are done")
+                self._shut_down()
+        logger.info(
+            "The worker has stopped: %s.", self.stop.reason or "all jobs are done"
+        )
         return 0
 
     def _start_next(self) -> None:
-        """Start a child if one is due: one in each turn, as a signal must not wait for all."""
-        started = None if self.stop.asked else self._pool.start_next()
+        """Start at most one child per iteration, so that signals are handled in between."""
+        started = None if self.stop.is_requested else self._pool.start_next()
         if started is not None:
             _, child = started
             self._selector.register(child.descriptor, selectors.EVENT_READ, started)
 
-    def _listen(self) -> None:
-        """Wait until something happens or is due, and handle the reports of children."""
+    def _wait_and_handle_events(self) -> None:
+        """Wait for the next event or deadline, then handle child messages and queued calls."""
         due_at = min(
-            self._leave_at,
+            self._exit_deadline,
             self._pool.due_at(),
             self._memory_due_at,
             self._stalls_due_at,
         )
         pause = max(due_at - clock.now(), 0)
-        events = self._selector.select(min(pause, _LONGEST_PAUSE))
+        events = self._selector.select(min(pause, _MAX_WAIT_SECONDS))
         for key, _ in events:
             if key.data is None:
                 self._wakeup.clear()
                 continue
             self._read_reports(*key.data)
-            if key.data[1].said_all:
+            if key.data[1].is_pipe_closed:
                 self._selector.unregister(key.fd)
         while not self._inbox.empty():
             self._inbox.get()()
 
-    def _look_at_drain(self) -> None:
-        """Stop a drain once no child finds work, or none comes to work."""
-        if not self._options.drain or self.stop.asked:
+    def _check_drain_finished(self) -> None:
+        """End a drain when all children are idle, or when they keep dying during startup."""
+        if not self._options.drain or self.stop.is_requested:
             return
-        if self._pool.is_hopeless:
+        if self._pool.is_crash_looping:
             self.gave_up = True
-            self.stop.request(Level.GRACEFUL, "its child processes die during startup")
+            self.stop.request(
+                StopLevel.GRACEFUL, "its child processes die during startup"
+            )
         if not self._pool.is_idle:
             return
-        # A child announces a claim before it sends it, so by now the pipe would say so.
-        for place, child in self._pool.children():
-            self._read_reports(place, child)
+        # Read the pipes once more: a child announces each claim, so one in progress shows up here.
+        for slot, child in self._pool.children():
+            self._read_reports(slot, child)
         if self._pool.is_idle:
-            self.stop.request(Level.GRACEFUL, "nothing is due")
+            self.stop.request(StopLevel.GRACEFUL, "nothing is due")
 
-    def _want_solo_child(self) -> None:
-        if not self.stop.asked:
+    def _request_solo_child(self) -> None:
+        if not self.stop.is_requested:
             self._pool.start_solo_child()
 
-    def _look_at_memory(self) -> None:
+    def _check_memory(self) -> None:
         """Have children replaced that use more than --max-memory."""
-        most = self._options.max_memory
-        if most is None or self.stop.asked or self._memory_due_at > clock.now():
+        max_mib = self._options.max_memory
+        if (
+            max_mib is None
+            or self.stop.is_requested
+            or self._memory_due_at > clock.now()
+        ):
             return
-        self._memory_due_at = clock.now() + _LOOK_EVERY
-        for place, child in self._pool.children():
-            may_retire = not child.was_told and place.has_room(after_timeout=False)
-            if may_retire and child.is_too_large(most):
-                child.was_told = True
-                why = f"it uses more than {most} MiB of memory"
-                child.tell({"do": "retire", "why": why})
+        self._memory_due_at = clock.now() + _MEMORY_CHECK_SECONDS
+        for slot, child in self._pool.children():
+            can_retire = not child.stop_requested and slot.can_retire_another(
+                after_timeout=False
+            )
+            if can_retire and child.exceeds_memory_limit(max_mib):
+                child.stop_requested = True
+                reason = f"it uses more than {max_mib} MiB of memory"
+                child.send({"do": "retire", "why": reason})
 
-    def _retire(self, place: ChildPlace, child: ChildProcess) -> None:
-        """Start the successor of a child that claims no more, while its last jobs still run."""
-        child.was_told = child.is_retiring = True
-        if self.stop.asked or place.child is not child:
+    def _retire(self, slot: ChildSlot, child: ChildProcess) -> None:
+        """Start a replacement for a child that has stopped claiming and is finishing its jobs."""
+        child.stop_requested = child.is_retiring = True
+        if self.stop.is_requested or slot.child is not child:
             return
-        if place.may_retire:
-            place.retire()
-        elif place.is_solo:
+        if slot.can_replace_child:
+            slot.retire()
+        elif slot.is_solo:
             # More solo jobs may be due, and a drain must not end before a child has checked.
-            place.is_wanted = True
+            slot.has_solo_jobs = True
         elif child.retires_after_timeout:
             logger.warning(
                 "Child %s is not replaced yet, so it claims no jobs: it and %s earlier children "
@@ -202,213 +218,255 @@ class Supervisor:
             )
 
     def _check_for_stalls(self) -> None:
-        """Replace children that have stalled, and kill them once they can finish nothing more."""
+        """Replace stalled children, and kill them once they have no work they can finish."""
         timeout = conf.stall_timeout
         if timeout is None or self._stalls_due_at > clock.now():
             return
         self._stalls_due_at = clock.now() + tick_interval(timeout)
-        for place, child in self._pool.children():
-            if child.was_killed or child.is_leaving:
+        for slot, child in self._pool.children():
+            if child.was_killed or child.is_exiting:
                 continue
             if child.stall is not None:
                 if not child.has_work_to_finish(self._leases.jobs()):
-                    child.end()
+                    child.kill_quietly()
             elif (stall := child.check_for_stall(timeout)) is not None:
-                self._replace_stalled(place, child, stall)
+                self._replace_stalled(slot, child, stall)
 
     def _replace_stalled(
-        self, place: ChildPlace, child: ChildProcess, stall: Stall
+        self, slot: ChildSlot, child: ChildProcess, stall: Stall
     ) -> None:
-        """Stop a stalled child, whose other jobs get the shutdown timeout, and start the next."""
-        # A child that stalls at once may not have got its name through the pipe.
+        """Stop a stalled child and start a replacement. Its other jobs get the shutdown timeout."""
+        # A child that stalls right after starting may not have reported its name yet.
         if child.name is not None:
             self._heartbeat.set_stalled(child.name, True)
-        child.was_told, child.is_idle = True, False
-        child.tell({"do": "stop", "why": "it has stalled"})
-        kill_at = clock.now() + self._options.shutdown_timeout + GRACE
+        child.stop_requested, child.is_idle = True, False
+        child.send({"do": "stop", "why": "it has stalled"})
+        kill_at = clock.now() + self._options.shutdown_timeout + EXIT_GRACE_SECONDS
         child.kill_at = min(kill_at, child.kill_at or kill_at)
         remedy = "The supervisor " + (
-            "is stopping it" if self.stop.asked else "is replacing it"
+            "is stopping it" if self.stop.is_requested else "is replacing it"
         )
         log_stall(child.name, stall, remedy, child_pid=child.pid)
-        if place.child is not child:
+        if slot.child is not child:
             return
-        # A drain gives up if its children keep stalling before they start a job.
-        place.lost(child, child.has_worked)
-        # Solo jobs must not overlap, and the share of --stop-after is not known yet.
-        if not (self.stop.asked or place.is_solo or place.share is not None):
-            place.retire()
+        # Count a crash, so that a drain gives up if children keep stalling before their first job.
+        slot.record_crash(child, child.has_started_job)
+        # Don't replace the child before it exits if it runs solo jobs, which must not
+        # overlap, or has a --stop-after quota, whose remainder isn't known yet.
+        if not (self.stop.is_requested or slot.is_solo or slot.quota is not None):
+            slot.retire()
 
-    def _look_at_stop(self) -> None:
-        """Tell the children of a stop, or that it has become more urgent."""
-        if self.stop.level is self._stopping:
+    def _forward_stop_request(self) -> None:
+        """Forward a new or escalated shutdown request to the children."""
+        if self.stop.level is self._sent_stop_level:
             return
-        self._stopping = self.stop.level
-        at_once = self._stopping is Level.AT_ONCE
-        seconds, running = self._options.shutdown_timeout, self._running()
-        kill_at = self.stop.ends_at(seconds) + GRACE
-        self._leave_at = kill_at + GIVING_BACK
-        self._progress.tell(
-            f"The worker is stopping{' immediately' if at_once else ''}: {self.stop.why}.",
-            what_follows(self.stop, running, seconds),
+        self._sent_stop_level = self.stop.level
+        is_immediate = self._sent_stop_level is StopLevel.IMMEDIATE
+        seconds, running = self._options.shutdown_timeout, self._count_running_jobs()
+        kill_at = self.stop.get_deadline(seconds) + EXIT_GRACE_SECONDS
+        self._exit_deadline = kill_at + RELEASE_TIMEOUT_SECONDS
+        self._progress.report_state_change(
+            f"The worker is stopping{' immediately' if is_immediate else ''}: {self.stop.reason}.",
+            describe_graceful_stop(self.stop, running, seconds),
             running=running,
         )
-        for place, child in self._pool.children():
-            self._read_reports(place, child)
+        for slot, child in self._pool.children():
+            self._read_reports(slot, child)
             if child.name is None:
-                # It has no jobs yet, and may take long until it can be told.
-                child.end()
+                # A child that is still starting has no jobs, and may not read messages
+                # for a while.
+                child.kill_quietly()
                 continue
-            child.tell(
-                {"do": "leave"} if at_once else {"do": "stop", "why": self.stop.why}
+            child.send(
+                {"do": "leave"}
+                if is_immediate
+                else {"do": "stop", "why": self.stop.reason}
             )
             child.kill_at = min(kill_at, child.kill_at or kill_at)
-        self._pool.start_no_more()
+        self._pool.cancel_pending_starts()
 
-    def _running(self) -> int:
-        """Return how many jobs have begun and not ended."""
+    def _count_running_jobs(self) -> int:
+        """Return the number of jobs that have started and not finished."""
         held = self._leases.jobs()
-        return sum(len(held & child.ran()) for _, child in self._pool.children())
+        return sum(
+            len(held & child.started_jobs()) for _, child in self._pool.children()
+        )
 
     def _kill_overdue(self) -> None:
-        """Kill children that did not leave in time, or one of whose runs did not end."""
-        for place, child in self._pool.children():
-            if child.dies_at > clock.now():
+        """Kill children that didn't exit in time or that have a run past its kill deadline."""
+        for slot, child in self._pool.children():
+            if child.kill_deadline > clock.now():
                 continue
-            # Its last report may be that the run has ended.
-            self._read_reports(place, child)
-            if child.dies_at <= clock.now():
+            # Read pending messages first, since the run may have just ended.
+            self._read_reports(slot, child)
+            if child.kill_deadline <= clock.now():
                 child.kill()
 
     def _reload(self, path: str) -> None:
-        """Replace all children since the code has changed; their jobs get the time of a stop."""
-        for place, child in self._pool.children():
-            if child.was_told or self.stop.asked:
+        """Replace all children after a code change. Running jobs get the shutdown timeout."""
+        for slot, child in self._pool.children():
+            if child.stop_requested or self.stop.is_requested:
                 continue
             logger.info("Child %s is restarting: %s has changed.", child.number, path)
-            child.was_told = True
+            child.stop_requested = True
             if child.name is None:
-                child.end()
+                child.kill_quietly()
                 continue
-            child.kill_at = clock.now() + self._options.shutdown_timeout + GRACE
-            child.tell({"do": "stop", "why": "the code has changed"})
-            if not place.is_solo:
-                place.retire()
+            child.kill_at = (
+                clock.now() + self._options.shutdown_timeout + EXIT_GRACE_SECONDS
+            )
+            child.send({"do": "stop", "why": "the code has changed"})
+            if not slot.is_solo:
+                slot.retire()
 
-    def _ended(self, child: ChildProcess) -> None:
-        """Handle the death of a child. Called in the thread that waited for it."""
-        self._do(partial(self._reap, child))
+    def _on_child_exit(self, child: ChildProcess) -> None:
+        """Pass a child's exit to the main loop. Called in the thread that waited for the child."""
+        self._call_in_loop(partial(self._reap, child))
 
     def _reap(self, child: ChildProcess) -> None:
-        """Log a child's death, have its jobs given back, and plan the start of the next."""
-        place = self._pool.place_of(child)
-        self._read_reports(place, child)
+        """Handle a child's exit: log any crash, release its jobs and schedule a replacement."""
+        slot = self._pool.get_slot(child)
+        self._read_reports(slot, child)
         if child.descriptor in self._selector.get_map():
             self._selector.unregister(child.descriptor)
-        pause, death, ran = 0.0, child.death, child.ran()
-        lost_to_stall = None if death else child.lost_to_stall()
-        if death is None and not child.overdue:
+        pause, crash_reason, started_jobs = (
+            0.0,
+            child.crash_reason,
+            child.started_jobs(),
+        )
+        stalled_jobs = None if crash_reason else child.stalled_jobs()
+        if crash_reason is None and not child.timed_out_runs:
             child.record_stuck_runs()
         if child.was_replaced:
-            place.retired.remove(child)
-            place.returning += 1
+            slot.retired.remove(child)
+            slot.pending_releases += 1
         else:
-            place.child = None
-        if death is not None:
-            pause = 0.0 if child.was_replaced else place.lost(child, child.has_worked)
+            slot.child = None
+        if crash_reason is not None:
+            pause = (
+                0.0
+                if child.was_replaced
+                else slot.record_crash(child, child.has_started_job)
+            )
             logger.error(
                 "Child %s was lost: %s%s. Its jobs are released%s.",
                 child.number,
-                death,
-                "" if child.name else _UNREADY,
+                crash_reason,
+                "" if child.name else _DURING_STARTUP_SUFFIX,
                 ""
-                if self.stop.asked
+                if self.stop.is_requested
                 else f", and its replacement starts in {pause:g} s",
-                extra={"worker": child.name, "child_pid": child.pid, "death": death},
+                extra={
+                    "worker": child.name,
+                    "child_pid": child.pid,
+                    "death": crash_reason,
+                },
             )
         child.close()
         if child.name is not None:
-            self._heartbeat.leave(child.name)
-        # Overdue jobs count for the share once they are settled; only then is it known
-        # whether another child is to follow.
-        share_is_open = place.share is not None and (child.overdue or place.share == 0)
+            self._heartbeat.unregister(child.name)
+        # Timed-out jobs count against the --stop-after quota only once their outcomes
+        # are stored. Until then, it isn't known whether another child is needed.
+        is_quota_undecided = slot.quota is not None and (
+            child.timed_out_runs or slot.quota == 0
+        )
         if child.was_replaced:
-            if place.may_retire and not self.stop.asked:
-                place.retire()
-        elif self._options.drain or self.stop.asked or share_is_open or place.is_solo:
-            # What follows waits for the jobs to be given back: see ChildPlace.vacated.
-            place.pause = pause
+            if slot.can_replace_child and not self.stop.is_requested:
+                slot.retire()
+        elif (
+            self._options.drain
+            or self.stop.is_requested
+            or is_quota_undecided
+            or slot.is_solo
+        ):
+            # Start the next child only after the jobs are released; see
+            # ChildSlot.on_jobs_released().
+            slot.restart_delay = pause
         else:
-            # Before the jobs are given back: a locked row may take as long as its lease.
-            place.start_at = clock.now() + pause
-        self._keeper.give_back(child, death, child.overdue, ran, lost_to_stall)
+            # Don't wait for the jobs to be released: a locked row can delay that for a
+            # whole lease.
+            slot.start_at = clock.now() + pause
+        self._keeper.release_jobs(
+            child, crash_reason, child.timed_out_runs, started_jobs, stalled_jobs
+        )
 
-    def _killed_settled(self, child: ChildProcess, killed: KilledRun) -> None:
-        self._count(self._pool.place_of(child), word_for(killed.outcome))
-        self._untold.append(killed)
+    def _on_killed_run_settled(self, child: ChildProcess, killed: KilledRun) -> None:
+        self._count_finished(
+            self._pool.get_slot(child), get_outcome_label(killed.outcome)
+        )
+        self._unsent_killed_runs.append(killed)
 
-    def _tell_killed(self) -> None:
-        """Tell a child to call the callbacks of runs that were killed with other children."""
-        if not self._untold:
+    def _send_killed_runs(self) -> None:
+        """Ask a live child to call the callbacks of runs that were killed with other children."""
+        if not self._unsent_killed_runs:
             return
         for _, child in self._pool.children():
-            # A child that was told to stop may no longer look at what it is told.
-            if child.name and not child.was_told and not child.is_leaving:
-                for killed in self._untold:
-                    child.tell(killed.to_message())
-                self._untold.clear()
+            # Skip children that were asked to stop, as they may no longer process messages.
+            if child.name and not child.stop_requested and not child.is_exiting:
+                for killed in self._unsent_killed_runs:
+                    child.send(killed.to_message())
+                self._unsent_killed_runs.clear()
                 return
 
-    def _released(self, child: ChildProcess, ids: set[int]) -> None:
-        """Note that the jobs of a dead child are given back: the next child may start."""
-        if (child.death or child.stall) and ids:
-            # Some of them are to run solo now, so the child for them can start at once.
-            self._want_solo_child()
-        place = self._pool.place_of(child)
+    def _on_jobs_released(self, child: ChildProcess, ids: set[int]) -> None:
+        """Update a child's slot after its jobs are released, so that the next child can start."""
+        if (child.crash_reason or child.stall) and ids:
+            # Some jobs of a crashed child must now run alone, so start the solo child right away.
+            self._request_solo_child()
+        slot = self._pool.get_slot(child)
         if child.was_replaced:
-            place.returning -= 1
-            if place.child is not None:
-                # It has not looked for the jobs that came back.
-                place.child.is_idle = False
+            slot.pending_releases -= 1
+            if slot.child is not None:
+                # The current child isn't idle until it has polled for the released jobs.
+                slot.child.is_idle = False
         else:
-            place.vacated(self.stop.asked)
+            slot.on_jobs_released(self.stop.is_requested)
 
-    def _end(self) -> None:
-        if clock.now() >= self._leave_at:
+    def _shut_down(self) -> None:
+        if clock.now() >= self._exit_deadline:
             for _, child in self._pool.children():
-                # It does not leave, and no process would end it after this one.
+                # Kill children that haven't exited, since nothing would after the
+                # supervisor exits.
                 child.kill()
-        if self._untold:
+        if self._unsent_killed_runs:
             logger.warning(
                 "No child process was left to call the callbacks of these killed runs: %s.",
-                ", ".join(str(killed.job_id) for killed in self._untold),
-                extra={"job_ids": [killed.job_id for killed in self._untold]},
+                ", ".join(str(killed.job_id) for killed in self._unsent_killed_runs),
+                extra={
+                    "job_ids": [killed.job_id for killed in self._unsent_killed_runs]
+                },
             )
-        left = max(self._leave_at - clock.now(), 0)
-        self.database_answers = self._keeper.close(min(GIVING_BACK, left))
+        remaining = max(self._exit_deadline - clock.now(), 0)
+        self.database_answers = self._keeper.close(
+            min(RELEASE_TIMEOUT_SECONDS, remaining)
+        )
         self._pool.close()
         self._selector.close()
 
-    def _do(self, action: Callable[[], None]) -> None:
-        """Have something done in the loop's thread."""
+    def _call_in_loop(self, action: Callable[[], None]) -> None:
+        """Queue a callable to be run in the main loop's thread."""
         self._inbox.put(action)
         self._wakeup.wake()
 
-    # What children report.
+    # Handling of messages from children.
 
-    def _read_reports(self, place: ChildPlace, child: ChildProcess) -> None:
-        """Handle what a child has reported by now."""
+    def _read_reports(self, slot: ChildSlot, child: ChildProcess) -> None:
+        """Handle all messages that a child has sent so far."""
         while messages := child.read():
             for message in messages:
-                self._handle(place, child, message)
+                self._handle_message(slot, child, message)
 
-    def _count(self, place: ChildPlace, word: str, number: int = 1) -> None:
-        """Count jobs of this place that have ended, by a word of `log.WORDS`."""
-        self._progress.add(word, number)
-        if place.share is not None and word != RELEASED:
-            place.share = max(place.share - number, 0)
+    def _count_finished(
+        self, slot: ChildSlot, outcome_label: str, number: int = 1
+    ) -> None:
+        """Count finished jobs under an outcome label, and deduct them from the slot's quota."""
+        self._progress.add(outcome_label, number)
+        if slot.quota is not None and outcome_label != RELEASED:
+            slot.quota = max(slot.quota - number, 0)
 
-    def _handle(self, place: ChildPlace, child: ChildProcess, message: Message) -> None:
+    def _handle_message(
+        self, slot: ChildSlot, child: ChildProcess, message: Message
+    ) -> None:
         match message:
             case {"do": "announce", "token": token}:
                 child.is_idle = False
@@ -416,42 +474,45 @@ class Supervisor:
             case {"do": "claimed", "token": token, "term": term, "ids": ids}:
                 self._keeper.claimed(UUID(token), {tuple(term): ids})
             case {"do": "unused", "token": token}:
-                self._leases.unused(UUID(token))
+                self._leases.remove_token(UUID(token))
             case {"do": "suspects"}:
-                self._want_solo_child()
+                self._request_solo_child()
             case {"do": "began"}:
                 run = TimedRun.from_report(message)
-                child.timed[run.token, run.job_id] = run
+                child.timed_runs[run.token, run.job_id] = run
             case {"do": "ended", "token": token, "id": job_id}:
-                child.timed.pop((UUID(token), job_id), None)
-            case {"do": "finished", "token": token, "ids": ids, "word": word}:
+                child.timed_runs.pop((UUID(token), job_id), None)
+            case {"do": "finished", "token": token, "ids": ids, "word": outcome_label}:
                 for job_id in ids:
-                    child.timed.pop((UUID(token), job_id), None)
-                child.has_finished = True
-                self._leases.finished(UUID(token), ids)
-                self._count(place, word, len(ids))
+                    child.timed_runs.pop((UUID(token), job_id), None)
+                child.has_finished_job = True
+                self._leases.remove_jobs(UUID(token), ids)
+                self._count_finished(slot, outcome_label, len(ids))
             case {"do": "idle"}:
                 child.is_idle = True
             case {"do": "tasks", "names": names}:
                 child.tasks += names
             case {"do": "ready", "name": name}:
                 child.name = name
-                self._heartbeat.enter(name, child.pid, child.tasks)
+                self._heartbeat.register(name, child.pid, child.tasks)
                 logger.info(
                     "Child %s is ready as worker %s.",
                     child.number,
                     name,
                     extra={"worker": name, "child_pid": child.pid},
                 )
-            case {"do": "changed", "path": path} if not child.was_told:
+            case {"do": "changed", "path": path} if not child.stop_requested:
                 self._reload(path)
             case {"do": "retiring"}:
                 child.retires_after_timeout = message.get("after_timeout", False)
-                self._retire(place, child)
+                self._retire(slot, child)
             case {"do": "leaving"}:
-                child.is_leaving = True
+                child.is_exiting = True
                 # The child waits for its log handlers for up to the shutdown timeout.
-                seconds = max(_LEAVING, self._options.shutdown_timeout + GRACE)
+                seconds = max(
+                    _MIN_EXIT_WAIT_SECONDS,
+                    self._options.shutdown_timeout + EXIT_GRACE_SECONDS,
+                )
                 child.kill_at = clock.now() + seconds
 
     # KeeperEvents: called by the keeper, in its thread.
@@ -462,16 +523,16 @@ class Supervisor:
     def renewed(
         self, child: ChildProcess, token: UUID, ids: set[int], at: float
     ) -> None:
-        child.tell({"do": "renewed", "token": token.hex, "ids": list(ids), "at": at})
+        child.send({"do": "renewed", "token": token.hex, "ids": list(ids), "at": at})
 
     def lost(self, child: ChildProcess, token: UUID, ids: set[int], why: str) -> None:
-        child.tell({"do": "lost", "token": token.hex, "ids": list(ids), "why": why})
+        child.send({"do": "lost", "token": token.hex, "ids": list(ids), "why": why})
 
     def cancelled(self, child: ChildProcess, token: UUID, ids: set[int]) -> None:
-        child.tell({"do": "cancel", "token": token.hex, "ids": list(ids)})
+        child.send({"do": "cancel", "token": token.hex, "ids": list(ids)})
 
     def settled(self, child: ChildProcess, killed: KilledRun) -> None:
-        self._do(partial(self._killed_settled, child, killed))
+        self._call_in_loop(partial(self._on_killed_run_settled, child, killed))
 
     def released(self, child: ChildProcess, ids: set[int]) -> None:
-        self._do(partial(self._released, child, ids))
+        self._call_in_loop(partial(self._on_jobs_released, child, ids))

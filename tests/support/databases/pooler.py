@@ -1,12 +1,12 @@
-"""Run a PgBouncer whose clients share two sessions, a transaction each at a time."""
+"""A PgBouncer in transaction pooling mode, whose clients share two server sessions."""
 
 import contextlib
 
 from tests.support.databases import server_programs
 from tests.support.databases.servers import Server
 
-SESSIONS = 2
-SETTINGS = """\
+POOL_SIZE = 2
+CONFIG_TEMPLATE = """\
 [databases]
 * = host={host} port={port}
 [pgbouncer]
@@ -28,7 +28,7 @@ class Pooler(Server):
     kind = "pgbouncer"
 
     def __init__(self, host, port):
-        super().__init__(server_programs.pooler())
+        super().__init__(server_programs.find_pgbouncer())
         self._target = host, port
 
     def prepare(self):
@@ -42,19 +42,19 @@ class Pooler(Server):
         host, port = self._target
         file = self.base / "pgbouncer.ini"
         file.write_text(
-            SETTINGS.format(
+            CONFIG_TEMPLATE.format(
                 host=host,
                 port=port,
                 own_port=self.port,
                 pid_file=self._pid_file,
                 users=self.base / "users",
-                sessions=SESSIONS,
+                sessions=POOL_SIZE,
             )
         )
         return [self.program.path, file]
 
     def is_ready(self):
-        # It writes down its id once it listens, and ends where another has taken the port.
+        # PgBouncer writes its pid file once it is listening, and exits if the port is taken.
         with contextlib.suppress(OSError):
             return self._pid_file.read_text().strip() == str(self.process.pid)
         return False

@@ -9,62 +9,71 @@ from django.db import connections
 
 from tests.support.databases import server_programs, servers
 
-# What the workers are there: on MySQL and MariaDB the tests' own user may do what others
-# may not, such as write to a server that is read-only.
-USER = "app"
+# The database user for workers on MySQL and MariaDB. The tests' own user has all
+# privileges, so it could, for example, still write to a read-only server.
+WORKER_USER = "app"
 
 
 @contextlib.contextmanager
-def started(**server_settings):
-    """Run a server of this run's kind; yields the Server. For `server_settings` see there."""
+def run_server(**server_settings):
+    """Start and yield a Server of the database that this test run uses.
+
+    `server_settings` override the server's configuration variables.
+    """
     program = server_programs.find(settings.DATABASE)
-    with servers.running([program], **server_settings) as (server,):
+    with servers.run_servers([program], **server_settings) as (server,):
         yield server
 
 
 @contextlib.contextmanager
-def used(server):
-    """Have this process's default database on that server, empty and migrated.
+def use_as_default_database(server):
+    """Point the default alias at a new, migrated database on `server`.
 
-    Yields the environment in which a worker uses it, too.
+    Yield the environment variables that make a worker process use the same database.
     """
-    with elsewhere(HOST="127.0.0.1", PORT=str(server.port)) as own:
+    with override_default_database(
+        HOST="127.0.0.1", PORT=str(server.port)
+    ) as settings_dict:
         try:
-            user = _create(connections["default"])
+            user = _create_database(connections["default"])
             call_command("migrate", "leasequeue", verbosity=0)
-            names = dict.fromkeys(connections, own["NAME"])
+            names = dict.fromkeys(connections, settings_dict["NAME"])
             yield {
                 server.variable: server.url.replace("leasequeue@", f"{user}@"),
                 "LEASEQUEUE_TEST_NAMES": json.dumps(names),
             }
         finally:
-            _drop(connections["default"])
+            _drop_database(connections["default"])
 
 
 @contextlib.contextmanager
-def elsewhere(**changes):
-    """Change this process's settings of its default database; yields them."""
-    own = connections.settings["default"]
-    usual = dict(own)
-    _forget()
-    # In place, so that connections of other threads lead there too.
-    own.update(changes)
+def override_default_database(**changes):
+    """Override the DATABASES entry of the default alias and yield the changed entry."""
+    settings_dict = connections.settings["default"]
+    original = dict(settings_dict)
+    _discard_connection()
+    # Update the dictionary in place, so that other threads' connections see the change too.
+    settings_dict.update(changes)
     try:
-        yield own
+        yield settings_dict
     finally:
-        _forget()
-        own.clear()
-        own.update(usual)
+        _discard_connection()
+        settings_dict.clear()
+        settings_dict.update(original)
 
 
-def _forget():
-    # A new connection object, since the old one keeps what it learned about its server.
+def _discard_connection():
+    # Discard the connection object, because it caches the server's version and features.
     connections["default"].close()
     del connections["default"]
 
 
-def _create(connection):
-    name, user = connection.ops.quote_name(connection.settings_dict["NAME"]), USER
+def _create_database(connection):
+    """Create the database and return the name of the user that workers connect as."""
+    name, user = (
+        connection.ops.quote_name(connection.settings_dict["NAME"]),
+        WORKER_USER,
+    )
     with connection._nodb_cursor() as cursor:
         cursor.execute(f"CREATE DATABASE {name}")
         if connection.vendor == "postgresql":
@@ -74,10 +83,10 @@ def _create(connection):
     return user
 
 
-def _drop(connection):
+def _drop_database(connection):
     connection.close()
     name = connection.ops.quote_name(connection.settings_dict["NAME"])
-    # The workers are ended later than the test.
+    # Workers may still be connected, because they are stopped after the test ends.
     force = " WITH (FORCE)" if connection.vendor == "postgresql" else ""
     with connection._nodb_cursor() as cursor:
         cursor.execute(f"DROP DATABASE {name}{force}")

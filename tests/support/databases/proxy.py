@@ -1,4 +1,4 @@
-"""Cut or hold up a worker's connections by a TCP proxy on the loopback."""
+"""A TCP proxy on the loopback interface that can drop or stall a worker's connections."""
 
 import contextlib
 import os
@@ -11,126 +11,129 @@ from django.conf import settings
 
 
 class Proxy:
-    """Forwards connections to `host`:`port`; a thread of its own, until `close()`.
-
-    `swallow()`: from now on nothing comes through, on old connections and new ones, and
-    neither side is told, as after a cable was pulled. `forward()`: new connections come through
-    again; those of before are dead for good, and neither side is told that. `cut()`: all
-    connections end. `refuse()`: and no new ones are taken until `forward()`.
-    """
+    """A proxy that forwards connections to `host`:`port` in a thread until `close()` is called."""
 
     def __init__(self, host, port):
         self._target = (host, port)
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port = self._listener.getsockname()[1]
         self._lock = threading.Lock()
-        self._pairs = {}  # socket -> the other end's
-        self._dead = set()
-        self._swallows = self._refuses = False
+        self._peers = {}  # Maps each socket to its peer.
+        self._dead_sockets = set()
+        self._is_dropping = self._is_refusing = False
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._listener, selectors.EVENT_READ)
-        self._bell, self._rung = socket.socketpair()
-        self._selector.register(self._rung, selectors.EVENT_READ)
+        self._wakeup_writer, self._wakeup_reader = socket.socketpair()
+        self._selector.register(self._wakeup_reader, selectors.EVENT_READ)
         self._closing = False
-        self._thread = threading.Thread(target=self._work, name="proxy", daemon=True)
+        self._thread = threading.Thread(target=self._serve, name="proxy", daemon=True)
         self._thread.start()
 
-    def swallow(self):
+    def drop_traffic(self):
+        """Silently drop all traffic on existing and new connections, like a pulled cable."""
         with self._lock:
-            self._swallows = True
-            self._dead.update(self._pairs)
+            self._is_dropping = True
+            self._dead_sockets.update(self._peers)
 
     def forward(self):
+        """Forward new connections again.
+
+        Connections affected by `drop_traffic()` stay dead, and neither side is
+        notified.
+        """
         with self._lock:
-            self._swallows = self._refuses = False
+            self._is_dropping = self._is_refusing = False
 
     def cut(self):
+        """Close all open connections."""
         with self._lock:
-            self._cut()
+            self._close_all_pairs()
 
     def refuse(self):
+        """Close all open connections and reject new ones until `forward()` is called."""
         with self._lock:
-            self._refuses = True
-            self._cut()
+            self._is_refusing = True
+            self._close_all_pairs()
 
     def connections(self):
-        """Return how many are open."""
+        """Return the number of open connections."""
         with self._lock:
-            return len(self._pairs) // 2
+            return len(self._peers) // 2
 
     def close(self):
         self._closing = True
-        self._bell.send(b".")
+        self._wakeup_writer.send(b".")
         self._thread.join(60)
-        self._cut()
-        for end in (self._listener, self._bell, self._rung):
-            end.close()
+        self._close_all_pairs()
+        for sock in (self._listener, self._wakeup_writer, self._wakeup_reader):
+            sock.close()
         self._selector.close()
 
-    def _work(self):
+    def _serve(self):
         while not self._closing:
             for key, _ in self._selector.select():
                 with self._lock:
                     if key.fileobj is self._listener:
                         self._accept()
-                    elif key.fileobj in self._pairs:
-                        self._pass_on(key.fileobj)
+                    elif key.fileobj in self._peers:
+                        self._relay(key.fileobj)
 
     def _accept(self):
         client, _ = self._listener.accept()
         try:
-            if self._refuses:
+            if self._is_refusing:
                 raise OSError
             server = socket.create_connection(self._target, timeout=10)
         except OSError:
             client.close()
             return
-        for one, other in ((client, server), (server, client)):
-            self._pairs[one] = other
-            if self._swallows:
-                self._dead.add(one)
-            self._selector.register(one, selectors.EVENT_READ)
+        for sock, peer in ((client, server), (server, client)):
+            self._peers[sock] = peer
+            if self._is_dropping:
+                self._dead_sockets.add(sock)
+            self._selector.register(sock, selectors.EVENT_READ)
 
-    def _pass_on(self, source):
+    def _relay(self, source):
         try:
             data = source.recv(65536)
         except OSError:
             data = b""
-        if source in self._dead:
+        if source in self._dead_sockets:
             if not data:
-                # The end is swallowed, too; asked again, it would be told again for ever.
+                # Don't forward the EOF either. Unregister the socket, or select() would
+                # report it as readable forever.
                 self._selector.unregister(source)
             return
         if not data:
-            self._end(source)
+            self._close_pair(source)
             return
         with contextlib.suppress(OSError):
-            self._pairs[source].sendall(data)
+            self._peers[source].sendall(data)
 
-    def _end(self, source):
-        for end in (source, self._pairs.pop(source)):
-            self._pairs.pop(end, None)
-            self._dead.discard(end)
+    def _close_pair(self, source):
+        for sock in (source, self._peers.pop(source)):
+            self._peers.pop(sock, None)
+            self._dead_sockets.discard(sock)
             with contextlib.suppress(KeyError):
-                self._selector.unregister(end)
-            end.close()
+                self._selector.unregister(sock)
+            sock.close()
 
-    def _cut(self):
-        while self._pairs:
-            self._end(next(iter(self._pairs)))
+    def _close_all_pairs(self):
+        while self._peers:
+            self._close_pair(next(iter(self._peers)))
 
 
 @contextlib.contextmanager
 def proxied(environment=os.environ):
-    """Yield (proxy, environment): with the latter a process goes through the proxy.
+    """Yield a Proxy and the environment variables that make a process connect through it.
 
-    `environment`: in which the server is named that is behind it.
+    The URL of the real server is read from `environment`.
     """
     variable = f"LEASEQUEUE_TEST_{settings.DATABASE.upper()}_URL"
     url = urlsplit(environment[variable])
     proxy = Proxy(url.hostname, url.port)
-    place = url.netloc.replace(f"{url.hostname}:{url.port}", f"127.0.0.1:{proxy.port}")
+    netloc = url.netloc.replace(f"{url.hostname}:{url.port}", f"127.0.0.1:{proxy.port}")
     try:
-        yield proxy, {variable: url._replace(netloc=place).geturl()}
+        yield proxy, {variable: url._replace(netloc=netloc).geturl()}
     finally:
         proxy.close()

@@ -1,4 +1,4 @@
-"""Make a database for one test, which changes its tables or needs it set up in another way."""
+"""Temporary databases for tests that alter the schema or need different settings."""
 
 import contextlib
 import os
@@ -12,52 +12,55 @@ from tests.support.helpers import new_connection
 
 @contextlib.contextmanager
 def scratch_database(alias="other", *, charset=None, migrated=True, **settings):
-    """Point `alias` at a new empty database on the run's server; yields the alias.
+    """Point `alias` at a new, empty database on the test server and yield the alias.
 
-    The test's django_db mark names the alias among its `databases`, with `transaction=True`
-    unless a fixture of its module keeps the database around all tests. `charset`: the
-    database's default, on MySQL and MariaDB. `migrated`: whether it has the package's
-    tables. `settings`: what else differs in its DATABASES entry, by key.
+    The test's django_db mark must list the alias in `databases`. It also needs
+    `transaction=True`, unless a module-scoped fixture keeps the database for all its
+    tests.
+
+    `charset` is the database's default character set on MySQL and MariaDB. If
+    `migrated` is true, the package's tables are created. `settings` override keys of
+    the DATABASES entry.
     """
-    usual = dict(connections.settings[alias])
-    name = _name(usual["NAME"], connections[alias].vendor)
-    _forget(alias)
-    _create(name, charset)
+    original = dict(connections.settings[alias])
+    name = _unique_name(original["NAME"], connections[alias].vendor)
+    _discard_connection(alias)
+    _create_database(name, charset)
     try:
-        # In place, so that connections of other threads lead there too.
+        # Update the dictionary in place, so that other threads' connections see the change too.
         connections.settings[alias].update(settings, NAME=name)
         if migrated:
             call_command("migrate", "leasequeue", database=alias, verbosity=0)
         yield alias
     finally:
-        _forget(alias)
-        connections.settings[alias].update(usual)
-        _drop(name)
+        _discard_connection(alias)
+        connections.settings[alias].update(original)
+        _drop_database(name)
 
 
-def _forget(alias):
-    # A new connection object, since the old one keeps what it learned about its database.
+def _discard_connection(alias):
+    # Discard the connection object, because it caches information about its database.
     connections[alias].close()
     del connections[alias]
 
 
-def _name(usual, vendor):
-    mark = os.urandom(4).hex()
+def _unique_name(base_name, vendor):
+    suffix = os.urandom(4).hex()
     if vendor == "sqlite":
-        return str(Path(usual).with_name(f"scratch-{mark}.sqlite3"))
-    return f"{usual}_{mark}"
+        return str(Path(base_name).with_name(f"scratch-{suffix}.sqlite3"))
+    return f"{base_name}_{suffix}"
 
 
-def _create(name, charset):
+def _create_database(name, charset):
     with new_connection() as connection:
         if connection.vendor == "sqlite":
-            return  # comes into being when it is first written to
-        of = f" CHARACTER SET {charset}" if charset else ""
+            return  # SQLite creates the file on the first write.
+        clause = f" CHARACTER SET {charset}" if charset else ""
         with connection.cursor() as cursor:
-            cursor.execute(f"CREATE DATABASE {connection.ops.quote_name(name)}{of}")
+            cursor.execute(f"CREATE DATABASE {connection.ops.quote_name(name)}{clause}")
 
 
-def _drop(name):
+def _drop_database(name):
     with new_connection() as connection:
         if connection.vendor == "sqlite":
             for file in Path(name).parent.glob(f"{Path(name).name}*"):

@@ -1,7 +1,7 @@
-"""Find the machine's database servers, and tell whether they are new enough.
+"""Find the database servers installed on this machine and check their versions.
 
-A server is named by its kind, such as `mariadb`, for the newest that the machine has, or by
-kind and series, such as `mariadb-11.8`.
+A server name is either a kind, such as `mariadb`, which selects the newest installed
+version, or a kind and a release series, such as `mariadb-11.8`.
 """
 
 import functools
@@ -12,14 +12,14 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
-MINIMUM = {"postgres": (15,), "mariadb": (10, 11), "mysql": (8, 4)}
-NAMES = {"postgres": "PostgreSQL", "mariadb": "MariaDB", "mysql": "MySQL"}
-# Environment variables that name a server's program outright.
-OVERRIDES = {"postgres": "POSTGRES", "mariadb": "MARIADBD", "mysql": "MYSQLD"}
+MIN_VERSIONS = {"postgres": (15,), "mariadb": (10, 11), "mysql": (8, 4)}
+DISPLAY_NAMES = {"postgres": "PostgreSQL", "mariadb": "MariaDB", "mysql": "MySQL"}
+# Environment variables that give the path of a server's executable explicitly.
+PATH_VARIABLES = {"postgres": "POSTGRES", "mariadb": "MARIADBD", "mysql": "MYSQLD"}
 
 
 class ServerMissing(Exception):
-    """This machine has no such server, or only one that is too old."""
+    """The requested server is not installed, or the installed version is too old."""
 
 
 @dataclass(frozen=True)
@@ -31,13 +31,14 @@ class Program:
     version: str
 
     def __str__(self):
-        return f"{NAMES[self.kind]} {self.version}"
+        return f"{DISPLAY_NAMES[self.kind]} {self.version}"
 
 
-def private_folder(name):
-    """Where the tests put a server that the machine does not have, such as `mariadb-11.8`.
+def install_dir(name):
+    """Return the directory into which the tests install a program, such as `mariadb-11.8`.
 
-    For root a folder that every user may read, since the server then runs as nobody.
+    For root, the directory is readable by every user, because servers then run as
+    `nobody`.
     """
     if os.getuid() == 0:
         return Path("/var/cache/leasequeue-tests", name)
@@ -45,113 +46,134 @@ def private_folder(name):
     return Path(cache, "leasequeue-tests", name)
 
 
-def kind_of(name):
-    """Return the kind of a server or database: `mariadb` of `mariadb-11.8`."""
+def server_kind(name):
+    """Return a server name without its version, e.g. `mariadb` for `mariadb-11.8`."""
     return name.partition("-")[0]
 
 
 @functools.cache
 def find(name):
-    """Return the newest usable Program of a name. Raises ServerMissing."""
+    """Return the newest supported Program for a server name, or raise ServerMissing."""
     kind, _, series = name.partition("-")
-    found = [program for program in map(_program, _candidates(name)) if program]
-    programs = [program for program in found if program.kind == kind]
+    installed = [
+        program
+        for program in map(_inspect_executable, _candidate_paths(name))
+        if program
+    ]
+    programs = [program for program in installed if program.kind == kind]
     if series:
         programs = [p for p in programs if f"{p.version}.".startswith(f"{series}.")]
-    usable = [p for p in programs if _numbers(p.version) >= MINIMUM[kind]]
+    usable = [p for p in programs if _parse_version(p.version) >= MIN_VERSIONS[kind]]
     if usable:
-        return max(usable, key=lambda program: _numbers(program.version))
+        return max(usable, key=lambda program: _parse_version(program.version))
     if series:
-        raise ServerMissing(f"{NAMES[kind]} {series} is not installed")
-    needed = f"{NAMES[kind]} {'.'.join(map(str, MINIMUM[kind]))} or newer"
+        raise ServerMissing(f"{DISPLAY_NAMES[kind]} {series} is not installed")
+    needed = f"{DISPLAY_NAMES[kind]} {'.'.join(map(str, MIN_VERSIONS[kind]))} or newer"
     if programs:
         versions = ", ".join(program.version for program in programs)
-        raise ServerMissing(f"{NAMES[kind]} {versions} is too old: needs {needed}")
+        raise ServerMissing(
+            f"{DISPLAY_NAMES[kind]} {versions} is too old: needs {needed}"
+        )
     raise ServerMissing(f"{needed} is not installed")
 
 
-def pooler():
-    """Return the Program of PgBouncer. Raises ServerMissing."""
+def find_pgbouncer():
+    """Return the Program for PgBouncer, or raise ServerMissing."""
     override = os.environ.get("PGBOUNCER")
-    path = Path(override) if override else _on_path("pgbouncer")
+    path = Path(override) if override else _find_on_path("pgbouncer")
     if path is None:
         raise ServerMissing("PgBouncer is not installed")
     return Program("pgbouncer", path, "")
 
 
-def promtool():
-    """Return the path of Prometheus' checker; None if it is not installed."""
-    private = private_folder("prometheus") / "bin"
+def find_promtool():
+    """Return the path of Prometheus' promtool, or None if it is not installed."""
+    private = install_dir("prometheus") / "bin"
     return shutil.which("promtool") or shutil.which("promtool", path=private)
 
 
 @dataclass(frozen=True)
 class Galera:
-    """What makes a MariaDB part of a cluster: a library, and folders to look in besides."""
+    """The paths of a Galera installation, which MariaDB needs to join a cluster.
+
+    `programs` and `libraries` are extra directories to search for executables and
+    shared libraries.
+    """
 
     library: Path
     programs: Path | None = None
     libraries: Path | None = None
 
 
-def galera_folder():
-    """Where `.ci/get-galera` puts Galera."""
-    return private_folder("galera")
+def galera_dir():
+    """Return the directory into which `.ci/get-galera` unpacks Galera."""
+    return install_dir("galera")
 
 
-def galera():
-    """Return the machine's Galera, or the private one. Raises ServerMissing."""
+def find_galera():
+    """Return the system's Galera, or else the unpacked one, or raise ServerMissing."""
     name = "libgalera_smm.so"
     installed = Path("/usr/lib/galera") / name
-    if installed.exists() and _on_path("rsync") and _on_path("wsrep_sst_rsync"):
+    if (
+        installed.exists()
+        and _find_on_path("rsync")
+        and _find_on_path("wsrep_sst_rsync")
+    ):
         return Galera(installed)
-    folder = galera_folder()
-    if (folder / "complete").exists():
-        return Galera(folder / "lib" / name, folder / "bin", folder / "lib")
+    directory = galera_dir()
+    if (directory / "complete").exists():
+        return Galera(directory / "lib" / name, directory / "bin", directory / "lib")
     raise ServerMissing("Galera is not installed")
 
 
-def _candidates(name):
+def _candidate_paths(name):
     kind, _, series = name.partition("-")
-    override = os.environ.get(OVERRIDES[kind])
+    override = os.environ.get(PATH_VARIABLES[kind])
     if override and not series:
         return [Path(override)]
     if kind == "postgres":
-        # Debian and Red Hat keep the servers off the PATH, a folder for each version.
-        places = [
+        # Debian and Red Hat install each PostgreSQL version in its own directory, outside PATH.
+        bin_dirs = [
             *Path("/usr/lib/postgresql").glob("*/bin"),
             *Path("/usr").glob("pgsql-*/bin"),
-            private_folder(name) / "bin",
+            install_dir(name) / "bin",
         ]
-        found = [place / "postgres" for place in places]
-        found += [_on_path("postgres")]
-        return [path for path in found if path and path.with_name("initdb").exists()]
+        paths = [bin_dir / "postgres" for bin_dir in bin_dirs]
+        paths += [_find_on_path("postgres")]
+        return [path for path in paths if path and path.with_name("initdb").exists()]
     programs = {"mariadb": ["mariadbd", "mysqld"], "mysql": ["mysqld"]}[kind]
-    found = [_on_path(program) for program in programs]
-    own = private_folder(name)
-    for folder in [own] if series else [own, *own.parent.glob(f"{name}-*")]:
-        # What .ci/get-server has unpacked, and what micromamba has installed.
-        unpacked = folder / "server"
+    paths = [_find_on_path(program) for program in programs]
+    private_dir = install_dir(name)
+    for directory in (
+        [private_dir]
+        if series
+        else [private_dir, *private_dir.parent.glob(f"{name}-*")]
+    ):
+        # .ci/get-server writes the executable's path to the file `server`, whereas
+        # micromamba installs executables into bin/.
+        unpacked = directory / "server"
         if unpacked.exists():
-            found.append(Path(unpacked.read_text().strip()))
-        found += [folder / "bin" / program for program in programs]
-    return [path for path in found if path and path.exists()]
+            paths.append(Path(unpacked.read_text().strip()))
+        paths += [directory / "bin" / program for program in programs]
+    return [path for path in paths if path and path.exists()]
 
 
-def _on_path(name):
-    # Not resolved: a program looks for its companions beside the name it was called by.
+def _find_on_path(name):
+    # Don't resolve symlinks: a server finds its helper programs relative to the invoked path.
     path = shutil.which(name, path=f"{os.environ.get('PATH', '')}:/usr/sbin")
     return Path(path) if path else None
 
 
-def _program(path):
+def _inspect_executable(path):
+    """Return a Program built from the output of `path --version`, or None if that fails."""
     try:
         process = subprocess.run(
             [path, "--version"], capture_output=True, text=True, timeout=60
         )
     except (OSError, subprocess.TimeoutExpired):
         return None
-    # What comes before may be a path with a number of its own.
+    # Match the text before the version too, since the output may start with a path
+    # containing digits.
     match = re.search(r"(?:Ver|\(PostgreSQL\)) (\d+(\.\d+)+)", process.stdout)
     if process.returncode != 0 or not match:
         return None
@@ -162,5 +184,5 @@ def _program(path):
     return Program(kind, path, match[1])
 
 
-def _numbers(version):
+def _parse_version(version):
     return tuple(map(int, version.split(".")))

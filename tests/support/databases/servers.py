@@ -1,13 +1,13 @@
-"""Run private database servers for the tests, from the machine's own binaries.
+"""Run private database servers for the tests, using the binaries installed on this machine.
 
-    python -m tests.support.databases.servers                   # all that are found, until Ctrl-C
+    python -m tests.support.databases.servers                   # all installed ones, until Ctrl-C
     python -m tests.support.databases.servers postgres mysql    # these two; prints what to export
-    python -m tests.support.databases.servers mysql -- COMMAND  # around one command
-    python -m tests.support.databases.servers mariadb-11.8      # a version beside the machine's own
+    python -m tests.support.databases.servers mysql -- COMMAND  # while one command runs
+    python -m tests.support.databases.servers mariadb-11.8      # a specific release series
 
-Each server listens on a free loopback port, keeps its data in a temporary folder, and is
-stopped by its own process id. Started by root it runs as `nobody`, since PostgreSQL
-refuses root. Needs nothing but the standard library.
+Each server listens on a free loopback port, keeps its data in a temporary directory,
+and is stopped by its process id. If started by root, it runs as `nobody`, because
+PostgreSQL refuses to run as root. This module needs only the standard library.
 """
 
 import argparse
@@ -28,10 +28,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.support.databases import server_programs
-from tests.support.databases.server_programs import OVERRIDES, ServerMissing
+from tests.support.databases.server_programs import PATH_VARIABLES, ServerMissing
 
-START_SECONDS = 180
-STOP_SECONDS = 60
+START_TIMEOUT_SECONDS = 180
+STOP_TIMEOUT_SECONDS = 60
 POSTGRES_SETTINGS = {
     "deadlock_timeout": "200ms",
     "max_connections": "300",
@@ -40,36 +40,37 @@ POSTGRES_SETTINGS = {
 MYSQL_SETTINGS = {
     "character-set-server": "utf8mb4",
     "innodb-use-native-aio": "OFF",
-    "loose-mysqlx": "OFF",  # MySQL's second port, which MariaDB does not have
+    "loose-mysqlx": "OFF",  # Disable MySQL's second port. MariaDB has none.
     "max-connections": "400",
     "performance-schema": "OFF",
     "skip-log-bin": None,
     "skip-name-resolve": None,
-    "socket": "server.sock",  # in the data folder: a path of any length fits
+    # A path relative to the data directory can't exceed the length limit of socket paths.
+    "socket": "server.sock",
 }
-# Durability is what a crash of the *machine* would test. No test does that.
-POSTGRES_UNDURABLE = {
+# Turn off durability for speed. It only matters if the machine crashes, which no test simulates.
+POSTGRES_NON_DURABLE_SETTINGS = {
     "fsync": "off",
     "full_page_writes": "off",
     "synchronous_commit": "off",
 }
-MYSQL_UNDURABLE = {
+MYSQL_NON_DURABLE_SETTINGS = {
     "innodb-doublewrite": "OFF",
     "innodb-flush-log-at-trx-commit": "0",
-    # MySQL's threads for its log spin, on processors that the tests need.
+    # MySQL's log writer threads busy-wait, using CPU time that the tests need.
     "loose-innodb-log-writer-threads": "OFF",
 }
-# Data that need not last is kept in memory, if there is ample room for all servers.
-MEMORY = Path("/dev/shm")
-ROOM_BYTES = 6 * 2**30
+# Non-durable servers keep their data on this RAM disk if it has enough free space for all of them.
+RAM_DISK = Path("/dev/shm")
+RAM_DISK_MIN_FREE_BYTES = 6 * 2**30
 
 
 class ServerFailed(Exception):
-    """A server was found but did not start; the message ends with its log."""
+    """An installed server failed to start. The message ends with the tail of its log."""
 
 
 class Server:
-    """One private server. `url` says where it is once `start()` has returned."""
+    """A database server process owned by the tests. `url` is valid once `start()` returns."""
 
     kind = ""
     stop_signal = signal.SIGTERM
@@ -77,10 +78,12 @@ class Server:
     def __init__(self, program, durable=False, **settings):
         self.program = program
         self.durable = durable
-        # What differs from the usual, by the server's own names, with _ for -.
+        # Overrides of the server's configuration variables, with "_" in place of "-".
         self.settings = settings
-        home = MEMORY if not durable and _memory_has_room() else None
-        self.base = Path(tempfile.mkdtemp(prefix=f"leasequeue-{self.kind}-", dir=home))
+        parent_dir = RAM_DISK if not durable and _ram_disk_has_space() else None
+        self.base = Path(
+            tempfile.mkdtemp(prefix=f"leasequeue-{self.kind}-", dir=parent_dir)
+        )
         self.data = self.base / "data"
         self.log = self.base / "log"
         self.process = None
@@ -88,24 +91,24 @@ class Server:
 
     @property
     def url(self):
-        """Where the server is, in the form that settings.py reads."""
+        """The server's URL, in the format that tests/settings.py reads."""
         return f"{self.kind}://leasequeue@127.0.0.1:{self.port}"
 
     @property
     def variable(self):
-        """Name of the environment variable that settings.py reads the url from."""
+        """The name of the environment variable from which tests/settings.py reads the URL."""
         return f"LEASEQUEUE_TEST_{self.kind.upper()}_URL"
 
     def start(self):
-        """Make the data folder and run the server. Raises ServerFailed."""
+        """Initialize the data directory and start the server, or raise ServerFailed."""
         if os.getuid() == 0:
             shutil.chown(self.base, "nobody")
         self.prepare()
-        # Between the choice of a free port and its use, another process may take it.
+        # Retry, because another process may take the free port before the server binds it.
         for _ in range(3):
             self.port = free_port()
             self.process = self.spawn(self.command())
-            if self._comes_up():
+            if self._wait_until_ready():
                 return
             self.stop_process()
         raise ServerFailed(f"{self.kind} did not start:\n{self.log_tail()}")
@@ -116,17 +119,17 @@ class Server:
         shutil.rmtree(self.base, ignore_errors=True)
 
     def crash(self):
-        """Kill the server as a power cut of its machine would, as far as it can tell."""
+        """Kill the server with SIGKILL, so that it can't shut down cleanly."""
         self.process.kill()
         self.process.wait()
 
-    def revive(self):
-        """Start it again after a crash, where it was. Raises ServerFailed."""
-        # What it had started may still hold its files or its port for a moment.
-        deadline = time.monotonic() + START_SECONDS
+    def restart_after_crash(self):
+        """Restart a crashed server with the same port and data, or raise ServerFailed."""
+        # Retry, because the old server's subprocesses may still hold its files or port.
+        deadline = time.monotonic() + START_TIMEOUT_SECONDS
         while time.monotonic() < deadline:
             self.process = self.spawn(self.command())
-            if self._comes_up():
+            if self._wait_until_ready():
                 return
             self.stop_process()
         raise ServerFailed(f"{self.kind} did not start again:\n{self.log_tail()}")
@@ -137,14 +140,14 @@ class Server:
         if self.process.poll() is None:
             self.process.send_signal(self.stop_signal)
             try:
-                self.process.wait(STOP_SECONDS)
+                self.process.wait(STOP_TIMEOUT_SECONDS)
             except subprocess.TimeoutExpired:
                 self.process.kill()
                 self.process.wait()
         self.process = None
 
     def spawn(self, command):
-        """Start `command` as an unprivileged user, out of reach of the terminal's Ctrl-C."""
+        """Start `command` as an unprivileged user, in a session that Ctrl-C doesn't reach."""
         user = {}
         if os.getuid() == 0:
             account = pwd.getpwnam("nobody")
@@ -166,19 +169,20 @@ class Server:
             )
 
     def environment(self):
-        # A folder of its own for temporary files too: each MariaDB and MySQL that starts
-        # removes what looks like a left-over of its own from there.
-        own = {"HOME": str(self.base), "TMPDIR": str(self.base), "LC_ALL": "C"}
-        return {**os.environ, **own}
+        # Give each server its own TMPDIR. On startup, MariaDB and MySQL delete files
+        # there that look like their leftovers, which could belong to another running
+        # server.
+        overrides = {"HOME": str(self.base), "TMPDIR": str(self.base), "LC_ALL": "C"}
+        return {**os.environ, **overrides}
 
     def run(self, command):
-        """Run `command` to its end like `spawn()`. Raises ServerFailed."""
+        """Run `command` with `spawn()` and wait for it. Raise ServerFailed if it fails."""
         process = self.spawn(command)
-        if process.wait(START_SECONDS) != 0:
+        if process.wait(START_TIMEOUT_SECONDS) != 0:
             raise ServerFailed(f"{command[0]} failed:\n{self.log_tail()}")
 
     def log_tail(self):
-        """The end of what the server and its set-up printed."""
+        """Return the end of the output of the server and its setup commands."""
         return self.log.read_text(errors="replace")[-4000:]
 
     def prepare(self):
@@ -190,8 +194,8 @@ class Server:
     def is_ready(self):
         raise NotImplementedError
 
-    def _comes_up(self):
-        deadline = time.monotonic() + START_SECONDS
+    def _wait_until_ready(self):
+        deadline = time.monotonic() + START_TIMEOUT_SECONDS
         while time.monotonic() < deadline and self.process.poll() is None:
             if self.is_ready():
                 return True
@@ -201,7 +205,8 @@ class Server:
 
 class Postgres(Server):
     kind = "postgres"
-    stop_signal = signal.SIGINT  # fast: open connections are ended
+    # SIGINT requests a fast shutdown, which closes open connections.
+    stop_signal = signal.SIGINT
 
     def prepare(self):
         initdb = self.program.path.with_name("initdb")
@@ -209,37 +214,41 @@ class Postgres(Server):
         self.run([initdb, "-D", self.data, "-U", "leasequeue", *options])
 
     def command(self):
-        chosen = POSTGRES_SETTINGS | ({} if self.durable else POSTGRES_UNDURABLE)
-        chosen |= self.settings
-        settings = [f"--{name}={value}" for name, value in chosen.items()]
-        place = ["-D", self.data, "-h", "127.0.0.1", "-p", self.port]
-        return [self.program.path, *place, *settings]
+        config = POSTGRES_SETTINGS | (
+            {} if self.durable else POSTGRES_NON_DURABLE_SETTINGS
+        )
+        config |= self.settings
+        settings = [f"--{name}={value}" for name, value in config.items()]
+        location_args = ["-D", self.data, "-h", "127.0.0.1", "-p", self.port]
+        return [self.program.path, *location_args, *settings]
 
     def is_ready(self):
         try:
             status = (self.data / "postmaster.pid").read_text().splitlines()
         except FileNotFoundError:
             return False
-        # A server that was killed leaves the file behind, and it says that it is ready.
+        # Compare the pid, because a killed server leaves a postmaster.pid with status "ready".
         is_own = status[:1] == [str(self.process.pid)]
         return is_own and len(status) > 7 and status[7].strip() in ("ready", "standby")
 
 
 class MySQL(Server):
     kind = "mysql"
-    zone = "SYSTEM"
+    time_zone = "SYSTEM"
 
     def prepare(self):
-        self.run([self.program.path, *self.place(), "--initialize-insecure"])
+        self.run([self.program.path, *self.base_arguments(), "--initialize-insecure"])
 
     @property
     def pid_file(self):
         return self.base / "pid"
 
-    def place(self):
-        # It must come first, and a script around the server may have it already.
-        first = [] if _has_it_already(self.program.path) else ["--no-defaults"]
-        return [*first, f"--datadir={self.data}"]
+    def base_arguments(self):
+        # --no-defaults must be the first argument, but a wrapper script may already pass it.
+        no_defaults = (
+            [] if _wrapper_passes_no_defaults(self.program.path) else ["--no-defaults"]
+        )
+        return [*no_defaults, f"--datadir={self.data}"]
 
     def command(self):
         users = self.base / "users.sql"
@@ -247,27 +256,28 @@ class MySQL(Server):
             "CREATE USER IF NOT EXISTS leasequeue@'%';\n"
             "GRANT ALL ON *.* TO leasequeue@'%' WITH GRANT OPTION;\n"
         )
-        chosen = MYSQL_SETTINGS | ({} if self.durable else MYSQL_UNDURABLE)
-        chosen |= {name.replace("_", "-"): v for name, v in self.settings.items()}
+        config = MYSQL_SETTINGS | ({} if self.durable else MYSQL_NON_DURABLE_SETTINGS)
+        config |= {name.replace("_", "-"): v for name, v in self.settings.items()}
         settings = [
             f"--{name}" if value is None else f"--{name}={value}"
-            for name, value in chosen.items()
+            for name, value in config.items()
         ]
         return [
             self.program.path,
-            *self.place(),
+            *self.base_arguments(),
             "--bind-address=127.0.0.1",
             f"--port={self.port}",
-            f"--default-time-zone={self.zone}",
+            f"--default-time-zone={self.time_zone}",
             f"--init-file={users}",
             f"--pid-file={self.pid_file}",
             *settings,
         ]
 
     def is_ready(self):
-        # A server that takes connections sends a greeting whose fifth byte is the
-        # protocol's number; the init file has been run by then. Another's may have taken the
-        # port, of which this one learns before it writes down its own id.
+        # A server that accepts connections has run its init file, and sends a greeting
+        # whose fifth byte is the protocol version. Check the pid file first, in case
+        # another server has taken the port: this one writes the file only after binding
+        # it.
         with contextlib.suppress(OSError):
             if self.pid_file.read_text().strip() != str(self.process.pid):
                 return False
@@ -279,44 +289,52 @@ class MySQL(Server):
 
 class MariaDB(MySQL):
     kind = "mariadb"
-    # Django leaves the session's time zone alone on MySQL and MariaDB, so a server that is
-    # not in UTC shows every time that was taken from the wrong clock.
-    zone = "+05:00"
+    # Django doesn't set the session time zone on MySQL and MariaDB. Running the server
+    # outside UTC exposes any timestamp that was taken from the wrong clock.
+    time_zone = "+05:00"
 
     def prepare(self):
-        folder = self.program.path.parent.parent
-        own = folder / "bin" / "mariadb-install-db"
-        install = own if own.exists() else shutil.which("mariadb-install-db")
+        basedir = self.program.path.parent.parent
+        bundled_script = basedir / "bin" / "mariadb-install-db"
+        install = (
+            bundled_script
+            if bundled_script.exists()
+            else shutil.which("mariadb-install-db")
+        )
         if install is None:
             raise ServerFailed("mariadb-install-db is not on the PATH")
         options = ["--auth-root-authentication-method=normal", "--skip-test-db"]
-        if install == own:
-            options.append(f"--basedir={folder}")
-        self.run([install, *self.place(), *options])
+        if install == bundled_script:
+            options.append(f"--basedir={basedir}")
+        self.run([install, *self.base_arguments(), *options])
 
 
-KINDS = {cls.kind: cls for cls in (Postgres, MariaDB, MySQL)}
+SERVER_CLASSES = {cls.kind: cls for cls in (Postgres, MariaDB, MySQL)}
 
 
 def environment(servers):
-    """Return the variables that lead settings.py to these servers.
+    """Return the environment variables that point tests/settings.py at these servers.
 
-    Tests that start a server of their own take the same program.
+    They include the paths of the executables, so that tests that start their own server
+    use the same version.
     """
     urls = {server.variable: server.url for server in servers}
-    programs = {OVERRIDES[server.kind]: str(server.program.path) for server in servers}
+    programs = {
+        PATH_VARIABLES[server.kind]: str(server.program.path) for server in servers
+    }
     return urls | programs
 
 
 @contextlib.contextmanager
-def running(programs, durable=False, **settings):
-    """Run a server for each of `programs` at once; yields them, stops them at the end.
+def run_servers(programs, durable=False, **settings):
+    """Start a server for each of `programs` concurrently, yield them, and stop them on exit.
 
-    `durable`: whether what is committed would outlast a crash of the machine. `settings`:
-    see Server.
+    If `durable` is true, commits would survive a crash of the machine. `settings`
+    override the servers' configuration variables.
     """
     servers = [
-        KINDS[program.kind](program, durable, **settings) for program in programs
+        SERVER_CLASSES[program.kind](program, durable, **settings)
+        for program in programs
     ]
     try:
         with ThreadPoolExecutor() as pool:
@@ -327,42 +345,47 @@ def running(programs, durable=False, **settings):
             server.stop()
 
 
-def _memory_has_room():
-    return os.access(MEMORY, os.W_OK) and shutil.disk_usage(MEMORY).free > ROOM_BYTES
+def _ram_disk_has_space():
+    return (
+        os.access(RAM_DISK, os.W_OK)
+        and shutil.disk_usage(RAM_DISK).free > RAM_DISK_MIN_FREE_BYTES
+    )
 
 
-def _has_it_already(path):
+def _wrapper_passes_no_defaults(path):
+    """Return whether `path` is a wrapper script that already passes --no-defaults."""
     with path.open("rb") as file:
         is_script = file.read(2) == b"#!"
         lines = file.read(4000).splitlines() if is_script else []
     return any(b" --no-defaults" in line for line in lines if line[:1] != b"#")
 
 
-# One may not be in use yet.
-_given = set()
+# Ports that free_port() has returned. They aren't reused, as a server may not have bound one yet.
+_allocated_ports = set()
 
 
 def free_port():
-    """Return a port that is free, and that the system gives to no client meanwhile."""
-    given = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()
+    """Return a free port, preferring one outside the ephemeral range that clients use."""
+    ephemeral_range = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()
     ports = [
         n
         for n in range(10_000, 65_536)
-        if not int(given[0]) <= n <= int(given[1]) and n not in _given
+        if not int(ephemeral_range[0]) <= n <= int(ephemeral_range[1])
+        and n not in _allocated_ports
     ]
     for port in [*random.sample(ports, len(ports)), 0]:
         with socket.socket() as probe, contextlib.suppress(OSError):
             probe.bind(("127.0.0.1", port))
             port = probe.getsockname()[1]
-            _given.add(port)
+            _allocated_ports.add(port)
             return port
     raise ServerFailed("No port is free")
 
 
 def stop_on_signals():
-    """Make a polite end of this process run the `finally` clauses."""
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, lambda number, frame: sys.exit(128 + number))
+    """Raise SystemExit on SIGTERM and SIGHUP, so that `finally` clauses run."""
+    for signum in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(signum, lambda signum, frame: sys.exit(128 + signum))
 
 
 def main(arguments):
@@ -377,10 +400,12 @@ def main(arguments):
     parser.add_argument("names", nargs="*", metavar="SERVER")
     names = parser.parse_args(arguments).names
     for name in names:
-        if server_programs.kind_of(name) not in KINDS:
-            parser.error(f"no such server: {name}; there are {', '.join(KINDS)}")
+        if server_programs.server_kind(name) not in SERVER_CLASSES:
+            parser.error(
+                f"no such server: {name}; there are {', '.join(SERVER_CLASSES)}"
+            )
     programs = []
-    for name in names or KINDS:
+    for name in names or SERVER_CLASSES:
         try:
             programs.append(server_programs.find(name))
         except ServerMissing as missing:
@@ -388,7 +413,7 @@ def main(arguments):
                 parser.error(str(missing))
             print(f"# {missing}")
     stop_on_signals()
-    with running(programs) as servers, contextlib.suppress(KeyboardInterrupt):
+    with run_servers(programs) as servers, contextlib.suppress(KeyboardInterrupt):
         variables = environment(servers)
         if command:
             return subprocess.call(command, env={**os.environ, **variables})

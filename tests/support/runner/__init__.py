@@ -1,1 +1,1 @@
-"""The parts of `python3 -m tests`. They must be importable without Django."""
+"""The modules behind `python3 -m tests`. They must be importable without Django."""

@@ -1,40 +1,42 @@
-"""Say which tests `python3 -m tests` runs on which Python, Django and database.
+"""Define which tests `python3 -m tests` runs on each Python, Django and database.
 
-The usual run has one Python, every test on SQLite, and on each server what a server can
-change: statements, locks, races, lost connections. It leaves out the tests marked `slow`, so that
-CI ends within 15 minutes. `--matrix` has them, and all versions that are supported.
+The default run uses one Python. It runs every test on SQLite, and on each database
+server the tests that depend on the server: SQL, locks, races and lost connections. It
+skips tests marked `slow`, so that CI finishes within 15 minutes. `--matrix` includes
+those tests and covers all supported versions.
 """
 
 from example_project import bootstrap
-from tests.support.databases.server_programs import kind_of
+from tests.support.databases.server_programs import server_kind
 
-# Python series and the newest Django that is tested with it.
-PAIRS = {"3.11": "5.2", "3.12": "6.0", "3.13": "6.1", "3.14": "6.1"}
-# Databases by the names of server_programs.
+# Maps each Python version to the newest Django version that is tested with it.
+DJANGO_BY_PYTHON = {"3.11": "5.2", "3.12": "6.0", "3.13": "6.1", "3.14": "6.1"}
+# The databases of the default run, named as in server_programs.py.
 DATABASES = ["sqlite", "postgres", "mysql", "mariadb-11.8"]
-# Those of the whole matrix: of each kind the newest, then an older one. The locks of
-# MariaDB 10.11 differ: from 11.6 on an UPDATE waits for rows that it only looks at.
+# The full matrix uses the newest version of each server and an older one. MariaDB 10.11
+# locks differently: since 11.6, an UPDATE also waits for rows that it only examines.
 NEWEST_SERVERS = ["postgres-18", "mysql-9", "mariadb-11.8"]
 OLDER_SERVERS = ["postgres-15", "mysql-8.4", "mariadb-10.11"]
 
 
-def _files(folder, *names):
-    return [f"tests/{folder}/test_{name}.py" for name in names]
+def _test_paths(directory, *names):
+    return [f"tests/{directory}/test_{name}.py" for name in names]
 
 
-# Tests of transactions that race for the same rows, and of workers that are stopped and
-# killed. They start threads and processes and mostly wait, so they run beside the others.
-RACES, KILLS = "tests/concurrency", "tests/crash"
-# Races between whole workers. Their statements are raced by the others, so that one server
-# and SQLite are enough for these.
-RACES_OF_WORKERS = _files("concurrency", "queues", "idle", "workers")
-# What workers do when the server is cut off or behind a pooler.
-LOST_SERVERS = _files("crash", "connection_lost", "half_open", "pooler")
-# What workers do when the server is full or read-only. These start their own server, which is
-# slow on MySQL.
-FULL_OR_READ_ONLY_SERVERS = _files("crash", "max_connections", "read_only")
-# Half of the tests that stop and kill, so that both halves end at about one time.
-STOPS = _files(
+# Tests of transactions that race for the same rows, and of workers that are stopped or
+# killed. They mostly wait for threads and processes, so they run in parallel with other
+# tests.
+RACE_TESTS, CRASH_TESTS = "tests/concurrency", "tests/crash"
+# Races between complete workers. Other tests cover the races between their statements,
+# so these run only on SQLite and one server.
+WORKER_RACE_TESTS = _test_paths("concurrency", "queues", "idle", "workers")
+# Tests of workers whose server is unreachable or behind a connection pooler.
+CONNECTION_LOSS_TESTS = _test_paths("crash", "connection_lost", "half_open", "pooler")
+# Tests of workers whose server is out of connections or read-only. They start their own
+# server, which is slow on MySQL.
+FULL_OR_READ_ONLY_SERVER_TESTS = _test_paths("crash", "max_connections", "read_only")
+# About half of tests/crash, split off so that both halves take about the same time.
+STOP_TESTS = _test_paths(
     "crash",
     "cancel",
     "frozen",
@@ -43,19 +45,19 @@ STOPS = _files(
     "steps",
     "timeout",
 )
-# The admin in a real browser, where neither Python nor the database makes a difference.
-BROWSER = "tests/browser"
-# The built package, the demo, and projects that are set up as the manual says.
-PROJECTS = [
-    *_files("crash", "demo", "deployment", "readme", "tutorial"),
-    *_files("unit", "bare_project", "packaging"),
+# Tests of the admin in a real browser. They don't depend on the Python version or the database.
+BROWSER_TESTS = "tests/browser"
+# Tests of the built package, the demo, and projects that are set up by following the docs.
+PROJECT_TESTS = [
+    *_test_paths("crash", "demo", "deployment", "readme", "tutorial"),
+    *_test_paths("unit", "bare_project", "packaging"),
 ]
-# Parts that run only with --checks: a change of the queue seldom breaks them, and they are slow.
-WITH_CHECKS = {"browser", "projects"}
-# Whether the benchmarks run.
-BENCHMARKS = "tests/crash/test_benchmarks.py"
-# What meets SQL that this package writes itself, or changes as Django has written it.
-STATEMENTS = _files(
+# These parts run only with --checks, because they are slow and queue changes rarely break them.
+CHECKS_ONLY_PARTS = {"browser", "projects"}
+# Smoke tests that check that the benchmarks still run.
+BENCHMARK_TESTS = "tests/crash/test_benchmarks.py"
+# Tests of SQL that this package writes itself, or that it modifies after Django generates it.
+SQL_TESTS = _test_paths(
     "database",
     "cancel",
     "claim",
@@ -92,9 +94,9 @@ STATEMENTS = _files(
     "trends",
     "why",
 )
-# What has code of its own for each database beside that, or comes out otherwise where a
-# transaction sees, locks or assigns in another way.
-PER_DATABASE = _files(
+# Further tests of database-specific code, or of behaviour that depends on how a
+# database isolates transactions, locks rows or evaluates assignments.
+DATABASE_SPECIFIC_TESTS = _test_paths(
     "database",
     "index_hints",
     "private_api_connections",
@@ -119,9 +121,9 @@ PER_DATABASE = _files(
     "idle_watch",
     "statement_cancel",
 )
-# What SQLite skips or can't show, and one server is enough for: pools, sessions and their limits,
-# and a transaction that goes on after a statement was refused.
-ON_POSTGRES = _files(
+# Tests that need a server, but only one: connection pools, sessions and their timeouts,
+# and transactions that continue after a failed statement.
+EXTRA_POSTGRES_TESTS = _test_paths(
     "database",
     "change",
     "statement_timeout",
@@ -130,9 +132,10 @@ ON_POSTGRES = _files(
     "sessions",
     "tracing",
 )
-# MySQL and MariaDB get the same SQL, so the usual run has most of it on MariaDB, whose time zone
-# and locks show more. MySQL has what meets its own ids, types, errors, snapshots and plans.
-ON_MYSQL = _files(
+# MySQL and MariaDB get the same SQL, so the default run tests most of it on MariaDB,
+# whose time zone and locking expose more bugs. MySQL runs only the tests that depend on
+# its own ids, types, errors, snapshots and query plans.
+MYSQL_TESTS = _test_paths(
     "database",
     "private_api_connections",
     "claim",
@@ -155,15 +158,17 @@ ON_MYSQL = _files(
     "session_reset",
     "settle",
 )
-# Tests of processes, signals and options, whose statements other tests send to every server.
-# The whole matrix has them on SQLite and PostgreSQL.
-ABOUT_PROCESSES = [
-    *_files("crash", "backend", "hooks", "poison", "recycling", "sigterm", "timeout"),
-    *_files("database", "backend_runs", "hooks_docs", "readme", "steps_docs"),
+# Tests of processes, signals and options. Other tests cover their SQL on every server,
+# so the full matrix runs these only on SQLite and PostgreSQL.
+PROCESS_TESTS = [
+    *_test_paths(
+        "crash", "backend", "hooks", "poison", "recycling", "sigterm", "timeout"
+    ),
+    *_test_paths("database", "backend_runs", "hooks_docs", "readme", "steps_docs"),
 ]
-# The files of tests/database that start most processes. They are a part of their own on
-# SQLite, where the rest would otherwise end last.
-COMMANDS = _files(
+# The files in tests/database that start the most processes. On SQLite they run as a
+# separate part, because the remaining tests would otherwise finish last.
+COMMAND_TESTS = _test_paths(
     "database",
     "backend_runs",
     "migrations",
@@ -172,14 +177,15 @@ COMMANDS = _files(
     "runjobs",
     "supervisor",
 )
-ADMIN = "tests/admin"
-# The comparison with the reference model: on SQLite and PostgreSQL, and in the whole matrix on
-# every database. Its fixed examples are quick enough for MariaDB too.
-MODEL = "tests/model"
-MODEL_EXAMPLES = _files("model", "examples")
-# What differs between Djangos but meets no more of a database than a row that is stored and
-# read: commands, and Django's own tasks.
-PER_DJANGO = _files(
+ADMIN_TESTS = "tests/admin"
+# Tests that compare the queue with the reference model. They run on SQLite and
+# PostgreSQL, and in the full matrix on every database. The fixed examples are fast
+# enough to run on MariaDB too.
+MODEL_TESTS = "tests/model"
+MODEL_EXAMPLE_TESTS = _test_paths("model", "examples")
+# Tests that depend on the Django version but only store and read rows, such as those of
+# management commands and django.tasks.
+DJANGO_SPECIFIC_TESTS = _test_paths(
     "database",
     "backend_docs",
     "backend_options",
@@ -193,15 +199,17 @@ PER_DJANGO = _files(
     "private_api_transactions",
     "runjobs",
 )
-# What meets what differs between Pythons: signals, child processes, how a run is interrupted,
-# SQLite's driver; and README's first commands.
-PER_PYTHON = [
-    *_files("concurrency", "sqlite", "workers"),
-    *_files("crash", "cancel", "demo", "readme", "sigkill", "sigterm", "timeout"),
+# Tests that depend on the Python version: signals, child processes, interrupting a
+# task, the sqlite3 driver, and the first commands in the README.
+PYTHON_SPECIFIC_TESTS = [
+    *_test_paths("concurrency", "sqlite", "workers"),
+    *_test_paths("crash", "cancel", "demo", "readme", "sigkill", "sigterm", "timeout"),
 ]
-# What meets neither Django nor Python nor a database, but the package's own files.
-OWN_FILES = _files("unit", "catalog", "layers", "packaging", "private_names", "site")
-# In the order in which they start: the longest first, so that all end at about one time.
+# Tests that check the package's own files and don't depend on Django, Python or the database.
+PACKAGE_FILE_TESTS = _test_paths(
+    "unit", "catalog", "layers", "packaging", "private_names", "site"
+)
+# The parts of the suite in starting order. The slowest start first, so that all finish together.
 PARTS = [
     "kills",
     "stops",
@@ -216,89 +224,126 @@ PARTS = [
     "model",
     "chosen",
 ]
-# For every run. Python's bytecode is kept even where the environment forbids it: the tests
-# start hundreds of processes, which would compile the package again. `-X dev` guards the
-# memory of C code as well, for a tenth more time; there is none here.
-FOR_SPEED = {
+# Environment variables that speed up every run. Bytecode caching is forced on, because
+# the tests start hundreds of processes that would each recompile the package.
+# PYTHONMALLOC disables the memory checks of `-X dev`, which add 10% to the time and
+# only help with C code, of which this package has none.
+SPEEDUP_ENV = {
     "PYTHONDONTWRITEBYTECODE": "",
     "PYTHONPYCACHEPREFIX": str(bootstrap.FOLDER / "bytecode"),
     "PYTHONMALLOC": "pymalloc",
 }
-# For the whole matrix: more jobs for many workers, more rounds of storms, more random calls.
-FOR_DEPTH = {
+# Environment variables for the full matrix: more jobs, more stress test rounds and more seeds.
+FULL_MATRIX_ENV = {
     "LEASEQUEUE_TEST_JOBS": "10000",
     "LEASEQUEUE_TEST_ROUNDS": "3",
     "LEASEQUEUE_TEST_SEEDS": "1-200",
 }
 
 
-def usual(database, *, is_matrix=False):
-    """Return the parts of the usual run on a database: name -> pytest's arguments."""
+def default_parts(database, *, is_matrix=False):
+    """Return the parts of the default run on `database`, as {part name: pytest arguments}."""
     if database == "sqlite":
         return {
-            "kills": _without([KILLS], BENCHMARKS, *STOPS, *PROJECTS),
-            "stops": STOPS,
-            "others": _without(
-                ["tests"], RACES, KILLS, BROWSER, ADMIN, MODEL, *COMMANDS, "tests/unit"
+            "kills": _without(
+                [CRASH_TESTS], BENCHMARK_TESTS, *STOP_TESTS, *PROJECT_TESTS
             ),
-            "commands": COMMANDS,
-            "admin": [ADMIN],
-            "model": [MODEL],
-            "races": [RACES],
-            "browser": [BROWSER],
-            "projects": PROJECTS,
-            "units": _without(["tests/unit"], *PROJECTS),
+            "stops": STOP_TESTS,
+            "others": _without(
+                ["tests"],
+                RACE_TESTS,
+                CRASH_TESTS,
+                BROWSER_TESTS,
+                ADMIN_TESTS,
+                MODEL_TESTS,
+                *COMMAND_TESTS,
+                "tests/unit",
+            ),
+            "commands": COMMAND_TESTS,
+            "admin": [ADMIN_TESTS],
+            "model": [MODEL_TESTS],
+            "races": [RACE_TESTS],
+            "browser": [BROWSER_TESTS],
+            "projects": PROJECT_TESTS,
+            "units": _without(["tests/unit"], *PROJECT_TESTS),
         }
-    races = [RACES]
-    if kind_of(database) != "postgres":
-        races = _without(races, *RACES_OF_WORKERS)
+    races = [RACE_TESTS]
+    if server_kind(database) != "postgres":
+        races = _without(races, *WORKER_RACE_TESTS)
     if database == "mariadb-10.11":
         return {"races": races}
-    parts = {"races": races, "statements": [*STATEMENTS, *PER_DATABASE]}
-    if kind_of(database) == "postgres":
-        parts["statements"] += ON_POSTGRES
+    parts = {"races": races, "statements": [*SQL_TESTS, *DATABASE_SPECIFIC_TESTS]}
+    if server_kind(database) == "postgres":
+        parts["statements"] += EXTRA_POSTGRES_TESTS
         if not is_matrix:
-            parts["model"] = [MODEL]
-    if kind_of(database) == "mariadb":
-        parts["statements"] += MODEL_EXAMPLES
-    if kind_of(database) == "mysql" and not is_matrix:
-        parts["statements"] = ON_MYSQL
-    if kind_of(database) != "mariadb":
-        parts["kills"] = [*LOST_SERVERS]
-        if kind_of(database) == "postgres":
-            parts["kills"] += _files("crash", "platforms")
-        if kind_of(database) == "postgres" or is_matrix:
-            parts["kills"] += FULL_OR_READ_ONLY_SERVERS
+            parts["model"] = [MODEL_TESTS]
+    if server_kind(database) == "mariadb":
+        parts["statements"] += MODEL_EXAMPLE_TESTS
+    if server_kind(database) == "mysql" and not is_matrix:
+        parts["statements"] = MYSQL_TESTS
+    if server_kind(database) != "mariadb":
+        parts["kills"] = [*CONNECTION_LOSS_TESTS]
+        if server_kind(database) == "postgres":
+            parts["kills"] += _test_paths("crash", "platforms")
+        if server_kind(database) == "postgres" or is_matrix:
+            parts["kills"] += FULL_OR_READ_ONLY_SERVER_TESTS
     return parts
 
 
-def whole(database, *, is_newest, is_oldest):
-    """Return the parts of the whole matrix for a database and one of the Pythons.
+def full_matrix_parts(database, *, is_newest, is_oldest):
+    """Return the parts of the full matrix for `database` and one Python version.
 
-    The newest Python has every file on SQLite and the newest servers, but for tests/unit and
-    the browser, which know no server, and ABOUT_PROCESSES. The oldest has on SQLite all but
-    races and kills that meet neither Django nor Python, and its statements on the newest
-    servers. Those between have on SQLite what differs between Djangos.
+    The newest Python runs every file on SQLite and the newest servers. The exceptions
+    are tests/unit and the browser tests, which use no server, and PROCESS_TESTS.
+
+    The oldest Python runs SQL_TESTS on the newest servers. On SQLite it runs everything
+    except the race and crash tests that depend on neither Django nor Python. The
+    versions in between run the Django-dependent tests on SQLite.
     """
     if database in OLDER_SERVERS:
-        return usual(database, is_matrix=True) if is_newest else {}
+        return default_parts(database, is_matrix=True) if is_newest else {}
     if database != "sqlite":
         if not is_newest:
-            return {"statements": STATEMENTS} if is_oldest else {}
-        elsewhere = [] if kind_of(database) == "postgres" else ABOUT_PROCESSES
+            return {"statements": SQL_TESTS} if is_oldest else {}
+        excluded = [] if server_kind(database) == "postgres" else PROCESS_TESTS
         others = _without(
-            ["tests"], RACES, KILLS, BROWSER, MODEL, "tests/unit", *elsewhere
+            ["tests"],
+            RACE_TESTS,
+            CRASH_TESTS,
+            BROWSER_TESTS,
+            MODEL_TESTS,
+            "tests/unit",
+            *excluded,
         )
-        kills = _without([KILLS], *elsewhere)
-        return {"kills": kills, "races": [RACES], "others": others, "model": [MODEL]}
+        kills = _without([CRASH_TESTS], *excluded)
+        return {
+            "kills": kills,
+            "races": [RACE_TESTS],
+            "others": others,
+            "model": [MODEL_TESTS],
+        }
     if is_newest:
-        return {**usual(database), "kills": _without([KILLS], *STOPS, *PROJECTS)}
+        return {
+            **default_parts(database),
+            "kills": _without([CRASH_TESTS], *STOP_TESTS, *PROJECT_TESTS),
+        }
     if is_oldest:
-        others = _without(["tests"], RACES, KILLS, BROWSER, MODEL, *OWN_FILES)
-        return {"kills": PER_PYTHON, "others": others, "model": MODEL_EXAMPLES}
+        others = _without(
+            ["tests"],
+            RACE_TESTS,
+            CRASH_TESTS,
+            BROWSER_TESTS,
+            MODEL_TESTS,
+            *PACKAGE_FILE_TESTS,
+        )
+        return {
+            "kills": PYTHON_SPECIFIC_TESTS,
+            "others": others,
+            "model": MODEL_EXAMPLE_TESTS,
+        }
     return {
-        "units": _without(["tests/unit"], *OWN_FILES),
-        "statements": [*STATEMENTS, *PER_DJANGO],
+        "units": _without(["tests/unit"], *PACKAGE_FILE_TESTS),
+        "statements": [*SQL_TESTS, *DJANGO_SPECIFIC_TESTS],
     }
 
 

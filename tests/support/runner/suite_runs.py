@@ -1,4 +1,4 @@
-"""Run the tests' commands side by side, each with its log, and count their results."""
+"""Run test commands in parallel, each with its own log file, and count their results."""
 
 import os
 import re
@@ -12,22 +12,30 @@ from pathlib import Path
 
 from example_project import bootstrap
 
-# The longest takes half an hour; one that hangs is ended sooner by pytest's own limit.
-RUN_SECONDS = 90 * 60
-STOP_SECONDS = 60
-RESULTS = bootstrap.FOLDER / "results"
-# pytest's own last line: "=== 3 failed, 12 passed, 1 skipped in 4.56s ==="
-SUMMARY = re.compile(
+# The longest run takes half an hour. pytest's own timeout stops a hung test before this one does.
+RUN_TIMEOUT_SECONDS = 90 * 60
+STOP_TIMEOUT_SECONDS = 60
+RESULTS_DIR = bootstrap.FOLDER / "results"
+# Matches pytest's summary line: "=== 3 failed, 12 passed, 1 skipped in 4.56s ==="
+SUMMARY_LINE = re.compile(
     r"^=* ?(no tests ran|\d+ \w+(, \d+ \w+)*) in [\d.]+s.*$", re.MULTILINE
 )
-WORDS = ["failed", "passed", "skipped", "deselected", "xfailed", "xpassed", "warnings"]
-WORDS += ["errors"]
-NO_TESTS = 5  # pytest's exit code
+RESULT_CATEGORIES = [
+    "failed",
+    "passed",
+    "skipped",
+    "deselected",
+    "xfailed",
+    "xpassed",
+    "warnings",
+]
+RESULT_CATEGORIES += ["errors"]
+NO_TESTS_EXIT_CODE = 5
 
 
 @dataclass
 class Run:
-    """One command with its log, and how it ended."""
+    """A command to run, with its log file and its result."""
 
     name: str
     command: list[str]
@@ -39,72 +47,77 @@ class Run:
 
     @property
     def log(self):
-        return RESULTS / f"{self.name.replace(' ', '-')}.log"
+        return RESULTS_DIR / f"{self.name.replace(' ', '-')}.log"
 
     @property
     def passed(self):
-        return self.exit_code == 0 or (self.is_pytest and self.exit_code == NO_TESTS)
+        return self.exit_code == 0 or (
+            self.is_pytest and self.exit_code == NO_TESTS_EXIT_CODE
+        )
 
     @property
     def result(self):
-        """What the table says of it."""
+        """The text shown for this run in the table of results."""
         if self.exit_code is None:
             return "not run"
         if not self.is_pytest:
             return "passed" if self.passed else "failed"
-        return in_words(self.counts) or "no tests"
+        return format_counts(self.counts) or "no tests"
 
     def finish(self, exit_code):
-        """Take the exit code, and the counts from the log."""
+        """Record the exit code and parse the test counts from the log."""
         self.exit_code = exit_code
         if self.is_pytest:
-            self.counts = counted(self.log.read_text(errors="replace"))
+            self.counts = parse_counts(self.log.read_text(errors="replace"))
         else:
             self.counts = {self.result: 1}
         if not self.passed and not self.counts.keys() & {"failed", "errors"}:
-            self.counts["errors"] = 1  # it fell over before it could count
+            # The command failed without reporting a failed test.
+            self.counts["errors"] = 1
 
 
 class Runner:
-    """Runs several commands at a time, and ends them all if it is told to stop."""
+    """A pool that runs several commands in parallel and can stop them all."""
 
-    def __init__(self, jobs, show):
+    def __init__(self, jobs, on_finished):
         self.jobs = jobs
-        self.show = show
+        self.on_finished = on_finished
         self._processes = {}
         self._stopping = False
         self._lock = threading.Lock()
 
     def run(self, runs):
-        """Run them in order, `jobs` at a time, and return when all have ended."""
+        """Start the runs in order, `jobs` at a time, and wait until all have finished."""
         with ThreadPoolExecutor(self.jobs) as pool:
             try:
                 list(pool.map(self._run, runs))
-            except BaseException:  # Ctrl-C too: the pool waits for its threads
+            # Stop on Ctrl-C too, because leaving the block waits for the pool's threads.
+            except BaseException:
                 self.stop()
                 raise
 
     def running(self):
-        """Return the names of what is running now."""
+        """Return the names of the runs that are in progress."""
         with self._lock:
             return list(self._processes)
 
     def stop(self):
-        """End what runs and start no more."""
+        """Stop the running commands and don't start any more."""
         with self._lock:
             self._stopping = True
             processes = list(self._processes.values())
         for process in processes:
-            process.send_signal(signal.SIGINT)  # pytest then tears its fixtures down
+            # SIGINT lets pytest tear down its fixtures.
+            process.send_signal(signal.SIGINT)
         for process in processes:
-            _end(process)
+            _wait_or_kill(process)
 
     def _run(self, run):
         started = time.monotonic()
-        mark = re.sub(r"\W", "_", f"{os.getpid()}x{run.name}")
+        run_id = re.sub(r"\W", "_", f"{os.getpid()}x{run.name}")
         environment = {**os.environ, **run.environment}
         if run.is_pytest:
-            environment["LEASEQUEUE_TEST_RUN"] = mark
+            environment["LEASEQUEUE_TEST_RUN"] = run_id
         with run.log.open("wb") as log:
             with self._lock:
                 if self._stopping:
@@ -116,60 +129,61 @@ class Runner:
                     stderr=log,
                     cwd=bootstrap.ROOT,
                     env=environment,
-                    # A terminal's Ctrl-C is passed on once, by stop(): a second one would
-                    # break off the end of pytest's fixtures.
+                    # Keep the terminal's Ctrl-C away from the process. stop() sends it
+                    # one SIGINT, and a second would interrupt pytest's fixture
+                    # teardown.
                     start_new_session=True,
                 )
             try:
-                process.wait(RUN_SECONDS)
+                process.wait(RUN_TIMEOUT_SECONDS)
             except subprocess.TimeoutExpired:
-                log.write(f"\nStopped after {RUN_SECONDS} s.\n".encode())
+                log.write(f"\nStopped after {RUN_TIMEOUT_SECONDS} s.\n".encode())
                 process.send_signal(signal.SIGINT)
-                _end(process)
-        _end_leftovers(mark)
+                _wait_or_kill(process)
+        _kill_leftover_processes(run_id)
         with self._lock:
             del self._processes[run.name]
         run.seconds = time.monotonic() - started
         run.finish(process.returncode)
-        self.show(run)
+        self.on_finished(run)
 
 
-def counted(output):
-    """Return the counts of pytest's last line in `output`, by their words."""
-    lines = list(SUMMARY.finditer(output))
+def parse_counts(output):
+    """Return the counts in pytest's last summary line in `output`, e.g. {"passed": 12}."""
+    lines = list(SUMMARY_LINE.finditer(output))
     if not lines:
         return {}
     pairs = re.findall(r"(\d+) (\w+)", lines[-1].group(1))
     plural = {"error": "errors", "warning": "warnings"}
-    return {plural.get(word, word): int(number) for number, word in pairs}
+    return {plural.get(category, category): int(number) for number, category in pairs}
 
 
-def in_words(counts):
-    """Say counts as pytest does: "12 passed, 1 skipped"."""
-    named = [(counts.get(word, 0), word) for word in WORDS]
+def format_counts(counts):
+    """Format counts as pytest does, e.g. "12 passed, 1 skipped"."""
+    named = [(counts.get(category, 0), category) for category in RESULT_CATEGORIES]
     singular = {(1, "errors"): "1 error", (1, "warnings"): "1 warning"}
     return ", ".join(
         singular.get(item, "{} {}".format(*item)) for item in named if item[0]
     )
 
 
-def _end(process):
+def _wait_or_kill(process):
     try:
-        process.wait(STOP_SECONDS)
+        process.wait(STOP_TIMEOUT_SECONDS)
     except subprocess.TimeoutExpired:
         process.kill()
         process.wait()
 
 
-def _end_leftovers(mark):
-    """End the processes that a run has left: those that carry its mark, each by its id.
+def _kill_leftover_processes(run_id):
+    """Kill any remaining process whose environment contains this run's id.
 
-    A pytest that had to be killed could not stop the workers that it had started.
+    If pytest had to be killed, it couldn't stop the workers that it had started.
     """
-    wanted = f"LEASEQUEUE_TEST_RUN={mark}".encode()
+    env_entry = f"LEASEQUEUE_TEST_RUN={run_id}".encode()
     for file in Path("/proc").glob("[0-9]*/environ"):
         try:
-            if wanted in file.read_bytes().split(b"\0"):
+            if env_entry in file.read_bytes().split(b"\0"):
                 os.kill(int(file.parent.name), signal.SIGKILL)
         except OSError:
-            continue  # ended already, or another user's
+            continue  # The process has exited or belongs to another user.

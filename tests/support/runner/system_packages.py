@@ -1,4 +1,4 @@
-"""Find what this machine has for the tests, and install what it lacks."""
+"""Find the programs that the tests need, and install those that are missing."""
 
 import contextlib
 import os
@@ -14,14 +14,15 @@ from tests.browser import programs as browser_programs
 from tests.support.databases import server_programs
 from tests.support.databases.server_programs import ServerMissing
 
-PACKAGES = {
+APT_PACKAGES = {
     "postgres": ["postgresql"],
     "mariadb": ["mariadb-server-core", "mariadb-client-core"],
 }
-GET_SERVER = bootstrap.ROOT / ".ci" / "get-server"
-# Servers that the machine's own release may not have: the kind and the release of Debian for
-# .ci/get-server, or the package on conda-forge.
-UNPACKED = {
+GET_SERVER_SCRIPT = bootstrap.ROOT / ".ci" / "get-server"
+# Servers that the machine's distribution may not provide. FROM_DEBIAN gives the server
+# kind and Debian release to pass to .ci/get-server, and FROM_CONDA gives the
+# conda-forge package.
+FROM_DEBIAN = {
     "mariadb-10.11": ["mariadb", "bookworm"],
     "mariadb-11.8": ["mariadb", "trixie"],
     "mysql": ["mysql", "sid"],
@@ -32,17 +33,17 @@ FROM_CONDA = {
     "postgres-15": "postgresql=15",
     "postgres-18": "postgresql=18",
 }
-GET_GALERA = bootstrap.ROOT / ".ci" / "get-galera"
-GET_PROMTOOL = bootstrap.ROOT / ".ci" / "get-promtool"
+GET_GALERA_SCRIPT = bootstrap.ROOT / ".ci" / "get-galera"
+GET_PROMTOOL_SCRIPT = bootstrap.ROOT / ".ci" / "get-promtool"
 
 
 @dataclass(frozen=True)
 class Interpreter:
-    """A Python that is installed here."""
+    """An installed Python interpreter."""
 
     path: str
     version: tuple[int, ...]
-    # Whether it was compiled without the compiler's profile, as pyenv does unless asked.
+    # Whether it was built without profile-guided optimization, which is pyenv's default.
     is_slow: bool = False
 
     @property
@@ -53,8 +54,8 @@ class Interpreter:
         return ".".join(map(str, self.version))
 
 
-def server_program(name, *, install=True):
-    """Return the server of a name, installed if need be. Raises ServerMissing."""
+def ensure_server(name, *, install=True):
+    """Return the Program for a server name, installing it if needed, or raise ServerMissing."""
     try:
         return server_programs.find(name)
     except ServerMissing as missing:
@@ -67,10 +68,10 @@ def server_program(name, *, install=True):
     return server_programs.find(name)
 
 
-def pooler(*, install=True):
-    """Return PgBouncer, installed if need be. Raises ServerMissing."""
+def ensure_pgbouncer(*, install=True):
+    """Return the Program for PgBouncer, installing it if needed, or raise ServerMissing."""
     try:
-        return server_programs.pooler()
+        return server_programs.find_pgbouncer()
     except ServerMissing as missing:
         if not install:
             raise
@@ -78,11 +79,11 @@ def pooler(*, install=True):
             bootstrap.apt_install(["pgbouncer"], "test behind a pooler")
         except CannotInstall as error:
             raise ServerMissing(f"{missing}; {error}") from None
-    return server_programs.pooler()
+    return server_programs.find_pgbouncer()
 
 
-def browser(*, install=True):
-    """Return the Programs of Chromium, installed if need be. Raises ServerMissing."""
+def ensure_browser(*, install=True):
+    """Return Chromium and its driver, installing them if needed, or raise ServerMissing."""
     try:
         return browser_programs.find()
     except ServerMissing as missing:
@@ -97,64 +98,67 @@ def browser(*, install=True):
     return browser_programs.find()
 
 
-def galera(*, install=True):
-    """Return Galera, unpacked into a private folder if need be. Raises ServerMissing."""
+def ensure_galera(*, install=True):
+    """Return Galera, unpacking it into a private directory if needed, or raise ServerMissing."""
     try:
-        return server_programs.galera()
+        return server_programs.find_galera()
     except ServerMissing as missing:
         if not install or not shutil.which("apt-get"):
             raise
         try:
-            _unpack(GET_GALERA, server_programs.galera_folder())
+            _unpack(GET_GALERA_SCRIPT, server_programs.galera_dir())
         except CannotInstall as error:
             raise ServerMissing(f"{missing}; {error}") from None
-    return server_programs.galera()
+    return server_programs.find_galera()
 
 
-def promtool(*, install=True):
-    """Install promtool into a private folder if need be. Raises ServerMissing."""
-    if install and not server_programs.promtool() and shutil.which("apt-get"):
+def ensure_promtool(*, install=True):
+    """Install promtool into a private directory if it is missing, or raise ServerMissing."""
+    if install and not server_programs.find_promtool() and shutil.which("apt-get"):
         try:
-            _unpack(GET_PROMTOOL, server_programs.private_folder("prometheus"))
+            _unpack(GET_PROMTOOL_SCRIPT, server_programs.install_dir("prometheus"))
         except CannotInstall as error:
             raise ServerMissing(str(error)) from None
-    if not server_programs.promtool():
+    if not server_programs.find_promtool():
         raise ServerMissing("promtool is not installed")
 
 
-def interpreter(series, *, install=True, required=False):
-    """Return the Python of a series such as "3.13"; None if there is none here.
+def find_interpreter(series, *, install=True, required=False):
+    """Return the Interpreter for a Python version such as "3.13", or None if there is none.
 
-    `install`: whether micromamba may put one into a private folder. It does if that Python
-    is `required` and missing, or if the machine's own is slow: the tests then take half as
-    long again, which is more than the seconds of the installation.
+    If `install` is true, micromamba installs one into a private directory when that
+    version is `required` but missing, or when the installed one is unoptimized. An
+    unoptimized Python makes the tests 50% slower, whereas the installation takes
+    seconds.
     """
-    private = server_programs.private_folder(f"python-{series}")
+    private = server_programs.install_dir(f"python-{series}")
     candidates = [
         sys.executable,
         shutil.which(f"python{series}"),
-        *_pyenv(series),
+        *_pyenv_interpreters(series),
         private / "bin" / "python",
     ]
-    asked = [_ask(candidate) for candidate in candidates if candidate]
-    # pyenv's shims stand for every version that it has, but run only the chosen ones.
-    found = [python for python in asked if python and python.series == series]
-    quick = [python for python in found if not python.is_slow]
-    if quick:
-        return quick[0]
-    if install and (found or required) and shutil.which("micromamba"):
+    inspected = [
+        _inspect_interpreter(candidate) for candidate in candidates if candidate
+    ]
+    # pyenv has a shim for every installed version, but only those of the selected versions work.
+    matching = [python for python in inspected if python and python.series == series]
+    optimized = [python for python in matching if not python.is_slow]
+    if optimized:
+        return optimized[0]
+    if install and (matching or required) and shutil.which("micromamba"):
         with contextlib.suppress(CannotInstall):
             install_from_conda(f"python={series}", private)
-            return _ask(private / "bin" / "python")
-    return found[0] if found else None
+            return _inspect_interpreter(private / "bin" / "python")
+    return matching[0] if matching else None
 
 
-def this_interpreter():
+def current_interpreter():
     return Interpreter(sys.executable, tuple(sys.version_info[:3]))
 
 
 def prepare_mysqlclient(python):
-    """See to what pip needs to build mysqlclient. Raises CannotInstall."""
+    """Install the system packages that pip needs to build mysqlclient, or raise CannotInstall."""
     purpose = f"build mysqlclient for Python {python.series}"
     missing = []
     if not shutil.which("gcc") and not shutil.which("cc"):
@@ -170,28 +174,28 @@ def prepare_mysqlclient(python):
 
 
 def _install_server(name):
-    kind = server_programs.kind_of(name)
-    purpose = f"test on {server_programs.NAMES[kind]}"
-    folder = server_programs.private_folder(name)
-    if name in PACKAGES:
-        bootstrap.apt_install(PACKAGES[name], purpose)
+    kind = server_programs.server_kind(name)
+    purpose = f"test on {server_programs.DISPLAY_NAMES[kind]}"
+    directory = server_programs.install_dir(name)
+    if name in APT_PACKAGES:
+        bootstrap.apt_install(APT_PACKAGES[name], purpose)
     elif name in FROM_CONDA:
-        install_from_conda(FROM_CONDA[name], folder)
-    elif name in UNPACKED and shutil.which("apt-get"):
+        install_from_conda(FROM_CONDA[name], directory)
+    elif name in FROM_DEBIAN and shutil.which("apt-get"):
         print(f"Unpacking {name} into a private folder ...", flush=True)
-        _unpack(GET_SERVER, *UNPACKED[name], folder)
+        _unpack(GET_SERVER_SCRIPT, *FROM_DEBIAN[name], directory)
     else:
         raise CannotInstall("it can't be installed from here")
 
 
-def install_from_conda(package, folder):
-    """Install a package of conda-forge into a folder. Raises CannotInstall."""
+def install_from_conda(package, directory):
+    """Install a conda-forge package into `directory`, or raise CannotInstall."""
     if not shutil.which("micromamba"):
         raise CannotInstall(f"micromamba is needed to install {package}")
     print(f"Installing {package} into a private folder ...", flush=True)
-    folder.parent.mkdir(parents=True, exist_ok=True)
-    words = ["create", "-y", "-q", "-p", folder, "-c", "conda-forge", package]
-    _run_script("micromamba", *words)
+    directory.parent.mkdir(parents=True, exist_ok=True)
+    arguments = ["create", "-y", "-q", "-p", directory, "-c", "conda-forge", package]
+    _run_script("micromamba", *arguments)
 
 
 def _unpack(script, *arguments):
@@ -224,7 +228,8 @@ def _has_headers(python):
     return Path(process.stdout.strip(), "Python.h").exists()
 
 
-def _ask(path):
+def _inspect_interpreter(path):
+    """Run the Python at `path` and return its Interpreter, or None if it doesn't work."""
     script = (
         "import sys, sysconfig; print(*sys.version_info[:3], "
         "'--enable-optimizations' in str(sysconfig.get_config_var('CONFIG_ARGS')), "
@@ -234,22 +239,22 @@ def _ask(path):
         process = subprocess.run([path, "-c", script], capture_output=True, text=True)
     except OSError:
         return None
-    words = process.stdout.split(maxsplit=4)
-    if process.returncode != 0 or len(words) != 5:
+    fields = process.stdout.split(maxsplit=4)
+    if process.returncode != 0 or len(fields) != 5:
         return None
-    path = words[4].strip()
-    # Distributions have their own way to optimize.
-    is_slow = words[3] == "False" and "pyenv" in path
-    return Interpreter(path, tuple(map(int, words[:3])), is_slow)
+    path = fields[4].strip()
+    # Only pyenv builds count as slow, because distributions optimize Python with other flags.
+    is_slow = fields[3] == "False" and "pyenv" in path
+    return Interpreter(path, tuple(map(int, fields[:3])), is_slow)
 
 
-def _pyenv(series):
-    """Return the paths of the Pythons of a series that pyenv has, newest first."""
+def _pyenv_interpreters(series):
+    """Return the paths of pyenv's interpreters for a version such as "3.13", newest first."""
     if not shutil.which("pyenv"):
         return []
     listing = subprocess.run(["pyenv", "root"], capture_output=True, text=True)
     versions = Path(listing.stdout.strip() or os.devnull, "versions")
-    found = [path for path in versions.glob(f"{series}.*") if path.name.count(".") == 2]
-    found = [path for path in found if path.name.rpartition(".")[2].isdigit()]
-    found.sort(key=lambda path: int(path.name.rpartition(".")[2]), reverse=True)
-    return [str(path / "bin" / "python") for path in found]
+    paths = [path for path in versions.glob(f"{series}.*") if path.name.count(".") == 2]
+    paths = [path for path in paths if path.name.rpartition(".")[2].isdigit()]
+    paths.sort(key=lambda path: int(path.name.rpartition(".")[2]), reverse=True)
+    return [str(path / "bin" / "python") for path in paths]

@@ -1,7 +1,7 @@
-"""Prune, and stop in the middle of a step: a process that crash/test_prune.py starts.
+"""Prune jobs and pause in the middle of a batch. tests/crash/test_prune.py runs this script.
 
-It takes the duty as a worker does, says "deleted" on its standard output when the second
-step's rows are deleted and not committed, and then waits for a line.
+The script takes the pruning lease as a worker does. When the second batch is deleted
+but not yet committed, it prints "deleted" and waits for a line on stdin.
 """
 
 import sys
@@ -15,21 +15,21 @@ def main():
     from django_leasequeue.models import Job
     from django_leasequeue.worker.child.pruner import Pruner
 
-    remove.PRUNE_ROWS = 5
-    delete, calls = deletes.delete, []
+    remove.PRUNE_BATCH_SIZE = 5
+    delete, calls = deletes.delete_rows, []
 
-    def held(rows):
-        done = delete(rows)
+    def delete_and_pause(rows):
+        deleted = delete(rows)
         if rows.model is not Job:
-            return done
-        calls.append(done)
+            return deleted
+        calls.append(deleted)
         if len(calls) == 2:
             print("deleted", flush=True)
             sys.stdin.readline()
-        return done
+        return deleted
 
-    deletes.delete = held
-    Pruner("default", "host:0")._look()
+    deletes.delete_rows = delete_and_pause
+    Pruner("default", "host:0")._prune_if_due()
 
 
 if __name__ == "__main__":

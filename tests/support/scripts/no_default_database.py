@@ -1,6 +1,7 @@
-"""Call every verb once, in a project whose default database is empty.
+"""Call every queue operation once in a project whose default database is not configured.
 
-Run by test_no_default, and by test_replica where no read may leave the jobs' database.
+test_no_default.py runs this script. So does test_replica.py, to check that all reads go
+to the primary database.
 """
 
 import asyncio
@@ -14,7 +15,8 @@ from django.db import connections, transaction
 
 async def adispatch(task):
     await task.adispatch(7, 8)
-    await sync_to_async(connections.close_all)()  # of the loop's own thread
+    # Close the connections opened by adispatch().
+    await sync_to_async(connections.close_all)()
 
 
 def main(routed):
@@ -46,19 +48,19 @@ def main(routed):
     with transaction.atomic(using="other"):
         assert not jobs.dispatch(add, [1, 2], dedup="k").added
         jobs.dispatch_many([add.using(dedup="j").spec(1, 2)])
-    held = claim()
+    claimed = claim()
     with transaction.atomic(using="other"):
-        # The count of a running job's id is written once this has committed.
+        # For a running job, the count of suppressed duplicates is written after the commit.
         assert not jobs.dispatch(add, [1, 2], dedup="k").added
-    assert jobs.renew(held[0].token).renewed == {job.id for job in held}
-    assert jobs.release(held[0].token, death="test") == {job.id for job in held}
+    assert jobs.renew(claimed[0].token).renewed == {job.id for job in claimed}
+    assert jobs.release(claimed[0].token, death="test") == {job.id for job in claimed}
     assert len(jobs.filter(args=[5, 6]).cancel().cancelled) == 1
     settle(alone=True)
-    in_the_table(jobs)
+    query_and_modify_jobs(jobs)
 
 
-def in_the_table(jobs):
-    """Ask for the jobs that are there, and for one."""
+def query_and_modify_jobs(jobs):
+    """Query and modify the jobs that main() created, as querysets and as instances."""
     from django_leasequeue import chain
     from django_leasequeue.models import Job, Queue, Schedule, Worker
     from tests.tasks import add
@@ -69,17 +71,17 @@ def in_the_table(jobs):
     failed = jobs.filter(args=[5, 6])
     assert len(failed.retry().retried) == 1
     assert len(failed.cancel().cancelled) == 1
-    late, _ = jobs.dispatch(add, [1, 1], delay=600)
-    assert late.why()[0].kind and jobs.why(late.pk)[0].kind
-    assert len(jobs.filter(pk=late.pk).run_now().made_due) == 1
-    assert late.cancel() and late.status == "cancelled"
-    late.retry()
-    assert late.status == "pending" and late.cancel()
-    predecessors = jobs.filter(pk=late.pk)
+    delayed, _ = jobs.dispatch(add, [1, 1], delay=600)
+    assert delayed.why()[0].kind and jobs.why(delayed.pk)[0].kind
+    assert len(jobs.filter(pk=delayed.pk).run_now().made_due) == 1
+    assert delayed.cancel() and delayed.status == "cancelled"
+    delayed.retry()
+    assert delayed.status == "pending" and delayed.cancel()
+    predecessors = jobs.filter(pk=delayed.pk)
     specs = chain(add.spec(1, 2), add.using(after=predecessors).spec(1, 2))
     _, (last, _) = jobs.dispatch_many(specs)
     single, _ = jobs.dispatch(add, [1, 2], after=predecessors)
-    assert last.why()[0].data["job"] == single.why()[0].data["job"] == late.pk
+    assert last.why()[0].data["job"] == single.why()[0].data["job"] == delayed.pk
     queues = Queue.objects.using("other")
     assert queues.pause("mail") and queues.resume("mail")
     assert list(Worker.objects.using("other").live()) == []

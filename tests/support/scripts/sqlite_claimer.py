@@ -1,9 +1,9 @@
-"""Claim jobs of SQLite files until none is left: a process that test_sqlite starts.
+"""Claim jobs from SQLite databases until none is left. test_sqlite.py runs this script.
 
-For each line on its standard input, {"file": ..., "mode": ..., "out": ...} as JSON, it
-says "ready", waits for a line "go", claims once and says "begun", waits for "go" again,
-empties the queue and says "done". `mode`: Django's transaction_mode. `out`: where it appends
-the id of each job that it claims.
+Each request on stdin is a line of JSON: {"file": ..., "mode": ..., "out": ...}. The
+script prints "ready" and waits for "go", claims once, prints "begun" and waits for "go"
+again, then drains the queue and prints "done". `mode` is Django's transaction_mode, and
+`out` is a file to which the id of each claimed job is appended.
 """
 
 import json
@@ -15,38 +15,40 @@ import uuid
 import django
 from django.db import connections
 
-BETWEEN = 0.002  # seconds between the look and the mark, so that others come between
+# A delay between a claim's first read and its UPDATE, which gives other processes time
+# to race with it.
+RACE_WINDOW_SECONDS = 0.002
 
 
 def main():
     from django_leasequeue import db
 
-    look = db.lanes_and_lines
+    original = db.get_lanes_and_line_delay
 
-    def lanes(*args):
-        found = look(*args)
-        time.sleep(BETWEEN)
-        return found
+    def delayed(*args):
+        result = original(*args)
+        time.sleep(RACE_WINDOW_SECONDS)
+        return result
 
-    db.lanes_and_lines = lanes
+    db.get_lanes_and_line_delay = delayed
     for line in sys.stdin:
-        order = json.loads(line)
-        use(order["file"], order["mode"])
-        await_word("ready")
-        out = os.open(order["out"], os.O_WRONLY | os.O_APPEND | os.O_CREAT)
-        work_once(out)
-        await_word("begun")
-        while has_work():
-            work_once(out)
+        request = json.loads(line)
+        use_database(request["file"], request["mode"])
+        report_and_wait("ready")
+        out = os.open(request["out"], os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+        claim_and_settle(out)
+        report_and_wait("begun")
+        while has_pending_jobs():
+            claim_and_settle(out)
         os.close(out)
         connections.close_all()
-        say("done")
+        report("done")
 
 
-def use(file, mode):
+def use_database(file, mode):
     settings = connections["default"].settings_dict
     settings["NAME"] = file
-    # Off for speed: the power stays on here.
+    # Turn off fsync for speed, since the test doesn't need durability.
     settings["OPTIONS"] = {
         "transaction_mode": mode,
         "timeout": 60,
@@ -54,32 +56,34 @@ def use(file, mode):
     }
 
 
-def has_work():
+def has_pending_jobs():
     from django_leasequeue.models import Job
 
     return Job.objects.pending().exists()
 
 
-def work_once(out):
+def claim_and_settle(out):
     from django_leasequeue.jobs.queues import QueueSelection
     from django_leasequeue.models import Job
     from django_leasequeue.outcomes import Succeeded
 
     jobs = Job.objects
-    held = jobs.claim(QueueSelection(), 3, uuid.uuid4(), f"claiming:{os.getpid()}").jobs
-    for job in held:
+    claimed = jobs.claim(
+        QueueSelection(), 3, uuid.uuid4(), f"claiming:{os.getpid()}"
+    ).jobs
+    for job in claimed:
         os.write(out, f"{job.id}\n".encode())
-    settled = jobs.settle([(job, Succeeded()) for job in held])
-    assert {answer.verdict.value for answer in settled} <= {"written"}
+    settled = jobs.settle([(job, Succeeded()) for job in claimed])
+    assert {result.verdict.value for result in settled} <= {"written"}
 
 
-def await_word(word):
-    say(word)
+def report_and_wait(message):
+    report(message)
     assert sys.stdin.readline() == "go\n"
 
 
-def say(word):
-    print(word, flush=True)
+def report(message):
+    print(message, flush=True)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The test project with a log handler that hangs at the first error."""
+"""Test settings with a log handler that hangs on the first error."""
 
 import logging
 import threading
@@ -6,13 +6,13 @@ import threading
 from tests.settings import *  # noqa: F403
 
 
-class SilentMailServer(logging.Handler):
-    """Hangs with its lock held, as AdminEmailHandler does without EMAIL_TIMEOUT."""
+class HangingHandler(logging.Handler):
+    """A handler that hangs holding its lock, as AdminEmailHandler can without EMAIL_TIMEOUT."""
 
     def emit(self, record):
         from django_leasequeue.worker import output
 
-        output.HUNG_SECONDS = 0.2
+        output.HANG_THRESHOLD_SECONDS = 0.2
         threading.Event().wait()
 
 
@@ -21,7 +21,7 @@ LOGGING = {
     "disable_existing_loggers": False,
     "handlers": {
         "console": {"class": "logging.StreamHandler"},
-        "mail": {"()": SilentMailServer, "level": "ERROR"},
+        "mail": {"()": HangingHandler, "level": "ERROR"},
     },
     "root": {"handlers": ["console", "mail"], "level": "INFO"},
 }

@@ -1,4 +1,4 @@
-"""The test project with a log as most have it: what LOGGING does not name is disabled."""
+"""Test settings with a typical LOGGING, which disables existing loggers that it doesn't list."""
 
 from tests.settings import *  # noqa: F403
 

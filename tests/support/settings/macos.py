@@ -1,7 +1,8 @@
-"""The test project in a process from which everything is removed that macOS lacks.
+"""Test settings that simulate macOS by removing the APIs that it lacks from this process.
 
-The file that $SLEPT names holds the seconds for which the machine has slept. As on macOS, they
-count for CLOCK_MONOTONIC_RAW but not for time.monotonic().
+The file named by $SLEPT contains the number of seconds for which the machine was
+suspended. As on macOS, that time counts towards CLOCK_MONOTONIC_RAW but not towards
+time.monotonic().
 """
 
 import os

@@ -1,6 +1,7 @@
-"""The test project with an empty default database: everything lives in `other`.
+"""Test settings in which the default database is not configured and all tables are in `other`.
 
-LEASEQUEUE_TEST_ROUTED  1: a router leads there; else every call names the alias
+With LEASEQUEUE_TEST_ROUTED=1, a router selects `other`. Otherwise every call must pass
+the alias.
 """
 
 import os

@@ -1,6 +1,7 @@
-"""The test project with its jobs in `other`, and reads that go to a replica which answers nothing.
+"""Test settings that store jobs in `other` and route reads to a replica that always fails.
 
-A replica may be late by any time, so the worst is one that has nothing and can't be asked.
+A real replica can lag by any amount, so the package must never read from it. The dummy
+backend turns any such read into an error.
 """
 
 from tests import settings
@@ -15,13 +16,13 @@ DATABASES = {
 
 class Router:
     def db_for_read(self, model, **hints):
-        is_of_django = model.__module__.startswith("django.contrib.")
-        return "other" if is_of_django else "replica"
+        is_contrib_model = model.__module__.startswith("django.contrib.")
+        return "other" if is_contrib_model else "replica"
 
     def db_for_write(self, model, **hints):
         return "other"
 
-    def allow_relation(self, one, other, **hints):
+    def allow_relation(self, obj1, obj2, **hints):
         return True
 
     def allow_migrate(self, db, app_label, **hints):

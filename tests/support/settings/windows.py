@@ -1,6 +1,6 @@
-"""The test project in a process from which everything is removed that Windows lacks.
+"""Test settings that simulate Windows by removing the APIs that it lacks from this process.
 
-This follows the availability notes in Python's documentation, for Python 3.11.
+The list follows the availability notes in the documentation of Python 3.11.
 """
 
 import asyncio  # noqa: F401
@@ -16,8 +16,9 @@ import time
 
 from tests.settings import *  # noqa: F403
 
-# The unused imports above choose their implementation by platform when they are first imported.
-MISSING = {
+# The attributes to remove from each module. asyncio and concurrent.futures.thread are
+# imported first, because they choose a platform-specific implementation at import time.
+MISSING_ON_WINDOWS = {
     faulthandler: "register unregister",
     os: "fork get_blocking killpg memfd_create pipe2 register_at_fork set_blocking setsid sysconf",
     select: "epoll poll",
@@ -44,7 +45,7 @@ class SocketSelector(selectors.SelectSelector):
     _select = staticmethod(select_sockets_only)
 
 
-def refusing_sockets(function):
+def reject_sockets(function):
     def wrapper(descriptor, *args):
         if is_socket(descriptor):
             raise OSError(9, "Bad file descriptor")
@@ -53,9 +54,9 @@ def refusing_sockets(function):
     return wrapper
 
 
-for module, names in MISSING.items():
+for module, names in MISSING_ON_WINDOWS.items():
     for name in names.split():
         vars(module).pop(name, None)
 sys.modules.update(dict.fromkeys(["fcntl", "grp", "pwd", "resource", "termios"]))
 select.select, selectors.DefaultSelector = select_sockets_only, SocketSelector
-os.dup, os.read, os.write = map(refusing_sockets, (os.dup, os.read, os.write))
+os.dup, os.read, os.write = map(reject_sockets, (os.dup, os.read, os.write))

@@ -1,1 +1,1 @@
-"""Task modules that tests list in TASK_MODULES. Workers find tests.tasks without that."""
+"""Task modules that tests add to TASK_MODULES. Workers discover tests.tasks automatically."""

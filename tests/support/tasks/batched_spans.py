@@ -1,4 +1,4 @@
-"""A module of tasks that sets up OpenTelemetry, which prints spans only when it is flushed."""
+"""A task module that configures OpenTelemetry to print spans only when they are flushed."""
 
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider

@@ -1,6 +1,6 @@
-"""Toy tasks with callbacks that say what they are called for to helpers.Announcement.
+"""Test tasks whose callbacks report their calls to a helpers.Announcement.
 
-The first argument of each is the path of the announcement.
+The first argument of each task is the Announcement's path.
 """
 
 import asyncio
@@ -14,53 +14,53 @@ SETTINGS = {"TASK_MODULES": ["tests.support.tasks.callback_tasks"]}
 
 
 def say(ended):
-    """Say '<status of the row> <class of the error>'."""
+    """Announce '<job status> <exception class name>'."""
     status = Job.objects.get(pk=ended.job_id).status
     error = (ended.error or {}).get("exception_class", "")
-    _say(ended.args[0], f"{status} {error.rpartition('.')[2]}")
+    _announce(ended.args[0], f"{status} {error.rpartition('.')[2]}")
 
 
 def say_and_wait(ended):
-    """Say 'called', wait for the test's sign, say 'over'."""
-    _say(ended.args[0], "called")
+    """Announce 'called', wait until the test releases the callback, then announce 'over'."""
+    _announce(ended.args[0], "called")
     with open(f"{ended.args[0]}.go", "rb", buffering=0) as go:
         go.read(1)
-    _say(ended.args[0], "over")
+    _announce(ended.args[0], "over")
 
 
-async def never_end(ended):
-    """Say the process id, and wait for ever."""
-    _say(ended.args[0], os.getpid())
+async def announce_and_hang(ended):
+    """Announce the process id and wait forever."""
+    _announce(ended.args[0], os.getpid())
     await asyncio.Event().wait()
 
 
 def dispatch_another(ended):
-    """Say so, and dispatch a job that is due at once."""
+    """Announce the job's status and dispatch another job that is due immediately."""
     say(ended)
     kill_own_process.dispatch(ended.args[0])
 
 
 @task(max_recoveries=0, on_failure=say, on_retry=say, on_success=say)
 def kill_own_process(path):
-    """End the process at once, with all that it runs."""
+    """Kill the current process with SIGKILL, including any other jobs that it is running."""
     os.kill(os.getpid(), signal.SIGKILL)
 
 
 @task(on_success="tests.support.tasks.callback_tasks.say_and_wait")
 def succeed(path):
-    """Succeed, after which the callback takes its time."""
+    """Succeed, with an on_success callback that blocks until the test releases it."""
 
 
-@task(on_success=never_end)
-def succeed_for_ever(path):
-    """Succeed, after which the callback does not end."""
+@task(on_success=announce_and_hang)
+def succeed_with_hanging_callback(path):
+    """Succeed, with an on_success callback that never returns."""
 
 
 @task(on_success=dispatch_another)
-def succeed_for_another(path):
-    """Succeed, after which there is more to do."""
+def succeed_with_dispatching_callback(path):
+    """Succeed, with an on_success callback that dispatches another job."""
 
 
-def _say(path, line):
+def _announce(path, line):
     with open(path, "ab", buffering=0) as file:
         file.write(f"{line}\n".encode())

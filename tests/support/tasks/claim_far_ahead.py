@@ -1,9 +1,9 @@
-"""Make each worker that imports this as a module of tasks claim far ahead.
+"""A task module that makes any worker that imports it prefetch many jobs.
 
-As far as on a machine where jobs are much quicker, so that a test need not ask how quick
-they are on this one.
+The worker claims as far ahead as it would on a much faster machine, so tests don't
+depend on the speed of this one.
 """
 
 from django_leasequeue.worker.child import claimer
 
-claimer.HORIZON = 10.0
+claimer.PREFETCH_SECONDS = 10.0

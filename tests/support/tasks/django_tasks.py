@@ -1,4 +1,4 @@
-"""Toy tasks of Django's own decorator: workers find them by SETTINGS. Django 6.0 and newer."""
+"""Test tasks that use the django.tasks decorator (Django 6.0+). Workers load them via SETTINGS."""
 
 import asyncio
 import os
@@ -19,12 +19,12 @@ SETTINGS = {
 
 @task
 def take_all(*args, **kwargs):
-    """Return nothing."""
+    """Accept any arguments and do nothing."""
 
 
 @task()
-async def take_all_soon(*args, **kwargs):
-    """Return nothing."""
+async def take_all_async(*args, **kwargs):
+    """Accept any arguments and do nothing."""
 
 
 @task()
@@ -39,22 +39,22 @@ async def answer_soon():
 
 
 @task()
-def give_back(value):
+def echo(value):
     return value
 
 
 @task()
-def withdraw(reason):
+def cancel_itself(reason):
     raise Cancel(reason)
 
 
 @task()
-def give_tuple():
+def return_tuple():
     return (1, b"two", {"three": (3,)})
 
 
 @task()
-def give_function():
+def return_function():
     return len
 
 
@@ -70,18 +70,18 @@ def fail(kind="ValueError"):
 
 
 @task()
-def leave(code):
+def raise_system_exit(code):
     raise SystemExit(code)
 
 
 @task(takes_context=True)
-def own_id(context):
+def return_result_id(context):
     return context.task_result.id
 
 
 @task(takes_context=True)
-def tell_context(context, number):
-    """Say what the context is, for a run that is to be of this number."""
+def describe_context(context, number):
+    """Return details of the task's context, including whether this is attempt `number`."""
     result = context.task_result
     return {
         "is_context": isinstance(context, TaskContext),
@@ -95,7 +95,7 @@ def tell_context(context, number):
 
 
 @task(takes_context=True)
-async def tell_context_soon(context):
+async def describe_context_async(context):
     await context.task_result.arefresh()
     return [context.task_result.id, len(context.task_result.worker_ids)]
 
@@ -112,15 +112,15 @@ def send_mail(address):
 
 @task(takes_context=True)
 def die_once(context, path):
-    """Kill the process that runs it, unless the file is there; return the attempt."""
+    """Kill the process unless `path` exists, creating it first. Otherwise return the attempt."""
     if not os.path.exists(path):
         with open(path, "w"):
             os.kill(os.getpid(), signal.SIGKILL)
     return context.attempt
 
 
-def effect_of(name):
-    """Record an effect; a function that a test makes a task of."""
+def record_effect_or_fail(name):
+    """Record an Effect and fail if `name` is "bad". Tests turn this function into a task."""
     Effect.objects.create(name=name, pid=os.getpid())
     if name == "bad":
         raise ValueError(name)

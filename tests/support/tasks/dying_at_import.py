@@ -1,4 +1,4 @@
-"""End each child of a supervisor that imports this module of tasks."""
+"""A task module that makes a worker's child process exit as soon as it is imported."""
 
 import os
 import sys

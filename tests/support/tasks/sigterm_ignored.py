@@ -1,4 +1,4 @@
-"""Ignore SIGTERM in each process that imports this module of tasks in its main thread."""
+"""A task module that makes the process ignore SIGTERM if it is imported in the main thread."""
 
 import signal
 import threading

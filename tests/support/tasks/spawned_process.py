@@ -1,5 +1,5 @@
-"""The function of a process that a task starts, which has to be importable without Django."""
+"""The target of a process that a task spawns. It must be importable without Django."""
 
 
-def double(answers, number):
-    answers.put(2 * number)
+def double(results, number):
+    results.put(2 * number)

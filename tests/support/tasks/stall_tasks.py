@@ -1,7 +1,8 @@
-"""Tasks for the tests of stalls, and an execute wrapper that stalls a thread of the worker.
+"""Tasks for the stall detection tests, and an execute wrapper that hangs a worker's thread.
 
-A test creates a file in the folder LEASEQUEUE_TEST_STALLS, named after the thread. That thread's
-next statement removes the file and never returns.
+To hang a thread, a test creates a file named after it in the directory
+$LEASEQUEUE_TEST_STALLS. The thread's next SQL statement removes the file and never
+returns.
 """
 
 import ctypes
@@ -14,7 +15,7 @@ from django.db.backends.signals import connection_created
 
 from django_leasequeue import task
 
-VARIABLE = "LEASEQUEUE_TEST_STALLS"
+STALL_DIR_VARIABLE = "LEASEQUEUE_TEST_STALLS"
 # Unlike CDLL, PyDLL keeps the GIL during a call.
 _libc = ctypes.PyDLL(None)
 
@@ -26,20 +27,21 @@ def hold_gil(seconds):
 
 @task
 def use_up_descriptors(path):
-    """The first run leaves its process unable to open a file or a connection."""
+    """On the first run, leave the process unable to open any file or connection."""
     if not os.path.exists(path):
         Path(path).touch()
         resource.setrlimit(resource.RLIMIT_NOFILE, (0, 0))
 
 
 def hang_on_request(execute, sql, params, many, context):
-    request = Path(os.environ[VARIABLE], threading.current_thread().name)
-    # The supervisor imports this module too, and has a MainThread of its own.
+    request = Path(os.environ[STALL_DIR_VARIABLE], threading.current_thread().name)
+    # Skip the supervisor (the session leader), which also imports this module and has a
+    # MainThread.
     if os.getpid() != os.getsid(0) and request.exists():
-        how = request.read_text()
-        if how != "always":
+        mode = request.read_text()
+        if mode != "always":
             request.unlink()
-        while how == "gil":
+        while mode == "gil":
             _libc.pause()
         threading.Event().wait()
     return execute(sql, params, many, context)
@@ -50,5 +52,5 @@ def _install(connection, **kwargs):
         connection.execute_wrappers.append(hang_on_request)
 
 
-if VARIABLE in os.environ:
+if STALL_DIR_VARIABLE in os.environ:
     connection_created.connect(_install)

@@ -1,4 +1,4 @@
-"""Toy tasks for the tests of the test kit: see tests/database/test_testing.py."""
+"""Tasks for the tests of django_leasequeue.testing in tests/database/test_testing.py."""
 
 from django.db import connection, transaction
 
@@ -11,29 +11,29 @@ CALLS = []
 
 
 @task
-def note(word, other="x"):
-    CALLS.append(word)
-    return [word, other]
+def note(label, other="x"):
+    CALLS.append(label)
+    return [label, other]
 
 
 @task
-async def note_soon(word):
-    CALLS.append(word)
-    return word
+async def note_async(label):
+    CALLS.append(label)
+    return label
 
 
 @task(max_attempts=3, backoff=Fixed(600))
-def third_time(word):
-    CALLS.append(word)
-    if CALLS.count(word) < 3:
-        raise ConnectionError(word)
-    return CALLS.count(word)
+def succeed_on_third_attempt(label):
+    CALLS.append(label)
+    if CALLS.count(label) < 3:
+        raise ConnectionError(label)
+    return CALLS.count(label)
 
 
 @task
-def dispatch_at_commit(word):
+def dispatch_at_commit(label):
     with transaction.atomic():
-        transaction.on_commit(lambda: note.dispatch(word))
+        transaction.on_commit(lambda: note.dispatch(label))
     try:
         with transaction.atomic():
             transaction.on_commit(lambda: note.dispatch("never"))
@@ -43,48 +43,50 @@ def dispatch_at_commit(word):
 
 
 @task
-def fail(word):
-    raise ValueError(word)
+def fail(label):
+    raise ValueError(label)
 
 
 @task
-def leave_a_mess(word):
-    """End with an error of the database, which breaks the transaction that it is in."""
-    CALLS.append(word)
+def break_transaction(label):
+    """Fail with an IntegrityError, which breaks the enclosing transaction."""
+    CALLS.append(label)
     transaction.on_commit(lambda: CALLS.append("at the commit of what is undone"))
-    first = Effect.objects.create(name=word)
-    Effect.objects.create(pk=first.pk, name=word)
+    first = Effect.objects.create(name=label)
+    Effect.objects.create(pk=first.pk, name=label)
 
 
 @task
-def leave_a_bare_mess(word):
-    """The same, by a statement of which Django knows nothing."""
-    CALLS.append(word)
+def break_transaction_with_raw_sql(label):
+    """Fail with a database error in raw SQL, so that Django doesn't mark the
+    transaction as broken.
+    """
+    CALLS.append(label)
     with connection.cursor() as cursor:
         cursor.execute("SELECT 1 FROM no_such_table")
 
 
 @task(atomic=True, timeout=10)
-def leave_an_atomic_mess(word):
-    """The same, in a transaction of the job's own."""
-    leave_a_mess(word)
+def break_atomic_transaction(label):
+    """Fail with an IntegrityError inside the transaction of an atomic task."""
+    break_transaction(label)
 
 
 @task
-def close_the_connection(word):
+def close_connection(label):
     connection.close()
-    CALLS.append(word)
+    CALLS.append(label)
 
 
 @task
-def snooze_once(word):
-    CALLS.append(word)
-    if CALLS.count(word) == 1:
+def snooze_once(label):
+    CALLS.append(label)
+    if CALLS.count(label) == 1:
         raise Snooze(3600)
 
 
 @task(max_attempts=2)
-def retry(word):
+def retry(label):
     raise Retry(delay=5)
 
 
@@ -96,37 +98,41 @@ def dispatch_more(number):
 
 
 @task(takes_context=True)
-def two_steps(context, word):
-    first = context.step("first", make_effect, f"{word}-1")
+def two_steps(context, label):
+    first = context.step("first", make_effect, f"{label}-1")
     context.progress(1, 2, "half")
-    return [first, context.step("second", make_effect, f"{word}-2"), context.recoveries]
+    return [
+        first,
+        context.step("second", make_effect, f"{label}-2"),
+        context.recoveries,
+    ]
 
 
 @task(takes_context=True)
-async def two_steps_soon(context, word):
-    first = await context.astep("first", make_effect, f"{word}-1")
-    return [first, await context.astep("second", make_effect, f"{word}-2")]
+async def two_steps_async(context, label):
+    first = await context.astep("first", make_effect, f"{label}-1")
+    return [first, await context.astep("second", make_effect, f"{label}-2")]
 
 
 @task(takes_context=True)
-def checked(context, word):
-    CALLS.append((word, context.lease_lost))
+def create_effect_after_check(context, label):
+    CALLS.append((label, context.lease_lost))
     context.check()
-    Effect.objects.create(name=word, pid=0)
+    Effect.objects.create(name=label, pid=0)
 
 
 @task
-def effect_each_time(name):
+def create_effect_on_every_run(name):
     make_effect(name)
 
 
 @task
-def effect_once(name):
+def create_effect_once(name):
     Effect.objects.get_or_create(name=name, defaults={"pid": 0})
 
 
 @task(atomic=True, timeout=60)
-def effect_with_success(name):
+def create_effect_atomically(name):
     make_effect(name)
 
 

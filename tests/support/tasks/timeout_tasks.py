@@ -1,6 +1,7 @@
-"""Toy tasks that take longer than their timeout, each in a way of its own.
+"""Test tasks that exceed their timeout in different ways.
 
-Each says '<pid> started' to helpers.Announcement once it is past every import.
+Each task that takes a `path` writes '<pid> started' to a helpers.Announcement once all
+imports are done.
 """
 
 import asyncio
@@ -19,123 +20,123 @@ SETTINGS = {
         "tests.support.tasks.worker_tasks",
     ]
 }
-# Seconds: enough for the toys to say that they have started, on a busy machine too.
-TIMEOUT = 3.0
+# Long enough for each task to announce that it has started, even on a busy machine.
+TIMEOUT_SECONDS = 3.0
 
 
-@task(timeout=TIMEOUT)
+@task(timeout=TIMEOUT_SECONDS)
 def loop(path):
-    """Run Python code for ever."""
-    _started(path)
+    """Run Python code forever."""
+    _announce_start(path)
     while True:
         pass
 
 
-@task(timeout=TIMEOUT)
+@task(timeout=TIMEOUT_SECONDS)
 async def wait(path):
-    """Wait in the event loop for ever."""
-    _started(path)
+    """Wait in the event loop forever."""
+    _announce_start(path)
     await asyncio.Event().wait()
 
 
-@task(timeout=TIMEOUT)
+@task(timeout=TIMEOUT_SECONDS)
 def sleep_in_c(path):
-    """Wait in C, where no exception comes in from outside."""
-    _started(path)
+    """Sleep in a C call, which an exception sent from another thread can't interrupt."""
+    _announce_start(path)
     time.sleep(3600)
 
 
-@task(timeout=TIMEOUT)
+@task(timeout=TIMEOUT_SECONDS)
 def read_in_c(path):
-    """Wait in C for the test's sign, and return as if nothing were."""
-    _started(path)
+    """Block in a C call until the test releases the task, then return normally."""
+    _announce_start(path)
     with open(f"{path}.go", "rb", buffering=0) as go:
         return len(go.read(1))
 
 
-@task(timeout=TIMEOUT)
-def hold_the_interpreter_in_c(path):
-    """Wait in C without ever letting another thread run."""
-    _started(path)
-    hold_the_interpreter()
+@task(timeout=TIMEOUT_SECONDS)
+def hold_gil_in_c(path):
+    """Block in a C call that holds the GIL, so that no other thread can run."""
+    _announce_start(path)
+    hold_gil()
 
 
-def hold_the_interpreter():
+def hold_gil():
     # Unlike CDLL, PyDLL keeps the GIL during the call.
     ctypes.PyDLL(None).sleep(3600)
 
 
-@task(timeout=TIMEOUT)
+@task(timeout=TIMEOUT_SECONDS)
 def update_effects():
-    """Send the statement of tests.support.time_limits.SlowStatement."""
+    """Execute an UPDATE that blocks on the row locked by time_limits.SlowStatement."""
     Effect.objects.update(name="changed")
 
 
-@task(timeout=TIMEOUT)
-def update_effects_beside_a_held_interpreter(path):
-    """As update_effects, and another thread takes the interpreter at the test's sign."""
+@task(timeout=TIMEOUT_SECONDS)
+def update_effects_while_gil_is_held(path):
+    """Run update_effects(), while another thread takes the GIL once the test releases it."""
 
     def hold():
         with open(f"{path}.go", "rb", buffering=0) as go:
             go.read(1)
-        hold_the_interpreter()
+        hold_gil()
 
     threading.Thread(target=hold, daemon=True).start()
     update_effects()
 
 
-@task(timeout=TIMEOUT)
+@task(timeout=TIMEOUT_SECONDS)
 def catch_everything(path):
-    _started(path)
+    _announce_start(path)
     while True:
         with contextlib.suppress(BaseException):
             _loop()
 
 
-@task(timeout=TIMEOUT)
+@task(timeout=TIMEOUT_SECONDS)
 def wait_for_a_thread(path):
-    _started(path)
+    _announce_start(path)
     threading.Thread(target=time.sleep, args=(3600,), daemon=True).start()
     thread = threading.Thread(target=threading.Event().wait, daemon=True)
     thread.start()
     thread.join()
 
 
-@task(timeout=TIMEOUT)
-async def ignore_the_cancel(path):
-    _started(path)
+@task(timeout=TIMEOUT_SECONDS)
+async def ignore_cancellation(path):
+    _announce_start(path)
     while True:
         with contextlib.suppress(asyncio.CancelledError):
             await asyncio.Event().wait()
 
 
-@task(timeout=TIMEOUT)
+@task(timeout=TIMEOUT_SECONDS)
 async def block_the_event_loop(path):
-    _started(path)
+    _announce_start(path)
     time.sleep(3600)
 
 
-@task(timeout=TIMEOUT, max_attempts=2, backoff=lambda attempt: 0)
+@task(timeout=TIMEOUT_SECONDS, max_attempts=2, backoff=lambda attempt: 0)
 def sleep_twice(path):
-    _started(path)
+    _announce_start(path)
     time.sleep(3600)
 
 
 @task(
-    timeout=TIMEOUT,
+    timeout=TIMEOUT_SECONDS,
     max_attempts=2,
     backoff=lambda attempt: 0,
     on_retry="tests.support.tasks.callback_tasks.say",
     on_failure="tests.support.tasks.callback_tasks.say",
 )
-def sleep_twice_and_tell(path):
-    _started(path)
+def sleep_twice_with_callbacks(path):
+    _announce_start(path)
     time.sleep(3600)
 
 
-@task(timeout=TIMEOUT, max_attempts=3, on_timeout="fail")
+@task(timeout=TIMEOUT_SECONDS, max_attempts=3, on_timeout="fail")
 def sleep_once(path):
-    _started(path)
+    _announce_start(path)
     time.sleep(3600)
 
 
@@ -144,6 +145,6 @@ def _loop():
         pass
 
 
-def _started(path):
+def _announce_start(path):
     with open(path, "ab", buffering=0) as file:
         file.write(f"{os.getpid()} started\n".encode())
