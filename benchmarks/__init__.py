@@ -1,4 +1,4 @@
-"""Measurements and long trials, run by hand: `python -m benchmarks.speed --help`.
+"""Benchmarks and stress tests that are run manually: `python -m benchmarks.speed --help`.
 
-They use the tests' private servers, and nothing in the package imports them.
+They use the test suite's temporary database servers. The package never imports them.
 """

@@ -1,7 +1,7 @@
-"""A private, durable server, and a database in it, for one benchmark.
+"""Starts a temporary database server and creates a database for one benchmark.
 
-The tests' servers forgo durability; these keep their defaults, since commits are a good part
-of what a queue costs.
+The test suite's servers turn durability off. These servers keep it on, because commits
+are a large part of a queue's cost.
 """
 
 import contextlib
@@ -19,7 +19,7 @@ from tests.support.databases import servers
 from tests.support.runner import system_packages
 
 ROOT = Path(__file__).parent.parent
-KINDS = ("sqlite", "postgres", "mariadb", "mysql")
+DATABASE_KINDS = ("sqlite", "postgres", "mariadb", "mysql")
 ENGINES = {
     "sqlite": "django.db.backends.sqlite3",
     "postgres": "django.db.backends.postgresql",
@@ -29,91 +29,104 @@ ENGINES = {
 
 
 @contextlib.contextmanager
-def database(kind: str) -> Iterator[dict[str, Any]]:
-    """Run a server and yield an entry of DATABASES for a migrated database in it.
+def temporary_database(kind: str) -> Iterator[dict[str, Any]]:
+    """Start a server and yield the DATABASES entry of a migrated database on it.
 
-    Raises ServerMissing if the machine has no such server, ServerFailed if it won't start.
+    Raise ServerMissing if the server isn't installed and ServerFailed if it doesn't
+    start.
     """
-    with served(kind) as (entry, _):
-        yield entry
+    with temporary_database_and_server(kind) as (db_settings, _):
+        yield db_settings
 
 
 @contextlib.contextmanager
-def served(kind: str) -> Iterator[tuple[dict[str, Any], Any]]:
-    """Yield the entry as `database` does, and the server, which is None for SQLite."""
+def temporary_database_and_server(kind: str) -> Iterator[tuple[dict[str, Any], Any]]:
+    """Like `temporary_database()`, but yield (DATABASES entry, server).
+
+    The server is None for SQLite.
+    """
     server = None
     with contextlib.ExitStack() as stack:
         if kind == "sqlite":
-            folder = stack.enter_context(tempfile.TemporaryDirectory())
-            entry = _sqlite(Path(folder) / "benchmark.sqlite3")
+            directory = stack.enter_context(tempfile.TemporaryDirectory())
+            db_settings = _sqlite_settings(Path(directory) / "benchmark.sqlite3")
         else:
             program = system_packages.ensure_server(kind)
-            running = servers.run_servers([program], True, **_counting(program))
+            running = servers.run_servers(
+                [program], True, **_statement_counting_settings(program)
+            )
             (server,) = stack.enter_context(running)
-            entry = server_entry(kind, server.url)
-            create(kind, entry)
-        migrate(entry)
-        yield entry, server
+            db_settings = server_db_settings(kind, server.url)
+            create_database(kind, db_settings)
+        migrate(db_settings)
+        yield db_settings, server
 
 
-def migrate(entry: dict[str, Any]) -> None:
-    """Make the tables. Raises CalledProcessError."""
-    run([sys.executable, "-m", "django", "migrate", "--run-syncdb", "-v0"], entry)
+def migrate(db_settings: dict[str, Any]) -> None:
+    """Create the tables. Raise CalledProcessError if the migration fails."""
+    run([sys.executable, "-m", "django", "migrate", "--run-syncdb", "-v0"], db_settings)
 
 
-def environment(entry: dict[str, Any], **more: str) -> dict[str, str]:
-    """Return the environment of a process that works on the database."""
+def environment(db_settings: dict[str, Any], **extra: str) -> dict[str, str]:
+    """Return the environment variables for a subprocess that uses the given database."""
     return {
         **os.environ,
         "DJANGO_SETTINGS_MODULE": "benchmarks.settings",
-        "BENCHMARK_DATABASE": json.dumps(entry),
+        "BENCHMARK_DATABASE": json.dumps(db_settings),
         "PYTHONPATH": str(ROOT),
-        **more,
+        **extra,
     }
 
 
-def run(command: list[str], entry: dict[str, Any]) -> None:
-    """Run a command on the database to its end. Raises CalledProcessError."""
-    subprocess.run(command, env=environment(entry), cwd=ROOT, check=True)
+def run(command: list[str], db_settings: dict[str, Any]) -> None:
+    """Run a command with the given database. Raise CalledProcessError if it fails."""
+    subprocess.run(command, env=environment(db_settings), cwd=ROOT, check=True)
 
 
-def _counting(program) -> dict[str, str]:
-    # Not every packager puts it beside the server.
+def _statement_counting_settings(program) -> dict[str, str]:
+    """Return the server settings that enable pg_stat_statements, if it is installed."""
+    # Some PostgreSQL packages don't include the pg_stat_statements library.
     name = "pg_stat_statements"
     library = program.path.parent.parent / "lib" / f"{name}.so"
     return {"shared_preload_libraries": name} if library.exists() else {}
 
 
-def _sqlite(path: Path) -> dict[str, Any]:
+def _sqlite_settings(path: Path) -> dict[str, Any]:
     pragmas = "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL"
     options = {"init_command": pragmas, "transaction_mode": "IMMEDIATE", "timeout": 60}
     return {"ENGINE": ENGINES["sqlite"], "NAME": str(path), "OPTIONS": options}
 
 
-def server_entry(kind: str, url: str) -> dict[str, Any]:
-    """Return the entry of DATABASES for the benchmarks' database on a server."""
-    place = urlsplit(url)
+def server_db_settings(kind: str, url: str) -> dict[str, Any]:
+    """Return the DATABASES entry for the benchmark database on the server at `url`."""
+    address = urlsplit(url)
     return {
         "ENGINE": ENGINES[kind],
         "NAME": "benchmark",
-        "HOST": place.hostname,
-        "PORT": str(place.port),
-        "USER": place.username,
+        "HOST": address.hostname,
+        "PORT": str(address.port),
+        "USER": address.username,
     }
 
 
-def create(kind: str, entry: dict[str, Any]) -> None:
-    """Create that database."""
+def create_database(kind: str, db_settings: dict[str, Any]) -> None:
+    """Create the benchmark database on the server."""
     if kind == "postgres":
         import psycopg
 
-        options = {"user": entry["USER"], "dbname": "postgres", "autocommit": True}
-        with psycopg.connect(host=entry["HOST"], port=entry["PORT"], **options) as one:
-            one.execute("CREATE DATABASE benchmark")
+        options = {
+            "user": db_settings["USER"],
+            "dbname": "postgres",
+            "autocommit": True,
+        }
+        with psycopg.connect(
+            host=db_settings["HOST"], port=db_settings["PORT"], **options
+        ) as pg_connection:
+            pg_connection.execute("CREATE DATABASE benchmark")
             return
     import MySQLdb
 
-    place = {"host": entry["HOST"], "port": int(entry["PORT"])}
-    connection = MySQLdb.connect(user=entry["USER"], **place)
+    address = {"host": db_settings["HOST"], "port": int(db_settings["PORT"])}
+    connection = MySQLdb.connect(user=db_settings["USER"], **address)
     with contextlib.closing(connection), connection.cursor() as cursor:
         cursor.execute("CREATE DATABASE benchmark CHARACTER SET utf8mb4")

@@ -1,15 +1,16 @@
-"""Dispatchers and workers on a few dedup ids, all the time at once, in processes of their own.
+r"""Stress test in which dispatcher and worker processes compete for a few dedup ids.
 
-    python -m tests.support.databases.servers mysql -- \\
+    python -m tests.support.databases.servers mysql -- \
         env LEASEQUEUE_TEST_DB=mysql python -m benchmarks.dedup_storm
-    ... --remove            workers remove each job that has finished
-    ... --dispatch inside   in transactions of the caller; also replacing, batch
+    ... --remove            workers delete each finished job
+    ... --dispatch inside   dispatch in the caller's transaction; also replacing, batch
     ... --break-order       lock through the dedup index: InnoDB may deadlock, with --remove
 
-It goes on until --added jobs were added and --lost inserts were lost, with new ids for the
-old ones after each --fresh added jobs; checks that all was right; prints figures for
-docs/performance.md; and exits with 1 if anything was wrong. The server should be its own: on MySQL
-and MariaDB deadlocks are counted for the whole server.
+Runs until --added jobs have been added and --lost INSERTs have lost the race for a
+dedup id. The dedup ids are replaced after every --fresh added jobs. Then it checks the
+results, prints figures for docs/performance.md, and exits with status 1 if a check
+failed. Use a dedicated server, because MySQL and MariaDB count deadlocks for the whole
+server.
 """
 
 import argparse
@@ -25,25 +26,25 @@ import django
 
 
 def main(arguments=None):
-    """Run a storm; returns the exit code."""
+    """Run the stress test and return the exit code."""
     options = _parser().parse_args(arguments)
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.settings")
     django.setup()
-    with _database():
-        before = _deadlocks()
-        seconds, told, errors = _run(options)
-        wrong = errors + _wrong(options, told)
-        deadlocks = _deadlocks() - before
-        wrong += _bad_deadlocks(options, told)
-    _print(options, seconds, told, deadlocks, wrong)
-    return bool(wrong)
+    with _test_database():
+        before = _count_deadlocks()
+        seconds, stats, errors = _run(options)
+        problems = errors + _find_problems(options, stats)
+        deadlocks = _count_deadlocks() - before
+        problems += _find_unexpected_deadlocks(options, stats)
+    _print_results(options, seconds, stats, deadlocks, problems)
+    return bool(problems)
 
 
 def _parser():
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.dedup_storm", description=__doc__.split("\n\n")[0]
     )
-    for name, usual in {
+    for name, default in {
         "dispatchers": 6,
         "workers": 4,
         "ids": 3,
@@ -52,7 +53,7 @@ def _parser():
         "fresh": 20,
         "seconds": 300,
     }.items():
-        parser.add_argument(f"--{name}", type=int, default=usual)
+        parser.add_argument(f"--{name}", type=int, default=default)
     kinds = ["alone", "inside", "replacing", "batch"]
     parser.add_argument("--dispatch", choices=kinds, default="alone")
     parser.add_argument("--rollbacks", type=float, default=0.0)
@@ -62,22 +63,22 @@ def _parser():
 
 
 @contextmanager
-def _database():
+def _test_database():
     from django.db import connections
 
     connection = connections["default"]
-    usual = connection.settings_dict["NAME"]
+    original_name = connection.settings_dict["NAME"]
     name = connection.creation.create_test_db(verbosity=0, autoclobber=True)
     os.environ["LEASEQUEUE_TEST_NAMES"] = json.dumps({"default": name})
     try:
         yield
     finally:
         connections.close_all()
-        connection.creation.destroy_test_db(usual, verbosity=0)
+        connection.creation.destroy_test_db(original_name, verbosity=0)
 
 
-def _deadlocks():
-    """How many the server has seen, by its own count."""
+def _count_deadlocks():
+    """Return the database server's own count of deadlocks."""
     from django.db import connection
 
     if connection.vendor == "postgresql":
@@ -103,143 +104,164 @@ def _run(options):
     from django_leasequeue import clock
 
     context = multiprocessing.get_context("spawn")
-    stop, drained, over = context.Event(), context.Event(), context.Event()
+    stop, drained, stop_watching = context.Event(), context.Event(), context.Event()
     added, lost = context.Value("i"), context.Value("i")
-    gate = context.Barrier(options.dispatchers + options.workers + 2)
+    barrier = context.Barrier(options.dispatchers + options.workers + 2)
     processes = []
-    for role, count, ends in [
+    for role, count, stop_event in [
         ("dispatch", options.dispatchers, stop),
         ("work", options.workers, drained),
-        ("watch", 1, over),
+        ("watch", 1, stop_watching),
     ]:
         for _ in range(count):
-            mine, theirs = context.Pipe(duplex=False)
+            receiver, sender = context.Pipe(duplex=False)
             process = context.Process(
-                target=_child,
-                args=(role, options, theirs, gate, ends, (added, lost)),
+                target=_run_process,
+                args=(role, options, sender, barrier, stop_event, (added, lost)),
                 daemon=True,
             )
             process.start()
-            processes.append((role, process, mine))
-    gate.wait(120)
+            processes.append((role, process, receiver))
+    barrier.wait(120)
     began = clock.now()
     while added.value < options.added or lost.value < options.lost:
         if stop.wait(0.1) or clock.now() - began > options.seconds:
             break
     stop.set()
-    told, errors = {"dispatch": [], "work": [], "watch": []}, []
+    stats, errors = {"dispatch": [], "work": [], "watch": []}, []
     for role, process, pipe in processes:
         if role == "work":
             drained.set()
         if role == "watch":
-            over.set()
+            stop_watching.set()
         if not pipe.poll(180):
-            errors.append(f"A process ({role}) did not end.")
+            errors.append(f"A process ({role}) did not exit.")
             process.kill()
             continue
-        one, error = pipe.recv()
-        told[role].append(one)
+        process_stats, error = pipe.recv()
+        stats[role].append(process_stats)
         errors += [error] if error else []
         process.join(60)
-    return clock.now() - began, told, errors
+    return clock.now() - began, stats, errors
 
 
-def _child(role, options, pipe, gate, stop, counters):
-    """One process: connects, waits for the others, plays its role, and tells."""
+def _run_process(role, options, pipe, barrier, stop, counters):
+    """Connect, wait for the other processes, run `role`, and send the statistics to `pipe`."""
     django.setup()
     from django.db import connections
 
     from benchmarks import storm
 
-    told, error = storm.Told(), None
+    stats, error = storm.ProcessStats(), None
     seen = [0]
 
     def report(added, lost):
-        for counter, more in zip(counters, (added, lost - seen[0]), strict=True):
+        for counter, increment in zip(counters, (added, lost - seen[0]), strict=True):
             with counter:
-                counter.value += more
+                counter.value += increment
         seen[0] = lost
 
     try:
         connections["default"].ensure_connection()
-        gate.wait(120)
-        storm.ROLES[role](told, stop, lambda: counters[0].value, report, options)
+        barrier.wait(120)
+        storm.ROLES[role](stats, stop, lambda: counters[0].value, report, options)
     except BaseException:
         error = traceback.format_exc()
         if role == "dispatch":
             stop.set()
     connections.close_all()
-    pipe.send((told, error))
+    pipe.send((stats, error))
 
 
-def _wrong(options, told):
-    """What was not as it must be, as texts."""
+def _find_problems(options, stats):
+    """Return a message for each violated invariant."""
     from django_leasequeue.models import Job
 
-    answers = [answer for one in told["dispatch"] for answer in one.answers]
-    runs = Counter(pk for one in told["work"] for pk in one.runs)
-    removed = {pk: at for one in told["work"] for pk, at in one.removed.items()}
-    added = [answer for answer in answers if answer.added]
-    began = {answer.pk: answer.began for answer in added}
-    wrong = [f"Two unfinished jobs of {t}" for one in told["watch"] for t in one.twins]
+    records = [
+        record
+        for process_stats in stats["dispatch"]
+        for record in process_stats.dispatches
+    ]
+    runs = Counter(pk for process_stats in stats["work"] for pk in process_stats.runs)
+    removed = {
+        pk: at
+        for process_stats in stats["work"]
+        for pk, at in process_stats.removed.items()
+    }
+    added = [record for record in records if record.added]
+    began = {record.pk: record.began for record in added}
+    problems = [
+        f"Two unfinished jobs share {t}"
+        for process_stats in stats["watch"]
+        for t in process_stats.duplicates
+    ]
     if len(began) != len(added):
-        wrong.append("A job was added twice.")
+        problems.append("A job was added twice.")
     if runs != Counter(list(began)):
-        wrong.append(f"Not one run per added job: {runs - Counter(list(began))} more.")
-    for answer in answers:
-        if answer.pk not in began or answer.ended < began[answer.pk]:
-            wrong.append(f"{answer} was not stored yet.")
-        elif removed.get(answer.pk, answer.ended) < answer.began:
-            wrong.append(f"{answer} was stored no longer.")
+        problems.append(
+            f"Not one run per added job: {runs - Counter(list(began))} more."
+        )
+    for record in records:
+        if record.pk not in began or record.ended < began[record.pk]:
+            problems.append(f"{record} was not stored yet.")
+        elif removed.get(record.pk, record.ended) < record.began:
+            problems.append(f"{record} had already been deleted.")
     if not options.remove:
         stored = set(Job.objects.values_list("pk", flat=True))
-        wrong += [f"Job {pk} was never stored." for pk in set(began) - stored]
-    if not any(one.samples for one in told["watch"]):
-        wrong.append("No watcher took a sample.")
-    return wrong
+        problems += [f"Job {pk} was never stored." for pk in set(began) - stored]
+    if not any(process_stats.samples for process_stats in stats["watch"]):
+        problems.append("No watcher took a sample.")
+    return problems
 
 
-def _bad_deadlocks(options, told):
-    """Deadlocks that only a wrong order of locks explains.
+def _find_unexpected_deadlocks(options, stats):
+    """Return a message for each kind of deadlock that indicates a wrong lock order.
 
-    In transactions some are possible, as docs/dedup.md says; and where rows are removed MySQL
-    has been seen to choose an INSERT as a victim, which is run again.
+    Deadlocks are possible inside the caller's transaction (see docs/dedup.md). When
+    rows are deleted, MySQL has also been seen to choose an INSERT as the victim, which
+    is then retried.
     """
     if options.dispatch == "inside":
         return []
-    everybody = [one for group in told.values() for one in group]
-    victims = sum((one.deadlocks for one in everybody), Counter())
+    all_stats = [process_stats for group in stats.values() for process_stats in group]
+    victims = sum((process_stats.deadlocks for process_stats in all_stats), Counter())
     possible = {"INSERT"} if options.remove else set()
     return [f"{n} deadlocks of {s}" for s, n in victims.items() if s not in possible]
 
 
-def _print(options, seconds, told, deadlocks, wrong):
+def _print_results(options, seconds, stats, deadlocks, problems):
     from django.conf import settings
 
-    answers = [answer for one in told["dispatch"] for answer in one.answers]
-    everybody = [one for group in told.values() for one in group]
-    victims = sum((one.deadlocks for one in everybody), Counter())
+    records = [
+        record
+        for process_stats in stats["dispatch"]
+        for record in process_stats.dispatches
+    ]
+    all_stats = [process_stats for group in stats.values() for process_stats in group]
+    victims = sum((process_stats.deadlocks for process_stats in all_stats), Counter())
     statements = "; ".join(f"{n} {sql}" for sql, n in victims.most_common()) or "none"
-    settles = [s for one in told["work"] for s in one.settles]
+    settles = [
+        s for process_stats in stats["work"] for s in process_stats.settle_seconds
+    ]
     cells = [
         settings.DATABASE,
         "removed" if options.remove else "kept",
         options.dispatch + (" (order broken)" if options.break_order else ""),
-        len(answers),
-        sum(answer.added for answer in answers),
-        sum(one.lost_inserts for one in everybody),
+        len(records),
+        sum(record.added for record in records),
+        sum(process_stats.lost_inserts for process_stats in all_stats),
         deadlocks,
         statements,
-        len(wrong),
+        len(problems),
     ]
     print("| " + " | ".join(map(str, cells)) + " |")
-    samples = sum(one.samples for one in told["watch"])
-    rolled_back = sum(one.rolled_back for one in told["dispatch"])
+    samples = sum(process_stats.samples for process_stats in stats["watch"])
+    rolled_back = sum(process_stats.rolled_back for process_stats in stats["dispatch"])
     print(
         f"{seconds:.1f} s, {samples} samples, {rolled_back} rolled back, "
         f"slowest settle {max(settles, default=0) * 1000:.0f} ms"
     )
-    for text in wrong[:5]:
+    for text in problems[:5]:
         print(text)
 
 

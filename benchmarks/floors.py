@@ -1,8 +1,8 @@
-"""The floors that a queue is measured against: no lease, no retry, no promise.
+"""Minimal queues without leases, retries or guarantees, used as baselines.
 
-`python -m benchmarks.floors driver` (or `orm`) is one worker that claims 50 jobs, runs them
-and finishes them, in a loop, until it is stopped: by bare SQL, or by querysets. With `real`
-as a second word, each job updates a row.
+`python -m benchmarks.floors driver` (or `orm`) starts a worker that claims 50 jobs,
+runs them and marks them as finished, in a loop, using raw SQL (or querysets). With
+`real` as the second argument, each job updates a row.
 """
 
 import json
@@ -13,27 +13,30 @@ from datetime import UTC, datetime
 
 import django
 
-BATCH = 50
+BATCH_SIZE = 50
 TABLE = "benchmarks_floorjob"
-# Seconds between two looks at an empty table.
-IDLE = 0.01
+# Seconds between two polls of an empty table.
+POLL_SECONDS = 0.01
 
-_HEAD = f"SELECT id, args FROM {TABLE} WHERE status = 0 ORDER BY priority DESC, id LIMIT {BATCH}"
-_HEAD_IDS = _HEAD.replace("id, args", "id", 1)
+_NEXT_JOBS_SQL = (
+    f"SELECT id, args FROM {TABLE} WHERE status = 0 "
+    f"ORDER BY priority DESC, id LIMIT {BATCH_SIZE}"
+)
+_NEXT_IDS_SQL = _NEXT_JOBS_SQL.replace("id, args", "id", 1)
 _START = f"UPDATE {TABLE} SET status = 1, started_at = CURRENT_TIMESTAMP WHERE id IN"
 _FINISH = f"UPDATE {TABLE} SET status = 2, finished_at = CURRENT_TIMESTAMP WHERE id IN"
 _CLAIMS = {
-    "postgresql": f"{_START} ({_HEAD_IDS} FOR UPDATE SKIP LOCKED) RETURNING id, args",
-    "sqlite": f"{_START} ({_HEAD_IDS}) RETURNING id, args",
+    "postgresql": f"{_START} ({_NEXT_IDS_SQL} FOR UPDATE SKIP LOCKED) RETURNING id, args",
+    "sqlite": f"{_START} ({_NEXT_IDS_SQL}) RETURNING id, args",
 }
 
-# A claim returns (id, args) pairs; a finish takes ids.
+# A claim function returns (id, args) pairs, and a finish function takes the ids.
 Claim = Callable[[], list[tuple[int, dict]]]
 Finish = Callable[[list[int]], None]
 
 
-def driver() -> tuple[Claim, Finish]:
-    """Return the two steps in bare SQL on the driver's own connection."""
+def raw_sql_operations() -> tuple[Claim, Finish]:
+    """Return claim and finish functions that run raw SQL on the driver's connection."""
     from django.db import connection
 
     connection.ensure_connection()
@@ -51,20 +54,20 @@ def driver() -> tuple[Claim, Finish]:
             rows = execute(_CLAIMS[vendor])
         else:
             execute("BEGIN")
-            rows = execute(f"{_HEAD} FOR UPDATE SKIP LOCKED")
+            rows = execute(f"{_NEXT_JOBS_SQL} FOR UPDATE SKIP LOCKED")
             if rows:
-                execute(f"{_START} ({_listed(pk for pk, _ in rows)})")
+                execute(f"{_START} ({_join_ids(pk for pk, _ in rows)})")
             execute("COMMIT")
-        return [(pk, _parsed(args)) for pk, args in rows]
+        return [(pk, _parse_args_column(args)) for pk, args in rows]
 
     def finish(ids: list[int]) -> None:
-        execute(f"{_FINISH} ({_listed(ids)})")
+        execute(f"{_FINISH} ({_join_ids(ids)})")
 
     return claim, finish
 
 
-def orm() -> tuple[Claim, Finish]:
-    """Return the two steps as querysets."""
+def orm_operations() -> tuple[Claim, Finish]:
+    """Return claim and finish functions that use querysets."""
     from django.db import connection, transaction
 
     from benchmarks.models import FloorJob
@@ -75,7 +78,7 @@ def orm() -> tuple[Claim, Finish]:
 
     def claim() -> list[tuple[int, dict]]:
         with transaction.atomic():
-            jobs = list(waiting[:BATCH])
+            jobs = list(waiting[:BATCH_SIZE])
             started = FloorJob.objects.filter(pk__in=[job.pk for job in jobs])
             if jobs:
                 started.update(status=1, started_at=datetime.now(UTC))
@@ -89,13 +92,13 @@ def orm() -> tuple[Claim, Finish]:
 
 
 def work(kind: str, job: str = "noop") -> None:
-    """Run jobs until stopped."""
+    """Claim and run jobs until the process is killed."""
     django.setup()
-    from benchmarks.record import touch
+    from benchmarks.record import record_start
     from benchmarks.tasks import real
 
-    run = real if job == "real" else touch
-    claim, finish = {"driver": driver, "orm": orm}[kind]()
+    run = real if job == "real" else record_start
+    claim, finish = {"driver": raw_sql_operations, "orm": orm_operations}[kind]()
     while True:
         jobs = claim()
         for _, args in jobs:
@@ -103,14 +106,14 @@ def work(kind: str, job: str = "noop") -> None:
         if jobs:
             finish([pk for pk, _ in jobs])
         else:
-            time.sleep(IDLE)
+            time.sleep(POLL_SECONDS)
 
 
-def _listed(ids) -> str:
+def _join_ids(ids) -> str:
     return ", ".join(map(str, ids))
 
 
-def _parsed(args) -> dict:
+def _parse_args_column(args) -> dict:
     return json.loads(args) if isinstance(args, str | bytes) else args
 
 

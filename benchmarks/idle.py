@@ -1,9 +1,10 @@
-"""What a worker costs that has nothing to do: `python -m benchmarks.idle`.
+"""Measure the cost of an idle worker: `python -m benchmarks.idle`.
 
-One worker with default settings, a supervisor and a child, on a private server, once all is
-over that happens at its start. Prints the statements a second that the server has counted, and
-what the worker's processes and the server took of one core: the server's share with the
-worker, and without any, since it has work of its own. Needs /proc.
+Runs one worker (a supervisor and a child) with default settings on a temporary server,
+and waits until its startup work is over. Prints the statements per second that the
+server counted, and the CPU usage of the worker and of the server as a share of one
+core. The server has background work of its own, so its usage is also measured without a
+worker. Requires /proc.
 """
 
 import argparse
@@ -15,33 +16,35 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from benchmarks.database import served
-from benchmarks.options import parser_of
-from benchmarks.speed.workers import workers
+from benchmarks.database import temporary_database_and_server
+from benchmarks.options import create_parser
+from benchmarks.speed.workers import run_workers
 from django_leasequeue import clock
 from tests.support.databases.server_programs import ServerMissing
 from tests.support.databases.servers import ServerFailed, stop_on_signals
 
 KINDS = ("postgres", "mariadb", "mysql")
-# Both statements count themselves, on one of the two reads of a difference.
-COUNTED = {
+# These queries count themselves, so the difference of two readings is one too high.
+STATEMENT_COUNT_SQL = {
     "postgres": "SELECT 0, sum(calls) FROM pg_stat_statements",
     "mariadb": "SHOW GLOBAL STATUS LIKE 'Questions'",
     "mysql": "SHOW GLOBAL STATUS LIKE 'Questions'",
 }
-ENTERED = "SELECT 1 FROM leasequeue_worker"
+WORKER_REGISTERED_SQL = "SELECT 1 FROM leasequeue_worker"
 
 
 def main(arguments: list[str]) -> int:
-    """Measure, print the table, and return the exit code."""
-    options = parse(arguments)
+    """Run the benchmark, print the table and return the exit code."""
+    options = parse_args(arguments)
     stop_on_signals()
-    print("| server | statements/s | worker | server beside it | server alone |")
+    print(
+        "| server | statements/s | worker | server with worker | server without worker |"
+    )
     print("|---|---|---|---|---|", flush=True)
     for kind in options.db:
         try:
-            with served(kind) as (entry, server):
-                cells = measure(kind, entry, server.process.pid, options)
+            with temporary_database_and_server(kind) as (db_settings, server):
+                cells = measure(kind, db_settings, server.process.pid, options)
         except (ServerMissing, ServerFailed) as error:
             sys.exit(str(error))
         print(f"| {' | '.join([kind, *cells])} |", flush=True)
@@ -49,32 +52,40 @@ def main(arguments: list[str]) -> int:
 
 
 def measure(
-    kind: str, entry: dict[str, Any], server: int, options: argparse.Namespace
+    kind: str, db_settings: dict[str, Any], server_pid: int, options: argparse.Namespace
 ) -> list[str]:
-    """Return the cells of a server's row; `server`: its process."""
+    """Measure one database server and return the cells of its table row."""
     seconds = options.seconds
-    with connected(kind, entry) as cursor:
-        _, alone = over(seconds, cursor, kind, [server])
-        with workers(["django", "runjobs", "--verbosity=0"], entry) as running:
-            running.wait_for(lambda: cursor.execute(ENTERED) and cursor.fetchone())
+    with driver_cursor(kind, db_settings) as cursor:
+        _, server_only = sample_usage(seconds, cursor, kind, [server_pid])
+        with run_workers(
+            ["django", "runjobs", "--verbosity=0"], db_settings
+        ) as running:
+            running.wait_for(
+                lambda: cursor.execute(WORKER_REGISTERED_SQL) and cursor.fetchone()
+            )
             time.sleep(options.settling)
             [worker] = running.pids
-            statements, shares = over(seconds, cursor, kind, [worker, server])
-    return [f"{statements:.2f}", *(f"{share:.2%}" for share in [*shares, *alone])]
+            statements, shares = sample_usage(
+                seconds, cursor, kind, [worker, server_pid]
+            )
+    return [f"{statements:.2f}", *(f"{share:.2%}" for share in [*shares, *server_only])]
 
 
-def over(seconds: float, cursor, kind: str, roots: list[int]) -> tuple[float, list]:
-    """Return the statements a second, and what each tree of processes took of a core."""
-    began, counted = clock.now(), count(cursor, kind)
-    before = [processor_seconds(root) for root in roots]
-    time.sleep(seconds)  # the time itself is what is asked for
-    after = [processor_seconds(root) for root in roots]
-    counted, took = count(cursor, kind) - counted - 1, clock.now() - began
+def sample_usage(
+    seconds: float, cursor, kind: str, roots: list[int]
+) -> tuple[float, list]:
+    """Return the statements per second and each process tree's CPU usage over `seconds`."""
+    began, counted = clock.now(), count_statements(cursor, kind)
+    before = [process_tree_cpu_seconds(root) for root in roots]
+    time.sleep(seconds)  # This is the measurement interval.
+    after = [process_tree_cpu_seconds(root) for root in roots]
+    counted, took = count_statements(cursor, kind) - counted - 1, clock.now() - began
     return counted / took, [(b - a) / took for a, b in zip(before, after, strict=True)]
 
 
-def processor_seconds(root: int) -> float:
-    """Return what a process and all below it have taken, those that ended included."""
+def process_tree_cpu_seconds(root: int) -> float:
+    """Return the CPU time of a process and its descendants, including those that have exited."""
     parents, ticks = {}, {}
     for stat in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):
@@ -82,43 +93,50 @@ def processor_seconds(root: int) -> float:
             pid = int(stat.parent.name)
             parents[pid], ticks[pid] = int(fields[1]), sum(map(int, fields[11:15]))
     tree = {root}
-    while more := {pid for pid, parent in parents.items() if parent in tree} - tree:
-        tree |= more
+    while children := {pid for pid, parent in parents.items() if parent in tree} - tree:
+        tree |= children
     return sum(ticks.get(pid, 0) for pid in tree) / os.sysconf("SC_CLK_TCK")
 
 
 @contextlib.contextmanager
-def connected(kind: str, entry: dict[str, Any]) -> Iterator[Any]:
-    """Yield a cursor of the driver's own that may read what the server has counted."""
-    place = {"host": entry["HOST"], "port": int(entry["PORT"]), "user": entry["USER"]}
+def driver_cursor(kind: str, db_settings: dict[str, Any]) -> Iterator[Any]:
+    """Yield a raw driver cursor that can read the server's statement counters."""
+    params = {
+        "host": db_settings["HOST"],
+        "port": int(db_settings["PORT"]),
+        "user": db_settings["USER"],
+    }
     if kind == "postgres":
         import psycopg
 
-        with psycopg.connect(dbname=entry["NAME"], autocommit=True, **place) as one:
-            one.execute("CREATE EXTENSION IF NOT EXISTS pg_stat_statements")
-            yield one.cursor()
+        with psycopg.connect(
+            dbname=db_settings["NAME"], autocommit=True, **params
+        ) as pg_connection:
+            pg_connection.execute("CREATE EXTENSION IF NOT EXISTS pg_stat_statements")
+            yield pg_connection.cursor()
         return
     import MySQLdb
 
-    place["database"] = entry["NAME"]
-    with contextlib.closing(MySQLdb.connect(autocommit=True, **place)) as other:
-        yield other.cursor()
+    params["database"] = db_settings["NAME"]
+    with contextlib.closing(
+        MySQLdb.connect(autocommit=True, **params)
+    ) as mysql_connection:
+        yield mysql_connection.cursor()
 
 
-def count(cursor, kind: str) -> int:
-    """Return how many statements the server has had."""
-    cursor.execute(COUNTED[kind])
+def count_statements(cursor, kind: str) -> int:
+    """Return the number of statements that the server has executed."""
+    cursor.execute(STATEMENT_COUNT_SQL[kind])
     return int(cursor.fetchone()[1])
 
 
-def parse(arguments: list[str]) -> argparse.Namespace:
-    """Return the options."""
-    parser = parser_of("idle", __doc__)
+def parse_args(arguments: list[str]) -> argparse.Namespace:
+    parser = create_parser("idle", __doc__)
     add = parser.add_argument
-    add("--db", nargs="+", choices=KINDS, default=KINDS, help="servers (all of them)")
-    add("--seconds", type=float, default=60.0, help="of each measurement (60)")
-    # On MySQL and MariaDB a worker looks more often in its first ten seconds.
-    until = "from the worker's start until what happens once is over, in seconds (20)"
+    add("--db", nargs="+", choices=KINDS, default=KINDS, help="servers (default: all)")
+    add("--seconds", type=float, default=60.0, help="duration of each measurement (60)")
+    # On MySQL and MariaDB, a worker polls more often during its first ten seconds.
+    until = "seconds to wait for the worker's startup work to finish (20)"
     add("--settling", type=float, default=20.0, help=until)
     return parser.parse_args(arguments)
 

@@ -1,13 +1,15 @@
-"""Limits under kills: `python -m benchmarks.limits --db postgres --seconds 60`.
+"""Test limits while killing workers: `python -m benchmarks.limits --db postgres --seconds 60`.
 
-Four supervisors of two children each work on a private server through small jobs with
-concurrency keys, while SIGKILL strikes children, supervisors and both at once. At no instant
-may more jobs of a key run than its limit: by the rows, which are looked at all the time, and
-by the tasks themselves, which hold locks that the kernel lets go when a process dies. In the
-end every job has run, and no slot is held. Exits with 1 if anything was wrong.
+Four supervisors with two children each run short jobs with concurrency keys on a
+temporary server, while children, supervisors or both are killed with SIGKILL. No key
+may ever have more running jobs than its limit. This is checked in two ways: a thread
+polls the job rows, and the tasks hold file locks, which the kernel releases when a
+process dies. In the end every job must have run and no concurrency slot may be held.
+Exits with status 1 if a check failed.
 
-Many jobs have rates, too. Each run records when it was claimed, and no window may have more of
-these starts than its limit. A claim killed before its task began is in the job's errors.
+Many jobs also have rate limits. Each run records when it was claimed, and no time
+window may contain more starts than the limit. Claims that were killed before their task
+began are taken from the job's errors.
 """
 
 import contextlib
@@ -28,23 +30,23 @@ import django
 
 from benchmarks import database
 from benchmarks.chaos.workers import Worker
-from benchmarks.options import parser_of
+from benchmarks.options import create_parser
 from django_leasequeue import clock
 from tests.support.databases import servers
 
-# By concurrency key.
+# The limit of each concurrency key.
 LIMITS = {"one": 1, "two": 2, "three": 3, "five": 5}
-# By rate key, the limit and its seconds. Jobs come a little faster than that.
+# The (limit, period in seconds) of each rate key. Jobs arrive slightly faster than that.
 RATES = {"even": (1, 0.2), "burst": (4, 1), "long": (9, 2)}
-# Jobs a second, seconds of the longest, and between two kills.
-RATE, LONGEST, PAUSE = 40, 0.1, (0.3, 1.5)
-# Seconds in which all jobs must have ended once the kills are over, and for a stop.
-PEACE, STOP = 600, 300
+# The dispatch rate, the maximum job duration, and the range of seconds between two kills.
+JOBS_PER_SECOND, MAX_JOB_SECONDS, KILL_INTERVAL_SECONDS = 40, 0.1, (0.3, 1.5)
+# Seconds to wait for all jobs to finish after the last kill, and for a worker to stop.
+DRAIN_TIMEOUT_SECONDS, STOP_TIMEOUT_SECONDS = 600, 300
 SETTINGS = json.dumps(
     {
         "TASK_MODULES": ["benchmarks.tasks"],
-        # Far longer than a job, so that no process is kept for as long from going on: its
-        # task would hold its lock while another runs the job by right.
+        # The lease must outlast any stall of a process. Otherwise a stalled task would
+        # still hold its file lock while another worker legitimately reruns the job.
         "LEASE": 20,
         "SAFETY_BUFFER": 1,
         "MAX_RECOVERIES": 1000,
@@ -54,122 +56,130 @@ SETTINGS = json.dumps(
 
 
 def main(arguments=None):
-    """Run it; returns the exit code."""
-    parser = parser_of("limits", __doc__)
-    parser.add_argument("--db", choices=database.KINDS, default="sqlite")
+    """Run the stress test and return the exit code."""
+    parser = create_parser("limits", __doc__)
+    parser.add_argument("--db", choices=database.DATABASE_KINDS, default="sqlite")
     parser.add_argument("--seconds", type=float, default=30)
     parser.add_argument("--seed", type=int, default=random.randrange(10**6))
     options = parser.parse_args(arguments)
     servers.stop_on_signals()
     with (
-        database.served(options.db) as (entry, _),
-        tempfile.TemporaryDirectory() as folder,
+        database.temporary_database_and_server(options.db) as (db_settings, _),
+        tempfile.TemporaryDirectory() as directory,
     ):
-        os.environ.update(database.environment(entry, BENCHMARK_SETTINGS=SETTINGS))
+        os.environ.update(
+            database.environment(db_settings, BENCHMARK_SETTINGS=SETTINGS)
+        )
         django.setup()
-        return _run(options, entry, Path(folder))
+        return _run(options, db_settings, Path(directory))
 
 
-def _run(options, entry, folder):
-    dice = random.Random(options.seed)
-    locks = folder / "locks"
-    locks.mkdir()
+def _run(options, db_settings, directory):
+    rng = random.Random(options.seed)
+    lock_dir = directory / "locks"
+    lock_dir.mkdir()
     with contextlib.ExitStack() as stack:
         workers = []
         for number in range(4):
-            workers.append(Worker(number, entry, folder, SETTINGS))
+            workers.append(Worker(number, db_settings, directory, SETTINGS))
             stack.callback(workers[-1].close)
-        watcher = Watcher()
+        watcher = ConcurrencyMonitor()
         stack.callback(watcher.close)
-        kills = _strike(options.seconds, workers, dice, locks)
-        left_at = clock.now()
-        while _unfinished() and clock.now() < left_at + PEACE:
+        kills = _dispatch_and_kill(options.seconds, workers, rng, lock_dir)
+        kills_ended_at = clock.now()
+        while (
+            _count_unfinished_jobs()
+            and clock.now() < kills_ended_at + DRAIN_TIMEOUT_SECONDS
+        ):
             time.sleep(0.1)
-        seconds = clock.now() - left_at
-        codes = [worker.finish(STOP) for worker in workers]
+        seconds = clock.now() - kills_ended_at
+        codes = [worker.stop_gracefully(STOP_TIMEOUT_SECONDS) for worker in workers]
         watcher.close()
-        found = [] if set(codes) == {0} else [f"The workers exited with {codes}."]
-        found += watcher.found + _wrong(locks)
-        starts = _starts(locks)
-        fullest = {key: _fullest_window(starts, key) for key in RATES}
-        found += [
+        problems = [] if set(codes) == {0} else [f"The workers exited with {codes}."]
+        problems += watcher.problems + _find_problems(lock_dir)
+        starts = _read_starts(lock_dir)
+        peak_starts = {key: _max_starts_per_period(starts, key) for key in RATES}
+        problems += [
             f"{count} jobs of {key!r} started within {RATES[key][1]} s."
-            for key, count in fullest.items()
+            for key, count in peak_starts.items()
             if count > RATES[key][0]
         ]
-        if found:
+        if problems:
             for worker in workers:
                 print(f"--- Worker {worker.number}:\n{worker.output()[-20000:]}")
-    told = ", ".join(f"{n} {name}" for name, n in sorted(kills.items()))
+    kill_summary = ", ".join(f"{n} {name}" for name, n in sorted(kills.items()))
     print(
-        f"{options.db}: {_count()} jobs, {told}, {watcher.looks} looks, the most at a time "
-        f"{dict(watcher.most)}; all had ended {seconds:.1f} s after the last kill. "
-        f"{len(starts)} starts of {_rated_claims()} claims with rates, "
-        f"the most in a window {fullest}. "
-        f"Seed {options.seed}. Wrong: {len(found)}."
+        f"{options.db}: {_count_jobs()} jobs, {kill_summary}, {watcher.polls} polls, "
+        "peak concurrency "
+        f"{dict(watcher.peak_running)}; all finished {seconds:.1f} s after the last kill. "
+        f"{len(starts)} starts of {_count_rate_limited_claims()} rate-limited claims, "
+        f"peak starts per period {peak_starts}. "
+        f"Seed {options.seed}. Problems: {len(problems)}."
     )
-    for text in found[:20]:
+    for text in problems[:20]:
         print(text)
-    return 1 if found else 0
+    return 1 if problems else 0
 
 
-def _strike(seconds, workers, dice, locks):
-    """Dispatch and kill for so long; return how often each was done."""
+def _dispatch_and_kill(seconds, workers, rng, lock_dir):
+    """Dispatch jobs and kill processes for `seconds`, and return the kill counts by target."""
     kills = Counter()
-    # Not before all are at work.
+    # Wait until every worker has started before killing any.
     for worker in workers:
-        worker.await_start(STOP)
-    ends, strike_at = clock.now() + seconds, 0.0
-    while clock.now() < ends:
-        _dispatch(dice, locks)
-        time.sleep(1 / RATE)
+        worker.wait_until_started(STOP_TIMEOUT_SECONDS)
+    deadline, next_kill_at = clock.now() + seconds, 0.0
+    while clock.now() < deadline:
+        _dispatch(rng, lock_dir)
+        time.sleep(1 / JOBS_PER_SECOND)
         for worker in workers:
-            if worker.start_at is not None and worker.start_at <= clock.now():
+            if worker.restart_at is not None and worker.restart_at <= clock.now():
                 worker.start()
-        if clock.now() < strike_at:
+        if clock.now() < next_kill_at:
             continue
-        strike_at = clock.now() + dice.uniform(*PAUSE)
-        worker = dice.choice([one for one in workers if one.start_at is None])
+        next_kill_at = clock.now() + rng.uniform(*KILL_INTERVAL_SECONDS)
+        worker = rng.choice(
+            [candidate for candidate in workers if candidate.restart_at is None]
+        )
         children = worker.children()
-        kind = dice.choice(["child", "child", "supervisor", "family"])
+        kind = rng.choice(["child", "child", "supervisor", "family"])
         if kind != "child":
-            worker.kill(clock.now() + dice.uniform(0, 1))
+            worker.kill(clock.now() + rng.uniform(0, 1))
         elif not children:
             continue
         chosen = {"child": children[:1], "supervisor": [], "family": children}
         worker.signal(signal.SIGKILL, chosen[kind])
         kills[kind] += 1
     for worker in workers:
-        if worker.start_at is not None:
+        if worker.restart_at is not None:
             worker.start()
     return kills
 
 
-def _dispatch(dice, locks):
+def _dispatch(rng, lock_dir):
     from benchmarks.tasks import hold
     from django_leasequeue import Concurrency, Rate
 
-    rates = dice.sample(sorted(RATES), dice.choices([0, 1, 2], [14, 4, 2])[0])
-    [count] = dice.choices([0, 1, 2], [6, 3, 1] if rates else [4, 15, 1])
-    keys = dict(dice.sample(sorted(LIMITS.items()), count))
+    rates = rng.sample(sorted(RATES), rng.choices([0, 1, 2], [14, 4, 2])[0])
+    [count] = rng.choices([0, 1, 2], [6, 3, 1] if rates else [4, 15, 1])
+    keys = dict(rng.sample(sorted(LIMITS.items()), count))
     bound_task = hold.using(
         concurrency=[Concurrency(key, limit) for key, limit in keys.items()],
         rate=[Rate(key, *RATES[key]) for key in rates],
-        queue=dice.choice(["x", "y"]),
-        priority=dice.choice([0, 0, 0, 5]),
-        delay=dice.choice([0, 0, 0, 0.5]),
+        queue=rng.choice(["x", "y"]),
+        priority=rng.choice([0, 0, 0, 5]),
+        delay=rng.choice([0, 0, 0, 0.5]),
         max_attempts=3,
     )
     bound_task.dispatch(
-        str(locks), keys, rates, dice.random() * LONGEST, dice.random() < 0.1
+        str(lock_dir), keys, rates, rng.random() * MAX_JOB_SECONDS, rng.random() < 0.1
     )
 
 
-class Watcher:
-    """Looks at the rows again and again, in a thread of its own."""
+class ConcurrencyMonitor:
+    """Polls the running jobs in a background thread and records exceeded concurrency limits."""
 
     def __init__(self):
-        self.found, self.looks, self.most = [], 0, Counter()
+        self.problems, self.polls, self.peak_running = [], 0, Counter()
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._watch, daemon=True)
         self._thread.start()
@@ -194,52 +204,54 @@ class Watcher:
                     for args in running.values_list("args", flat=True)
                     for key in args[1]
                 )
-                self.looks += 1
+                self.polls += 1
                 for key, count in counts.items():
-                    self.most[key] = max(self.most[key], count)
+                    self.peak_running[key] = max(self.peak_running[key], count)
                     if count > LIMITS[key]:
-                        self.found.append(f"{count} jobs of {key!r} ran at one time.")
+                        self.problems.append(
+                            f"{count} jobs of {key!r} ran concurrently."
+                        )
         except Exception as error:
-            self.found.append(f"The watcher failed: {error!r}.")
+            self.problems.append(f"The watcher failed: {error!r}.")
         finally:
             connection.close()
 
 
-def _unfinished():
+def _count_unfinished_jobs():
     from django_leasequeue.models import Job
     from django_leasequeue.states import FINAL
 
     return Job.objects.exclude(status__in=FINAL).count()
 
 
-def _count():
+def _count_jobs():
     from django_leasequeue.models import Job
 
     return Job.objects.count()
 
 
-def _rated_claims():
+def _count_rate_limited_claims():
     from django_leasequeue.models import Job
 
     return sum(job.claims for job in Job.objects.all() if job.args[2])
 
 
-def _starts(locks):
-    """Return the rate keys of each start that has any, by job and time."""
+def _read_starts(lock_dir):
+    """Return {(job id, start time): rate keys} for each start of a rate-limited job."""
     from django_leasequeue.models import Job
 
-    lines = (locks / "starts").read_text().splitlines()
-    found = [(job, at, rates) for job, _, at, rates in map(json.loads, lines)]
+    lines = (lock_dir / "starts").read_text().splitlines()
+    starts = [(job, at, rates) for job, _, at, rates in map(json.loads, lines)]
     for job in Job.objects.all():
         deaths = [error for error in job.errors if "death" in error]
-        found += [(job.pk, error["started_at"], job.args[2]) for error in deaths]
+        starts += [(job.pk, error["started_at"], job.args[2]) for error in deaths]
     return {
-        (job, datetime.fromisoformat(at)): rates for job, at, rates in found if rates
+        (job, datetime.fromisoformat(at)): rates for job, at, rates in starts if rates
     }
 
 
-def _fullest_window(starts, key):
-    """Return the most starts of a rate key that any window has."""
+def _max_starts_per_period(starts, key):
+    """Return the highest number of starts of the rate key within any one period."""
     times = sorted(at for (_, at), rates in starts.items() if key in rates)
     per = timedelta(seconds=RATES[key][1])
     return max(
@@ -247,22 +259,22 @@ def _fullest_window(starts, key):
     )
 
 
-def _wrong(locks):
-    """Return what is wrong in the end, as sentences."""
+def _find_problems(lock_dir):
+    """Return a message for each unsuccessful job, leaked slot and exceeded limit."""
     from django_leasequeue.concurrency import slots
     from django_leasequeue.models import Job
     from django_leasequeue.states import Status
 
-    found = [
+    problems = [
         f"Job {job.pk} ended as {job.status}: {job.errors[-1:]}."
         for job in Job.objects.exclude(status=Status.SUCCEEDED)
     ]
     for key in LIMITS:
-        if held := slots.get_holder_ids(Job.objects.all(), key):
-            found.append(f"A slot of {key!r} is held by {held}.")
-    return found + [
-        f"The tasks found one too many: {line}."
-        for path in locks.glob("overlaps")
+        if held := slots.get_job_ids_holding_slots(Job.objects.all(), key):
+            problems.append(f"A slot of {key!r} is held by {held}.")
+    return problems + [
+        f"A task found its concurrency limit exceeded: {line}."
+        for path in lock_dir.glob("overlaps")
         for line in path.read_text().splitlines()
     ]
 

@@ -1,24 +1,25 @@
-"""`python -m benchmarks.long_drain --n 1000000`: what a worker and its table grow to.
+"""Measure memory and table growth: `python -m benchmarks.long_drain --n 1000000`.
 
-One worker runs as many no-op jobs as are asked for. At each tenth of them the table that is
-printed gets a row: the rate since the last, the resident memory of all the worker's processes,
-and on PostgreSQL the dead tuples and sizes of the job table. It stops after --seconds at the
-latest. --full-pages undoes what LeaveRoom of the migrations has set, to compare.
+One worker runs --n no-op jobs. After each tenth of them a table row is printed, with
+the throughput since the previous row, the resident memory of the worker's processes
+and, on PostgreSQL, the job table's dead tuples and size. The run stops after --seconds
+at the latest. For comparison, --full-pages resets the storage parameters (such as
+fillfactor) that the migrations set.
 """
 
 import argparse
 import os
 import sys
 
-from benchmarks.database import KINDS, database, environment
-from benchmarks.options import parser_of
+from benchmarks.database import DATABASE_KINDS, environment, temporary_database
+from benchmarks.options import create_parser
 from django_leasequeue import clock
 from tests.support.databases.servers import stop_on_signals
 
 MIB = 2**20
-HEAD = ["jobs", "jobs/s", "worker MiB"]
-POSTGRES = ["dead tuples", "table MiB", "indexes MiB", "vacuums", "WAL B/job"]
-_TABLE = """
+COLUMNS = ["jobs", "jobs/s", "worker MiB"]
+POSTGRES_COLUMNS = ["dead tuples", "table MiB", "indexes MiB", "vacuums", "WAL B/job"]
+_TABLE_STATS_SQL = """
 SELECT n_dead_tup, pg_table_size(relid), pg_indexes_size(relid), autovacuum_count,
        pg_current_wal_insert_lsn() - '0/0'
 FROM pg_stat_user_tables WHERE relname = %s
@@ -26,85 +27,92 @@ FROM pg_stat_user_tables WHERE relname = %s
 
 
 def main(arguments: list[str]) -> int:
-    """Fill, drain, print the table; return 1 if a job ran twice."""
-    options = parse(arguments)
+    """Run the benchmark and print the table. Return 1 if a job ran twice."""
+    options = parse_args(arguments)
     stop_on_signals()
-    with database(options.db) as entry:
-        os.environ |= environment(entry)
+    with temporary_database(options.db) as db_settings:
+        os.environ |= environment(db_settings)
         import django
 
         django.setup()
-        return measure(entry, options)
+        return measure(db_settings, options)
 
 
-def measure(entry, options) -> int:
-    """Print a row for each tenth of the jobs."""
+def measure(db_settings, options) -> int:
+    """Insert and run the jobs, printing a table row after each tenth of them."""
     from django.db import connection
 
-    from benchmarks.rows import fill
+    from benchmarks.rows import insert_jobs
     from benchmarks.speed import state
     from benchmarks.speed.measures import RUNJOBS
-    from benchmarks.speed.workers import workers
+    from benchmarks.speed.workers import run_workers
     from django_leasequeue.db import reset_storage_parameters_sql
 
     if options.full_pages:
-        for statement in reset_storage_parameters_sql(connection, state.JOBS):
+        for statement in reset_storage_parameters_sql(connection, state.JOB_TABLE):
             state.fetch(statement)
-    fill(options.n)
-    state.analyze(state.JOBS)
-    head = HEAD + (POSTGRES if connection.vendor == "postgresql" else [])
+    insert_jobs(options.n)
+    state.analyze(state.JOB_TABLE)
+    head = COLUMNS + (POSTGRES_COLUMNS if connection.vendor == "postgresql" else [])
     print(f"{options.db} {state.server_version()}, {options.n} jobs\n")
     print(f"| {' | '.join(head)} |\n{'|---' * len(head)}|", flush=True)
-    with workers(RUNJOBS, entry) as running:
+    with run_workers(RUNJOBS, db_settings) as running:
         records = running.records
         running.wait_for(lambda: records.processes == 1)
-        ran, (_, wal) = 0, table(0, 0)
-        records.go()
+        ran, (_, wal) = 0, table_stats(0, 0)
+        records.release_workers()
         last = clock.now()
-        ends = last + options.seconds
-        while ran < options.n and last < ends:
-            wanted = min(ran + max(options.n // 10, 1), options.n)
-            reached(running, wanted, ends)
+        deadline = last + options.seconds
+        while ran < options.n and last < deadline:
+            target = min(ran + max(options.n // 10, 1), options.n)
+            wait_for_job_count(running, target, deadline)
             now, count = clock.now(), records.count
-            more, wal = table(count - ran, wal)
+            postgres_cells, wal = table_stats(count - ran, wal)
             rate = f"{(count - ran) / (now - last):,.0f}"
             memory = f"{running.memory() / MIB:,.0f}"
-            print(f"| {' | '.join([f'{count:,}', rate, memory, *more])} |", flush=True)
+            print(
+                f"| {' | '.join([f'{count:,}', rate, memory, *postgres_cells])} |",
+                flush=True,
+            )
             ran, last = count, now
         numbers = [number for number, _ in records.all()]
     return int(len(numbers) != len(set(numbers)))
 
 
-def reached(running, wanted: int, ends: float) -> None:
-    """Return once so many jobs have started, or at `ends`. Raises NotReady."""
+def wait_for_job_count(running, target: int, deadline: float) -> None:
+    """Wait until `target` jobs have started or `deadline` passes. May raise WorkersNotReady."""
     running.wait_for(
-        lambda: running.records.count >= wanted or clock.now() > ends,
-        ends - clock.now() + 60,
+        lambda: running.records.count >= target or clock.now() > deadline,
+        deadline - clock.now() + 60,
     )
 
 
-def table(count: int, wal: float) -> tuple[list[str], float]:
-    """Return how the job table stands after `count` more jobs; and the WAL written so far."""
+def table_stats(count: int, wal: float) -> tuple[list[str], float]:
+    """Return the PostgreSQL cells of a table row and the current WAL position.
+
+    `count` is the number of jobs that have run since the WAL position `wal`.
+    """
     from django.db import connection
 
     from benchmarks.speed import state
 
     if connection.vendor != "postgresql":
         return [], 0
-    ((dead, heap, indexes, vacuums, now),) = state.fetch(_TABLE, [state.JOBS])
+    ((dead, heap, indexes, vacuums, now),) = state.fetch(
+        _TABLE_STATS_SQL, [state.JOB_TABLE]
+    )
     sizes = [f"{size / MIB:,.0f}" for size in (heap, indexes)]
     per_job = f"{(float(now) - wal) / max(count, 1):,.0f}"
     return [f"{dead:,}", *sizes, str(vacuums), per_job], float(now)
 
 
-def parse(arguments: list[str]) -> argparse.Namespace:
-    """Return the options."""
-    parser = parser_of("long_drain", __doc__)
+def parse_args(arguments: list[str]) -> argparse.Namespace:
+    parser = create_parser("long_drain", __doc__)
     add = parser.add_argument
-    add("--db", choices=KINDS, default="postgres", help="postgres")
-    add("--n", type=int, default=1_000_000, help="jobs (1000000)")
-    add("--seconds", type=float, default=900.0, help="stop after so many (900)")
-    add("--full-pages", action="store_true", help="pages are filled up (PostgreSQL)")
+    add("--db", choices=DATABASE_KINDS, default="postgres", help="database (postgres)")
+    add("--n", type=int, default=1_000_000, help="number of jobs (1000000)")
+    add("--seconds", type=float, default=900.0, help="time limit in seconds (900)")
+    add("--full-pages", action="store_true", help="reset fillfactor (PostgreSQL)")
     return parser.parse_args(arguments)
 
 

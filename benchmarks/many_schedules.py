@@ -1,8 +1,9 @@
-"""What many schedules cost a worker: `python -m benchmarks.many_schedules --db postgres`.
+"""Benchmark a large schedule table: `python -m benchmarks.many_schedules --db postgres`.
 
-One scheduler works on a private, durable server whose table has 100,000 schedules. 500 come due in
-one second; 20,000 are resumed, and 20,000 more are declared, beside a schedule of each second.
-Prints a column of the table in docs/performance.md.
+One scheduler runs on a temporary, durable server with 100,000 schedules. 500 of them
+become due in the same second. Then 20,000 are resumed and 20,000 more are declared in
+code, while another schedule fires every second. Prints a column of the table in
+docs/performance.md.
 """
 
 import os
@@ -13,22 +14,22 @@ from datetime import timedelta
 import django
 
 from benchmarks import database
-from benchmarks.options import parser_of
+from benchmarks.options import create_parser
 from django_leasequeue import clock
 from tests.support.databases import servers
 
 
 def main(arguments=None):
-    """Measure, and print each figure."""
-    parser = parser_of("many_schedules", __doc__)
-    parser.add_argument("--db", choices=database.KINDS, default="sqlite")
+    """Run the benchmark and print each figure."""
+    parser = create_parser("many_schedules", __doc__)
+    parser.add_argument("--db", choices=database.DATABASE_KINDS, default="sqlite")
     parser.add_argument("--stored", type=int, default=100_000)
     parser.add_argument("--changed", type=int, default=20_000)
     parser.add_argument("--due", type=int, default=500)
     options = parser.parse_args(arguments)
     servers.stop_on_signals()
-    with database.database(options.db) as entry:
-        os.environ.update(database.environment(entry))
+    with database.temporary_database(options.db) as db_settings:
+        os.environ.update(database.environment(db_settings))
         django.setup()
         _measure(options)
 
@@ -41,20 +42,23 @@ def _measure(options):
     from benchmarks.ticking.schedule import copy_schedule
     from django_leasequeue import cron, db, every
     from django_leasequeue.models import Job, Schedule
-    from django_leasequeue.schedules.declarations import Declarer
+    from django_leasequeue.schedules.declarations import ScheduleSynchronizer
     from django_leasequeue.schedules.scheduler import Scheduler
     from django_leasequeue.tasks import registry
 
     rows, yearly = Schedule.objects, cron("0 7 1 7 *", tz="Europe/Paris", args=[1])
 
-    def tell_lateness(what, prefix):
+    def print_max_delay(label, prefix):
         jobs = Job.objects.filter(schedule__startswith=prefix)
-        late = max(made - tick for made, tick in jobs.values_list("created_at", "tick"))
-        _tell(what, late.total_seconds())
+        late = max(
+            created_at - tick
+            for created_at, tick in jobs.values_list("created_at", "tick")
+        )
+        _print_row(label, late.total_seconds())
         jobs.delete()
 
     @contextmanager
-    def ticking():
+    def running_scheduler():
         Job.objects.all().delete()
         starts = db.database_now("default") + timedelta(seconds=1)
         rows.put(
@@ -83,38 +87,41 @@ def _measure(options):
     rows.filter(name__startswith="paused").pause()
     idle = Scheduler("default")
     idle.run_once()
-    with _timed("a look that finds nothing due"):
+    with _timed("a poll that finds nothing due"):
         idle.run_once()
     with _timed("one `put()`"):
         rows.put("one", "noop", yearly)
 
-    with ticking():
+    with running_scheduler():
         starts = db.database_now("default") + timedelta(seconds=2)
         copy_schedule(
             rows.put("due", "noop", every(days=1), [1], starts=starts), options.due - 1
         )
         _wait_for(lambda: Job.objects.filter(tick=starts).count() >= options.due)
-    tell_lateness(f"{options.due:,} due at once: the last job is late by", "due")
+    print_max_delay(f"{options.due:,} due at once: the last job is late by", "due")
 
-    with ticking(), _timed(f"`resume()` of {options.changed:,}"):
+    with running_scheduler(), _timed(f"`resume()` of {options.changed:,}"):
         rows.filter(paused_at__isnull=False).resume()
-    tell_lateness("meanwhile a schedule of each second is late by at most", "second")
+    print_max_delay("maximum delay of a one-second schedule meanwhile", "second")
 
     rules = [
         yearly.with_default_name(f"declared:{number}")
         for number in range(options.changed)
     ]
     registry.register(replace(registry.get("noop"), schedule=rules))
-    with ticking(), _timed(f"a worker first stores {options.changed:,} declared ones"):
+    with (
+        running_scheduler(),
+        _timed(f"a worker first stores {options.changed:,} declarations"),
+    ):
         _wait_for(rows.filter(name=rules[-1].name).exists)
-    tell_lateness("meanwhile a schedule of each second is late by at most", "second")
+    print_max_delay("maximum delay of a one-second schedule meanwhile", "second")
 
-    declared, declarer = rows.filter(origin="code"), Declarer("default")
+    declared, declarer = rows.filter(origin="code"), ScheduleSynchronizer("default")
     declared.update(seen_at=db.DatabaseNow(-60))
     before = declared.aggregate(last=Max("seen_at"))["last"]
     while declarer.step(lasting=True) is None:
         pass
-    with _timed("it confirms them, once a minute"):
+    with _timed("it confirms the declarations (once a minute)"):
         while declarer.step(lasting=True) is None:
             pass
     print(
@@ -126,19 +133,19 @@ def _wait_for(condition):
     deadline = clock.now() + 300
     while not condition():
         if clock.now() > deadline:
-            raise TimeoutError("The scheduler was not done within five minutes.")
+            raise TimeoutError("The scheduler did not finish within five minutes.")
         time.sleep(0.1)
 
 
 @contextmanager
-def _timed(what):
+def _timed(label):
     began = clock.now()
     yield
-    _tell(what, clock.now() - began)
+    _print_row(label, clock.now() - began)
 
 
-def _tell(what, seconds):
-    print(f"| {what} | {seconds * 1000:,.0f} ms |", flush=True)
+def _print_row(label, seconds):
+    print(f"| {label} | {seconds * 1000:,.0f} ms |", flush=True)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Tables of the benchmarks: the floors' jobs, rows that real jobs change, effects of chaos."""
+"""Models for the benchmarks: baseline jobs, rows that tasks update, and chaos test records."""
 
 from django.db import models
 
@@ -6,9 +6,10 @@ from django_leasequeue.db import PartialIndex
 
 
 class FloorJob(models.Model):
-    """A job without lease, retries, dedup or errors."""
+    """A job of the minimal baseline queue, without leases, retries, dedup or errors."""
 
-    status = models.SmallIntegerField(default=0)  # 0 waits, 1 runs, 2 has finished
+    # 0 is pending, 1 is running and 2 is finished.
+    status = models.SmallIntegerField(default=0)
     priority = models.IntegerField(default=0)
     args = models.JSONField()
     created_at = models.DateTimeField(auto_now_add=True)
@@ -26,16 +27,16 @@ class FloorJob(models.Model):
 
 
 class Row(models.Model):
-    """What a real job changes: the row whose id is the job's number."""
+    """A row that a benchmark task updates. Its id is the task's `number` argument."""
 
     id = models.IntegerField(primary_key=True)
     changes = models.IntegerField(default=0)
 
 
 class ChaosEffect(models.Model):
-    """What a job of benchmarks.chaos has done: one row for each run that got so far.
+    """A side effect of a benchmarks.chaos task: one row is written by each run.
 
-    `step`: which of a job's steps has done it; 0 is the job itself.
+    `step` is the number of the step that wrote the row, or 0 for a task without steps.
     """
 
     job = models.BigIntegerField(db_index=True)

@@ -1,12 +1,12 @@
-"""How the benchmarks are asked for: options of a command, told with what it measures."""
+"""Command-line parsing shared by the benchmarks."""
 
 import argparse
 
 
-def parser_of(name: str, about: str | None) -> argparse.ArgumentParser:
-    """Return a parser for `python -m benchmarks.NAME` whose help begins with `about`."""
+def create_parser(name: str, description: str | None) -> argparse.ArgumentParser:
+    """Return an argument parser for `python -m benchmarks.NAME`."""
     return argparse.ArgumentParser(
         prog=f"python -m benchmarks.{name}",
-        description=about,
+        description=description,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )

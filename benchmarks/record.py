@@ -1,7 +1,7 @@
-"""What each job of a benchmark does: one short append to a file of its process.
+"""Records the start of each benchmark job by appending to one file per process.
 
-The first job of a process waits until the benchmark says go, so that no start-up is timed,
-and several processes start together.
+The first job in each process blocks until the benchmark gives the start signal. That
+keeps startup time out of the measurement and lets several processes begin together.
 """
 
 import os
@@ -10,14 +10,15 @@ import threading
 import time
 from pathlib import Path
 
-RECORD = struct.Struct("<qq")  # the job's number; nanoseconds of CLOCK_MONOTONIC
+# A record holds the job's number and the CLOCK_MONOTONIC time in nanoseconds.
+RECORD = struct.Struct("<qq")
 
 _lock = threading.Lock()
 _file: int | None = None
 
 
-def touch(number: int) -> None:
-    """Note that a job has started."""
+def record_start(number: int) -> None:
+    """Record that the job with this number has started."""
     if _file is None:
         _open()
     os.write(_file, RECORD.pack(number, time.monotonic_ns()))
@@ -28,38 +29,38 @@ def _open() -> None:
     with _lock:
         if _file is not None:
             return
-        folder = Path(os.environ["BENCHMARK_FOLDER"])
+        directory = Path(os.environ["BENCHMARK_FOLDER"])
         flags = os.O_CREAT | os.O_WRONLY | os.O_APPEND
-        opened = os.open(folder / f"ran.{os.getpid()}", flags, 0o600)
-        # The folder is local and the wait short; nothing is measured meanwhile.
-        while not (folder / "go").exists():
+        opened = os.open(directory / f"ran.{os.getpid()}", flags, 0o600)
+        # Polling is cheap here: the directory is local, and timing hasn't started yet.
+        while not (directory / "go").exists():
             time.sleep(0.001)
         _file = opened
 
 
-class Records:
-    """The records of all processes of one measurement, as the benchmark sees them."""
+class StartRecords:
+    """Reads the job start records that the worker processes of one measurement write."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
 
-    def go(self) -> int:
-        """Let the waiting processes start; return the time."""
-        (self._folder / "go").touch()
+    def release_workers(self) -> int:
+        """Unblock the waiting processes and return the monotonic time in nanoseconds."""
+        (self._directory / "go").touch()
         return time.monotonic_ns()
 
     @property
     def processes(self) -> int:
-        """How many processes hold their first job."""
+        """The number of processes that have reached their first job."""
         return len(self._files())
 
     @property
     def count(self) -> int:
-        """How many jobs have started."""
+        """The number of jobs that have started."""
         return sum(file.stat().st_size for file in self._files()) // RECORD.size
 
     def all(self) -> list[tuple[int, int]]:
-        """Return (number, time) of each start, process by process."""
+        """Return (job number, start time) for every start, grouped by process."""
         return [
             record
             for file in self._files()
@@ -67,4 +68,4 @@ class Records:
         ]
 
     def _files(self) -> list[Path]:
-        return list(self._folder.glob("ran.*"))
+        return list(self._directory.glob("ran.*"))

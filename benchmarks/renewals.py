@@ -1,11 +1,12 @@
-"""What it costs to keep leases.
+r"""Measure the cost of renewing leases.
 
-    LEASEQUEUE_TEST_DB=postgres python -m tests.support.databases.servers postgres -- \\
+    LEASEQUEUE_TEST_DB=postgres python -m tests.support.databases.servers postgres -- \
         python -m benchmarks.renewals
 
-Renews --jobs running jobs, held by --tokens tokens, as a supervisor does at each beat, and
-prints the statements of a beat, its seconds, and per job and minute with the given --lease the
-statements and, on PostgreSQL, the bytes of WAL.
+Renews the leases of --jobs running jobs, spread over --tokens claim tokens, as a
+supervisor does on each heartbeat. Prints the statements and the time per heartbeat.
+Also prints the statements and (on PostgreSQL) the WAL bytes per job and minute for the
+given --lease.
 """
 
 import argparse
@@ -18,7 +19,7 @@ import django
 
 
 def main(arguments=None):
-    """Measure and print; returns the exit code."""
+    """Run the benchmark, print the results and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.renewals")
     parser.add_argument("--jobs", type=int, default=1000)
     parser.add_argument("--tokens", type=int, default=8)
@@ -31,34 +32,36 @@ def main(arguments=None):
     django.setup()
     from django.db import connection
 
-    usual = connection.settings_dict["NAME"]
+    original_name = connection.settings_dict["NAME"]
     connection.creation.create_test_db(verbosity=0, autoclobber=True)
     try:
-        print(_row(options, connection))
+        print(_measure_renewals(options, connection))
     finally:
         connection.close()
-        connection.creation.destroy_test_db(usual, verbosity=0)
+        connection.creation.destroy_test_db(original_name, verbosity=0)
     return 0
 
 
-def _row(options, connection):
+def _measure_renewals(options, connection):
     from django_leasequeue import clock
     from django_leasequeue.jobs.queues import QueueSelection
     from django_leasequeue.models import Job
     from tests.tasks import add
 
     Job.objects.dispatch_many(add.spec(1, 2) for _ in range(options.jobs))
-    tokens, part = [], -(-options.jobs // options.tokens)
+    tokens, jobs_per_token = [], -(-options.jobs // options.tokens)
     for _ in range(options.tokens):
         tokens.append(uuid.uuid4())
-        Job.objects.claim(QueueSelection(), part, tokens[-1], "host:1:benchmark")
+        Job.objects.claim(
+            QueueSelection(), jobs_per_token, tokens[-1], "host:1:benchmark"
+        )
     sent = []
 
     def count(execute, sql, params, many, context):
         sent.append(sql)
         return execute(sql, params, many, context)
 
-    began, wal = clock.now(), _wal(connection)
+    began, wal = clock.now(), _wal_bytes_written(connection)
     with connection.execute_wrapper(count):
         for _ in range(options.beats):
             renewals = Job.objects.renew_all(tokens).values()
@@ -75,13 +78,15 @@ def _row(options, connection):
         f"{statements * beats / options.jobs:.4f}",
     ]
     if wal is not None:
-        used = (_wal(connection) - wal) / options.beats
+        used = (_wal_bytes_written(connection) - wal) / options.beats
         cells.append(f"{used * beats / options.jobs:.0f}")
     return "| " + " | ".join(map(str, cells)) + " |"
 
 
-def _wal(connection):
-    """Return how many bytes of WAL the server has written; None where there is no WAL."""
+def _wal_bytes_written(connection):
+    """Return the number of WAL bytes that the server has written, or None if it isn't
+    PostgreSQL.
+    """
     if connection.vendor != "postgresql":
         return None
     with connection.cursor() as cursor:

@@ -1,7 +1,7 @@
-"""How long a scrape of Prometheus takes: `python -m benchmarks.scrape --db postgres`.
+"""Measure the duration of a Prometheus scrape: `python -m benchmarks.scrape --db postgres`.
 
-On a private server with a million jobs in ten queues, half of them ready and half succeeded, and
-with the counts of 100 tasks.
+Uses a temporary server with run statistics for 100 tasks and a million jobs in ten
+queues, half of them ready and half succeeded.
 """
 
 import os
@@ -12,36 +12,36 @@ from timeit import repeat
 import django
 
 from benchmarks import database
-from benchmarks.options import parser_of
+from benchmarks.options import create_parser
 from tests.support.databases import servers
 
 
 def main(arguments=None):
-    """Measure, and print the figures."""
-    parser = parser_of("scrape", __doc__)
-    parser.add_argument("--db", choices=database.KINDS, default="sqlite")
+    """Run the benchmark and print the timings."""
+    parser = create_parser("scrape", __doc__)
+    parser.add_argument("--db", choices=database.DATABASE_KINDS, default="sqlite")
     parser.add_argument("--jobs", type=int, default=1_000_000)
     options = parser.parse_args(arguments)
     servers.stop_on_signals()
-    with database.database(options.db) as entry:
-        os.environ.update(database.environment(entry))
+    with database.temporary_database(options.db) as db_settings:
+        os.environ.update(database.environment(db_settings))
         django.setup()
         _measure(options.jobs)
 
 
 def _measure(jobs):
-    from benchmarks.rows import fill
+    from benchmarks.rows import insert_jobs
     from django_leasequeue.monitoring import prometheus, run_counts
     from tests.support.many_jobs import analyze
 
     stats, now = run_counts.RunStats(), datetime.now(UTC)
-    stats.add("succeeded", 1, 1)
+    stats.record_run("succeeded", 1, 1)
     for queue in "abcdefghij":
-        fill(jobs // 20, queue=queue, status="succeeded", finished_at=now)
-        fill(jobs // 20, queue=queue)
+        insert_jobs(jobs // 20, queue=queue, status="succeeded", finished_at=now)
+        insert_jobs(jobs // 20, queue=queue)
         run_counts.RunCountReport(
             "default", {(queue, f"{queue}{n}"): stats for n in range(10)}
-        ).send()
+        ).save()
     analyze("default")
     times = repeat(lambda: prometheus.render_metrics("default"), number=1, repeat=9)
     print(f"median {median(times):.3f} s, from {min(times):.3f} to {max(times):.3f} s")

@@ -1,8 +1,9 @@
-"""`python -m benchmarks.sessions --db postgres`: what a new session for each job costs.
+"""Measure the cost of a fresh database session per job: `python -m benchmarks.sessions`.
 
-Workers of this checkout and of another commit take turns at the same jobs. The table has the median
-rate of each, the median of the turns' ratios, and the same for the workers' CPU time per job.
-By default the other commit is the last one that reused sessions without resetting them.
+Workers from this checkout and from another commit take turns running the same jobs. The
+table shows each version's median throughput and the median ratio between them, by wall
+time and by CPU time. By default, the other commit is the last one that reused sessions
+without resetting them.
 """
 
 import argparse
@@ -14,12 +15,12 @@ import tempfile
 import time
 from pathlib import Path
 
-from benchmarks.database import KINDS, ROOT, database, environment
-from benchmarks.options import parser_of
+from benchmarks.database import DATABASE_KINDS, ROOT, environment, temporary_database
+from benchmarks.options import create_parser
 from tests.support.databases.servers import stop_on_signals
 
 BASELINE = "18fcda7"
-# By kind of job: its task, and how many times --n jobs a turn has.
+# Maps each kind of job to its task name and a multiplier for --n.
 JOBS = {
     "one update": ("real", 1),
     "reads and writes": ("read_and_write", 1),
@@ -27,70 +28,73 @@ JOBS = {
     "atomic": ("atomic_real", 1),
     "no database": ("noop", 5),
 }
-HEAD = ["jobs", "jobs/s before", "jobs/s now", "ratio", "ratio by CPU time"]
+COLUMNS = ["jobs", "jobs/s before", "jobs/s now", "ratio", "ratio by CPU time"]
 
 
 def main(arguments: list[str]) -> int:
-    """Print a row for each kind of job."""
-    options = parse(arguments)
+    """Run the benchmark and print a table row for each kind of job."""
+    options = parse_args(arguments)
     stop_on_signals()
-    with tempfile.TemporaryDirectory() as folder, database(options.db) as entry:
-        export(options.against, folder)
-        os.environ |= environment(entry)
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        temporary_database(options.db) as db_settings,
+    ):
+        export(options.against, directory)
+        os.environ |= environment(db_settings)
         import django
 
         django.setup()
-        print(f"| {' | '.join(HEAD)} |\n{'|---' * len(HEAD)}|", flush=True)
+        print(f"| {' | '.join(COLUMNS)} |\n{'|---' * len(COLUMNS)}|", flush=True)
         for kind in options.only or JOBS:
-            compare(entry, kind, Path(folder), options)
+            compare(db_settings, kind, Path(directory), options)
     return 0
 
 
-def export(commit: str, folder: str) -> None:
-    """Write the package as of a commit into the folder."""
+def export(commit: str, directory: str) -> None:
+    """Extract the package as of `commit` into `directory`."""
     command = ["git", "archive", commit, "django_leasequeue"]
     archive = subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE)
-    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
 
 
-def compare(entry, kind: str, baseline: Path, options) -> None:
+def compare(db_settings, kind: str, baseline: Path, options) -> None:
     """Measure both versions in alternating order, and print their row."""
     name, scale = JOBS[kind]
     rates, cpu_rates = {baseline: [], ROOT: []}, {baseline: [], ROOT: []}
     for turn in range(options.turns):
         for version in (baseline, ROOT) if turn % 2 else (ROOT, baseline):
-            rate, cpu_rate = drain(entry, name, options.n * scale, version)
+            rate, cpu_rate = drain(db_settings, name, options.n * scale, version)
             rates[version].append(rate)
             cpu_rates[version].append(cpu_rate)
-    cells = [f"{statistics.median(found):,.0f}" for found in rates.values()]
-    for found in (rates, cpu_rates):
-        ratios = [now / before for before, now in zip(*found.values(), strict=True)]
+    cells = [f"{statistics.median(samples):,.0f}" for samples in rates.values()]
+    for samples in (rates, cpu_rates):
+        ratios = [now / before for before, now in zip(*samples.values(), strict=True)]
         cells.append(f"{statistics.median(ratios):.2f}")
     print(f"| {kind} | {' | '.join(cells)} |", flush=True)
 
 
-def drain(entry, name: str, count: int, version: Path) -> tuple[float, float]:
-    """Have a default worker run jobs; return jobs per second, and per second of its CPU time."""
+def drain(db_settings, name: str, count: int, version: Path) -> tuple[float, float]:
+    """Run jobs with a default worker and return (jobs per second, jobs per CPU second)."""
     from benchmarks import tasks
     from benchmarks.models import Row
     from benchmarks.speed import state
     from benchmarks.speed.measures import RUNJOBS
-    from benchmarks.speed.workers import workers
+    from benchmarks.speed.workers import run_workers
     from django_leasequeue.models import Job
 
-    state.empty()
+    state.empty_tables()
     Row.objects.all().delete()
     Row.objects.bulk_create(Row(pk=number) for number in range(count))
     Job.objects.dispatch_many(map(getattr(tasks, name).spec, range(count)))
-    state.analyze(state.JOBS)
+    state.analyze(state.JOB_TABLE)
     # Without PYTHONSAFEPATH the working directory, which is this checkout, would come first.
     path = {"PYTHONPATH": f"{version}{os.pathsep}{ROOT}", "PYTHONSAFEPATH": "1"}
-    with workers(RUNJOBS, entry, more=path) as running:
+    with run_workers(RUNJOBS, db_settings, extra_env=path) as running:
         records = running.records
         running.wait_for(lambda: records.processes == 1)
-        cpu_before, started = running.cpu_seconds(), records.go()
+        cpu_before, started = running.cpu_seconds(), records.release_workers()
         running.wait_for(lambda: records.count >= count)
-        running.wait_for(lambda: not state.unfinished(state.JOBS))
+        running.wait_for(lambda: not state.has_unfinished_jobs(state.JOB_TABLE))
         seconds = (time.monotonic_ns() - started) / 1e9
         cpu_seconds = running.cpu_seconds() - cpu_before
     if name != "noop" and Row.objects.exclude(changes=1).exists():
@@ -99,10 +103,9 @@ def drain(entry, name: str, count: int, version: Path) -> tuple[float, float]:
     return count / seconds, count / max(cpu_seconds, 0.01)
 
 
-def parse(arguments: list[str]) -> argparse.Namespace:
-    """Return the options."""
-    parser = parser_of("sessions", __doc__)
-    parser.add_argument("--db", choices=KINDS, default="postgres")
+def parse_args(arguments: list[str]) -> argparse.Namespace:
+    parser = create_parser("sessions", __doc__)
+    parser.add_argument("--db", choices=DATABASE_KINDS, default="postgres")
     parser.add_argument("--n", type=int, default=2000, help="jobs in each turn")
     parser.add_argument("--turns", type=int, default=5)
     parser.add_argument(

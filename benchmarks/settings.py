@@ -1,7 +1,7 @@
-"""Django settings of a benchmark's processes.
+"""Django settings for the benchmark processes, read from environment variables.
 
-BENCHMARK_DATABASE  JSON: one entry of DATABASES; `benchmarks.database` makes it
-BENCHMARK_DIRECT    JSON: the same database by another way, for the tasks of chaos
+BENCHMARK_DATABASE  JSON: a DATABASES entry, created by `benchmarks.database`
+BENCHMARK_DIRECT    JSON: the same database without the proxy, for the chaos tasks
 BENCHMARK_SETTINGS  JSON: the LEASEQUEUE setting
 """
 
@@ -17,5 +17,5 @@ INSTALLED_APPS = ["django_leasequeue", "benchmarks"]
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 SECRET_KEY = "only for benchmarks"
 USE_TZ = True
-# The speed measures' atomic task has a longer timeout than the short leases of chaos.
+# The atomic benchmark tasks have a timeout that exceeds the chaos test's short lease.
 SILENCED_SYSTEM_CHECKS = ["leasequeue.E202"]

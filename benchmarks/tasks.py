@@ -1,4 +1,4 @@
-"""The tasks of the benchmarks. Importing this module needs Django to be set up."""
+"""The benchmark tasks. Django must be set up before this module is imported."""
 
 import contextlib
 import fcntl
@@ -10,113 +10,119 @@ from django.db import Error, connections
 from django.db.models import F
 
 from benchmarks.models import ChaosEffect, Row
-from benchmarks.record import touch
+from benchmarks.record import record_start
 from django_leasequeue import Retry, Snooze, clock, task
 
-# Of a job of `chaos_steps`.
+# The number of steps in a `chaos_steps` job.
 STEPS = 3
 
 
 @task(name="noop")
 def noop(number: int) -> None:
-    """A plain function."""
-    touch(number)
+    """Do nothing except record the start."""
+    record_start(number)
 
 
 @task(name="real")
 def real(number: int) -> None:
-    """A function that updates a row."""
+    """Update one row with the ORM."""
     Row.objects.filter(pk=number).update(changes=F("changes") + 1)
-    touch(number)
+    record_start(number)
 
 
 @task(name="read_and_write")
 def read_and_write(number: int) -> None:
-    """A function that reads a row, saves it and counts its neighbours."""
+    """Read a row, save it and count the neighboring rows."""
     row = Row.objects.get(pk=number)
     row.changes += 1
     row.save()
     Row.objects.filter(pk__range=(number, number + 5)).count()
-    touch(number)
+    record_start(number)
 
 
 @task(name="raw_update")
 def raw_update(number: int) -> None:
-    """A function that updates a row with raw SQL."""
+    """Update one row with raw SQL."""
     with connections["default"].cursor() as cursor:
         sql = "UPDATE benchmarks_row SET changes = changes + 1 WHERE id = %s"
         cursor.execute(sql, [number])
-    touch(number)
+    record_start(number)
 
 
 @task(name="atomic_real", atomic=True, timeout=60)
 def atomic_real(number: int) -> None:
-    """A function that updates a row in one transaction with its outcome."""
+    """Update one row in the same transaction that stores the job's outcome."""
     Row.objects.filter(pk=number).update(changes=F("changes") + 1)
-    touch(number)
+    record_start(number)
 
 
 @task(name="anoop")
 async def anoop(number: int) -> None:
-    """A coroutine."""
-    touch(number)
+    """Do nothing except record the start, as a coroutine."""
+    record_start(number)
 
 
 @task(name="atomic_noop", atomic=True, timeout=60)
 def atomic_noop(number: int) -> None:
-    """A function in one transaction with its outcome."""
-    touch(number)
+    """Do nothing except record the start, inside the job's transaction."""
+    record_start(number)
 
 
 @task(name="hold", takes_context=True)
 def hold(
     context,
-    folder: str,
+    directory: str,
     keys: dict[str, int],
     rates: list[str],
     seconds: float,
     fails: bool,
 ) -> None:
-    """Record the start, then hold a lock of each key for some time. `fails`: the first time."""
+    """Record the start, then hold a file lock for each concurrency key for `seconds`.
+
+    If `fails` is true, the first attempt raises Retry.
+    """
     start = [*context.fence, context._job.claimed_at.isoformat(), rates]
-    with open(f"{folder}/starts", "ab", buffering=0) as starts:
+    with open(f"{directory}/starts", "ab", buffering=0) as starts:
         starts.write(json.dumps(start).encode() + b"\n")
     with contextlib.ExitStack() as held:
         for key, limit in keys.items():
-            _lock_one(held, folder, key, limit)
+            _acquire_file_lock(held, directory, key, limit)
         time.sleep(seconds)
     if fails and context.attempt == 1:
         raise Retry(0)
 
 
-def _lock_one(held: contextlib.ExitStack, folder: str, key: str, limit: int) -> None:
-    """Take one of so many locks; tell if all are held by others.
+def _acquire_file_lock(
+    held: contextlib.ExitStack, directory: str, key: str, limit: int
+) -> None:
+    """Acquire one of the key's `limit` file locks, or record an overlap if all are taken.
 
-    The kernel lets a lock go when the process dies that has it.
+    The kernel releases a lock when the process that holds it dies.
     """
     for number in range(limit):
-        file = os.open(f"{folder}/{key}.{number}", os.O_CREAT | os.O_RDWR)
+        file = os.open(f"{directory}/{key}.{number}", os.O_CREAT | os.O_RDWR)
         held.callback(os.close, file)
         with contextlib.suppress(BlockingIOError):
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             return
-    with open(f"{folder}/overlaps", "a") as overlaps:
+    with open(f"{directory}/overlaps", "a") as overlaps:
         overlaps.write(f"{key} by process {os.getpid()}\n")
 
 
 @task(name="chaos", takes_context=True)
 def chaos(context, number: int, seconds: float) -> int:
-    """Leave an effect, then take some time, as long as the run counts."""
-    _leave_effect(context)
-    _take(context, seconds)
+    """Write a ChaosEffect row, then sleep for `seconds` unless the lease is lost."""
+    _record_effect(context)
+    _sleep_with_checks(context, seconds)
     return number
 
 
 @task(name="chaos_steps", takes_context=True)
 def chaos_steps(context, number: int, seconds: float) -> int:
-    """Take steps, each of which leaves an effect and returns the claims of those so far.
+    """Run several steps that each write a ChaosEffect row and return the claim numbers so far.
 
-    The first run gives the job back after its first step, mostly to another worker.
+    The first run snoozes after its first step, so another worker usually continues the
+    job.
     """
     claims: list[int] = []
     for step in range(1, STEPS + 1):
@@ -127,14 +133,14 @@ def chaos_steps(context, number: int, seconds: float) -> int:
 
 
 def _step(context, step: int, claims: list[int], seconds: float) -> list[int]:
-    _leave_effect(context, step)
-    _take(context, seconds)
+    _record_effect(context, step)
+    _sleep_with_checks(context, seconds)
     return [*claims, context.fence[1]]
 
 
-def _leave_effect(context, step: int = 0) -> None:
+def _record_effect(context, step: int = 0) -> None:
     job, claim = context.fence
-    # Not through the proxy: what a dead line does to tasks is their project's affair.
+    # Bypass the proxy: the test is about the worker's handling of network faults, not the task's.
     effects = ChaosEffect.objects.using("direct")
     while True:
         context.check()
@@ -146,8 +152,8 @@ def _leave_effect(context, step: int = 0) -> None:
             time.sleep(0.1)
 
 
-def _take(context, seconds: float) -> None:
-    ends = clock.now() + seconds
-    while clock.now() < ends:
+def _sleep_with_checks(context, seconds: float) -> None:
+    deadline = clock.now() + seconds
+    while clock.now() < deadline:
         context.check()
         time.sleep(0.02)

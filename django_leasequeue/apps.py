@@ -24,7 +24,8 @@ class LeaseQueueConfig(AppConfig):
     def import_models(self) -> None:
         """Import the models, and exclude them from ORM caches."""
         super().import_models()
-        # The caches read their settings in their own ready(), which may run before this app's.
+        # Do this before ready(), because django-cachalot and django-cacheops read their
+        # settings in their own ready(), which may run first.
         _exclude_from_orm_caches(self.label)
 
     def ready(self) -> None:
@@ -32,15 +33,15 @@ class LeaseQueueConfig(AppConfig):
         # These modules import models, so they can't be imported before the app registry is ready.
         from django_leasequeue import worker
         from django_leasequeue.checks import databases, other_apps, tasks  # noqa: F401
-        from django_leasequeue.db.transactions import record_database_names
+        from django_leasequeue.db.transactions import save_original_database_settings
         from django_leasequeue.jobs import dispatch
 
-        dispatch.immediate_runner = worker.run_immediately
-        record_database_names()
+        dispatch.immediate_job_runner = worker.run_immediately
+        save_original_database_settings()
         if django.VERSION >= (6, 0) and _is_task_backend_configured():
-            # Import the django.tasks backend now. Django only checks task backends
-            # after django.tasks has been imported, and workers need it to discover
-            # those tasks.
+            # Import this package's django.tasks backend now. Django only checks task
+            # backends once django.tasks is imported, and workers need the backend to
+            # discover django.tasks tasks.
             import django_leasequeue.backend  # noqa: F401
 
 
@@ -56,7 +57,8 @@ def _exclude_from_orm_caches(label: str) -> None:
         if label not in excluded:
             project_settings.CACHALOT_UNCACHABLE_APPS = [*excluded, label]
     if apps.is_installed("cacheops"):
-        # Workers also read Django's migrations table, which a "*.*" profile would cache.
+        # Exclude Django's migrations table too. Workers read it, and a "*.*" entry in
+        # CACHEOPS would cache it.
         profiles = dict.fromkeys([f"{label}.*", "migrations.*"])
         # The project's own entries take precedence. See checks/other_apps.py.
         project_settings.CACHEOPS = profiles | getattr(settings, "CACHEOPS", {})

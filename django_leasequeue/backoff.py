@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
-from django_leasequeue.clock import MAX_DURATION_SECONDS, Duration, seconds
+from django_leasequeue.clock import MAX_DURATION_SECONDS, Duration, to_seconds
 from django_leasequeue.exceptions import LeaseQueueError
 
 
@@ -27,16 +27,18 @@ class Exponential:
     jitter: float = 0.25
 
     def __post_init__(self) -> None:
-        seconds(self.base, label="base", minimum=0.001)  # A base of 0 would never grow.
-        _check_range(self.base, self.max)
-        _check_number(self.factor, "factor", 1, math.inf)
-        _check_number(self.jitter, "jitter", 0, 1)
+        to_seconds(
+            self.base, label="base", minimum=0.001
+        )  # A base of 0 would never grow.
+        _check_base_within_max(self.base, self.max)
+        _check_number_in_range(self.factor, "factor", 1, math.inf)
+        _check_number_in_range(self.jitter, "jitter", 0, 1)
 
     def __call__(self, attempt: int) -> float:
         """Return the delay in seconds after the given attempt (numbered from 1)."""
         base, max_delay = (
-            seconds(self.base, label="base"),
-            seconds(self.max, label="max"),
+            to_seconds(self.base, label="base"),
+            to_seconds(self.max, label="max"),
         )
         try:
             wait = base * float(self.factor) ** (attempt - 1)
@@ -59,18 +61,18 @@ class Linear:
     jitter: float = 0.25
 
     def __post_init__(self) -> None:
-        _check_range(self.base, self.max)
+        _check_base_within_max(self.base, self.max)
         if self.step is not None:
-            seconds(self.step, label="step")
-        _check_number(self.jitter, "jitter", 0, 1)
+            to_seconds(self.step, label="step")
+        _check_number_in_range(self.jitter, "jitter", 0, 1)
 
     def __call__(self, attempt: int) -> float:
         """Return the delay in seconds after the given attempt (numbered from 1)."""
         base, max_delay = (
-            seconds(self.base, label="base"),
-            seconds(self.max, label="max"),
+            to_seconds(self.base, label="base"),
+            to_seconds(self.max, label="max"),
         )
-        step = base if self.step is None else seconds(self.step, label="step")
+        step = base if self.step is None else to_seconds(self.step, label="step")
         return _apply_jitter(min(base + step * (attempt - 1), max_delay), self.jitter)
 
 
@@ -85,12 +87,12 @@ class Fixed:
     jitter: float = 0
 
     def __post_init__(self) -> None:
-        seconds(self.delay, label="delay")
-        _check_number(self.jitter, "jitter", 0, 1)
+        to_seconds(self.delay, label="delay")
+        _check_number_in_range(self.jitter, "jitter", 0, 1)
 
     def __call__(self, attempt: int) -> float:
         """Return the delay in seconds, which is the same for every attempt."""
-        return _apply_jitter(seconds(self.delay, label="delay"), self.jitter)
+        return _apply_jitter(to_seconds(self.delay, label="delay"), self.jitter)
 
 
 # A custom backoff is a callable that takes the number of the failed attempt (starting
@@ -109,7 +111,7 @@ class BrokenBackoff(LeaseQueueError):
         )
 
 
-def delay_after(backoff: Backoff, attempt: int) -> timedelta:
+def get_retry_delay(backoff: Backoff, attempt: int) -> timedelta:
     """Return the delay between the given attempt (numbered from 1) and the next one.
 
     The delay never exceeds the backoff's `max`. The result of a custom callable is
@@ -137,7 +139,7 @@ def delay_after(backoff: Backoff, attempt: int) -> timedelta:
         wait = min(wait, timedelta(seconds=MAX_DURATION_SECONDS))
     try:
         raw: Any = wait
-        return timedelta(seconds=seconds(raw, label="the wait"))
+        return timedelta(seconds=to_seconds(raw, label="the wait"))
     except (TypeError, ValueError) as error:
         raise BrokenBackoff(backoff, attempt, str(error)) from error
 
@@ -161,12 +163,14 @@ def _apply_jitter(wait: float, jitter: float) -> float:
     return wait * (1 - jitter * random.random())
 
 
-def _check_range(base: Duration, max_delay: Duration) -> None:
-    if seconds(max_delay, label="max") < seconds(base, label="base"):
+def _check_base_within_max(base: Duration, max_delay: Duration) -> None:
+    if to_seconds(max_delay, label="max") < to_seconds(base, label="base"):
         raise ValueError(f"max ({max_delay}) must not be below base ({base}).")
 
 
-def _check_number(value: float, label: str, minimum: float, maximum: float) -> None:
+def _check_number_in_range(
+    value: float, label: str, minimum: float, maximum: float
+) -> None:
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise TypeError(f"{label} must be a number, not {type(value).__name__}.")
     if not minimum <= value <= maximum or value == math.inf:

@@ -1,8 +1,8 @@
-"""The order in which the jobs of one queue are claimed, for SQL, the ORM and Python.
+"""The order in which workers claim the jobs of one queue, expressed for SQL, the ORM and Python.
 
-Jobs with a higher priority come first, then those that were due earlier, then those with a lower
-id. The jobs of one queue and priority form a lane. The order between queues is each worker's own:
-see QueueSelection.rank().
+Jobs with a higher priority come first, then those that were due earlier, then those
+with a lower id. The jobs that share a queue and a priority are called a lane. Each
+worker decides the order between different queues; see QueueSelection.get_queue_position().
 """
 
 from datetime import datetime
@@ -10,21 +10,24 @@ from typing import TypeVar
 
 from django.db.models import Q
 
-_Time = TypeVar("_Time")
+_SortableTimeT = TypeVar("_SortableTimeT")
 
-# Arguments for order_by() that give the claim order within a lane (one queue and
-# priority) and within a whole queue. The indexes on Job end with the same columns.
+# The order_by() arguments that sort jobs in the order in which workers claim them.
+# LANE_ORDER is for jobs of equal priority, and CLAIM_ORDER is for a whole queue. The
+# indexes on Job end with the same columns.
 LANE_ORDER = ("run_at", "id")
 CLAIM_ORDER = ("-priority", *LANE_ORDER)
 LANE_ORDER_SQL = ", ".join(LANE_ORDER)
 
 
-def claim_sort_key(priority: int, run_at: _Time, pk: int = 0) -> tuple[int, _Time, int]:
+def claim_sort_key(
+    priority: int, run_at: _SortableTimeT, pk: int = 0
+) -> tuple[int, _SortableTimeT, int]:
     """Return a sort key equivalent to CLAIM_ORDER. `run_at` can be of any sortable type."""
     return -priority, run_at, pk
 
 
-def earlier_in_lane(run_at: datetime, pk: int) -> Q:
-    """Return a Q object for the jobs that sort before (run_at, pk) in LANE_ORDER."""
+def due_earlier_condition(run_at: datetime, pk: int) -> Q:
+    """Return a Q object for the jobs that come before the given job, by `run_at` and then by id."""
     # The first condition is redundant, but it lets the database use an index range scan.
     return Q(run_at__lte=run_at) & (Q(run_at__lt=run_at) | Q(run_at=run_at, pk__lt=pk))

@@ -12,27 +12,28 @@ from typing import Final, TypeAlias
 # on Linux and macOS. Use a clock that keeps running: CLOCK_BOOTTIME on Linux, or
 # CLOCK_MONOTONIC_RAW on macOS, which has no CLOCK_BOOTTIME. On Windows,
 # time.monotonic() keeps running.
-_CLOCK_ID = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC_RAW", None))
+_SUSPEND_AWARE_CLOCK_ID = getattr(
+    time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC_RAW", None)
+)
 
 
 def now() -> float:
     """Return the monotonic time in seconds. Only differences between values are meaningful."""
-    if _CLOCK_ID is None:
+    if _SUSPEND_AWARE_CLOCK_ID is None:
         return time.monotonic()
-    return time.clock_gettime(_CLOCK_ID)
+    return time.clock_gettime(_SUSPEND_AWARE_CLOCK_ID)
 
 
 # --- Durations, which users pass as a number of seconds or as a timedelta
 
 Duration = int | float | timedelta
-# Durations are limited to a century. No job is meant to wait longer, and adding a
-# century to the current time gives a date that Python (up to the year 9999) and every
-# database support.
+# Durations are limited to a century. No job should wait longer, and the current time
+# plus a century is still a valid date in Python and in every database.
 MAX_DURATION_SECONDS = timedelta(days=36_525).total_seconds()
-_YEAR_SECONDS = MAX_DURATION_SECONDS / 100
+_SECONDS_PER_YEAR = MAX_DURATION_SECONDS / 100
 
 
-def seconds(value: Duration, *, label: str, minimum: float = 0) -> float:
+def to_seconds(value: Duration, *, label: str, minimum: float = 0) -> float:
     """Validate a duration and convert it to a float number of seconds.
 
     `label` names the value in error messages, such as "delay" or "LEASEQUEUE['LEASE']".
@@ -62,13 +63,16 @@ def seconds(value: Duration, *, label: str, minimum: float = 0) -> float:
     return float(value)
 
 
-def delay_seconds(value: Duration, *, label: str) -> float:
+def delay_to_seconds(value: Duration, *, label: str) -> float:
     """Convert a delay to seconds. Raise ValueError if it looks like a Unix timestamp."""
-    delay = seconds(value, label=label)
-    if not isinstance(value, timedelta) and abs(delay - time.time()) < _YEAR_SECONDS:
+    delay = to_seconds(value, label=label)
+    if (
+        not isinstance(value, timedelta)
+        and abs(delay - time.time()) < _SECONDS_PER_YEAR
+    ):
         raise ValueError(
             f"{label} is {value}, which could be a Unix timestamp or "
-            f"{delay / _YEAR_SECONDS:.0f} years from now. "
+            f"{delay / _SECONDS_PER_YEAR:.0f} years from now. "
             "Subtract time.time() from a timestamp, or pass a timedelta."
         )
     return delay
@@ -88,15 +92,15 @@ class Inherit(Enum):
 
 INHERIT: Final = Inherit.INHERIT
 # The types accepted by the `timeout` and `expires` options of a dispatch.
-Timeout: TypeAlias = Duration | Inherit | None
-Expires: TypeAlias = Duration | datetime | Inherit | None
+TimeoutOption: TypeAlias = Duration | Inherit | None
+ExpiresOption: TypeAlias = Duration | datetime | Inherit | None
 
 
 def check_time_limit(option: str, value: Duration | None) -> float | None:
     """Validate an optional positive duration, and return it in seconds (or None)."""
     if value is None:
         return None
-    limit = seconds(value, label=option)
+    limit = to_seconds(value, label=option)
     if limit == 0:
         raise ValueError(
             f"{option} must be more than 0 seconds; use None for no limit."

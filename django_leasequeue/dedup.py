@@ -12,9 +12,9 @@ from django.db.models import F, Q
 from django.db.models.functions import Coalesce
 
 from django_leasequeue import db
-from django_leasequeue.clock import Duration, seconds
+from django_leasequeue.clock import Duration, to_seconds
 from django_leasequeue.states import FINAL
-from django_leasequeue.validation import check_flag, check_text
+from django_leasequeue.validation import check_boolean, check_storable_string
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 # Maximum length of a dedup id, in characters.
 MAX_DEDUP_ID_LENGTH = 510
 # The names of Dedup's boolean options.
-DEDUP_FLAGS = ("extend", "replace", "postpone", "rerun")
+DEDUP_BOOLEAN_OPTIONS = ("extend", "replace", "postpone", "rerun")
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,9 +56,9 @@ class Dedup:
     rerun: bool = False
 
     def __post_init__(self) -> None:
-        check_text("dedup id", self.id, MAX_DEDUP_ID_LENGTH)
-        for name in DEDUP_FLAGS:
-            check_flag(name, getattr(self, name))
+        check_storable_string("dedup id", self.id, MAX_DEDUP_ID_LENGTH)
+        for name in DEDUP_BOOLEAN_OPTIONS:
+            check_boolean(name, getattr(self, name))
         if self.window is not None and not self.window:
             raise ValueError(f"ttl must be more than 0, not {self.ttl}.")
         if self.until not in (None, "finished", "removed"):
@@ -77,10 +77,10 @@ class Dedup:
 
     @property
     def window(self) -> timedelta | None:
-        """`ttl` as a timedelta: how long the job holds the id whatever its status, or None."""
+        """The `ttl` as a timedelta, or None. The job keeps its dedup id for at least this long."""
         if self.ttl is None:
             return None
-        return timedelta(seconds=seconds(self.ttl, label="ttl"))
+        return timedelta(seconds=to_seconds(self.ttl, label="ttl"))
 
     @property
     def hold(self) -> str:
@@ -91,7 +91,7 @@ class Dedup:
 
 
 class DispatchOutcome(StrEnum):
-    """The result of a dispatch, available as `Dispatch.outcome`."""
+    """Whether a dispatch added a job or, if it was a duplicate, what it did to the existing job."""
 
     ADDED = "added"
     SKIPPED = "skipped"
@@ -108,7 +108,7 @@ def as_dedup(value: str | Dedup | None) -> Dedup | None:
 
 
 def annotate_dedup_state(rows: models.QuerySet[Job]) -> models.QuerySet[Job]:
-    """Annotate jobs with `in_window` (the dedup window is still open) and `has_expired`."""
+    """Annotate jobs with `in_window` (`dedup_until` is in the future) and `has_expired`."""
     return rows.annotate(
         in_window=Q(dedup_until__gt=db.DatabaseNow()), has_expired=expired_condition()
     )
@@ -130,23 +130,23 @@ def has_expired(job: Job, now: datetime) -> bool:
     return job.expires_at <= (job.finished_at or now)
 
 
-def holds_dedup_id(holder: Any) -> bool:
+def holds_dedup_id(job: Any) -> bool:
     """Return whether the job still holds the dedup id that is stored in its row.
 
-    `holder` must have the annotations added by annotate_dedup_state().
+    `job` must have the annotations added by annotate_dedup_state().
     """
-    if holder.has_expired:
+    if job.has_expired:
         return False
-    if holder.in_window or holder.dedup_hold == "removed":
+    if job.in_window or job.dedup_hold == "removed":
         return True
-    return holder.dedup_hold == "finished" and holder.status not in FINAL
+    return job.dedup_hold == "finished" and job.status not in FINAL
 
 
 def release_dedup_id_values() -> dict[str, Any]:
     """Return the update() arguments that move `dedup_id` to `released_dedup_id`.
 
-    The order matters: MySQL evaluates assignments from left to right, so it would
-    otherwise copy the NULL.
+    The order of the keys matters. MySQL evaluates assignments from left to right, so
+    clearing `dedup_id` first would copy a NULL.
     """
     return {"released_dedup_id": F("dedup_id"), "dedup_id": None}
 

@@ -9,10 +9,10 @@ class LeaseQueueError(Exception):
     def __reduce__(self) -> tuple[Any, ...]:
         # By default, pickle and copy would call __init__() with the formatted message
         # instead of the original arguments.
-        return _rebuilt, (type(self), self.args, vars(self))
+        return _rebuild_exception, (type(self), self.args, vars(self))
 
 
-def _rebuilt(
+def _rebuild_exception(
     error_class: type[BaseException], args: tuple[Any, ...], attributes: dict[str, Any]
 ) -> BaseException:
     """Recreate a pickled or copied exception without calling its __init__()."""
@@ -71,9 +71,10 @@ class DedupConflict(LeaseQueueError):
 
 
 class DispatchConflict(LeaseQueueError):
-    """Concurrent transactions prevented a dispatch from resolving its dedup id.
+    """A dispatch with a dedup id failed because of concurrent transactions.
 
-    The dispatch could neither acquire the id nor find the job that holds it.
+    The dispatch could neither insert a job with the id nor find the job that already
+    has it.
     """
 
     def __init__(self, dedup_id: str, queue: str, why: str) -> None:
@@ -125,10 +126,13 @@ class JobFailed(NoResult):
 
 
 class JobWasCancelled(NoResult):
-    """The awaited job was cancelled. Unlike JobCancelled, this does not cancel the waiting job.
+    """The job that the caller waited for was cancelled.
 
-    `reason` is the task's message if the job cancelled itself, or "expired" if it expired. For
-    a follower, it names the predecessor that did not succeed. Otherwise it is "".
+    Unlike JobCancelled, this exception does not cancel a job whose task raises it.
+
+    `reason` is the task's message if the job cancelled itself, or "expired" if it
+    expired. If the job depended on another job that did not succeed, `reason` names
+    that job. Otherwise it is "".
     """
 
     def __init__(self, job_id: int, reason: str = "") -> None:
@@ -141,7 +145,8 @@ class JobWasCancelled(NoResult):
 class JobGone(NoResult):
     """The awaited job's row was deleted, so its result is no longer available.
 
-    If the deleted job belonged to a `group` that the caller follows, `job_id` is None.
+    If the caller depends on a `group` and one of the group's jobs was deleted, `job_id`
+    is None.
     """
 
     def __init__(self, job_id: int | None, group: str | None = None) -> None:
@@ -161,7 +166,7 @@ class JobGone(NoResult):
 
 
 class ResultNotStored(NoResult):
-    """A predecessor has succeeded, but its return value could not be stored.
+    """A job that this job depends on has succeeded, but its return value could not be stored.
 
     `reason` says why.
     """
@@ -245,7 +250,7 @@ class JobTimeout(LeaseQueueError):
 
 
 class StepRefused(LeaseQueueError):
-    """Raised by `context.step()`, before the step runs, if it can't be recorded.
+    """Raised by `context.step()`, before the step runs, if the step's result can't be stored.
 
     This happens if the run has already used the step's name, if the task is atomic or a
     transaction is open, or if the current process was forked from the worker.

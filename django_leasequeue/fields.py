@@ -23,7 +23,7 @@ class ExactCharField(models.CharField):
 
     def db_parameters(self, connection: BaseDatabaseWrapper) -> dict[str, str | None]:
         parameters = super().db_parameters(connection)
-        parameters["collation"] = db.exact_collation(connection)
+        parameters["collation"] = db.get_binary_collation(connection)
         return parameters
 
 
@@ -113,7 +113,7 @@ class TokenField(models.UUIDField):
 
 
 #: An expression that selects the database's current time as an aware datetime in UTC.
-NOW = models.ExpressionWrapper(db.DatabaseNow(), UTCDateTimeField())
+DATABASE_NOW = models.ExpressionWrapper(db.DatabaseNow(), UTCDateTimeField())
 
 
 class BrokenJSON(str):
@@ -125,13 +125,13 @@ def _reject_json_constant(name: str) -> None:
 
 
 # The default decoder accepts NaN and Infinity, which get_prep_value() couldn't write back.
-_DECODER = json.JSONDecoder(parse_constant=_reject_json_constant)
+_STRICT_JSON_DECODER = json.JSONDecoder(parse_constant=_reject_json_constant)
 
 
-def read_json(text: str) -> Any:
+def decode_json_column(text: str) -> Any:
     """Decode the text of a JSON column. Return it as BrokenJSON if it is invalid."""
     try:
-        return _DECODER.decode(text)
+        return _STRICT_JSON_DECODER.decode(text)
     except (ValueError, RecursionError):  # The JSON is invalid or too deeply nested.
         return BrokenJSON(text)
 
@@ -162,10 +162,10 @@ class JSONTextField(models.TextField):
     def from_db_value(
         self, value: str | None, expression: Expression, connection: BaseDatabaseWrapper
     ) -> Any:
-        return None if value is None else read_json(value)
+        return None if value is None else decode_json_column(value)
 
     def to_python(self, value: Any) -> Any:
-        return read_json(value) if _is_called_by_xml_serializer() else value
+        return decode_json_column(value) if _is_called_by_xml_serializer() else value
 
     def value_to_string(self, obj: models.Model) -> Any:
         # dumpdata calls this method, and loaddata passes the result to to_python().

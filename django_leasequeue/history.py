@@ -1,7 +1,7 @@
-"""Build a job's timeline: the events recorded in its row and steps, in chronological order.
+"""Build a job's timeline: a chronological list of events, read from its Job and Step rows.
 
-The row doesn't store every detail. Where information is missing, the timeline includes
-an event that points this out.
+Not every detail is stored. Where information is missing, the timeline includes an event
+that points this out.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ from django.utils.translation import ngettext
 
 from django_leasequeue import origins
 from django_leasequeue.conf import conf
-from django_leasequeue.fields import NOW
+from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs import events
 from django_leasequeue.jobs.causes import (
     describe_predecessor_failure,
-    first_line,
-    last_error,
+    get_last_error,
     summarize_error,
+    truncate_to_first_line,
 )
 from django_leasequeue.states import Status
-from django_leasequeue.storable_text import clean_text
+from django_leasequeue.storable_text import make_storable_text
 from django_leasequeue.tasks.redaction import Redaction
 from django_leasequeue.time_formats import (
     format_duration,
@@ -46,20 +46,20 @@ if TYPE_CHECKING:
         read_at: datetime
 
     class StepWithResultPrefix(Step):
-        """For type checkers: a Step annotated with `head`, the first characters of its result."""
+        """For type checkers: a Step annotated with the first characters of its result."""
 
-        head: str | None
+        result_prefix: str | None
 
 
 # The timeline shows at most this many of the newest steps, and this many characters of
 # each step's result.
-MAX_STEPS = 100
-MAX_RESULT_LENGTH = 1_000
+MAX_TIMELINE_STEPS = 100
+MAX_STEP_RESULT_CHARS = 1_000
 # Even without a delay, `run_at` can be slightly later than `created_at`. A difference
 # below this threshold isn't shown as a delay.
-_MIN_VISIBLE_DELAY = timedelta(milliseconds=100)
+_MIN_DISPLAYED_DELAY = timedelta(milliseconds=100)
 # The cause of death that the supervisor records when the kernel kills a worker process.
-_SIGKILL_CAUSE = "killed by SIGKILL"
+_SIGKILL_DESCRIPTION = "killed by SIGKILL"
 
 
 class Kind(StrEnum):
@@ -92,8 +92,8 @@ class Kind(StrEnum):
     LEASE_ENDS = "lease_ends"
 
 
-# Events with the same timestamp are sorted in this order. Kinds that aren't listed go
-# between the two groups.
+# These tuples order the events that have the same timestamp. Event kinds in neither
+# tuple are sorted in between.
 _KINDS_SORTED_FIRST = (
     Kind.DISPATCHED,
     Kind.SUPPRESSED,
@@ -135,7 +135,7 @@ class Event:
 
 def load_timeline(rows: QuerySet[Job], pk: int) -> list[Event]:
     """Load a job and return its timeline, or [] if it doesn't exist. Runs two queries."""
-    job = rows.filter(pk=pk).annotate(read_at=NOW).order_by().first()
+    job = rows.filter(pk=pk).annotate(read_at=DATABASE_NOW).order_by().first()
     return (
         []
         if job is None
@@ -144,18 +144,20 @@ def load_timeline(rows: QuerySet[Job], pk: int) -> list[Event]:
 
 
 def load_recent_steps(job: Job) -> list[StepWithResultPrefix]:
-    """Return the job's newest steps from all rounds, newest first.
+    """Return the job's newest steps, newest first, including those from before a manual retry.
 
-    Up to MAX_STEPS + 1 steps are returned, so that the caller can detect that there are
-    more. Each is annotated with `head`, the start of its result's JSON, which avoids
-    loading and parsing large results. No query is run if the job was never claimed.
+    Up to MAX_TIMELINE_STEPS + 1 steps are returned, so that the caller can detect that
+    there are more. Each is annotated with `result_prefix`, the start of its result's
+    JSON, which avoids loading and parsing large results. No query is run if the job was
+    never claimed.
     """
     if not job.claims:
         return []
-    head = Left(F("result"), MAX_RESULT_LENGTH + 1, output_field=TextField())
-    steps = job.steps.using(job._state.db).annotate(head=head).defer("result")
+    head = Left(F("result"), MAX_STEP_RESULT_CHARS + 1, output_field=TextField())
+    steps = job.steps.using(job._state.db).annotate(result_prefix=head).defer("result")
     return cast(
-        "list[StepWithResultPrefix]", list(steps.order_by("-id")[: MAX_STEPS + 1])
+        "list[StepWithResultPrefix]",
+        list(steps.order_by("-id")[: MAX_TIMELINE_STEPS + 1]),
     )
 
 
@@ -163,10 +165,10 @@ def format_step_result(
     step: StepWithResultPrefix, redaction: Redaction | None = None
 ) -> str:
     """Return the start of a step's result as text, with the task's hidden values redacted."""
-    head = json.dumps(None) if step.head is None else step.head
+    head = json.dumps(None) if step.result_prefix is None else step.result_prefix
     if redaction is not None:
-        head = redaction.redact_result_json(head, len(head) <= MAX_RESULT_LENGTH)
-    return clean_text(head, MAX_RESULT_LENGTH)
+        head = redaction.redact_result_json(head, len(head) <= MAX_STEP_RESULT_CHARS)
+    return make_storable_text(head, MAX_STEP_RESULT_CHARS)
 
 
 def build_timeline(
@@ -183,13 +185,13 @@ def build_timeline(
     now = job.read_at
     sortable_events: list[tuple[datetime, int, Event]] = []
     for event_group in (
-        _dispatch_events(job, now),
-        _stored_events(job),
-        _claim_events(job, now),
-        _failure_events(job),
-        _step_events(job, step_rows, format_result),
-        _progress_events(job),
-        _final_status_events(job),
+        _iter_dispatch_events(job, now),
+        _iter_stored_events(job),
+        _iter_claim_events(job, now),
+        _iter_failure_events(job),
+        _iter_step_events(job, step_rows, format_result),
+        _iter_progress_events(job),
+        _iter_final_status_events(job),
     ):
         previous_time = job.created_at
         for event in event_group:
@@ -229,9 +231,9 @@ def _get_sort_rank(kind: Kind) -> int:
 # --- Dispatch, due time and expiry
 
 
-def _dispatch_events(job: Job, now: datetime) -> Iterator[Event]:
-    """Yield events for the dispatch, suppressed duplicates, the due time and the expiry."""
-    yield _dispatched_event(job)
+def _iter_dispatch_events(job: Job, now: datetime) -> Iterator[Event]:
+    """Yield events for the job's dispatch, duplicate dispatches, due time and expiry."""
+    yield _build_dispatched_event(job)
     if job.suppressed:
         message_template = ngettext(
             "%(count)d later dispatch had the same dedup id and created no new job.",
@@ -246,24 +248,24 @@ def _dispatch_events(job: Job, now: datetime) -> Iterator[Event]:
     if job.rerun:
         message_template = _("Another run was requested. It begins when this one ends.")
         yield Event(job.last_suppressed_at, Kind.RERUN_ASKED, message_template)
-    yield from _due_events(job, now)
+    yield from _iter_due_time_events(job, now)
     if job.status == Status.PENDING and job.expires_at and job.started_at is None:
         if job.expires_at <= now:
-            yield _expired_event(max(job.expires_at, job.created_at))
+            yield _build_expired_event(max(job.expires_at, job.created_at))
         else:
             message_template = _("Expires, unless it has started.")
             yield Event(job.expires_at, Kind.EXPIRES, message_template)
 
 
-def _expired_event(at: datetime | None) -> Event:
+def _build_expired_event(at: datetime | None) -> Event:
     return Event(at, Kind.EXPIRED, _("Expired before it started."))
 
 
-def _dispatched_event(job: Job) -> Event:
+def _build_dispatched_event(job: Job) -> Event:
     by, schedule, tick = job.dispatched_by, job.schedule, job.tick
     data = {
         "by": by,
-        "job": origins.parse_job_origin(by),
+        "job": origins.parse_dispatching_job_id(by),
         "schedule": schedule,
         "tick": tick,
     }
@@ -290,32 +292,32 @@ def _dispatched_event(job: Job) -> Event:
     )
 
 
-def _due_events(job: Job, now: datetime) -> Iterator[Event]:
+def _iter_due_time_events(job: Job, now: datetime) -> Iterator[Event]:
     if job.expires_at and job.started_at is None and job.expires_at <= job.run_at:
         return  # The job expires before it becomes due.
     if job.run_at > now and job.status == Status.PENDING:
         message_template = _("Next run is due.") if job.claims else _("Becomes due.")
         yield Event(job.run_at, Kind.DUE, message_template)
     elif (
-        job.run_at > job.created_at + _MIN_VISIBLE_DELAY
+        job.run_at > job.created_at + _MIN_DISPLAYED_DELAY
         and (job.run_at <= job.started_at if job.started_at else not job.claims)
         and not any(
             entry["kind"] == events.MADE_DUE
             for entry in events.parse_events(job.events)
         )
     ):
-        # A retry or snooze would have moved `run_at` past the first claim, so this is
-        # the original due time.
+        # `run_at` is still the original due time. A retry or snooze would have moved it
+        # past the time of the first claim.
         yield Event(job.run_at, Kind.DUE, _("Became due."))
 
 
 # --- Entries of the `events` column: manual actions, cancellations and releases
 
 
-def _stored_events(job: Job) -> Iterator[Event]:
+def _iter_stored_events(job: Job) -> Iterator[Event]:
     """Yield the events stored in `job.events`, such as manual actions and releases.
 
-    Entries of unknown kinds, written by a newer release, are skipped.
+    Entries of unknown kinds, written by a newer version of this package, are skipped.
     """
     has_cancel_request = False
     for entry in events.parse_events(job.events):
@@ -323,9 +325,9 @@ def _stored_events(job: Job) -> Iterator[Event]:
         data = {name: entry[name] for name in entry if name not in ("kind", "at")}
         has_cancel_request = has_cancel_request or kind == events.CANCEL_REQUESTED
         if kind == events.RELEASED:
-            yield Event(at, Kind.RELEASED, _describe_release(data), data=data)
+            yield Event(at, Kind.RELEASED, _describe_job_release(data), data=data)
         elif kind == events.EXPIRED:
-            yield _expired_event(at)
+            yield _build_expired_event(at)
         elif kind == events.RESULT_NOT_STORED:
             message_template = _("Its result could not be stored.")
             yield Event(
@@ -352,7 +354,7 @@ def _stored_events(job: Job) -> Iterator[Event]:
                     "job": data["job"]
                 }
             elif isinstance(reason := data.get("reason"), str):
-                message_template, detail = _describe_cancel_by_task(reason)
+                message_template, detail = _describe_self_cancellation(reason)
             yield Event(at, Kind(kind), message_template, detail, data)
     if job.cancel_requested_at is not None and not has_cancel_request:
         at = job.cancel_requested_at
@@ -388,14 +390,14 @@ def _get_message_templates() -> dict[str, tuple[str, str]]:
     }
 
 
-def _describe_cancel_by_task(reason: str) -> tuple[str, str]:
+def _describe_self_cancellation(reason: str) -> tuple[str, str]:
     """Return (message, detail) for a job that its own task cancelled.
 
     The detail is the full reason if the message only contains part of it, otherwise "".
     """
     if not reason:
         return _("Cancelled by its own task."), ""
-    params = {"reason": first_line(reason)}
+    params = {"reason": truncate_to_first_line(reason)}
     detail = "" if params["reason"] == reason else reason
     return _("Cancelled by its own task: %(reason)s") % params, detail
 
@@ -417,12 +419,12 @@ def _format_value(value: object) -> str:
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
-def _describe_release(data: dict[str, Any]) -> str:
+def _describe_job_release(data: dict[str, Any]) -> str:
     params = {"worker": data.get("worker"), "by": data.get("by")}
     match data.get("why"):
-        case events.WORKER_STOPS:
+        case events.WORKER_SHUTDOWN:
             message_template = _("Released by %(worker)s, which was stopped.")
-        case events.NEIGHBOUR_TIMEOUT:
+        case events.OTHER_JOB_TIMED_OUT:
             message_template = _(
                 "Released: %(worker)s was killed because another of its jobs did not stop at its "
                 "time limit."
@@ -433,9 +435,9 @@ def _describe_release(data: dict[str, Any]) -> str:
             message_template = _(
                 "Released by %(worker)s, which could not confirm its lease."
             )
-        case events.MANUAL if data.get("by"):
+        case events.RELEASED_MANUALLY if data.get("by"):
             message_template = _("Released from its worker by %(by)s.")
-        case events.MANUAL:
+        case events.RELEASED_MANUALLY:
             message_template = _("Released from its worker manually.")
         case _:
             message_template = _("Released.")
@@ -452,8 +454,10 @@ class _RecordedClaim(NamedTuple):
     attempt: int | None
 
 
-def _claim_events(job: Job, now: datetime) -> Iterator[Event]:
-    """Yield events for the recorded claims, the number of other claims, and the lease."""
+def _iter_claim_events(job: Job, now: datetime) -> Iterator[Event]:
+    """Yield an event for each known claim, one that counts the rest, and one for the
+    lease's end.
+    """
     claims_by_time = _get_recorded_claims(job)
     for at, claim in claims_by_time.items():
         params = {"worker": claim.worker, "attempt": claim.attempt}
@@ -482,7 +486,7 @@ def _claim_events(job: Job, now: datetime) -> Iterator[Event]:
             None, Kind.MORE_CLAIMS, message_template % data, ", ".join(workers), data
         )
     if job.status == Status.RUNNING and job.processing_until is not None:
-        yield _lease_event(job, job.processing_until, now)
+        yield _build_lease_expiry_event(job, job.processing_until, now)
 
 
 def _get_recorded_claims(job: Job) -> dict[datetime, _RecordedClaim]:
@@ -519,7 +523,7 @@ def _without_none_values(values: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in values.items() if value is not None}
 
 
-def _lease_event(job: Job, until: datetime, now: datetime) -> Event:
+def _build_lease_expiry_event(job: Job, until: datetime, now: datetime) -> Event:
     since = job.last_attempted_at
     held_seconds = (until - since).total_seconds() if since else 0.0
     renewed = held_seconds > conf.lease(job.queue) + 1
@@ -543,22 +547,22 @@ def _lease_event(job: Job, until: datetime, now: datetime) -> Event:
 # --- Failed attempts and lost workers
 
 
-def _failure_events(job: Job) -> Iterator[Event]:
+def _iter_failure_events(job: Job) -> Iterator[Event]:
     """Yield an event for each failed attempt (with its traceback) and each lost worker."""
     entries = job.errors if isinstance(job.errors, list) else [job.errors]
     for entry in entries:
         if not isinstance(entry, dict):
             yield Event(None, Kind.ATTEMPT_FAILED, _("An error occurred."), str(entry))
         elif isinstance(how := entry.get("death"), str):
-            yield _worker_lost_event(entry, how)
+            yield _build_worker_lost_event(entry, how)
         else:
-            yield _attempt_failed_event(entry)
+            yield _build_attempt_failed_event(entry)
 
 
-def _worker_lost_event(entry: dict[str, Any], cause: str) -> Event:
+def _build_worker_lost_event(entry: dict[str, Any], cause: str) -> Event:
     params = {"worker": entry.get("worker"), "how": cause}
     message_template = _("Its worker %(worker)s was lost: %(how)s.")
-    if cause == _SIGKILL_CAUSE:
+    if cause == _SIGKILL_DESCRIPTION:
         message_template = _(
             "Its worker %(worker)s was lost: %(how)s. The system may have run out of memory."
         )
@@ -571,8 +575,8 @@ def _worker_lost_event(entry: dict[str, Any], cause: str) -> Event:
     )
 
 
-def _attempt_failed_event(entry: dict[str, Any]) -> Event:
-    error = summarize_error(last_error([entry]))
+def _build_attempt_failed_event(entry: dict[str, Any]) -> Event:
+    error = summarize_error(get_last_error([entry]))
     params = {"attempt": entry.get("attempt"), "error": error}
     message_template = _("Attempt %(attempt)s failed: %(error)s")
     times = entry.get("times")
@@ -584,7 +588,7 @@ def _attempt_failed_event(entry: dict[str, Any]) -> Event:
         # The summary doesn't contain the whole message, e.g. because it has several lines.
         detail = message
     data = _get_error_data(entry)
-    data["exception_class"] = last_error([entry])["exception_class"]
+    data["exception_class"] = get_last_error([entry])["exception_class"]
     at = parse_aware_datetime(entry.get("at"))
     return Event(at, Kind.ATTEMPT_FAILED, message_template % params, str(detail), data)
 
@@ -597,15 +601,15 @@ def _get_error_data(entry: dict[str, Any]) -> dict[str, Any]:
 # --- Steps, progress and final status
 
 
-def _step_events(
+def _iter_step_events(
     job: Job,
     step_rows: list[StepWithResultPrefix],
     format_result: Callable[[StepWithResultPrefix], str],
 ) -> Iterator[Event]:
     """Yield events for the job's newest steps, and a marker if older ones are omitted."""
-    if len(step_rows) > MAX_STEPS:
+    if len(step_rows) > MAX_TIMELINE_STEPS:
         yield Event(None, Kind.MORE_STEPS, _("Earlier steps are not shown."))
-    for step in reversed(step_rows[:MAX_STEPS]):
+    for step in reversed(step_rows[:MAX_TIMELINE_STEPS]):
         names = ("name", "round", "attempt", "worker", "seconds")
         data = {name: getattr(step, name) for name in names}
         message_template = _("Step “%(name)s” completed in %(seconds)s seconds.")
@@ -623,7 +627,7 @@ def _step_events(
         )
 
 
-def _progress_events(job: Job) -> Iterator[Event]:
+def _iter_progress_events(job: Job) -> Iterator[Event]:
     """Yield the job's latest progress report as an event without a timestamp."""
     report = job.progress
     if report is None:
@@ -651,7 +655,8 @@ def get_run_duration(job: Job) -> timedelta | None:
         return None
     if job.run_started_at is not None and job.run_started_at >= claimed_at:
         return timedelta(seconds=job.run_seconds or 0)
-    # No run time was stored, because the worker died or was running release 0.1.0.
+    # The run's duration wasn't stored, because the worker died or ran version 0.1.0 of
+    # this package. Use the time since the claim instead.
     return None if job.finished_at is None else job.finished_at - claimed_at
 
 
@@ -665,7 +670,7 @@ def format_run_duration(seconds: float) -> str:
     )
 
 
-def _final_status_events(job: Job) -> Iterator[Event]:
+def _iter_final_status_events(job: Job) -> Iterator[Event]:
     """Yield the event for a finished job's final status, unless `job.events` already has it."""
     if job.finished_at is None:
         return

@@ -8,7 +8,7 @@ from typing import Any
 from django.utils.module_loading import import_string
 
 from django_leasequeue import user_code
-from django_leasequeue.user_code import exit_as_import_error
+from django_leasequeue.user_code import convert_exit_to_import_error
 
 #: A callback is a sync or async function that takes an EndedRun, or its dotted path.
 Callback = Callable[["EndedRun"], Any] | str
@@ -19,7 +19,9 @@ CALLBACK_OPTIONS = ("on_success", "on_failure", "on_retry")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EndedRun:
-    """A finished, stored run: the argument of `on_success`, `on_failure` and `on_retry`."""
+    """Details of a finished run, passed to the `on_success`, `on_failure` and
+    `on_retry` callbacks.
+    """
 
     job_id: int
     task: str
@@ -81,7 +83,7 @@ def import_callable(path: str) -> Callable[..., Any]:
     Exceptions from the import, such as ImportError, propagate. Raise TypeError if the
     object isn't callable.
     """
-    with exit_as_import_error(path.rpartition(".")[0]):
+    with convert_exit_to_import_error(path.rpartition(".")[0]):
         imported = import_string(path)
     if not callable(imported):
         raise TypeError(f"{path!r} is a {type(imported).__name__}, not a function.")

@@ -13,34 +13,37 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-#: The function that queues a LogLine for the log thread. It is None unless a worker is
-#: running in this process.
-enqueue: "Callable[[LogLine], None] | None" = None
+#: The function that passes a LogCall to the thread that writes the log. It is None
+#: unless a worker is running in this process.
+enqueue_log_call: "Callable[[LogCall], None] | None" = None
 
 
 class _ThreadState(threading.local):
-    is_worker = False
+    is_worker_thread = False
 
 
-_thread = _ThreadState()
+_thread_state = _ThreadState()
 
 
 @contextmanager
-def worker_thread() -> Iterator[None]:
-    """Mark the enclosed code as worker-internal, so that it never blocks on log handlers."""
-    previous, _thread.is_worker = _thread.is_worker, True
+def mark_worker_thread() -> Iterator[None]:
+    """Make the enclosed code pass its log calls to the log thread, so that no handler blocks it.
+
+    This is for the worker's own threads, not for tasks.
+    """
+    previous, _thread_state.is_worker_thread = _thread_state.is_worker_thread, True
     try:
         yield
     finally:
-        _thread.is_worker = previous
+        _thread_state.is_worker_thread = previous
 
 
 def in_worker_thread() -> bool:
-    """Return whether the current thread is in a worker_thread() block."""
-    return _thread.is_worker
+    """Return whether the current thread is in a mark_worker_thread() block."""
+    return _thread_state.is_worker_thread
 
 
-class LogLine:
+class LogCall:
     """A captured logging call, with its arguments, time and thread.
 
     Creating the LogRecord is deferred, because that calls the project's log record
@@ -63,7 +66,7 @@ class LogLine:
         elif exc_info and not isinstance(exc_info, tuple):
             exc_info = sys.exc_info()
         path, line_number, function, stack = caller
-        self._arguments = (
+        self._record_args = (
             logger.name,
             level,
             path,
@@ -72,41 +75,52 @@ class LogLine:
             args,
             exc_info or None,
         )
-        self._function, self._stack, self._extra = function, stack, extra or {}
+        self._function_name, self._stack_info, self._extra = (
+            function,
+            stack,
+            extra or {},
+        )
         self._time_ns, self._thread = time.time_ns(), threading.current_thread()
-        self._task_name = _current_task_name()
+        self._asyncio_task_name = _get_asyncio_task_name()
 
     def write(self) -> None:
         """Create the LogRecord and pass it to the logger's filters and handlers."""
-        make_record, arguments = self.logger.makeRecord, self._arguments
+        make_record, arguments = self.logger.makeRecord, self._record_args
         try:
-            record = make_record(*arguments, self._function, self._extra, self._stack)
+            record = make_record(
+                *arguments, self._function_name, self._extra, self._stack_info
+            )
         except KeyError:
-            # The record factory has already set an attribute that is also in `extra`.
-            # Overwrite it with the documented value from `extra`.
-            record = make_record(*arguments, self._function, None, self._stack)
+            # makeRecord() rejects a key in `extra` that the project's record factory
+            # has already set. Create the record without `extra`, and then overwrite
+            # those attributes.
+            record = make_record(
+                *arguments, self._function_name, None, self._stack_info
+            )
             vars(record).update(self._extra)
         if self._thread is not threading.current_thread():
-            self._restore_origin(record)
+            self._restore_time_and_thread(record)
         self.logger.handle(record)
 
-    def plain_record(self) -> logging.LogRecord:
+    def build_record_without_factory(self) -> logging.LogRecord:
         """Return a LogRecord for this call, bypassing the project's record factory."""
-        record = logging.LogRecord(*self._arguments, self._function, self._stack)
-        self._restore_origin(record)
+        record = logging.LogRecord(
+            *self._record_args, self._function_name, self._stack_info
+        )
+        self._restore_time_and_thread(record)
         return record
 
-    def _restore_origin(self, record: logging.LogRecord) -> None:
+    def _restore_time_and_thread(self, record: logging.LogRecord) -> None:
         """Set the record's time, thread and asyncio task to those of the original call."""
         created = self._time_ns / 1e9
         record.relativeCreated -= (record.created - created) * 1000
         record.created, record.msecs = created, float(self._time_ns // 10**6 % 1000)
         record.thread, record.threadName = self._thread.ident, self._thread.name
-        if self._task_name is not None:
-            vars(record)["taskName"] = self._task_name
+        if self._asyncio_task_name is not None:
+            vars(record)["taskName"] = self._asyncio_task_name
 
 
-def _current_task_name() -> str | None:
+def _get_asyncio_task_name() -> str | None:
     try:
         task = asyncio.current_task()
     except RuntimeError:  # No event loop runs in this thread.
@@ -134,11 +148,13 @@ class PackageLogger(logging.LoggerAdapter[logging.Logger]):
         """See Logger.log()."""
         if self.logger.isEnabledFor(level):
             caller = self.logger.findCaller(stack_info, stacklevel + 1)
-            self.write(LogLine(self.logger, level, msg, args, exc_info, extra, caller))
+            self.write(LogCall(self.logger, level, msg, args, exc_info, extra, caller))
 
-    def write(self, line: LogLine) -> None:
-        """Queue the line if called from a worker-internal thread, or else write it immediately."""
-        if (put := enqueue) is not None and _thread.is_worker:
-            put(line)
+    def write(self, log_call: LogCall) -> None:
+        """Write the log call now or, in one of the worker's own threads, pass it to the
+        log thread.
+        """
+        if (put := enqueue_log_call) is not None and _thread_state.is_worker_thread:
+            put(log_call)
         else:
-            line.write()
+            log_call.write()

@@ -25,7 +25,7 @@ class DispatchedByMiddleware:
             markcoroutinefunction(self)
 
     def __call__(self, request: Any) -> Any:
-        """See Django's documentation of middleware."""
+        """Handle the request, recording it as the origin of the jobs that it dispatches."""
         if self.is_async:
             return self._acall(request)
         with origins.dispatched_by(lambda: _describe_request(request)):

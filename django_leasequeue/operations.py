@@ -65,7 +65,7 @@ class LatestKeepsDedupId(_JobTableOperation):
     def database_forwards(
         self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any
     ) -> None:
-        """Release each dedup id from all jobs except the latest one that has it."""
+        """Clear each duplicated dedup id on all jobs except the newest one that has it."""
         model = from_state.apps.get_model(self.model)
         alias = schema_editor.connection.alias
         if not self.allow_migrate_model(alias, model):
@@ -75,22 +75,25 @@ class LatestKeepsDedupId(_JobTableOperation):
         # different collation at this point.
         row_number = Window(
             RowNumber(),
-            partition_by=[db.ExactText("queue"), db.ExactText("dedup_id")],
+            partition_by=[
+                db.BinaryCollatedText("queue"),
+                db.BinaryCollatedText("dedup_id"),
+            ],
             order_by=F("pk").desc(),
         )
         duplicates = rows.annotate(place=row_number).filter(place__gt=1).order_by("pk")
         duplicate_ids = array("q", duplicates.values_list("pk", flat=True))
         for start in range(0, len(duplicate_ids), _BATCH_SIZE):
-            # The order matters: MySQL evaluates assignments from left to right, so it
-            # would otherwise copy the NULL.
-            db.with_ids(rows, duplicate_ids[start : start + _BATCH_SIZE]).update(
+            # The order of the arguments matters. MySQL evaluates assignments from left
+            # to right, so clearing `dedup_id` first would copy a NULL.
+            db.filter_by_ids(rows, duplicate_ids[start : start + _BATCH_SIZE]).update(
                 released_dedup_id=F("dedup_id"), dedup_id=None
             )
 
     def database_backwards(
         self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any
     ) -> None:
-        """Do nothing. The released dedup ids don't need to be restored."""
+        """Do nothing, because the cleared dedup ids don't need to be restored."""
 
     def describe(self) -> str:
         return f"Keep each dedup id only on the latest {self.model} that has it"
@@ -101,24 +104,26 @@ class _SQLOperation(_JobTableOperation):
 
     reduces_to_sql = True
     # Functions that take (connection, table) and return the SQL statements to run.
-    _forwards_sql: Any
-    _backwards_sql: Any
+    _build_forwards_sql: Any
+    _build_backwards_sql: Any
 
     def database_forwards(
         self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any
     ) -> None:
-        self._run(schema_editor, from_state, type(self)._forwards_sql)
+        self._execute_sql(schema_editor, from_state, type(self)._build_forwards_sql)
 
     def database_backwards(
         self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any
     ) -> None:
-        self._run(schema_editor, from_state, type(self)._backwards_sql)
+        self._execute_sql(schema_editor, from_state, type(self)._build_backwards_sql)
 
-    def _run(self, schema_editor: Any, state: Any, statements: Any) -> None:
+    def _execute_sql(
+        self, schema_editor: Any, state: Any, build_statements: Any
+    ) -> None:
         model = state.apps.get_model(self.model)
         connection = schema_editor.connection
         if self.allow_migrate_model(connection.alias, model):
-            for statement in statements(connection, model._meta.db_table):
+            for statement in build_statements(connection, model._meta.db_table):
                 schema_editor.execute(statement)
 
 
@@ -134,7 +139,7 @@ class NotifyWorkers(_SQLOperation):
     The operation is idempotent. `model` is the job model, as "app_label.name".
     """
 
-    _forwards_sql, _backwards_sql = (
+    _build_forwards_sql, _build_backwards_sql = (
         db.create_notify_triggers_sql,
         db.drop_notify_triggers_sql,
     )
@@ -147,7 +152,7 @@ class NotifyWorkers(_SQLOperation):
 class ForgetWorkers(NotifyWorkers):
     """Drop the triggers that NotifyWorkers creates."""
 
-    _forwards_sql, _backwards_sql = (
+    _build_forwards_sql, _build_backwards_sql = (
         db.drop_notify_triggers_sql,
         db.create_notify_triggers_sql,
     )
@@ -166,7 +171,7 @@ class LeaveRoom(_SQLOperation):
     the job model, as "app_label.name".
     """
 
-    _forwards_sql, _backwards_sql = (
+    _build_forwards_sql, _build_backwards_sql = (
         db.set_storage_parameters_sql,
         db.reset_storage_parameters_sql,
     )

@@ -1,7 +1,8 @@
-"""Track the origin of a dispatch or action: the request, command or job that is running.
+"""Track which request, management command or job is dispatching or changing a job.
 
-A dispatch stores the origin in the job's `dispatched_by`, and an action such as cancel() stores it
-in the job's `events`. The origin is only displayed; no behaviour depends on it.
+This description is called the origin. A dispatch stores it in the job's
+`dispatched_by`, and an action such as cancel() stores it in the job's `events`. The
+origin is only displayed; no behaviour depends on it.
 """
 
 import sys
@@ -11,25 +12,27 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from django_leasequeue.storable_text import clean_text
+from django_leasequeue.storable_text import make_storable_text
 
 if TYPE_CHECKING:
     pass
 
 
-MAX_ORIGIN_LENGTH = 255
-# An origin is a string, or a function that returns one. The function is only called
-# when the origin needs to be stored.
-Origin = str | Callable[[], str]
-# These management commands aren't recorded as origins, because they run requests, jobs
-# or tests, which may have origins of their own.
+MAX_DISPATCHED_BY_LENGTH = 255
+# A description of what dispatched a job, or a function that returns one. The function
+# is only called when the description needs to be stored.
+DispatchOrigin = str | Callable[[], str]
+# These management commands aren't stored in `Job.dispatched_by`. They run requests,
+# jobs or tests, which are the real source of a dispatch.
 _IGNORED_COMMANDS = {"runserver", "runserver_plus", "testserver", "runjobs", "test"}
 
-_origin_var: ContextVar[Origin | None] = ContextVar("leasequeue_origin", default=None)
+_dispatch_origin_var: ContextVar[DispatchOrigin | None] = ContextVar(
+    "leasequeue_origin", default=None
+)
 
 
 @contextmanager
-def dispatched_by(origin: Origin) -> Iterator[None]:
+def dispatched_by(origin: DispatchOrigin) -> Iterator[None]:
     """Set `job.dispatched_by` to `origin` for all jobs dispatched in this block.
 
     `origin` is a short string, truncated to 255 characters, or a function that returns
@@ -37,44 +40,44 @@ def dispatched_by(origin: Origin) -> Iterator[None]:
     block also covers coroutines that it awaits and functions that it passes to
     `sync_to_async`, but not threads that it starts.
     """
-    previous = set_origin(origin)
+    previous = set_dispatch_origin(origin)
     try:
         yield
     finally:
-        restore_origin(previous)
+        restore_dispatch_origin(previous)
 
 
-def set_origin(origin: Origin) -> Origin | None:
-    """Set the current origin, and return the previous one for restore_origin().
+def set_dispatch_origin(origin: DispatchOrigin) -> DispatchOrigin | None:
+    """Set the value for `Job.dispatched_by`, and return the previous one for restoring later.
 
     This is a faster alternative to the dispatched_by() context manager.
     """
-    previous = _origin_var.get()
-    _origin_var.set(origin)
+    previous = _dispatch_origin_var.get()
+    _dispatch_origin_var.set(origin)
     return previous
 
 
-def restore_origin(previous: Origin | None) -> None:
-    """Restore the origin that set_origin() returned."""
+def restore_dispatch_origin(previous: DispatchOrigin | None) -> None:
+    """Restore the origin that set_dispatch_origin() returned."""
     # ContextVar.reset() isn't used, because a coroutine may finish in a different context.
-    _origin_var.set(previous)
+    _dispatch_origin_var.set(previous)
 
 
-def current_origin() -> str | None:
-    """Return the current origin as a storable string, or None if it is unknown."""
-    origin = _origin_var.get()
+def get_dispatch_origin() -> str | None:
+    """Return the current value for `Job.dispatched_by`, or None if it is unknown."""
+    origin = _dispatch_origin_var.get()
     if origin is None:
-        return _COMMAND_ORIGIN
+        return _MANAGEMENT_COMMAND_ORIGIN
     text = origin if isinstance(origin, str) else origin()
-    return clean_text(text, MAX_ORIGIN_LENGTH) or None
+    return make_storable_text(text, MAX_DISPATCHED_BY_LENGTH) or None
 
 
 def format_job_origin(pk: int) -> str:
-    """Return the origin string for dispatches made by the job with this id."""
+    """Return the `dispatched_by` value for jobs that the job with this id dispatches."""
     return f"job {pk}"
 
 
-def parse_job_origin(origin: str | None) -> int | None:
+def parse_dispatching_job_id(origin: str | None) -> int | None:
     """Return the job id from an origin such as "job 41", or None for other origins."""
     word, _, number = (origin or "").partition(" ")
     is_id = word == "job" and number.isascii() and number.isdecimal()
@@ -86,11 +89,12 @@ def get_command_origin(argv: Sequence[str]) -> str | None:
     if len(argv) < 2 or not argv[1].isidentifier() or argv[1] in _IGNORED_COMMANDS:
         return None
     program = Path(argv[0])
-    if program.name == "__main__.py":  # python -m django
+    # The command was started with `python -m django`.
+    if program.name == "__main__.py":
         program = program.parent
     if program.stem not in ("manage", "django-admin", "django"):
         return None
-    return clean_text(f"manage.py {argv[1]}", MAX_ORIGIN_LENGTH)
+    return make_storable_text(f"manage.py {argv[1]}", MAX_DISPATCHED_BY_LENGTH)
 
 
-_COMMAND_ORIGIN = get_command_origin(getattr(sys, "argv", ()))
+_MANAGEMENT_COMMAND_ORIGIN = get_command_origin(getattr(sys, "argv", ()))

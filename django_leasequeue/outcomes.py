@@ -22,7 +22,7 @@ class Failed:
     """The job has failed permanently. `error` is the entry to append to `job.errors`."""
 
     error: dict[str, Any]
-    # Whether this counts as an attempt. False if the job failed before its task was called.
+    # Whether the failure counts as an attempt. False if the job failed before its task was called.
     counted: bool = True
     # The exception, for logging. None if another process ended the job.
     exception: BaseException | None = field(default=None, compare=False, repr=False)
@@ -62,9 +62,10 @@ class Cancelled:
 class Released:
     """The run did not start or was interrupted. The job is due again, with no attempt counted.
 
-    `lost`: whether the run started and then stopped because it assumed that its lease was lost.
-    This counts as a recovery even if the lease was still valid, because the run's side effects
-    remain. `why`: an optional short reason for the job's events.
+    `lost` is True if the run was stopped because the worker believed that it had lost
+    the lease. That counts towards `job.recoveries` even if the lease was still valid,
+    because the run's side effects remain. `why` is an optional short reason, which is
+    stored in the job's events.
     """
 
     lost: bool = False
@@ -72,8 +73,8 @@ class Released:
 
 
 Outcome = Succeeded | Failed | RetryLater | Snoozed | Cancelled | Released
-# The name of each outcome in metrics and traces. None represents an outcome that was
-# refused because the lease was lost.
+# The label of each outcome class in metrics and traces. The label "lost" is for a run
+# whose outcome couldn't be stored, because the worker had lost the job's lease.
 OUTCOME_NAMES: dict[type, str] = {
     Succeeded: "succeeded",
     Failed: "failed",

@@ -12,7 +12,7 @@ from typing import Any
 
 from django.utils import timezone
 
-from django_leasequeue.clock import seconds
+from django_leasequeue.clock import to_seconds
 
 
 class AmbiguousInput(ValueError):
@@ -22,13 +22,13 @@ class AmbiguousInput(ValueError):
 # --- Durations
 
 _SECONDS_PER_UNIT = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
-_NUMBER = r"[0-9]+(?:\.[0-9]+)?"
-_DURATION = re.compile(rf"({_NUMBER})([smhdwM]?)")
+_NUMBER_PATTERN = r"[0-9]+(?:\.[0-9]+)?"
+_DURATION_RE = re.compile(rf"({_NUMBER_PATTERN})([smhdwM]?)")
 
 
 def parse_duration(text: str) -> float:
     """Return a duration such as "90", "90s", "15m", "1.5h", "7d" or "4w" in seconds."""
-    match = _DURATION.fullmatch(text.strip())
+    match = _DURATION_RE.fullmatch(text.strip())
     if match is None:
         raise ValueError(
             f"{text!r} is not a valid duration; write seconds, or 15m, 1.5h, 7d, 4w."
@@ -39,54 +39,57 @@ def parse_duration(text: str) -> float:
             f"{text!r} could mean minutes or months; write {number}m for minutes, or "
             f"{float(number) * 30:g}d for months of 30 days."
         )
-    return seconds(float(number) * _SECONDS_PER_UNIT[unit], label="the duration")
+    return to_seconds(float(number) * _SECONDS_PER_UNIT[unit], label="the duration")
 
 
 def is_duration(text: str) -> bool:
     """Return whether the text has the form of a duration: a number with or without a unit."""
-    return _DURATION.fullmatch(text.strip()) is not None
+    return _DURATION_RE.fullmatch(text.strip()) is not None
 
 
 # --- Numbers that look like something other than seconds, such as a date
 
-_YEAR = "(19[7-9][0-9]|20[0-9][0-9])"
+_YEAR_PATTERN = "(19[7-9][0-9]|20[0-9][0-9])"
 _MONTH, _DAY = "(0[1-9]|1[0-2])", "(0[1-9]|[12][0-9]|3[01])"
 _SHORT_MONTH, _SHORT_DAY = f"([1-9]|{_MONTH})", f"([1-9]|{_DAY})"
-_HOUR_AND_MINUTE = "([01][0-9]|2[0-3])[0-5][0-9]"
+_HHMM_PATTERN = "([01][0-9]|2[0-3])[0-5][0-9]"
 _AMBIGUOUS_NUMBER_PATTERNS = {
-    "a year": [_YEAR],
+    "a year": [_YEAR_PATTERN],
     "a date": [
         rf"{_SHORT_DAY}\.{_SHORT_MONTH}",
         rf"{_SHORT_MONTH}\.{_SHORT_DAY}",
-        rf"{_SHORT_MONTH}\.{_YEAR}",
-        rf"{_YEAR}\.{_SHORT_MONTH}",
-        rf"{_YEAR}{_MONTH}{_DAY}(\.?{_HOUR_AND_MINUTE}([0-5][0-9])?)?",
-        f"({_DAY}{_MONTH}|{_MONTH}{_DAY}){_YEAR}",
+        rf"{_SHORT_MONTH}\.{_YEAR_PATTERN}",
+        rf"{_YEAR_PATTERN}\.{_SHORT_MONTH}",
+        rf"{_YEAR_PATTERN}{_MONTH}{_DAY}(\.?{_HHMM_PATTERN}([0-5][0-9])?)?",
+        f"({_DAY}{_MONTH}|{_MONTH}{_DAY}){_YEAR_PATTERN}",
     ],
     "a time of day": [r"([1-9]|[01][0-9]|2[0-4])\.[0-5][0-9]"],
     "a Unix timestamp": [r"[1-9][0-9]{9,}(\.[0-9]+)?"],
     "a number with a thousands separator": [r"[1-9][0-9]{0,2}\.[0-9]{3}"],
 }
-# Ordinary numbers of seconds can match these patterns by coincidence, so they only
-# apply to options that also accept a time.
+# Patterns for short dates and times, such as "2412" or "1830". An ordinary number of
+# seconds can match them by coincidence, so they are only used for options that accept
+# both a duration and a time.
 _SHORT_TIME_PATTERNS = {
     "a date": [
         f"({_DAY}{_MONTH}|{_MONTH}{_DAY})([0-9][0-9])?",
         f"[0-9][0-9]{_MONTH}{_DAY}",
-        f"{_YEAR}{_MONTH}",
+        f"{_YEAR_PATTERN}{_MONTH}",
     ],
-    "a time of day": [_HOUR_AND_MINUTE],
+    "a time of day": [_HHMM_PATTERN],
 }
 
 
-def get_alternative_meaning(text: str, *, may_be_time: bool = False) -> str | None:
+def get_non_duration_meaning(text: str, *, may_be_time: bool = False) -> str | None:
     """Return what a bare number may mean other than seconds, such as "a date", or None.
 
     `may_be_time` is whether the option also accepts a time. If so, "2412", "1830" and
     "2000" are ambiguous too. Other round numbers, such as "1800", always mean seconds.
     """
     text = text.strip()
-    if _is_round_number(text) and not (may_be_time and re.fullmatch(_YEAR, text)):
+    if _is_round_number(text) and not (
+        may_be_time and re.fullmatch(_YEAR_PATTERN, text)
+    ):
         return None
     tables = (
         [_AMBIGUOUS_NUMBER_PATTERNS, _SHORT_TIME_PATTERNS]
@@ -109,17 +112,19 @@ def _is_round_number(text: str) -> bool:
 
 # --- Times
 
-_DATE = r"(?:\d{4}-\d\d-\d\d|\d{8}|\d{4}-?W\d\d(?:-?\d)?)"
+_ISO_DATE_PATTERN = r"(?:\d{4}-\d\d-\d\d|\d{8}|\d{4}-?W\d\d(?:-?\d)?)"
 # fromisoformat() alone is too lenient. It treats a fraction of an hour or minute as a
 # fraction of a second, and accepts any character after the date as the separator, even
 # a digit or "+".
-_ISO_DATETIME = re.compile(
-    rf"{_DATE}(?:[T _-](?P<time>\d\d(?::?\d\d(?::?\d\d(?:[.,]\d+)?)?)?)"
+_ISO_DATETIME_RE = re.compile(
+    rf"{_ISO_DATE_PATTERN}(?:[T _-](?P<time>\d\d(?::?\d\d(?::?\d\d(?:[.,]\d+)?)?)?)"
     r"(?: ?(?:Z|[+-]\d\d(?::?[0-5]\d){0,2}))?)?",
     re.ASCII | re.IGNORECASE,
 )
-_DOTTED_TIME = re.compile(rf"({_DATE}[T ])(\d\d?)[.,]([0-5]\d)", re.ASCII)
-_SLASHED_DATE = re.compile(r"(\d\d?)/(\d\d?)/(\d{4}|\d\d)\b", re.ASCII)
+_DOTTED_TIME_RE = re.compile(
+    rf"({_ISO_DATE_PATTERN}[T ])(\d\d?)[.,]([0-5]\d)", re.ASCII
+)
+_SLASHED_DATE_RE = re.compile(r"(\d\d?)/(\d\d?)/(\d{4}|\d\d)\b", re.ASCII)
 
 
 def parse_time(text: str) -> datetime:
@@ -128,15 +133,15 @@ def parse_time(text: str) -> datetime:
     A date without a time means the start of that day.
     """
     stripped = text.strip()
-    if dotted := _DOTTED_TIME.match(stripped):
+    if dotted := _DOTTED_TIME_RE.match(stripped):
         date, hour, digits = dotted.groups()
         clock = f"{hour:0>2}:{digits}"
         raise AmbiguousInput(
             f"{text!r} could mean {clock} or {hour}.{digits} hours after midnight; write "
             f"{date}{clock}."
         )
-    check_day_and_month(stripped)
-    match = _ISO_DATETIME.fullmatch(stripped)
+    reject_ambiguous_day_month(stripped)
+    match = _ISO_DATETIME_RE.fullmatch(stripped)
     try:
         value = datetime.fromisoformat(stripped.upper()) if match else None
     except ValueError:
@@ -148,13 +153,15 @@ def parse_time(text: str) -> datetime:
     if timezone.is_aware(value):
         return value
     if match["time"]:
-        check_local_time(value)
+        reject_ambiguous_local_time(value)
     return timezone.make_aware(value)
 
 
-def check_day_and_month(text: str) -> None:
-    """Raise Ambiguous for a date such as "01/02/2049", whose day and month could be swapped."""
-    match = _SLASHED_DATE.match(text.strip())
+def reject_ambiguous_day_month(text: str) -> None:
+    """Raise AmbiguousInput for a date such as "01/02/2049", whose day and month could
+    be swapped.
+    """
+    match = _SLASHED_DATE_RE.match(text.strip())
     if match is None:
         return
     first, second, year = int(match[1]), int(match[2]), match[3]
@@ -166,8 +173,8 @@ def check_day_and_month(text: str) -> None:
         )
 
 
-def check_local_time(value: datetime) -> None:
-    """Raise Ambiguous if the current time zone skips or repeats this naive datetime."""
+def reject_ambiguous_local_time(value: datetime) -> None:
+    """Raise AmbiguousInput if the current time zone skips or repeats this naive datetime."""
     zone = timezone.get_current_timezone()
     first, second = (value.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
     if first.utcoffset() == second.utcoffset():

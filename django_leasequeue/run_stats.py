@@ -33,23 +33,27 @@ class Histogram:
     `counts` has one entry per bucket in BUCKET_BOUNDS, plus one for longer durations.
     """
 
-    counts: list[int] = field(default_factory=lambda: [0] * (len(BUCKET_BOUNDS) + 1))
-    sum: float = 0.0
+    bucket_counts: list[int] = field(
+        default_factory=lambda: [0] * (len(BUCKET_BOUNDS) + 1)
+    )
+    total_seconds: float = 0.0
 
     @property
     def count(self) -> int:
         """The total number of recorded durations."""
-        return sum(self.counts)
+        return sum(self.bucket_counts)
 
     def merge(self, counts: list[int], seconds: float) -> None:
         """Add the counts and the sum of another histogram."""
-        self.counts = [a + b for a, b in zip(self.counts, counts, strict=True)]
-        self.sum += seconds
+        self.bucket_counts = [
+            a + b for a, b in zip(self.bucket_counts, counts, strict=True)
+        ]
+        self.total_seconds += seconds
 
     def quantile(self, fraction: float) -> float | None:
         """Estimate a quantile, such as 0.95, like Prometheus does. Return None if empty."""
         rank, lower = fraction * self.count, 0.0
-        for upper, count in zip(BUCKET_BOUNDS, self.counts, strict=False):
+        for upper, count in zip(BUCKET_BOUNDS, self.bucket_counts, strict=False):
             if count and rank <= count:
                 return lower + (upper - lower) * rank / count
             rank, lower = rank - count, upper
@@ -60,33 +64,42 @@ class Histogram:
 class RunStats:
     """Statistics for a set of runs: counts by outcome, wait times and run times."""
 
-    outcomes: Counter[str] = field(default_factory=Counter)
-    wait: Histogram = field(default_factory=Histogram)
-    run: Histogram = field(default_factory=Histogram)
+    outcome_counts: Counter[str] = field(default_factory=Counter)
+    wait_times: Histogram = field(default_factory=Histogram)
+    run_times: Histogram = field(default_factory=Histogram)
 
-    def add(self, outcome: str, wait_seconds: float | None, run_seconds: float) -> None:
+    def record_run(
+        self, outcome: str, wait_seconds: float | None, run_seconds: float
+    ) -> None:
         """Record the outcome, wait time and duration of one run."""
-        self.outcomes[outcome] += 1
-        self.run.counts[bisect_left(BUCKET_BOUNDS, run_seconds)] += 1
-        self.run.sum += run_seconds
+        self.outcome_counts[outcome] += 1
+        self.run_times.bucket_counts[bisect_left(BUCKET_BOUNDS, run_seconds)] += 1
+        self.run_times.total_seconds += run_seconds
         if wait_seconds is not None:
-            self.wait.counts[bisect_left(BUCKET_BOUNDS, wait_seconds)] += 1
-            self.wait.sum += wait_seconds
+            self.wait_times.bucket_counts[bisect_left(BUCKET_BOUNDS, wait_seconds)] += 1
+            self.wait_times.total_seconds += wait_seconds
 
     def as_dict(self) -> dict[str, Any]:
         """Return the statistics as a JSON-serializable dict."""
-        # Round the sums to binary fractions, which add up exactly in any order.
-        # Prometheus would mistake a sum that decreased through a rounding error for a
-        # counter reset. With a backlog, wait times soon add up to billions of seconds,
-        # so they are rounded more coarsely.
+        # Round the sums to multiples of a power of two, so that adding them in any
+        # order gives exactly the same total. Otherwise a rounding error could make a
+        # total decrease, which Prometheus treats as a counter reset. Wait times are
+        # rounded more coarsely, because with a backlog they soon add up to billions of
+        # seconds.
         return {
-            "outcomes": self.outcomes,
-            "wait": [self.wait.counts, round(self.wait.sum * 256) / 256],
-            "run": [self.run.counts, round(self.run.sum * 1024**2) / 1024**2],
+            "outcomes": self.outcome_counts,
+            "wait": [
+                self.wait_times.bucket_counts,
+                round(self.wait_times.total_seconds * 256) / 256,
+            ],
+            "run": [
+                self.run_times.bucket_counts,
+                round(self.run_times.total_seconds * 1024**2) / 1024**2,
+            ],
         }
 
     def merge(self, stored: dict[str, Any]) -> None:
         """Add the statistics from a dict that as_dict() returned."""
-        self.outcomes.update(stored["outcomes"])
-        self.wait.merge(*stored["wait"])
-        self.run.merge(*stored["run"])
+        self.outcome_counts.update(stored["outcomes"])
+        self.wait_times.merge(*stored["wait"])
+        self.run_times.merge(*stored["run"])

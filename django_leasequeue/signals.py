@@ -9,19 +9,20 @@ from django.dispatch import Signal
 # job, or in a separate thread for an `async def` task.
 job_started = Signal()
 # sender: Job; kwargs: claimed (ClaimedJob), outcome (a value from `outcomes`). Sent
-# after the outcome is stored, in a background thread of the process that ran the job.
-# If that process was killed because the job timed out, another child of the same
-# supervisor sends it.
+# after a run's outcome is stored, in a background thread of the process that ran the
+# job. If that process was killed because the job timed out, another process of the same
+# worker sends the signal.
 job_settled = Signal()
 # sender: Job; kwargs: jobs (a list of the new jobs), dispatched_by, using. Sent once
 # per dispatch or batch, in the caller's thread, after the commit.
 job_dispatched = Signal()
-# sender: Worker; kwargs: worker (its name), using. Sent in each process that runs jobs, before its
-# first claim and after its last outcome.
+# sender: Worker; kwargs: worker (its name), using. Each process that runs jobs sends
+# worker_started before it claims its first job, and worker_stopped after it stores its
+# last outcome.
 worker_started = Signal()
 worker_stopped = Signal()
-# sender: Schedule; kwargs: schedule, tick (firing.ScheduledTick). Sent once before a
-# job is created for a tick (a scheduled time), in the same transaction; see
-# docs/schedules.md. It is sent with send(): if a receiver raises, no job is created and
-# the tick is retried.
+# sender: Schedule; kwargs: schedule, tick (the scheduled time and its details). Sent
+# before a schedule creates a job, in the transaction that creates it; see
+# docs/schedules.md. It is sent with send(), so if a receiver raises, no job is created
+# and the schedule tries again later.
 before_schedule = Signal()

@@ -22,12 +22,11 @@ class Status(models.TextChoices):
 
 
 class Blocked(IntEnum):
-    """The values of `Job.blocked`: what a pending job waits for besides its due time.
+    """The values of `Job.blocked`, which says why a pending job can't start yet.
 
-    A limited job (one with a rate limit or several concurrency keys) uses separate
-    values for "not blocked" and "awaits a group". This hides it from workers of release
-    0.1.0, which would ignore its limits: they claim any job with NO, and change
-    AWAITS_GROUP to NO.
+    Workers of version 0.1.0 claim any job with the value NO, and change AWAITS_GROUP to
+    NO. They don't enforce rate limits or multiple concurrency keys. Jobs with such
+    limits therefore use the two WITH_LIMITS values, which those workers ignore.
     """
 
     # The job is not blocked.
@@ -39,27 +38,27 @@ class Blocked(IntEnum):
     # The job is waiting for the jobs in its `after` option to finish.
     AWAITS_JOBS = 3
     # The job is not blocked, but has a rate limit or several concurrency keys. Such
-    # jobs use this value instead of NO in every status.
-    NO_BUT_LIMITED = 4
+    # jobs use this value instead of NO, whatever their status.
+    NOT_BLOCKED_WITH_LIMITS = 4
     # The job is waiting for its turn in the waiting line of a rate limit or concurrency key.
-    AWAITS_TURN = 5
+    AWAITS_TURN_IN_LINE = 5
     # Like AWAITS_GROUP, for a job that has a rate limit or several concurrency keys.
-    LIMITED_AWAITS_GROUP = 6
+    AWAITS_GROUP_WITH_LIMITS = 6
 
 
-NOT_BLOCKED = (Blocked.NO, Blocked.NO_BUT_LIMITED)
-GROUP_WAITS = (Blocked.AWAITS_GROUP, Blocked.LIMITED_AWAITS_GROUP)
-# With these values, a job isn't waiting for a group or for other jobs. It may still be
-# waiting for a concurrency or rate limit.
-NO_DEPENDENCY_WAIT = (
+NOT_BLOCKED_STATES = (Blocked.NO, Blocked.NOT_BLOCKED_WITH_LIMITS)
+AWAITING_GROUP_STATES = (Blocked.AWAITS_GROUP, Blocked.AWAITS_GROUP_WITH_LIMITS)
+# The `blocked` values of jobs that aren't waiting for a group or for other jobs. Such a
+# job may still be waiting for a concurrency or rate limit.
+NO_DEPENDENCY_STATES = (
     Blocked.NO,
     Blocked.AWAITS_SLOT,
-    Blocked.NO_BUT_LIMITED,
-    Blocked.AWAITS_TURN,
+    Blocked.NOT_BLOCKED_WITH_LIMITS,
+    Blocked.AWAITS_TURN_IN_LINE,
 )
 
 
-def sql_list(values: tuple[Blocked, ...]) -> str:
+def to_sql_list(values: tuple[Blocked, ...]) -> str:
     """Format Blocked values as a comma-separated list for an SQL IN clause."""
     return ", ".join(map(str, values))
 
@@ -68,7 +67,7 @@ FINAL = frozenset({Status.SUCCEEDED, Status.FAILED, Status.CANCELLED})
 
 # Maps each operation to (statuses that it applies to, statuses that it can result in).
 # tests/database/test_every_edge.py tries every operation in every status.
-TRANSITIONS = {
+STATUS_TRANSITIONS = {
     # A claim first makes jobs with expired leases pending again, or cancels them if
     # cancellation was requested.
     "claim": (
@@ -76,7 +75,8 @@ TRANSITIONS = {
         {Status.PENDING, Status.RUNNING, Status.CANCELLED},
     ),
     "cancel": ({Status.PENDING, Status.RUNNING}, {Status.RUNNING, Status.CANCELLED}),
-    # This is a manual retry. The automatic retry after a failed attempt is part of "settle".
+    # "retry" is a manual retry. The automatic retry after a failed attempt is part of
+    # "settle", which stores a run's outcome.
     "retry": (FINAL, {Status.PENDING}),
     # run_now() only changes the due time of a delayed job.
     "run_now": ({Status.PENDING}, {Status.PENDING}),
@@ -87,9 +87,10 @@ TRANSITIONS = {
     "renew": ({Status.RUNNING}, {Status.RUNNING}),
     "settle": ({Status.RUNNING}, {Status.PENDING, *FINAL}),
     "release": ({Status.RUNNING}, {Status.PENDING, Status.CANCELLED}),
-    # Like "release", but requested by a user and applicable to any worker's jobs.
+    # force_release() is like "release", but a user calls it, on the jobs of any worker.
     "force_release": ({Status.RUNNING}, {Status.PENDING, Status.CANCELLED}),
-    # These two delete the row: "prune" by the retention rules, and "remove" on a user's request.
+    # Both operations delete the row, so no status results. "prune" applies the
+    # retention rules, and "remove" is requested by a user.
     "prune": (FINAL, set()),
     "remove": ({Status.PENDING, *FINAL}, set()),
 }

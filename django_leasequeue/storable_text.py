@@ -4,20 +4,22 @@ import json
 import re
 
 # PostgreSQL can't store NUL in text columns, and UTF-8 can't encode lone surrogates.
-_UNSTORABLE = re.compile("[\0\ud800-\udfff]")
-_SURROGATE = re.compile("[\ud800-\udfff]")
+_UNSTORABLE_CHARACTER_RE = re.compile("[\0\ud800-\udfff]")
+_SURROGATE_RE = re.compile("[\ud800-\udfff]")
 
 
 def find_unstorable_character(text: str) -> str | None:
-    """Describe a character that databases can't store ("a NUL character"), or return None."""
+    """Return a description such as "a NUL character" if a database can't store the
+    text, or None.
+    """
     if "\0" in text:
         return "a NUL character"
-    if not text.isascii() and _SURROGATE.search(text):
+    if not text.isascii() and _SURROGATE_RE.search(text):
         return "a lone surrogate"
     return None
 
 
-def clean_text(text: str, max_chars: int, max_bytes: int | None = None) -> str:
+def make_storable_text(text: str, max_chars: int, max_bytes: int | None = None) -> str:
     """Return the text as a plain str that every database can store.
 
     Unstorable characters are replaced with U+FFFD. If the text exceeds `max_chars`
@@ -46,7 +48,7 @@ def _truncate_and_sanitize(text: str, max_chars: int) -> str:
             text = (
                 text[:head] + _truncation_marker(len(text) - kept_length) + text[-tail:]
             )
-    return _UNSTORABLE.sub("\ufffd", text)
+    return _UNSTORABLE_CHARACTER_RE.sub("\ufffd", text)
 
 
 def _truncation_marker(count: int) -> str:

@@ -28,7 +28,7 @@ else:
     format_signature = str
 
 
-def get_positional_names(signature: inspect.Signature) -> list[str]:
+def get_positional_parameter_names(signature: inspect.Signature) -> list[str]:
     """Return the names of the parameters that can be passed positionally, in order."""
     kinds = inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD
     return [
@@ -39,15 +39,18 @@ def get_positional_names(signature: inspect.Signature) -> list[str]:
 
 
 class DefinitionSite(NamedTuple):
-    """Where a task was defined. Used to distinguish a duplicate task name from a reload.
+    """The import during which a task was defined.
 
-    `import_marker` identifies one import or one django.setup() call, and is compared
-    with `is`. It is either the module's code object, which each import or reload
-    creates again, or the app configs that Django is loading. It is None if the task was
-    created later by a function call.
+    This distinguishes two tasks with the same name from one task whose module was
+    reloaded.
+
+    `import_identity` is an object that is unique to one import or one django.setup()
+    call, and is compared with `is`. For an import it is the module's code object, which
+    a reload replaces. For django.setup() it is the app configs being loaded. It is None
+    if the task was defined later, by a function call.
     """
 
-    import_marker: object = None
+    import_identity: object = None
     #: The module being imported, and the line that it is executing.
     module: str | None = None
     line: int | None = None
@@ -73,7 +76,7 @@ def get_definition_site() -> DefinitionSite:
 def is_django_setup_running() -> bool:
     """Return whether django.setup() is running.
 
-    Every process of a project runs the same setup, and so imports the same modules in it.
+    A module that is imported during setup is imported by every process of the project.
     """
     return apps.loading and not apps.ready
 
@@ -83,7 +86,7 @@ class StoppedBySignal(SystemExit):
 
 
 @contextmanager
-def exit_as_import_error(module: str) -> Iterator[None]:
+def convert_exit_to_import_error(module: str) -> Iterator[None]:
     """Convert a sys.exit() call by the module imported in this block into an ImportError."""
     try:
         yield

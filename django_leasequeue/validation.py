@@ -36,7 +36,7 @@ def check_integer(
         raise ValueError(f"{label} must be at most {maximum:,}.")
 
 
-def check_flag(label: str, value: Any) -> None:
+def check_boolean(label: str, value: Any) -> None:
     """Raise TypeError unless the value is a bool, 0, 1 or None.
 
     This catches strings such as "False", which would count as true.
@@ -46,17 +46,17 @@ def check_flag(label: str, value: Any) -> None:
 
 
 def as_name_tuple(names: str | Iterable[str]) -> tuple[str, ...]:
-    """Return one name or several as a tuple, without splitting a string into its letters."""
+    """Return a string as a one-item tuple, or convert an iterable of strings to a tuple."""
     return (names,) if isinstance(names, str) else tuple(names)
 
 
 def check_queue_name(name: str) -> str:
     """Validate and return a queue name, which must also be usable with `--queues`.
 
-    In addition to the errors of check_text(), raise ValueError if the name is "*",
+    In addition to the errors of check_storable_string(), raise ValueError if the name is "*",
     contains a comma, or has leading or trailing whitespace.
     """
-    check_text("name of a queue", name, MAX_QUEUE_NAME_LENGTH)
+    check_storable_string("name of a queue", name, MAX_QUEUE_NAME_LENGTH)
     if name == "*":
         raise ValueError(
             "'*' is not a valid queue name: workers read it as all queues."
@@ -69,7 +69,7 @@ def check_queue_name(name: str) -> str:
     return name
 
 
-def check_text(label: str, value: Any, max_length: int) -> str:
+def check_storable_string(label: str, value: Any, max_length: int) -> str:
     """Validate and return a string that every database must store and compare exactly.
 
     Raise TypeError if the value isn't a str. Raise ValueError if it is empty, exceeds

@@ -18,7 +18,7 @@ from django.utils.decorators import method_decorator
 from django.views import View
 from django.views.decorators.cache import never_cache
 
-from django_leasequeue.clock import seconds
+from django_leasequeue.clock import to_seconds
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import Limits, health, overview
 
@@ -81,13 +81,13 @@ class MonitoringView(View):
             )
         if "window" in initkwargs:
             try:
-                initkwargs["window"] = seconds(initkwargs["window"], label="window")
+                initkwargs["window"] = to_seconds(initkwargs["window"], label="window")
             except (TypeError, ValueError) as error:
                 raise ImproperlyConfigured(f"{cls.__name__}: {error}") from None
 
     def dispatch(self, request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
         try:
-            is_allowed = self._has_token(request) or _can_view_jobs(request)
+            is_allowed = self._has_valid_token(request) or _can_view_jobs(request)
         except Error:
             logger.exception("The user's session or permissions could not be read.")
             return _unavailable_response()
@@ -99,12 +99,12 @@ class MonitoringView(View):
         """Return the view's response, or a 503 response if the database can't be queried."""
         database = self.database or router.db_for_write(Job)
         try:
-            return self._respond(request, database)
+            return self._build_response(request, database)
         except Error:
             logger.exception("The database %r could not be queried.", database)
             return _unavailable_response()
 
-    def _respond(self, request: HttpRequest, database: str) -> HttpResponse:
+    def _build_response(self, request: HttpRequest, database: str) -> HttpResponse:
         data, status = self.answer(database)
         return JsonResponse(data, status=status)
 
@@ -112,7 +112,7 @@ class MonitoringView(View):
         """Return the response's data and HTTP status."""
         raise NotImplementedError
 
-    def _has_token(self, request: HttpRequest) -> bool:
+    def _has_valid_token(self, request: HttpRequest) -> bool:
         # Strip the token: a secret read from a file often ends in a newline, and
         # servers strip whitespace from headers.
         expected = (self.token or "").strip()
@@ -158,9 +158,9 @@ class MetricsView(MonitoringView):
     def answer(self, database: str) -> tuple[dict[str, Any], HTTPStatus]:
         return overview(database, self.window).as_dict(), HTTPStatus.OK
 
-    def _respond(self, request: HttpRequest, database: str) -> HttpResponse:
+    def _build_response(self, request: HttpRequest, database: str) -> HttpResponse:
         if not _wants_prometheus_format(request):
-            return super()._respond(request, database)
+            return super()._build_response(request, database)
         if find_spec("prometheus_client") is None:
             text = 'For this format, install "django-leasequeue[prometheus]".'
             logger.error(text)

@@ -1,7 +1,8 @@
-"""README's first command, `python3 -m example_project`: the demo, from nothing.
+"""Install and run the demo: `python3 -m example_project`.
 
-Makes a virtual environment with the core package alone and runs `manage.py demo` in it;
-further arguments go to `manage.py` instead: `python3 -m example_project runserver`.
+Creates a virtual environment with only the core package and runs `manage.py demo` in
+it. Any arguments are passed to `manage.py` instead, as in `python3 -m example_project
+runserver`.
 """
 
 import os

@@ -1,7 +1,7 @@
-"""What README's two commands need before anything is installed.
+"""Installs what the README's demo and test commands need.
 
-Makes virtual environments and asks Debian's apt-get for what is missing, by nothing but
-the standard library.
+Creates virtual environments and installs missing Debian packages with apt-get. This
+module runs before anything is installed, so it uses only the standard library.
 """
 
 import contextlib
@@ -15,9 +15,9 @@ import threading
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-FOLDER = ROOT / ".venv"
-OLDEST_PYTHON = (3, 11)
-# Others may be installing just now, as unattended upgrades do, and a mirror may stumble.
+VENV_DIR = ROOT / ".venv"
+MIN_PYTHON_VERSION = (3, 11)
+# Wait for the dpkg lock, which unattended upgrades may hold, and retry failed downloads.
 APT = (
     "apt-get",
     "-qq",
@@ -26,75 +26,75 @@ APT = (
     "-o",
     "Acquire::Retries=3",
 )
-# The tests prepare in several threads, and only one apt-get can work at a time.
+# The test runner installs from several threads, but only one apt-get can run at a time.
 APT_LOCK = threading.Lock()
 
 
 class CannotInstall(Exception):
-    """Something is missing and can't be installed from here; the message says what to do."""
+    """A missing dependency can't be installed automatically. The message says what to do."""
 
 
 def check_python():
-    """Exit with a clear word if this Python is too old to go on."""
-    if sys.version_info < OLDEST_PYTHON:
-        oldest = ".".join(map(str, OLDEST_PYTHON))
+    """Exit with an error message if this Python version is too old."""
+    if sys.version_info < MIN_PYTHON_VERSION:
+        oldest = ".".join(map(str, MIN_PYTHON_VERSION))
         sys.exit(
             f"Python {oldest} or newer is needed; this is {sys.version.split()[0]}."
         )
 
 
 def virtual_environment(name, *requirements, python=sys.executable):
-    """Make `.venv/NAME` with what pip is asked for, or take the one that is there.
+    """Create or reuse `.venv/NAME` with the requirements installed, and return its Python's path.
 
-    It is made anew when pyproject.toml, the Python or the requirements have changed.
-    Returns the path of its Python. Raises CannotInstall.
+    The environment is recreated when pyproject.toml, the interpreter or the
+    requirements change. Raise CannotInstall on failure.
     """
-    folder = FOLDER / name
-    program = folder / "bin" / "python"
-    stamp = folder / "made-from"
-    made_from = _fingerprint(python, requirements)
-    if stamp.exists() and stamp.read_text() == made_from:
+    directory = VENV_DIR / name
+    program = directory / "bin" / "python"
+    stamp = directory / "made-from"
+    fingerprint = _fingerprint(python, requirements)
+    if stamp.exists() and stamp.read_text() == fingerprint:
         return program
-    shutil.rmtree(folder, ignore_errors=True)
-    print(f"Making {folder.relative_to(ROOT)} ...", flush=True)
-    _create(folder, python)
+    shutil.rmtree(directory, ignore_errors=True)
+    print(f"Making {directory.relative_to(ROOT)} ...", flush=True)
+    _create_venv(directory, python)
     pip = [program, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
-    # A download that stands still for 15 s would fail for good.
-    patient = ["--timeout", "120"]
+    # With pip's default timeout, a download that stalls for 15 seconds fails the install.
+    timeout_option = ["--timeout", "120"]
     _run(
-        [*pip, *patient, *requirements],
+        [*pip, *timeout_option, *requirements],
         f"pip could not install {' '.join(requirements)}",
     )
-    stamp.write_text(made_from)
+    stamp.write_text(fingerprint)
     return program
 
 
 def apt_install(packages, purpose):
-    """Install Debian packages; never removes one. Raises CannotInstall.
+    """Install Debian packages without removing any. Raise CannotInstall on failure.
 
-    `purpose` ends the sentence "... is needed to".
+    `purpose` completes the message "PACKAGES is needed to ...".
     """
-    wanted = " ".join(packages)
-    advice = f"{wanted} is needed to {purpose}"
+    names = " ".join(packages)
+    advice = f"{names} is needed to {purpose}"
     if not shutil.which("apt-get"):
         raise CannotInstall(f"{advice} (these are Debian's names for the packages)")
     prefix = _root_prefix()
     if prefix is None:
-        raise CannotInstall(f"{advice}: sudo apt-get install {wanted}")
-    print(f"Installing {wanted}, to {purpose} ...", flush=True)
+        raise CannotInstall(f"{advice}: sudo apt-get install {names}")
+    print(f"Installing {names}, to {purpose} ...", flush=True)
     apt = [*prefix, "env", "DEBIAN_FRONTEND=noninteractive", *APT]
     install = ["install", "-y", "--no-remove", "--no-install-recommends"]
-    with APT_LOCK, _no_cluster(prefix):
+    with APT_LOCK, _no_default_postgres_cluster(prefix):
         _apt_update(tuple(apt))
-        _run([*apt, *install, *packages], f"apt-get could not install {wanted}")
+        _run([*apt, *install, *packages], f"apt-get could not install {names}")
 
 
 @contextlib.contextmanager
-def _no_cluster(prefix):
-    """Keep Debian's PostgreSQL packages from making and starting a server of their own."""
-    folder = "/etc/postgresql-common/createcluster.d"
-    file = f"{folder}/zz-leasequeue-tests.conf"
-    script = f"mkdir -p {folder} && echo 'create_main_cluster = false' > {file}"
+def _no_default_postgres_cluster(prefix):
+    """Prevent Debian's PostgreSQL packages from creating and starting a default cluster."""
+    directory = "/etc/postgresql-common/createcluster.d"
+    file = f"{directory}/zz-leasequeue-tests.conf"
+    script = f"mkdir -p {directory} && echo 'create_main_cluster = false' > {file}"
     _run([*prefix, "sh", "-c", script], f"{file} could not be written")
     try:
         yield
@@ -108,23 +108,23 @@ def _apt_update(apt):
 
 
 def _root_prefix():
-    """Return what to put before a command to run it as root; None if that can't be."""
+    """Return the command prefix that runs a command as root, or None if that isn't possible."""
     if os.getuid() == 0:
         return []
-    sudo = ["sudo", "-n"]  # never asks for a password
+    sudo = ["sudo", "-n"]  # -n never prompts for a password.
     if shutil.which("sudo") and succeeds([*sudo, "true"]):
         return sudo
     return None
 
 
-def _create(folder, python):
-    # Debian's python3 has the venv module but not what it puts into a new environment.
+def _create_venv(directory, python):
+    # Debian's python3 includes venv but lacks ensurepip, which venv needs.
     if not succeeds([python, "-c", "import ensurepip, venv"]):
         version = output(
             [python, "-c", "import sys; print('%d.%d' % sys.version_info[:2])"]
         )
         apt_install([f"python{version}-venv"], "make virtual environments")
-    _run([python, "-m", "venv", folder], f"{python} could not make {folder}")
+    _run([python, "-m", "venv", directory], f"{python} could not make {directory}")
 
 
 def _fingerprint(python, requirements):
@@ -136,19 +136,19 @@ def _fingerprint(python, requirements):
 
 
 def succeeds(command):
-    """Whether a command ends well; what it says is not shown."""
+    """Run a command with its output hidden, and return whether it exited with status 0."""
     return subprocess.run(command, capture_output=True).returncode == 0
 
 
 def output(command):
-    """Return what a command prints. Raises CalledProcessError."""
+    """Return a command's standard output. Raise CalledProcessError if it fails."""
     return subprocess.run(
         command, capture_output=True, text=True, check=True
     ).stdout.strip()
 
 
-def _run(command, complaint):
-    """Run a command quietly; show what it said only if it fails."""
+def _run(command, error_message):
+    """Run a command quietly. If it fails, raise CannotInstall with the end of its output."""
     process = subprocess.run(
         [str(part) for part in command],
         stdin=subprocess.DEVNULL,
@@ -158,4 +158,4 @@ def _run(command, complaint):
         errors="replace",
     )
     if process.returncode != 0:
-        raise CannotInstall(f"{complaint}:\n{process.stdout[-4000:]}")
+        raise CannotInstall(f"{error_message}:\n{process.stdout[-4000:]}")

@@ -1,5 +1,5 @@
 #!/usr/bin/env python
-"""The shop's command line."""
+"""Django's command-line utility for the example shop."""
 
 import os
 import sys

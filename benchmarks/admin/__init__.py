@@ -1,1 +1,1 @@
-"""What each page of the admin costs with a million jobs, beside a thousand."""
+"""Benchmark of each admin page with a million jobs, compared with a thousand jobs."""

@@ -1,9 +1,10 @@
-"""What the admin's pages cost: `python -m benchmarks.admin --rows 1000000 --db postgres`.
+"""Benchmark the admin pages: `python -m benchmarks.admin --rows 1000000 --db postgres`.
 
-Fills the job table of a private server, opens each page some times, and counts its statements
-and the rows and index entries that they look at; first with a thousand jobs, then with
-`--rows`. Exits with 1 if a page of the large table has many statements, or more than of a small
-one, or looks at more than its bound. Prints a table in Markdown.
+Fills the job table on a temporary server, requests each page several times, and counts
+its SQL statements and the rows and index entries that they read. This is done with a
+thousand jobs and again with `--rows` jobs. Prints a Markdown table. Exits with status 1
+if, on the large table, a page runs too many statements, runs many more than on the
+small table, or reads too many rows.
 """
 
 import os
@@ -16,41 +17,45 @@ from typing import Any, NamedTuple
 import django
 
 from benchmarks import database
-from benchmarks.options import parser_of
+from benchmarks.options import create_parser
 from django_leasequeue import clock
 from tests.support.databases import servers
 
-SMALL = 1_000
-# Rows and index entries that a page may look at, whatever there is: it reads 40,000 entries of
-# indexes; and where these don't lead to all of its jobs it looks at 50,000, twice.
-MOST_TOUCHED = 200_000
-MOST_STATEMENTS = 24
-# Statements that it may send besides: where to go on if the list is cut, and looks next to
-# its begin if an index has more than is read of it.
-MORE = 4
+SMALL_TABLE_ROWS = 1_000
+# Maximum rows and index entries that a page may read, whatever the table's size. A page
+# reads up to 40,000 index entries and, if they don't yield all its jobs, 50,000 rows
+# twice.
+MAX_ROWS_READ = 200_000
+MAX_STATEMENTS = 24
+# A page may run this many more statements on the large table than on the small one.
+# They find where a truncated list continues, and read the jobs near the start of the
+# list when an index has more entries than the page reads.
+MAX_EXTRA_STATEMENTS = 4
 
 
-class Cost(NamedTuple):
-    """Of one page: statements, rows and entries looked at by all, and the median time."""
+class PageCost(NamedTuple):
+    """The cost of one page: its SQL statements, the rows they read and its median time."""
 
     statements: list[str]
-    touched: int
-    scans: bool
+    rows_read: int
+    has_full_scan: bool
     milliseconds: float
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Run it; returns the exit code."""
-    parser = parser_of("admin", __doc__)
-    parser.add_argument("--db", choices=database.KINDS, default="sqlite")
+    """Run the benchmark and return the exit code."""
+    parser = create_parser("admin", __doc__)
+    parser.add_argument("--db", choices=database.DATABASE_KINDS, default="sqlite")
     parser.add_argument("--rows", type=int, default=1_000_000)
     parser.add_argument("--turns", type=int, default=5)
-    parser.add_argument("--only", default="", help="pages with this in their name")
+    parser.add_argument(
+        "--only", default="", help="only pages whose name contains this text"
+    )
     options = parser.parse_args(arguments)
     servers.stop_on_signals()
-    with database.served(options.db) as (entry, _):
+    with database.temporary_database_and_server(options.db) as (db_settings, _):
         settings = {"DJANGO_SETTINGS_MODULE": "benchmarks.admin.settings"}
-        os.environ.update(database.environment(entry, **settings))
+        os.environ.update(database.environment(db_settings, **settings))
         django.setup()
         return _run(options)
 
@@ -62,23 +67,23 @@ def _run(options) -> int:
     from django_leasequeue.models import Job
 
     call_command("migrate", verbosity=0)
-    costs: dict[str, list[Cost]] = {}
-    for rows in (SMALL, options.rows):
+    costs: dict[str, list[PageCost]] = {}
+    for rows in (SMALL_TABLE_ROWS, options.rows):
         Job.objects.all().delete()
         began = clock.now()
-        table.build(rows)
+        table.populate(rows)
         print(f"{rows} rows in {clock.now() - began:.0f} s", file=sys.stderr)
-        for name, cost in _costs(options):
+        for name, cost in _measure_pages(options):
             costs.setdefault(name, []).append(cost)
             print(f"{name}: {cost[1:]}, {len(cost[0])}", file=sys.stderr)
-    return _told(options, costs)
+    return _report_results(options, costs)
 
 
-def _costs(options):
+def _measure_pages(options):
     from django.contrib.auth import get_user_model
     from django.test import Client
 
-    from benchmarks.admin.pages import pages
+    from benchmarks.admin.pages import get_page_urls
 
     client = Client()
     user = get_user_model()
@@ -86,62 +91,71 @@ def _costs(options):
         user.objects.filter(username="ann").first()
         or user.objects.create_superuser("ann", password=None)
     )
-    for name, url in pages().items():
+    for name, url in get_page_urls().items():
         if options.only in name:
-            yield name, _cost(lambda url=url: _open(client, url), options.turns)
+            yield (
+                name,
+                _measure_page(lambda url=url: _get_page(client, url), options.turns),
+            )
 
 
-def _open(client, url: str) -> None:
+def _get_page(client, url: str) -> None:
     response = client.get(url)
     if response.status_code != 200:
-        raise RuntimeError(f"{url} answered {response.status_code}.")
+        raise RuntimeError(f"{url} returned status {response.status_code}.")
 
 
-def _cost(look: Callable[[], Any], turns: int) -> Cost:
+def _measure_page(request_page: Callable[[], Any], turns: int) -> PageCost:
     from tests.support.query_plans import capture_query_plans
 
-    look()
+    request_page()
     times = []
     for _ in range(turns):
         began = time.perf_counter()
-        look()
+        request_page()
         times.append((time.perf_counter() - began) * 1000)
-    with capture_query_plans("default") as seen:
-        look()
-    return Cost(
-        [statement.sql for statement in seen],
-        sum(statement.rows_read for statement in seen),
-        any(statement.has_full_scan for statement in seen),
+    with capture_query_plans("default") as statements:
+        request_page()
+    return PageCost(
+        [statement.sql for statement in statements],
+        sum(statement.rows_read for statement in statements),
+        any(statement.has_full_scan for statement in statements),
         statistics.median(times),
     )
 
 
-def _told(options, costs: dict[str, list[Cost]]) -> int:
-    wrong = []
+def _report_results(options, costs: dict[str, list[PageCost]]) -> int:
+    """Print the results table and any exceeded limits, and return the exit code."""
+    problems = []
     print(
-        f"| page | statements | looked at | ms, {SMALL:,} jobs | ms, {options.rows:,} | ratio |"
+        f"| page | statements | rows read | ms, {SMALL_TABLE_ROWS:,} jobs | "
+        f"ms, {options.rows:,} | ratio |"
     )
     print("|---|---|---|---|---|---|")
     for name, (small, large) in costs.items():
         ratio = large.milliseconds / small.milliseconds
         print(
-            f"| {name} | {len(large.statements)} | {large.touched:,} | "
+            f"| {name} | {len(large.statements)} | {large.rows_read:,} | "
             f"{small.milliseconds:.0f} | {large.milliseconds:.0f} | {ratio:.1f} |"
         )
-        if len(large.statements) > len(small.statements) + MORE:
-            wrong.append(
-                f"{name}: {len(large.statements)} statements, {len(small.statements)} of a "
+        if len(large.statements) > len(small.statements) + MAX_EXTRA_STATEMENTS:
+            problems.append(
+                f"{name}: {len(large.statements)} statements, {len(small.statements)} on the "
                 "small table"
             )
-        if len(large.statements) > MOST_STATEMENTS:
-            wrong.append(f"{name}: {len(large.statements)} statements")
-        if large.touched > MOST_TOUCHED:
-            wrong.append(f"{name}: {large.touched} rows and entries")
-        if large.scans and options.db == "postgres" and options.rows > 10 * SMALL:
-            wrong.append(f"{name}: a scan of the table")
-    for line in wrong:
+        if len(large.statements) > MAX_STATEMENTS:
+            problems.append(f"{name}: {len(large.statements)} statements")
+        if large.rows_read > MAX_ROWS_READ:
+            problems.append(f"{name}: {large.rows_read} rows and index entries read")
+        if (
+            large.has_full_scan
+            and options.db == "postgres"
+            and options.rows > 10 * SMALL_TABLE_ROWS
+        ):
+            problems.append(f"{name}: full table scan")
+    for line in problems:
         print(line, file=sys.stderr)
-    return 1 if wrong else 0
+    return 1 if problems else 0
 
 
 if __name__ == "__main__":

@@ -1,11 +1,11 @@
-"""The pages that are opened, by name."""
+"""The admin URLs that the benchmark requests."""
 
 from datetime import UTC, datetime, timedelta
 
 from django_leasequeue.models import Job
 
-_ADMIN = "/admin/leasequeue/"
-_LIST = {
+_ADMIN_URL = "/admin/leasequeue/"
+_JOB_LIST_QUERIES = {
     "plain": "",
     "second page": "p=2",
     "last page": "p={last}",
@@ -33,7 +33,7 @@ _LIST = {
     "a day": "dispatched={day}",
     "an hour": "dispatched={hour}",
     "failed of a day": "dispatched={day}&status__exact=failed",
-    "a filter by hand that finds nothing": "attempts__gt=7",
+    "a manual filter without matches": "attempts__gt=7",
     "search: an id": "q={middle}",
     "search: a dedup id": "q=receipt:7",
     "search: a group": "q=small",
@@ -45,14 +45,14 @@ _LIST = {
 }
 
 
-def pages() -> dict[str, str]:
-    """Return the addresses, as fits the table that there is."""
+def get_page_urls() -> dict[str, str]:
+    """Return the URLs by page name, with ids and page numbers from the current job table."""
     ids = Job.objects.order_by("pk")
     first, last = ids.first(), ids.last()
     count = min(Job.objects.count(), 10_000)
     ended = min(Job.objects.filter(status="succeeded").count(), 10_000)
     day = datetime.now(UTC) - timedelta(days=15)
-    words = {
+    placeholders = {
         "last": count // 100,
         "last_ended": ended // 100,
         "middle": (first.pk + last.pk) // 2,
@@ -60,17 +60,17 @@ def pages() -> dict[str, str]:
         "day": f"{day:%Y-%m-%d}",
         "hour": f"{day:%Y-%m-%dT%H}",
     }
-    found = {
-        f"list: {name}": f"{_ADMIN}job/?{query.format(**words)}"
-        for name, query in _LIST.items()
+    urls = {
+        f"list: {name}": f"{_ADMIN_URL}job/?{query.format(**placeholders)}"
+        for name, query in _JOB_LIST_QUERIES.items()
     }
     for status in ("succeeded", "failed", "pending", "running"):
         job = Job.objects.filter(status=status, pk__gt=first.pk + 3).first()
-        found[f"job: {status}"] = f"{_ADMIN}job/{job.pk}/change/"
-    return found | {
-        "queues": f"{_ADMIN}queue/",
-        "queue: add": f"{_ADMIN}queue/add/",
-        "queue: paused": f"{_ADMIN}queue/q3/change/",
-        "workers": f"{_ADMIN}worker/",
-        "schedules": f"{_ADMIN}schedule/",
+        urls[f"job: {status}"] = f"{_ADMIN_URL}job/{job.pk}/change/"
+    return urls | {
+        "queues": f"{_ADMIN_URL}queue/",
+        "queue: add": f"{_ADMIN_URL}queue/add/",
+        "queue: paused": f"{_ADMIN_URL}queue/q3/change/",
+        "workers": f"{_ADMIN_URL}worker/",
+        "schedules": f"{_ADMIN_URL}schedule/",
     }

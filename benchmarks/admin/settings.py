@@ -1,4 +1,4 @@
-"""Settings of a project with an admin, on the benchmark's database."""
+"""The benchmark settings, extended with the Django admin."""
 
 from benchmarks.settings import *  # noqa: F403
 from benchmarks.settings import INSTALLED_APPS as APPS

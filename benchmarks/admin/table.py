@@ -1,19 +1,19 @@
-"""A job table of a month: most jobs have succeeded, some wait, a few stand out."""
+"""Fills the job table with a month of jobs: mostly succeeded, some pending, a few unusual."""
 
 import uuid
 from datetime import UTC, datetime, timedelta
 
 from django.db import connection
 
-from benchmarks.rows import fill
+from benchmarks.rows import insert_jobs
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.states import Status
 
 MONTH = timedelta(days=30)
-# Of the table: jobs that have ended, that wait, and that run.
-ENDED, WAITING, RUNNING = 0.9, 0.0999, 0.0001
+# The fractions of the jobs that are finished, pending and running.
+FINISHED_SHARE, PENDING_SHARE, RUNNING_SHARE = 0.9, 0.0999, 0.0001
 
-_LATER = {
+_TIMESTAMP_SQL = {
     "postgresql": "(sample.created_at + {n}::bigint * {step} * INTERVAL '1 microsecond')",
     "mysql": "(sample.created_at + INTERVAL {n} * {step} MICROSECOND)",
     "sqlite": (
@@ -23,36 +23,40 @@ _LATER = {
 }
 
 
-def build(count: int) -> None:
-    """Make a table of so many jobs, and let the database count them."""
+def populate(count: int) -> None:
+    """Insert about `count` jobs and update the table's planner statistics."""
     step = int(MONTH / timedelta(microseconds=1) / count)
     began = datetime.now(UTC) - MONTH
-    later = _LATER[connection.vendor].format(n="n", step=step)
-    texts = _texts()
-    ended = int(count * ENDED)
+    timestamp_sql = _TIMESTAMP_SQL[connection.vendor].format(n="n", step=step)
+    expressions = _text_column_sql()
+    ended = int(count * FINISHED_SHARE)
     status = (
         "CASE n % 100 WHEN 0 THEN 'failed' WHEN 1 THEN 'cancelled' ELSE 'succeeded' END"
     )
     common = {
-        "queue": texts["queue"],
-        "task": texts["task"],
-        "args": texts["args"],
-        "dedup_id": texts["dedup_id"],
-        "group": texts["group"],
-        "created_at": later,
-        "run_at": later,
+        "queue": expressions["queue"],
+        "task": expressions["task"],
+        "args": expressions["args"],
+        "dedup_id": expressions["dedup_id"],
+        "group": expressions["group"],
+        "created_at": timestamp_sql,
+        "run_at": timestamp_sql,
     }
-    # Three that nothing but an index finds.
-    usual = {"task": "noop", "queue": "q1", "run_at": began, "created_at": began}
-    Job.objects.create(**{**usual, "task": "rare", "queue": "rare"})
-    Job.objects.create(**usual, dedup_id="receipt:7")
-    Job.objects.create(**usual, group="small")
-    times = {"started_at": later, "last_attempted_at": later, "finished_at": later}
+    # These three jobs have unique values, which only an index can find quickly.
+    defaults = {"task": "noop", "queue": "q1", "run_at": began, "created_at": began}
+    Job.objects.create(**{**defaults, "task": "rare", "queue": "rare"})
+    Job.objects.create(**defaults, dedup_id="receipt:7")
+    Job.objects.create(**defaults, group="small")
+    times = {
+        "started_at": timestamp_sql,
+        "last_attempted_at": timestamp_sql,
+        "finished_at": timestamp_sql,
+    }
     scheduled = {
         "schedule": "CASE WHEN n % 1000 = 2 THEN 'nightly' END",
-        "tick": f"CASE WHEN n % 1000 = 2 THEN {later} END",
+        "tick": f"CASE WHEN n % 1000 = 2 THEN {timestamp_sql} END",
     }
-    fill(
+    insert_jobs(
         ended,
         sql={**common, **times, **scheduled, "status": status},
         created_at=began,
@@ -62,11 +66,11 @@ def build(count: int) -> None:
         claims=1,
         worker="host:7:abc",
     )
-    fill(int(count * WAITING), ended, sql=common, created_at=began)
-    fill(
-        max(int(count * RUNNING), 1),
+    insert_jobs(int(count * PENDING_SHARE), ended, sql=common, created_at=began)
+    insert_jobs(
+        max(int(count * RUNNING_SHARE), 1),
         count,
-        sql={**common, "started_at": later, "last_attempted_at": later},
+        sql={**common, "started_at": timestamp_sql, "last_attempted_at": timestamp_sql},
         created_at=began,
         status=Status.RUNNING,
         processing_token=uuid.uuid4(),
@@ -76,25 +80,27 @@ def build(count: int) -> None:
     )
     Queue.objects.pause("q3", by="ann")
     with connection.cursor() as cursor:
-        of = "TABLE " if connection.vendor == "mysql" else ""
-        cursor.execute(f"ANALYZE {of}{Job._meta.db_table}")
+        keyword = "TABLE " if connection.vendor == "mysql" else ""
+        cursor.execute(f"ANALYZE {keyword}{Job._meta.db_table}")
         if connection.vendor == "mysql":
             cursor.fetchall()
 
 
-def _texts() -> dict[str, str]:
-    def joined(*parts: str) -> str:
+def _text_column_sql() -> dict[str, str]:
+    """Return SQL expressions that compute the text columns from the row number `n`."""
+
+    def concat(*parts: str) -> str:
         if connection.vendor == "mysql":
             return f"CONCAT({', '.join(parts)})"
         return " || ".join(parts)
 
-    whole = "(n DIV 200000)" if connection.vendor == "mysql" else "(n / 200000)"
+    group_number = "(n DIV 200000)" if connection.vendor == "mysql" else "(n / 200000)"
     filler = "x" * 200
-    key, group = joined("'key-'", "n"), joined("'import-'", whole)
+    key, group = concat("'key-'", "n"), concat("'import-'", group_number)
     return {
-        "queue": joined("'q'", "n % 8"),
-        "task": joined("'shop.tasks.task_'", "n % 24"),
-        "args": joined("'[\"order-'", "n", f'\'","{filler}"]\''),
+        "queue": concat("'q'", "n % 8"),
+        "task": concat("'shop.tasks.task_'", "n % 24"),
+        "args": concat("'[\"order-'", "n", f'\'","{filler}"]\''),
         "dedup_id": f"CASE WHEN n % 5 = 0 THEN {key} END",
         "group": f"CASE WHEN n % 10 = 0 THEN {group} END",
     }

@@ -1,1 +1,1 @@
-"""Everything that can happen to a queue, at once: see __main__."""
+"""Stress test that injects many kinds of faults into a running queue; see __main__.py."""

@@ -1,13 +1,16 @@
-"""A queue under fire: `python -m benchmarks.chaos --db postgres --seconds 600`.
+"""Fault-injection test: `python -m benchmarks.chaos --db postgres --seconds 600`.
 
-Two dispatchers with dedup ids and three supervisors of two children each work on a private,
-durable server, while a killer strikes every second or two: SIGKILL to a child or a
-supervisor, SIGSTOP past the lease, connections cut or silently dead, the database server
-killed and started again, rows locked for longer than the lease. Then everybody is left alone
-until all jobs have ended, and every row is checked: nothing lost, one outcome for each job, no
-dedup id held twice, no more runs than recorded recoveries explain. Prints a row of the table
-in docs/performance.md and exits with 1 if anything was wrong. --seed repeats the choices; what
-they meet is never quite the same.
+Two dispatchers that use dedup ids and three supervisors with two children each share a
+temporary, durable database server. Every second or two a random fault is injected: a
+child or a supervisor is killed, processes are frozen for longer than the lease,
+connections are closed or their traffic is dropped, the database server is killed and
+restarted, or rows are locked for longer than the lease.
+
+Then the faults stop, and once all jobs have finished every row is checked: no job is
+lost, each job has one outcome, no dedup id was held by two jobs, and no job ran more
+often than its recorded recoveries explain. Prints a row of the table in
+docs/performance.md and exits with status 1 if a check failed. --seed repeats the random
+choices, but the timing differs from run to run.
 """
 
 import contextlib
@@ -24,98 +27,111 @@ import django
 
 from benchmarks import database
 from benchmarks.chaos.workers import Worker
-from benchmarks.options import parser_of
+from benchmarks.options import create_parser
 from django_leasequeue import clock
 from tests.support.databases import servers
 
-# Seconds in which all jobs must have ended once everybody is left alone, and for a stop.
-PEACE, STOP = 600, 300
+# Seconds to wait for all jobs to finish after the last fault, and for a worker to stop.
+DRAIN_TIMEOUT_SECONDS, STOP_TIMEOUT_SECONDS = 600, 300
 
 
 def main(arguments=None):
-    """Run the chaos; returns the exit code."""
-    parser = parser_of("chaos", __doc__)
-    parser.add_argument("--db", choices=database.KINDS, default="sqlite")
+    """Run the fault-injection test and return the exit code."""
+    parser = create_parser("chaos", __doc__)
+    parser.add_argument("--db", choices=database.DATABASE_KINDS, default="sqlite")
     parser.add_argument("--seconds", type=float, default=60)
     parser.add_argument("--seed", type=int, default=random.randrange(10**6))
     options = parser.parse_args(arguments)
     servers.stop_on_signals()
     with (
-        database.served(options.db) as (entry, server),
-        tempfile.TemporaryDirectory() as folder,
+        database.temporary_database_and_server(options.db) as (db_settings, server),
+        tempfile.TemporaryDirectory() as directory,
     ):
         tasks = json.dumps({"TASK_MODULES": ["benchmarks.tasks"]})
-        os.environ.update(database.environment(entry, BENCHMARK_SETTINGS=tasks))
+        os.environ.update(database.environment(db_settings, BENCHMARK_SETTINGS=tasks))
         django.setup()
-        return _run(options, entry, server, Path(folder))
+        return _run(options, db_settings, server, Path(directory))
 
 
-def _run(options, entry, server, folder):
+def _run(options, db_settings, server, directory):
     from benchmarks.chaos import verdict
-    from benchmarks.chaos.killer import Killer
+    from benchmarks.chaos.killer import FaultInjector
 
     with contextlib.ExitStack() as stack:
         workers = []
         for number in range(3):
-            workers.append(Worker(number, entry, folder))
+            workers.append(Worker(number, db_settings, directory))
             stack.callback(workers[-1].close)
-        dispatchers = [_dispatcher(folder, options.seed + n) for n in range(2)]
+        dispatchers = [_start_dispatcher(directory, options.seed + n) for n in range(2)]
         for process in dispatchers:
             stack.callback(process.kill)
-        killer = Killer(workers, server, options.seed)
-        found = []
+        killer = FaultInjector(workers, server, options.seed)
+        problems = []
         try:
             killer.run(options.seconds)
         except AssertionError as error:
-            found.append(str(error))
+            problems.append(str(error))
         killer.close()
-        # The end of its standard input tells a dispatcher to stop.
+        # communicate() closes a dispatcher's standard input, which makes it stop.
         unknown = sum(
-            int(process.communicate(timeout=PEACE)[0]) for process in dispatchers
+            int(process.communicate(timeout=DRAIN_TIMEOUT_SECONDS)[0])
+            for process in dispatchers
         )
-        left_at = clock.now()
-        peace = 0 if found else PEACE
-        while verdict.unfinished() and clock.now() < left_at + peace:
+        faults_ended_at = clock.now()
+        drain_timeout = 0 if problems else DRAIN_TIMEOUT_SECONDS
+        while (
+            verdict.count_unfinished_jobs()
+            and clock.now() < faults_ended_at + drain_timeout
+        ):
             time.sleep(0.2)
-        seconds = clock.now() - left_at
-        codes = [worker.finish(STOP) for worker in workers]
+        seconds = clock.now() - faults_ended_at
+        codes = [worker.stop_gracefully(STOP_TIMEOUT_SECONDS) for worker in workers]
         if set(codes) != {0}:
-            found.append(f"The workers exited with {codes}.")
-        added = [int(line) for path in folder.glob("added-*") for line in path.open()]
-        found += verdict.wrong(added)
-        if found:
+            problems.append(f"The workers exited with {codes}.")
+        added = [
+            int(line) for path in directory.glob("added-*") for line in path.open()
+        ]
+        problems += verdict.find_problems(added)
+        if problems:
             for worker in workers:
                 print(f"--- Worker {worker.number}:\n{worker.output()[-20000:]}")
-    _print(options, killer.done, verdict.figures(), unknown, seconds, found)
-    return 1 if found else 0
+    _print_results(
+        options,
+        killer.fault_counts,
+        verdict.collect_counts(),
+        unknown,
+        seconds,
+        problems,
+    )
+    return 1 if problems else 0
 
 
-def _dispatcher(folder, seed):
+def _start_dispatcher(directory, seed):
     command = [sys.executable, "-m", "benchmarks.chaos.dispatcher"]
     return subprocess.Popen(
-        [*command, folder / f"added-{seed}", str(seed)],
+        [*command, directory / f"added-{seed}", str(seed)],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         cwd=database.ROOT,
     )
 
 
-def _print(options, blows, figures, unknown, seconds, found):
+def _print_results(options, faults, figures, unknown, seconds, problems):
     cells = [
         options.db,
         f"{options.seconds:g}",
         figures["jobs"],
         figures["effects"],
         figures["recoveries"],
-        figures["most"],
+        figures["max_recoveries"],
         unknown,
-        ", ".join(f"{n} {blow}" for blow, n in sorted(blows.items())),
+        ", ".join(f"{n} {fault}" for fault, n in sorted(faults.items())),
         f"{seconds:.1f}",
-        len(found),
+        len(problems),
     ]
     print("| " + " | ".join(map(str, cells)) + " |")
     print(f"Seed {options.seed}.")
-    for text in found[:20]:
+    for text in problems[:20]:
         print(text)
 
 

@@ -1,8 +1,8 @@
-"""One dispatching process: `python -m benchmarks.chaos.dispatcher FILE SEED`.
+"""Dispatcher process of the chaos test: `python -m benchmarks.chaos.dispatcher FILE SEED`.
 
-Dispatches jobs, half of them with one of a few dedup ids, until its standard input ends, and
-appends to FILE the id of each job whose dispatch was answered with "added". A dispatch whose
-connection is lost may have stored its job or not: such are counted, not told.
+Dispatches jobs until standard input is closed; half of them use one of a few dedup ids.
+The id of each job whose outcome is "added" is appended to FILE. A dispatch that loses
+its connection may or may not have stored its job, so it is only counted.
 """
 
 import os
@@ -13,25 +13,25 @@ import time
 
 import django
 
-# Dedup ids in use, jobs a second at the most, and the longest job, in seconds.
-IDS, RATE, LONGEST = 20, 15, 1.5
+# The number of distinct dedup ids, the maximum dispatch rate, and the maximum job duration.
+DEDUP_ID_COUNT, MAX_JOBS_PER_SECOND, MAX_JOB_SECONDS = 20, 15, 1.5
 
 
 def main(path, seed):
-    """Dispatch until told to stop; print how many answers were lost."""
+    """Dispatch until stdin is closed, then print how many dispatches had an unknown outcome."""
     from django.db import Error, connection
 
     from benchmarks.tasks import chaos
     from django_leasequeue.exceptions import DispatchConflict
     from django_leasequeue.models import Job
 
-    dice = random.Random(int(seed))
+    rng = random.Random(int(seed))
     out = os.open(path, os.O_CREAT | os.O_WRONLY | os.O_APPEND)
     number = unknown = 0
     while not select.select([sys.stdin], [], [], 0)[0]:
         number += 1
-        dedup = f"id {dice.randrange(IDS)}" if dice.random() < 0.5 else None
-        args = [number, round(dice.random() ** 3 * LONGEST, 2)]
+        dedup = f"id {rng.randrange(DEDUP_ID_COUNT)}" if rng.random() < 0.5 else None
+        args = [number, round(rng.random() ** 3 * MAX_JOB_SECONDS, 2)]
         try:
             job, outcome = Job.objects.dispatch(chaos, args, dedup=dedup)
         except (Error, DispatchConflict):
@@ -41,7 +41,7 @@ def main(path, seed):
             continue
         if outcome == "added":
             os.write(out, f"{job.pk}\n".encode())
-        time.sleep(dice.uniform(0, 2 / RATE))
+        time.sleep(rng.uniform(0, 2 / MAX_JOBS_PER_SECOND))
     print(unknown)
 
 

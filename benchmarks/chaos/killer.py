@@ -1,4 +1,4 @@
-"""The killer: chooses what happens next, and to whom."""
+"""Injects random faults into the workers and the database server."""
 
 import random
 import signal
@@ -11,120 +11,120 @@ from django.db import Error, connection
 from benchmarks.chaos.workers import LEASE
 from django_leasequeue import clock
 
-# Seconds between two blows.
-PAUSE = (0.5, 3.0)
-# Seconds for which things are stopped: past the lease.
-FROZEN = LEASE + 2
-JOB = "leasequeue_job"
+# Minimum and maximum seconds between two faults.
+FAULT_INTERVAL_SECONDS = (0.5, 3.0)
+# Processes are frozen for this many seconds, so that their leases expire.
+FREEZE_SECONDS = LEASE + 2
+JOB_TABLE = "leasequeue_job"
 
 
-class Killer:
-    """Strikes until `close()`, in the thread that calls `run`. `seed` makes its choices."""
+class FaultInjector:
+    """Injects random faults from the thread that calls `run()`; `seed` seeds the choices."""
 
     def __init__(self, workers, server, seed):
         self._workers, self._server = workers, server
-        self._dice = random.Random(seed)
-        self.done = Counter()
+        self._rng = random.Random(seed)
+        self.fault_counts = Counter()
         self._threads = []
-        self._blows = [
+        self._faults = [
             self.kill_child,
             self.kill_supervisor,
             self.freeze,
             self.lock_rows,
         ]
         if server is not None:
-            self._blows += [self.cut, self.swallow, self.kill_server]
+            self._faults += [self.cut, self.drop_traffic, self.kill_server]
 
     def run(self, seconds):
-        """Strike at random moments for so long; raise AssertionError if a worker gives up."""
-        ends, deck = clock.now() + seconds, []
-        while clock.now() < ends:
-            time.sleep(self._dice.uniform(*PAUSE))
-            self._look_after_workers()
-            if not deck:
-                # All of them in turn, so that even a short run has seen each.
-                deck = self._dice.sample(self._blows, len(self._blows))
-            blow = deck.pop()
-            if blow(self._dice.choice(self._workers)):
-                self.done[blow.__name__.replace("_", " ")] += 1
+        """Inject faults for `seconds`. Raise AssertionError if a worker exits unexpectedly."""
+        deadline, remaining = clock.now() + seconds, []
+        while clock.now() < deadline:
+            time.sleep(self._rng.uniform(*FAULT_INTERVAL_SECONDS))
+            self._check_and_restart_workers()
+            if not remaining:
+                # Cycle through a shuffled list, so that even a short run has every fault.
+                remaining = self._rng.sample(self._faults, len(self._faults))
+            fault = remaining.pop()
+            if fault(self._rng.choice(self._workers)):
+                self.fault_counts[fault.__name__.replace("_", " ")] += 1
 
     def close(self):
-        """Undo what can be undone, and start the workers that are to be started."""
+        """Wait for ongoing faults to end, and restart the workers that were killed."""
         for thread in self._threads:
             thread.join(60)
         for worker in self._workers:
-            if worker.start_at is not None:
+            if worker.restart_at is not None:
                 worker.start()
 
-    def _look_after_workers(self):
+    def _check_and_restart_workers(self):
         for worker in self._workers:
-            if worker.ended_by_itself:
-                raise AssertionError(f"Worker {worker.number} ended by itself.")
-            if worker.start_at is not None and worker.start_at <= clock.now():
+            if worker.exited_unexpectedly:
+                raise AssertionError(f"Worker {worker.number} exited unexpectedly.")
+            if worker.restart_at is not None and worker.restart_at <= clock.now():
                 worker.start()
 
-    def _later(self, seconds, *actions):
+    def _run_later(self, seconds, *actions):
         def act():
             time.sleep(seconds)
             for action in actions:
                 action()
 
-        self._aside(act)
+        self._run_in_thread(act)
 
-    def _aside(self, action):
+    def _run_in_thread(self, action):
         thread = threading.Thread(target=action, daemon=True)
         thread.start()
         self._threads.append(thread)
 
     def kill_child(self, worker):
-        """SIGKILL to one child."""
+        """Send SIGKILL to one of the worker's child processes."""
         children = worker.children()
         if children:
-            worker.signal(signal.SIGKILL, [self._dice.choice(children)])
+            worker.signal(signal.SIGKILL, [self._rng.choice(children)])
         return bool(children)
 
     def kill_supervisor(self, worker):
-        """SIGKILL to a supervisor, and sometimes to its children with it."""
-        if worker.start_at is not None:
+        """Send SIGKILL to the worker's supervisor and, half of the time, to its children."""
+        if worker.restart_at is not None:
             return False
-        children = worker.children() if self._dice.random() < 0.5 else []
-        worker.kill(clock.now() + self._dice.uniform(0, 3))
+        children = worker.children() if self._rng.random() < 0.5 else []
+        worker.kill(clock.now() + self._rng.uniform(0, 3))
         worker.signal(signal.SIGKILL, children)
         return True
 
     def freeze(self, worker):
-        """SIGSTOP to a child, a supervisor or all of them, and SIGCONT past the lease."""
-        if worker.start_at is not None:
+        """Suspend a child, the supervisor or all of them with SIGSTOP until the lease expires."""
+        if worker.restart_at is not None:
             return False
         family = [*worker.children(), worker.process.pid]
-        chosen = self._dice.choice([family, family[:1], family[-1:]])
+        chosen = self._rng.choice([family, family[:1], family[-1:]])
         worker.signal(signal.SIGSTOP, chosen)
-        self._later(FROZEN, lambda: worker.signal(signal.SIGCONT, chosen))
+        self._run_later(FREEZE_SECONDS, lambda: worker.signal(signal.SIGCONT, chosen))
         return True
 
     def cut(self, worker):
-        """End all of a worker's connections."""
+        """Close all of the worker's database connections."""
         worker.proxy.cut()
         return True
 
-    def swallow(self, worker):
-        """Let nothing through to or from a worker, for some seconds; neither side is told."""
+    def drop_traffic(self, worker):
+        """Silently drop the worker's database traffic in both directions for a few seconds."""
         worker.proxy.drop_traffic()
-        self._later(self._dice.uniform(0.5, FROZEN), worker.proxy.forward)
+        self._run_later(self._rng.uniform(0.5, FREEZE_SECONDS), worker.proxy.forward)
         return True
 
     def kill_server(self, worker):
-        """SIGKILL to the database server, and start it again."""
+        """Kill the database server with SIGKILL and restart it."""
         self._server.crash()
-        time.sleep(self._dice.uniform(0, 2))
+        time.sleep(self._rng.uniform(0, 2))
         self._server.restart_after_crash()
         return True
 
     def lock_rows(self, worker):
-        """Keep running jobs locked (on SQLite the whole file) for up to a lease and more."""
-        longest = 2.0 if self._server is None else LEASE * 1.3
-        seconds = self._dice.uniform(0.2, longest)
-        self._aside(lambda: _hold_locks(seconds))
+        """Lock running jobs (on SQLite, the whole file), sometimes for longer than the lease."""
+        max_seconds = 2.0 if self._server is None else LEASE * 1.3
+        seconds = self._rng.uniform(0.2, max_seconds)
+        self._run_in_thread(lambda: _hold_locks(seconds))
         return True
 
 
@@ -133,17 +133,17 @@ def _hold_locks(seconds):
         connection.set_autocommit(False)
         with connection.cursor() as cursor:
             if connection.vendor == "sqlite":
-                cursor.execute(f"UPDATE {JOB} SET id = id WHERE id = 0")
+                cursor.execute(f"UPDATE {JOB_TABLE} SET id = id WHERE id = 0")
             else:
                 cursor.execute(
-                    f"SELECT id FROM {JOB} WHERE status = 'running' ORDER BY id LIMIT 10"
+                    f"SELECT id FROM {JOB_TABLE} WHERE status = 'running' ORDER BY id LIMIT 10"
                 )
                 for row in cursor.fetchall():
                     cursor.execute(
-                        f"SELECT id FROM {JOB} WHERE id = %s FOR UPDATE", row
+                        f"SELECT id FROM {JOB_TABLE} WHERE id = %s FOR UPDATE", row
                     )
         time.sleep(seconds)
     except Error:
-        pass  # the server was killed
+        pass  # The database server was killed.
     finally:
         connection.close()

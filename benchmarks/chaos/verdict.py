@@ -1,4 +1,4 @@
-"""What must be true of every job when the chaos is over."""
+"""Checks of the invariants that every job must satisfy after a chaos run."""
 
 from collections import Counter
 
@@ -7,56 +7,63 @@ from django_leasequeue.models import Job
 from django_leasequeue.states import FINAL, Status
 
 
-def wrong(added):
-    """Return what is wrong, as sentences. `added`: the ids of which a dispatch has told."""
+def find_problems(added):
+    """Return a message for each violated invariant.
+
+    `added` holds the ids of the jobs that the dispatchers reported as added.
+    """
     jobs = {job.pk: job for job in Job.objects.all()}
-    found = [f"Job {pk} is lost." for pk in added if pk not in jobs]
-    found += [f"Job {pk} was added twice." for pk, n in Counter(added).items() if n > 1]
-    of_jobs = ChaosEffect.objects.filter(step=0)
-    effects = Counter(of_jobs.values_list("job", flat=True))
-    claims = Counter(of_jobs.values_list("job", "claim"))
-    found += [f"Claim {claim} ran twice." for claim, n in claims.items() if n > 1]
+    problems = [f"Job {pk} is lost." for pk in added if pk not in jobs]
+    problems += [
+        f"Job {pk} was added twice." for pk, n in Counter(added).items() if n > 1
+    ]
+    job_effects = ChaosEffect.objects.filter(step=0)
+    effects = Counter(job_effects.values_list("job", flat=True))
+    claims = Counter(job_effects.values_list("job", "claim"))
+    problems += [f"Claim {claim} ran twice." for claim, n in claims.items() if n > 1]
     for pk, job in jobs.items():
-        # One run was recorded, and nothing else was.
+        # Each job must have exactly one recorded attempt, a successful one.
         recorded = (job.status, job.attempts, job.result)
         result = job.args[0] if job.task.startswith("chaos") else None
         if recorded != (Status.SUCCEEDED, 1, result):
-            found.append(f"Job {pk} ended as {recorded}: {job.errors[-1:]}.")
+            problems.append(f"Job {pk} ended as {recorded}: {job.errors[-1:]}.")
         if job.task != "chaos":
             continue
         if effects[pk] < 1:
-            found.append(f"Job {pk} succeeded without a run.")
+            problems.append(f"Job {pk} succeeded without a run.")
         if effects[pk] > 1 + job.recoveries:
-            found.append(
+            problems.append(
                 f"Job {pk} ran {effects[pk]} times with {job.recoveries} recoveries, "
                 f"by {job.worker_ids.split()}: {job.errors}."
             )
-    return found + _twins(jobs.values())
+    return problems + _find_dedup_overlaps(jobs.values())
 
 
-def _twins(jobs):
-    """Jobs that held the same dedup id at one time."""
-    found, by_id = [], {}
+def _find_dedup_overlaps(jobs):
+    """Return a message for each pair of jobs that held the same dedup id at the same time."""
+    problems, by_id = [], {}
     for job in sorted(jobs, key=lambda job: (job.created_at, job.pk)):
         dedup = job.dedup_id or job.released_dedup_id
-        before = by_id.get(dedup) if dedup else None
-        if before and (not before.finished_at or job.created_at < before.finished_at):
-            found.append(f"Jobs {before.pk} and {job.pk} both held {dedup!r}.")
+        previous = by_id.get(dedup) if dedup else None
+        if previous and (
+            not previous.finished_at or job.created_at < previous.finished_at
+        ):
+            problems.append(f"Jobs {previous.pk} and {job.pk} both held {dedup!r}.")
         by_id[dedup] = job
-    return found
+    return problems
 
 
-def unfinished():
-    """Return how many jobs have not ended."""
+def count_unfinished_jobs():
+    """Return the number of unfinished jobs."""
     return Job.objects.exclude(status__in=FINAL).count()
 
 
-def figures():
-    """Return counts for the table: jobs, effects, recoveries, and the most of one job."""
+def collect_counts():
+    """Return the numbers of jobs, effects and recoveries, and the most recoveries of one job."""
     recoveries = list(Job.objects.values_list("recoveries", flat=True))
     return {
         "jobs": len(recoveries),
         "effects": ChaosEffect.objects.count(),
         "recoveries": sum(recoveries),
-        "most": max(recoveries, default=0),
+        "max_recoveries": max(recoveries, default=0),
     }

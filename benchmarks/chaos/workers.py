@@ -1,4 +1,4 @@
-"""The supervisors of a chaos run, and what may be done to one."""
+"""Starts, kills and stops the worker processes of a chaos run."""
 
 import contextlib
 import json
@@ -13,40 +13,43 @@ from benchmarks.database import ROOT, environment
 from django_leasequeue import clock
 from tests.support.databases.proxy import Proxy
 
-# Short, so that much happens in a minute. A run is frozen for longer than that.
-LEASE, BUFFER = 6.0, 1.0
+# The lease is short so that many leases expire within a one-minute run.
+LEASE, SAFETY_BUFFER = 6.0, 1.0
 SETTINGS = json.dumps(
     {
         "TASK_MODULES": ["benchmarks.tasks"],
         "LEASE": LEASE,
-        "SAFETY_BUFFER": BUFFER,
-        # What strikes a job again and again is not its own doing here.
+        "SAFETY_BUFFER": SAFETY_BUFFER,
+        # The faults are random, so a job that is hit repeatedly must not be failed for it.
         "MAX_RECOVERIES": 1000,
     }
 )
 
 
 class Worker:
-    """A supervisor with two children, in a process group of its own, behind its own proxy."""
+    """A supervisor with two children, with its own process group and database proxy."""
 
-    def __init__(self, number, entry, folder, settings=SETTINGS):
+    def __init__(self, number, db_settings, directory, settings=SETTINGS):
         self.number = number
-        self.proxy, direct = None, entry
-        if "PORT" in entry:
-            self.proxy = Proxy(entry["HOST"], int(entry["PORT"]))
-            entry = {**entry, "PORT": str(self.proxy.port)}
-        more = {"BENCHMARK_SETTINGS": settings, "BENCHMARK_DIRECT": json.dumps(direct)}
-        self._environment = environment(entry, **more)
-        self._log = folder / f"worker-{number}.log"
-        self._groups = []
-        # When to start it anew, after it was killed; None while it runs.
-        self.start_at = None
+        self.proxy, direct = None, db_settings
+        if "PORT" in db_settings:
+            self.proxy = Proxy(db_settings["HOST"], int(db_settings["PORT"]))
+            db_settings = {**db_settings, "PORT": str(self.proxy.port)}
+        extra_env = {
+            "BENCHMARK_SETTINGS": settings,
+            "BENCHMARK_DIRECT": json.dumps(direct),
+        }
+        self._environment = environment(db_settings, **extra_env)
+        self._log = directory / f"worker-{number}.log"
+        self._process_groups = []
+        # The time at which to restart the killed worker, or None while it is running.
+        self.restart_at = None
         self.start()
 
     def start(self):
         command = [sys.executable, "-m", "django", "runjobs"]
         with self._log.open("ab") as log:
-            self._begins = log.tell()
+            self._log_offset = log.tell()
             self.process = subprocess.Popen(
                 [*command, "--processes=2", "--threads=4"],
                 stdin=subprocess.DEVNULL,
@@ -56,59 +59,59 @@ class Worker:
                 env=self._environment,
                 start_new_session=True,
             )
-        self._groups.append(self.process.pid)
-        self.start_at = None
+        self._process_groups.append(self.process.pid)
+        self.restart_at = None
 
     @property
-    def takes_signals(self):
-        """Whether it is so far that a SIGTERM stops it as it should."""
-        return "Starting the worker" in self.output(self._begins)
+    def handles_signals(self):
+        """Whether the worker has started far enough to shut down gracefully on SIGTERM."""
+        return "Starting the worker" in self.output(self._log_offset)
 
     @property
-    def ended_by_itself(self):
-        """Whether it has ended though the killer did not kill it, which it never may."""
-        return self.start_at is None and self.process.poll() is not None
+    def exited_unexpectedly(self):
+        """Whether the supervisor has exited without being killed, which is always a bug."""
+        return self.restart_at is None and self.process.poll() is not None
 
     def children(self):
-        """Return the ids of its children that still run."""
-        found = []
+        """Return the PIDs of the supervisor's live child processes."""
+        pids = []
         for stat in Path("/proc").glob("[0-9]*/stat"):
             with contextlib.suppress(OSError):
                 state, parent = stat.read_text().rpartition(")")[2].split()[:2]
                 if int(parent) == self.process.pid and state != "Z":
-                    found.append(int(stat.parent.name))
-        return found
+                    pids.append(int(stat.parent.name))
+        return pids
 
-    def kill(self, start_at):
-        """Kill the supervisor, not its children; it is to be started anew at `start_at`."""
+    def kill(self, restart_at):
+        """Kill the supervisor but not its children, and schedule a restart at `restart_at`."""
         self.process.kill()
         self.process.wait()
-        self.start_at = start_at
+        self.restart_at = restart_at
 
     def signal(self, number, pids):
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, number)
 
-    def await_start(self, seconds):
-        """Wait until it takes signals, for so many seconds; return whether it does.
+    def wait_until_started(self, seconds):
+        """Wait up to `seconds` for the worker to handle signals, and return whether it does.
 
-        It does not if it ends before.
+        Return False immediately if the worker has exited.
         """
-        ends = clock.now() + seconds
-        while not self.takes_signals:
-            if self.process.poll() is not None or clock.now() > ends:
+        deadline = clock.now() + seconds
+        while not self.handles_signals:
+            if self.process.poll() is not None or clock.now() > deadline:
                 return False
             time.sleep(0.05)
         return True
 
-    def finish(self, seconds):
-        """Have it stop as a service manager would; return its exit code.
+    def stop_gracefully(self, seconds):
+        """Stop the worker with SIGTERM, as a service manager would, and return its exit code.
 
-        Not before it takes signals: it may have been started anew a moment ago. None if it
-        does not get so far, or does not stop, within so many seconds.
+        The worker may have just been restarted, so first wait until it handles signals.
+        Return None if starting or stopping takes longer than `seconds`.
         """
-        if not self.await_start(seconds) and self.process.poll() is None:
+        if not self.wait_until_started(seconds) and self.process.poll() is None:
             return None
         self.process.send_signal(signal.SIGTERM)
         try:
@@ -116,12 +119,12 @@ class Worker:
         except subprocess.TimeoutExpired:
             return None
 
-    def output(self, begin=0):
-        return self._log.read_bytes()[begin:].decode(errors="replace")
+    def output(self, offset=0):
+        return self._log.read_bytes()[offset:].decode(errors="replace")
 
     def close(self):
-        """End all that it ever started."""
-        for group in self._groups:
+        """Kill every process group that was started for this worker, and close the proxy."""
+        for group in self._process_groups:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(group, signal.SIGKILL)
         self.process.wait()

@@ -1,23 +1,24 @@
-"""A queue on a cluster: `python -m benchmarks.galera --seconds 300 --kill-nodes`.
+"""Fault-injection test on a cluster: `python -m benchmarks.galera --seconds 300 --kill-nodes`.
 
-Three MariaDB servers with Galera are one database, of which each takes writes: what changes
-the same row on two of them is told to one only at its COMMIT. A dispatcher on each node,
-alone, in batches and in transactions, with dedup ids for which all compete, and a worker on
-each, which makes the jobs of a schedule, too. Processes of workers are killed; with
---kill-nodes also the nodes themselves, and some are cut off from the others for a while. Then
-everybody is left alone until all jobs have ended, and every row is checked as
-`benchmarks.chaos` does. Besides:
+Three MariaDB servers form a Galera cluster in which every node accepts writes. If two
+nodes change the same row, one of them gets an error, but only at COMMIT. Each node has
+a dispatcher and a worker. The dispatchers compete for the same dedup ids, with single
+jobs, batches and transactions; the workers also create the jobs of a schedule. Worker
+processes are killed at random. With --kill-nodes, nodes are also killed or temporarily
+isolated. Once all jobs have finished, every row is checked as in `benchmarks.chaos`.
+These checks are added:
 
-- no error but those that docs/databases.md names was raised into a caller;
-- what a caller wrote in its transaction and the job that it dispatched are both there or neither;
-- no more jobs of a concurrency key ran at a time than may;
-- a job that follows a group started after the last of the group had ended;
-- of each step the last run is the one that was stored, and later ones of the job went by it;
-- each tick of the schedule has one job;
-- all nodes hold the same rows.
+- callers saw only the errors that docs/databases.md lists;
+- a row that a caller wrote and the job dispatched in its transaction both exist, or
+  neither;
+- no concurrency limit was exceeded;
+- a job that waits for a group ran only after the whole group had finished;
+- each step's stored result comes from its last run, and later steps used that result;
+- each tick of the schedule has exactly one job;
+- all nodes have the same rows.
 
-Prints a row of the table there and exits with 1 if anything was wrong or the machine has no
-Galera.
+Prints one table row of figures. Exits with status 1 if a check failed or Galera isn't
+installed.
 """
 
 import contextlib
@@ -35,23 +36,25 @@ import django
 from benchmarks import database
 from benchmarks.chaos.workers import Worker
 from benchmarks.galera import cluster
-from benchmarks.options import parser_of
+from benchmarks.options import create_parser
 from django_leasequeue import clock
 from tests.support.databases import servers
 from tests.support.databases.server_programs import ServerMissing
 from tests.support.runner import system_packages
 
-# Seconds in which all jobs must have ended once everybody is left alone, and for a stop.
-PEACE, STOP = 600, 300
+# Seconds to wait for all jobs to finish after the last fault, and for a worker to stop.
+DRAIN_TIMEOUT_SECONDS, STOP_TIMEOUT_SECONDS = 600, 300
 SETTINGS = json.dumps({"TASK_MODULES": ["benchmarks.tasks"]})
 
 
 def main(arguments=None):
-    """Run it; returns the exit code."""
-    parser = parser_of("galera", __doc__)
+    """Run the cluster test and return the exit code."""
+    parser = create_parser("galera", __doc__)
     parser.add_argument("--seconds", type=float, default=60)
     parser.add_argument("--kill-nodes", action="store_true")
-    parser.add_argument("--no-kills", action="store_true", help="no worker is killed")
+    parser.add_argument(
+        "--no-kills", action="store_true", help="don't kill any workers"
+    )
     parser.add_argument("--seed", type=int, default=random.randrange(10**6))
     options = parser.parse_args(arguments)
     servers.stop_on_signals()
@@ -61,44 +64,44 @@ def main(arguments=None):
     except ServerMissing as missing:
         sys.exit(str(missing))
     with (
-        cluster.running(galera, patient=options.no_kills) as nodes,
-        tempfile.TemporaryDirectory() as folder,
+        cluster.run_cluster(galera, long_timeouts=options.no_kills) as nodes,
+        tempfile.TemporaryDirectory() as directory,
     ):
-        entries = [database.server_entry("mariadb", node.url) for node in nodes]
-        database.create("mariadb", entries[0])
+        entries = [database.server_db_settings("mariadb", node.url) for node in nodes]
+        database.create_database("mariadb", entries[0])
         database.migrate(entries[0])
         os.environ.update(database.environment(entries[0], BENCHMARK_SETTINGS=SETTINGS))
         django.setup()
-        return _run(options, nodes, entries, Path(folder))
+        return _run(options, nodes, entries, Path(directory))
 
 
-def _run(options, nodes, entries, folder):
+def _run(options, nodes, entries, directory):
     from django.db import connections
 
-    from benchmarks.chaos import verdict as of_chaos
+    from benchmarks.chaos import verdict as chaos_verdict
     from benchmarks.galera import verdict
-    from benchmarks.galera.blows import ClusterKiller
+    from benchmarks.galera.blows import ClusterFaultInjector
     from benchmarks.ticking import schedule
     from django_leasequeue.models import Schedule
 
-    schedule.create("chaos", [0, 0])
+    schedule.create_every_second("chaos", [0, 0])
     with contextlib.ExitStack() as stack:
         workers = []
-        for number, entry in enumerate(entries):
-            # Where no worker is killed no lease need end, however busy the machine is.
-            own = {"settings": SETTINGS} if options.no_kills else {}
-            workers.append(Worker(number, entry, folder, **own))
+        for number, db_settings in enumerate(entries):
+            # Without kills, keep the default long lease, so that none expires on a busy machine.
+            overrides = {"settings": SETTINGS} if options.no_kills else {}
+            workers.append(Worker(number, db_settings, directory, **overrides))
             stack.callback(workers[-1].close)
         for worker in workers:
-            worker.await_start(STOP)
+            worker.wait_until_started(STOP_TIMEOUT_SECONDS)
         dispatchers = [
-            _dispatcher(entry, folder, f"{options.seed}-{number}")
-            for number, entry in enumerate(entries)
+            _start_dispatcher(db_settings, directory, f"{options.seed}-{number}")
+            for number, db_settings in enumerate(entries)
         ]
         for process in dispatchers:
             stack.callback(process.kill)
-        found = []
-        killer = ClusterKiller(
+        problems = []
+        killer = ClusterFaultInjector(
             workers, nodes if options.kill_nodes else [], options.seed
         )
         try:
@@ -107,46 +110,55 @@ def _run(options, nodes, entries, folder):
             else:
                 killer.run(options.seconds)
         except AssertionError as error:
-            found.append(str(error))
+            problems.append(str(error))
         killer.close()
-        # The end of its standard input tells a dispatcher to stop.
-        told = [json.loads(one.communicate(timeout=PEACE)[0]) for one in dispatchers]
+        # communicate() closes a dispatcher's standard input, which makes it stop.
+        reports = [
+            json.loads(dispatcher.communicate(timeout=DRAIN_TIMEOUT_SECONDS)[0])
+            for dispatcher in dispatchers
+        ]
         connections.close_all()
         with connections["default"].cursor() as cursor:
-            # From now on each read waits until this node has what the others have committed.
+            # Make each read wait until this node has applied the other nodes' commits.
             cursor.execute("SET SESSION wsrep_sync_wait = 1")
         Schedule.objects.all().pause()
-        left_at = clock.now()
-        while of_chaos.unfinished() and clock.now() < left_at + PEACE and not found:
+        faults_ended_at = clock.now()
+        while (
+            chaos_verdict.count_unfinished_jobs()
+            and clock.now() < faults_ended_at + DRAIN_TIMEOUT_SECONDS
+            and not problems
+        ):
             time.sleep(0.2)
-        seconds = clock.now() - left_at
-        codes = [worker.finish(STOP) for worker in workers]
+        seconds = clock.now() - faults_ended_at
+        codes = [worker.stop_gracefully(STOP_TIMEOUT_SECONDS) for worker in workers]
         if set(codes) != {0}:
-            found.append(f"The workers exited with {codes}.")
-        added = [int(line) for path in folder.glob("added-*") for line in path.open()]
-        found += of_chaos.wrong(added)
+            problems.append(f"The workers exited with {codes}.")
+        added = [
+            int(line) for path in directory.glob("added-*") for line in path.open()
+        ]
+        problems += chaos_verdict.find_problems(added)
         logs = [worker.output() for worker in workers]
-        found += verdict.wrong(told, logs, nodes, folder)
-        if found:
+        problems += verdict.find_problems(reports, logs, nodes, directory)
+        if problems:
             for worker, log in zip(workers, logs, strict=True):
                 print(f"--- Worker {worker.number}:\n{log[-20000:]}")
-    figures = of_chaos.figures() | verdict.figures(told, nodes)
-    _print(options, killer.done, figures, seconds, found)
-    return 1 if found else 0
+    figures = chaos_verdict.collect_counts() | verdict.collect_counts(reports, nodes)
+    _print_results(options, killer.fault_counts, figures, seconds, problems)
+    return 1 if problems else 0
 
 
-def _dispatcher(entry, folder, seed):
+def _start_dispatcher(db_settings, directory, seed):
     command = [sys.executable, "-m", "benchmarks.galera.dispatcher"]
     return subprocess.Popen(
-        [*command, folder / f"added-{seed}", seed, folder],
+        [*command, directory / f"added-{seed}", seed, directory],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         cwd=database.ROOT,
-        env=database.environment(entry),
+        env=database.environment(db_settings),
     )
 
 
-def _print(options, blows, figures, seconds, found):
+def _print_results(options, faults, figures, seconds, problems):
     cells = [
         f"{options.seconds:g}",
         figures["jobs"],
@@ -156,15 +168,15 @@ def _print(options, blows, figures, seconds, found):
         figures["recoveries"],
         figures["skipped"],
         figures["refused"],
-        figures["again"],
-        figures["away"],
-        ", ".join(f"{n} {blow}" for blow, n in sorted(blows.items())) or "none",
+        figures["retries"],
+        figures["outages"],
+        ", ".join(f"{n} {fault}" for fault, n in sorted(faults.items())) or "none",
         f"{seconds:.1f}",
-        len(found),
+        len(problems),
     ]
     print("| " + " | ".join(map(str, cells)) + " |")
     print(f"Seed {options.seed}.")
-    for text in found[:20]:
+    for text in problems[:20]:
         print(text)
 
 

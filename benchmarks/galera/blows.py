@@ -1,57 +1,57 @@
-"""What happens to the workers and the nodes of a cluster."""
+"""Injects faults into the workers and the nodes of a Galera cluster."""
 
 import time
 
-from benchmarks.chaos.killer import Killer
+from benchmarks.chaos.killer import FaultInjector
 from django_leasequeue import clock
 
-# Seconds for which a node is without the others, and in which all take part once it is over.
-ALONE, MENDED = (2, 8), 240
+# The range of seconds for which a node is isolated, and the seconds it may take to rejoin.
+ISOLATION_SECONDS, REJOIN_TIMEOUT_SECONDS = (2, 8), 240
 
 
-class ClusterKiller(Killer):
-    """Kills processes of workers and, if `nodes` are given, one of these at a time."""
+class ClusterFaultInjector(FaultInjector):
+    """Kills worker processes and, if `nodes` are given, kills or isolates one node at a time."""
 
     def __init__(self, workers, nodes, seed):
         super().__init__(workers, None, seed)
         self._nodes = nodes
-        # A node that is struck, until it takes part again.
-        self._struck = None
-        self._blows = [self.kill_child, self.kill_supervisor]
+        # The node that was killed or isolated, until it has rejoined the cluster.
+        self._faulty_node = None
+        self._faults = [self.kill_child, self.kill_supervisor]
         if nodes:
-            self._blows += [self.kill_node, self.isolate]
+            self._faults += [self.kill_node, self.isolate]
 
     def close(self):
-        """Undo what can be undone; raise AssertionError if a node does not join again."""
+        """Wait for ongoing faults to end. Raise AssertionError if a node doesn't rejoin."""
         super().close()
-        self._all_take_part()
+        self._wait_for_all_nodes()
 
-    def _all_take_part(self):
-        ends = clock.now() + MENDED
+    def _wait_for_all_nodes(self):
+        deadline = clock.now() + REJOIN_TIMEOUT_SECONDS
         while not all(node.is_ready() for node in self._nodes):
-            assert clock.now() < ends, "A node has not joined the others again."
+            assert clock.now() < deadline, "A node did not rejoin the cluster."
             time.sleep(0.2)
 
     def kill_node(self, worker):
-        """SIGKILL to a node, which joins the others again."""
-        return self._strike(self._kill)
+        """Kill a node with SIGKILL and restart it, so that it rejoins the cluster."""
+        return self._inject_node_fault(self._kill)
 
     def isolate(self, worker):
-        """Cut a node off from the others, which makes it refuse every statement, and back."""
-        return self._strike(self._isolate)
+        """Isolate a node from the cluster for a few seconds, so that it rejects all statements."""
+        return self._inject_node_fault(self._isolate)
 
-    def _strike(self, how):
-        if self._struck is not None:
+    def _inject_node_fault(self, fault):
+        if self._faulty_node is not None:
             return False
-        self._struck = self._dice.choice(self._nodes)
+        self._faulty_node = self._rng.choice(self._nodes)
 
         def act():
-            how(self._struck)
-            # Not before all take part: the last two can't spare another.
-            self._all_take_part()
-            self._struck = None
+            fault(self._faulty_node)
+            # Allow no other node fault until this node is back: two nodes are needed for a quorum.
+            self._wait_for_all_nodes()
+            self._faulty_node = None
 
-        self._aside(act)
+        self._run_in_thread(act)
         return True
 
     def _kill(self, node):
@@ -60,5 +60,5 @@ class ClusterKiller(Killer):
 
     def _isolate(self, node):
         node.isolate(True)
-        time.sleep(self._dice.uniform(*ALONE))
+        time.sleep(self._rng.uniform(*ISOLATION_SECONDS))
         node.isolate(False)

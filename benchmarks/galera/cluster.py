@@ -1,7 +1,7 @@
-"""Three MariaDB servers on one machine that are one database: a Galera cluster.
+"""Runs a Galera cluster of three MariaDB servers on one machine.
 
-Each keeps all data, takes writes, and tells the others of a transaction at its COMMIT, where
-the one that came later of two that changed the same row is refused.
+Each node stores all data, accepts writes and replicates a transaction at COMMIT. If two
+transactions changed the same row, the later COMMIT fails.
 """
 
 import contextlib
@@ -12,7 +12,7 @@ from pathlib import Path
 from tests.support.databases import server_programs, servers
 from tests.support.databases.server_programs import Galera
 
-SIZE = 3
+CLUSTER_SIZE = 3
 SETTINGS = {
     "binlog_format": "ROW",
     "innodb_autoinc_lock_mode": "2",
@@ -24,10 +24,10 @@ SETTINGS = {
     "wsrep_slave_threads": "4",
     "wsrep_sst_method": "rsync",
 }
-# How long a read may wait for what other nodes have committed.
-PROVIDER = {"gcache.size": "32M", "repl.causal_read_timeout": "PT5M"}
-# Of nodes that no test strikes: a busy machine is no reason to leave one of them out.
-PATIENT = {
+# causal_read_timeout is how long a read may wait for the other nodes' commits.
+PROVIDER_OPTIONS = {"gcache.size": "32M", "repl.causal_read_timeout": "PT5M"}
+# Used when no faults are injected, so that a busy machine doesn't get a node evicted.
+LONG_TIMEOUT_OPTIONS = {
     "evs.suspect_timeout": "PT1M",
     "evs.inactive_timeout": "PT2M",
     "gmcast.peer_timeout": "PT1M",
@@ -35,60 +35,67 @@ PATIENT = {
 
 
 class Node(servers.MariaDB):
-    """One of the servers. The first is started alone, the others by `peers`."""
+    """A cluster node. The first one bootstraps the cluster; the others join their `peers`."""
 
-    def __init__(self, program, galera: Galera, patient: bool):
+    def __init__(self, program, galera: Galera, long_timeouts: bool):
         super().__init__(program, False, **SETTINGS)
         self.galera = galera
-        self.provider = PROVIDER | (PATIENT if patient else {})
+        self.provider = PROVIDER_OPTIONS | (
+            LONG_TIMEOUT_OPTIONS if long_timeouts else {}
+        )
         self.peers: list[Node] = []
-        self.group_port, self.parts_port, self.copy_port = (
+        self.group_port, self.ist_port, self.sst_port = (
             servers.free_port() for _ in range(3)
         )
 
     def prepare(self):
-        """Make the data folder, which those who join are given from the others."""
+        """Create the data directory. A joining node starts empty and copies its peers' data."""
         if self.peers:
             self.run(["mkdir", self.data])
         else:
             super().prepare()
 
     def command(self):
-        here = "127.0.0.1"
-        places = ",".join(f"{here}:{peer.group_port}" for peer in self.peers)
+        host = "127.0.0.1"
+        peer_addresses = ",".join(f"{host}:{peer.group_port}" for peer in self.peers)
         group = {
-            "gmcast.listen_addr": f"tcp://{here}:{self.group_port}",
-            "ist.recv_addr": f"{here}:{self.parts_port}",
+            "gmcast.listen_addr": f"tcp://{host}:{self.group_port}",
+            "ist.recv_addr": f"{host}:{self.ist_port}",
             **self.provider,
         }
-        words = [
+        galera_args = [
             f"--wsrep-provider={self.galera.library}",
             "--wsrep-provider-options="
             + ";".join(f"{k}={v}" for k, v in group.items()),
-            f"--wsrep-cluster-address=gcomm://{places}",
-            f"--wsrep-sst-receive-address={here}:{self.copy_port}",
+            f"--wsrep-cluster-address=gcomm://{peer_addresses}",
+            f"--wsrep-sst-receive-address={host}:{self.sst_port}",
         ]
-        usual = super().command()
+        base_args = super().command()
         if self.peers:
-            # Users come with the data.
-            usual = [word for word in usual if "--init-file" not in str(word)]
-        return [*usual, *words]
+            # A joining node copies the user accounts with the data, so it needs no init file.
+            base_args = [arg for arg in base_args if "--init-file" not in str(arg)]
+        return [*base_args, *galera_args]
 
     def environment(self):
-        usual = super().environment()
+        env = super().environment()
         if self.galera.programs is None:
-            return usual
-        # A server in a private folder has the programs that the scripts call beside it.
-        own = Path(self.program.path).parent.parent / "bin"
-        path = f"{self.galera.programs}:{own}:{usual.get('PATH', os.defpath)}:/usr/sbin"
-        return {**usual, "PATH": path, "LD_LIBRARY_PATH": str(self.galera.libraries)}
+            return env
+        # The state transfer scripts call programs that a local install keeps beside the server.
+        bin_dir = Path(self.program.path).parent.parent / "bin"
+        path = (
+            f"{self.galera.programs}:{bin_dir}:{env.get('PATH', os.defpath)}:/usr/sbin"
+        )
+        return {**env, "PATH": path, "LD_LIBRARY_PATH": str(self.galera.libraries)}
 
     def is_ready(self):
-        """Whether it has all data and takes part."""
+        """Return whether the node is synced with the cluster and accepts queries."""
         if not super().is_ready():
             return False
-        with contextlib.suppress(Exception), contextlib.closing(self.connect()) as line:
-            cursor = line.cursor()
+        with (
+            contextlib.suppress(Exception),
+            contextlib.closing(self.connect()) as connection,
+        ):
+            cursor = connection.cursor()
             cursor.execute(
                 "SELECT variable_value FROM information_schema.global_status "
                 "WHERE variable_name IN ('wsrep_ready', 'wsrep_local_state_comment')"
@@ -97,17 +104,17 @@ class Node(servers.MariaDB):
         return False
 
     def connect(self):
-        """Return a connection of the driver's to this node."""
+        """Return a new MySQLdb connection to this node."""
         import MySQLdb
 
-        place = {"host": "127.0.0.1", "port": self.port}
-        return MySQLdb.connect(user="leasequeue", connect_timeout=5, **place)
+        address = {"host": "127.0.0.1", "port": self.port}
+        return MySQLdb.connect(user="leasequeue", connect_timeout=5, **address)
 
     def checksum(self, table: str) -> int:
-        """Return a number that says what the table holds."""
-        with contextlib.closing(self.connect()) as line:
-            cursor = line.cursor()
-            # Once it has all that the others have committed.
+        """Return the checksum of the table's contents on this node."""
+        with contextlib.closing(self.connect()) as connection:
+            cursor = connection.cursor()
+            # Wait until this node has applied the other nodes' commits.
             cursor.execute("SET SESSION wsrep_sync_wait = 1")
             cursor.execute("SELECT 1")
             cursor.fetchall()
@@ -115,39 +122,44 @@ class Node(servers.MariaDB):
             return cursor.fetchone()[1]
 
     def crash(self):
-        """Kill it, with the programs that it may have started to copy data."""
+        """Kill the server and any state transfer programs that it has started."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait()
 
-    def isolate(self, alone: bool):
-        """Keep it from the others, or end that."""
-        with contextlib.closing(self.connect()) as line:
-            option = f"gmcast.isolate={int(alone)}"
-            line.cursor().execute("SET GLOBAL wsrep_provider_options = %s", [option])
+    def isolate(self, isolated: bool):
+        """Disconnect this node from the cluster, or reconnect it if `isolated` is false."""
+        with contextlib.closing(self.connect()) as connection:
+            option = f"gmcast.isolate={int(isolated)}"
+            connection.cursor().execute(
+                "SET GLOBAL wsrep_provider_options = %s", [option]
+            )
 
     def status(self, name: str) -> str:
-        """Return one of the server's figures."""
-        with contextlib.closing(self.connect()) as line:
-            cursor = line.cursor()
+        """Return the value of a global status variable."""
+        with contextlib.closing(self.connect()) as connection:
+            cursor = connection.cursor()
             cursor.execute("SHOW GLOBAL STATUS LIKE %s", [name])
             return cursor.fetchone()[1]
 
 
 @contextlib.contextmanager
-def running(galera: Galera, size: int = SIZE, *, patient: bool = False):
-    """Run a cluster; yields its nodes, stops them at the end. Raises ServerFailed.
+def run_cluster(
+    galera: Galera, size: int = CLUSTER_SIZE, *, long_timeouts: bool = False
+):
+    """Start a cluster and yield its nodes. Raise ServerFailed if a node doesn't start.
 
-    `patient`: whether nodes wait a minute for one that says nothing, not a few seconds.
+    With `long_timeouts`, an unresponsive node is evicted after a minute instead of a
+    few seconds.
     """
     program = server_programs.find("mariadb")
-    nodes = [Node(program, galera, patient) for _ in range(size)]
+    nodes = [Node(program, galera, long_timeouts) for _ in range(size)]
     try:
         for number, node in enumerate(nodes):
             node.peers = nodes[:number]
             node.start()
         for node in nodes:
-            # A node that is started again joins those that are left.
+            # After a restart, any node (even the first) must join the remaining nodes.
             node.peers = [peer for peer in nodes if peer is not node]
         yield nodes
     finally:

@@ -1,11 +1,16 @@
-"""One dispatching process on one node: `python -m benchmarks.galera.dispatcher FILE SEED FOLDER`.
+"""Dispatcher process for one node: `python -m benchmarks.galera.dispatcher FILE SEED FOLDER`.
 
-Dispatches until its standard input ends: one by one, in batches and in transactions, half of
-them with one of a few dedup ids, for which all nodes compete; jobs with a concurrency key, whose
-tasks hold locks in FOLDER; jobs of steps; and groups of jobs with one that follows. Appends to
-FILE the id of each job whose dispatch was answered with "added", and prints at its end what it
-has met: how many transactions of its own it ran again, how often its node was away or did not
-answer in time, and all other errors.
+Dispatches jobs until standard input is closed:
+
+- single jobs, batches and jobs in transactions, half of them with a dedup id that the
+  dispatchers on all nodes compete for;
+- jobs with a concurrency key, whose tasks hold file locks in FOLDER;
+- jobs with steps;
+- groups of jobs, each with a job that waits for the group.
+
+The id of each job whose outcome is "added" is appended to FILE. On exit, it prints as
+JSON how many of its transactions it retried, how often its node was unavailable or too
+slow, and all other errors.
 """
 
 import json
@@ -18,45 +23,56 @@ from collections import Counter
 
 import django
 
-# Dedup ids in use, calls a second at the most, jobs of a batch and of a group, the longest job
-# in seconds, and the longest step, so that some are struck in the middle.
-IDS, RATE, BATCH, GROUP, LONGEST, LONGEST_STEP = 8, 40, 10, 3, 0.05, 0.5
-# What a node says that is cut off from the others.
-NOT_READY = 1047
+# The number of distinct dedup ids, the maximum dispatch rate, the jobs per batch and
+# per group, and the maximum durations of a job and a step. Steps are long so that some
+# are interrupted.
+(
+    DEDUP_ID_COUNT,
+    MAX_CALLS_PER_SECOND,
+    BATCH_SIZE,
+    GROUP_SIZE,
+    MAX_JOB_SECONDS,
+    MAX_STEP_SECONDS,
+) = 8, 40, 10, 3, 0.05, 0.5
+# The error code that a node returns while it is isolated from the cluster.
+NODE_NOT_READY_ERROR = 1047
 
 
 class Dispatcher:
-    """Dispatches at random; `seed` makes its choices."""
+    """Dispatches random kinds of jobs; `seed` seeds the choices."""
 
-    def __init__(self, seed: str, locks: str):
-        self.name, self.locks = seed, locks
-        self.dice = random.Random(seed)
+    def __init__(self, seed: str, lock_dir: str):
+        self.name, self.lock_dir = seed, lock_dir
+        self.rng = random.Random(seed)
         self.number = 0
-        self.again = self.away = 0
+        self.retries = self.outages = 0
         self.errors: Counter[str] = Counter()
 
-    def call(self):
-        """Dispatch by one call; return the ids of the jobs that were added."""
+    def dispatch_random(self):
+        """Make one randomly chosen kind of dispatch and return the ids of the added jobs."""
         from benchmarks.tasks import chaos
         from django_leasequeue.models import Job
 
-        kinds = [self.one, self.batch, self.inside, self.limited]
-        kind = self.dice.choice([*kinds, self.stepped, self.grouped])
+        kinds = [
+            self.dispatch_single,
+            self.dispatch_batch,
+            self.dispatch_in_transaction,
+            self.dispatch_with_limit,
+        ]
+        kind = self.rng.choice([*kinds, self.dispatch_with_steps, self.dispatch_group])
         return [job.pk for job, outcome in kind(Job, chaos) if outcome == "added"]
 
-    def one(self, Job, task):
-        """Dispatch one job."""
+    def dispatch_single(self, Job, task):
         return [Job.objects.dispatch(task, self.args(), dedup=self.dedup())]
 
-    def batch(self, Job, task):
-        """Dispatch some in a batch."""
+    def dispatch_batch(self, Job, task):
         specs = [
-            task.using(dedup=self.dedup()).spec(*self.args()) for _ in range(BATCH)
+            task.using(dedup=self.dedup()).spec(*self.args()) for _ in range(BATCH_SIZE)
         ]
         return Job.objects.dispatch_many(specs)
 
-    def inside(self, Job, task):
-        """Dispatch in a transaction with a row of the caller's, run again if it is refused."""
+    def dispatch_in_transaction(self, Job, task):
+        """Dispatch a job and insert a row in one transaction, retrying on transient errors."""
         from django.db import Error, connection, transaction
 
         from benchmarks.models import FloorJob
@@ -74,84 +90,95 @@ class Dispatcher:
             except Error as error:
                 if not db.is_transient(error, connection):
                     raise
-                self.again += 1
+                self.retries += 1
 
-    def limited(self, Job, task):
-        """Dispatch one of which only so many may run at a time."""
-        limit = self.dice.choice([1, 3])
-        return Job.objects.dispatch_many([self.hold(f"key {limit}", limit)])
+    def dispatch_with_limit(self, Job, task):
+        """Dispatch a job with a concurrency limit of 1 or 3."""
+        limit = self.rng.choice([1, 3])
+        return Job.objects.dispatch_many([self.limited_job_spec(f"key {limit}", limit)])
 
-    def stepped(self, Job, task):
-        """Dispatch one of steps."""
+    def dispatch_with_steps(self, Job, task):
+        """Dispatch a job whose task runs in several steps."""
         from benchmarks.tasks import chaos_steps
 
-        return [Job.objects.dispatch(chaos_steps, self.args(LONGEST_STEP))]
+        return [Job.objects.dispatch(chaos_steps, self.args(MAX_STEP_SECONDS))]
 
-    def grouped(self, Job, task):
-        """Dispatch a group and then, or in the same batch, the job that follows it."""
+    def dispatch_group(self, Job, task):
+        """Dispatch a group and a job that waits for it, in one batch or in two."""
         args = self.args()
         group = f"group {self.number} of {self.name}"
-        jobs = [self.hold(group, 2, group=group) for _ in range(GROUP)]
+        jobs = [self.limited_job_spec(group, 2, group=group) for _ in range(GROUP_SIZE)]
         after = task.using(after_group=group, meta={"after": group}).spec(*args)
-        batches = self.dice.choice([[[*jobs, after]], [jobs, [after]]])
-        return [one for batch in batches for one in Job.objects.dispatch_many(batch)]
+        batches = self.rng.choice([[[*jobs, after]], [jobs, [after]]])
+        return [
+            result for batch in batches for result in Job.objects.dispatch_many(batch)
+        ]
 
-    def hold(self, key, limit, **options):
-        """Return the spec of a job of which only so many may run at a time."""
+    def limited_job_spec(self, key, limit, **options):
+        """Return the spec of a job with the given concurrency key and limit."""
         from benchmarks.tasks import hold
         from django_leasequeue import Concurrency
 
-        args = [self.locks, {key: limit}, [], self.dice.random() * LONGEST, False]
+        args = [
+            self.lock_dir,
+            {key: limit},
+            [],
+            self.rng.random() * MAX_JOB_SECONDS,
+            False,
+        ]
         concurrency = Concurrency(key, limit=limit)
         return hold.using(concurrency=concurrency, **options).spec(*args)
 
-    def args(self, longest=LONGEST):
-        """Return the arguments of a job: its number, and how long it takes."""
+    def args(self, max_seconds=MAX_JOB_SECONDS):
+        """Return the next job's arguments: a sequence number and a random duration."""
         self.number += 1
-        return [self.number, round(self.dice.random() ** 3 * longest, 3)]
+        return [self.number, round(self.rng.random() ** 3 * max_seconds, 3)]
 
     def dedup(self):
-        """Return a dedup id or None."""
+        """Return a random Dedup half of the time, and otherwise None."""
         from django_leasequeue import Dedup
 
-        if self.dice.random() < 0.5:
+        if self.rng.random() < 0.5:
             return None
-        replace = self.dice.random() < 0.2
-        return Dedup(f"id {self.dice.randrange(IDS)}", replace=replace)
+        replace = self.rng.random() < 0.2
+        return Dedup(f"id {self.rng.randrange(DEDUP_ID_COUNT)}", replace=replace)
 
 
-def main(path, seed, locks):
-    """Dispatch until told to stop."""
+def main(path, seed, lock_dir):
+    """Dispatch until stdin is closed, then print the retry and error counts as JSON."""
     from django.db import Error, connection
 
     from django_leasequeue import clock, db
     from django_leasequeue.exceptions import DispatchConflict
     from django_leasequeue.jobs.dispatch import DISPATCH_TIMEOUT_SECONDS
 
-    dispatcher = Dispatcher(seed, locks)
+    dispatcher = Dispatcher(seed, lock_dir)
     out = os.open(path, os.O_CREAT | os.O_WRONLY | os.O_APPEND)
     while not select.select([sys.stdin], [], [], 0)[0]:
         began = clock.now()
         try:
-            added = dispatcher.call()
+            added = dispatcher.dispatch_random()
         except (Error, DispatchConflict) as error:
-            told = getattr(error.__cause__, "args", error.args)
-            lost = db.is_connection_lost(error, connection) or told[:1] == (NOT_READY,)
-            # After that long a dispatch is not run again: the machine has stood still.
+            details = getattr(error.__cause__, "args", error.args)
+            lost = db.is_connection_lost(error, connection) or details[:1] == (
+                NODE_NOT_READY_ERROR,
+            )
+            # dispatch() stops retrying after DISPATCH_TIMEOUT_SECONDS, so a transient
+            # error after that long means that the machine stalled.
             refused = isinstance(error, DispatchConflict) or db.is_transient(
                 error, connection
             )
             if lost or (refused and clock.now() - began > DISPATCH_TIMEOUT_SECONDS):
-                dispatcher.away += 1
+                dispatcher.outages += 1
             else:
-                dispatcher.errors[f"{type(error).__name__}: {told}"] += 1
+                dispatcher.errors[f"{type(error).__name__}: {details}"] += 1
             connection.close()
             time.sleep(0.3)
             continue
         os.write(out, b"".join(b"%d\n" % pk for pk in added))
-        time.sleep(dispatcher.dice.uniform(0, 2 / RATE))
-    told = {"again": dispatcher.again, "away": dispatcher.away}
-    print(json.dumps({**told, "errors": dispatcher.errors}))
+        time.sleep(dispatcher.rng.uniform(0, 2 / MAX_CALLS_PER_SECOND))
+    details = {"retries": dispatcher.retries, "outages": dispatcher.outages}
+    print(json.dumps({**details, "errors": dispatcher.errors}))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What must be true besides when a cluster is left alone."""
+"""Checks of the additional invariants that must hold after a run on a Galera cluster."""
 
 import re
 from collections import Counter, defaultdict
@@ -7,55 +7,65 @@ from django.db.models import Count, Max, Sum
 
 from benchmarks.models import ChaosEffect, FloorJob
 from benchmarks.tasks import STEPS
-from benchmarks.ticking.schedulers import verdict as of_ticks
+from benchmarks.ticking.schedulers import check_ticks
 from django_leasequeue.models import Job, Schedule, Step
 
-# A line that a worker writes once an outcome is stored.
+# Matches the line that a worker logs after it has stored a job's success.
 _SUCCEEDED = re.compile(r"Job (\d+) \(\w+\) succeeded")
-# By table: what two nodes never do is differ.
+# These tables must have the same contents on all nodes.
 _TABLES = [
     model._meta.db_table for model in (Job, Step, Schedule, ChaosEffect, FloorJob)
 ]
 
 
-def wrong(told, logs, nodes, locks):
-    """Return what is wrong, as sentences.
+def find_problems(reports, logs, nodes, lock_dir):
+    """Return a message for each violated invariant.
 
-    `told`: what each dispatcher has met. `logs`: what each worker wrote. `locks`: the folder
-    in which tasks tell that more of them ran than may.
+    `reports` holds each dispatcher's error counts and `logs` each worker's output.
+    `lock_dir` is the directory in which tasks record exceeded concurrency limits.
     """
-    found = [
-        f"A dispatcher met {number} times {error}."
-        for one in told
-        for error, number in one["errors"].items()
+    problems = [
+        f"A dispatcher got this error {number} times: {error}."
+        for report in reports
+        for error, number in report["errors"].items()
     ]
     settled = Counter(pk for log in logs for pk in _SUCCEEDED.findall(log))
-    found += [f"Job {pk} was settled {n} times." for pk, n in settled.items() if n > 1]
-    overlaps = locks / "overlaps"
+    problems += [
+        f"Job {pk} was settled {n} times." for pk, n in settled.items() if n > 1
+    ]
+    overlaps = lock_dir / "overlaps"
     if overlaps.exists():
-        found += overlaps.read_text().splitlines()
+        problems += overlaps.read_text().splitlines()
     ticks = Job.objects.filter(tick__isnull=False).values_list("tick", "created_at")
-    found += of_ticks(Schedule.objects.get(), ticks)[0]
-    return found + _halves() + _early() + _repeated() + _differences(nodes)
+    problems += check_ticks(Schedule.objects.get(), ticks)[0]
+    return (
+        problems
+        + _find_partial_transactions()
+        + _find_early_followers()
+        + _find_repeated_steps()
+        + _find_diverged_tables(nodes)
+    )
 
 
-def _halves():
-    """Callers' transactions of which only a part is there."""
+def _find_partial_transactions():
+    """Return a message for each dispatcher transaction that was only partly committed."""
     jobs = dict(Job.objects.values_list("pk", "meta"))
-    theirs = list(FloorJob.objects.values_list("args", flat=True))
-    added = {pk for pk, was_added in theirs if was_added}
+    caller_rows = list(FloorJob.objects.values_list("args", flat=True))
+    added = {pk for pk, was_added in caller_rows if was_added}
     inside = {pk for pk, meta in jobs.items() if meta.get("inside")}
-    lost = {pk for pk, _ in theirs} - jobs.keys()
-    found = [f"A caller has job {pk}, which is lost." for pk in lost]
-    found += [f"Job {pk} has no caller." for pk in inside - added]
-    return found + [f"Job {pk} is another caller's." for pk in added - inside]
+    lost = {pk for pk, _ in caller_rows} - jobs.keys()
+    problems = [f"Job {pk} is missing, but its caller's row exists." for pk in lost]
+    problems += [f"Job {pk} exists without its caller's row." for pk in inside - added]
+    return problems + [
+        f"Job {pk} was added by another caller." for pk in added - inside
+    ]
 
 
-def _early():
-    """Jobs that were over before the group had ended that they were to follow.
+def _find_early_followers():
+    """Return a message for each job that finished before the group that it had to wait for.
 
-    Not by when they started: that is when the claim was begun that took them, and one that
-    was held up then takes what has become free meanwhile.
+    The check can't use `started_at`. That is the time at which the claim began, and a
+    delayed claim can take a job that became available in the meantime.
     """
     ends = dict(
         Job.objects.filter(group__isnull=False)
@@ -63,7 +73,7 @@ def _early():
         .annotate(Max("finished_at"))
     )
     return [
-        f"Job {pk} has not waited for {meta['after']}."
+        f"Job {pk} did not wait for {meta['after']}."
         for pk, meta, finished_at in Job.objects.values_list(
             "pk", "meta", "finished_at"
         )
@@ -71,36 +81,38 @@ def _early():
     ]
 
 
-def _repeated():
-    """Jobs of which a step ran again once it was recorded, or was recorded by a stale run."""
-    found, results = [], defaultdict(list)
+def _find_repeated_steps():
+    """Return a message for each job with a step that ran again after it was recorded,
+    or that a stale run recorded.
+    """
+    problems, results = [], defaultdict(list)
     for pk, result in Step.objects.order_by("name").values_list("job", "result"):
         results[pk].append(result)
     ran = defaultdict(lambda: [0] * STEPS)
-    of_steps = ChaosEffect.objects.filter(step__gt=0)
-    for pk, step, claim in of_steps.values_list("job", "step", "claim"):
+    step_effects = ChaosEffect.objects.filter(step__gt=0)
+    for pk, step, claim in step_effects.values_list("job", "step", "claim"):
         ran[pk][step - 1] = max(ran[pk][step - 1], claim)
     for pk in Job.objects.filter(task="chaos_steps").values_list("pk", flat=True):
-        # Each step's last run is the one that was recorded, and what all later ones went by.
+        # Each step's stored result must come from its last run, and later steps must have used it.
         if results[pk] != [ran[pk][: n + 1] for n in range(STEPS)]:
-            found.append(
-                f"Job {pk} took its steps in {ran[pk]}, stored: {results[pk]}."
+            problems.append(
+                f"Job {pk} ran its steps in claims {ran[pk]}, but stored {results[pk]}."
             )
-    return found
+    return problems
 
 
-def _differences(nodes):
-    """Tables of which not every node has the same."""
-    found = []
+def _find_diverged_tables(nodes):
+    """Return a message for each table whose contents differ between the nodes."""
+    problems = []
     for table in _TABLES:
         sums = {node.port: node.checksum(f"benchmark.{table}") for node in nodes}
         if len(set(sums.values())) > 1:
-            found.append(f"The nodes differ in {table}: {sums}.")
-    return found
+            problems.append(f"The nodes differ in {table}: {sums}.")
+    return problems
 
 
-def figures(told, nodes):
-    """Return counts for the table."""
+def collect_counts(reports, nodes):
+    """Return the counts for the printed results row."""
     refusals = ("wsrep_local_cert_failures", "wsrep_local_bf_aborts")
     return {
         "steps": Step.objects.count(),
@@ -108,6 +120,6 @@ def figures(told, nodes):
         "ticks": Schedule.objects.get().fired,
         "skipped": Job.objects.aggregate(sum=Sum("suppressed"))["sum"],
         "refused": sum(int(node.status(name)) for node in nodes for name in refusals),
-        "again": sum(one["again"] for one in told),
-        "away": sum(one["away"] for one in told),
+        "retries": sum(report["retries"] for report in reports),
+        "outages": sum(report["outages"] for report in reports),
     }

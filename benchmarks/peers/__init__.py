@@ -1,4 +1,5 @@
-"""The queues that a Django project would choose from, side by side on one database server.
+"""Comparison of this queue with others that a Django project could use, on one database server.
 
-Adapted from a neutral benchmark: each system does the same no-op job by its own worker.
+Adapted from an independent benchmark: each system runs the same job with its own
+worker.
 """

@@ -1,16 +1,18 @@
-"""`python -m benchmarks.peers`: this queue beside others, on one PostgreSQL server.
+"""Compare this queue with others on one PostgreSQL server: `python -m benchmarks.peers`.
 
-requirements.txt beside this file says what to install, into an environment of its own; Celery
-also needs redis-server. Systems that are not installed are left out, and told. Measures take
-turns over the systems, so that what else the machine does meets all of them alike; compare only
-within one run. Every job ran once, or the run fails.
+Install benchmarks/peers/requirements.txt into a separate environment; Celery also needs
+redis-server. Systems that aren't installed are skipped with a message. The systems take
+turns at each measure, so that other load on the machine affects them equally. Compare
+figures only within one run. The run fails if a job runs twice.
 
-real        jobs that update a row by Django's ORM, run by one worker of each system
-            that works in a Django project, with Django's default settings (CONN_MAX_AGE 0)
-real, kept  the same with connections that stay open (CONN_MAX_AGE None)
-one, many   dispatches by one process; jobs do nothing from here on
-drain 1, 2  jobs that a worker runs, and one with twice the processes
-pick-up     from the return of a dispatch to the start of its job
+    real        jobs that update a row with Django's ORM, run by one worker of each system
+                that supports Django, with Django's default settings (CONN_MAX_AGE 0)
+    real, kept  the same with persistent connections (CONN_MAX_AGE None)
+    one, many   dispatch rate of one process; this and the following use no-op jobs
+    drain 1, 2  throughput of one worker, and of a worker with twice the processes
+    pick-up     latency from the return of a dispatch to the start of its job
+
+Examples:
 
     python -m benchmarks.peers --only real --n 1000
     python -m benchmarks.peers --only real --systems leasequeue,celery,django_tasks_db
@@ -27,29 +29,29 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from benchmarks.database import database
-from benchmarks.options import parser_of
+from benchmarks.database import temporary_database
+from benchmarks.options import create_parser
 from benchmarks.peers.redis import running_redis
-from benchmarks.peers.system import NAMES, load
+from benchmarks.peers.system import SYSTEM_NAMES, load_system
 from tests.support.databases.server_programs import ServerMissing
 from tests.support.databases.servers import ServerFailed, stop_on_signals
 
 
 def main(arguments: list[str]) -> int:
-    """Measure, print the table."""
-    options = parse(arguments)
+    """Run the benchmark, print the table and return the exit code."""
+    options = parse_args(arguments)
     stop_on_signals()
     names = []
     for name in options.systems:
-        if missing := load(name).missing():
-            print(f"{name} is left out: {', '.join(missing)}", file=sys.stderr)
+        if missing := load_system(name).missing_install_commands():
+            print(f"{name} is skipped: {', '.join(missing)}", file=sys.stderr)
         else:
             names.append(name)
-    on_redis = any(load(name).on_redis for name in names)
+    on_redis = any(load_system(name).uses_redis for name in names)
     store = running_redis() if on_redis else contextlib.nullcontext()
     try:
-        with database("postgres") as entry, store as redis:
-            rows = measure(entry, redis, names, options)
+        with temporary_database("postgres") as db_settings, store as redis:
+            rows = measure(db_settings, redis, names, options)
     except (ServerMissing, ServerFailed) as error:
         sys.exit(str(error))
     if options.json:
@@ -57,43 +59,52 @@ def main(arguments: list[str]) -> int:
     return 0
 
 
-def measure(entry, redis, names: list[str], options) -> list[dict[str, Any]]:
-    """Run all measures in turns, print the table, and return each single figure."""
-    from benchmarks.peers.measures import MEASURES, Bench
-    from benchmarks.peers.report import table
-    from benchmarks.peers.server import Server
+def measure(db_settings, redis, names: list[str], options) -> list[dict[str, Any]]:
+    """Run the selected measures on each system, print the table and return all results."""
+    from benchmarks.peers.measures import MEASURES, SystemBenchmark
+    from benchmarks.peers.report import format_table
+    from benchmarks.peers.server import PostgresAdmin
 
-    server = Server(entry)
-    benches = [Bench(name, load(name), server, redis) for name in names]
-    wanted = [one for one in MEASURES if re.search(options.only, one)]
+    server = PostgresAdmin(db_settings)
+    benches = [
+        SystemBenchmark(name, load_system(name), server, redis) for name in names
+    ]
+    selected = [
+        measure_name
+        for measure_name in MEASURES
+        if re.search(options.only, measure_name)
+    ]
     rows = []
-    for _, name, bench in product(range(options.turns), wanted, benches):
-        for config, figures in bench.take(name, options.n):
+    for _, name, bench in product(range(options.turns), selected, benches):
+        for config, figures in bench.run_measure(name, options.n):
             row = {"system": bench.name, "measure": name, "config": config}
             rows.append({**row, "load": os.getloadavg()[0], "figures": figures})
-            words = ", ".join(f"{value:,.2f} {unit}" for unit, value in figures.items())
-            told = f"{bench.name} {name} {config}: {words}"
-            print(told, file=sys.stderr, flush=True)
+            summary = ", ".join(
+                f"{value:,.2f} {unit}" for unit, value in figures.items()
+            )
+            progress = f"{bench.name} {name} {config}: {summary}"
+            print(progress, file=sys.stderr, flush=True)
     title = f"PostgreSQL {server.version()}, Python {platform.python_version()}"
-    print(f"{title}, n={options.n}, {options.turns} turns\n\n{table(rows)}")
+    print(f"{title}, n={options.n}, {options.turns} turns\n\n{format_table(rows)}")
     return rows
 
 
-def parse(arguments: list[str]) -> argparse.Namespace:
-    """Return the options."""
-    parser = parser_of("peers", __doc__)
+def parse_args(arguments: list[str]) -> argparse.Namespace:
+    parser = create_parser("peers", __doc__)
     add = parser.add_argument
     add(
         "--systems",
         type=lambda text: text.split(","),
-        default=NAMES,
-        help=f"of {','.join(NAMES)}; the first is the floor",
+        default=SYSTEM_NAMES,
+        help=f"a subset of {','.join(SYSTEM_NAMES)}; the first is the baseline",
     )
-    counts = "jobs of a measure, some take a multiple; fewer than 300 may not go round"
+    counts = (
+        "jobs per measure (some use a multiple); under 300 may leave a process idle"
+    )
     add("--n", type=int, default=2000, help=counts)
-    add("--turns", type=int, default=1, help="how often each measure is taken (1)")
-    add("--only", default="", help="measures whose name matches this")
-    add("--json", type=Path, help="a file for all single figures")
+    add("--turns", type=int, default=1, help="repetitions of each measure (1)")
+    add("--only", default="", help="only measures whose name matches this regex")
+    add("--json", type=Path, help="write all individual results to this file")
     return parser.parse_args(arguments)
 
 

@@ -1,7 +1,9 @@
-"""A process that puts jobs into one system's queue: `python -m benchmarks.peers.client`.
+"""Process that enqueues jobs: `python -m benchmarks.peers.client MEASURE COUNT`.
 
-MEASURE COUNT, for the system that PEER names. Prints READY once all is open and warm, waits
-for a line, acts, and prints seconds as JSON; with `pick_up` when each call had returned.
+The PEER environment variable names the queue system. The process connects, warms up,
+prints READY and waits for a line on stdin. Then it enqueues the jobs and prints the
+elapsed seconds as JSON. For `pick_up` it prints the time at which each call returned
+instead.
 """
 
 import json
@@ -9,13 +11,13 @@ import os
 import sys
 import time
 
-from benchmarks.peers.system import load
-from benchmarks.speed.client import APART, CHUNK, WARM
+from benchmarks.peers.system import load_system
+from benchmarks.speed.client import BATCH_SIZE, DISPATCH_INTERVAL_SECONDS, WARM_UP_CALLS
 
 
 def main(measure: str, count: int) -> None:
-    """Act for the system."""
-    system = load(os.environ["PEER"])
+    """Set up the system that PEER names, or enqueue `count` jobs in it."""
+    system = load_system(os.environ["PEER"])
     client = system.client()
     if system.settings is not None:
         import django
@@ -29,36 +31,36 @@ def main(measure: str, count: int) -> None:
         client.setup()
         return
     client.open()
-    act(client, measure, count)
+    run_measure(client, measure, count)
     getattr(client, "close", lambda: None)()
 
 
-def act(client, measure: str, count: int) -> None:
-    """Warm up, wait to be told, put in the jobs, print."""
+def run_measure(client, measure: str, count: int) -> None:
+    """Warm up, wait for a line on stdin, enqueue the jobs and print the timing as JSON."""
     if measure in ("one", "pick_up"):
-        for number in range(-WARM, 0):
-            client.one(number)
+        for number in range(-WARM_UP_CALLS, 0):
+            client.enqueue_one(number)
     print("READY", flush=True)
     sys.stdin.readline()
     started = time.perf_counter()
     if measure == "pick_up":
-        print(json.dumps(_apart(client, count)))
+        print(json.dumps(_enqueue_at_intervals(client, count)))
         return
     if measure == "one":
         for number in range(count):
-            client.one(number)
+            client.enqueue_one(number)
     else:
-        for start in range(0, count, CHUNK):
-            client.many(range(start, min(start + CHUNK, count)))
+        for start in range(0, count, BATCH_SIZE):
+            client.enqueue_many(range(start, min(start + BATCH_SIZE, count)))
     print(json.dumps(time.perf_counter() - started))
 
 
-def _apart(client, count: int) -> list[tuple[int, int]]:
+def _enqueue_at_intervals(client, count: int) -> list[tuple[int, int]]:
     returned = []
     for number in range(count):
-        client.one(number)
+        client.enqueue_one(number)
         returned.append((number, time.monotonic_ns()))
-        time.sleep(APART)  # the pace itself is what is asked for
+        time.sleep(DISPATCH_INTERVAL_SECONDS)  # Let the worker become idle again.
     return returned
 
 

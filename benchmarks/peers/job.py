@@ -1,17 +1,17 @@
-"""What each job does in a Django project: note that it has run, after its work if it is real."""
+"""The task body shared by the systems that run in a Django project."""
 
 import os
 
-from benchmarks.record import touch
+from benchmarks.record import record_start
 
 
 def work(number: int) -> None:
-    """Update the job's row by Django's ORM if REAL_JOBS is set."""
+    """Update the job's row with the ORM if REAL_JOBS is set, then record that the job ran."""
     if "REAL_JOBS" in os.environ:
-        # Celery imports its tasks before Django is set up.
+        # These imports are local because Celery imports its tasks before Django is set up.
         from django.db.models import F
 
         from benchmarks.peers.models import Row
 
         Row.objects.filter(pk=number).update(changes=F("changes") + 1)
-    touch(number)
+    record_start(number)

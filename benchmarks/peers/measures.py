@@ -1,4 +1,4 @@
-"""The measures of one system on the server: what it does a second, and how soon."""
+"""Throughput and latency measurements for one queue system."""
 
 import json
 import statistics
@@ -10,150 +10,166 @@ from typing import Any
 
 from benchmarks.database import ROOT, environment
 from benchmarks.peers.redis import Redis
-from benchmarks.peers.server import Server
+from benchmarks.peers.server import PostgresAdmin
 from benchmarks.peers.system import System
-from benchmarks.speed.workers import workers
+from benchmarks.speed.workers import run_workers
 from django_leasequeue import clock
 
-# What CONN_MAX_AGE is for real jobs: Django's default, and for connections that stay open.
-AGES = {"real": 0, "real, kept": None}
-MEASURES = (*AGES, "one", "many", "drain 1", "drain 2", "pick-up")
-# Seconds after which a drain is cut off; its rate so far counts.
-LIMIT = 20.0
-# Jobs whose pick-up is timed, at most.
-PICKED_UP = 100
+# CONN_MAX_AGE for each "real" measure: Django's default, and persistent connections.
+CONN_MAX_AGES = {"real": 0, "real, kept": None}
+MEASURES = (*CONN_MAX_AGES, "one", "many", "drain 1", "drain 2", "pick-up")
+# A drain is stopped after this many seconds, and its rate so far is reported.
+MAX_DRAIN_SECONDS = 20.0
+# Maximum number of jobs whose pick-up latency is measured.
+MAX_LATENCY_SAMPLES = 100
 MANY_SCALE = 10
 
-# A figure by the name of what it counts.
+# Maps a unit, such as "jobs/s", to the measured value.
 Figures = dict[str, float]
 
 
-class Bench:
-    """One system: `name` of it, and where its jobs are."""
+class SystemBenchmark:
+    """Runs the measurements for one queue system in a database of its own."""
 
     def __init__(
-        self, name: str, system: System, server: Server, redis: Redis | None
+        self, name: str, system: System, server: PostgresAdmin, redis: Redis | None
     ) -> None:
         self.name, self.system, self._server = name, system, server
-        self._redis = redis if system.on_redis else None
-        self._entry = server.database(name)
+        self._redis = redis if system.uses_redis else None
+        self._db_settings = server.create_database(name)
         self._variables = {"PEER": name}
         if system.settings is not None:
             self._variables["DJANGO_SETTINGS_MODULE"] = "benchmarks.peers.settings"
         if self._redis:
             self._variables["REDIS"] = self._redis.url
-        self._client("setup", 0)
+        self._run_client("setup", 0)
 
-    def take(self, measure: str, count: int) -> Iterator[tuple[str, Figures]]:
-        """Take a measure by `count` jobs, or a multiple; yield each config with its figures."""
+    def run_measure(self, measure: str, count: int) -> Iterator[tuple[str, Figures]]:
+        """Run a measure with `count` jobs (or a multiple) and yield (config name, figures)."""
         system = self.system
-        if measure in AGES:
-            if system.real:
-                yield system.real, self.real(AGES[measure], count * system.scale)
+        if measure in CONN_MAX_AGES:
+            if system.real_jobs_config:
+                yield (
+                    system.real_jobs_config,
+                    self.measure_real_jobs(
+                        CONN_MAX_AGES[measure], count * system.scale
+                    ),
+                )
         elif measure.startswith("drain"):
             processes = int(measure[-1]) * system.processes
             for config in system.configs:
-                yield config, self.drain(config, processes, count * system.scale)
+                yield (
+                    config,
+                    self.measure_drain(config, processes, count * system.scale),
+                )
         elif measure == "pick-up":
-            yield system.pick_up, self.pick_up(min(count, PICKED_UP))
+            yield (
+                system.pick_up_config,
+                self.measure_pick_up(min(count, MAX_LATENCY_SAMPLES)),
+            )
         elif measure == "one":
-            yield "", self.put(measure, count)
-        elif system.bulk:
-            yield "", self.put(measure, count * MANY_SCALE)
+            yield "", self.measure_enqueue(measure, count)
+        elif system.has_bulk_api:
+            yield "", self.measure_enqueue(measure, count * MANY_SCALE)
 
-    def real(self, age: int | None, count: int) -> Figures:
-        """Jobs that update a row, run by one worker. `age`: Django's CONN_MAX_AGE."""
-        self._server.add_rows(self._entry, count)
-        entry = {**self._entry, "CONN_MAX_AGE": age}
+    def measure_real_jobs(self, conn_max_age: int | None, count: int) -> Figures:
+        """Measure one worker's throughput with jobs that each update a row."""
+        self._server.add_rows(self._db_settings, count)
+        db_settings = {**self._db_settings, "CONN_MAX_AGE": conn_max_age}
         system = self.system
-        return self.drain(system.real, system.processes, count, entry, REAL_JOBS="1")
+        return self.measure_drain(
+            system.real_jobs_config, system.processes, count, db_settings, REAL_JOBS="1"
+        )
 
-    def put(self, measure: str, count: int) -> Figures:
-        """Jobs that one process puts in, one by one or by the bulk interface."""
-        self._empty()
-        seconds = self._client(measure, count, before=self._server.reset)
-        return {"jobs/s": count / seconds, **self._server.per_job(count)}
+    def measure_enqueue(self, measure: str, count: int) -> Figures:
+        """Measure how fast one process enqueues jobs, singly or through the bulk API."""
+        self._empty_queue()
+        seconds = self._run_client(measure, count, before=self._server.reset_counters)
+        return {"jobs/s": count / seconds, **self._server.counters_per_job(count)}
 
-    def drain(
+    def measure_drain(
         self,
         config: str,
         processes: int,
         count: int,
-        entry: dict[str, Any] | None = None,
-        **variables: str,
+        db_settings: dict[str, Any] | None = None,
+        **env: str,
     ) -> Figures:
-        """Jobs that its workers run and finish. Raises AssertionError if one ran twice.
+        """Measure how fast the workers empty the queue. Raise AssertionError if a job ran twice.
 
-        `entry`, `variables`: the workers' own entry of DATABASES, and more of their environment.
+        `db_settings` overrides the workers' DATABASES entry, and `env` adds environment
+        variables.
         """
         server, system = self._server, self.system
-        self._empty()
-        self._client("many", count)
-        server.analyze(self._entry)
-        start = system.configs[config](processes)
-        variables |= self._with(start)
+        self._empty_queue()
+        self._run_client("many", count)
+        server.analyze(self._db_settings)
+        command = system.configs[config](processes)
+        env |= self._worker_env(command)
         with (
-            server.connect(self._entry) as connection,
-            workers(
-                start.module, entry or self._entry, start.count, variables
+            server.connect(self._db_settings) as connection,
+            run_workers(
+                command.module, db_settings or self._db_settings, command.count, env
             ) as running,
         ):
             records = running.records
             running.wait_for(lambda: records.processes == processes)
-            server.reset()
-            started = records.go()
-            ends = clock.now() + LIMIT
+            server.reset_counters()
+            started = records.release_workers()
+            ends = clock.now() + MAX_DRAIN_SECONDS
             running.wait_for(lambda: records.count >= count or clock.now() > ends)
             if records.count >= count:
                 running.wait_for(
-                    lambda: not connection.execute(system.unfinished).fetchone()
+                    lambda: not connection.execute(system.unfinished_sql).fetchone()
                 )
             seconds = (time.monotonic_ns() - started) / 1e9
             numbers = [number for number, _ in records.all()]
-            counted = server.per_job(len(numbers))
+            counted = server.counters_per_job(len(numbers))
         assert len(set(numbers)) == len(numbers), f"{self.name} ran a job twice"
         return {"jobs/s": len(numbers) / seconds, **counted}
 
-    def pick_up(self, count: int) -> Figures:
-        """From the return of a dispatch to the start of its job, by an idle worker."""
-        self._empty()
-        start = self.system.configs[self.system.pick_up](1)
-        with workers(
-            start.module, self._entry, start.count, self._with(start)
+    def measure_pick_up(self, count: int) -> Figures:
+        """Measure the time from the return of a dispatch until an idle worker starts the job."""
+        self._empty_queue()
+        command = self.system.configs[self.system.pick_up_config](1)
+        with run_workers(
+            command.module, self._db_settings, command.count, self._worker_env(command)
         ) as running:
             records = running.records
-            records.go()
-            # The client's warm-up wakes the worker as well.
+            records.release_workers()
+            # The client's warm-up jobs also warm up the worker.
             warm = lambda: running.wait_for(lambda: records.processes == 1)  # noqa: E731
-            returned = dict(self._client("pick_up", count, before=warm))
+            returned = dict(self._run_client("pick_up", count, before=warm))
             running.wait_for(lambda: returned.keys() <= dict(records.all()).keys())
             started = dict(records.all())
-        waits = sorted((started[one] - returned[one]) / 1e6 for one in returned)
+        waits = sorted(
+            (started[number] - returned[number]) / 1e6 for number in returned
+        )
         p99 = waits[max(int(len(waits) * 0.99) - 1, 0)]
         return {"ms": statistics.median(waits), "p99 ms": p99}
 
-    def _empty(self) -> None:
-        self._server.empty(self._entry, self.system.tables)
+    def _empty_queue(self) -> None:
+        self._server.empty(self._db_settings, self.system.tables)
         if self._redis:
             self._redis.empty()
 
-    def _with(self, start) -> dict[str, str]:
-        return {**self._variables, **start.variables}
+    def _worker_env(self, command) -> dict[str, str]:
+        return {**self._variables, **command.variables}
 
-    def _client(self, measure: str, count: int, before=None) -> Any:
+    def _run_client(self, measure: str, count: int, before=None) -> Any:
         process = subprocess.Popen(
             [sys.executable, "-m", "benchmarks.peers.client", measure, str(count)],
             cwd=ROOT,
-            env=environment(self._entry, **self._variables),
+            env=environment(self._db_settings, **self._variables),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
         )
         if measure != "setup":
-            process.stdout.readline()  # it is warm
+            process.stdout.readline()  # Wait for the client to print READY.
             if before:
                 before()
         out, _ = process.communicate("\n")
         if process.returncode:
-            raise RuntimeError(f"The client of {self.name} ended with an error.")
+            raise RuntimeError(f"The client of {self.name} exited with an error.")
         return json.loads(out) if measure != "setup" else None

@@ -1,9 +1,9 @@
-"""The table of the comparison's Django project."""
+"""The model of the Django project in which the queue systems are compared."""
 
 from django.db import models
 
 
 class Row(models.Model):
-    """What a real job changes: the one whose id is the job's number."""
+    """A row that a benchmark task updates. Its id is the task's `number` argument."""
 
     changes = models.IntegerField(default=0)

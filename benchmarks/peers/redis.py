@@ -1,17 +1,17 @@
-"""The private Redis that Celery keeps its jobs in."""
+"""A temporary Redis server, used as Celery's broker."""
 
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 
-from benchmarks.peers.system import REDIS
+from benchmarks.peers.system import REDIS_PROGRAM
 from tests.support.databases.server_programs import Program
 from tests.support.databases.servers import Server
 
 
 @contextlib.contextmanager
 def running_redis() -> Iterator["Redis"]:
-    """Run one, and stop it at the end. Raises ServerFailed."""
+    """Start a Redis server and stop it on exit. Raise ServerFailed if it doesn't start."""
     server = Redis()
     try:
         server.start()
@@ -21,27 +21,27 @@ def running_redis() -> Iterator["Redis"]:
 
 
 class Redis(Server):
-    """A server with Redis's default settings, on a free loopback port, in a temporary folder."""
+    """A Redis server with default settings, on a free loopback port in a temporary directory."""
 
     kind = "redis"
 
     def __init__(self) -> None:
-        super().__init__(Program(self.kind, Path(REDIS), ""))
+        super().__init__(Program(self.kind, Path(REDIS_PROGRAM), ""))
 
     @property
     def url(self) -> str:
-        """Where it is, in the form that Celery takes."""
+        """The broker URL for Celery."""
         return f"redis://127.0.0.1:{self.port}/0"
 
     def prepare(self) -> None:
-        """Do nothing: it makes its files by itself."""
+        """Do nothing, because Redis creates its own files."""
 
     def command(self) -> list[str]:
-        """Return what starts it."""
-        return [REDIS, "--bind", "127.0.0.1", "--port", str(self.port)]
+        """Return the command line that starts the server."""
+        return [REDIS_PROGRAM, "--bind", "127.0.0.1", "--port", str(self.port)]
 
     def is_ready(self) -> bool:
-        """Whether it answers. Another's server may have taken the port."""
+        """Return whether this server responds, rather than another one that took the port."""
         import redis
 
         with contextlib.suppress(redis.ConnectionError), self._client() as client:
@@ -49,7 +49,7 @@ class Redis(Server):
         return False
 
     def empty(self) -> None:
-        """Remove all jobs."""
+        """Delete all keys, and with them all jobs."""
         with self._client() as client:
             client.flushall()
 

@@ -1,12 +1,12 @@
-"""One table of all systems: medians, the best configuration beside the documented one."""
+"""Formats the medians of all systems as a table, for their documented and best configurations."""
 
 import statistics
 from collections import defaultdict
 from typing import Any
 
-from benchmarks.peers.system import load, version
+from benchmarks.peers.system import load_system, version
 
-HEAD = (
+COLUMNS = (
     "system",
     "real jobs, CONN_MAX_AGE 0",
     "real jobs, None",
@@ -14,46 +14,52 @@ HEAD = (
     "dispatch many",
     "drain as documented",
     "drain best",
-    "of the floor",
+    "ratio to baseline",
     "best with twice the processes",
     "pick-up median / p99 ms",
     "statements, WAL B a job (best drain)",
 )
 
 
-def table(rows: list[dict[str, Any]]) -> str:
-    """Return the table of what was measured, and the versions below it."""
-    found: dict[str, Any] = defaultdict(lambda: defaultdict(list))
+def format_table(rows: list[dict[str, Any]]) -> str:
+    """Return the results as a Markdown table, followed by the package versions."""
+    by_system: dict[str, Any] = defaultdict(lambda: defaultdict(list))
     for row in rows:
-        found[row["system"]][row["measure"], row["config"]].append(row["figures"])
-    floor = _best(next(iter(found.values())), "drain 1")[1]
-    cells = [_cells(name, measured, floor) for name, measured in found.items()]
-    columns = [one for one in zip(HEAD, *cells, strict=True) if {*one[1:]} != {"-"}]
+        by_system[row["system"]][row["measure"], row["config"]].append(row["figures"])
+    floor = _best_config(next(iter(by_system.values())), "drain 1")[1]
+    cells = [_format_row(name, measured, floor) for name, measured in by_system.items()]
+    columns = [
+        item for item in zip(COLUMNS, *cells, strict=True) if {*item[1:]} != {"-"}
+    ]
     head, *lines = (f"| {' | '.join(line)} |" for line in zip(*columns, strict=True))
-    packages = sorted({one for name in found for one in load(name).packages})
-    told = ", ".join(f"{package} {version(package)}" for package in packages)
+    packages = sorted(
+        {item for name in by_system for item in load_system(name).packages}
+    )
+    versions = ", ".join(f"{package} {version(package)}" for package in packages)
     rule = "|---" * len(columns) + "|"
-    return "\n".join([head, rule, *lines, "", f"Versions: {told}."])
+    return "\n".join([head, rule, *lines, "", f"Versions: {versions}."])
 
 
-def _cells(name: str, measured: dict, floor: float) -> list[str]:
-    system = load(name)
+def _format_row(name: str, measured: dict, floor: float) -> list[str]:
+    system = load_system(name)
     documented = next(iter(system.configs))
-    real = _median(measured, ("real", system.real), "jobs/s")
+    real = _median(measured, ("real", system.real_jobs_config), "jobs/s")
     first = _median(measured, ("drain 1", documented), "jobs/s")
-    best, rate = _best(measured, "drain 1")
-    best_2, rate_2 = _best(measured, "drain 2")
-    pick_up = ("pick-up", system.pick_up)
+    best, rate = _best_config(measured, "drain 1")
+    best_2, rate_2 = _best_config(measured, "drain 2")
+    pick_up = ("pick-up", system.pick_up_config)
     return [
         name,
-        f"{_rate(real)} ({system.real})" if real else "-",
-        _rate(_median(measured, ("real, kept", system.real), "jobs/s")),
-        _rate(_median(measured, ("one", ""), "jobs/s")),
-        _rate(_median(measured, ("many", ""), "jobs/s")),
-        f"{_rate(first)} ({documented})" if first else "-",
-        f"{_rate(rate)} ({best})" if rate else "-",
+        f"{_format_rate(real)} ({system.real_jobs_config})" if real else "-",
+        _format_rate(
+            _median(measured, ("real, kept", system.real_jobs_config), "jobs/s")
+        ),
+        _format_rate(_median(measured, ("one", ""), "jobs/s")),
+        _format_rate(_median(measured, ("many", ""), "jobs/s")),
+        f"{_format_rate(first)} ({documented})" if first else "-",
+        f"{_format_rate(rate)} ({best})" if rate else "-",
         f"{rate / floor:.2f}" if rate and floor else "-",
-        f"{_rate(rate_2)} ({best_2})" if rate_2 else "-",
+        f"{_format_rate(rate_2)} ({best_2})" if rate_2 else "-",
         " / ".join(
             f"{_median(measured, pick_up, unit):.1f}" for unit in ("ms", "p99 ms")
         )
@@ -66,7 +72,8 @@ def _cells(name: str, measured: dict, floor: float) -> list[str]:
     ]
 
 
-def _best(measured: dict, measure: str) -> tuple[str, float]:
+def _best_config(measured: dict, measure: str) -> tuple[str, float]:
+    """Return the name and the median rate of the fastest configuration for a measure."""
     rates = {
         config: _median(measured, (kind, config), "jobs/s")
         for kind, config in measured
@@ -81,5 +88,5 @@ def _median(measured: dict, key: tuple[str, str], unit: str) -> float:
     return statistics.median(values) if values else 0.0
 
 
-def _rate(value: float) -> str:
+def _format_rate(value: float) -> str:
     return f"{value:,.0f}" if value else "-"

@@ -1,8 +1,8 @@
-"""Django settings of the system that the variable PEER names."""
+"""Django settings for the queue system that the PEER environment variable names."""
 
 import os
 
-from benchmarks.peers.system import load
+from benchmarks.peers.system import load_system
 from benchmarks.settings import *  # noqa: F403
 
 LOGGING = {
@@ -10,5 +10,5 @@ LOGGING = {
     "disable_existing_loggers": False,
     "root": {"level": "WARNING"},
 }
-globals().update(load(os.environ["PEER"]).settings or {})
+globals().update(load_system(os.environ["PEER"]).settings or {})
 INSTALLED_APPS = [*INSTALLED_APPS, "benchmarks.peers"]  # noqa: F405

@@ -1,4 +1,4 @@
-"""What the benchmark must know of a system: how it is set up, filled, and started."""
+"""Describes how to set up a queue system, enqueue its jobs and start its workers."""
 
 import importlib
 import json
@@ -10,9 +10,9 @@ from importlib import metadata
 from typing import Any, Protocol
 
 PACKAGE = "benchmarks.peers.systems"
-# Debian's package has the name of the program.
-REDIS = "redis-server"
-NAMES = (
+# This is the name of both the executable and the Debian package.
+REDIS_PROGRAM = "redis-server"
+SYSTEM_NAMES = (
     "raw_psycopg",
     "raw_orm",
     "leasequeue",
@@ -26,24 +26,24 @@ NAMES = (
 
 
 class Client(Protocol):
-    """Puts jobs into the queue, from one process. Opened once, before anything is timed."""
+    """Enqueues jobs from one process. It is opened once, before timing starts."""
 
     def setup(self) -> None:
-        """Make the tables, if no migrations of Django do."""
+        """Create the tables, for a system without Django migrations."""
 
     def open(self) -> None:
-        """Connect."""
+        """Connect to the queue."""
 
-    def one(self, number: int) -> Any:
-        """Put in one job by the main interface, and commit."""
+    def enqueue_one(self, number: int) -> Any:
+        """Enqueue one job through the system's main API and commit."""
 
-    def many(self, numbers: Iterable[int]) -> Any:
-        """Put in many, by the bulk interface where there is one."""
+    def enqueue_many(self, numbers: Iterable[int]) -> Any:
+        """Enqueue several jobs, through the bulk API if the system has one."""
 
 
 @dataclass(frozen=True)
-class Start:
-    """How worker processes are started: `python -m` the module, so many times."""
+class WorkerCommand:
+    """How to start workers: run `python -m` with the `module` arguments, `count` times."""
 
     module: list[str]
     count: int = 1
@@ -52,59 +52,67 @@ class Start:
 
 @dataclass(frozen=True)
 class System:
-    """One queue.
+    """A queue system to benchmark.
 
-    `packages`: distributions whose versions are told. `settings`: of Django, if it needs
-    others than this project's; None: it needs no Django. `configs`: by name, what starts so
-    many worker processes; the first is how its documentation starts it. `pick_up`: the
-    config whose latency counts. `real`: the one that real jobs are run by, if it runs them in
-    a Django project. `processes`: how many a worker has. `scale`: of the number of jobs, for
-    one so fast that a drain would be over too soon. `bulk`: whether there is a bulk
-    interface. `on_redis`: whether it keeps its jobs there.
+    - `packages`: the distributions whose versions are reported.
+    - `tables`: the tables to truncate between measurements.
+    - `unfinished_sql`: a query that returns a row while any job is unfinished.
+    - `configs`: maps a name to a function that returns the WorkerCommand for a number
+      of processes. The first is the configuration from the system's documentation.
+    - `pick_up_config`: the configuration whose latency is measured.
+    - `real_jobs_config`: the configuration for jobs that use the ORM, if the system
+      supports them.
+    - `settings`: overrides of the Django settings, or None if the system doesn't use
+      Django.
+    - `processes`: the number of processes in one worker.
+    - `scale`: multiplies the number of jobs, for a system that would finish too
+      quickly.
+    - `has_bulk_api`: whether the system can enqueue many jobs in one call.
+    - `uses_redis`: whether the system stores its jobs in Redis.
     """
 
     packages: tuple[str, ...]
     tables: tuple[str, ...]
-    unfinished: str
+    unfinished_sql: str
     client: Callable[[], Client]
-    configs: dict[str, Callable[[int], Start]]
-    pick_up: str
-    real: str = ""
+    configs: dict[str, Callable[[int], WorkerCommand]]
+    pick_up_config: str
+    real_jobs_config: str = ""
     settings: dict[str, Any] | None = None
     processes: int = 1
     scale: int = 1
-    bulk: bool = True
-    on_redis: bool = False
+    has_bulk_api: bool = True
+    uses_redis: bool = False
 
-    def missing(self) -> list[str]:
-        """Return the commands that install what is missing."""
+    def missing_install_commands(self) -> list[str]:
+        """Return the shell commands that install the system's missing dependencies."""
         packages = [name for name in self.packages if version(name) is None]
         commands = [f"pip install {' '.join(packages)}"] if packages else []
-        if self.on_redis and not shutil.which(REDIS):
-            commands.append(f"apt-get install {REDIS}")
+        if self.uses_redis and not shutil.which(REDIS_PROGRAM):
+            commands.append(f"apt-get install {REDIS_PROGRAM}")
         return commands
 
 
-def load(name: str) -> System:
-    """Return the system of this name."""
+def load_system(name: str) -> System:
+    """Import and return the System with this name."""
     return importlib.import_module(f"{PACKAGE}.{name}").SYSTEM
 
 
 def version(package: str) -> str | None:
-    """Return the version of a distribution, None if it is not installed."""
+    """Return the version of a distribution, or None if it isn't installed."""
     try:
         return metadata.version(package)
     except metadata.PackageNotFoundError:
         return None
 
 
-def several(*module: str, **variables: str) -> Callable[[int], Start]:
-    """Return what starts one process of a module for each that is wanted."""
-    return lambda count: Start(list(module), count, variables)
+def one_per_process(*module: str, **variables: str) -> Callable[[int], WorkerCommand]:
+    """Return a config function that runs the module once for each requested process."""
+    return lambda count: WorkerCommand(list(module), count, variables)
 
 
-def address() -> str:
-    """Return the URL of the system's database, in the form that libpq takes."""
-    entry = json.loads(os.environ["BENCHMARK_DATABASE"])
-    place = f"{entry['USER']}@{entry['HOST']}:{entry['PORT']}"
-    return f"postgresql://{place}/{entry['NAME']}"
+def database_url() -> str:
+    """Return the libpq URL of the system's database."""
+    db_settings = json.loads(os.environ["BENCHMARK_DATABASE"])
+    netloc = f"{db_settings['USER']}@{db_settings['HOST']}:{db_settings['PORT']}"
+    return f"postgresql://{netloc}/{db_settings['NAME']}"

@@ -1,1 +1,1 @@
-"""How fast jobs are dispatched, drained and picked up, beside what the database allows."""
+"""Benchmarks of dispatch rate, worker throughput and latency, compared with minimal baselines."""

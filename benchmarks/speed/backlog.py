@@ -1,4 +1,4 @@
-"""What a claim and the first jobs cost with many others in the table, in the way or not."""
+"""Measures claim cost and worker throughput when the table holds many other jobs."""
 
 import time
 from collections.abc import Callable
@@ -8,30 +8,32 @@ from uuid import uuid4
 
 from django.db import connection
 
-from benchmarks.rows import fill
+from benchmarks.rows import insert_jobs
 from benchmarks.speed import state
-from benchmarks.speed.workers import workers
+from benchmarks.speed.workers import run_workers
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.states import Status
 from tests.support.query_plans import capture_query_plans
 
-# Claims of each form, of which the quickest counts: what else the machine does only adds.
-CLAIMS = 11
+# Each claim is timed this many times. The fastest counts, since other load only adds time.
+CLAIM_SAMPLES = 11
 
 
 class Backlog(NamedTuple):
-    """Rows that are in the table, and how a worker is told which to take.
+    """A scenario: the rows in the job table and the queues that the worker serves.
 
-    `fill`: adds them, given how many. `queues` and `exclude`: of the worker. `forms`: name
-    and the same two, of claims that are timed one by one.
+    `fill` inserts a given number of rows. `needs_ready_jobs` is true if the worker
+    can't claim any of them. `queues` and `exclude` are the worker's options.
+    `selections` holds the (name, queues, exclude) of each queue selection whose claim
+    is timed.
     """
 
     fill: Callable[[int], None]
-    few: bool
+    needs_ready_jobs: bool
     queues: str = "*"
     exclude: str = ""
-    forms: tuple[tuple[str, str, str], ...] = (
+    selections: tuple[tuple[str, str, str], ...] = (
         ("one queue", "default", ""),
         ("list", "default,more", ""),
         ("*", "*", ""),
@@ -39,8 +41,8 @@ class Backlog(NamedTuple):
     )
 
 
-def backlogs(size: int) -> dict[str, Backlog]:
-    """Return the backlogs by their names; `size`: rows of the large ones."""
+def get_backlogs(size: int) -> dict[str, Backlog]:
+    """Return the backlog scenarios by name. `size` is the row count of the large ones."""
     many, delayed = f"{size:,}", f"{size // 10:,}"
     spread = (
         ("one queue", "q7", ""),
@@ -49,81 +51,98 @@ def backlogs(size: int) -> dict[str, Backlog]:
         ("exclusion", "*", "q0,q1"),
     )
     return {
-        FEW: Backlog(lambda rows: None, few=True),
-        f"{many} waiting": Backlog(lambda rows: fill(rows, first=rows), few=False),
-        f"{many} in 50 queues of 3 priorities": Backlog(_spread, False, forms=spread),
-        f"{many} finished": Backlog(_finished, few=True),
-        f"{delayed} delayed, of higher priority": Backlog(_delayed, few=True),
+        BASELINE_BACKLOG: Backlog(lambda rows: None, needs_ready_jobs=True),
+        f"{many} waiting": Backlog(
+            lambda rows: insert_jobs(rows, first=rows), needs_ready_jobs=False
+        ),
+        f"{many} in 50 queues of 3 priorities": Backlog(
+            _fill_many_queues, False, selections=spread
+        ),
+        f"{many} finished": Backlog(_fill_finished, needs_ready_jobs=True),
+        f"{delayed} delayed, of higher priority": Backlog(
+            _fill_delayed, needs_ready_jobs=True
+        ),
         f"{many} in a queue that no worker takes": Backlog(
-            lambda rows: fill(rows, first=rows, queue="untaken", priority=100),
-            few=True,
+            lambda rows: insert_jobs(rows, first=rows, queue="untaken", priority=100),
+            needs_ready_jobs=True,
             exclude="untaken",
         ),
-        f"{many} in a paused queue": Backlog(_paused, few=True),
+        f"{many} in a paused queue": Backlog(_fill_paused_queue, needs_ready_jobs=True),
     }
 
 
-FEW = "few waiting"
+BASELINE_BACKLOG = "few waiting"
 
 
-def first_jobs(
-    entry: dict[str, Any], backlog: Backlog, size: int, count: int, options: list[str]
+def measure_first_jobs(
+    db_settings: dict[str, Any],
+    backlog: Backlog,
+    size: int,
+    count: int,
+    options: list[str],
 ) -> tuple[float, dict[str, float]]:
-    """Return how many a second of the first `count` jobs start, and what claims cost.
+    """Return the jobs per second over the first `count` jobs, and the cost of a claim.
 
-    Of each form the milliseconds, and the index entries and rows that are looked at.
-    There are `size` rows, and with `backlog.few` twice `count` that wait beside them.
+    The cost is given for each queue selection, in milliseconds and in rows and index
+    entries read. The table has `size` rows, plus about 2 * `count` ready jobs if
+    `backlog.needs_ready_jobs`.
     """
-    state.empty()
+    state.empty_tables()
     backlog.fill(size)
     claimed = max(count // 100, 1)
-    if backlog.few:
-        fill(2 * count + claimed * (CLAIMS + 1) * len(backlog.forms))
-    state.analyze(state.JOBS)
+    if backlog.needs_ready_jobs:
+        insert_jobs(2 * count + claimed * (CLAIM_SAMPLES + 1) * len(backlog.selections))
+    state.analyze(state.JOB_TABLE)
     costs = {}
-    for name, queues, exclude in backlog.forms:
+    for name, queues, exclude in backlog.selections:
         selection = QueueSelection.parse(queues, exclude)
-        costs[f"ms {name}"] = min(_claim(selection, claimed) for _ in range(CLAIMS))
-        # Which the machine's other work does not change.
-        with capture_query_plans("default") as seen:
-            _claim(selection, claimed)
-        costs[f"looks {name}"] = float(sum(one.rows_read for one in seen))
-    told = [f"--queues={backlog.queues}"]
-    told += [f"--exclude={backlog.exclude}"] * bool(backlog.exclude)
-    with workers([*options, *told], entry) as running:
+        costs[f"ms {name}"] = min(
+            _time_claim(selection, claimed) for _ in range(CLAIM_SAMPLES)
+        )
+        # Unlike the time, the number of rows read doesn't depend on the machine's load.
+        with capture_query_plans("default") as statements:
+            _time_claim(selection, claimed)
+        costs[f"rows read {name}"] = float(
+            sum(statement.rows_read for statement in statements)
+        )
+    queue_args = [f"--queues={backlog.queues}"]
+    queue_args += [f"--exclude={backlog.exclude}"] * bool(backlog.exclude)
+    with run_workers([*options, *queue_args], db_settings) as running:
         records = running.records
         running.wait_for(lambda: records.processes == 1)
-        began = records.go()
+        began = records.release_workers()
         running.wait_for(lambda: records.count >= count)
         ended = sorted(when for _, when in records.all())[count - 1]
     return count / ((ended - began) / 1e9), costs
 
 
-def _claim(selection: QueueSelection, limit: int) -> float:
-    """Return the milliseconds of a claim of `limit` jobs."""
+def _time_claim(selection: QueueSelection, limit: int) -> float:
+    """Claim `limit` jobs and return the elapsed milliseconds."""
     started = time.perf_counter()
-    found = Job.objects.claim(selection, limit, uuid4(), "benchmark").jobs
+    jobs = Job.objects.claim(selection, limit, uuid4(), "benchmark").jobs
     took = (time.perf_counter() - started) * 1000
-    assert len(found) == limit, (len(found), limit)
+    assert len(jobs) == limit, (len(jobs), limit)
     return took
 
 
-def _spread(rows: int) -> None:
+def _fill_many_queues(rows: int) -> None:
     queue = "CONCAT('q', n % 50)" if connection.vendor == "mysql" else "'q' || (n % 50)"
-    fill(rows, sql={"queue": queue, "priority": "n % 3 - 1"})
+    insert_jobs(rows, sql={"queue": queue, "priority": "n % 3 - 1"})
 
 
-def _finished(rows: int) -> None:
+def _fill_finished(rows: int) -> None:
     now = datetime.now(UTC)
     times = {"started_at": now, "last_attempted_at": now, "finished_at": now}
-    fill(rows, first=rows, status=Status.SUCCEEDED, attempts=1, result=None, **times)
+    insert_jobs(
+        rows, first=rows, status=Status.SUCCEEDED, attempts=1, result=None, **times
+    )
 
 
-def _delayed(rows: int) -> None:
+def _fill_delayed(rows: int) -> None:
     tomorrow = datetime.now(UTC) + timedelta(days=1)
-    fill(rows // 10, first=rows, run_at=tomorrow, priority=50)
+    insert_jobs(rows // 10, first=rows, run_at=tomorrow, priority=50)
 
 
-def _paused(rows: int) -> None:
-    fill(rows, first=rows, queue="paused", priority=100)
+def _fill_paused_queue(rows: int) -> None:
+    insert_jobs(rows, first=rows, queue="paused", priority=100)
     Queue.objects.pause("paused")

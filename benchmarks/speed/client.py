@@ -1,7 +1,7 @@
-"""A process that puts jobs into the table, and times it.
+"""Process that inserts jobs and times it: `python -m benchmarks.speed.client MEASURE COUNT`.
 
-`python -m benchmarks.speed.client MEASURE COUNT`: warms up, acts, and prints seconds. With
-`latency` it prints when each call had returned instead.
+Warms up, inserts the jobs and prints the elapsed seconds. For `latency` it prints the
+time at which each call returned instead.
 """
 
 import json
@@ -12,18 +12,18 @@ from datetime import UTC, datetime
 
 import django
 
-CHUNK = 1000
-# Past the count from which psycopg prepares a statement.
-WARM = 6
+BATCH_SIZE = 1000
+# The warm-up makes enough calls for psycopg to start preparing the statement.
+WARM_UP_CALLS = 6
 # Seconds between two dispatches to an idle worker.
-APART = 0.05
+DISPATCH_INTERVAL_SECONDS = 0.05
 
-One = Callable[[int], object]
-Many = Callable[[Iterable[int]], object]
+InsertOne = Callable[[int], object]
+InsertMany = Callable[[Iterable[int]], object]
 
 
-def actions() -> tuple[dict[str, One], dict[str, Many]]:
-    """Return what puts in one job of a number, and what puts in many, by measure."""
+def get_insert_functions() -> tuple[dict[str, InsertOne], dict[str, InsertMany]]:
+    """Return two dicts, keyed by measure: functions that insert one job, and that insert many."""
     from django.db import connection
 
     from benchmarks.floors import TABLE
@@ -49,64 +49,64 @@ def actions() -> tuple[dict[str, One], dict[str, Many]]:
             task="noop", queue="default", args=[number], run_at=now, created_at=now
         )
 
-    def same_row(number: int) -> None:
-        row(number).save(force_insert=True)  # which is what create() does
+    def create_job_row(number: int) -> None:
+        row(number).save(force_insert=True)  # This is what create() does.
 
-    def same_rows(numbers: Iterable[int]) -> None:
+    def bulk_create_job_rows(numbers: Iterable[int]) -> None:
         Job.objects.bulk_create(map(row, numbers))
 
-    def specs(task) -> Many:
+    def specs(task) -> InsertMany:
         return lambda numbers: Job.objects.dispatch_many(map(task.spec, numbers))
 
-    one: dict[str, One] = {
+    single_inserts: dict[str, InsertOne] = {
         "driver_one": lambda number: with_driver([number]),
         "orm_one": lambda number: FloorJob.objects.create(args={"number": number}),
-        "orm_job_one": same_row,
+        "orm_job_one": create_job_row,
         "dispatch_one": noop.dispatch,
         "dispatch_dedup_new": lambda number: noop.using(dedup=f"n{number}").dispatch(
             number
         ),
         "dispatch_dedup_skip": lambda number: noop.using(dedup="same").dispatch(number),
     }
-    many: dict[str, Many] = {
+    bulk_inserts: dict[str, InsertMany] = {
         "driver_many": with_driver,
         "orm_many": with_orm,
-        "orm_job_many": same_rows,
+        "orm_job_many": bulk_create_job_rows,
         "dispatch_many": specs(noop),
         "dispatch_many_real": specs(real),
         "dispatch_many_async": specs(anoop),
         "dispatch_many_atomic": specs(atomic_noop),
     }
-    return one, many
+    return single_inserts, bulk_inserts
 
 
 def main(measure: str, count: int) -> None:
-    """Act and print the seconds as JSON."""
+    """Insert `count` jobs and print the timing as JSON."""
     django.setup()
-    one, many = actions()
+    single_inserts, bulk_inserts = get_insert_functions()
     if measure == "latency":
-        print(json.dumps(apart(one["dispatch_one"], count)))
+        print(json.dumps(dispatch_at_intervals(single_inserts["dispatch_one"], count)))
         return
-    if measure in one:
-        for number in range(-WARM, 0):
-            one[measure](number)
+    if measure in single_inserts:
+        for number in range(-WARM_UP_CALLS, 0):
+            single_inserts[measure](number)
         started = time.perf_counter()
         for number in range(count):
-            one[measure](number)
+            single_inserts[measure](number)
     else:
         started = time.perf_counter()
-        for start in range(0, count, CHUNK):
-            many[measure](range(start, min(start + CHUNK, count)))
+        for start in range(0, count, BATCH_SIZE):
+            bulk_inserts[measure](range(start, min(start + BATCH_SIZE, count)))
     print(json.dumps(time.perf_counter() - started))
 
 
-def apart(dispatch: One, count: int) -> list[tuple[int, int]]:
-    """Dispatch some time apart; return (number, when the call had returned)."""
+def dispatch_at_intervals(dispatch: InsertOne, count: int) -> list[tuple[int, int]]:
+    """Dispatch jobs at intervals and return (job number, time the call returned) for each."""
     returned = []
     for number in range(count):
         dispatch(number)
         returned.append((number, time.monotonic_ns()))
-        time.sleep(APART)  # the pace itself is what is asked for
+        time.sleep(DISPATCH_INTERVAL_SECONDS)  # Let the worker become idle again.
     return returned
 
 

@@ -1,4 +1,4 @@
-"""The figures as a table for people and as JSON for programs."""
+"""Formats the benchmark results as a Markdown table or as JSON."""
 
 import json
 import os
@@ -8,33 +8,32 @@ from typing import Any
 
 import django
 
-from benchmarks.speed.backlog import FEW
-from benchmarks.speed.measures import Measured
+from benchmarks.speed.backlog import BASELINE_BACKLOG
+from benchmarks.speed.measures import Measurement
 
 
-def table(results: dict[str, list[Measured]]) -> str:
-    """Return the medians as a markdown table, beside the floor of the same kind.
+def format_table(results: dict[str, list[Measurement]]) -> str:
+    """Return a Markdown table of the medians and their ratios to the matching baseline.
 
-    What part of the floor it is: the median over the turns, each against its own floor.
+    The ratio is computed within each turn, and the table shows the median of those
+    ratios.
     """
-    lines = ["| measure | median | lowest to highest | of the floor | more |"]
+    lines = ["| measure | median | lowest to highest | ratio to baseline | details |"]
     lines.append("|---|---|---|---|---|")
     medians = {
-        name: statistics.median(one.value for one in runs)
+        name: statistics.median(run.value for run in runs)
         for name, runs in results.items()
     }
     for name, runs in results.items():
-        values = [one.value for one in runs]
+        values = [run.value for run in runs]
         unit = runs[0].unit
         ratio = ""
-        if unit == "jobs/s" and (floor := results.get(_floor(name))):
+        if unit == "jobs/s" and (floor := results.get(_baseline_name(name))):
             turns = zip(runs, floor, strict=True)
-            ratio = (
-                f"{statistics.median(one.value / its.value for one, its in turns):.2f}"
-            )
+            ratio = f"{statistics.median(run.value / base.value for run, base in turns):.2f}"
         more = ", ".join(
-            f"{_short(statistics.median(one.more[word] for one in runs))} {word}"
-            for word in runs[0].more
+            f"{_format_number(statistics.median(run.extra[key] for run in runs))} {key}"
+            for key in runs[0].extra
         )
         spread = f"{min(values):,.0f} to {max(values):,.0f}"
         lines.append(
@@ -44,15 +43,15 @@ def table(results: dict[str, list[Measured]]) -> str:
     return "\n".join(lines)
 
 
-def as_json(database: str, results: dict[str, list[Measured]]) -> str:
-    """Return every single figure, with what it was measured on."""
+def as_json(database: str, results: dict[str, list[Measurement]]) -> str:
+    """Return all individual results and a description of the machine as JSON."""
     return json.dumps(
-        {"machine": machine(database), "results": _plain(results)}, indent=1
+        {"machine": describe_machine(database), "results": _to_dicts(results)}, indent=1
     )
 
 
-def machine(database: str) -> dict[str, Any]:
-    """Return what a figure depends on beside the code."""
+def describe_machine(database: str) -> dict[str, Any]:
+    """Return the software versions, core count and load that the results depend on."""
     return {
         "database": database,
         "django": django.get_version(),
@@ -62,14 +61,14 @@ def machine(database: str) -> dict[str, Any]:
     }
 
 
-def _short(value: float) -> str:
+def _format_number(value: float) -> str:
     whole = value >= 100 or value.is_integer()
     return f"{value:,.{0 if whole else 1 if value >= 10 else 2}f}"
 
 
-def _floor(name: str) -> str:
+def _baseline_name(name: str) -> str:
     if name.startswith("first"):
-        return f"first jobs, {FEW}"
+        return f"first jobs, {BASELINE_BACKLOG}"
     if name.startswith("real"):
         return "real jobs, bare ORM"
     if name.startswith("drain"):
@@ -78,8 +77,8 @@ def _floor(name: str) -> str:
     return f"insert {'many' if many else 'one'}, bare ORM"
 
 
-def _plain(results: dict[str, list[Measured]]) -> dict[str, list[dict[str, Any]]]:
+def _to_dicts(results: dict[str, list[Measurement]]) -> dict[str, list[dict[str, Any]]]:
     return {
-        name: [{one.unit: one.value, **one.more} for one in runs]
+        name: [{run.unit: run.value, **run.extra} for run in runs]
         for name, runs in results.items()
     }

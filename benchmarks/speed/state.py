@@ -1,19 +1,19 @@
-"""The database between and during measures, as the benchmark's own connection sees it."""
+"""Helpers that reset and inspect the database from the benchmark's own connection."""
 
 from django.db import connection
 
 from benchmarks.floors import TABLE
 from django_leasequeue.models import Job, Queue
 
-JOBS = Job._meta.db_table
+JOB_TABLE = Job._meta.db_table
 _UNFINISHED = {
-    JOBS: f"SELECT 1 FROM {JOBS} WHERE status IN ('pending', 'running') LIMIT 1",
+    JOB_TABLE: f"SELECT 1 FROM {JOB_TABLE} WHERE status IN ('pending', 'running') LIMIT 1",
     TABLE: f"SELECT 1 FROM {TABLE} WHERE status <> 2 LIMIT 1",
 }
 
 
-def empty() -> None:
-    """Remove all jobs of both kinds, and pauses."""
+def empty_tables() -> None:
+    """Delete all jobs, including the baseline's, and all queue pauses."""
     for table in _UNFINISHED:
         if connection.vendor == "sqlite":
             fetch(f"DELETE FROM {table}")
@@ -23,18 +23,18 @@ def empty() -> None:
 
 
 def analyze(table: str) -> None:
-    """Have the planner look at a table that has just been filled."""
-    words = "ANALYZE TABLE" if connection.vendor == "mysql" else "ANALYZE"
-    fetch(f"{words} {table}")
+    """Update the planner statistics of a table that has just been filled."""
+    command = "ANALYZE TABLE" if connection.vendor == "mysql" else "ANALYZE"
+    fetch(f"{command} {table}")
 
 
-def unfinished(table: str) -> bool:
-    """Whether a job of the table has not ended."""
+def has_unfinished_jobs(table: str) -> bool:
+    """Return whether the table contains an unfinished job."""
     return bool(fetch(_UNFINISHED[table]))
 
 
-def counters() -> dict[str, float]:
-    """Return what the server has counted since its start: statements, bytes of WAL."""
+def read_counters() -> dict[str, float]:
+    """Return the server's cumulative statement count and WAL bytes, where available."""
     if connection.vendor == "postgresql":
         (row,) = fetch("SELECT pg_current_wal_insert_lsn() - '0/0'")
         return {"WAL bytes": float(row[0]), **_statements()}
@@ -52,14 +52,14 @@ def _statements() -> dict[str, float]:
     return {"statements": float(row[0])}
 
 
-def per_job(before: dict[str, float], count: int) -> dict[str, float]:
-    """Return what was counted since `before`, for each of `count` jobs."""
-    now = counters()
+def counters_per_job(before: dict[str, float], count: int) -> dict[str, float]:
+    """Return the increase of each server counter since `before`, divided by `count` jobs."""
+    now = read_counters()
     return {name: (now[name] - before[name]) / count for name in before}
 
 
 def server_version() -> str:
-    """Return the version of the database."""
+    """Return the version of the database server."""
     if connection.vendor == "postgresql":
         return fetch("SHOW server_version")[0][0].split()[0]
     name = "sqlite_version" if connection.vendor == "sqlite" else "version"
@@ -67,7 +67,7 @@ def server_version() -> str:
 
 
 def fetch(sql: str, parameters=None) -> list:
-    """Return the rows of a statement; none if it returns none."""
+    """Execute a statement and return its rows, or an empty list if it has no result set."""
     with connection.cursor() as cursor:
         cursor.execute(sql, parameters)
         return list(cursor.fetchall()) if cursor.description else []

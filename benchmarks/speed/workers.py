@@ -1,4 +1,4 @@
-"""The worker processes of one measurement."""
+"""Starts, monitors and stops the worker processes of one measurement."""
 
 import contextlib
 import os
@@ -12,49 +12,53 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.database import ROOT, environment
-from benchmarks.record import Records
+from benchmarks.record import StartRecords
 from django_leasequeue import clock
 
-# Seconds until a wait is given up: the machine may be busy, but not for that long.
-PATIENCE = 300.0
-_STOPPING = 30.0
+# Seconds before a wait times out. This is generous, because the machine may be busy.
+WAIT_TIMEOUT_SECONDS = 300.0
+_STOP_TIMEOUT_SECONDS = 30.0
 
 
-class NotReady(Exception):
-    """Workers did not do what they were waited for; the message ends with their log."""
+class WorkersNotReady(Exception):
+    """A worker exited or a wait timed out. The message ends with the workers' log."""
 
 
-class Workers:
-    """Workers that have been started, and what they have run so far."""
+class RunningWorkers:
+    """A set of running worker processes and the records of the jobs that they have started."""
 
-    def __init__(self, folder: Path, processes: list[subprocess.Popen]) -> None:
-        self.records = Records(folder)
-        self._folder, self._processes = folder, processes
+    def __init__(self, directory: Path, processes: list[subprocess.Popen]) -> None:
+        self.records = StartRecords(directory)
+        self._directory, self._processes = directory, processes
 
     @property
     def pids(self) -> list[int]:
-        """The processes that have been started; those may have started more."""
+        """The PIDs of the started processes, not including their children."""
         return [process.pid for process in self._processes]
 
     def wait_for(
-        self, condition: Callable[[], bool], seconds: float = PATIENCE
+        self, condition: Callable[[], bool], seconds: float = WAIT_TIMEOUT_SECONDS
     ) -> None:
-        """Return once the condition holds. Raises NotReady."""
-        ends = clock.now() + seconds
+        """Wait until `condition()` is true. Raise WorkersNotReady on timeout or if a
+        worker exits.
+        """
+        deadline = clock.now() + seconds
         while not condition():
-            died = [one for one in self._processes if one.poll() is not None]
-            if died or clock.now() > ends:
-                log = (self._folder / "log").read_text(errors="replace")
-                raise NotReady(f"The workers are not ready:\n{log[-3000:]}")
+            died = [
+                process for process in self._processes if process.poll() is not None
+            ]
+            if died or clock.now() > deadline:
+                log = (self._directory / "log").read_text(errors="replace")
+                raise WorkersNotReady(f"The workers are not ready:\n{log[-3000:]}")
             time.sleep(0.002)
 
     def memory(self) -> int:
-        """Return the resident bytes of all processes of the workers' sessions."""
+        """Return the total resident memory of the workers and their children, in bytes."""
         pages = sum(int(fields[21]) for fields in self._stats())
         return pages * os.sysconf("SC_PAGE_SIZE")
 
     def cpu_seconds(self) -> float:
-        """Return the user and system time that those processes have used."""
+        """Return the total user and system CPU time of the workers and their children."""
         ticks = sum(int(fields[11]) + int(fields[12]) for fields in self._stats())
         return ticks / os.sysconf("SC_CLK_TCK")
 
@@ -68,22 +72,24 @@ class Workers:
 
 
 @contextlib.contextmanager
-def workers(
+def run_workers(
     module: list[str],
-    entry: dict[str, Any],
+    db_settings: dict[str, Any],
     count: int = 1,
-    more: dict[str, str] | None = None,
-) -> Iterator[Workers]:
-    """Start `count` processes of a module on the database; stop them at the end.
+    extra_env: dict[str, str] | None = None,
+) -> Iterator[RunningWorkers]:
+    """Start `count` processes of a module on the given database, and stop them on exit.
 
-    `more`: variables of their environment.
+    `extra_env` holds additional environment variables.
     """
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        variables = environment(entry, **{**(more or {}), "BENCHMARK_FOLDER": name})
+        directory = Path(name)
+        variables = environment(
+            db_settings, **{**(extra_env or {}), "BENCHMARK_FOLDER": name}
+        )
         processes = []
         try:
-            with (folder / "log").open("wb") as log:
+            with (directory / "log").open("wb") as log:
                 processes += [
                     subprocess.Popen(
                         [sys.executable, "-m", *module],
@@ -96,18 +102,18 @@ def workers(
                     )
                     for _ in range(count)
                 ]
-            yield Workers(folder, processes)
+            yield RunningWorkers(directory, processes)
         finally:
             for process in processes:
                 _stop(process)
 
 
 def _stop(process: subprocess.Popen) -> None:
-    # A benchmark's worker has nothing to lose, and a whole session may belong to it.
+    # Signal the whole process group to stop the children too; benchmark jobs are disposable.
     with contextlib.suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGTERM)
     try:
-        process.wait(_STOPPING)
+        process.wait(_STOP_TIMEOUT_SECONDS)
     except subprocess.TimeoutExpired:
         os.killpg(process.pid, signal.SIGKILL)
         process.wait()

@@ -1,1 +1,1 @@
-"""Many processes tick one schedule, and some are killed."""
+"""Stress test in which several schedulers fire one schedule while some are killed."""

@@ -1,9 +1,9 @@
-"""Exactly one job of each tick: `python -m benchmarks.ticking --db postgres --kill`.
+"""Check that each tick creates one job: `python -m benchmarks.ticking --db postgres --kill`.
 
-Eight processes tick one schedule of a second for a minute on a private, durable server. With
---kill one of them, at random, dies of SIGKILL about every two seconds, and another takes its
-place. Prints figures for docs/performance.md, and exits with 1 if a tick has no job or
-two.
+Eight scheduler processes share a schedule that fires every second, for a minute, on a
+temporary, durable server. With --kill, a random process is killed with SIGKILL and
+replaced about every two seconds. Prints figures for docs/performance.md, and exits with
+status 1 if a tick (a scheduled time) has no job or more than one.
 """
 
 import os
@@ -13,23 +13,23 @@ import time
 import django
 
 from benchmarks import database
-from benchmarks.options import parser_of
-from benchmarks.ticking.schedulers import Schedulers, verdict
+from benchmarks.options import create_parser
+from benchmarks.ticking.schedulers import SchedulerProcesses, check_ticks
 from django_leasequeue import clock
 from tests.support.databases import servers
 
 
 def main(arguments=None):
-    """Tick; returns the exit code."""
-    parser = parser_of("ticking", __doc__)
-    parser.add_argument("--db", choices=database.KINDS, default="sqlite")
+    """Run the stress test and return the exit code."""
+    parser = create_parser("ticking", __doc__)
+    parser.add_argument("--db", choices=database.DATABASE_KINDS, default="sqlite")
     parser.add_argument("--processes", type=int, default=8)
     parser.add_argument("--seconds", type=float, default=60)
     parser.add_argument("--kill", action="store_true")
     options = parser.parse_args(arguments)
     servers.stop_on_signals()
-    with database.database(options.db) as entry:
-        env = database.environment(entry)
+    with database.temporary_database(options.db) as db_settings:
+        env = database.environment(db_settings)
         os.environ.update(env)
         django.setup()
         return _run(options, env)
@@ -38,23 +38,23 @@ def main(arguments=None):
 def _run(options, env):
     from benchmarks.ticking import schedule
     from django_leasequeue.models import Job, Schedule
-    from django_leasequeue.schedules.firing import with_read_time
+    from django_leasequeue.schedules.firing import annotate_read_time
 
-    schedule.create("noop", [1])
+    schedule.create_every_second("noop", [1])
     began = clock.now()
-    schedulers = Schedulers(options.processes, env)
+    schedulers = SchedulerProcesses(options.processes, env)
     try:
         schedulers.wait_until_ticking()
         starting = clock.now() - began
         schedulers.run(options.seconds, 2.0 if options.kill else None)
-        # Those that still start have to make what has passed.
-        over = with_read_time(Schedule.objects.all()).get().read_at
-        while Schedule.objects.filter(next_tick__lte=over).exists():
+        # Some schedulers may still be starting, so wait until all past ticks have their jobs.
+        ended_at = annotate_read_time(Schedule.objects.all()).get().read_at
+        while Schedule.objects.filter(next_tick__lte=ended_at).exists():
             time.sleep(0.1)
     finally:
         schedulers.close()
     jobs = list(Job.objects.values_list("tick", "created_at"))
-    wrong, late = verdict(Schedule.objects.get(), jobs, starting + 1)
+    problems, late = check_ticks(Schedule.objects.get(), jobs, starting + 1)
     cells = (
         options.db,
         options.processes,
@@ -63,11 +63,11 @@ def _run(options, env):
         len(jobs),
         f"{late[0] * 1000:.0f}",
         f"{late[1] * 1000:.0f}",
-        len(wrong),
+        len(problems),
     )
     print("| " + " | ".join(map(str, cells)) + " |")
-    print("\n".join(wrong))
-    return 1 if wrong else 0
+    print("\n".join(problems))
+    return 1 if problems else 0
 
 
 if __name__ == "__main__":

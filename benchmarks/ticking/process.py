@@ -1,4 +1,4 @@
-"""A process that makes ticks and nothing else, until its standard input ends."""
+"""A process that runs only a scheduler, until its standard input is closed."""
 
 import sys
 
@@ -6,7 +6,7 @@ import django
 
 
 def main():
-    """Tick, and say so once it is about to."""
+    """Start a scheduler, print "ticking", and stop when stdin is closed."""
     django.setup()
     from django_leasequeue.schedules.scheduler import Scheduler
     from django_leasequeue.tasks import registry

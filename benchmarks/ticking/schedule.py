@@ -1,4 +1,4 @@
-"""The schedules that are ticked."""
+"""Creates Schedule rows for the benchmarks."""
 
 from django.db import connection
 
@@ -7,8 +7,8 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Schedule
 
 
-def create(task, args):
-    """Store a schedule of a second that makes each of its ticks, however late."""
+def create_every_second(task, args):
+    """Create a schedule that fires every second and catches up on missed ticks."""
     rule = every(
         seconds=1, missed="all", cap=1000, overlap="allow", name="s", args=args
     )
@@ -17,9 +17,11 @@ def create(task, args):
 
 
 def copy_schedule(schedule, count):
-    """Store so many copies of a schedule, named "NAME:0" and so on, by one statement."""
-    fields = [one for one in Schedule._meta.fields if one.name not in ("id", "name")]
-    columns = ", ".join(connection.ops.quote_name(one.column) for one in fields)
+    """Insert `count` copies of a schedule, named "NAME:0" and so on, in one statement."""
+    fields = [
+        field for field in Schedule._meta.fields if field.name not in ("id", "name")
+    ]
+    columns = ", ".join(connection.ops.quote_name(field.column) for field in fields)
     digits = " UNION ALL ".join(f"SELECT {digit} AS n" for digit in range(10))
     places = range(len(str(count)))
     tables = ", ".join(f"({digits}) d{place}" for place in places)

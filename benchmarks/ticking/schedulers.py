@@ -1,4 +1,4 @@
-"""The processes that tick, and what they have made of it."""
+"""Runs scheduler processes and checks the jobs that they created."""
 
 import random
 import subprocess
@@ -13,8 +13,8 @@ from django_leasequeue import clock
 SECOND = timedelta(seconds=1)
 
 
-class Schedulers:
-    """So many processes, in the environment `env`; `close()` ends them."""
+class SchedulerProcesses:
+    """A set of `count` scheduler processes with the environment `env`. `close()` stops them."""
 
     def __init__(self, count, env):
         self._env = env
@@ -31,65 +31,72 @@ class Schedulers:
         )
 
     def wait_until_ticking(self):
-        """Return once each of them is."""
+        """Wait until every process has started its scheduler."""
         for process in self._processes:
-            assert process.stdout.readline(), "A process ended before it ticked."
+            assert process.stdout.readline(), (
+                "A process exited before its scheduler started."
+            )
 
-    def run(self, seconds, kill_every=None, *, replaced=True):
-        """Let them tick for so long; kill one at random about every `kill_every` seconds.
+    def run(self, seconds, kill_every=None, *, replace_killed=True):
+        """Run for `seconds`, killing a random process about every `kill_every` seconds.
 
-        `replaced`: whether another takes its place; else the last one is spared.
+        If `replace_killed` is true, each killed process is replaced. Otherwise the last
+        one is spared.
         """
-        ends = clock.now() + seconds
-        while (left := ends - clock.now()) > 0:
+        deadline = clock.now() + seconds
+        while (remaining := deadline - clock.now()) > 0:
             if kill_every is None:
-                time.sleep(left)
+                time.sleep(remaining)
                 return
-            time.sleep(min(left, random.uniform(0, 2 * kill_every)))
-            if not replaced and len(self._processes) == 1:
+            time.sleep(min(remaining, random.uniform(0, 2 * kill_every)))
+            if not replace_killed and len(self._processes) == 1:
                 return
             self._kill(random.randrange(len(self._processes)))
-            if replaced:
+            if replace_killed:
                 self._processes.append(self._start())
 
-    def _kill(self, place):
-        process = self._processes.pop(place)
+    def _kill(self, index):
+        process = self._processes.pop(index)
         process.kill()
-        self._end(process)
+        self._wait_for_exit(process)
         self.killed += 1
 
     def close(self):
-        """Let them end after the tick at hand."""
+        """Stop the processes gracefully and wait for them to exit."""
         for process in self._processes:
             process.stdin.close()
         for process in self._processes:
-            self._end(process)
+            self._wait_for_exit(process)
 
-    def _end(self, process):
+    def _wait_for_exit(self, process):
         process.wait(180)
         process.stdin.close()
         process.stdout.close()
 
 
-def verdict(schedule, jobs, after=0.0):
-    """Return what is wrong with the ticks of a schedule of seconds, and how late each was.
+def check_ticks(schedule, jobs, startup_seconds=0.0):
+    """Check the jobs of a one-second schedule. Return (problems, (median delay, max delay)).
 
-    `jobs`: (tick, created_at) of all its jobs. Those of the first `after` seconds, while the
-    processes start, are not counted as late.
+    `jobs` holds the (tick, created_at) of all the schedule's jobs. The delays leave out
+    the first `startup_seconds`, during which the processes start.
     """
     first = schedule.created_at.replace(microsecond=0) + SECOND
     number = (schedule.last_tick - first) // SECOND + 1
     expected = [first + n * SECOND for n in range(number)]
     ticks = sorted(tick for tick, _ in jobs)
-    wrong = []
+    problems = []
     if len(set(ticks)) < len(ticks):
-        wrong.append(f"{len(ticks) - len(set(ticks))} ticks have two jobs.")
+        problems.append(f"{len(ticks) - len(set(ticks))} ticks have two jobs.")
     if set(expected) != set(ticks):
-        wrong.append(f"These are missing or too many: {set(expected) ^ set(ticks)}.")
+        problems.append(f"Missing or unexpected ticks: {set(expected) ^ set(ticks)}.")
     if schedule.fired != len(ticks):
-        wrong.append(f"It counted {schedule.fired} jobs of {len(ticks)}.")
-    started = first + timedelta(seconds=after)
+        problems.append(
+            f"The schedule counted {schedule.fired} jobs, but {len(ticks)} exist."
+        )
+    started = first + timedelta(seconds=startup_seconds)
     late = sorted(
-        (made - tick).total_seconds() for tick, made in jobs if tick > started
+        (created_at - tick).total_seconds()
+        for tick, created_at in jobs
+        if tick > started
     )
-    return wrong, (median(late), late[-1]) if late else (0, 0)
+    return problems, (median(late), late[-1]) if late else (0, 0)

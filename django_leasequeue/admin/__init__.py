@@ -2,7 +2,7 @@
 
 from django.contrib import admin
 
-from django_leasequeue.admin.dashboard import DashboardEntry
+from django_leasequeue.admin.dashboard import DashboardIndexLinkAdmin
 from django_leasequeue.admin.jobs import JobAdmin
 from django_leasequeue.admin.queues import QueueAdmin
 from django_leasequeue.admin.schedules import ScheduleAdmin
@@ -12,7 +12,7 @@ from django_leasequeue.models.queue import Dashboard
 
 __all__ = ["JobAdmin", "QueueAdmin", "ScheduleAdmin", "WorkerAdmin"]
 
-admin.site.register(Dashboard, DashboardEntry)
+admin.site.register(Dashboard, DashboardIndexLinkAdmin)
 admin.site.register(Job, JobAdmin)
 admin.site.register(Queue, QueueAdmin)
 admin.site.register(Schedule, ScheduleAdmin)

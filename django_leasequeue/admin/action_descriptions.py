@@ -12,14 +12,13 @@ from django.contrib.admin.models import CHANGE, DELETION
 from django.utils.translation import gettext, ngettext_lazy
 from django.utils.translation import gettext_lazy as _
 
-from django_leasequeue.admin.base import JobRow
-from django_leasequeue.admin.change_form import ChangeForm
+from django_leasequeue.admin.base import AnnotatedJob
+from django_leasequeue.admin.change_form import JobChangeForm
 from django_leasequeue.jobs import actions
 from django_leasequeue.states import FINAL, Status
 
-# The ids of the jobs that an action processed, grouped by outcome (a key of
-# `JobAction.result_messages`). Each id maps to the id of the job it conflicted with, or
-# to None.
+# Type of an action's result: {outcome: {job id: id of the conflicting job, or None}}.
+# An outcome is a key of `JobAction.result_messages`, such as "cancelled".
 JobIdsByOutcome = dict[str, dict[int, int | None]]
 
 
@@ -28,28 +27,30 @@ class JobAction:
     """An admin action on jobs, with the messages shown before and after it runs.
 
     - `name` is used in the action's URL and in the name of its permission method.
-    - `menu_label` is its label in the change list's action menu.
-    - `effects` describes, for each status, what the action would do to a job.
+    - `action_menu_label` is its label in the change list's action menu.
+    - `effect_descriptions_by_status` describes what the action would do to a job.
     - `result_messages` maps each field of the action's result to the message shown for
       the jobs in that field.
     """
 
     name: str
     action: actions.Action
-    menu_label: Any
+    action_menu_label: Any
     title: Any
-    effects: Mapping[str, Any]
+    effect_descriptions_by_status: Mapping[str, Any]
     result_messages: Mapping[str, Any]
-    # An extra test, besides the status, of whether the action applies to a job.
-    applies_to: Callable[[Any], bool] = lambda job: True
-    # True if the action applies only to the run that the user saw, not to a later run
-    # of the job. The queryset method then also receives `claims`, the claim count by
-    # job id.
-    targets_displayed_run: bool = False
-    # The form for an action that needs input. Its `changes` are passed to the queryset method.
-    form: type[ChangeForm] | None = None
+    # An extra condition, besides the job's status, for showing the action's button on a
+    # job's page.
+    is_applicable_to_job: Callable[[Any], bool] = lambda job: True
+    # If True, skip jobs that a worker has claimed again since the confirmation page was
+    # shown. To detect them, the queryset method receives each job's claim count in its
+    # `claims` argument.
+    skips_jobs_claimed_again: bool = False
+    # The form class, if the action needs input from the user. The form's `changes`
+    # become keyword arguments of the queryset method.
+    form: type[JobChangeForm] | None = None
     # The `action_flag` of the admin's LogEntry: CHANGE or DELETION.
-    log_flag: int = CHANGE
+    log_entry_action_flag: int = CHANGE
 
     @property
     def label(self) -> str:
@@ -58,7 +59,7 @@ class JobAction:
 
     def apply(self, jobs: Any, **options: Any) -> JobIdsByOutcome:
         """Apply the action to a queryset of jobs and return the job ids by outcome."""
-        result = getattr(jobs, self.action.method)(**options)
+        result = getattr(jobs, self.action.method_name)(**options)
         return {
             outcome: ids if isinstance(ids, dict) else dict.fromkeys(ids)
             for outcome, ids in result._asdict().items()
@@ -66,28 +67,33 @@ class JobAction:
         }
 
     def get_log_message(self, outcome: str) -> str:
-        """Return the admin log message for an outcome, or "" if it leaves jobs unchanged."""
+        """Return the admin log message for an outcome, such as "cancelled".
+
+        Return "" for outcomes that mean the job was not changed.
+        """
         return (
-            self.action.reports[outcome].log_message
-            if outcome in self.action.reports
+            self.action.messages_by_field[outcome].log_message
+            if outcome in self.action.messages_by_field
             else ""
         )
 
 
-def _is_delayed(job: JobRow) -> bool:
+def _is_delayed(job: AnnotatedJob) -> bool:
     return job.run_at > job.read_at
 
 
-def _has_no_open_dedup_window(job: JobRow) -> bool:
+def _no_longer_blocks_duplicates(job: AnnotatedJob) -> bool:
+    """Return True unless the job blocks duplicates until a time in the future."""
     window_is_closed = job.dedup_until is None or job.dedup_until <= job.read_at
     return job.dedup_id is None or window_is_closed
 
 
-_FINISHED_EFFECTS: dict[str, Any] = dict.fromkeys(
+_ALREADY_FINISHED_DESCRIPTIONS: dict[str, Any] = dict.fromkeys(
     FINAL, _("not changed: already finished")
 )
-# Result messages shared by all actions. Some actions override "busy" with more detail.
-_COMMON_MESSAGES = {
+# Result messages shared by all actions. Some actions replace the "busy" message with a
+# more detailed one.
+_COMMON_RESULT_MESSAGES = {
     "busy": ngettext_lazy(
         "%(count)d job was not changed, since another transaction has locked it; try again: "
         "%(jobs)s.",
@@ -114,18 +120,18 @@ _COMMON_MESSAGES = {
     ),
 }
 
-CANCEL = JobAction(
+CANCEL_ACTION = JobAction(
     name="cancel",
     action=actions.CANCEL,
-    menu_label=_("Cancel the selected jobs"),
+    action_menu_label=_("Cancel the selected jobs"),
     title=_("Cancel jobs?"),
-    effects={
+    effect_descriptions_by_status={
         Status.PENDING: _("will be cancelled immediately"),
         Status.RUNNING: _(
             "will be asked to stop; a task that does not check for cancellation runs to "
             "completion"
         ),
-        **_FINISHED_EFFECTS,
+        **_ALREADY_FINISHED_DESCRIPTIONS,
     },
     result_messages={
         "cancelled": ngettext_lazy(
@@ -141,15 +147,15 @@ CANCEL = JobAction(
             "%(count)d jobs were not changed, since they had already finished: %(jobs)s.",
             "count",
         ),
-        **_COMMON_MESSAGES,
+        **_COMMON_RESULT_MESSAGES,
     },
 )
-RETRY = JobAction(
+RETRY_ACTION = JobAction(
     name="retry",
     action=actions.RETRY,
-    menu_label=_("Run the selected jobs again"),
+    action_menu_label=_("Run the selected jobs again"),
     title=_("Run jobs again?"),
-    effects={
+    effect_descriptions_by_status={
         Status.PENDING: _("not changed: pending"),
         Status.RUNNING: _("not changed: running"),
         **dict.fromkeys(FINAL, _("will run again, with its attempts reset")),
@@ -172,7 +178,7 @@ RETRY = JobAction(
             "%(count)d jobs were not changed, since they are pending or running: %(jobs)s.",
             "count",
         ),
-        **_COMMON_MESSAGES,
+        **_COMMON_RESULT_MESSAGES,
         "busy": ngettext_lazy(
             "%(count)d job was not changed, since another transaction has locked it or its dedup "
             "id; try again: %(jobs)s.",
@@ -182,15 +188,15 @@ RETRY = JobAction(
         ),
     },
 )
-RUN = JobAction(
+RUN_NOW_ACTION = JobAction(
     name="run",
     action=actions.RUN_NOW,
-    menu_label=_("Run the selected delayed jobs now"),
+    action_menu_label=_("Run the selected delayed jobs now"),
     title=_("Run delayed jobs now?"),
-    effects={
+    effect_descriptions_by_status={
         Status.PENDING: _("will become due now, if it is delayed"),
         Status.RUNNING: _("not changed: running"),
-        **_FINISHED_EFFECTS,
+        **_ALREADY_FINISHED_DESCRIPTIONS,
     },
     result_messages={
         "made_due": ngettext_lazy(
@@ -206,22 +212,22 @@ RUN = JobAction(
             "%(count)d jobs were not changed, since they are running or finished: %(jobs)s.",
             "count",
         ),
-        **_COMMON_MESSAGES,
+        **_COMMON_RESULT_MESSAGES,
     },
-    applies_to=_is_delayed,
+    is_applicable_to_job=_is_delayed,
 )
-CHANGE_JOBS = JobAction(
+MODIFY_ACTION = JobAction(
     # The name can't be "change", since Django uses that in the URL of a job's page.
     name="modify",
     action=actions.CHANGE,
-    menu_label=_("Change the selected pending jobs"),
+    action_menu_label=_("Change the selected pending jobs"),
     title=_("Change jobs?"),
-    effects={
+    effect_descriptions_by_status={
         Status.PENDING: _(
             "will get the values that you enter below, and keep its other values"
         ),
         Status.RUNNING: _("not changed: running"),
-        **_FINISHED_EFFECTS,
+        **_ALREADY_FINISHED_DESCRIPTIONS,
     },
     result_messages={
         "changed": ngettext_lazy(
@@ -239,24 +245,24 @@ CHANGE_JOBS = JobAction(
             "queue: %(jobs)s.",
             "count",
         ),
-        "not_waiting": RUN.result_messages["not_waiting"],
-        **_COMMON_MESSAGES,
-        "busy": RETRY.result_messages["busy"],
+        "not_waiting": RUN_NOW_ACTION.result_messages["not_waiting"],
+        **_COMMON_RESULT_MESSAGES,
+        "busy": RETRY_ACTION.result_messages["busy"],
     },
-    form=ChangeForm,
+    form=JobChangeForm,
 )
-RELEASE = JobAction(
+RELEASE_ACTION = JobAction(
     name="release",
     action=actions.RELEASE,
-    menu_label=_("Release the selected jobs from their workers"),
+    action_menu_label=_("Release the selected jobs from their workers"),
     title=_("Release jobs from their workers?"),
-    effects={
+    effect_descriptions_by_status={
         Status.PENDING: _("not changed: pending"),
         Status.RUNNING: _(
             "will be released from its worker and requeued, or cancelled if that was requested. "
             "Until the worker notices, the job may run twice at the same time"
         ),
-        **_FINISHED_EFFECTS,
+        **_ALREADY_FINISHED_DESCRIPTIONS,
     },
     result_messages={
         "released": ngettext_lazy(
@@ -279,16 +285,16 @@ RELEASE = JobAction(
             "%(count)d jobs were not changed, since workers have claimed them again: %(jobs)s.",
             "count",
         ),
-        **_COMMON_MESSAGES,
+        **_COMMON_RESULT_MESSAGES,
     },
-    targets_displayed_run=True,
+    skips_jobs_claimed_again=True,
 )
-REMOVE = JobAction(
+REMOVE_ACTION = JobAction(
     name="remove",
     action=actions.DELETE,
-    menu_label=_("Delete the selected jobs"),
+    action_menu_label=_("Delete the selected jobs"),
     title=_("Delete jobs?"),
-    effects={
+    effect_descriptions_by_status={
         Status.PENDING: _("will be deleted without running"),
         Status.RUNNING: _("not changed: running"),
         **dict.fromkeys(
@@ -309,7 +315,7 @@ REMOVE = JobAction(
             "%(count)d jobs were not deleted, since their dedup windows are still open: %(jobs)s.",
             "count",
         ),
-        **_COMMON_MESSAGES,
+        **_COMMON_RESULT_MESSAGES,
         "busy": ngettext_lazy(
             "%(count)d job was not deleted, since it is locked, or is still referenced by "
             "followers or other models; try again: %(jobs)s.",
@@ -318,6 +324,6 @@ REMOVE = JobAction(
             "count",
         ),
     },
-    applies_to=_has_no_open_dedup_window,
-    log_flag=DELETION,
+    is_applicable_to_job=_no_longer_blocks_duplicates,
+    log_entry_action_flag=DELETION,
 )

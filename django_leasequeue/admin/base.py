@@ -22,13 +22,14 @@ from django.http import HttpRequest
 from django.urls import reverse
 from django.utils.functional import cached_property
 
-from django_leasequeue.fields import NOW
+from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs.obstacles import Obstacle
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 
 # Maximum rows in the job list. That is 100 pages, and the last still loads in milliseconds.
 MAX_LISTED_JOBS = 10_000
-# Django 6.1 and later render breadcrumbs as an <ol>. breadcrumbs.html follows suit.
+# Django 6.1 and later render breadcrumbs as an <ol>. The app's breadcrumbs.html
+# template uses this flag to match Django's markup.
 BREADCRUMBS_USE_LIST_MARKUP = django.VERSION >= (6, 1)
 logger = logging.getLogger("django_leasequeue.admin")
 
@@ -39,21 +40,21 @@ class CappedPaginator(Paginator):  # type: ignore[type-arg]
     @cached_property
     def count(self) -> int:
         """The number of rows, capped at MAX_LISTED_JOBS."""
-        return min(self._capped_count, MAX_LISTED_JOBS)
+        return min(self._row_count_up_to_limit, MAX_LISTED_JOBS)
 
     @property
     def is_truncated(self) -> bool:
         """True if there are more rows than the pages can show."""
-        return self._capped_count > MAX_LISTED_JOBS
+        return self._row_count_up_to_limit > MAX_LISTED_JOBS
 
     @cached_property
-    def _capped_count(self) -> int:
+    def _row_count_up_to_limit(self) -> int:
         # Order by primary key, since a sequential scan would have to skip all deleted rows.
         rows = cast(QuerySet[Any], self.object_list).order_by("-pk").values("pk")
         return rows[: MAX_LISTED_JOBS + 1].count()
 
 
-class ListedFieldsChangeList(ChangeList):
+class OnlyListedFieldsChangeList(ChangeList):
     """A ChangeList that fetches only the columns in the ModelAdmin's `listed_fields`."""
 
     model_admin: "ReadOnlyAdmin"  # pyright: ignore[reportIncompatibleVariableOverride]
@@ -65,8 +66,11 @@ class ListedFieldsChangeList(ChangeList):
         return rows.only(*self.model_admin.listed_fields)
 
 
-class UnfoldActionForm(ActionForm):
-    """Django's ActionForm, plus the attribute that django-unfold needs to show its button."""
+class UnfoldThemeActionForm(ActionForm):
+    """Django's ActionForm, made compatible with the django-unfold admin theme.
+
+    The theme shows the submit button only if the select has an `x-model` attribute.
+    """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -78,15 +82,17 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
     # The columns that the change list loads. All others are deferred.
     listed_fields: tuple[str, ...] = ()
-    # Columns that URL parameters may not filter on, as that would leak hidden values.
+    # Columns that URL parameters may not filter on. Such a filter would let users guess
+    # values that they aren't allowed to see.
     hidden: Collection[str] = ()
-    # Count all rows by default, so that "select all" shows how many rows an action will change.
+    # Use Django's uncapped paginator by default, so that "select all" shows the true
+    # number of rows that an action will change.
     paginator = Paginator
     # The full result count and the facet counts would both scan the whole table.
     show_full_result_count = False
     show_facets = admin.ShowFacets.NEVER
     actions: Any = None
-    action_form = UnfoldActionForm
+    action_form = UnfoldThemeActionForm
 
     class Media:
         css = {"all": ["leasequeue/admin.css"]}
@@ -96,7 +102,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         return False
 
     def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Return False: editing a row in a form would bypass the job's lease."""
+        """Return False: saving a form could overwrite changes made by a running worker."""
         return False
 
     def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
@@ -116,11 +122,11 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         Read from the primary database. A replica may lag, and users decide on actions
         based on what the page shows.
         """
-        rows = super().get_queryset(request).annotate(read_at=NOW)
+        rows = super().get_queryset(request).annotate(read_at=DATABASE_NOW)
         return rows.using(router.db_for_write(self.model))
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
-        return ListedFieldsChangeList
+        return OnlyListedFieldsChangeList
 
     def get_changelist_instance(self, request: HttpRequest) -> ChangeList:
         """Return the ChangeList with its results already fetched.
@@ -158,7 +164,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         self.message_user(request, told % {"count": len(changed)})
 
 
-class AdminUrls:
+class AdminUrlBuilder:
     """Builds URLs within an admin site. A URL is "" if the user may not view its model."""
 
     def __init__(self, site: admin.AdminSite, request: HttpRequest) -> None:
@@ -187,7 +193,7 @@ class AdminUrls:
         return reverse(name, args=[quote(pk)])
 
 
-def get_admin_origin(request: HttpRequest) -> str:
+def get_admin_user_label(request: HttpRequest) -> str:
     """Return the "admin: <username>" string that records who made a change."""
     return f"admin: {request.user.get_username()}"
 
@@ -202,14 +208,14 @@ if TYPE_CHECKING:
     from django_leasequeue.history import JobWithReadTime, StepWithResultPrefix
     from django_leasequeue.tasks.redaction import Redaction
 
-    class JobRow(JobWithReadTime):
+    class AnnotatedJob(JobWithReadTime):
         """A Job with the attributes that the admin adds to it. For type checking only."""
 
-        can_view_data: bool
+        user_can_view_data: bool
         redaction: Redaction | None
-        newest_steps: list[StepWithResultPrefix]
+        recent_steps_cache: list[StepWithResultPrefix]
         last_error: str
         worker_is_live: bool
         obstacles: list[Obstacle]
 else:
-    JobRow = Job
+    AnnotatedJob = Job

@@ -1,4 +1,4 @@
-"""The admin form for changing pending jobs. It validates values as a dispatch does."""
+"""The admin form for changing pending jobs. It validates values like dispatch() does."""
 
 from collections.abc import Callable, Mapping
 from datetime import datetime
@@ -11,7 +11,7 @@ from django.utils import timezone
 from django.utils.text import capfirst
 from django.utils.translation import gettext_lazy as _
 
-from django_leasequeue.admin.base import JobRow
+from django_leasequeue.admin.base import AnnotatedJob
 from django_leasequeue.admin.display import escape_bidi_controls
 from django_leasequeue.jobs.change import get_change_error
 from django_leasequeue.models import Job
@@ -20,7 +20,7 @@ from django_leasequeue.parsing import AmbiguousInput, parse_json, parse_time
 _ARGUMENT_FIELDS = ("args", "kwargs")
 
 
-def _field_kwargs(name: str) -> dict[str, Any]:
+def _get_form_field_kwargs(name: str) -> dict[str, Any]:
     """Return the keyword arguments for the form field of a Job column.
 
     With `show_hidden_initial`, the form posts back the value it displayed. An untouched
@@ -44,7 +44,7 @@ class JSONField(forms.JSONField):
         """Parse the JSON, rejecting duplicate keys. Django would silently keep the last value."""
         parsed = super().to_python(value)
         if parsed and isinstance(value, str) and not self.disabled:
-            _parse_or_reject(self, parse_json, value)
+            _parse_or_raise_validation_error(self, parse_json, value)
         return parsed
 
 
@@ -53,11 +53,13 @@ class ISODateTimeField(forms.DateTimeField):
 
     def to_python(self, value: Any) -> Any:
         if isinstance(value, str) and value.strip():
-            return _parse_or_reject(self, parse_time, value)
+            return _parse_or_raise_validation_error(self, parse_time, value)
         return super().to_python(value if isinstance(value, datetime) else None)
 
 
-def _parse_or_reject(field: forms.Field, parse: Callable[[str], Any], text: str) -> Any:
+def _parse_or_raise_validation_error(
+    field: forms.Field, parse: Callable[[str], Any], text: str
+) -> Any:
     """Return parse(text), converting a ValueError into a ValidationError for the field."""
     try:
         return parse(text)
@@ -67,23 +69,23 @@ def _parse_or_reject(field: forms.Field, parse: Callable[[str], Any], text: str)
         raise ValidationError(field.error_messages["invalid"], code="invalid") from None
 
 
-class ChangeForm(forms.Form):
+class JobChangeForm(forms.Form):
     """New values for the selected jobs. Only the fields that the user edits are applied."""
 
-    priority = forms.IntegerField(**_field_kwargs("priority"))
-    queue = forms.CharField(**_field_kwargs("queue"))
+    priority = forms.IntegerField(**_get_form_field_kwargs("priority"))
+    queue = forms.CharField(**_get_form_field_kwargs("queue"))
     run_at = ISODateTimeField(
-        **_field_kwargs("run_at"),
+        **_get_form_field_kwargs("run_at"),
         widget=forms.DateTimeInput({"type": "datetime-local"}),
     )
-    max_attempts = forms.IntegerField(**_field_kwargs("max_attempts"))
+    max_attempts = forms.IntegerField(**_get_form_field_kwargs("max_attempts"))
     args = JSONField(
-        **_field_kwargs("args"),
+        **_get_form_field_kwargs("args"),
         help_text=_(
             "These and the keyword arguments replace all arguments of the job."
         ),
     )
-    kwargs = JSONField(**_field_kwargs("kwargs"))
+    kwargs = JSONField(**_get_form_field_kwargs("kwargs"))
 
     def __init__(
         self,
@@ -91,7 +93,7 @@ class ChangeForm(forms.Form):
         jobs: QuerySet[Job],
         ids: list[int],
         *,
-        job: JobRow | None,
+        job: AnnotatedJob | None,
         can_view_data: bool,
     ) -> None:
         """Set up the form for the jobs in the queryset `jobs` that have the given `ids`.
@@ -128,7 +130,7 @@ class ChangeForm(forms.Form):
         }
 
     def clean(self) -> dict[str, Any]:
-        """Reject invalid values, with the same error messages as a dispatch."""
+        """Reject invalid values, with the same error messages as dispatch()."""
         if not self.errors:
             if not self.changes:
                 raise ValidationError(_("Enter at least one value to change."))

@@ -16,14 +16,18 @@ from django.utils.html import escape
 from django.utils.safestring import mark_safe
 from django.utils.translation import gettext as _
 
-from django_leasequeue.admin.display import EMPTY, format_count, link
+from django_leasequeue.admin.display import (
+    EMPTY_VALUE_DISPLAY,
+    format_count,
+    render_link,
+)
 from django_leasequeue.monitoring import Bar
 
 # Chart size in SVG user units, each about one pixel. The chart scales with the page.
 WIDTH, HEIGHT = 420, 190
 LEFT_MARGIN, RIGHT_MARGIN = 42, 8
 # The name, top and height of a chart's two panels: succeeded jobs and failed jobs.
-PANELS = (("succeeded", 20, 86), ("failed", 126, 40))
+CHART_PANEL_LAYOUTS = (("succeeded", 20, 86), ("failed", 126, 40))
 # Minimum height of a bar, so that a single job stays visible next to thousands.
 MIN_BAR_HEIGHT = 1.5
 _FINAL_STATUSES = ("succeeded", "failed", "cancelled")
@@ -31,14 +35,18 @@ _FINAL_STATUSES = ("succeeded", "failed", "cancelled")
 
 @dataclass(frozen=True, slots=True)
 class ChartSpec:
-    """A chart's name (used in HTML ids), its title, and which bars get a time label."""
+    """The configuration of a chart.
+
+    `name` is used in HTML ids. `should_label_time(start)` returns whether the bar that
+    starts at that time gets a label on the time axis.
+    """
 
     name: str
     title: Any
-    has_label: Callable[[datetime], bool]
+    should_label_time: Callable[[datetime], bool]
 
 
-def build_chart(
+def build_chart_context(
     spec: ChartSpec, bars: list[Bar], jobs_url: str = "", until: datetime | None = None
 ) -> dict[str, Any]:
     """Return the template context for one chart.
@@ -58,33 +66,36 @@ def build_chart(
         "title": spec.title,
         "summary": _summarize_totals(bars),
         "caption": _summarize_totals(
-            bars, partial(_count_link, jobs_url, bars[0].start, ends[-1])
+            bars, partial(_render_count_link, jobs_url, bars[0].start, ends[-1])
         ),
         "width": WIDTH,
         "height": HEIGHT,
         "left": LEFT_MARGIN,
         "right": WIDTH - RIGHT_MARGIN,
-        "panels": [_build_panel(*panel, bars, bar_width) for panel in PANELS],
+        "panels": [
+            _build_panel_context(*panel, bars, bar_width)
+            for panel in CHART_PANEL_LAYOUTS
+        ],
         "labels": [
             {
                 "x": _format_coord(LEFT_MARGIN + n * bar_width),
                 "text": f"{at:%H:%M}",
             }
             for n, at in enumerate(times)
-            if spec.has_label(at)
+            if spec.should_label_time(at)
         ],
         "gaps": [
             {
                 "x": _format_coord(LEFT_MARGIN + first * bar_width),
                 "width": _format_coord(count * bar_width),
             }
-            for first, count in _find_gaps(bars)
+            for first, count in _find_data_gaps(bars)
         ],
         "columns": [
             {
                 "x": _format_coord(LEFT_MARGIN + n * bar_width),
                 "width": _format_coord(bar_width),
-                "text": f"{at:%H:%M}: {_bar_tooltip(bar)}",
+                "text": f"{at:%H:%M}: {_format_bar_tooltip(bar)}",
             }
             for n, (at, bar) in enumerate(zip(times, bars, strict=True))
         ],
@@ -92,7 +103,9 @@ def build_chart(
             {
                 "time": f"{at:%Y-%m-%d %H:%M}",
                 "numbers": [
-                    _count_link(jobs_url, bar.start, end, name, getattr(bar, name))
+                    _render_count_link(
+                        jobs_url, bar.start, end, name, getattr(bar, name)
+                    )
                     for name in ("dispatched", *_FINAL_STATUSES)
                 ],
             }
@@ -102,22 +115,26 @@ def build_chart(
     }
 
 
-def _count_link(
+def _render_count_link(
     jobs_url: str, start: datetime, end: datetime, name: str, count: int | None
 ) -> str:
-    """Format the count of jobs dispatched or finished in a period as a link to those jobs."""
+    """Format a job count as a link to the list of the counted jobs.
+
+    `name` is "dispatched" or a final status. The list is filtered to the jobs that were
+    dispatched, or finished with that status, between `start` and `end`.
+    """
     if not count or not jobs_url:
-        return EMPTY if count is None else format_count(count)
+        return EMPTY_VALUE_DISPLAY if count is None else format_count(count)
     since, until = start.isoformat(), end.isoformat()
     query = (
         {"created_at__gte": since, "created_at__lt": until}
         if name == "dispatched"
         else {"status__exact": name, "ended_since": since, "ended_until": until}
     )
-    return link(f"{jobs_url}?{urlencode(query)}", format_count(count))
+    return render_link(f"{jobs_url}?{urlencode(query)}", format_count(count))
 
 
-def _build_panel(
+def _build_panel_context(
     name: str, top: int, height: int, bars: list[Bar], bar_width: float
 ) -> dict[str, Any]:
     """Return the template context for one panel of a chart."""
@@ -142,7 +159,7 @@ def _build_panel(
             if count is not None
         ),
         "path": "".join(
-            _bar_path(
+            _build_bar_svg_path(
                 LEFT_MARGIN + n * bar_width,
                 bar_width,
                 top + height,
@@ -154,7 +171,7 @@ def _build_panel(
     }
 
 
-def _bar_path(x: float, bar_width: float, bottom: int, height: float) -> str:
+def _build_bar_svg_path(x: float, bar_width: float, bottom: int, height: float) -> str:
     """Return the SVG path commands that draw one bar."""
     width = _format_coord(bar_width * 0.8)
     bar_height = _format_coord(max(MIN_BAR_HEIGHT, height))
@@ -179,7 +196,7 @@ def abbreviate_number(count: int) -> str:
     return str(count)
 
 
-def _find_gaps(bars: list[Bar]) -> Iterator[tuple[int, int]]:
+def _find_data_gaps(bars: list[Bar]) -> Iterator[tuple[int, int]]:
     """Yield (first index, length) for each run of consecutive bars that have no data."""
     first = None
     for n, bar in enumerate([*bars, None]):
@@ -202,14 +219,16 @@ def _summarize_totals(
     sums = {name: sum(getattr(bar, name) for bar in bars) for name in _FINAL_STATUSES}
     template = _("%(succeeded)s succeeded, %(failed)s failed, %(cancelled)s cancelled.")
     if render_count is None:
-        return _dispatched_prefix(bars) + template % {
+        return _format_dispatched_count_prefix(bars) + template % {
             name: format_count(n) for name, n in sums.items()
         }
     links = {name: render_count(name, count) for name, count in sums.items()}
-    return mark_safe(escape(_dispatched_prefix(bars)) + escape(template) % links)
+    return mark_safe(
+        escape(_format_dispatched_count_prefix(bars)) + escape(template) % links
+    )
 
 
-def _dispatched_prefix(bars: list[Bar]) -> str:
+def _format_dispatched_count_prefix(bars: list[Bar]) -> str:
     """Return "N dispatched; " to start a sentence with, or "" if the number is unknown."""
     counts = [bar.dispatched for bar in bars if bar.counted]
     if all(count is None for count in counts):
@@ -218,7 +237,7 @@ def _dispatched_prefix(bars: list[Bar]) -> str:
     return _("%(count)s dispatched") % {"count": total} + "; "
 
 
-def _bar_tooltip(bar: Bar) -> str:
+def _format_bar_tooltip(bar: Bar) -> str:
     if not bar.counted:
         return _("no data")
     counts = {
@@ -226,7 +245,7 @@ def _bar_tooltip(bar: Bar) -> str:
         "failed": format_count(bar.failed),
     }
     return (
-        _dispatched_prefix([bar])
+        _format_dispatched_count_prefix([bar])
         + _("%(succeeded)s succeeded, %(failed)s failed") % counts
     )
 

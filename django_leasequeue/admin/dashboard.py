@@ -1,7 +1,7 @@
 """The admin dashboard: one page with the state of all queues, workers and schedules.
 
-An open page fetches its dynamic region again every few seconds. `monitoring.overview`
-queries the statistics, and the functions here turn them into template context.
+The page refreshes its content every few seconds. `monitoring.overview` queries the
+statistics, and the functions here turn them into template context.
 """
 
 import logging
@@ -26,11 +26,11 @@ from django_leasequeue import db
 from django_leasequeue.admin import display
 from django_leasequeue.admin.base import (
     BREADCRUMBS_USE_LIST_MARKUP,
-    AdminUrls,
+    AdminUrlBuilder,
     ReadOnlyAdmin,
     user_has_perm,
 )
-from django_leasequeue.admin.charts import ChartSpec, build_chart
+from django_leasequeue.admin.charts import ChartSpec, build_chart_context
 from django_leasequeue.admin.queues import render_pause_reason_page
 from django_leasequeue.admin.workers import WORKER_STATE_LABELS
 from django_leasequeue.models import Job, Queue, Schedule, Worker
@@ -49,20 +49,21 @@ from django_leasequeue.monitoring import (
     overview,
 )
 from django_leasequeue.monitoring.run_counts import (
-    OTHER_LABEL,
+    OVERFLOW_LABEL,
     RunStats,
     read_task_stats,
 )
 from django_leasequeue.schedules.cron import CRON
-from django_leasequeue.states import NOT_BLOCKED, Status
+from django_leasequeue.states import NOT_BLOCKED_STATES, Status
 from django_leasequeue.time_formats import format_duration, format_local_time
 
 logger = logging.getLogger("django_leasequeue.admin")
 # Seconds between automatic refreshes of the dashboard.
-REFRESH_SECONDS = 5
-# Period in which failures are counted. The labels on the page call it "the last hour".
+REFRESH_INTERVAL_SECONDS = 5
+# The dashboard counts the failures of this many past seconds. Its labels hardcode this
+# as "the last hour".
 FAILURE_WINDOW_SECONDS = 3600.0
-URL_NAME = "leasequeue_dashboard"
+DASHBOARD_URL_NAME = "leasequeue_dashboard"
 
 
 class DashboardAdmin(ReadOnlyAdmin):
@@ -71,16 +72,18 @@ class DashboardAdmin(ReadOnlyAdmin):
     def get_urls(self) -> list[URLPattern]:
         page = self.admin_site.admin_view(self.dashboard)
         return [
-            path("dashboard/", page, name=URL_NAME),
-            # The admin index reverses this name to link to DashboardEntry.
-            path("dashboard/", page, name=f"{URL_NAME}_changelist"),
+            path("dashboard/", page, name=DASHBOARD_URL_NAME),
+            # Register the view under a second name, which Django's admin index uses to
+            # build the link to the dashboard.
+            path("dashboard/", page, name=f"{DASHBOARD_URL_NAME}_changelist"),
             *super().get_urls(),
         ]
 
     def dashboard(self, request: HttpRequest) -> HttpResponse:
-        """Render the dashboard, or only its dynamic region if the URL has `?region`.
+        """Render the dashboard, or pause or resume a queue on POST.
 
-        A POST request pauses or resumes a queue.
+        With `?region` in the URL, render only the part of the page that is refreshed
+        automatically.
         """
         if not self.has_view_permission(request):
             raise PermissionDenied
@@ -91,17 +94,21 @@ class DashboardAdmin(ReadOnlyAdmin):
                 name = request.POST.get("queue", "")
                 fields = [("verb", "pause"), ("queue", name)]
                 return render_pause_reason_page(self, request, [name], fields)
-            self._pause_or_resume(request)
-            return HttpResponseRedirect(reverse(f"{self.admin_site.name}:{URL_NAME}"))
+            self._pause_or_resume_queue(request)
+            return HttpResponseRedirect(
+                reverse(f"{self.admin_site.name}:{DASHBOARD_URL_NAME}")
+            )
         request.current_app = self.admin_site.name
         is_region = "region" in request.GET
-        context: dict[str, Any] = {"url": reverse(f"{self.admin_site.name}:{URL_NAME}")}
+        context: dict[str, Any] = {
+            "url": reverse(f"{self.admin_site.name}:{DASHBOARD_URL_NAME}")
+        }
         if not is_region:
             context |= {
                 **self.admin_site.each_context(request),
                 "title": _("Dashboard"),
                 "opts": self.opts,
-                "refresh_seconds": REFRESH_SECONDS,
+                "refresh_seconds": REFRESH_INTERVAL_SECONDS,
                 "breadcrumbs_use_list_markup": BREADCRUMBS_USE_LIST_MARKUP,
             }
         status = HTTPStatus.OK
@@ -111,10 +118,10 @@ class DashboardAdmin(ReadOnlyAdmin):
                 overview(using, FAILURE_WINDOW_SECONDS),
                 db.database_now(using),
             )
-            urls = AdminUrls(self.admin_site, request)
+            urls = AdminUrlBuilder(self.admin_site, request)
             context |= get_overview_context(
                 snapshot, now, urls
-            ) | _task_timings_context(*read_task_stats(using), urls)
+            ) | _build_task_timings_context(*read_task_stats(using), urls)
             context["may_pause"] = user_has_perm(request, "leasequeue.pause_queue")
         except Error:
             logger.exception("Could not load the dashboard.")
@@ -123,7 +130,7 @@ class DashboardAdmin(ReadOnlyAdmin):
         template = f"admin/leasequeue/{name}.html"
         return TemplateResponse(request, template, context, status=status)
 
-    def _pause_or_resume(self, request: HttpRequest) -> None:
+    def _pause_or_resume_queue(self, request: HttpRequest) -> None:
         if not user_has_perm(request, "leasequeue.pause_queue"):
             raise PermissionDenied
         pause = partial(Queue.objects.pause, reason=request.POST.get("reason", ""))
@@ -145,7 +152,7 @@ class DashboardAdmin(ReadOnlyAdmin):
             self.message_user(request, text % {"name": name}, messages.WARNING)
 
 
-class DashboardEntry(ReadOnlyAdmin):
+class DashboardIndexLinkAdmin(ReadOnlyAdmin):
     """A placeholder admin that lists the dashboard in the admin index and sidebar."""
 
     def get_urls(self) -> list[URLPattern]:
@@ -161,16 +168,16 @@ class DashboardEntry(ReadOnlyAdmin):
 # --- Template context for the dashboard's tables
 
 # Maximum rows shown in each table. Further rows are summarized as "and N more".
-MAX_WORKERS = 50
-MAX_SCHEDULES = 30
-MAX_FAILING = 20
-MAX_TASKS = 30
+MAX_SHOWN_WORKERS = 50
+MAX_SHOWN_SCHEDULES = 30
+MAX_SHOWN_FAILING_TASKS = 20
+MAX_SHOWN_TASK_TIMINGS = 30
 # Maximum number of running jobs shown for each worker.
-MAX_JOBS = 5
-HOUR_CHART = ChartSpec(
+MAX_SHOWN_JOBS_PER_WORKER = 5
+LAST_HOUR_CHART = ChartSpec(
     "hour", gettext_lazy("Last hour, per minute"), lambda at: at.minute % 15 == 0
 )
-DAY_CHART = ChartSpec(
+LAST_DAY_CHART = ChartSpec(
     "day",
     gettext_lazy("Last day, per 15 minutes"),
     lambda at: at.minute == 0 and at.hour % 4 == 0,
@@ -178,16 +185,16 @@ DAY_CHART = ChartSpec(
 
 
 def get_overview_context(
-    snapshot: Overview, now: datetime, urls: AdminUrls
+    snapshot: Overview, now: datetime, urls: AdminUrlBuilder
 ) -> dict[str, Any]:
     """Return the template context for the dashboard's tiles, charts and tables."""
     figures = snapshot.figures
     jobs_by_worker = defaultdict(list)
     for job in snapshot.running:
         jobs_by_worker[job.worker].append(job)
-    workers = _worker_rows(figures.workers, jobs_by_worker, urls)
+    workers = _build_worker_rows(figures.workers, jobs_by_worker, urls)
     last_failures = {(item.queue, item.task): item for item in snapshot.last_failures}
-    failing = figures.failures[:MAX_FAILING]
+    failing = figures.failures[:MAX_SHOWN_FAILING_TASKS]
     since = now - timedelta(seconds=figures.window)
     failed_url = partial(
         urls.changelist_url,
@@ -209,20 +216,24 @@ def get_overview_context(
         "workers_url": urls.changelist_url(Worker),
         "schedules_url": urls.changelist_url(Schedule),
         "failed_url": failed_url(),
-        "problems": [_problem_context(item, urls) for item in snapshot.health.problems],
-        "warnings": [_problem_context(item, urls) for item in snapshot.health.warnings],
+        "problems": [
+            _build_problem_context(item, urls) for item in snapshot.health.problems
+        ],
+        "warnings": [
+            _build_problem_context(item, urls) for item in snapshot.health.warnings
+        ],
         "now": format_local_time(now),
         "zone": timezone.get_current_timezone_name(),
-        "tiles": _summary_tiles(snapshot, urls, failed_url()),
+        "tiles": _build_summary_tiles(snapshot, urls, failed_url()),
         "charts": [
-            build_chart(
-                HOUR_CHART,
+            build_chart_context(
+                LAST_HOUR_CHART,
                 snapshot.history.hour,
                 urls.changelist_url(Job),
                 snapshot.history.until,
             ),
-            build_chart(
-                DAY_CHART,
+            build_chart_context(
+                LAST_DAY_CHART,
                 snapshot.history.day,
                 urls.changelist_url(Job),
                 snapshot.history.until,
@@ -230,27 +241,28 @@ def get_overview_context(
         ],
         "counted_until": snapshot.history.until
         and format_local_time(snapshot.history.until),
-        "queues": [_queue_row(item, urls) for item in figures.queues],
+        "queues": [_build_queue_row(item, urls) for item in figures.queues],
         "more_queues": figures.more_queues,
-        "workers": workers[:MAX_WORKERS],
-        "more_workers": max(0, len(workers) - MAX_WORKERS) + figures.more_workers,
+        "workers": workers[:MAX_SHOWN_WORKERS],
+        "more_workers": max(0, len(workers) - MAX_SHOWN_WORKERS) + figures.more_workers,
         "more_running": MOST_RUNNING if snapshot.more_running else None,
         "failing": [
-            _failure_row(
+            _build_failing_task_row(
                 item, last_failures.get((item.queue, item.task)), urls, failed_url
             )
             for item in failing
         ],
         "more_failing": len(figures.failures) - len(failing),
         "schedules": [
-            _schedule_row(item, urls) for item in snapshot.schedules[:MAX_SCHEDULES]
+            _build_schedule_row(item, urls)
+            for item in snapshot.schedules[:MAX_SHOWN_SCHEDULES]
         ],
-        "more_schedules": max(0, len(snapshot.schedules) - MAX_SCHEDULES)
+        "more_schedules": max(0, len(snapshot.schedules) - MAX_SHOWN_SCHEDULES)
         + snapshot.more_schedules,
     }
 
 
-def _problem_context(problem: Problem, urls: AdminUrls) -> dict[str, str]:
+def _build_problem_context(problem: Problem, urls: AdminUrlBuilder) -> dict[str, str]:
     """Return the message of a problem or warning, and a URL that lists the affected jobs."""
     filters = {
         "age": {"state": "ready"},
@@ -271,8 +283,8 @@ def _problem_context(problem: Problem, urls: AdminUrls) -> dict[str, str]:
     return {"sentence": problem.sentence, "url": url}
 
 
-def _summary_tiles(
-    snapshot: Overview, urls: AdminUrls, failed_url: str
+def _build_summary_tiles(
+    snapshot: Overview, urls: AdminUrlBuilder, failed_url: str
 ) -> list[dict[str, Any]]:
     """Return the headline numbers shown at the top of the dashboard."""
     figures = snapshot.figures
@@ -287,21 +299,23 @@ def _summary_tiles(
     return [
         {
             "label": _("Ready"),
-            "value": _format_total(figures, "ready"),
+            "value": _format_total_job_count(figures, "ready"),
             "url": urls.changelist_url(Job, **ready) if ages else "",
         },
         {
             "label": _("Oldest ready"),
-            "value": format_duration(max(ages)) if ages else display.EMPTY,
+            "value": format_duration(max(ages))
+            if ages
+            else display.EMPTY_VALUE_DISPLAY,
         },
         {
             "label": _("Blocked"),
-            "value": _format_total(figures, "blocked"),
+            "value": _format_total_job_count(figures, "blocked"),
             "url": urls.changelist_url(Job, state="blocked"),
         },
         {
             "label": _("Running"),
-            "value": _format_total(figures, "running"),
+            "value": _format_total_job_count(figures, "running"),
             "url": urls.changelist_url(Job, status__exact=Status.RUNNING),
         },
         {
@@ -319,33 +333,33 @@ def _summary_tiles(
     ]
 
 
-def _queue_row(queue: QueueFigures, urls: AdminUrls) -> dict[str, Any]:
+def _build_queue_row(queue: QueueFigures, urls: AdminUrlBuilder) -> dict[str, Any]:
     query = {"queue": queue.name}
     return {
         "name": queue.name,
         "url": urls.changelist_url(Job, **query),
         "paused": queue.paused,
         "pause": _describe_pause(queue),
-        "ready": display.EMPTY
+        "ready": display.EMPTY_VALUE_DISPLAY
         if queue.ready is None
-        else _format_queue_count(queue, "ready"),
-        "oldest": display.EMPTY
+        else _format_queue_job_count(queue, "ready"),
+        "oldest": display.EMPTY_VALUE_DISPLAY
         if queue.oldest_ready is None
         else format_duration(queue.oldest_ready),
-        "waiting": _format_queue_count(queue, "waiting"),
+        "waiting": _format_queue_job_count(queue, "waiting"),
         "waiting_url": urls.changelist_url(
             Job,
             **query,
             status__exact=Status.PENDING,
-            blocked__in=",".join(map(str, NOT_BLOCKED)),
+            blocked__in=",".join(map(str, NOT_BLOCKED_STATES)),
         ),
         "ready_url": ""
         if queue.paused
         else urls.changelist_url(Job, **query, state="ready"),
         "blocked_url": urls.changelist_url(Job, **query, state="blocked"),
         "workers_url": urls.changelist_url(Worker, state="live", takes=queue.name),
-        "blocked": _format_queue_count(queue, "blocked"),
-        "running": _format_queue_count(queue, "running"),
+        "blocked": _format_queue_job_count(queue, "blocked"),
+        "running": _format_queue_job_count(queue, "running"),
         "running_url": urls.changelist_url(
             Job, **query, status__exact=Status.RUNNING.value
         ),
@@ -363,10 +377,10 @@ def _describe_pause(queue: QueueFigures) -> str:
     return f"{text % params}: {queue.reason}" if queue.reason else text % params
 
 
-def _worker_rows(
+def _build_worker_rows(
     workers: list[WorkerFigures],
     jobs_by_worker: dict[str, list[RunningJob]],
-    urls: AdminUrls,
+    urls: AdminUrlBuilder,
 ) -> list[dict[str, Any]]:
     """Return the rows of the worker table, with workers that are not live first."""
     worker_names = {worker.name for worker in workers}
@@ -375,7 +389,7 @@ def _worker_rows(
             "name": name,
             "state": "gone",
             "label": _("no longer listed"),
-            **_running_jobs_context(jobs, urls),
+            **_build_running_jobs_context(jobs, urls),
         }
         for name, jobs in sorted(jobs_by_worker.items())
         if name not in worker_names
@@ -387,28 +401,30 @@ def _worker_rows(
             "state": worker.state,
             "label": WORKER_STATE_LABELS[worker.state],
             "seen": _("%(span)s ago") % {"span": format_duration(worker.unseen)},
-            "queues": display.format_names(worker.queues),
-            **_running_jobs_context(jobs_by_worker.get(worker.name, []), urls),
+            "queues": display.format_name_list(worker.queues),
+            **_build_running_jobs_context(jobs_by_worker.get(worker.name, []), urls),
         }
         for worker in workers
     ]
     return gone + sorted(listed, key=lambda row: row["state"] == "live")
 
 
-def _running_jobs_context(jobs: list[RunningJob], urls: AdminUrls) -> dict[str, Any]:
+def _build_running_jobs_context(
+    jobs: list[RunningJob], urls: AdminUrlBuilder
+) -> dict[str, Any]:
     return {
         "jobs": [
             {
-                # A string, so that the template adds no thousands separators.
+                # Pass the id as a string, so that the template adds no thousands separators.
                 "pk": str(job.job),
                 "task": display.truncate_name(job.task),
                 "url": urls.change_url(Job, job.job),
                 "since": format_duration(job.seconds),
                 "lease_past": job.lease_past,
             }
-            for job in jobs[:MAX_JOBS]
+            for job in jobs[:MAX_SHOWN_JOBS_PER_WORKER]
         ],
-        "more": max(0, len(jobs) - MAX_JOBS),
+        "more": max(0, len(jobs) - MAX_SHOWN_JOBS_PER_WORKER),
         "jobs_url": jobs
         and urls.changelist_url(
             Job, status__exact=Status.RUNNING, worker=jobs[0].worker
@@ -416,10 +432,10 @@ def _running_jobs_context(jobs: list[RunningJob], urls: AdminUrls) -> dict[str, 
     }
 
 
-def _failure_row(
+def _build_failing_task_row(
     failures: Failures,
     last: LastFailure | None,
-    urls: AdminUrls,
+    urls: AdminUrlBuilder,
     failed_url: Callable[..., str],
 ) -> dict[str, Any]:
     return {
@@ -438,20 +454,22 @@ def _failure_row(
     }
 
 
-def _task_timings_context(
-    hour: dict[str, RunStats], day: dict[str, RunStats], urls: AdminUrls
+def _build_task_timings_context(
+    hour: dict[str, RunStats], day: dict[str, RunStats], urls: AdminUrlBuilder
 ) -> dict[str, Any]:
     """Return the context for the table of task timings, sorted by total run time, descending."""
-    names = sorted(day, key=lambda name: (-day[name].run.sum, name))
+    names = sorted(day, key=lambda name: (-day[name].run_times.total_seconds, name))
     tasks = [
         {
             "key": name,
             "name": display.truncate_name(name),
-            "url": "" if name == OTHER_LABEL else urls.changelist_url(Job, task=name),
+            "url": ""
+            if name == OVERFLOW_LABEL
+            else urls.changelist_url(Job, task=name),
             "hour": _format_percentiles(hour.get(name, RunStats())),
             "day": _format_percentiles(day[name]),
         }
-        for name in names[:MAX_TASKS]
+        for name in names[:MAX_SHOWN_TASK_TIMINGS]
     ]
     return {"tasks": tasks, "more_tasks": len(names) - len(tasks)}
 
@@ -463,11 +481,13 @@ def _format_percentiles(stats: RunStats) -> dict[str, str]:
             display.format_estimated_duration(times.quantile(part))
             for part in (0.5, 0.95)
         )
-        for name, times in (("wait", stats.wait), ("run", stats.run))
+        for name, times in (("wait", stats.wait_times), ("run", stats.run_times))
     }
 
 
-def _schedule_row(schedule: ScheduleFigures, urls: AdminUrls) -> dict[str, Any]:
+def _build_schedule_row(
+    schedule: ScheduleFigures, urls: AdminUrlBuilder
+) -> dict[str, Any]:
     in_other_tz = (
         schedule.kind == CRON and schedule.tz != timezone.get_current_timezone_name()
     )
@@ -479,15 +499,15 @@ def _schedule_row(schedule: ScheduleFigures, urls: AdminUrls) -> dict[str, Any]:
         ),
         "zone": schedule.tz if in_other_tz else "",
         "state": schedule.state,
-        "label": display.schedule_state_label(schedule.state),
+        "label": display.get_schedule_state_label(schedule.state),
         "paused_by": schedule.paused_by,
-        "next": display.EMPTY
+        "next": display.EMPTY_VALUE_DISPLAY
         if schedule.next_tick is None
         else format_local_time(schedule.next_tick),
         "late": format_duration(schedule.late)
         if schedule.is_bad and schedule.late
         else "",
-        "last": display.EMPTY
+        "last": display.EMPTY_VALUE_DISPLAY
         if schedule.last_tick is None
         else format_local_time(schedule.last_tick),
         "last_job": "" if schedule.last_job is None else str(schedule.last_job),
@@ -498,7 +518,7 @@ def _schedule_row(schedule: ScheduleFigures, urls: AdminUrls) -> dict[str, Any]:
     }
 
 
-def _format_total(figures: Figures, name: str) -> str:
+def _format_total_job_count(figures: Figures, name: str) -> str:
     """Format the total of one job count, such as "ready", over all queues."""
     total = sum(
         min(getattr(queue, name) or 0, MOST_COUNTED) for queue in figures.queues
@@ -509,7 +529,7 @@ def _format_total(figures: Figures, name: str) -> str:
     return display.format_count(total, more)
 
 
-def _format_queue_count(queue: QueueFigures, name: str) -> str:
+def _format_queue_job_count(queue: QueueFigures, name: str) -> str:
     """Format one of a queue's job counts, as "N or more" if counting stopped at the limit."""
     return display.format_count(
         min(getattr(queue, name), MOST_COUNTED), name in queue.more

@@ -16,20 +16,20 @@ from django.utils.translation import gettext_lazy as _
 from django_leasequeue.fields import BrokenJSON
 from django_leasequeue.schedules.cron import EVERY
 from django_leasequeue.states import Status
-from django_leasequeue.storable_text import clean_text
+from django_leasequeue.storable_text import make_storable_text
 from django_leasequeue.time_formats import format_duration, format_local_time
 
-# Maximum characters of a JSON value shown on a page. A dispatch accepts up to 1 MiB by
-# default, and browsers render a tenth of that comfortably.
+# Maximum characters of a JSON value shown on a page. By default, a job's arguments may
+# take up to 1 MiB, but browsers render only about a tenth of that comfortably.
 MAX_JSON_LENGTH = 100_000
 # Maximum characters of a name shown in a change list cell.
 MAX_NAME_LENGTH = 60
-EMPTY = "-"
+EMPTY_VALUE_DISPLAY = "-"
 _BIDI_CONTROLS_RE = re.compile(r"[\u202a-\u202e\u2066-\u2069]")
-_BREAK_POINTS_RE = re.compile(r"([.:/_])(?=\w)")
+_WORD_BREAK_CHARS_RE = re.compile(r"([.:/_])(?=\w)")
 
 
-def display_field(
+def make_field_display(
     model: type[Model], name: str, formatter: Callable[[Any], Any]
 ) -> Any:
     """Return an admin display function for a model field.
@@ -39,22 +39,25 @@ def display_field(
 
     def render(row: Model) -> Any:
         value = getattr(row, name)
-        return EMPTY if value is None else formatter(value)
+        return EMPTY_VALUE_DISPLAY if value is None else formatter(value)
 
-    return display_from_row(model, name, render)
+    return make_row_display(model, name, render)
 
 
-def display_fields(
+def make_field_displays(
     model: type[Model], formatter: Callable[[Any], Any], *names: str
 ) -> tuple[Any, ...]:
-    """Return a display_field() function for each of the named model fields."""
-    return tuple(display_field(model, name, formatter) for name in names)
+    """Return a make_field_display() function for each of the named model fields."""
+    return tuple(make_field_display(model, name, formatter) for name in names)
 
 
-def display_from_row(
+def make_row_display(
     model: type[Model], name: str, formatter: Callable[[Any], Any]
 ) -> Any:
-    """Return an admin display function, labelled like a field, that calls `formatter(row)`."""
+    """Return an admin display function that renders a row with `formatter(row)`.
+
+    Its label is the verbose name of the model field `name`.
+    """
     field: Any = model._meta.get_field(name)
 
     @admin.display(description=field.verbose_name)
@@ -97,7 +100,7 @@ def omit_empty_fields(
             yield title, {**options, "fields": tuple(filter(None, lines))}
 
 
-def status_badge(status: str, label: Any = None) -> str:
+def render_status_badge(status: str, label: Any = None) -> str:
     """Render a job status as a coloured badge. Unknown statuses are supported too."""
     is_known = status in Status.values
     return format_html(
@@ -107,7 +110,7 @@ def status_badge(status: str, label: Any = None) -> str:
     )
 
 
-def link(url: str, text: Any) -> str:
+def render_link(url: str, text: Any) -> str:
     return format_html('<a href="{}">{}</a>', url, text)
 
 
@@ -118,15 +121,16 @@ def truncate_name(text: str) -> str:
     in task names and dedup ids.
     """
     if len(text) <= MAX_NAME_LENGTH:
-        return _add_break_points(text)
-    truncated = _add_break_points(f"{text[:MAX_NAME_LENGTH]}…")
+        return _insert_wbr_tags(text)
+    truncated = _insert_wbr_tags(f"{text[:MAX_NAME_LENGTH]}…")
     return format_html('<span title="{}">{}</span>', text, truncated)
 
 
-def _add_break_points(text: str) -> str:
-    # HTML entities contain none of the break characters, so <wbr> can't land inside one.
+def _insert_wbr_tags(text: str) -> str:
+    # It is safe to insert <wbr> after escaping, because HTML entities such as &amp;
+    # contain none of the characters after which it is inserted.
     return mark_safe(
-        _BREAK_POINTS_RE.sub(r"\1<wbr>", escape(truncate_and_escape(text)))
+        _WORD_BREAK_CHARS_RE.sub(r"\1<wbr>", escape(truncate_and_escape(text)))
     )
 
 
@@ -136,7 +140,7 @@ def format_count(count: int, is_lower_bound: bool = False) -> str:
     return _("%(number)s or more") % {"number": text} if is_lower_bound else text
 
 
-def format_names(value: Any) -> str:
+def format_name_list(value: Any) -> str:
     """Format a list of strings as a comma-separated line, and any other value as JSON."""
     if isinstance(value, list) and all(isinstance(name, str) for name in value):
         return truncate_and_escape(", ".join(value))
@@ -148,7 +152,7 @@ def format_schedule_expression(kind: str, text: str) -> str:
     return _("every %(seconds)s s") % {"seconds": text} if kind == EVERY else text
 
 
-def schedule_state_label(state: str) -> Any:
+def get_schedule_state_label(state: str) -> Any:
     """Return the translated label for a value of `Schedule.state`."""
     labels = {
         "active": _("active"),
@@ -176,7 +180,7 @@ def format_estimated_duration(seconds: float | None) -> str:
     Durations under two minutes are rounded to two significant digits.
     """
     if seconds is None:
-        return EMPTY
+        return EMPTY_VALUE_DISPLAY
     if seconds >= 120:
         return format_duration(seconds)
     seconds = float(f"{seconds:.2g}")
@@ -204,9 +208,12 @@ def format_json(value: Any) -> str:
 def truncate_and_escape(text: str, max_length: int = MAX_JSON_LENGTH) -> str:
     """Truncate a string and escape its bidirectional control characters (but not HTML)."""
     # Stored JSON may contain lone surrogates such as "\ud800", which can't be encoded as UTF-8.
-    return escape_bidi_controls(clean_text(text, max_length))
+    return escape_bidi_controls(make_storable_text(text, max_length))
 
 
 def escape_bidi_controls(text: str) -> str:
-    """Replace bidirectional control characters with escapes that are also valid in JSON."""
+    """Replace Unicode bidirectional control characters with JSON-style escapes.
+
+    Unescaped, they could change the order in which a browser displays the text.
+    """
     return _BIDI_CONTROLS_RE.sub(lambda match: f"\\u{ord(match[0]):04x}", text)

@@ -35,7 +35,9 @@ class GroupPageAdmin(ReadOnlyAdmin):
             raise PermissionDenied
         label = request.GET.get("label", "")
         try:
-            group = groups.summary(Job.objects.using(router.db_for_write(Job)), label)
+            group = groups.get_group_summary(
+                Job.objects.using(router.db_for_write(Job)), label
+            )
         except ValueError as error:
             raise BadRequest("Invalid group label.") from error
         site = request.current_app = self.admin_site.name
@@ -53,20 +55,20 @@ class GroupPageAdmin(ReadOnlyAdmin):
             "last_end": group.last_end and format_local_time(group.last_end),
             "jobs_url": f"{jobs_url}?{urlencode({'group': label})}",
             "counts": [
-                (display.status_badge(status), status, count)
+                (display.render_status_badge(status), status, count)
                 for status, count in group.counts.items()
             ],
-            "followers_title": _followers_title(len(group.followers)),
+            "followers_title": _get_dependent_jobs_heading(len(group.followers)),
             "followers": [
-                (str(pk), task, display.status_badge(status))
+                (str(pk), task, display.render_status_badge(status))
                 for pk, task, status in group.followers
             ],
         }
         return TemplateResponse(request, "admin/leasequeue/group.html", context)
 
 
-def _followers_title(count: int) -> str:
+def _get_dependent_jobs_heading(count: int) -> str:
     title = capfirst(_("followed by"))
-    if count < groups.MAX_SUMMARY_FOLLOWERS:
+    if count < groups.MAX_DEPENDENT_JOBS_IN_SUMMARY:
         return title
     return _("%(title)s (the first %(count)d)") % {"title": title, "count": count}

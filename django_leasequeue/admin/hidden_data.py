@@ -5,16 +5,25 @@ hide_job_data() is applied to a job before any part of the job is rendered.
 
 from typing import Any
 
-from django_leasequeue.admin.base import JobRow
+from django_leasequeue.admin.base import AnnotatedJob
 from django_leasequeue.jobs import events
-from django_leasequeue.jobs.causes import Cause, CauseKind, first_line, summarize_error
+from django_leasequeue.jobs.causes import (
+    Cause,
+    CauseKind,
+    summarize_error,
+    truncate_to_first_line,
+)
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.redaction import HIDDEN, get_arguments_by_name
+from django_leasequeue.tasks.redaction import (
+    REDACTED_PLACEHOLDER,
+    get_arguments_by_name,
+)
 
-# Job fields that are hidden completely. They include trace_context, since trace baggage
-# may be private too. Errors, events and progress are only partly hidden.
-PRIVATE_FIELDS = (
+# Job fields whose whole value is hidden from users who may not view job arguments.
+# trace_context is included because tracing baggage may contain private data. Errors,
+# events and progress aren't listed, since they are only partly hidden.
+SENSITIVE_JOB_FIELDS = (
     "args",
     "kwargs",
     "next_args",
@@ -23,47 +32,55 @@ PRIVATE_FIELDS = (
     "result",
     "trace_context",
 )
-_PRIVATE_ERROR_KEYS = ("message", "traceback")
-# Fields that URL parameters may not filter on, as that would leak hidden values.
-HIDDEN_JOB_FIELDS = (*PRIVATE_FIELDS, "errors", "events", "progress")
+_SENSITIVE_ERROR_KEYS = ("message", "traceback")
+# Fields that URL parameters may not filter on. Such a filter would let users guess
+# values that they aren't allowed to see.
+HIDDEN_JOB_FIELDS = (*SENSITIVE_JOB_FIELDS, "errors", "events", "progress")
 HIDDEN_SCHEDULE_FIELDS = ("args", "kwargs", "options")
 
 
-def hide_job_data(job: JobRow, can_view_data: bool) -> None:
-    """Replace the values that the user may not see on a job instance.
+def hide_job_data(job: AnnotatedJob, can_view_data: bool) -> None:
+    """Replace the values that the user may not see with a placeholder, in place.
 
-    Without `can_view_data`, all arguments, results and error messages are hidden. With
-    it, only the values that the task redacts are. Call this before rendering anything,
-    so that the whole page is consistent. The instance must not be saved afterwards.
+    If `user_can_view_data` is false, hide all arguments, results and error messages.
+    Otherwise, hide only the values that the task is configured to redact. Call this
+    before rendering any part of the job, and don't save the instance afterwards.
     """
-    job.can_view_data = can_view_data
+    job.user_can_view_data = can_view_data
     if can_view_data:
         job.redaction = registry.get_redaction(job.task)
         if job.redaction is not None:
             _set_attributes(
                 job,
                 job.redaction.redact_columns(
-                    {name: getattr(job, name) for name in PRIVATE_FIELDS}
+                    {name: getattr(job, name) for name in SENSITIVE_JOB_FIELDS}
                 ),
             )
         return
     _set_attributes(
-        job, {name: HIDDEN for name in PRIVATE_FIELDS if getattr(job, name) is not None}
+        job,
+        {
+            name: REDACTED_PLACEHOLDER
+            for name in SENSITIVE_JOB_FIELDS
+            if getattr(job, name) is not None
+        },
     )
     # Error messages, events and progress text may quote an argument, so hide them too.
     job.errors = _hide_error_messages(job.errors)
-    job.events = events.redact_events(job.events, HIDDEN)
+    job.events = events.redact_events(job.events, REDACTED_PLACEHOLDER)
     if isinstance(job.progress, dict):
-        hidden = {"text": HIDDEN} if job.progress.get("text") else {}
+        hidden = {"text": REDACTED_PLACEHOLDER} if job.progress.get("text") else {}
         job.progress = {**job.progress, **hidden}
     elif job.progress is not None:
-        job.progress = HIDDEN
+        job.progress = REDACTED_PLACEHOLDER
 
 
 def hide_schedule_data(schedule: Schedule, can_view_data: bool) -> None:
     """Replace the values that the user may not see on a schedule shown read-only."""
     if not can_view_data:
-        _set_attributes(schedule, dict.fromkeys(HIDDEN_SCHEDULE_FIELDS, HIDDEN))
+        _set_attributes(
+            schedule, dict.fromkeys(HIDDEN_SCHEDULE_FIELDS, REDACTED_PLACEHOLDER)
+        )
         return
     argument_fields = ("args", "kwargs")
     redaction = registry.get_redaction(schedule.task)
@@ -77,30 +94,45 @@ def hide_schedule_data(schedule: Schedule, can_view_data: bool) -> None:
 
 
 def get_named_arguments(job: Job) -> dict[str, Any] | None:
-    """Return the job's arguments by parameter name, or None if they don't fit the task."""
+    """Return the job's arguments as a dict keyed by parameter name.
+
+    Return None if they can't be matched to the task function's signature.
+    """
     return get_arguments_by_name(registry.get_signature(job.task), job.args, job.kwargs)
 
 
-def redact_result_prefix(job: JobRow, prefix: str, is_complete: bool) -> str:
-    """Hide or redact `prefix`, the start of a step result's JSON, as the user's access requires."""
-    if not job.can_view_data:
-        return HIDDEN
+def redact_step_result_preview(
+    job: AnnotatedJob, prefix: str, is_complete: bool
+) -> str:
+    """Return the start of a step's JSON result, hiding what the user may not see.
+
+    `is_complete` is True if `prefix` is the whole result.
+    """
+    if not job.user_can_view_data:
+        return REDACTED_PLACEHOLDER
     if job.redaction is None:
         return prefix
     return job.redaction.redact_result_json(prefix, is_complete)
 
 
-def redact_cause_message(job: JobRow, cause: Cause) -> str:
-    """Return the message of a cause from why(), hiding any quoted text the user may not see."""
-    if job.can_view_data:
+def redact_job_explanation(job: AnnotatedJob, cause: Cause) -> str:
+    """Return the message that explains a job's state, hiding what the user may not see.
+
+    `cause` comes from Job.objects.why(). Its message may quote an error message or a
+    cancellation reason.
+    """
+    if job.user_can_view_data:
         return cause.sentence
     if cause.kind is CauseKind.CANCELLED and cause.data.get("reason"):
-        # Replace only the last occurrence, since the same words may appear earlier in the message.
-        before, _, after = cause.sentence.rpartition(first_line(cause.data["reason"]))
-        return f"{before}{HIDDEN}{after}"
+        # Hide only the last occurrence of the cancellation reason, since the fixed text
+        # before it may contain the same words.
+        before, _, after = cause.sentence.rpartition(
+            truncate_to_first_line(cause.data["reason"])
+        )
+        return f"{before}{REDACTED_PLACEHOLDER}{after}"
     if not cause.data.get("message"):
         return cause.sentence
-    hidden = {**cause.data, "message": HIDDEN}
+    hidden = {**cause.data, "message": REDACTED_PLACEHOLDER}
     return cause.sentence.replace(summarize_error(cause.data), summarize_error(hidden))
 
 
@@ -112,13 +144,15 @@ def _set_attributes(row: Job | Schedule, values: dict[str, Any]) -> None:
 def _hide_error_messages(errors: Any) -> Any:
     """Return a job's errors with their messages and tracebacks hidden."""
     if not isinstance(errors, list):
-        return HIDDEN
+        return REDACTED_PLACEHOLDER
     return [
         {
-            name: HIDDEN if value and name in _PRIVATE_ERROR_KEYS else value
+            name: REDACTED_PLACEHOLDER
+            if value and name in _SENSITIVE_ERROR_KEYS
+            else value
             for name, value in error.items()
         }
         if isinstance(error, dict)
-        else HIDDEN
+        else REDACTED_PLACEHOLDER
         for error in errors
     ]

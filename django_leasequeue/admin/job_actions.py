@@ -32,26 +32,26 @@ from django.utils.translation import gettext as _
 
 from django_leasequeue.admin import display
 from django_leasequeue.admin.action_descriptions import (
-    CANCEL,
-    CHANGE_JOBS,
-    RELEASE,
-    REMOVE,
-    RETRY,
-    RUN,
+    CANCEL_ACTION,
+    MODIFY_ACTION,
+    RELEASE_ACTION,
+    REMOVE_ACTION,
+    RETRY_ACTION,
+    RUN_NOW_ACTION,
     JobAction,
     JobIdsByOutcome,
 )
 from django_leasequeue.admin.base import (
     BREADCRUMBS_USE_LIST_MARKUP,
-    JobRow,
+    AnnotatedJob,
     ReadOnlyAdmin,
-    get_admin_origin,
+    get_admin_user_label,
     user_has_perm,
 )
-from django_leasequeue.admin.change_form import ChangeForm
+from django_leasequeue.admin.change_form import JobChangeForm
 from django_leasequeue.admin.job_search import MAX_JOB_ID
 from django_leasequeue.jobs import retry
-from django_leasequeue.jobs.batching import batches
+from django_leasequeue.jobs.batching import sorted_id_batches
 from django_leasequeue.models import Job
 from django_leasequeue.origins import dispatched_by
 from django_leasequeue.states import Status
@@ -61,7 +61,7 @@ logger = logging.getLogger("django_leasequeue.admin")
 # Maximum number of jobs that one action changes. It equals the size limit of the job list.
 MAX_JOBS_PER_ACTION = 10_000
 # Maximum job ids listed in a message, and (task, queue) pairs on the confirmation page.
-MAX_LISTED_ITEMS = 20
+MAX_ITEMS_IN_SUMMARY = 20
 
 
 def _make_changelist_action(
@@ -69,11 +69,13 @@ def _make_changelist_action(
 ) -> Callable[["JobActionsAdmin", HttpRequest, QuerySet[Job]], HttpResponse | None]:
     """Return a ModelAdmin action method that runs `job_action` from the change list."""
 
-    @admin.action(description=job_action.menu_label, permissions=[job_action.name])
+    @admin.action(
+        description=job_action.action_menu_label, permissions=[job_action.name]
+    )
     def run_action(
         self: "JobActionsAdmin", request: HttpRequest, queryset: QuerySet[Job]
     ) -> HttpResponse | None:
-        return self._changelist_action(request, queryset, job_action)
+        return self._handle_changelist_action(request, queryset, job_action)
 
     return run_action
 
@@ -88,7 +90,14 @@ def _make_permission_check(
 class JobActionsAdmin(ReadOnlyAdmin):
     """Adds the job actions to JobAdmin. Each one asks for confirmation first."""
 
-    verbs = (CANCEL, RETRY, RUN, CHANGE_JOBS, RELEASE, REMOVE)
+    verbs = (
+        CANCEL_ACTION,
+        RETRY_ACTION,
+        RUN_NOW_ACTION,
+        MODIFY_ACTION,
+        RELEASE_ACTION,
+        REMOVE_ACTION,
+    )
     actions = tuple(verb.name for verb in verbs)
 
     # --- Permissions
@@ -114,12 +123,12 @@ class JobActionsAdmin(ReadOnlyAdmin):
 
     # --- Actions in the change list
 
-    cancel = _make_changelist_action(CANCEL)
-    retry = _make_changelist_action(RETRY)
-    run = _make_changelist_action(RUN)
-    modify = _make_changelist_action(CHANGE_JOBS)
-    release = _make_changelist_action(RELEASE)
-    remove = _make_changelist_action(REMOVE)
+    cancel = _make_changelist_action(CANCEL_ACTION)
+    retry = _make_changelist_action(RETRY_ACTION)
+    run = _make_changelist_action(RUN_NOW_ACTION)
+    modify = _make_changelist_action(MODIFY_ACTION)
+    release = _make_changelist_action(RELEASE_ACTION)
+    remove = _make_changelist_action(REMOVE_ACTION)
 
     def delete_queryset(self, request: HttpRequest, queryset: QuerySet[Job]) -> None:
         """Delete the jobs, except running ones. Used if a subclass enables Django's deletion."""
@@ -130,24 +139,25 @@ class JobActionsAdmin(ReadOnlyAdmin):
         """Delete the job unless it is running. Used if a subclass enables Django's deletion."""
         Job.objects.using(obj._state.db).filter(pk=obj.pk).remove()
 
-    def _changelist_action(
+    def _handle_changelist_action(
         self, request: HttpRequest, queryset: QuerySet[Job], job_action: JobAction
     ) -> HttpResponse | None:
         """Show the confirmation page, or run the action on the job ids that the page posts back."""
         form = None
         if "jobs" in request.POST:
-            ids = parse_ids(request.POST["jobs"], MAX_JOBS_PER_ACTION)
+            ids = parse_job_ids(request.POST["jobs"], MAX_JOBS_PER_ACTION)
             form = self._get_action_form(request, job_action, ids, request.POST)
             if self._validate_action_form(request, form):
-                # Apply the list's filters again, but not its search. A search is
-                # time-limited and may stop at a different job this time.
+                # Recheck the list's filters, so that jobs which no longer match are
+                # skipped. Don't repeat the text search: it has a time limit and might
+                # miss confirmed jobs.
                 matching, _ids = getattr(queryset, "rows_and_ids", (None, None))
                 self._run_action(request, job_action, ids, form, matching)
                 return None
             queryset = self.get_queryset(request).filter(pk__in=ids)
         elif request.GET.get(SEARCH_VAR) and request.POST.get("select_across") != "1":
-            # Look up the selected jobs directly. A search is time-limited, so repeating
-            # it might stop before it reaches them.
+            # Fetch the selected jobs by id instead of repeating the text search, which
+            # has a time limit and might stop before it finds them.
             selected_ids = request.POST.getlist(ACTION_CHECKBOX_NAME)
             queryset = self.get_queryset(request).filter(pk__in=selected_ids)
         changelist = getattr(queryset, "changelist", None)
@@ -163,14 +173,14 @@ class JobActionsAdmin(ReadOnlyAdmin):
             form=form or self._get_action_form(request, job_action, [*jobs_by_id]),
             is_truncated=len(rows) > MAX_JOBS_PER_ACTION
             or bool(changelist and changelist.is_truncated),
-            is_partial=bool(changelist and changelist.continue_url),
+            is_partial=bool(changelist and changelist.continue_search_url),
             back_url=request.get_full_path(),
             hidden_fields={
                 "action": job_action.name,
                 "select_across": "1",
                 ACTION_CHECKBOX_NAME: str(next(iter(jobs_by_id), "")),
                 "jobs": ",".join(map(str, jobs_by_id)),
-                **_claims_field(
+                **_build_claim_counts_hidden_field(
                     job_action, {pk: row.claims for pk, row in jobs_by_id.items()}
                 ),
             },
@@ -185,7 +195,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
                 self.admin_site.admin_view(
                     partial(self._single_job_action_view, job_action=job_action)
                 ),
-                name=_action_url_name(job_action),
+                name=_get_action_url_name(job_action),
             )
             for job_action in self.verbs
         ]
@@ -198,21 +208,21 @@ class JobActionsAdmin(ReadOnlyAdmin):
         add: bool = False,
         change: bool = False,
         form_url: str = "",
-        obj: JobRow | None = None,
+        obj: AnnotatedJob | None = None,
     ) -> HttpResponse:
         """Render the job's page, with a button for each action that the user can apply to it."""
         context["job_actions"] = [
             {
                 "label": job_action.label,
                 "url": reverse(
-                    f"{self.admin_site.name}:{_action_url_name(job_action)}",
+                    f"{self.admin_site.name}:{_get_action_url_name(job_action)}",
                     args=[obj.pk],
                 ),
             }
             for job_action in self.verbs
             if obj is not None
             and obj.status in job_action.action.allowed_statuses
-            and job_action.applies_to(obj)
+            and job_action.is_applicable_to_job(obj)
             and self._has_action_permission(request, job_action)
         ]
         return super().render_change_form(request, context, add, change, form_url, obj)
@@ -229,7 +239,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
             raise PermissionDenied
         site = self.admin_site.name
         if job is None:
-            self._report_results(request, job_action, {"gone": {pk: None}})
+            self._show_result_messages(request, job_action, {"gone": {pk: None}})
             return HttpResponseRedirect(reverse(f"{site}:leasequeue_job_changelist"))
         back_url = reverse(f"{site}:leasequeue_job_change", args=[pk])
         data = request.POST if request.method == "POST" else None
@@ -242,7 +252,9 @@ class JobActionsAdmin(ReadOnlyAdmin):
                 form=form,
                 back_url=back_url,
                 subtitle=job,
-                hidden_fields=_claims_field(job_action, {pk: job.claims}),
+                hidden_fields=_build_claim_counts_hidden_field(
+                    job_action, {pk: job.claims}
+                ),
             )
         if pk in self._run_action(request, job_action, [pk], form).get("removed", ()):
             back_url = reverse(f"{site}:leasequeue_job_changelist")
@@ -256,8 +268,8 @@ class JobActionsAdmin(ReadOnlyAdmin):
         job_action: JobAction,
         ids: list[int],
         data: QueryDict | None = None,
-        job: JobRow | None = None,
-    ) -> ChangeForm | None:
+        job: AnnotatedJob | None = None,
+    ) -> JobChangeForm | None:
         """Return the action's input form, or None if it needs no input.
 
         `data` is the POST data, if any. `job` is given when the action applies to a
@@ -270,7 +282,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         return job_action.form(data, jobs, ids, job=job, can_view_data=can_view_data)
 
     def _validate_action_form(
-        self, request: HttpRequest, form: ChangeForm | None
+        self, request: HttpRequest, form: JobChangeForm | None
     ) -> bool:
         """Return True if there is no form or it is valid. Otherwise show an error message."""
         if form is None or form.is_valid():
@@ -285,7 +297,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         job_action: JobAction,
         jobs_by_id: dict[int, Any],
         *,
-        form: ChangeForm | None,
+        form: JobChangeForm | None,
         back_url: str,
         is_truncated: bool = False,
         is_partial: bool = False,
@@ -316,9 +328,11 @@ class JobActionsAdmin(ReadOnlyAdmin):
             "label": job_action.label,
             "rows": [
                 {
-                    "status": display.status_badge(status),
+                    "status": display.render_status_badge(status),
                     "count": status_counts[status],
-                    "effect": job_action.effects.get(status, unknown),
+                    "effect": job_action.effect_descriptions_by_status.get(
+                        status, unknown
+                    ),
                 }
                 for status in order
             ],
@@ -330,10 +344,10 @@ class JobActionsAdmin(ReadOnlyAdmin):
             "is_partial": is_partial,
             "task_counts": [
                 (display.truncate_name(task), display.truncate_name(queue), count)
-                for (task, queue), count in task_counts[:MAX_LISTED_ITEMS]
+                for (task, queue), count in task_counts[:MAX_ITEMS_IN_SUMMARY]
             ],
             "other_tasks_count": sum(
-                count for _pair, count in task_counts[MAX_LISTED_ITEMS:]
+                count for _pair, count in task_counts[MAX_ITEMS_IN_SUMMARY:]
             ),
             "hidden_fields": (hidden_fields or {}).items(),
             "back_url": back_url,
@@ -354,7 +368,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         request: HttpRequest,
         job_action: JobAction,
         ids: list[int],
-        form: ChangeForm | None,
+        form: JobChangeForm | None,
         matching: QuerySet[Job] | None = None,
     ) -> JobIdsByOutcome:
         """Run the action, log each changed job, report to the user, and return the ids by outcome.
@@ -365,13 +379,13 @@ class JobActionsAdmin(ReadOnlyAdmin):
         results: JobIdsByOutcome = {}
         alias = router.db_for_write(Job)
         options = {} if form is None else form.changes
-        if job_action.targets_displayed_run:
-            options["claims"] = parse_claims(request.POST.get("runs", ""))
+        if job_action.skips_jobs_claimed_again:
+            options["claims"] = parse_claim_counts(request.POST.get("runs", ""))
         table = Job.objects.using(alias)
         id_batches = (
-            retry.split_for_retry(table, ids)
-            if job_action is RETRY
-            else list(batches(ids))
+            retry.split_into_retry_batches(table, ids)
+            if job_action is RETRY_ACTION
+            else list(sorted_id_batches(ids))
         )
         for index, batch in enumerate(id_batches):
             rows = self.get_queryset(request).using(alias).order_by()
@@ -381,7 +395,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
                 still_matching = matching.using(alias).order_by().filter(pk__in=batch)
                 chosen = chosen.filter(pk__in=still_matching.values("pk"))
             try:
-                with dispatched_by(get_admin_origin(request)):
+                with dispatched_by(get_admin_user_label(request)):
                     batch_results = job_action.apply(chosen, **options)
             except DatabaseError:
                 if connections[alias].in_atomic_block:
@@ -399,21 +413,26 @@ class JobActionsAdmin(ReadOnlyAdmin):
                 results.setdefault(outcome, {}).update(outcome_ids)
                 changed = [jobs[pk] for pk in outcome_ids if pk in jobs]
                 if changed and (text := job_action.get_log_message(outcome)):
-                    # The admin site admits only authenticated users.
+                    # request.user is never anonymous here, since the admin requires a login.
                     user: Any = request.user
                     LogEntry.objects.log_actions(
-                        user.pk, changed, job_action.log_flag, change_message=text
+                        user.pk,
+                        changed,
+                        job_action.log_entry_action_flag,
+                        change_message=text,
                     )
-        self._report_results(request, job_action, results)
+        self._show_result_messages(request, job_action, results)
         if "retried" in results and "refused" not in results:
-            stopped = followers.get_cancelled_after_retry(table, results["retried"])
-            self._report_cancelled_followers(request, stopped)
+            cancelled = followers.get_dependents_still_cancelled(
+                table, results["retried"]
+            )
+            self._warn_about_cancelled_dependents(request, cancelled)
         return results
 
-    def _report_cancelled_followers(
-        self, request: HttpRequest, stopped: followers.CancelledFollowers
+    def _warn_about_cancelled_dependents(
+        self, request: HttpRequest, cancelled: followers.CancelledDependentJobs
     ) -> None:
-        """Warn about the followers (dependent jobs) that are still cancelled after a retry."""
+        """Warn about dependent jobs that are still cancelled after a retry."""
         cancelled_again_message = _(
             "Cancelled again, since a job that they follow did not succeed: %(jobs)s."
         )
@@ -421,16 +440,16 @@ class JobActionsAdmin(ReadOnlyAdmin):
             "These followers stay cancelled unless you run them again too: %(jobs)s."
         )
         for text, ids in (
-            (cancelled_again_message, stopped.cancelled_again),
-            (left_cancelled_message, stopped.left_cancelled),
+            (cancelled_again_message, cancelled.cancelled_again),
+            (left_cancelled_message, cancelled.left_cancelled),
         ):
             if ids:
-                jobs = ", ".join(map(str, ids[:MAX_LISTED_ITEMS])) + (
-                    " …" if ids[MAX_LISTED_ITEMS:] else ""
+                jobs = ", ".join(map(str, ids[:MAX_ITEMS_IN_SUMMARY])) + (
+                    " …" if ids[MAX_ITEMS_IN_SUMMARY:] else ""
                 )
                 self.message_user(request, text % {"jobs": jobs}, messages.WARNING)
 
-    def _report_results(
+    def _show_result_messages(
         self, request: HttpRequest, job_action: JobAction, results: JobIdsByOutcome
     ) -> None:
         """Show the user one message for each outcome of the action."""
@@ -445,16 +464,19 @@ class JobActionsAdmin(ReadOnlyAdmin):
                 self.message_user(request, text, level)
 
 
-def _action_url_name(job_action: JobAction) -> str:
+def _get_action_url_name(job_action: JobAction) -> str:
     return f"leasequeue_job_{job_action.name}"
 
 
-def _claims_field(job_action: JobAction, claims: dict[int, int]) -> dict[str, str]:
-    """Return the hidden form field that records which run of each job the user saw.
+def _build_claim_counts_hidden_field(
+    job_action: JobAction, claims: dict[int, int]
+) -> dict[str, str]:
+    """Return a hidden form field with each job's current claim count, if the action needs it.
 
-    parse_claims() reads the field back.
+    The counts let the action skip jobs that a worker claims again before the user
+    confirms. parse_claim_counts() parses the submitted field.
     """
-    if not job_action.targets_displayed_run:
+    if not job_action.skips_jobs_claimed_again:
         return {}
     return {"runs": ",".join(f"{pk}:{number}" for pk, number in claims.items())}
 
@@ -465,21 +487,21 @@ def _format_job_ids(ids: dict[int, int | None]) -> str:
         str(pk)
         if ids[pk] is None
         else _("%(job)s (job %(other)s has it)") % {"job": pk, "other": ids[pk]}
-        for pk in sorted(ids)[:MAX_LISTED_ITEMS]
+        for pk in sorted(ids)[:MAX_ITEMS_IN_SUMMARY]
     ]
     text = ", ".join(labels)
-    if len(ids) <= MAX_LISTED_ITEMS:
+    if len(ids) <= MAX_ITEMS_IN_SUMMARY:
         return text
     return _("%(jobs)s and %(count)d more") % {
         "jobs": text,
-        "count": len(ids) - MAX_LISTED_ITEMS,
+        "count": len(ids) - MAX_ITEMS_IN_SUMMARY,
     }
 
 
 # --- Parsing the hidden fields of the confirmation form
 
 
-def parse_ids(text: str, limit: int) -> list[int]:
+def parse_job_ids(text: str, limit: int) -> list[int]:
     """Parse comma-separated job ids into a sorted list.
 
     Raise BadRequest if an id is invalid, or if there are none or more than `limit`.
@@ -495,8 +517,11 @@ def parse_ids(text: str, limit: int) -> list[int]:
     return ids
 
 
-def parse_claims(text: str) -> dict[int, int]:
-    """Parse "id:claims,..." into claim counts by job id. Raise BadRequest if it is invalid."""
+def parse_claim_counts(text: str) -> dict[int, int]:
+    """Parse "id:count,id:count,..." into {job id: number of times it was claimed}.
+
+    Raise BadRequest if the string is malformed.
+    """
     try:
         pairs = [part.split(":") for part in text.split(",") if part]
         return {int(pk): int(number) for pk, number in pairs}

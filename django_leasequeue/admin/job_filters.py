@@ -14,17 +14,17 @@ from django.utils.translation import gettext_lazy as _
 from django_leasequeue.admin.job_range import get_queue_names, parse_url_datetime
 from django_leasequeue.jobs.obstacles import (
     PendingState,
-    in_state,
+    pending_state_condition,
 )
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.tasks import registry
 from django_leasequeue.time_formats import format_local_time
 
 # Maximum number of choices that a filter lists.
-MAX_CHOICES = 200
+MAX_FILTER_CHOICES = 200
 
 
-class ExactFilter(admin.SimpleListFilter):
+class ExactValueFilter(admin.SimpleListFilter):
     """A filter for an exact column value, which need not be among the listed choices."""
 
     parameter_name: Any
@@ -36,10 +36,12 @@ class ExactFilter(admin.SimpleListFilter):
     def lookups(
         self, request: HttpRequest, model_admin: "admin.ModelAdmin[Any]"
     ) -> list[tuple[str, str]]:
-        names = self.get_choice_values(model_admin.get_queryset(request))[:MAX_CHOICES]
-        if len(names) == MAX_CHOICES:
+        names = self.get_choice_values(model_admin.get_queryset(request))[
+            :MAX_FILTER_CHOICES
+        ]
+        if len(names) == MAX_FILTER_CHOICES:
             template = _("%(title)s (the first %(count)d)")
-            self.title = template % {"title": self.title, "count": MAX_CHOICES}
+            self.title = template % {"title": self.title, "count": MAX_FILTER_CHOICES}
         value = self.value()
         if value is not None and value not in names:
             names.append(value)
@@ -54,7 +56,7 @@ class ExactFilter(admin.SimpleListFilter):
         )
 
 
-class QueueFilter(ExactFilter):
+class QueueFilter(ExactValueFilter):
     """Filter by queue. The choices are the queues that have jobs, read from an index."""
 
     title = _("queue")
@@ -64,7 +66,7 @@ class QueueFilter(ExactFilter):
         return get_queue_names(jobs)
 
 
-class TaskFilter(ExactFilter):
+class TaskFilter(ExactValueFilter):
     """Filter by task. The choices come from the registry, to avoid scanning the job table."""
 
     title = _("task")
@@ -74,10 +76,10 @@ class TaskFilter(ExactFilter):
         # A web process may not have imported all task modules yet, and importing them may fail.
         with contextlib.suppress(Exception):
             registry.autodiscover()
-        return registry.names()
+        return registry.get_task_names()
 
 
-class ScheduleFilter(ExactFilter):
+class ScheduleFilter(ExactValueFilter):
     """Filter by the schedule that dispatched the job."""
 
     title = _("schedule")
@@ -85,17 +87,17 @@ class ScheduleFilter(ExactFilter):
 
     def get_choice_values(self, jobs: QuerySet[Job]) -> list[str]:
         names = Schedule.objects.using(jobs.db).order_by("name")
-        return list(names.values_list("name", flat=True)[:MAX_CHOICES])
+        return list(names.values_list("name", flat=True)[:MAX_FILTER_CHOICES])
 
 
-class GroupFilter(ExactFilter):
+class GroupFilter(ExactValueFilter):
     """Filter by group. It lists no choices, and is reached by a link on a job's page."""
 
     title = _("group")
     parameter_name = "group"
 
 
-class WorkerFilter(ExactFilter):
+class WorkerFilter(ExactValueFilter):
     """Filter by worker. It lists no choices; the worker page and the dashboard link to it."""
 
     title = _("worker")
@@ -117,7 +119,7 @@ class PendingStateFilter(admin.SimpleListFilter):
             return queryset
         if state not in PendingState.values:
             raise IncorrectLookupParameters(f"{state!r} is not a valid state.")
-        return queryset.filter(in_state(state))
+        return queryset.filter(pending_state_condition(state))
 
 
 class FinishedAtFilter(admin.SimpleListFilter):
@@ -125,12 +127,12 @@ class FinishedAtFilter(admin.SimpleListFilter):
 
     lookup: str
 
-    def get_presets(self) -> dict[str, Any]:
+    def get_preset_choices(self) -> dict[str, Any]:
         """Return the preset choices, as a mapping of ISO 8601 datetime to label."""
         return {}
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
-        presets = self.get_presets()
+        presets = self.get_preset_choices()
         if value := self.value():
             presets.setdefault(value, format_local_time(parse_url_datetime(value)))
         return list(presets.items())
@@ -151,8 +153,9 @@ class FinishedSinceFilter(FinishedAtFilter):
     parameter_name = "ended_since"
     lookup = "finished_at__gte"
 
-    def get_presets(self) -> dict[str, Any]:
-        # The local clock is accurate enough here: these times are only presets for the URL.
+    def get_preset_choices(self) -> dict[str, Any]:
+        # The web server's clock is used instead of the database's, since these preset
+        # choices don't need to be exact.
         now = datetime.now(UTC).replace(second=0, microsecond=0)
         instants = {
             now - timedelta(hours=1): _("An hour ago"),

@@ -20,23 +20,26 @@ from django.utils import timezone
 from django.utils.translation import gettext as _
 
 from django_leasequeue.admin import base, job_page, job_periods, job_range, job_search
-from django_leasequeue.admin.base import CappedPaginator, ListedFieldsChangeList
-from django_leasequeue.admin.job_range import IdRange, IndexFilters, SearchedRange
+from django_leasequeue.admin.base import CappedPaginator, OnlyListedFieldsChangeList
+from django_leasequeue.admin.job_range import IdRange, IndexableJobFilters, SearchScope
 from django_leasequeue.jobs.obstacles import (
     PendingState,
 )
-from django_leasequeue.jobs.search import Search
+from django_leasequeue.jobs.search import JobSearch
 from django_leasequeue.models import Job
 from django_leasequeue.private_api.querysets import get_ordering
 from django_leasequeue.states import Status
 
-# Query parameters of the list: the period in which jobs were dispatched, the id to
-# start at, and a flag that forces a substring search even if there are exact matches.
+# Names of the job list's query parameters:
+#
+# - DISPATCHED_VAR: the year, month, day or hour in which the jobs were dispatched.
+# - START_ID_VAR: the job id at which the list starts.
+# - SUBSTRING_VAR: search by substring even if there are exact matches.
 DISPATCHED_VAR, START_ID_VAR, SUBSTRING_VAR = "dispatched", "from", "parts"
-FINISHED_VARS = ("ended_since", "ended_until")
-# Maps each query parameter to the field of IndexFilters that it sets.
-_INDEX_FILTER_FIELDS = dict(
-    zip(IndexFilters._fields, IndexFilters._fields, strict=True)
+FINISH_TIME_QUERY_PARAMS = ("ended_since", "ended_until")
+# Maps each query parameter to the field of IndexableJobFilters that it sets.
+_FILTER_FIELDS_BY_QUERY_PARAM = dict(
+    zip(IndexableJobFilters._fields, IndexableJobFilters._fields, strict=True)
 ) | {"status__exact": "status"}
 
 
@@ -60,24 +63,24 @@ class IdListPaginator(CappedPaginator):
         return Page(self._rows.filter(pk__in=ids), number, self)
 
     @cached_property
-    def _capped_count(self) -> int:
+    def _row_count_up_to_limit(self) -> int:
         return len(self._ids)
 
 
-class JobChangeList(ListedFieldsChangeList):
+class JobChangeList(OnlyListedFieldsChangeList):
     """One page of the job list, with notes on how much of the table was searched."""
 
     model_admin: Any
     # The part of the table that was searched, or None if the list is unfiltered.
-    searched_range: SearchedRange | None = None
+    search_scope: SearchScope | None = None
     # True if the search skipped job arguments because the user may not view them.
-    skips_arguments = False
+    search_skipped_job_arguments = False
     # The ids of the matching jobs, or None if the list is unfiltered.
     matching_ids: list[int] | None = None
-    # Whether more jobs match than are listed, and whether the search found exact matches.
+    # True if more jobs match than the list can show.
     is_truncated = False
-    has_exact_matches = False
-    period: job_periods.Period | None = None
+    search_has_exact_matches = False
+    period: job_periods.CalendarPeriod | None = None
     # The job id at which the list starts, or 0 to start from the beginning.
     start_id = 0
     id_range = IdRange()
@@ -94,33 +97,40 @@ class JobChangeList(ListedFieldsChangeList):
         new_params: dict[str, Any] | None = None,
         remove: Iterable[str] | None = None,
     ) -> str:
-        """Keep the starting id and search mode in pagination links, but drop them from others."""
+        """Return the query string for a link on this page.
+
+        Only pagination links keep the list's starting job id and its substring search
+        flag.
+        """
         if new_params and new_params.keys() <= {PAGE_VAR, ALL_VAR}:
-            new_params = {**self.position_params, **new_params}
+            new_params = {**self.continuation_params, **new_params}
         return super().get_query_string(new_params, remove)
 
     def get_queryset(
         self, request: HttpRequest, exclude_parameters: list[str | None] | None = None
     ) -> QuerySet[Any]:
-        self.position_params = {
+        self.continuation_params = {
             key: request.GET[key]
             for key in (START_ID_VAR, SUBSTRING_VAR)
             if key in request.GET
         }
-        for key in self.position_params:
-            # Django would carry these parameters over to new searches and filters.
+        for key in self.continuation_params:
+            # Remove the starting id and the substring flag from the parameters, or
+            # Django would keep them when the user changes the search or a filter.
             self.params.pop(key, None)
             self.filter_params.pop(key, None)
-        for key in FINISHED_VARS:
-            # The "finished between" form also submits its empty fields.
+        for key in FINISH_TIME_QUERY_PARAMS:
+            # Ignore dates that the user left blank in the "finished between" form.
             if self.params.get(key) == "":
                 del self.params[key], self.filter_params[key]
-        # Bypass Django's own search. _find_ids() searches for the term instead.
+        # Hide the search term from Django so that it doesn't run its own search.
+        # _find_matching_ids() does the search instead.
         search_term, self.query = self.query, ""
         try:
             rows = super().get_queryset(request, exclude_parameters)
-        except job_range.InvalidTime as error:
-            # Django redirects to the unfiltered list without saying why.
+        except job_range.InvalidTimeParameter as error:
+            # Show the error message here, since Django only redirects to the unfiltered
+            # list without an explanation.
             self.model_admin.message_user(request, str(error), messages.ERROR)
             raise
         finally:
@@ -128,74 +138,80 @@ class JobChangeList(ListedFieldsChangeList):
         self.id_range = IdRange(
             oldest_first=get_ordering(rows)[:1] in (("id",), ("pk",))
         )
-        self._parse_position(self.position_params.get(START_ID_VAR, "0"))
-        rows = self._filter_by_period(rows)
+        self._parse_start_id_and_period(self.continuation_params.get(START_ID_VAR, "0"))
+        rows = self._filter_by_dispatch_period(rows)
         if not (search_term.strip() or self.period or self.get_filters_params()):
             return self.id_range.filter_jobs(rows)
-        ids = self._find_ids(request, rows, search_term)
+        ids = self._find_matching_ids(request, rows, search_term)
         self.is_truncated = len(ids) > base.MAX_LISTED_JOBS
         self.matching_ids = ids[: base.MAX_LISTED_JOBS]
         matching = rows.filter(pk__in=self.matching_ids)
-        # Give the paginator the queryset without the filter on all matching ids. A page
-        # needs only its own ids, and combining both filters makes PostgreSQL read a
-        # whole queue.
+        # Pass the queryset and the matching ids to the paginator separately, so that it
+        # can filter by just one page of ids. If a query had both `pk__in` filters,
+        # PostgreSQL would read all jobs of a queue.
         matching.rows_and_ids = rows, self.matching_ids  # type: ignore[attr-defined]
-        # The confirmation page of a "select all" action uses this to warn about omitted jobs.
+        # Attach the ChangeList, so that an action's confirmation page can warn if
+        # "select all" doesn't include every matching job.
         matching.changelist = self  # type: ignore[attr-defined]
         return matching
 
-    def _find_ids(
+    def _find_matching_ids(
         self, request: HttpRequest, rows: QuerySet[Job], search_term: str
     ) -> list[int]:
         """Return the ids of the jobs that match the filters and the search, in list order."""
-        if search_term.strip() and SUBSTRING_VAR not in self.position_params:
-            self.searched_range = job_search.search_exact(
+        if search_term.strip() and SUBSTRING_VAR not in self.continuation_params:
+            self.search_scope = job_search.search_exact(
                 rows, search_term, self.id_range
             )
-            if ids := self.searched_range.find_ids(rows, base.MAX_LISTED_JOBS):
-                self.has_exact_matches = True
+            if ids := self.search_scope.find_matching_ids(rows, base.MAX_LISTED_JOBS):
+                self.search_has_exact_matches = True
                 return ids
         jobs = Job._base_manager.using(rows.db).order_by()
-        index_filters = self._get_index_filters()
+        index_filters = self._get_indexable_filters()
         # Work out whether an index covers all of the list's filters.
         filter_count = len(index_filters) - index_filters.count(None)
         has_no_other_filters = not (search_term.strip() or self.period)
         has_no_other_filters = has_no_other_filters and filter_count == len(
             self.get_filters_params()
         )
-        self.searched_range = job_range.plan_search(
+        self.search_scope = job_range.plan_search(
             jobs, index_filters, self.id_range, has_no_other_filters
         )
         if not search_term.strip():
-            return self.searched_range.find_ids(rows, base.MAX_LISTED_JOBS)
+            return self.search_scope.find_matching_ids(rows, base.MAX_LISTED_JOBS)
         can_view_data = self.model_admin.has_see_arguments_permission(request)
-        self.skips_arguments = not can_view_data
-        self.searched_range = job_search.search_substring(
-            rows, Search(search_term, in_arguments=can_view_data), self.searched_range
+        self.search_skipped_job_arguments = not can_view_data
+        self.search_scope = job_search.search_substring(
+            rows,
+            JobSearch(search_term, in_arguments=can_view_data),
+            self.search_scope,
         )
-        return self.id_range.filter_and_sort(self.searched_range.matched_ids)
+        return self.id_range.filter_and_sort(self.search_scope.matched_ids)
 
     def get_results(self, request: HttpRequest) -> None:
         if self.query and self.matching_ids:
-            # A search is time-limited, so it may find fewer pages than it did in the last request.
+            # Clamp the page number. The search has a time limit, so it may find fewer
+            # results than in the request that rendered the page links.
             pages = math.ceil(len(self.matching_ids) / self.list_per_page)
             self.page_num = min(self.page_num, pages)
         super().get_results(request)
         if self.matching_ids is None:
             self.is_truncated = self.paginator.is_truncated
         can_view_data = self.model_admin.has_see_arguments_permission(request)
-        job_page.prefetch_details(self.result_list, can_view_data)
+        job_page.prefetch_details_column_data(self.result_list, can_view_data)
 
     # --- Choosing the range of ids to search
 
-    def _parse_position(self, text: str) -> None:
-        """Parse the starting id and the dispatch period, and narrow `id_range` to that id."""
+    def _parse_start_id_and_period(self, text: str) -> None:
+        """Set `start_id` and `period` from the URL, and make `id_range` begin at `start_id`."""
         try:
             self.start_id = int(text)
             if not 0 <= self.start_id <= job_search.MAX_JOB_ID:
                 raise ValueError
             if DISPATCHED_VAR in self.params:
-                self.period = job_periods.Period.parse(self.params[DISPATCHED_VAR])
+                self.period = job_periods.CalendarPeriod.parse(
+                    self.params[DISPATCHED_VAR]
+                )
         except ValueError as error:
             raise IncorrectLookupParameters from error
         if self.start_id and self.id_range.oldest_first:
@@ -203,32 +219,35 @@ class JobChangeList(ListedFieldsChangeList):
         elif self.start_id:
             self.id_range = self.id_range.intersect(high=self.start_id + 1)
 
-    def _filter_by_period(self, rows: QuerySet[Job]) -> QuerySet[Job]:
-        """Filter by the dispatch period, if there is one, and narrow `id_range` to match."""
+    def _filter_by_dispatch_period(self, rows: QuerySet[Job]) -> QuerySet[Job]:
+        """Filter to the jobs dispatched in the selected year, month, day or hour, if any.
+
+        Also narrow `id_range` to the ids of that period.
+        """
         if self.period is None:
             return rows
         jobs = Job._base_manager.using(rows.db)
         self.id_range = self.id_range.intersect(
-            *job_periods.get_id_range(jobs, self.period)
+            *job_periods.get_job_id_range_for_period(jobs, self.period)
         )
-        start, end = self.period.bounds()
+        start, end = self.period.get_utc_bounds()
         return rows.filter(created_at__gte=start, created_at__lt=end)
 
-    def _get_index_filters(self) -> IndexFilters:
+    def _get_indexable_filters(self) -> IndexableJobFilters:
         """Return the active filters that an index can help with."""
         filters = {
             name: self.filter_params[key][0]
-            for key, name in _INDEX_FILTER_FIELDS.items()
+            for key, name in _FILTER_FIELDS_BY_QUERY_PARAM.items()
             if len(self.filter_params.get(key, ())) == 1
         }
         if filters.get("status") not in Status.values:
             filters.pop("status", None)
-        return IndexFilters(**filters)
+        return IndexableJobFilters(**filters)
 
     # --- Template context
 
     @property
-    def notes(self) -> list[str]:
+    def incomplete_result_notices(self) -> list[str]:
         """Notices for the user if the list is truncated or the search was incomplete."""
         notes = []
         if self.is_truncated and self.id_range.oldest_first:
@@ -238,13 +257,13 @@ class JobChangeList(ListedFieldsChangeList):
             text = _("Only the newest %(count)d jobs are listed.")
             notes.append(text % {"count": self.result_count})
         if (
-            self.searched_range is not None
-            and self.searched_range.last_id is not None
+            self.search_scope is not None
+            and self.search_scope.last_searched_id is not None
             and not self.is_truncated
         ):
             params = {
-                "count": f"{self.searched_range.searched_count:,}",
-                "last": self.searched_range.last_id,
+                "count": f"{self.search_scope.searched_count:,}",
+                "last": self.search_scope.last_searched_id,
             }
             if self.id_range.oldest_first:
                 text = _("Searched %(count)s jobs, up to job %(last)d.")
@@ -252,7 +271,7 @@ class JobChangeList(ListedFieldsChangeList):
                 text = _("Searched %(count)s jobs, down to job %(last)d.")
             notes.append(text % params)
             notes.append(_("More jobs may match."))
-        if self.skips_arguments:
+        if self.search_skipped_job_arguments:
             notes.append(
                 _(
                     "Arguments were not searched: you don't have permission to view them."
@@ -261,31 +280,38 @@ class JobChangeList(ListedFieldsChangeList):
         return notes
 
     @property
-    def continue_url(self) -> str | None:
-        """The URL that continues the list after its last job, or None if nothing is left."""
-        last = self._get_last_covered_id()
+    def continue_search_url(self) -> str | None:
+        """The URL for the "Continue the search" link, or None if all jobs have been covered."""
+        last = self._get_last_covered_job_id()
         if last is None:
             return None
         step = 1 if self.id_range.oldest_first else -1
-        mode = {SUBSTRING_VAR: ""} if SUBSTRING_VAR in self.position_params else {}
+        mode = {SUBSTRING_VAR: ""} if SUBSTRING_VAR in self.continuation_params else {}
         return self.get_query_string({START_ID_VAR: last + step, **mode})
 
     @property
     def substring_search_url(self) -> str | None:
-        """The URL that repeats the search by substring, or None if it had no exact matches."""
+        """The URL that repeats the search as a substring search.
+
+        None if the search found no exact matches, since it then already fell back to
+        substrings.
+        """
         return (
             self.get_query_string({SUBSTRING_VAR: ""})
-            if self.has_exact_matches
+            if self.search_has_exact_matches
             else None
         )
 
     @property
-    def start_url(self) -> str | None:
+    def list_start_url(self) -> str | None:
         """The URL of the start of the list, or None if the list already starts there."""
         return self.get_query_string() if self.start_id else None
 
-    def _get_last_covered_id(self) -> int | None:
-        """Return the id of the last job covered by this list, or None if none are left after it."""
+    def _get_last_covered_job_id(self) -> int | None:
+        """Return the last job id that this list covers, so the next list can start after it.
+
+        Return None if there are no further jobs to list or search.
+        """
         if self.matching_ids is None:
             if not self.is_truncated:
                 return None
@@ -293,20 +319,24 @@ class JobChangeList(ListedFieldsChangeList):
                 self.result_count - 1 : self.result_count
             ].first()
         ends = self.matching_ids[-1:] if self.is_truncated else []
-        if self.searched_range is not None and self.searched_range.last_id is not None:
-            ends.append(self.searched_range.last_id)
-        # Continue from whichever id comes first in the list's order, so that no job is skipped.
+        if (
+            self.search_scope is not None
+            and self.search_scope.last_searched_id is not None
+        ):
+            ends.append(self.search_scope.last_searched_id)
+        # Both the result limit and the search limit can cut the list short. Use the
+        # earlier cutoff, so that continuing from it skips no job.
         return self.id_range.filter_and_sort(ends)[0] if ends else None
 
     @property
-    def shortcuts(self) -> Iterator[dict[str, Any]]:
+    def filter_shortcuts(self) -> Iterator[dict[str, Any]]:
         """Links to the most common filters, shown above the list."""
         for choice in (Status.FAILED, Status.RUNNING, *PendingState):
             key = "state" if isinstance(choice, PendingState) else "status__exact"
             params_to_remove = [
                 "state",
                 "status",
-                *(() if choice is Status.FAILED else FINISHED_VARS),
+                *(() if choice is Status.FAILED else FINISH_TIME_QUERY_PARAMS),
             ]
             yield {
                 "label": choice.label,
@@ -315,19 +345,23 @@ class JobChangeList(ListedFieldsChangeList):
             }
 
     @property
-    def finished_form(self) -> dict[str, Any]:
-        """Context for the "finished between" form: its values and the parameters it preserves."""
+    def finish_time_form_context(self) -> dict[str, Any]:
+        """Template context for the form that filters jobs by their finish time.
+
+        It has the form's current values, and the other query parameters to keep on
+        submit.
+        """
         times = {
             key: job_range.parse_url_datetime(self.params[key]).strftime(
                 "%Y-%m-%dT%H:%M"
             )
-            for key in FINISHED_VARS
+            for key in FINISH_TIME_QUERY_PARAMS
             if key in self.params
         }
         preserved_params = [
             pair
             for pair in self.params.items()
-            if pair[0] not in (*FINISHED_VARS, "state")
+            if pair[0] not in (*FINISH_TIME_QUERY_PARAMS, "state")
         ]
         return {
             **times,
@@ -336,7 +370,7 @@ class JobChangeList(ListedFieldsChangeList):
         }
 
     @cached_property
-    def hierarchy(self) -> dict[str, Any]:
+    def date_hierarchy_links(self) -> dict[str, Any]:
         """Context for the date hierarchy, in the format of Django's date_hierarchy tag."""
         jobs = Job._base_manager.using(self.queryset.db)
         times = [
@@ -350,7 +384,9 @@ class JobChangeList(ListedFieldsChangeList):
         first, *_rest, last = sorted(
             value.astimezone(zone).replace(tzinfo=None) for value in times
         )
-        parent, subperiods = job_periods.get_hierarchy_choices(self.period, first, last)
+        parent, subperiods = job_periods.get_date_hierarchy_choices(
+            self.period, first, last
+        )
         back = None
         if self.period is not None:
             back = {
@@ -370,6 +406,6 @@ class JobChangeList(ListedFieldsChangeList):
             "field_name": cast(Any, Job._meta.get_field("created_at")).verbose_name,
         }
 
-    def _get_period_url(self, period: job_periods.Period | None) -> str:
+    def _get_period_url(self, period: job_periods.CalendarPeriod | None) -> str:
         new_params = {DISPATCHED_VAR: None if period is None else str(period)}
         return self.get_query_string(new_params)

@@ -23,18 +23,22 @@ from django.utils.translation import gettext_lazy
 
 from django_leasequeue import history, origins
 from django_leasequeue.admin import display, hidden_data
-from django_leasequeue.admin.base import JobRow
-from django_leasequeue.admin.display import EMPTY, format_json, render_json
-from django_leasequeue.admin.hidden_data import redact_cause_message
+from django_leasequeue.admin.base import AnnotatedJob
+from django_leasequeue.admin.display import (
+    EMPTY_VALUE_DISPLAY,
+    format_json,
+    render_json,
+)
+from django_leasequeue.admin.hidden_data import redact_job_explanation
 from django_leasequeue.concurrency import slots
 from django_leasequeue.dedup import annotate_dedup_state, has_expired, holds_dedup_id
-from django_leasequeue.history import MAX_RESULT_LENGTH, get_run_duration
-from django_leasequeue.jobs.causes import last_error, summarize_error
+from django_leasequeue.history import MAX_STEP_RESULT_CHARS, get_run_duration
+from django_leasequeue.jobs.causes import get_last_error, summarize_error
 from django_leasequeue.jobs.obstacles import (
     Obstacle,
     PendingState,
     get_obstacles,
-    get_state,
+    get_pending_state,
     ready_since,
 )
 from django_leasequeue.models import GroupWait, Job, Queue, Step, Worker
@@ -46,41 +50,46 @@ from django_leasequeue.workflows import dependencies
 # since another program may have written the entry.
 KNOWN_ERROR_KEYS = (
     *("exception_class", "message", "traceback", "attempt", "at", "worker", "times"),
-    # These keys are shown in the timeline instead.
+    # These keys are listed only to omit them from the error. The job's timeline shows them.
     *("started_at", "death"),
 )
 # Maximum characters shown of one value in an error entry. This is more than a worker stores.
 MAX_ERROR_TEXT_LENGTH = 50_000
 # Maximum characters of an event description or error summary, which may quote task output.
-MAX_SUMMARY_LENGTH = 1_000
+MAX_SUMMARY_TEXT_LENGTH = 1_000
 # Maximum characters of a traceback in the timeline. The errors section shows it in full.
 MAX_EVENT_DETAIL_LENGTH = 5_000
 # Maximum number of steps shown on a job's page. The newest are shown.
-MAX_SHOWN_STEPS = history.MAX_STEPS
-# Maximum related jobs that are counted (the newest of a group), and linked per relation.
+MAX_SHOWN_STEPS = history.MAX_TIMELINE_STEPS
+# Limits for the "related jobs" field: how many of a group's newest jobs are counted,
+# and how many links are shown for each kind of relation.
 MAX_COUNTED_JOBS, MAX_LINKED_JOBS = 1_000, 10
 # The "related jobs" field is shown if one of these columns is set or the job has dependencies.
-RELATION_COLUMNS = ("dispatched_by", "group", "schedule", "concurrency_key")
+RELATED_JOB_COLUMNS = ("dispatched_by", "group", "schedule", "concurrency_key")
 # Matches the value of "at", "started_at" or "run_at" in the JSON of an event.
 _EVENT_TIME_RE = re.compile(r'(?<=["_]at":")[-\d]+T[-+:.\d]+(?=")')
-_WAITING_MESSAGES = {
-    Obstacle.SLOT: gettext_lazy("waiting for a slot, due for %(span)s"),
-    Obstacle.LIMIT: gettext_lazy("waiting for a limit, due for %(span)s"),
-    Obstacle.GROUP: gettext_lazy("waiting for a group, due for %(span)s"),
-    Obstacle.PREDECESSORS: gettext_lazy("waiting for other jobs, due for %(span)s"),
+_MESSAGES_BY_WAIT_REASON = {
+    Obstacle.NO_FREE_SLOT: gettext_lazy("waiting for a slot, due for %(span)s"),
+    Obstacle.AWAITS_LIMIT: gettext_lazy("waiting for a limit, due for %(span)s"),
+    Obstacle.AWAITS_GROUP: gettext_lazy("waiting for a group, due for %(span)s"),
+    Obstacle.AWAITS_PREDECESSORS: gettext_lazy(
+        "waiting for other jobs, due for %(span)s"
+    ),
     Obstacle.UNKNOWN: gettext_lazy("blocked, due for %(span)s"),
 }
 
 
-def render_status(job: JobRow) -> str:
+def render_status(job: AnnotatedJob) -> str:
     """Render the job's status badge. A pending job is labelled with its state instead."""
-    if pending_state := get_state(job, job.read_at):
-        return display.status_badge(job.status, pending_state.label)
-    return display.status_badge(job.status)
+    if pending_state := get_pending_state(job, job.read_at):
+        return display.render_status_badge(job.status, pending_state.label)
+    return display.render_status_badge(job.status)
 
 
-def prefetch_details(jobs: QuerySet[JobRow], can_view_data: bool) -> None:
-    """Load the data that render_details() needs, in bulk for one page of jobs.
+def prefetch_details_column_data(
+    jobs: QuerySet[AnnotatedJob], can_view_data: bool
+) -> None:
+    """Load the data that render_details_column() needs, in bulk for one page of jobs.
 
     Error messages are left out unless `can_view_data` is true.
     """
@@ -90,7 +99,7 @@ def prefetch_details(jobs: QuerySet[JobRow], can_view_data: bool) -> None:
     rows = Job.objects.using(jobs.db).filter(pk__in=failed).order_by()
     errors = dict(rows.values_list("pk", "errors"))
     for pk, job in failed.items():
-        error = last_error(errors.get(pk))
+        error = get_last_error(errors.get(pk))
         job.last_error = summarize_error(
             error if can_view_data else {**error, "message": ""}
         )
@@ -108,16 +117,22 @@ def prefetch_details(jobs: QuerySet[JobRow], can_view_data: bool) -> None:
         job.obstacles = get_obstacles(job, job.read_at, paused)
 
 
-def _is_retrying(job: JobRow) -> bool:
-    return get_state(job, job.read_at) is PendingState.RETRYING
+def _is_retrying(job: AnnotatedJob) -> bool:
+    return get_pending_state(job, job.read_at) is PendingState.RETRYING
 
 
-def render_details(job: JobRow) -> str:
-    """Render the "details" cell of the job list: the last error, the worker, or what blocks it."""
+def render_details_column(job: AnnotatedJob) -> str:
+    """Render the job list's "details" cell.
+
+    It shows the job's last error, its worker, or the reason why it is blocked.
+    """
     lines = []
     if job.status == Status.FAILED and job.finished_at is not None:
         lines.append(
-            ("failed", display.truncate_and_escape(job.last_error, MAX_SUMMARY_LENGTH))
+            (
+                "failed",
+                display.truncate_and_escape(job.last_error, MAX_SUMMARY_TEXT_LENGTH),
+            )
         )
         lines.append(
             ("detail", _("failed %(at)s") % {"at": format_local_time(job.finished_at)})
@@ -131,35 +146,38 @@ def render_details(job: JobRow) -> str:
             lines.append(("cancelled", _("cancel requested")))
     elif _is_retrying(job):
         lines.append(
-            ("failed", display.truncate_and_escape(job.last_error, MAX_SUMMARY_LENGTH))
+            (
+                "failed",
+                display.truncate_and_escape(job.last_error, MAX_SUMMARY_TEXT_LENGTH),
+            )
         )
-    elif Obstacle.SLOT in job.obstacles:
-        key = display.truncate_name(job.concurrency_key or EMPTY)
+    elif Obstacle.NO_FREE_SLOT in job.obstacles:
+        key = display.truncate_name(job.concurrency_key or EMPTY_VALUE_DISPLAY)
         lines.append(("detail", format_html("{} {}", _("concurrency key"), key)))
     if Obstacle.QUEUE_PAUSED in job.obstacles:
         lines.append(("cancelled", _("queue is paused")))
     return format_html_join("", '<div class="leasequeue-{}">{}</div>', lines)
 
 
-def link_to_similar_jobs(job: Job, column: str, site: str) -> str:
+def render_filtered_job_list_link(job: Job, column: str, site: str) -> str:
     """Render the job's task or queue as a link to all jobs with the same value."""
     value = getattr(job, column)
-    return _changelist_link(site, "job", value, **{column: value})
+    return _render_changelist_link(site, "job", value, **{column: value})
 
 
-def worker_link(job: Job, site: str) -> str:
+def render_worker_link(job: Job, site: str) -> str:
     """Render the job's worker name, as a link if the worker still has an admin page."""
     if not job.worker:
-        return EMPTY
+        return EMPTY_VALUE_DISPLAY
     workers = Worker.objects.using(job._state.db).filter(name=job.worker)
     for pk in workers.values_list("pk", flat=True):
         with contextlib.suppress(NoReverseMatch):
             url = reverse(f"{site}:leasequeue_worker_change", args=[pk])
-            return display.link(url, job.worker)
+            return display.render_link(url, job.worker)
     return job.worker
 
 
-def render_timing(job: JobRow) -> Any:
+def render_wait_or_run_time(job: AnnotatedJob) -> Any:
     """Render how long the job has waited or run, by the database's clock.
 
     The tooltip shows the exact time at which the job is due, started, finished or
@@ -167,7 +185,7 @@ def render_timing(job: JobRow) -> Any:
     """
     now = job.read_at
     if job.expires_at is not None and has_expired(job, now):
-        return _time_element(
+        return _render_time_tag(
             job.expires_at, _("expired"), format_local_time(job.expires_at)
         )
     if job.status == Status.PENDING:
@@ -175,56 +193,58 @@ def render_timing(job: JobRow) -> Any:
     started = job.last_attempted_at
     if job.status == Status.RUNNING and started is not None:
         text = _("running for %(span)s") % {"span": _format_interval(started, now)}
-        return _time_element(
+        return _render_time_tag(
             started, text, _("since %(at)s") % {"at": format_local_time(started)}
         )
     ended = job.finished_at
     if ended is None:
-        return EMPTY
+        return EMPTY_VALUE_DISPLAY
     title = _("finished %(at)s") % {"at": format_local_time(ended)}
     duration = get_run_duration(job)
     if duration is None:
-        return _time_element(ended, _("never ran"), title)
-    return _time_element(
+        return _render_time_tag(ended, _("never ran"), title)
+    return _render_time_tag(
         ended,
         _("took %(span)s") % {"span": _format_interval(ended - duration, ended)},
         title,
     )
 
 
-def _render_wait_time(job: JobRow, now: datetime) -> Any:
+def _render_wait_time(job: AnnotatedJob, now: datetime) -> Any:
     due = job.run_at
     title = _("due %(at)s") % {"at": format_local_time(due)}
     obstacles = get_obstacles(job, now)
     if Obstacle.NOT_DUE in obstacles:
         text = _("due in %(span)s") % {"span": _format_interval(now, due)}
     elif obstacles:
-        text = _WAITING_MESSAGES[obstacles[0]] % {"span": _format_interval(due, now)}
+        text = _MESSAGES_BY_WAIT_REASON[obstacles[0]] % {
+            "span": _format_interval(due, now)
+        }
     else:
         text = _("waiting for %(span)s") % {
             "span": _format_interval(ready_since(job), now)
         }
-    return _time_element(due, text, title)
+    return _render_time_tag(due, text, title)
 
 
 def _format_interval(start: datetime, end: datetime) -> str:
     return history.format_run_duration((end - start).total_seconds())
 
 
-def _time_element(at: datetime, text: str, title: str) -> Any:
+def _render_time_tag(at: datetime, text: str, title: str) -> Any:
     return format_html(
         '<time datetime="{}" title="{}">{}</time>', at.isoformat(), title, text
     )
 
 
-def render_causes(job: JobRow) -> str:
-    """Render the reasons why the job is not running, with the current blocker first."""
+def render_why_not_running(job: AnnotatedJob) -> str:
+    """Render an explanation of why the job is not running, with the main reason first."""
     reasons = Job.objects.using(job._state.db).why(job.pk)
     lines = format_html_join(
         "",
         "<li>{}</li>",
         (
-            (display.truncate_and_escape(redact_cause_message(job, cause)),)
+            (display.truncate_and_escape(redact_job_explanation(job, cause)),)
             for cause in reasons
         ),
     )
@@ -237,32 +257,32 @@ def render_related_jobs(job: Job, site: str) -> str:
     `site` is the name of the admin site. Each kind of relation costs a small query.
     """
     relations = [
-        *_parent_links(job, site),
-        *_schedule_links(job, site),
-        *_group_links(job, site),
+        *_iter_dispatched_by_links(job, site),
+        *_iter_schedule_links(job, site),
+        *_iter_group_links(job, site),
     ]
-    relations += _dependency_links(job, site)
-    relations += _concurrency_key_links(job, site)
+    relations += _iter_dependency_links(job, site)
+    relations += _iter_same_concurrency_key_links(job, site)
     if not relations:
-        return EMPTY
+        return EMPTY_VALUE_DISPLAY
     lines = format_html_join("", "<li>{}: {}</li>", relations)
     return format_html('<ul class="leasequeue-neighbours">{}</ul>', lines)
 
 
-def _parent_links(job: Job, site: str) -> Iterator[tuple[str, Any]]:
-    parent = origins.parse_job_origin(job.dispatched_by)
+def _iter_dispatched_by_links(job: Job, site: str) -> Iterator[tuple[str, Any]]:
+    parent = origins.parse_dispatching_job_id(job.dispatched_by)
     if parent is not None:
-        yield _("dispatched by"), _job_links([parent], site)
+        yield _("dispatched by"), _render_job_links([parent], site)
     elif job.dispatched_by:
         yield _("dispatched by"), job.dispatched_by
 
 
-def _schedule_links(job: Job, site: str) -> Iterator[tuple[str, Any]]:
+def _iter_schedule_links(job: Job, site: str) -> Iterator[tuple[str, Any]]:
     if job.schedule is None:
         return
     yield (
         _("schedule"),
-        _changelist_link(site, "schedule", job.schedule, name=job.schedule),
+        _render_changelist_link(site, "schedule", job.schedule, name=job.schedule),
     )
     if job.tick is None:
         return
@@ -277,11 +297,13 @@ def _schedule_links(job: Job, site: str) -> Iterator[tuple[str, Any]]:
             assert tick is not None
             yield (
                 label,
-                format_html("{}, {}", _job_links([pk], site), format_local_time(tick)),
+                format_html(
+                    "{}, {}", _render_job_links([pk], site), format_local_time(tick)
+                ),
             )
 
 
-def _group_links(job: Job, site: str) -> Iterator[tuple[str, Any]]:
+def _iter_group_links(job: Job, site: str) -> Iterator[tuple[str, Any]]:
     if not job.group:
         return
     rows = Job.objects.using(job._state.db).filter(group=job.group).order_by("-pk")
@@ -297,56 +319,63 @@ def _group_links(job: Job, site: str) -> Iterator[tuple[str, Any]]:
             "count": MAX_COUNTED_JOBS,
             "counts": counts,
         }
-    group = _changelist_link(site, "job", job.group, group=job.group)
-    page = _group_page_link(site, job.group, _("progress"))
+    group = _render_changelist_link(site, "job", job.group, group=job.group)
+    page = _render_group_page_link(site, job.group, _("progress"))
     yield _("group"), format_html("{} ({}) · {}", group, counts, page)
     waits = GroupWait.objects.using(job._state.db).filter(group=job.group)
     waiting = list(
         waits.order_by("job").values_list("job", flat=True)[: MAX_LINKED_JOBS + 1]
     )
     if waiting:
-        yield _("waiting for this group"), _job_links(waiting, site)
+        yield _("waiting for this group"), _render_job_links(waiting, site)
 
 
-def _group_page_link(site: str, label: str, text: str) -> str:
+def _render_group_page_link(site: str, label: str, text: str) -> str:
     url = reverse(f"{site}:leasequeue_group")
-    return display.link(f"{url}?{urlencode({'label': label})}", text)
+    return display.render_link(f"{url}?{urlencode({'label': label})}", text)
 
 
-def _dependency_links(job: Job, site: str) -> Iterator[tuple[str, Any]]:
+def _iter_dependency_links(job: Job, site: str) -> Iterator[tuple[str, Any]]:
     if not getattr(job, "has_dependencies", False):
         return
     rows = Job.objects.using(job._state.db)
-    predecessors = dependencies.get_predecessor_refs(rows, job.pk, MAX_COUNTED_JOBS)
+    predecessors = dependencies.get_awaited_ids_and_groups(
+        rows, job.pk, MAX_COUNTED_JOBS
+    )
     if ids := [
         predecessor for predecessor in predecessors if isinstance(predecessor, int)
     ]:
-        yield _("follows"), _job_links(ids, site)
+        yield _("follows"), _render_job_links(ids, site)
     labels = [
         predecessor for predecessor in predecessors if isinstance(predecessor, str)
     ]
     for label in labels[:MAX_LINKED_JOBS]:
-        yield _("follows the group"), _group_page_link(site, label, label)
+        yield _("follows the group"), _render_group_page_link(site, label, label)
     if len(labels) > MAX_LINKED_JOBS:
         yield _("follows the group"), "…"
-    if followers := dependencies.get_follower_ids(
+    if followers := dependencies.get_dependent_job_ids(
         rows, job.pk, None, MAX_LINKED_JOBS + 1
     ):
-        yield _("followed by"), _job_links(followers, site)
+        yield _("followed by"), _render_job_links(followers, site)
 
 
-def _concurrency_key_links(job: Job, site: str) -> Iterator[tuple[str, Any]]:
+def _iter_same_concurrency_key_links(job: Job, site: str) -> Iterator[tuple[str, Any]]:
     if job.concurrency_key is None:
         return
     rows = Job.objects.using(job._state.db).order_by()
     others = [
-        pk for pk in slots.get_holder_ids(rows, job.concurrency_key) if pk != job.pk
+        pk
+        for pk in slots.get_job_ids_holding_slots(rows, job.concurrency_key)
+        if pk != job.pk
     ]
     if others:
-        yield _("running with the same concurrency key"), _job_links(others, site)
+        yield (
+            _("running with the same concurrency key"),
+            _render_job_links(others, site),
+        )
 
 
-def _job_links(ids: list[int], site: str) -> str:
+def _render_job_links(ids: list[int], site: str) -> str:
     links = format_html_join(
         ", ",
         '<a href="{}">{}</a>',
@@ -358,7 +387,7 @@ def _job_links(ids: list[int], site: str) -> str:
     return format_html("{} …", links) if len(ids) > MAX_LINKED_JOBS else links
 
 
-def _changelist_link(site: str, model: str, text: str, **filters: str) -> str:
+def _render_changelist_link(site: str, model: str, text: str, **filters: str) -> str:
     url = reverse(f"{site}:leasequeue_{model}_changelist")
     return format_html(
         '<a href="{}?{}">{}</a>',
@@ -369,10 +398,10 @@ def _changelist_link(site: str, model: str, text: str, **filters: str) -> str:
 
 
 @admin.display(description=gettext_lazy("timeline"))
-def timeline(job: JobRow) -> str:
+def timeline(job: AnnotatedJob) -> str:
     """Render all events of the job in chronological order."""
     events = history.build_timeline(
-        job, get_all_steps(job), partial(get_step_result_preview, job)
+        job, get_recent_steps(job), partial(get_step_result_preview, job)
     )
     rows = [
         {
@@ -380,7 +409,9 @@ def timeline(job: JobRow) -> str:
             "iso": "" if event.at is None else event.at.isoformat(),
             "is_future": event.at is not None and event.at > job.read_at,
             "kind": event.kind.value,
-            "description": display.truncate_and_escape(event.words, MAX_SUMMARY_LENGTH),
+            "description": display.truncate_and_escape(
+                event.words, MAX_SUMMARY_TEXT_LENGTH
+            ),
             "detail": display.truncate_and_escape(
                 event.detail, MAX_EVENT_DETAIL_LENGTH
             ),
@@ -391,12 +422,17 @@ def timeline(job: JobRow) -> str:
 
 
 @admin.display(description=gettext_lazy("steps"))
-def steps(job: JobRow) -> Any:
-    """Render the steps of the job's current round as a table, oldest first."""
+def steps(job: AnnotatedJob) -> Any:
+    """Render the steps that the job has recorded as a table, oldest first.
+
+    Only steps since the job was last dispatched, rerun or manually retried are shown.
+    """
     round_steps = get_current_round_steps(job)
     if not round_steps:
-        return EMPTY
-    rows = [_step_row(job, step) for step in reversed(round_steps[:MAX_SHOWN_STEPS])]
+        return EMPTY_VALUE_DISPLAY
+    rows = [
+        _build_step_row(job, step) for step in reversed(round_steps[:MAX_SHOWN_STEPS])
+    ]
     context = {
         "steps": rows,
         "truncated_count": MAX_SHOWN_STEPS
@@ -406,7 +442,7 @@ def steps(job: JobRow) -> Any:
     return render_to_string("admin/leasequeue/steps.html", context)
 
 
-def _step_row(job: JobRow, step: Any) -> dict[str, Any]:
+def _build_step_row(job: AnnotatedJob, step: Any) -> dict[str, Any]:
     return {
         "name": step.name,
         "result": get_step_result_preview(job, step),
@@ -417,30 +453,33 @@ def _step_row(job: JobRow, step: Any) -> dict[str, Any]:
     }
 
 
-def get_current_round_steps(job: JobRow) -> list[Step]:
-    """Return the newest steps of the job's current round, at most one more than are shown."""
-    return [step for step in get_all_steps(job) if step.round == job.round]
+def get_current_round_steps(job: AnnotatedJob) -> list[Step]:
+    """Return the steps recorded since the job was last dispatched, rerun or manually retried.
 
-
-def get_all_steps(job: JobRow) -> list["history.StepWithResultPrefix"]:
-    """Return the job's newest steps from all rounds, cached on the instance.
-
-    No query is made for a job that has never run.
+    The newest step comes first. At most MAX_SHOWN_STEPS + 1 steps are returned.
     """
-    cached = job.__dict__.get("newest_steps")
+    return [step for step in get_recent_steps(job) if step.round == job.round]
+
+
+def get_recent_steps(job: AnnotatedJob) -> list["history.StepWithResultPrefix"]:
+    """Return the job's most recent steps, including those from before a rerun or manual retry.
+
+    The result is cached on the instance. No query is made for a job that has never run.
+    """
+    cached = job.__dict__.get("recent_steps_cache")
     if cached is None:
-        cached = job.newest_steps = history.load_recent_steps(job)
+        cached = job.recent_steps_cache = history.load_recent_steps(job)
     return cached
 
 
-def get_step_result_preview(job: JobRow, step: Any) -> str:
+def get_step_result_preview(job: AnnotatedJob, step: Any) -> str:
     """Return the start of a step's result, with anything the user may not see hidden."""
-    if step.head is None:
+    if step.result_prefix is None:
         return ""
-    head = hidden_data.redact_result_prefix(
-        job, step.head, len(step.head) <= MAX_RESULT_LENGTH
+    head = hidden_data.redact_step_result_preview(
+        job, step.result_prefix, len(step.result_prefix) <= MAX_STEP_RESULT_CHARS
     )
-    return display.truncate_and_escape(head, MAX_RESULT_LENGTH)
+    return display.truncate_and_escape(head, MAX_STEP_RESULT_CHARS)
 
 
 def render_events(events: str) -> str:
@@ -454,12 +493,12 @@ def render_errors(errors: Any) -> str:
     if not isinstance(errors, list):
         return render_json(errors)
     if not errors:
-        return EMPTY
-    entries = [_error_context(error) for error in reversed(errors)]
+        return EMPTY_VALUE_DISPLAY
+    entries = [_build_error_context(error) for error in reversed(errors)]
     return render_to_string("admin/leasequeue/errors.html", {"entries": entries})
 
 
-def _error_context(error: Any) -> dict[str, Any]:
+def _build_error_context(error: Any) -> dict[str, Any]:
     """Return the template context for one entry of a job's errors."""
     if not isinstance(error, dict):
         return {"extra": format_json(error)}
@@ -479,13 +518,13 @@ def _error_context(error: Any) -> dict[str, Any]:
     return {
         "heading": texts.get("exception_class", ""),
         "message": texts.get("message", ""),
-        "metadata": " · ".join(_error_metadata(texts)),
+        "metadata": " · ".join(_iter_error_metadata(texts)),
         "traceback": texts.get("traceback", ""),
         "extra": format_json(extra_values) if extra_values else "",
     }
 
 
-def _error_metadata(texts: dict[str, str]) -> Iterator[str]:
+def _iter_error_metadata(texts: dict[str, str]) -> Iterator[str]:
     """Yield the time, attempt number, repeat count and worker of an error, where known."""
     if texts.get("at"):
         yield _localize_iso_time(texts["at"])
@@ -504,27 +543,27 @@ def _localize_iso_time(text: str) -> str:
         return text
 
 
-def describe_dedup_holder(job: JobRow, site: str) -> str:
-    """Describe which job holds this job's current or former dedup id, and for how long.
+def describe_job_holding_dedup_id(job: AnnotatedJob, site: str) -> str:
+    """Describe which job currently holds this job's deduplication id, and for how long.
 
-    `site` is the name of the admin site. A query is needed only if the job has released
-    its id.
+    If this job has released the id, query for another job that holds it now and link to
+    that job. `site` is the name of the admin site.
     """
     if job.dedup_id is not None:
-        return _describe_dedup_hold(job) or _no_holder_message()
+        return _describe_dedup_duration(job) or _get_dedup_id_free_message()
     if job.released_dedup_id is None:
-        return EMPTY
+        return EMPTY_VALUE_DISPLAY
     jobs = Job.objects.using(job._state.db).order_by()
     same_dedup_id = jobs.filter(queue=job.queue, dedup_id=job.released_dedup_id)
     other = annotate_dedup_state(same_dedup_id).first()
     if other is None or not holds_dedup_id(other):
-        return _no_holder_message()
+        return _get_dedup_id_free_message()
     url = reverse(f"{site}:leasequeue_job_change", args=[other.pk])
     return format_html('<a href="{}">{}</a>', url, _("job %s") % other.pk)
 
 
-def _describe_dedup_hold(job: JobRow) -> str:
-    """Describe how long the job holds its dedup id. Return "" if the hold has ended."""
+def _describe_dedup_duration(job: AnnotatedJob) -> str:
+    """Describe how long the job keeps blocking duplicates, or return "" if it no longer does."""
     if has_expired(job, job.read_at):
         return ""
     if job.dedup_hold == "removed":
@@ -538,5 +577,5 @@ def _describe_dedup_hold(job: JobRow) -> str:
     return _("this job, until %(end)s") % end
 
 
-def _no_holder_message() -> str:
+def _get_dedup_id_free_message() -> str:
     return _("no job, so the next dispatch gets it")

@@ -1,4 +1,4 @@
-"""Filter the job list by the year, month, day or hour of the dispatch."""
+"""Filter the job list by the year, month, day or hour in which jobs were dispatched."""
 
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -14,38 +14,39 @@ from django_leasequeue.models import Job
 # corresponds to a range of ids, which can be found with a few primary key lookups.
 
 # The strftime() format in which a period of each unit appears in the URL.
-UNIT_FORMATS = {
+URL_DATE_FORMATS_BY_UNIT = {
     "year": "%Y",
     "month": "%Y-%m",
     "day": "%Y-%m-%d",
     "hour": "%Y-%m-%dT%H",
 }
-_UNIT_NAMES = list(UNIT_FORMATS)
+_TIME_UNIT_NAMES = list(URL_DATE_FORMATS_BY_UNIT)
 # The maximum length of each unit. Adding it to a period's start lands in the next period.
-_MAX_UNIT_LENGTHS = {
+_MAX_DURATION_BY_UNIT = {
     "year": timedelta(days=366),
     "month": timedelta(days=31),
     "day": timedelta(days=1),
     "hour": timedelta(hours=1),
 }
-# How far id order and `created_at` order may disagree: rows inserted by one statement
-# share a timestamp, and concurrent statements overlap.
-ID_ORDER_TOLERANCE = timedelta(minutes=1)
+# Margin added when converting a time range to an id range, since id order and
+# `created_at` order can differ slightly. Rows inserted by one statement share a
+# timestamp, and concurrent inserts overlap.
+CREATED_AT_SKEW_MARGIN = timedelta(minutes=1)
 # The range of years accepted in the URL, chosen so that time zone conversion can't overflow.
 MIN_YEAR, MAX_YEAR = 1970, 9999
 
 
 @dataclass(frozen=True)
-class Period:
+class CalendarPeriod:
     """A year, month, day or hour in the current time zone. `start` is a naive datetime."""
 
     start: datetime
     unit: str
 
     @classmethod
-    def parse(cls, text: str) -> "Period":
+    def parse(cls, text: str) -> "CalendarPeriod":
         """Parse a period from the URL, such as "2049-07". Raise ValueError if it is invalid."""
-        for unit, pattern in UNIT_FORMATS.items():
+        for unit, pattern in URL_DATE_FORMATS_BY_UNIT.items():
             try:
                 period = cls(datetime.strptime(text, pattern), unit)  # noqa: DTZ007
             except ValueError:
@@ -55,16 +56,16 @@ class Period:
         raise ValueError(f"{text!r} is not a valid period.")
 
     def __str__(self) -> str:
-        return self.start.strftime(UNIT_FORMATS[self.unit])
+        return self.start.strftime(URL_DATE_FORMATS_BY_UNIT[self.unit])
 
     @property
     def end(self) -> datetime:
         """The start of the next period."""
         return period_containing(
-            self.start + _MAX_UNIT_LENGTHS[self.unit], self.unit
+            self.start + _MAX_DURATION_BY_UNIT[self.unit], self.unit
         ).start
 
-    def bounds(self) -> tuple[datetime, datetime]:
+    def get_utc_bounds(self) -> tuple[datetime, datetime]:
         """Return the start and end of the period as aware datetimes in UTC."""
         zone = timezone.get_current_timezone()
         start, end = (
@@ -86,12 +87,16 @@ class Period:
         return capfirst(formats.date_format(self.start, format_name))
 
     @property
-    def parent(self) -> "Period | None":
+    def parent(self) -> "CalendarPeriod | None":
         """The enclosing period, such as the month of a day. None for a year."""
-        index = _UNIT_NAMES.index(self.unit)
-        return period_containing(self.start, _UNIT_NAMES[index - 1]) if index else None
+        index = _TIME_UNIT_NAMES.index(self.unit)
+        return (
+            period_containing(self.start, _TIME_UNIT_NAMES[index - 1])
+            if index
+            else None
+        )
 
-    def subperiods(self, first: datetime, last: datetime) -> list["Period"]:
+    def subperiods(self, first: datetime, last: datetime) -> list["CalendarPeriod"]:
         """Return the periods of the next smaller unit that overlap the range `first` to `last`.
 
         An hour has no subperiods.
@@ -101,32 +106,32 @@ class Period:
         return _periods_between(
             max(first, self.start),
             min(last, self.end - timedelta(microseconds=1)),
-            _UNIT_NAMES[_UNIT_NAMES.index(self.unit) + 1],
+            _TIME_UNIT_NAMES[_TIME_UNIT_NAMES.index(self.unit) + 1],
         )
 
 
-def period_containing(instant: datetime, unit: str) -> Period:
+def period_containing(instant: datetime, unit: str) -> CalendarPeriod:
     """Return the year, month, day or hour that contains a naive local datetime."""
     start = instant.replace(minute=0, second=0, microsecond=0)
     if unit != "hour":
         start = start.replace(hour=0)
     if unit in ("month", "year"):
         start = start.replace(day=1)
-    return Period(start.replace(month=1) if unit == "year" else start, unit)
+    return CalendarPeriod(start.replace(month=1) if unit == "year" else start, unit)
 
 
-def get_hierarchy_choices(
-    period: Period | None, first: datetime, last: datetime
-) -> tuple[Period | None, list[Period]]:
+def get_date_hierarchy_choices(
+    period: CalendarPeriod | None, first: datetime, last: datetime
+) -> tuple[CalendarPeriod | None, list[CalendarPeriod]]:
     """Return the parent period and the subperiods to link to in the date hierarchy.
 
     `first` and `last` are the local dispatch times of the oldest and newest job. If no
-    period is selected, levels that have only one choice are skipped, as in Django's own
-    date hierarchy, though never the hours.
+    period is selected, offer the largest unit that has more than one choice, as
+    Django's date hierarchy does. Fall back to hours.
     """
     if period is None:
-        periods: list[Period] = []
-        for unit in _UNIT_NAMES:
+        periods: list[CalendarPeriod] = []
+        for unit in _TIME_UNIT_NAMES:
             periods = _periods_between(first, last, unit)
             if len(periods) > 1:
                 break
@@ -134,20 +139,27 @@ def get_hierarchy_choices(
     return period.parent, period.subperiods(first, last)
 
 
-def _periods_between(first: datetime, last: datetime, unit: str) -> list[Period]:
+def _periods_between(
+    first: datetime, last: datetime, unit: str
+) -> list[CalendarPeriod]:
     periods = []
     period = period_containing(first, unit)
-    # The end of the year 9999 would overflow. Only a manually inserted row can have that date.
+    # Stop before the year 9999, because computing its end would overflow datetime. Only
+    # a manually inserted row can have such a date.
     while period.start <= last and period.start.year < MAX_YEAR:
         periods.append(period)
-        period = Period(period.end, unit)
+        period = CalendarPeriod(period.end, unit)
     return periods
 
 
-def get_id_range(jobs: QuerySet[Job], period: Period) -> tuple[int, int]:
+def get_job_id_range_for_period(
+    jobs: QuerySet[Job], period: CalendarPeriod
+) -> tuple[int, int]:
     """Return (low, high) such that all jobs dispatched in the period have low <= id < high."""
-    start, end = period.bounds()
-    (low, _), (_, high) = db.find_pk_boundaries(
-        jobs, "created_at", [start - ID_ORDER_TOLERANCE, end + ID_ORDER_TOLERANCE]
+    start, end = period.get_utc_bounds()
+    (low, _), (_, high) = db.find_pk_ranges_for_times(
+        jobs,
+        "created_at",
+        [start - CREATED_AT_SKEW_MARGIN, end + CREATED_AT_SKEW_MARGIN],
     )
     return low, high

@@ -1,7 +1,7 @@
-"""Decide which rows of the job table a filtered list reads.
+"""Decide which rows of the job table to read for a filtered job list.
 
-No list scans the whole table. It uses an index that leads to the matching jobs, or else
-searches only the rows next to its starting point: see plan_search().
+The whole table is never scanned. If possible, an index is used to find the matching
+jobs. Otherwise, a limited number of consecutive rows is scanned. See plan_search().
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -15,17 +15,17 @@ from django.utils import timezone
 
 from django_leasequeue import db
 from django_leasequeue.admin import base
-from django_leasequeue.db.bounded_reads import distinct_values
+from django_leasequeue.db.bounded_reads import get_distinct_values
 from django_leasequeue.jobs.obstacles import (
     PendingState,
-    in_state,
+    pending_state_condition,
 )
 from django_leasequeue.models import GroupWait, Job
 from django_leasequeue.parsing import parse_time
 from django_leasequeue.states import FINAL, Blocked, Status
 
 
-class InvalidTime(IncorrectLookupParameters):
+class InvalidTimeParameter(IncorrectLookupParameters):
     """A time in the URL can't be parsed. The message is shown to the user."""
 
 
@@ -34,24 +34,26 @@ def parse_url_datetime(text: str) -> datetime:
     try:
         return timezone.localtime(parse_time(text).astimezone(UTC))
     except ValueError as error:
-        raise InvalidTime(str(error)) from error
+        raise InvalidTimeParameter(str(error)) from error
     except OverflowError as error:
-        raise InvalidTime(f"{text!r} is not a valid time.") from error
+        raise InvalidTimeParameter(f"{text!r} is not a valid time.") from error
 
 
 # Maximum rows scanned when no index covers the filters. This takes half a second on the
 # slowest supported database, regardless of the table's size.
 MAX_SCANNED_ROWS = 50_000
-# Maximum index entries read for one list, for finished and for pending jobs each.
-MAX_INDEX_ENTRIES = 20_000
-# Maximum (queue, task) pairs whose finished jobs are looked up by index, and maximum
-# queues used in filters and searches.
+# Maximum index entries read for one job list. The limit applies separately to finished
+# jobs and to pending jobs.
+MAX_INDEX_ENTRIES_READ = 20_000
+# Limits on index lookups, which are made separately for each (queue, task) pair or
+# queue: the maximum number of pairs for finished jobs, and of queues for filters and
+# searches.
 MAX_QUEUE_TASK_PAIRS, MAX_QUEUES = 200, 200
 # The row type of a queryset: a model instance, or a value from values_list().
 RowT = TypeVar("RowT")
 
 
-class IndexFilters(NamedTuple):
+class IndexableJobFilters(NamedTuple):
     """The filters of a job list that an index can help with. None means no filter."""
 
     status: str | None = None
@@ -101,27 +103,28 @@ class IdRange(NamedTuple):
 
 
 @dataclass(frozen=True)
-class SearchedRange:
-    """The jobs that a list examines: those found by index, plus a range that is scanned.
+class SearchScope:
+    """The part of the job table that is searched to build a filtered job list.
+
+    It consists of job ids found by index, plus an optional range of ids to scan.
 
     - `candidate_ids` came from an index and still have to be checked against the
       filters. They are in list order.
     - `matched_ids` are already known to match.
-    - `scan_range` is the range to scan from the start of the list, or None if no scan
-      is needed.
-    - `last_id` is the last job examined, or None if no jobs remain after it.
-    - `searched_count` is an upper bound on the number of jobs examined.
+    - `scan_range` is the range of ids to scan, or None if no scan is needed.
+    - `last_searched_id` is where the search stops, or None if it covers all jobs.
+    - `searched_count` is an upper bound on the number of jobs searched.
     """
 
     id_range: IdRange
     candidate_ids: list[int]
     matched_ids: frozenset[int] = frozenset()
     scan_range: IdRange | None = None
-    last_id: int | None = None
+    last_searched_id: int | None = None
     searched_count: int = 0
 
-    def find_ids(self, rows: QuerySet[Job], limit: int) -> list[int]:
-        """Return the ids of the examined jobs that are in the queryset `rows`, in list order.
+    def find_matching_ids(self, rows: QuerySet[Job], limit: int) -> list[int]:
+        """Return the ids of the jobs in this scope that are also in `rows`, in list order.
 
         At most `limit` + 1 ids are returned, so that the caller can detect truncation.
         """
@@ -140,28 +143,29 @@ class SearchedRange:
 
 def plan_search(
     jobs: QuerySet[Job],
-    filters: IndexFilters,
+    filters: IndexableJobFilters,
     id_range: IdRange,
     has_no_other_filters: bool,
-) -> SearchedRange:
-    """Return the jobs that a list with the given filters has to examine.
+) -> SearchScope:
+    """Decide which jobs must be searched to find those that match `filters`.
 
-    Pass `has_no_other_filters` if the list has no filters besides `filters`. Exact
-    matches from an index then need no further check.
+    Use indexes where possible, and add a limited scan if they don't cover all jobs.
+    Pass `has_no_other_filters=True` if `filters` are the list's only filters, so that
+    exact matches from an index aren't checked again.
     """
-    lookups = find_by_index(jobs, filters, id_range)
+    lookups = find_job_ids_by_index(jobs, filters, id_range)
     matched, candidates = set[int](), set[int]()
     for lookup in lookups:
-        (matched if lookup.is_exact and has_no_other_filters else candidates).update(
-            lookup.ids
-        )
+        (
+            matched if lookup.all_match_filters and has_no_other_filters else candidates
+        ).update(lookup.ids)
     ids = id_range.filter_and_sort(candidates)
     if all(lookup.is_complete for lookup in lookups):
-        return plan_search_of_ids(
+        return build_search_scope_from_ids(
             id_range, ids, base.MAX_LISTED_JOBS, frozenset(matched)
         )
-    scan_range, last = get_scan_range(jobs, id_range, MAX_SCANNED_ROWS)
-    return SearchedRange(
+    scan_range, last = get_next_id_range_to_scan(jobs, id_range, MAX_SCANNED_ROWS)
+    return SearchScope(
         id_range,
         ids[: base.MAX_LISTED_JOBS],
         frozenset(matched),
@@ -171,25 +175,25 @@ def plan_search(
     )
 
 
-def plan_search_of_ids(
+def build_search_scope_from_ids(
     id_range: IdRange,
     ids: list[int],
     count: int,
     matched_ids: frozenset[int] = frozenset(),
-) -> SearchedRange:
-    """Return a SearchedRange that covers only the first `count` of the given ids."""
+) -> SearchScope:
+    """Return a SearchScope that covers only the first `count` of the given ids."""
     last = ids[count - 1] if len(ids) > count else None
-    return SearchedRange(
-        id_range, ids[:count], matched_ids, last_id=last, searched_count=count
+    return SearchScope(
+        id_range, ids[:count], matched_ids, last_searched_id=last, searched_count=count
     )
 
 
-def get_scan_range(
+def get_next_id_range_to_scan(
     jobs: QuerySet[Job], id_range: IdRange, count: int
 ) -> tuple[IdRange, int | None]:
-    """Return the subrange that holds the first `count` jobs of a range, and its last id.
+    """Return the part of `id_range` that holds its first `count` jobs, and the last job's id.
 
-    The id is None if the range has no further jobs.
+    The id is None if the range has no more than `count` jobs.
     """
     bounded = (
         id_range.filter_jobs(jobs)
@@ -205,25 +209,26 @@ def get_scan_range(
     return id_range.intersect(low=last), last
 
 
-class IndexLookupResult(NamedTuple):
-    """The job ids found by one index lookup.
+class JobIdsFromDatabaseIndex(NamedTuple):
+    """The job ids found by querying one database index of the job table.
 
-    `is_exact` is True if all of them match the filters, and False if they are only
-    candidates. `is_complete` is False if the index has more entries than were read.
+    `all_match_filters` is False if the ids are only candidates that still have to be
+    checked. `is_complete` is False if the index has more entries than were read.
     """
 
     ids: set[int]
-    is_exact: bool
+    all_match_filters: bool
     is_complete: bool
 
 
-def find_by_index(
-    jobs: QuerySet[Job], filters: IndexFilters, id_range: IdRange
-) -> list[IndexLookupResult]:
+def find_job_ids_by_index(
+    jobs: QuerySet[Job], filters: IndexableJobFilters, id_range: IdRange
+) -> list[JobIdsFromDatabaseIndex]:
     """Look up the jobs that may match the filters by index, with a fixed number of queries."""
     if filters.group is not None:
-        # Read the index in list order, so that the first ids are right even if there are more.
-        [group_ids] = db.first_pks(
+        # Read the index in the list's sort order, so that a truncated result contains
+        # the jobs that are listed first.
+        [group_ids] = db.get_first_pks(
             id_range.filter_jobs(jobs),
             "leasequeue_group",
             [{"group": filters.group}],
@@ -231,8 +236,8 @@ def find_by_index(
             [id_range.ordering],
         )
         return [
-            IndexLookupResult(
-                {*group_ids}, filters == IndexFilters(group=filters.group), True
+            JobIdsFromDatabaseIndex(
+                {*group_ids}, filters == IndexableJobFilters(group=filters.group), True
             )
         ]
     if filters.schedule is not None:
@@ -240,23 +245,25 @@ def find_by_index(
         ticks = ticks.order_by("tick" if id_range.oldest_first else "-tick")
         ticks = db.force_index(ticks, "leasequeue_tick")
         job_ids = {*ticks.values_list("pk", flat=True)[: base.MAX_LISTED_JOBS + 1]}
-        is_exact = filters == IndexFilters(schedule=filters.schedule)
+        is_exact = filters == IndexableJobFilters(schedule=filters.schedule)
         return [
-            IndexLookupResult(job_ids, is_exact, len(job_ids) <= base.MAX_LISTED_JOBS)
+            JobIdsFromDatabaseIndex(
+                job_ids, is_exact, len(job_ids) <= base.MAX_LISTED_JOBS
+            )
         ]
-    if filters == IndexFilters():
-        return [IndexLookupResult(set(), False, False)]
-    return [*_find_by_status(jobs, filters, id_range)]
+    if filters == IndexableJobFilters():
+        return [JobIdsFromDatabaseIndex(set(), False, False)]
+    return [*_find_job_ids_by_status(jobs, filters, id_range)]
 
 
 def get_queue_names(jobs: QuerySet[Job]) -> list[str]:
     """Return the names of up to MAX_QUEUES queues that have jobs of any status."""
-    return distinct_values(jobs.model._meta.db_table, "queue", MAX_QUEUES, jobs.db)
+    return get_distinct_values(jobs.model._meta.db_table, "queue", MAX_QUEUES, jobs.db)
 
 
-def _find_by_status(
-    jobs: QuerySet[Job], filters: IndexFilters, id_range: IdRange
-) -> Iterator[IndexLookupResult]:
+def _find_job_ids_by_status(
+    jobs: QuerySet[Job], filters: IndexableJobFilters, id_range: IdRange
+) -> Iterator[JobIdsFromDatabaseIndex]:
     """Yield the results of the index lookups for each status that the filters allow."""
     statuses = list(Status) if filters.status is None else [filters.status]
     if filters.state is not None:
@@ -270,74 +277,77 @@ def _find_by_status(
     final = sorted(FINAL.intersection(statuses))
     is_exact = filters.task is None and filters.queue is None
     if final:
-        ids, is_complete = find_finished(
+        ids, is_complete = find_finished_job_ids(
             jobs, final, filters.queue, filters.task, id_range.oldest_first
         )
-        yield IndexLookupResult(ids, True, is_complete)
+        yield JobIdsFromDatabaseIndex(ids, True, is_complete)
     if Status.RUNNING in statuses:
-        ids, is_complete = _read_index(
+        ids, is_complete = _read_job_ids_from_index(
             jobs, "leasequeue_lease", [{}], base.MAX_LISTED_JOBS
         )
-        yield IndexLookupResult(ids, is_exact, is_complete)
+        yield JobIdsFromDatabaseIndex(ids, is_exact, is_complete)
     if Status.PENDING in statuses:
-        yield from _find_pending(jobs, filters)
+        yield from _find_pending_job_ids(jobs, filters)
 
 
-def _find_pending(
-    jobs: QuerySet[Job], filters: IndexFilters
-) -> Iterator[IndexLookupResult]:
+def _find_pending_job_ids(
+    jobs: QuerySet[Job], filters: IndexableJobFilters
+) -> Iterator[JobIdsFromDatabaseIndex]:
     """Yield the results of the index lookups that together cover all pending jobs."""
     has_no_task_filter = filters.task is None
     is_exact = has_no_task_filter and filters.queue is None
     jobs_in_state = (
-        jobs if filters.state is None else jobs.filter(in_state(filters.state))
+        jobs
+        if filters.state is None
+        else jobs.filter(pending_state_condition(filters.state))
     )
     limited = jobs_in_state.filter(
         status=Status.PENDING,
         limits__isnull=False,
-        blocked__in=(Blocked.NO_BUT_LIMITED, Blocked.AWAITS_TURN),
+        blocked__in=(Blocked.NOT_BLOCKED_WITH_LIMITS, Blocked.AWAITS_TURN_IN_LINE),
     )
-    # On MySQL, jobs with limits are in the claim index. Other databases index them separately.
+    # On MySQL, pending jobs that have a `limits` value are in the `leasequeue_claim`
+    # index. Other databases have a separate index for them.
     limited = db.force_index(limited, "leasequeue_claim")
     ids = {*limited.values_list("pk", flat=True)[: base.MAX_LISTED_JOBS + 1]}
-    yield IndexLookupResult(ids, is_exact, len(ids) <= base.MAX_LISTED_JOBS)
+    yield JobIdsFromDatabaseIndex(ids, is_exact, len(ids) <= base.MAX_LISTED_JOBS)
     if filters.state != PendingState.BLOCKED:
         names = get_queue_names(jobs) if filters.queue is None else [filters.queue]
         lanes = [
             {"suspect": suspect, "queue": name} for name in names for suspect in (0, 1)
         ]
-        ids, is_complete = _read_index(
-            jobs_in_state, "leasequeue_claim", lanes, MAX_INDEX_ENTRIES
+        ids, is_complete = _read_job_ids_from_index(
+            jobs_in_state, "leasequeue_claim", lanes, MAX_INDEX_ENTRIES_READ
         )
-        yield IndexLookupResult(
+        yield JobIdsFromDatabaseIndex(
             ids, has_no_task_filter, is_complete and len(names) < MAX_QUEUES
         )
     if filters.state in (None, PendingState.BLOCKED):
-        ids, is_complete = _read_index(
+        ids, is_complete = _read_job_ids_from_index(
             jobs, "leasequeue_awaits_slot", [{}], base.MAX_LISTED_JOBS
         )
-        yield IndexLookupResult(ids, is_exact, is_complete)
+        yield JobIdsFromDatabaseIndex(ids, is_exact, is_complete)
         waits = GroupWait.objects.using(jobs.db).order_by()
         ids = {*waits.values_list("job_id", flat=True)[: base.MAX_LISTED_JOBS + 1]}
-        yield IndexLookupResult(ids, False, len(ids) <= base.MAX_LISTED_JOBS)
+        yield JobIdsFromDatabaseIndex(ids, False, len(ids) <= base.MAX_LISTED_JOBS)
 
 
-def find_finished(
+def find_finished_job_ids(
     jobs: QuerySet[Job],
     statuses: Sequence[str],
     queue: str | None,
     task: str | None,
     oldest_first: bool = False,
 ) -> tuple[set[int], bool]:
-    """Return the ids of jobs with one of these final statuses, and whether that is all of them.
+    """Find finished jobs by index, and return (job ids, whether the result is complete).
 
-    For each queue and task, the most recently finished jobs are returned, or the
-    earliest with `oldest_first`.
+    If there are too many, return the most recently finished jobs of each queue and
+    task, or the earliest ones if `oldest_first` is true.
     """
     conditions = []
     table = jobs.model._meta.db_table
     for status in statuses:
-        pairs = db.finished_queue_task_pairs(
+        pairs = db.get_finished_queue_task_pairs(
             table, Status(status), MAX_QUEUE_TASK_PAIRS + 1, jobs.db
         )
         if len(pairs) > MAX_QUEUE_TASK_PAIRS:
@@ -348,24 +358,24 @@ def find_finished(
             if queue in (None, pair_queue) and task in (None, pair_task)
         ]
     order = ["finished_at", "pk"] if oldest_first else ["-finished_at", "-pk"]
-    return _read_index(
-        jobs, "leasequeue_finished", conditions, MAX_INDEX_ENTRIES, order
+    return _read_job_ids_from_index(
+        jobs, "leasequeue_finished", conditions, MAX_INDEX_ENTRIES_READ, order
     )
 
 
-def _read_index(
+def _read_job_ids_from_index(
     jobs: QuerySet[Job],
     index: str,
     conditions: Sequence[dict[str, Any]],
     max_entries: int,
     order: Sequence[str] = (),
 ) -> tuple[set[int], bool]:
-    """Read job ids from an index, and return them with whether none were left out.
+    """Read job ids from a database index, and return (ids, whether the result is complete).
 
-    The budget of `max_entries` is divided evenly among the `conditions`.
+    About `max_entries` entries are read at most, divided evenly among the `conditions`.
     """
     if not conditions:
         return set(), True
     limit = max(max_entries // len(conditions), 1)
-    parts = db.first_pks(jobs, index, conditions, limit + 1, order)
+    parts = db.get_first_pks(jobs, index, conditions, limit + 1, order)
     return {pk for part in parts for pk in part}, max(map(len, parts)) <= limit

@@ -14,7 +14,7 @@ from django.utils.translation import ngettext
 
 from django_leasequeue import db, time_formats
 from django_leasequeue.admin import display, hidden_data, job_page, job_search
-from django_leasequeue.admin.base import CappedPaginator, JobRow, user_has_perm
+from django_leasequeue.admin.base import AnnotatedJob, CappedPaginator, user_has_perm
 from django_leasequeue.admin.dashboard import DashboardAdmin
 from django_leasequeue.admin.display import fieldset
 from django_leasequeue.admin.group_page import GroupPageAdmin
@@ -31,27 +31,28 @@ from django_leasequeue.admin.job_filters import (
 )
 from django_leasequeue.admin.job_list import IdListPaginator, JobChangeList
 from django_leasequeue.admin.job_page import (
-    describe_dedup_holder,
+    describe_job_holding_dedup_id,
     get_current_round_steps,
-    render_causes,
     render_errors,
-    render_timing,
+    render_wait_or_run_time,
+    render_why_not_running,
     steps,
     timeline,
 )
 from django_leasequeue.models import Job
 from django_leasequeue.workflows import dependencies
 
-STATUS_FIELD = display.display_from_row(Job, "status", job_page.render_status)
-TASK_FIELD = display.display_field(Job, "task", display.truncate_name)
-DEDUP_ID_FIELD = display.display_field(Job, "dedup_id", display.truncate_name)
-ERRORS_FIELD = display.display_field(Job, "errors", render_errors)
-EVENTS_FIELD = display.display_field(Job, "events", job_page.render_events)
+STATUS_FIELD = display.make_row_display(Job, "status", job_page.render_status)
+TASK_FIELD = display.make_field_display(Job, "task", display.truncate_name)
+DEDUP_ID_FIELD = display.make_field_display(Job, "dedup_id", display.truncate_name)
+ERRORS_FIELD = display.make_field_display(Job, "errors", render_errors)
+EVENTS_FIELD = display.make_field_display(Job, "events", job_page.render_events)
 STEPS_FIELD: Any = steps
 TIMELINE_FIELD: Any = timeline
 _DEDUP_ID_COLUMNS = ("dedup_id", "released_dedup_id")
-# Fields that are empty for most jobs. Each is shown if any of its columns is set.
-OPTIONAL_FIELDS = {
+# Fields that a job's page omits when they are empty, as they are for most jobs. Each
+# field name maps to the columns that are checked for a non-default value.
+FIELDS_OMITTED_WHEN_EMPTY = {
     name: (name,)
     for name in (
         "next_args",
@@ -82,29 +83,36 @@ OPTIONAL_FIELDS = {
     "suppressed": (*_DEDUP_ID_COLUMNS, "suppressed"),
     "awaited_group": ("blocked",),
     "dispatched_by": ("dispatched_by",),
-    "neighbours": job_page.RELATION_COLUMNS,
+    "neighbours": job_page.RELATED_JOB_COLUMNS,
     "events": ("events",),
 }
 
 
-_datetime_fields = partial(display.display_fields, Job, time_formats.format_local_time)
-_text_fields = partial(display.display_fields, Job, display.truncate_and_escape)
-_json_fields = partial(display.display_fields, Job, display.render_json)
+_make_datetime_displays = partial(
+    display.make_field_displays, Job, time_formats.format_local_time
+)
+_make_text_displays = partial(
+    display.make_field_displays, Job, display.truncate_and_escape
+)
+_make_json_displays = partial(display.make_field_displays, Job, display.render_json)
 
 
-def render_arguments(job: JobRow) -> str:
-    """Render the job's arguments by name, or only `args` if they don't fit the task."""
+def render_arguments(job: AnnotatedJob) -> str:
+    """Render the job's arguments as JSON, keyed by parameter name.
+
+    If they don't match the task's signature, render only the positional arguments.
+    """
     named_arguments = hidden_data.get_named_arguments(job)
     return display.render_json(job.args if named_arguments is None else named_arguments)
 
 
-def format_timeout(job: JobRow) -> str:
+def format_timeout(job: AnnotatedJob) -> str:
     """Format the timeout that the job was dispatched with."""
     return f"{job.timeout:g} s" if job.timeout else str(_("no limit"))
 
 
-ARGS_FIELD = display.display_from_row(Job, "args", render_arguments)
-TIMEOUT_FIELD = display.display_from_row(Job, "timeout", format_timeout)
+ARGS_FIELD = display.make_row_display(Job, "args", render_arguments)
+TIMEOUT_FIELD = display.make_row_display(Job, "timeout", format_timeout)
 
 
 class JobAdmin(DashboardAdmin, GroupPageAdmin, JobActionsAdmin):
@@ -158,7 +166,8 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, JobActionsAdmin):
         GroupFilter,
         WorkerFilter,
     )
-    # Sorting by any other column would sort the whole table.
+    # Allow sorting only by the primary key ("age" uses it too). Any other order would
+    # make the database sort the whole table.
     sortable_by = ("id", "age")
     # This only makes Django show the search box. `job_search` implements the search.
     search_fields = ("id",)
@@ -173,7 +182,7 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, JobActionsAdmin):
             None,
             "why",
             "task_link",
-            (STATUS_FIELD, "queue_link", "priority", *_text_fields("group")),
+            (STATUS_FIELD, "queue_link", "priority", *_make_text_displays("group")),
             "neighbours",
         ),
         fieldset(_("Timeline"), TIMELINE_FIELD),
@@ -181,20 +190,22 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, JobActionsAdmin):
             _("Times"),
             (
                 "dispatched_by",
-                *_datetime_fields("created_at", "run_at", "cancel_requested_at"),
+                *_make_datetime_displays("created_at", "run_at", "cancel_requested_at"),
             ),
-            _datetime_fields("started_at", "last_attempted_at", "finished_at"),
-            (*_datetime_fields("unblocked_at", "expires_at"), TIMEOUT_FIELD),
-            (*_datetime_fields("run_started_at"), "run_seconds"),
+            _make_datetime_displays("started_at", "last_attempted_at", "finished_at"),
+            (*_make_datetime_displays("unblocked_at", "expires_at"), TIMEOUT_FIELD),
+            (*_make_datetime_displays("run_started_at"), "run_seconds"),
         ),
         fieldset(
             _("Arguments"),
             ARGS_FIELD,
-            *_json_fields(
+            *_make_json_displays(
                 "kwargs", "next_args", "next_kwargs", "meta", "trace_context"
             ),
         ),
-        fieldset(_("Outcome"), *_json_fields("result", "progress"), ERRORS_FIELD),
+        fieldset(
+            _("Outcome"), *_make_json_displays("result", "progress"), ERRORS_FIELD
+        ),
         fieldset(_("Steps"), STEPS_FIELD),
         fieldset(
             _("Attempts"),
@@ -204,27 +215,32 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, JobActionsAdmin):
         ),
         fieldset(
             _("Lease"),
-            ("worker_link", *_datetime_fields("processing_until")),
+            ("worker_link", *_make_datetime_displays("processing_until")),
             "worker_ids",
         ),
         fieldset(
             _("Dedup"),
-            _text_fields(*_DEDUP_ID_COLUMNS),
+            _make_text_displays(*_DEDUP_ID_COLUMNS),
             "dedup_holder",
-            ("dedup_hold", "dedup_ttl", *_datetime_fields("dedup_until"), "rerun"),
-            ("suppressed", *_datetime_fields("last_suppressed_at")),
+            (
+                "dedup_hold",
+                "dedup_ttl",
+                *_make_datetime_displays("dedup_until"),
+                "rerun",
+            ),
+            ("suppressed", *_make_datetime_displays("last_suppressed_at")),
         ),
         fieldset(
             _("Concurrency and schedule"),
             (
-                *_text_fields("concurrency_key"),
+                *_make_text_displays("concurrency_key"),
                 "concurrency_limit",
                 "superseded_by",
                 "blocked",
                 "awaited_group",
             ),
-            *_json_fields("limits"),
-            ("schedule", *_datetime_fields("tick")),
+            *_make_json_displays("limits"),
+            ("schedule", *_make_datetime_displays("tick")),
         ),
         fieldset(_("Lease tokens"), ("processing_token", "last_token", "nonce")),
     )
@@ -239,29 +255,31 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, JobActionsAdmin):
         match = request.resolver_match
         if match is None or match.url_name != "leasequeue_job_change":
             return rows
-        linked = Q(dependencies.is_follower(rows)) | Q(
-            dependencies.is_predecessor(rows)
+        linked = Q(dependencies.has_dependencies_condition(rows)) | Q(
+            dependencies.has_dependents_condition(rows)
         )
         return rows.annotate(has_dependencies=linked)
 
     def get_object(
         self, request: HttpRequest, object_id: str, from_field: str | None = None
-    ) -> JobRow | None:
-        """Return the job with the data that the user may not see hidden, or None if not found."""
+    ) -> AnnotatedJob | None:
+        """Return the job, or None if it doesn't exist. Hide any data that the user may not see."""
         job = super().get_object(request, object_id, from_field)
         if job is not None:
             hidden_data.hide_job_data(job, self.has_see_arguments_permission(request))
         return job
 
-    def get_fieldsets(self, request: HttpRequest, obj: JobRow | None = None) -> Any:
+    def get_fieldsets(
+        self, request: HttpRequest, obj: AnnotatedJob | None = None
+    ) -> Any:
         """Return the fieldsets, without the optional fields that are empty for this job."""
         fieldsets: Any = self.fieldsets
         if obj is None:
             return fieldsets
-        optional = OPTIONAL_FIELDS
+        optional = FIELDS_OMITTED_WHEN_EMPTY
         if hidden_data.get_named_arguments(obj) is not None:
             # Hide "kwargs", since the "args" field already shows all arguments by name.
-            optional = {**OPTIONAL_FIELDS, "kwargs": ()}
+            optional = {**FIELDS_OMITTED_WHEN_EMPTY, "kwargs": ()}
         if getattr(obj, "has_dependencies", False):
             optional = {**optional, "neighbours": ("id",)}
         return [
@@ -297,53 +315,59 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, JobActionsAdmin):
         return super().get_paginator(request, queryset, per_page, *args, **kwargs)
 
     @admin.display(description=_("age"), ordering="-id")
-    def age(self, job: JobRow) -> str:
+    def age(self, job: AnnotatedJob) -> str:
         """Show how long ago the job was dispatched, by the database's clock."""
         return display.render_age(job.created_at, job.read_at)
 
     @admin.display(description=_("details"))
-    def timing(self, job: JobRow) -> Any:
+    def timing(self, job: AnnotatedJob) -> Any:
         """Show the job's last error, worker or blocker, and how long it has waited or run."""
-        return format_html("{}{}", job_page.render_details(job), render_timing(job))
+        return format_html(
+            "{}{}", job_page.render_details_column(job), render_wait_or_run_time(job)
+        )
 
     @admin.display(description=_("task"))
-    def task_link(self, job: JobRow) -> str:
+    def task_link(self, job: AnnotatedJob) -> str:
         """Show the task name as a link to all jobs of that task."""
-        return job_page.link_to_similar_jobs(job, "task", self.admin_site.name)
+        return job_page.render_filtered_job_list_link(job, "task", self.admin_site.name)
 
     @admin.display(description=_("queue"))
-    def queue_link(self, job: JobRow) -> str:
+    def queue_link(self, job: AnnotatedJob) -> str:
         """Show the queue name as a link to all jobs in that queue."""
-        return job_page.link_to_similar_jobs(job, "queue", self.admin_site.name)
+        return job_page.render_filtered_job_list_link(
+            job, "queue", self.admin_site.name
+        )
 
     @admin.display(description=_("worker"))
-    def worker_link(self, job: JobRow) -> str:
+    def worker_link(self, job: AnnotatedJob) -> str:
         """Show the worker that last claimed the job, as a link to its page."""
-        return job_page.worker_link(job, self.admin_site.name)
+        return job_page.render_worker_link(job, self.admin_site.name)
 
     @admin.display(description=_("why"))
-    def why(self, job: JobRow) -> str:
+    def why(self, job: AnnotatedJob) -> str:
         """Explain why the job is not running, or what it is currently doing."""
-        return render_causes(job)
+        return render_why_not_running(job)
 
     @admin.display(description=_("related jobs"))
-    def neighbours(self, job: JobRow) -> str:
+    def neighbours(self, job: AnnotatedJob) -> str:
         """Show links to the related jobs, schedule and groups."""
         return job_page.render_related_jobs(job, self.admin_site.name)
 
     @admin.display(description=_("held by"))
-    def dedup_holder(self, job: JobRow) -> str:
-        """Show which job holds this job's dedup id, and for how long."""
-        return describe_dedup_holder(job, self.admin_site.name)
+    def dedup_holder(self, job: AnnotatedJob) -> str:
+        """Show which job currently holds this job's deduplication id, and for how long."""
+        return describe_job_holding_dedup_id(job, self.admin_site.name)
 
     @admin.display(description=_("waiting for the group"))
-    def awaited_group(self, job: JobRow) -> str:
+    def awaited_group(self, job: AnnotatedJob) -> str:
         """Show the group that must finish before the job can start."""
-        return job.after_group or display.EMPTY
+        return job.after_group or display.EMPTY_VALUE_DISPLAY
 
     @admin.display(description=_("attempts"))
-    def attempts_made(self, job: JobRow) -> str:
-        """Show the attempts used and allowed, and the number of recoveries from lost workers."""
+    def attempts_made(self, job: AnnotatedJob) -> str:
+        """Show "attempts used / allowed", and how often the job was recovered from a
+        lost worker.
+        """
         attempts = f"{job.attempts} / {job.max_attempts}"
         if not job.recoveries:
             return attempts

@@ -22,23 +22,23 @@ from django_leasequeue.admin import display
 from django_leasequeue.admin.base import (
     BREADCRUMBS_USE_LIST_MARKUP,
     MAX_LISTED_JOBS,
-    ListedFieldsChangeList,
+    OnlyListedFieldsChangeList,
     ReadOnlyAdmin,
     user_has_perm,
 )
 from django_leasequeue.admin.display import fieldset
-from django_leasequeue.db.bounded_reads import distinct_values
-from django_leasequeue.jobs.queues import declared_queues, unknown_queues
+from django_leasequeue.db.bounded_reads import get_distinct_values
+from django_leasequeue.jobs.queues import find_unknown_queues, get_declared_queues
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.tasks import registry
 from django_leasequeue.validation import MAX_QUEUE_NAME_LENGTH, check_queue_name
 
-_datetime_fields = partial(
-    display.display_fields, Queue, time_formats.format_local_time
+_make_datetime_displays = partial(
+    display.make_field_displays, Queue, time_formats.format_local_time
 )
 
 
-class PauseForm(forms.ModelForm):  # type: ignore[type-arg]
+class PauseQueueForm(forms.ModelForm):  # type: ignore[type-arg]
     """A form for the name of a queue to pause, and the reason."""
 
     # Don't strip whitespace, since queue names are compared exactly.
@@ -92,18 +92,19 @@ def render_pause_reason_page(
 
 
 def get_known_queues(rows: QuerySet[Queue], search: str = "") -> list[Queue]:
-    """Return all queues named by a Queue row, job, task or setting, paused ones first.
+    """Return all known queues, with paused ones first.
 
-    A queue that was never paused has no row, so it is returned as an unsaved instance.
+    Queue names are collected from Queue rows, jobs, tasks and settings. A queue that
+    was never paused has no row, so it is returned as an unsaved instance.
     """
     # A web process may not have imported all task modules yet, and importing them may fail.
     with contextlib.suppress(Exception):
         registry.autodiscover()
-    names_from_jobs = distinct_values(
+    names_from_jobs = get_distinct_values(
         Job._meta.db_table, "queue", MAX_LISTED_JOBS + 1, rows.db
     )
     queues_by_name = {
-        name: Queue(name=name) for name in declared_queues().union(names_from_jobs)
+        name: Queue(name=name) for name in get_declared_queues().union(names_from_jobs)
     }
     queues_by_name.update((row.name, row) for row in rows)
     term = search.strip().casefold()
@@ -113,7 +114,7 @@ def get_known_queues(rows: QuerySet[Queue], search: str = "") -> list[Queue]:
     return sorted(matches, key=lambda queue: (not queue.is_paused, queue.name))
 
 
-class QueueChangeList(ListedFieldsChangeList):
+class QueueChangeList(OnlyListedFieldsChangeList):
     """A ChangeList of all known queues, including those without a database row."""
 
     def get_results(self, request: HttpRequest) -> None:
@@ -143,13 +144,15 @@ class QueueAdmin(ReadOnlyAdmin):
     list_display_links = ("name",)
     sortable_by = ()
     search_fields = ("name",)
-    form = PauseForm
+    form = PauseQueueForm
     actions = ("pause", "resume")
 
     fieldsets = (
         fieldset(None, ("name", "state")),
-        fieldset(_("Paused"), (*_datetime_fields("paused_at"), "paused_by"), "reason"),
-        fieldset(_("Resumed"), (*_datetime_fields("resumed_at"), "resumed_by")),
+        fieldset(
+            _("Paused"), (*_make_datetime_displays("paused_at"), "paused_by"), "reason"
+        ),
+        fieldset(_("Resumed"), (*_make_datetime_displays("resumed_at"), "resumed_by")),
     )
 
     # --- Permissions
@@ -218,7 +221,7 @@ class QueueAdmin(ReadOnlyAdmin):
         """Show how long ago the queue was last paused or resumed, by the database's clock."""
         changed_at = queue.paused_at or queue.resumed_at
         return (
-            display.EMPTY
+            display.EMPTY_VALUE_DISPLAY
             if changed_at is None
             else display.render_age(changed_at, queue.read_at)
         )
@@ -264,7 +267,11 @@ class QueueAdmin(ReadOnlyAdmin):
         )
 
     def _get_selected_queues(self, request: HttpRequest) -> list[Queue]:
-        """Return the queues selected for an action. Django's queryset omits those without a row."""
+        """Return the queues that the user selected for an action.
+
+        The queryset that Django passes to actions would miss queues that have no
+        database row.
+        """
         queues = get_known_queues(
             self.get_queryset(request), request.GET.get(SEARCH_VAR, "")
         )
@@ -310,7 +317,7 @@ class QueueAdmin(ReadOnlyAdmin):
         else:
             text = _("The queue “%(name)s” was already paused.")
             self.message_user(request, text % {"name": obj.name}, messages.WARNING)
-        if _may_be_misspelt(obj.name):
+        if _queue_name_may_be_misspelt(obj.name):
             text = _(
                 "No task, setting or job uses the queue “%(name)s”. Check the spelling."
             )
@@ -326,10 +333,10 @@ class QueueAdmin(ReadOnlyAdmin):
         return self.response_post_save_add(request, obj)
 
 
-def _may_be_misspelt(name: str) -> bool:
+def _queue_name_may_be_misspelt(name: str) -> bool:
     # A web process may not have imported all task modules yet, and importing them may fail.
     with contextlib.suppress(Exception):
         registry.autodiscover()
         jobs = Job.objects.using(router.db_for_write(Queue))
-        return bool(unknown_queues([name], jobs))
+        return bool(find_unknown_queues([name], jobs))
     return False

@@ -19,7 +19,10 @@ from django_leasequeue.admin.display import escape_bidi_controls
 from django_leasequeue.db import database_now
 from django_leasequeue.exceptions import UndiscoverableTask, UnknownTask
 from django_leasequeue.models import Schedule
-from django_leasequeue.parsing import check_day_and_month, check_local_time
+from django_leasequeue.parsing import (
+    reject_ambiguous_day_month,
+    reject_ambiguous_local_time,
+)
 from django_leasequeue.schedules import editing, firing
 from django_leasequeue.schedules.cron import CRON
 from django_leasequeue.schedules.declarations import get_definition_digest
@@ -46,7 +49,7 @@ EDITABLE_FIELDS = (
     "limit",
     "enabled",
 )
-# The fields that are passed to Recurrence under the same name.
+# Schedule fields whose values are passed to Recurrence() as keyword arguments of the same name.
 _RECURRENCE_FIELDS = ("name", "args", "kwargs", "missed", "cap", "overlap", "limit")
 
 
@@ -69,23 +72,25 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
         ),
     )
 
-    # A digest of each value as it was displayed. It distinguishes this user's edits
-    # from changes that others have made since the page was loaded.
+    # A hidden field with a hash of each value at the time the page was loaded. It is
+    # used to distinguish this user's edits from changes that others have saved since
+    # then.
     shown = forms.JSONField(label="", required=False, widget=forms.HiddenInput)
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         if "task" in self.fields:
-            _suggest_tasks(self.fields["task"])
+            _add_task_name_suggestions(self.fields["task"])
         if self.instance.pk is None:
             if "tz" in self.fields:
                 self.fields["tz"].initial = settings.TIME_ZONE
         else:
             self.initial["shown"] = {
-                name: _digest(getattr(self.instance, name)) for name in EDITABLE_FIELDS
+                name: _hash_field_value(getattr(self.instance, name))
+                for name in EDITABLE_FIELDS
             }
-        # Name the time zone, or users may assume that these times are in the cron
-        # expression's zone.
+        # Show the time zone in the help text of the start and end times. Otherwise,
+        # users may assume that they are in the cron expression's time zone.
         note = _("Time zone: %(zone)s") % {"zone": timezone.get_current_timezone_name()}
         for name in filter(self.fields.__contains__, ("starts_at", "ends_at")):
             field = self.fields[name]
@@ -115,9 +120,10 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
         }
 
     def clean(self) -> dict[str, Any]:
-        """Reject a schedule that could not dispatch a job.
+        """Reject a schedule that would be unable to dispatch jobs.
 
-        The error messages are those of cron(), every() and dispatch().
+        The error messages are the same as when cron(), every() or dispatch() is called
+        in code.
         """
         data = super().clean() or self.cleaned_data
         for name, empty in (("args", []), ("kwargs", {}), ("options", {})):
@@ -127,7 +133,7 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
             field: Any = Schedule._meta.get_field(name)
             try:
                 if data.get(name) is not None and name in self.changed_data:
-                    self._check_unambiguous(name, data[name])
+                    self._reject_ambiguous_datetime(name, data[name])
                 data[name] = field.to_python(data.get(name))
             except ValueError as error:
                 self.add_error(name, str(error))
@@ -145,13 +151,14 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
                 self.add_error("task", safe_str(error))
         return data
 
-    def _check_unambiguous(self, name: str, value: datetime) -> None:
+    def _reject_ambiguous_datetime(self, name: str, value: datetime) -> None:
         """Raise ValueError if the entered date or time could be read in two ways."""
-        # Skip this in locales whose date format has slashes, as the calendar widget writes those.
+        # Reject dates such as 01/02/2049, unless the locale's own date format uses
+        # slashes. In those locales, the admin's calendar widget enters dates that way.
         if "/" not in formats.get_format("DATE_INPUT_FORMATS")[0]:
-            check_day_and_month(self.data.get(f"{self.add_prefix(name)}_0", ""))
-        if timezone.is_naive(value):  # With USE_TZ, Django checks this itself.
-            check_local_time(value)
+            reject_ambiguous_day_month(self.data.get(f"{self.add_prefix(name)}_0", ""))
+        if timezone.is_naive(value):  # With USE_TZ=True, Django checks for ambiguity.
+            reject_ambiguous_local_time(value)
 
     def _merge_concurrent_changes(self, data: dict[str, Any]) -> None:
         """Merge the user's edits with changes that others have saved since the page was loaded.
@@ -164,7 +171,7 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
         self.changed_data = []
         for name in filter(self.fields.__contains__, EDITABLE_FIELDS):
             value = getattr(self.instance, name)
-            if _digest(data[name]) in (shown[name], stored[name]):
+            if _hash_field_value(data[name]) in (shown[name], stored[name]):
                 data[name] = value
             elif shown[name] == stored[name]:
                 self.changed_data.append(name)
@@ -206,39 +213,47 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
             self.add_error("name", error)
 
     def save_schedule(self, schedule: Any) -> None:
-        """Save only the edited fields, since workers and other users may be updating the others."""
+        """Create the schedule, or update only its edited fields.
+
+        Workers and other users may be updating the remaining fields at the same time.
+        """
         rows = Schedule.objects.using(router.db_for_write(Schedule))
         values = {name: getattr(schedule, name) for name in EDITABLE_FIELDS}
         if schedule.pk is None:
-            new = editing.new_schedule(rows, values, database_now(rows.db))
+            new = editing.build_schedule(rows, values, database_now(rows.db))
             new.save(using=rows.db)
             schedule.pk = new.pk
         else:
-            # Compare the instance, not the form data, since a subclass's save_model()
-            # may set values.
+            # Detect edits on the model instance instead of the form data, since a
+            # ModelAdmin subclass may set further values in save_model().
             stored = self.initial["shown"]
             edited = {
                 name: value
                 for name, value in values.items()
-                if _digest(value) != stored[name]
+                if _hash_field_value(value) != stored[name]
             }
-            editing.change(rows, [schedule.pk], edited)
+            editing.update_schedules(rows, [schedule.pk], edited)
         schedule.refresh_from_db(using=rows.db)
 
 
-def _suggest_tasks(field: forms.Field) -> None:
-    """Add a <datalist> of task names to a field, keeping its widget so that themes still work."""
-    # The system checks report broken task modules.
+def _add_task_name_suggestions(field: forms.Field) -> None:
+    """Make a form field suggest task names, using an HTML <datalist>.
+
+    The field keeps its widget, so that admin themes can still style it.
+    """
+    # Ignore task modules that fail to import. The system checks report them.
     with contextlib.suppress(Exception):
         registry.autodiscover()
-    options = format_html_join("", '<option value="{}">', zip(registry.names()))
+    options = format_html_join(
+        "", '<option value="{}">', zip(registry.get_task_names())
+    )
     field.widget.attrs["list"] = "leasequeue-tasks"
     field.help_text = format_html(
         '{}<datalist id="leasequeue-tasks">{}</datalist>', field.help_text, options
     )
 
 
-def _digest(value: Any) -> str:
+def _hash_field_value(value: Any) -> str:
     if isinstance(value, datetime):
         value = value.replace(microsecond=0)  # The form doesn't show microseconds.
     return get_definition_digest({"value": value})

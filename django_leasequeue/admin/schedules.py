@@ -1,6 +1,6 @@
-"""The admin for schedules, which shows their next ticks (run times) and recent jobs.
+"""The admin for schedules, which shows their upcoming run times and recent jobs.
 
-Schedules can also be created and edited here. Those declared in code can only be
+Schedules can also be created and edited here. Schedules declared in code can only be
 paused, resumed and run.
 """
 
@@ -23,31 +23,35 @@ from django.utils.translation import gettext_lazy, ngettext_lazy
 
 from django_leasequeue import time_formats
 from django_leasequeue.admin import display, hidden_data
-from django_leasequeue.admin.base import ReadOnlyAdmin, get_admin_origin, user_has_perm
+from django_leasequeue.admin.base import (
+    ReadOnlyAdmin,
+    get_admin_user_label,
+    user_has_perm,
+)
 from django_leasequeue.admin.display import fieldset
 from django_leasequeue.admin.schedule_form import EDITABLE_FIELDS, ScheduleForm
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.models.schedule import ScheduleQuerySet
 from django_leasequeue.origins import dispatched_by
 from django_leasequeue.schedules import firing
-from django_leasequeue.schedules.declarations import is_declared
+from django_leasequeue.schedules.declarations import is_declared_in_code
 from django_leasequeue.schedules.editing import CODE
 from django_leasequeue.schedules.listing import preview
-from django_leasequeue.schedules.warnings import schedule_warnings
+from django_leasequeue.schedules.warnings import get_schedule_warnings
 from django_leasequeue.tasks.errors import safe_str
 
-# How many upcoming ticks and recent jobs a schedule's page shows.
-SHOWN_TICK_COUNT, SHOWN_JOB_COUNT = 20, 10
-_TICK_FORMAT = "D Y-m-d H:i:s T"
+# How many upcoming run times and recent jobs a schedule's page shows.
+SHOWN_RUN_TIME_COUNT, SHOWN_JOB_COUNT = 20, 10
+_RUN_TIME_DATE_FORMAT = "D Y-m-d H:i:s T"
 
 
-_datetime_fields = partial(
-    display.display_fields, Schedule, time_formats.format_local_time
+_make_datetime_displays = partial(
+    display.make_field_displays, Schedule, time_formats.format_local_time
 )
 
 
-def _config_fieldsets(
-    data_fields: Sequence[Any], *period_fields: Any, hidden: Sequence[str] = ()
+def _build_config_fieldsets(
+    data_fields: Sequence[Any], *period_fields: Any, hidden_inputs: Sequence[str] = ()
 ) -> tuple[Any, ...]:
     """Return the fieldsets for a schedule's configuration.
 
@@ -62,7 +66,7 @@ def _config_fieldsets(
             ("missed", "cap", "overlap"),
             period_fields,
             ("limit", "enabled"),
-            *hidden,
+            *hidden_inputs,
         ),
     )
 
@@ -76,7 +80,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         "expression_text",
         "tz",
         "next_firing",
-        *_datetime_fields("last_tick"),
+        *_make_datetime_displays("last_tick"),
         "last",
     )
     listed_fields = (
@@ -98,24 +102,27 @@ class ScheduleAdmin(ReadOnlyAdmin):
     form = ScheduleForm
     actions = ("pause", "resume", "run_now")
 
-    fieldsets = _config_fieldsets(
-        hidden_data.HIDDEN_SCHEDULE_FIELDS, "starts_at", "ends_at", hidden=["shown"]
+    fieldsets = _build_config_fieldsets(
+        hidden_data.HIDDEN_SCHEDULE_FIELDS,
+        "starts_at",
+        "ends_at",
+        hidden_inputs=["shown"],
     )
     # Read-only fieldsets for a schedule that the user can't change.
-    fixed = _config_fieldsets(
-        display.display_fields(
+    fixed = _build_config_fieldsets(
+        display.make_field_displays(
             Schedule, display.render_json, *hidden_data.HIDDEN_SCHEDULE_FIELDS
         ),
-        *_datetime_fields("starts_at", "ends_at"),
+        *_make_datetime_displays("starts_at", "ends_at"),
     )
     seen: Any = (
         fieldset(
             gettext_lazy("State"),
             ("state", "origin", "fired"),
-            ("next_firing", *_datetime_fields("last_tick")),
-            (*_datetime_fields("paused_at"), "paused_by"),
-            (*_datetime_fields("skipped_tick"), "skipped_why"),
-            ("problem", *_datetime_fields("problem_at")),
+            ("next_firing", *_make_datetime_displays("last_tick")),
+            (*_make_datetime_displays("paused_at"), "paused_by"),
+            (*_make_datetime_displays("skipped_tick"), "skipped_why"),
+            ("problem", *_make_datetime_displays("problem_at")),
         ),
         fieldset(gettext_lazy("Next ticks"), "next_firings"),
         fieldset(gettext_lazy("Recent jobs"), "last_jobs"),
@@ -129,7 +136,10 @@ class ScheduleAdmin(ReadOnlyAdmin):
     def has_change_permission(
         self, request: HttpRequest, obj: Schedule | None = None
     ) -> bool:
-        """Forbid editing a schedule declared in code, since the next sync would undo the change."""
+        """Forbid editing a schedule that is defined in code.
+
+        Workers copy such schedules to the database, which would undo the change.
+        """
         is_editable = obj is None or obj.origin != CODE
         return is_editable and admin.ModelAdmin.has_change_permission(
             self, request, obj
@@ -138,10 +148,11 @@ class ScheduleAdmin(ReadOnlyAdmin):
     def has_delete_permission(
         self, request: HttpRequest, obj: Schedule | None = None
     ) -> bool:
-        """Forbid deleting a schedule that is still declared in code, since it would be
-        recreated.
+        """Forbid deleting a schedule that is still defined in code.
+
+        Workers would create it again.
         """
-        is_deletable = obj is None or not is_declared(obj)
+        is_deletable = obj is None or not is_declared_in_code(obj)
         return is_deletable and admin.ModelAdmin.has_delete_permission(
             self, request, obj
         )
@@ -167,7 +178,10 @@ class ScheduleAdmin(ReadOnlyAdmin):
     def get_deleted_objects(
         self, objs: Sequence[Schedule] | QuerySet[Schedule], request: HttpRequest
     ) -> tuple[list[str], dict[str, int], set[str], list[str]]:
-        """Report schedules declared in code as protected, instead of as a missing permission."""
+        """List schedules defined in code as protected objects on the delete confirmation page.
+
+        Django would otherwise claim that the user lacks the permission to delete them.
+        """
         result = super().get_deleted_objects(objs, request)
         to_delete, counts, perms_needed, protected = result
         may_delete = admin.ModelAdmin.has_delete_permission(self, request)
@@ -221,18 +235,21 @@ class ScheduleAdmin(ReadOnlyAdmin):
     @admin.display(description=gettext_lazy("state"))
     def state(self, schedule: Schedule) -> Any:
         """Show the label for Schedule.state."""
-        return display.schedule_state_label(schedule.state)
+        return display.get_schedule_state_label(schedule.state)
 
-    # Capitalised, because the model field's "next tick" is translated differently.
+    # The label is capitalised to give it a translation of its own, separate from the
+    # model field's "next tick".
     @admin.display(description=gettext_lazy("Next tick"))
-    def next_firing(self, schedule: "firing.TimedSchedule") -> str:
-        """Show the next tick in the current time zone, or the error if the schedule is broken."""
+    def next_firing(self, schedule: "firing.ScheduleWithReadTime") -> str:
+        """Show the next run time in the current time zone, or the error if the schedule
+        is broken.
+        """
         if schedule.state == "broken":
-            # A broken schedule is stuck at a tick in the past, so that tick isn't worth showing.
+            # Show the error instead, since a broken schedule's next run time is stuck in the past.
             return Truncator(schedule.problem).chars(80)
-        next_tick = firing.next_tick(schedule, schedule.read_at)
+        next_tick = firing.get_next_run_time(schedule, schedule.read_at)
         return (
-            display.EMPTY
+            display.EMPTY_VALUE_DISPLAY
             if next_tick is None
             else time_formats.format_local_time(next_tick)
         )
@@ -241,24 +258,26 @@ class ScheduleAdmin(ReadOnlyAdmin):
     def last(self, schedule: Schedule) -> str:
         """Show a link to the schedule's most recent job."""
         if schedule.last_job is None:
-            return display.EMPTY
+            return display.EMPTY_VALUE_DISPLAY
         site = self.admin_site.name
         url = reverse(f"{site}:leasequeue_job_change", args=[schedule.last_job])
-        return display.link(url, schedule.last_job)
+        return display.render_link(url, schedule.last_job)
 
     @admin.display(description=gettext_lazy("Next ticks"))
-    def next_firings(self, schedule: "firing.TimedSchedule") -> str:
-        """Render a table of the next ticks, in the schedule's time zone and the current one."""
-        start = max(schedule.read_at, firing.get_handled_until(schedule))
+    def next_firings(self, schedule: "firing.ScheduleWithReadTime") -> str:
+        """Render a table of upcoming run times, in the schedule's time zone and the current one."""
+        start = max(schedule.read_at, firing.get_last_handled_time(schedule))
         try:
-            ticks = list(preview(schedule.ticks, schedule.tz, start, SHOWN_TICK_COUNT))
+            ticks = list(
+                preview(schedule.ticks, schedule.tz, start, SHOWN_RUN_TIME_COUNT)
+            )
         except ValueError as error:
             return str(error)
         if not ticks:
             return _("There are no upcoming ticks.")
         firings = [
             {
-                "local": date_format(tick.local, _TICK_FORMAT),
+                "local": date_format(tick.local, _RUN_TIME_DATE_FORMAT),
                 "in_current_zone": time_formats.format_local_time(tick.at),
                 "clock_changes": tick.clock_changes,
             }
@@ -266,7 +285,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         ]
         context = {
             "firings": firings,
-            "warnings": schedule_warnings(schedule.kind, schedule.expression),
+            "warnings": get_schedule_warnings(schedule.kind, schedule.expression),
             "tz": schedule.tz,
             "zone": get_current_timezone_name(),
         }
@@ -296,7 +315,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
                 "tick": _("manual")
                 if job.tick is None
                 else time_formats.format_local_time(job.tick),
-                "status": display.status_badge(job.status),
+                "status": display.render_status_badge(job.status),
             }
             for job in recent_jobs
         ]
@@ -315,7 +334,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         """Save the schedule, and warn about likely mistakes."""
         form.save_schedule(obj)
         for warning in obj.warnings():
-            self._message_about_schedule(request, obj, warning, messages.WARNING)
+            self._show_schedule_message(request, obj, warning, messages.WARNING)
 
     def response_add(
         self, request: HttpRequest, obj: Schedule, post_url_continue: str | None = None
@@ -338,7 +357,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         self.change_each(
             request,
             queryset,
-            lambda schedule: _queryset_for(schedule).pause(by=by),
+            lambda schedule: _get_single_schedule_queryset(schedule).pause(by=by),
             "Paused.",
             ngettext_lazy(
                 "%(count)d schedule paused.", "%(count)d schedules paused.", "count"
@@ -353,7 +372,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         self.change_each(
             request,
             queryset,
-            lambda schedule: _queryset_for(schedule).resume(),
+            lambda schedule: _get_single_schedule_queryset(schedule).resume(),
             "Resumed.",
             ngettext_lazy(
                 "%(count)d schedule resumed.", "%(count)d schedules resumed.", "count"
@@ -367,32 +386,32 @@ class ScheduleAdmin(ReadOnlyAdmin):
         """Dispatch a job for each selected schedule, and report the outcome of each."""
         for schedule in queryset:
             try:
-                with dispatched_by(get_admin_origin(request)):
-                    [(job, outcome)] = _queryset_for(schedule).run_now(
+                with dispatched_by(get_admin_user_label(request)):
+                    [(job, outcome)] = _get_single_schedule_queryset(schedule).run_now(
                         by=request.user.get_username()
                     )
             # An error in one schedule must not prevent the others from running.
             except Exception as error:
-                self._message_about_schedule(
+                self._show_schedule_message(
                     request, schedule, safe_str(error), messages.ERROR
                 )
                 continue
             if outcome == "added":
                 text = gettext_lazy("Job %(job)s was dispatched.") % {"job": job.pk}
-                self._message_about_schedule(request, schedule, text, messages.SUCCESS)
+                self._show_schedule_message(request, schedule, text, messages.SUCCESS)
                 self.log_change(request, schedule, f"Run now: job {job.pk}.")
             else:
                 text = gettext_lazy("Job %(job)s has not finished.") % {"job": job.pk}
-                self._message_about_schedule(request, schedule, text, messages.WARNING)
+                self._show_schedule_message(request, schedule, text, messages.WARNING)
 
-    def _message_about_schedule(
+    def _show_schedule_message(
         self, request: HttpRequest, schedule: Schedule, text: str, level: int
     ) -> None:
         # Quote the name, or the admin would capitalise its first letter.
         self.message_user(request, f"“{schedule.name}”: {text}", level)
 
 
-def _queryset_for(schedule: Schedule) -> ScheduleQuerySet:
+def _get_single_schedule_queryset(schedule: Schedule) -> ScheduleQuerySet:
     """Return a queryset of only this schedule, on the primary database."""
     alias = router.db_for_write(Schedule)
     return Schedule.objects.using(alias).filter(pk=schedule.pk)

@@ -11,19 +11,19 @@ from django.utils.translation import gettext_lazy as _
 from django_leasequeue import db, time_formats
 from django_leasequeue.admin import display
 from django_leasequeue.admin.base import (
-    AdminUrls,
+    AdminUrlBuilder,
     ReadOnlyAdmin,
 )
 from django_leasequeue.admin.display import fieldset
-from django_leasequeue.admin.job_filters import ExactFilter
+from django_leasequeue.admin.job_filters import ExactValueFilter
 from django_leasequeue.jobs.queues import worker_serves_queue
 from django_leasequeue.models import Job, Worker
-from django_leasequeue.models.worker import worker_state
+from django_leasequeue.models.worker import get_worker_state
 from django_leasequeue.states import Status
 
 # Maximum number of running jobs listed on a worker's page.
 MAX_SHOWN_JOBS = 100
-QUEUES_FIELD = display.display_field(Worker, "queues", display.format_names)
+QUEUES_FIELD = display.make_field_display(Worker, "queues", display.format_name_list)
 WORKER_STATE_LABELS = {
     "live": _("live"),
     "stalled": _("stalled"),
@@ -32,7 +32,7 @@ WORKER_STATE_LABELS = {
 
 
 class WorkerStateFilter(admin.SimpleListFilter):
-    """Filter workers by state: live, stalled or silent."""
+    """Filter workers by state: live, stalled, or silent (no recent heartbeat)."""
 
     title = _("state")
     parameter_name = "state"
@@ -48,7 +48,7 @@ class WorkerStateFilter(admin.SimpleListFilter):
         return queryset.live() if self.value() == "live" else queryset.silent()
 
 
-class AcceptedQueueFilter(ExactFilter):
+class WorkerQueueFilter(ExactValueFilter):
     """Filter for the workers that accept jobs from a queue. The dashboard links to it."""
 
     title = _("queue")
@@ -71,7 +71,7 @@ class WorkerAdmin(ReadOnlyAdmin):
     """The admin for workers that are running, or that exited without deregistering."""
 
     list_display = ("name", "state", "last_seen", QUEUES_FIELD, "host", "pid", "age")
-    list_filter = (WorkerStateFilter, AcceptedQueueFilter)
+    list_filter = (WorkerStateFilter, WorkerQueueFilter)
     listed_fields = (
         "name",
         "host",
@@ -87,7 +87,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         fieldset(None, "name", ("state", "host", "pid")),
         fieldset(
             _("Times"),
-            display.display_fields(
+            display.make_field_displays(
                 Worker,
                 time_formats.format_local_time,
                 "started_at",
@@ -97,7 +97,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         ),
         fieldset(
             _("Queues and tasks"),
-            *display.display_fields(
+            *display.make_field_displays(
                 Worker, display.render_json, "queues", "exclude", "tasks", "versions"
             ),
         ),
@@ -107,7 +107,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any
     ) -> HttpResponse:
         """Add the worker's running jobs to its page, if the user may view jobs."""
-        worker, urls = context["original"], AdminUrls(self.admin_site, request)
+        worker, urls = context["original"], AdminUrlBuilder(self.admin_site, request)
         if url := urls.changelist_url(
             Job, status__exact=Status.RUNNING, worker=worker.name
         ):
@@ -125,7 +125,7 @@ class WorkerAdmin(ReadOnlyAdmin):
             context["more_jobs"] = len(jobs[MAX_SHOWN_JOBS:])
             context["jobs"] = [
                 (
-                    display.link(urls.change_url(Job, pk), pk),
+                    display.render_link(urls.change_url(Job, pk), pk),
                     display.truncate_name(task),
                     queue,
                     display.render_age(since or now, now),
@@ -139,7 +139,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         """Show whether the worker is live, stalled, or has sent no heartbeat for a minute."""
         seconds_since_seen = (worker.read_at - worker.last_seen_at).total_seconds()
         return WORKER_STATE_LABELS[
-            worker_state(worker.last_seen_at, worker.stalled_at, seconds_since_seen)
+            get_worker_state(worker.last_seen_at, worker.stalled_at, seconds_since_seen)
         ]
 
     @admin.display(description=_("age"))

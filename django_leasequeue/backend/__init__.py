@@ -16,11 +16,11 @@ if django.VERSION < (6, 0):
 
 from django_leasequeue.backend.lease_queue import (
     LeaseQueueBackend,
-    register_foreign_tasks,
+    register_tasks_of_other_backends,
 )
 from django_leasequeue.backend.typed import LeaseTask
 from django_leasequeue.tasks import registry
 
 __all__ = ["LeaseQueueBackend", "LeaseTask"]
 
-registry.module_hooks.append(register_foreign_tasks)
+registry.task_module_import_hooks.append(register_tasks_of_other_backends)

@@ -24,8 +24,8 @@ from django.utils.json import normalize_json
 
 from django_leasequeue.backend import results
 from django_leasequeue.backend.task import (
-    BACKEND_OPTIONS,
     DISPATCH_ONLY_OPTIONS,
+    OPTIONS_WITH_BACKEND_DEFAULTS,
     LeaseTask,
     build_task_options,
     check_backend,
@@ -74,16 +74,17 @@ class LeaseQueueBackend(BaseTaskBackend):
         #: The alias of the database that stores the jobs. If None, the database routers decide.
         self.database: str | None = options.get("database")
         #: Default options for this backend's tasks, taken from OPTIONS.
-        self.defaults = {
-            name: options[name] for name in BACKEND_OPTIONS & options.keys()
+        self.default_task_options = {
+            name: options[name]
+            for name in OPTIONS_WITH_BACKEND_DEFAULTS & options.keys()
         }
         self.params = params
 
     def validate_task(self, task: "Task[..., Any]") -> None:
         """Validate the task as BaseTaskBackend does, and register it so that workers can run it.
 
-        Also raises InvalidTask for invalid options, and for task-level options that
-        differ from those already registered for the same function.
+        Raises InvalidTask if an option is invalid, or conflicts with an earlier
+        registration of the same function.
         """
         super().validate_task(task)
         self.register(task)
@@ -92,7 +93,7 @@ class LeaseQueueBackend(BaseTaskBackend):
         """Register the task's function under its module path, unless it is already registered."""
         registered = _get_registered_options(task)
         if registered is not None:
-            registered_task = getattr(registered.adapter, "task", task)
+            registered_task = getattr(registered.framework_adapter, "task", task)
             if name := find_conflicting_option(task, registered_task):
                 raise InvalidTask(
                     f"{task.module_path} is already a task with a different {name}. A job "
@@ -103,7 +104,9 @@ class LeaseQueueBackend(BaseTaskBackend):
         try:
             adapter = DjangoTaskAdapter(type(self), task)
             registry.register(
-                build_task_options(task, self.defaults, adapter, get_definition_site())
+                build_task_options(
+                    task, self.default_task_options, adapter, get_definition_site()
+                )
             )
         except (TypeError, ValueError) as error:
             raise InvalidTask(str(error)) from error
@@ -113,7 +116,7 @@ class LeaseQueueBackend(BaseTaskBackend):
     ) -> results.JobResult:
         """Store a job in the caller's transaction and return its result.
 
-        If another job holds the task's dedup id, that job's result is returned. Raises
+        If an existing job has the same dedup id, that job's result is returned. Raises
         InvalidTask, or the errors that `Job.objects.dispatch` raises for invalid
         arguments and dedup ids.
         """
@@ -125,7 +128,7 @@ class LeaseQueueBackend(BaseTaskBackend):
         options |= getattr(task, "time_limits", None) or {}
         attempts = getattr(task, "max_attempts", None)
         if attempts is None:
-            attempts = self.defaults.get("max_attempts")
+            attempts = self.default_task_options.get("max_attempts")
         dedup: Any = getattr(task, "dedup", None)
         if callable(dedup):
             dedup_result: Any = dedup(*values, **kwargs)
@@ -194,16 +197,16 @@ class LeaseQueueBackend(BaseTaskBackend):
 def _normalize_arguments(
     task: "Task[..., Any]", args: list[Any], kwargs: dict[str, Any]
 ) -> tuple[list[Any], dict[str, Any]]:
-    """Normalize the arguments for storage, or raise an error that names the invalid value."""
+    """Convert the arguments to JSON types, or raise an error that names the invalid value."""
     try:
-        return normalize_value(args), normalize_value(kwargs)
+        return to_json_types(args), to_json_types(kwargs)
     except (TypeError, ValueError) as error:
         error_class = ValueError if isinstance(error, ValueError) else TypeError
-        names = registry.get(task.module_path).positional_names
+        names = registry.get(task.module_path).positional_parameter_names
         for label, values in (("args", args), ("kwargs", kwargs)):
             try:
                 dump(
-                    normalize_where_possible(values),
+                    to_json_types_where_possible(values),
                     label=label,
                     max_bytes=sys.maxsize,
                     names=names,
@@ -230,11 +233,11 @@ def _parse_result_id(result_id: Any) -> int | None:
     return key if key <= _MAX_JOB_ID else None
 
 
-def register_foreign_tasks(module: ModuleType) -> None:
-    """Register a module's tasks that belong to other backends, to support using(backend=...).
+def register_tasks_of_other_backends(module: ModuleType) -> None:
+    """Register the tasks in a module that are configured for other django.tasks backends.
 
-    Workers wouldn't know these tasks otherwise, since using() is called in other
-    processes.
+    Another process may send such a task to this backend with using(backend=...), so
+    workers must know it.
     """
     # Use type(), because isinstance() would force lazy objects to be evaluated.
     tasks = [value for value in vars(module).values() if issubclass(type(value), Task)]
@@ -253,7 +256,7 @@ def _get_first_leasequeue_backend() -> LeaseQueueBackend | None:
         try:
             backend = task_backends[alias]
         except InvalidTaskBackend:
-            continue  # Code that uses this backend will get the error.
+            continue  # Django raises again when the backend is used.
         if isinstance(backend, LeaseQueueBackend):
             return backend
     return None
@@ -269,23 +272,23 @@ class DjangoTaskAdapter:
     """
 
     def __init__(self, sender: type[BaseTaskBackend], task: "Task[..., Any]") -> None:
-        self.sender, self.task = sender, task
+        self.signal_sender, self.task = sender, task
 
-    def value_to_store(self, value: Any) -> Any:
+    def normalize_result(self, value: Any) -> Any:
         """Normalize a result as Django's own backends do: tuples become lists, bytes become str."""
         try:
-            return normalize_value(value)
+            return to_json_types(value)
         except (TypeError, ValueError, RecursionError) as error:
             raise UnsupportedResult(str(error)) from error
 
     def get_task_result(self, job: ClaimedJob, using: str | None) -> results.JobResult:
         """Return the TaskResult for `context.task_result`."""
-        return results.result_from_run(job, None, self.task, using)
+        return results.result_from_claimed_job(job, None, self.task, using)
 
     def send_started(self, job: ClaimedJob, using: str | None) -> SignalResponses:
         """Send the task_started signal."""
-        result = results.result_from_run(job, None, self.task, using)
-        return task_started.send_robust(self.sender, task_result=result)
+        result = results.result_from_claimed_job(job, None, self.task, using)
+        return task_started.send_robust(self.signal_sender, task_result=result)
 
     def is_final_outcome(self, outcome: Outcome) -> bool:
         """Return whether this outcome finishes the job."""
@@ -300,7 +303,7 @@ class DjangoTaskAdapter:
         receivers find the error in sys.exc_info() as they do with Django's own
         backends.
         """
-        result = results.result_from_run(job, outcome, self.task, using)
+        result = results.result_from_claimed_job(job, outcome, self.task, using)
         error: NoResult | None = None
         match outcome:
             case Failed(entry, exception=exception):
@@ -314,14 +317,14 @@ class DjangoTaskAdapter:
             case Cancelled(reason):
                 error = JobWasCancelled(job.id, reason or "")
         if error is None:
-            return task_finished.send_robust(self.sender, task_result=result)
+            return task_finished.send_robust(self.signal_sender, task_result=result)
         try:
             raise error
         except NoResult:
-            return task_finished.send_robust(self.sender, task_result=result)
+            return task_finished.send_robust(self.signal_sender, task_result=result)
 
 
-def normalize_value(value: Any) -> Any:
+def to_json_types(value: Any) -> Any:
     """Apply Django's normalize_json(), and convert subclasses to the plain JSON types.
 
     Raises TypeError or ValueError for an unsupported value.
@@ -352,23 +355,23 @@ def _to_base_types(value: Any) -> Any:
     return value
 
 
-def normalize_where_possible(value: Any) -> Any:
-    """Like normalize_value(), but leave unsupported parts unchanged instead of raising."""
+def to_json_types_where_possible(value: Any) -> Any:
+    """Convert a value to plain JSON types, leaving any unsupported parts unchanged."""
     try:
-        return normalize_value(value)
+        return to_json_types(value)
     except (TypeError, ValueError):
         if isinstance(value, Mapping):
             return {
-                _normalize_key(key): normalize_where_possible(item)
+                _normalize_dict_key(key): to_json_types_where_possible(item)
                 for key, item in value.items()
             }
         if isinstance(value, Sequence) and not isinstance(value, bytes):
-            return [normalize_where_possible(item) for item in value]
+            return [to_json_types_where_possible(item) for item in value]
         return value
 
 
-def _normalize_key(key: Any) -> Any:
+def _normalize_dict_key(key: Any) -> Any:
     try:
-        return next(iter(normalize_value({key: None})))
+        return next(iter(to_json_types({key: None})))
     except (TypeError, ValueError):
         return key

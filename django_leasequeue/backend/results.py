@@ -1,4 +1,4 @@
-"""Build a django.tasks.TaskResult for a job, from its row or from a worker's in-memory run."""
+"""Build a django.tasks.TaskResult for a job, from its row or from a worker's in-memory data."""
 
 from collections.abc import Callable
 from dataclasses import fields
@@ -18,14 +18,17 @@ from django_leasequeue.backend.task import build_django_task, copy_task
 from django_leasequeue.exceptions import JobCancelled, JobWasCancelled
 from django_leasequeue.jobs import events
 from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.identity import get_identity
+from django_leasequeue.jobs.identity import get_job_lookup_kwargs
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, Succeeded
-from django_leasequeue.private_api.task_results import RETURN_VALUE, check_result_fields
+from django_leasequeue.private_api.task_results import (
+    RETURN_VALUE_FIELD_NAME,
+    check_result_fields,
+)
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry, serialization
-from django_leasequeue.tasks.errors import class_name
+from django_leasequeue.tasks.errors import get_class_path
 
-RESULT_STATUSES = {
+RESULT_STATUS_BY_JOB_STATUS = {
     Status.PENDING: TaskResultStatus.READY,
     Status.RUNNING: TaskResultStatus.RUNNING,
     Status.SUCCEEDED: TaskResultStatus.SUCCESSFUL,
@@ -33,16 +36,30 @@ RESULT_STATUSES = {
     Status.CANCELLED: TaskResultStatus.FAILED,
 }
 # TaskResult fields that require reading the job's row.
-_ROW_FIELDS = frozenset(
+_FIELDS_FROM_DATABASE = frozenset(
     {"enqueued_at", "started_at", "last_attempted_at", "finished_at", "worker_ids"}
 )
 # TaskResult fields that a worker has in memory, but that are costly to deserialize.
-_RUN_FIELDS = frozenset({"args", "kwargs", "errors", RETURN_VALUE})
+_LAZILY_DESERIALIZED_FIELDS = frozenset(
+    {"args", "kwargs", "errors", RETURN_VALUE_FIELD_NAME}
+)
 # The fields that TaskResult.refresh() reloads.
-_REFRESHED_FIELDS = _ROW_FIELDS | {"status", "errors", RETURN_VALUE}
+_REFRESHED_FIELDS = _FIELDS_FROM_DATABASE | {
+    "status",
+    "errors",
+    RETURN_VALUE_FIELD_NAME,
+}
 
 check_result_fields(
-    TaskResult, {"task", "id", "status", "backend", *_ROW_FIELDS, *_RUN_FIELDS}
+    TaskResult,
+    {
+        "task",
+        "id",
+        "status",
+        "backend",
+        *_FIELDS_FROM_DATABASE,
+        *_LAZILY_DESERIALIZED_FIELDS,
+    },
 )
 
 FieldLoader = Callable[[], dict[str, Any]]
@@ -58,7 +75,8 @@ class JobResult(TaskResult):  # type: ignore[type-arg]
 
     job_identity: dict[str, Any]
 
-    # The fields are slots, and Python calls __getattr__() when a slot hasn't been set.
+    # Load a field on first access. The fields use __slots__, so Python calls
+    # __getattr__() for any that hasn't been set.
     def __getattr__(self, name: str) -> Any:
         for names, load_fields in self.__dict__.get("_unread", ()):
             if name in names:
@@ -84,13 +102,13 @@ class JobResult(TaskResult):  # type: ignore[type-arg]
 
     def refresh(self) -> None:
         """Reload the result. Raise TaskResultDoesNotExist if another job has reused its id."""
-        self._update(self.task.get_backend().get_result(self.id))
+        self._copy_refreshed_fields(self.task.get_backend().get_result(self.id))
 
     async def arefresh(self) -> None:
         """Asynchronous version of refresh()."""
-        self._update(await self.task.get_backend().aget_result(self.id))
+        self._copy_refreshed_fields(await self.task.get_backend().aget_result(self.id))
 
-    def _update(self, current: Any) -> None:
+    def _copy_refreshed_fields(self, current: Any) -> None:
         identity = getattr(self, "job_identity", {})
         if not identity.items() <= getattr(current, "job_identity", identity).items():
             raise TaskResultDoesNotExist(self.id)
@@ -105,14 +123,16 @@ def result_from_job(job: Any, alias: str) -> JobResult:
         {
             "task": _get_django_task(job, alias),
             "id": str(job.pk),
-            "job_identity": get_identity(job),
+            "job_identity": get_job_lookup_kwargs(job),
             "backend": alias,
-            "status": RESULT_STATUSES[Status(job.status)],
+            "status": RESULT_STATUS_BY_JOB_STATUS[Status(job.status)],
             "args": _value_or_empty(list, job.args),
             "kwargs": _value_or_empty(dict, job.kwargs),
-            "errors": _build_task_errors(job.errors, job.pk, _get_cancellation(job)),
-            RETURN_VALUE: job.result,
-            **_get_row_fields(job),
+            "errors": _build_task_errors(
+                job.errors, job.pk, _get_cancelled_outcome(job)
+            ),
+            RETURN_VALUE_FIELD_NAME: job.result,
+            **_get_timestamps_and_workers(job),
         },
     )
     return result
@@ -134,7 +154,7 @@ def result_for_new_job(job: Any, task: "Task[..., Any]", alias: str) -> JobResul
         errors=[],
         worker_ids=[],
     )
-    _set_fields(result, {"job_identity": get_identity(job)})
+    _set_fields(result, {"job_identity": get_job_lookup_kwargs(job)})
     return result
 
 
@@ -144,13 +164,13 @@ def _get_enqueued_at(job: Any) -> datetime | None:
     This requires a query on MySQL, where an INSERT can't return the timestamp.
     """
     try:
-        return apply_use_tz(job.created_at)
+        return make_naive_unless_use_tz(job.created_at)
     except (job.DoesNotExist, Error):
         # Don't raise: the job was stored, and an error might make the caller enqueue it again.
         return None
 
 
-def result_from_run(
+def result_from_claimed_job(
     job: ClaimedJob, outcome: Outcome | None, task: "Task[..., Any]", using: str | None
 ) -> JobResult:
     """Build the result for a job that a worker has claimed. `outcome` is None while it runs."""
@@ -170,13 +190,19 @@ def result_from_run(
     )
     _set_fields(result, {"job_identity": {"pk": job.id, "nonce": job.nonce}})
     result.__dict__["_unread"] = [
-        (_ROW_FIELDS, partial(_load_row_fields, job, outcome, using)),
-        (_RUN_FIELDS, partial(_load_run_fields, job, outcome)),
+        (
+            _FIELDS_FROM_DATABASE,
+            partial(_load_fields_from_database, job, outcome, using),
+        ),
+        (
+            _LAZILY_DESERIALIZED_FIELDS,
+            partial(_deserialize_result_fields, job, outcome),
+        ),
     ]
     return result
 
 
-def apply_use_tz(instant: datetime | None) -> datetime | None:
+def make_naive_unless_use_tz(instant: datetime | None) -> datetime | None:
     """Convert a datetime to match Django's DateTimeField: naive local time if USE_TZ is False."""
     if instant is None or settings.USE_TZ:
         return instant
@@ -194,9 +220,11 @@ def _get_django_task(job: Any, alias: str) -> "Task[..., Any]":
         "backend": alias,
         "queue_name": job.queue,
         "priority": job.priority,
-        "run_after": None if job.run_at == job.created_at else apply_use_tz(job.run_at),
+        "run_after": None
+        if job.run_at == job.created_at
+        else make_naive_unless_use_tz(job.run_at),
     }
-    django_task = getattr(options.adapter, "task", None)
+    django_task = getattr(options.framework_adapter, "task", None)
     return (
         build_django_task(options, **values)
         if django_task is None
@@ -204,12 +232,12 @@ def _get_django_task(job: Any, alias: str) -> "Task[..., Any]":
     )
 
 
-def _get_row_fields(job: Any) -> dict[str, Any]:
+def _get_timestamps_and_workers(job: Any) -> dict[str, Any]:
     return {
-        "enqueued_at": apply_use_tz(job.created_at),
-        "started_at": apply_use_tz(job.started_at),
-        "last_attempted_at": apply_use_tz(job.last_attempted_at),
-        "finished_at": apply_use_tz(job.finished_at),
+        "enqueued_at": make_naive_unless_use_tz(job.created_at),
+        "started_at": make_naive_unless_use_tz(job.started_at),
+        "last_attempted_at": make_naive_unless_use_tz(job.last_attempted_at),
+        "finished_at": make_naive_unless_use_tz(job.finished_at),
         "worker_ids": _parse_worker_ids(job.worker_ids),
     }
 
@@ -220,7 +248,7 @@ def _parse_worker_ids(text: str) -> list[str]:
     return names[1:] if len(text) >= db.MAX_WORKER_IDS_LENGTH else names
 
 
-def _get_cancellation(job: Any) -> Cancelled | None:
+def _get_cancelled_outcome(job: Any) -> Cancelled | None:
     """Return a Cancelled outcome with the reason, or None if the job wasn't cancelled."""
     if job.status != Status.CANCELLED:
         return None
@@ -240,7 +268,7 @@ def _build_task_errors(
         if isinstance(entry, dict)
     ]
     if isinstance(outcome, Cancelled):
-        path = class_name(JobCancelled)
+        path = get_class_path(JobCancelled)
         message = JobWasCancelled(pk, outcome.reason or "")
         errors.append(
             TaskError(exception_class_path=path, traceback=f"{path}: {message}\n")
@@ -248,29 +276,34 @@ def _build_task_errors(
     return errors
 
 
-def _load_row_fields(
+def _load_fields_from_database(
     job: ClaimedJob, outcome: Outcome | None, using: str | None
 ) -> dict[str, Any]:
-    """Return the _ROW_FIELDS of a result from the job's row, or from its claim if the
-    row is gone.
+    """Return a TaskResult's timestamps and worker ids, read from the job's row.
+
+    If the row has been deleted, use what the worker recorded when it claimed the job.
     """
     from django_leasequeue.models import Job
 
     row = Job.objects.using(using).filter(pk=job.id, nonce=job.nonce).first()
     if row is not None:
-        return _get_row_fields(row)
-    # The row was deleted when the job finished, so fall back to the claim's data.
-    claimed_at = apply_use_tz(job.claimed_at)
+        return _get_timestamps_and_workers(row)
+    # The row was deleted when the job finished, so use the data that the worker has in memory.
+    claimed_at = make_naive_unless_use_tz(job.claimed_at)
     return {
         "enqueued_at": None,
         "started_at": claimed_at,
         "last_attempted_at": claimed_at,
-        "finished_at": None if outcome is None else apply_use_tz(job.database_time()),
+        "finished_at": None
+        if outcome is None
+        else make_naive_unless_use_tz(job.estimate_database_time()),
         "worker_ids": [job.worker],
     }
 
 
-def _load_run_fields(job: ClaimedJob, outcome: Outcome | None) -> dict[str, Any]:
+def _deserialize_result_fields(
+    job: ClaimedJob, outcome: Outcome | None
+) -> dict[str, Any]:
     entries, value = list(_value_or_empty(list, job.errors)), None
     match outcome:
         case Failed(error):
@@ -278,14 +311,14 @@ def _load_run_fields(job: ClaimedJob, outcome: Outcome | None) -> dict[str, Any]
         case Succeeded(str() as text):
             value = serialization.load(text)
     return {
-        "args": _load_or_empty(job.args, list),
-        "kwargs": _load_or_empty(job.kwargs, dict),
+        "args": _load_json_or_empty(job.args, list),
+        "kwargs": _load_json_or_empty(job.kwargs, dict),
         "errors": _build_task_errors(entries, job.id, outcome),
-        RETURN_VALUE: value,
+        RETURN_VALUE_FIELD_NAME: value,
     }
 
 
-def _load_or_empty(text: str, expected_type: type) -> Any:
+def _load_json_or_empty(text: str, expected_type: type) -> Any:
     try:
         return _value_or_empty(expected_type, serialization.load(text))
     except (TypeError, ValueError):

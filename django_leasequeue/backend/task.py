@@ -1,4 +1,4 @@
-"""LeaseTask, which adds this queue's options to django.tasks.Task, and checks for TASKS."""
+"""LeaseTask, which adds this queue's options to django.tasks.Task, and system checks for TASKS."""
 
 # ruff: noqa: RUF009  (a dataclass field that is made by a function)
 from collections.abc import Iterator
@@ -15,22 +15,26 @@ from django.tasks.exceptions import InvalidTask
 
 from django_leasequeue.clock import INHERIT, check_time_limit
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.job_spec import OPTIONS, clean_expires
+from django_leasequeue.tasks.job_spec import DISPATCH_OPTION_NAMES, clean_expires
 from django_leasequeue.tasks.options import TaskAdapter, TaskOptions
 from django_leasequeue.user_code import DefinitionSite
 from django_leasequeue.validation import check_queue_name
 
-# Dispatch options that aren't task options; enqueue() passes them through unchanged.
-# `delay` and `run_at` are excluded because Django has `run_after` instead.
+# Options that can only be set per job, which enqueue() passes on to dispatch(). `delay`
+# and `run_at` are excluded because Django has `run_after` instead.
 DISPATCH_ONLY_OPTIONS = tuple(
-    sorted(OPTIONS - TaskOptions.__dataclass_fields__.keys() - {"delay", "run_at"})
+    sorted(
+        DISPATCH_OPTION_NAMES
+        - TaskOptions.__dataclass_fields__.keys()
+        - {"delay", "run_at"}
+    )
 )
 # Task options that using() may override for a single job.
 _OVERRIDABLE_OPTIONS = ("max_attempts", "dedup", "concurrency", "rate")
-# All per-job options, which using() accepts.
-JOB_OPTIONS = (*_OVERRIDABLE_OPTIONS, *DISPATCH_ONLY_OPTIONS)
+# The per-job options that using() accepts, apart from the time limits.
+PER_JOB_OPTIONS = (*_OVERRIDABLE_OPTIONS, *DISPATCH_ONLY_OPTIONS)
 # Time limits that using() may override for a single job. Passing None disables the limit.
-TIME_LIMITS = ("timeout", "expires")
+TIME_LIMIT_OPTIONS = ("timeout", "expires")
 
 
 def _option_field(default: Any = None) -> Any:
@@ -47,7 +51,7 @@ if TYPE_CHECKING:
 else:
     _TaskWithJobOptions = make_dataclass(
         "_TaskWithJobOptions",
-        [(name, Any, _option_field()) for name in JOB_OPTIONS],
+        [(name, Any, _option_field()) for name in PER_JOB_OPTIONS],
         bases=(Task,),
         frozen=True,
         kw_only=True,
@@ -60,7 +64,7 @@ class LeaseTask(_TaskWithJobOptions):  # type: ignore[type-arg]
     """The task class that `@django.tasks.task` creates for a LeaseQueueBackend.
 
     On Django 6.1 and later, `@task(max_attempts=5, timeout=30)` accepts the same
-    options as `django_leasequeue.task`. The per-job options in JOB_OPTIONS can also be
+    options as `django_leasequeue.task`. The options in PER_JOB_OPTIONS can also be
     passed to using(). On Django 6.0, set the other options in the backend's OPTIONS.
     """
 
@@ -79,20 +83,22 @@ class LeaseTask(_TaskWithJobOptions):  # type: ignore[type-arg]
     on_failure: Any = _option_field()
     on_retry: Any = _option_field()
     redact: Any = _option_field()
-    # The TIME_LIMITS options that were passed to using(), by name.
+    # The `timeout` and `expires` values that were passed to using(), by name.
     time_limits: dict[str, Any] | None = _option_field()
 
     def using(self, **options: Any) -> Self:
-        """Return a copy of the task with other options: Django's, JOB_OPTIONS or TIME_LIMITS.
+        """Return a copy of the task with the given options changed.
 
-        Passing None disables a time limit, and leaves any other option unchanged.
+        This accepts Django's own options, PER_JOB_OPTIONS, `timeout` and `expires`.
+        Passing None disables `timeout` or `expires`, and leaves any other option
+        unchanged.
         """
-        job_options = {name: options.pop(name, None) for name in JOB_OPTIONS}
+        job_options = {name: options.pop(name, None) for name in PER_JOB_OPTIONS}
         changes = {
             name: value for name, value in job_options.items() if value is not None
         }
         if time_limits := {
-            name: options.pop(name) for name in TIME_LIMITS if name in options
+            name: options.pop(name) for name in TIME_LIMIT_OPTIONS if name in options
         }:
             _check_time_limits(**time_limits)
             changes["time_limits"] = (self.time_limits or {}) | time_limits
@@ -101,22 +107,22 @@ class LeaseTask(_TaskWithJobOptions):  # type: ignore[type-arg]
 
     @cached_property
     def options(self) -> TaskOptions:
-        """The TaskOptions that allow passing this task to `Job.objects.dispatch`.
+        """This task's TaskOptions, which `Job.objects.dispatch` reads when it is given the task.
 
         Raises TypeError if using() set an option that must be passed to dispatch()
         directly.
         """
         for name in ("run_after", *DISPATCH_ONLY_OPTIONS):
             if getattr(self, name) is not None:
-                raise _enqueue_only_error(name)
+                raise _build_enqueue_only_option_error(name)
         for name in self.time_limits or ():
-            raise _enqueue_only_error(name)
+            raise _build_enqueue_only_option_error(name)
         registered = registry.get(self.module_path)
         for name in get_overridden_limits(self):
-            raise _enqueue_only_error(name)
-        defaults = getattr(self.get_backend(), "defaults", {})
+            raise _build_enqueue_only_option_error(name)
+        defaults = getattr(self.get_backend(), "default_task_options", {})
         return build_task_options(
-            self, defaults, registered.adapter, registered.definition_site
+            self, defaults, registered.framework_adapter, registered.definition_site
         )
 
 
@@ -132,18 +138,20 @@ def _check_time_limits(timeout: Any = None, expires: Any = None) -> None:
 # Task-level options, which control how jobs are run and can't be set per job. A
 # function can have only one value for each, since a job's row stores only the
 # function's name.
-TASK_OPTIONS = tuple(
+TASK_LEVEL_OPTIONS = tuple(
     option.name
     for option in fields(LeaseTask)[len(fields(Task)) :]
-    if option.name not in (*JOB_OPTIONS, "time_limits")
+    if option.name not in (*PER_JOB_OPTIONS, "time_limits")
 )
 # Options for which a backend's OPTIONS may set a default for all of its tasks.
-BACKEND_OPTIONS = frozenset({"max_attempts", *TASK_OPTIONS} - {"aliases", "schedule"})
+OPTIONS_WITH_BACKEND_DEFAULTS = frozenset(
+    {"max_attempts", *TASK_LEVEL_OPTIONS} - {"aliases", "schedule"}
+)
 # All valid keys of a backend's OPTIONS.
-VALID_OPTIONS_KEYS = BACKEND_OPTIONS | {"database"}
+VALID_BACKEND_OPTIONS = OPTIONS_WITH_BACKEND_DEFAULTS | {"database"}
 
 
-def _enqueue_only_error(name: str) -> TypeError:
+def _build_enqueue_only_option_error(name: str) -> TypeError:
     dispatch_option = "run_at" if name == "run_after" else name
     return TypeError(
         f"{name} of using() is for enqueue(). Pass the task itself, and {dispatch_option}= as a "
@@ -162,8 +170,8 @@ def build_task_options(
     Raises TypeError or ValueError for an invalid option.
     """
     options: dict[str, Any] = {}
-    for name in (*_OVERRIDABLE_OPTIONS, *TASK_OPTIONS):
-        unset = INHERIT if name in TIME_LIMITS else None
+    for name in (*_OVERRIDABLE_OPTIONS, *TASK_LEVEL_OPTIONS):
+        unset = INHERIT if name in TIME_LIMIT_OPTIONS else None
         value = getattr(task, name, unset)
         if value is unset:
             value = defaults.get(name, unset)
@@ -176,7 +184,7 @@ def build_task_options(
         queue=task.queue_name,
         priority=task.priority,
         takes_context=task.takes_context,
-        adapter=adapter,
+        framework_adapter=adapter,
         **options,
     )
 
@@ -184,7 +192,9 @@ def build_task_options(
 def get_overridden_limits(task: "Task[..., Any]") -> dict[str, Any]:
     """Return the `concurrency` and `rate` options that using() changed, as dispatch options."""
     limits = {name: getattr(task, name, None) for name in ("concurrency", "rate")}
-    registered_task = getattr(registry.get(task.module_path).adapter, "task", None)
+    registered_task = getattr(
+        registry.get(task.module_path).framework_adapter, "task", None
+    )
     return {
         name: value
         for name, value in limits.items()
@@ -198,7 +208,7 @@ def find_conflicting_option(
     """Return the name of a task-level option on which two tasks differ, or None."""
     names = ["takes_context"]
     if isinstance(task, LeaseTask) and isinstance(registered_task, LeaseTask):
-        names += TASK_OPTIONS
+        names += TASK_LEVEL_OPTIONS
     for name in names:
         if getattr(task, name) != getattr(registered_task, name):
             return name
@@ -219,7 +229,7 @@ def copy_task(task: "Task[..., Any]", **values: Any) -> "Task[..., Any]":
 
 
 def build_django_task(options: TaskOptions, **values: Any) -> "Task[..., Any]":
-    """Build a django.tasks task that represents a task defined with this package's @task."""
+    """Wrap a task defined with this package's @task in a django.tasks Task object."""
     task = object.__new__(LeaseTask)
     values |= {"func": options.func, "takes_context": options.takes_context}
     for task_field in fields(LeaseTask):
@@ -236,7 +246,7 @@ def check_backend(alias: str, params: dict[str, Any]) -> Iterator[CheckMessage]:
     """Yield system check errors for a backend's entry in TASKS."""
     setting = f"TASKS[{alias!r}]"
     if not apps.is_installed("django_leasequeue"):
-        yield _error(
+        yield _build_check_error(
             "E401",
             f"{setting} stores jobs in the tables of 'django_leasequeue', which is not installed.",
             "Add 'django_leasequeue' to INSTALLED_APPS, and migrate.",
@@ -251,26 +261,28 @@ def check_backend(alias: str, params: dict[str, Any]) -> Iterator[CheckMessage]:
 
 def _check_options(options: Any, setting: str) -> Iterator[CheckMessage]:
     if type(options) is not dict:
-        yield _error("E402", f"{setting} is not a dict.", "Use a dict.")
+        yield _build_check_error("E402", f"{setting} is not a dict.", "Use a dict.")
         return
-    for name in sorted(map(str, options.keys() - VALID_OPTIONS_KEYS)):
-        suggestions = get_close_matches(name, VALID_OPTIONS_KEYS, n=1)
+    for name in sorted(map(str, options.keys() - VALID_BACKEND_OPTIONS)):
+        suggestions = get_close_matches(name, VALID_BACKEND_OPTIONS, n=1)
         hint = f"Did you mean {suggestions[0]!r}?" if suggestions else None
-        yield _error(
+        yield _build_check_error(
             "E402",
             f"{setting} has the unknown key {name!r}.",
-            hint or f"Valid choices are {', '.join(sorted(VALID_OPTIONS_KEYS))}.",
+            hint or f"Valid choices are {', '.join(sorted(VALID_BACKEND_OPTIONS))}.",
         )
-    for name in BACKEND_OPTIONS & options.keys():
+    for name in OPTIONS_WITH_BACKEND_DEFAULTS & options.keys():
         try:
             TaskOptions(name=setting, func=lambda: None, **{name: options[name]})
         except (TypeError, ValueError) as error:
-            yield _error("E403", f"{setting}[{name!r}] is invalid: {error}", None)
+            yield _build_check_error(
+                "E403", f"{setting}[{name!r}] is invalid: {error}", None
+            )
 
 
 def _check_queues(queues: Any, setting: str) -> Iterator[CheckMessage]:
     if isinstance(queues, str):
-        yield _error(
+        yield _build_check_error(
             "E404",
             f"{setting} is a string, so each letter would be read as a queue name.",
             f"Write [{queues!r}].",
@@ -280,7 +292,7 @@ def _check_queues(queues: Any, setting: str) -> Iterator[CheckMessage]:
         try:
             check_queue_name(name)
         except (TypeError, ValueError) as error:
-            yield _error(
+            yield _build_check_error(
                 "E404",
                 f"{setting} contains {name!r}, which is not a valid queue name. {error}",
                 "An empty list allows every queue.",
@@ -292,7 +304,7 @@ def _check_database(alias: str, setting: str) -> Iterator[CheckMessage]:
 
     if alias not in connections.settings:
         suggestions = get_close_matches(str(alias), connections.settings, n=1)
-        yield _error(
+        yield _build_check_error(
             "E405",
             f"{setting}['OPTIONS']['database'] is {alias!r}, which is not in DATABASES.",
             f"Did you mean {suggestions[0]!r}?"
@@ -300,7 +312,7 @@ def _check_database(alias: str, setting: str) -> Iterator[CheckMessage]:
             else "Use an alias from DATABASES.",
         )
     elif not router.allow_migrate_model(alias, Job):
-        yield _error(
+        yield _build_check_error(
             "E405",
             f"{setting}['OPTIONS']['database'] is {alias!r}, where DATABASE_ROUTERS does not "
             "allow the job table.",
@@ -308,5 +320,5 @@ def _check_database(alias: str, setting: str) -> Iterator[CheckMessage]:
         )
 
 
-def _error(id: str, message: str, hint: str | None) -> CheckMessage:
+def _build_check_error(id: str, message: str, hint: str | None) -> CheckMessage:
     return Error(message, hint=hint, id=f"leasequeue.{id}")

@@ -15,10 +15,10 @@ if TYPE_CHECKING:
 
     from django.tasks import Task
 
-    from django_leasequeue.clock import Expires, Timeout
+    from django_leasequeue.clock import ExpiresOption, TimeoutOption
     from django_leasequeue.concurrency import Concurrencies, Rates
     from django_leasequeue.dedup import Dedup
-    from django_leasequeue.tasks.keywords import DjangoKeywords, JobKeywords
+    from django_leasequeue.tasks.keywords import DjangoTaskKeywords, PerJobKeywords
     from django_leasequeue.tasks.options import TaskOptions
 
     P = ParamSpec("P")
@@ -29,7 +29,9 @@ if TYPE_CHECKING:
 
         @property
         def options(self) -> TaskOptions:
-            """The TaskOptions that allow passing this task to `Job.objects.dispatch`."""
+            """This task's TaskOptions, which `Job.objects.dispatch` reads when it is
+            given the task.
+            """
             ...
 
         def using(
@@ -41,27 +43,27 @@ if TYPE_CHECKING:
             backend: str | None = None,
             dedup: str | Dedup | Callable[..., str | Dedup | None] | None = None,
             max_attempts: int | None = None,
-            timeout: Timeout = ...,
-            expires: Expires = ...,
+            timeout: TimeoutOption = ...,
+            expires: ExpiresOption = ...,
             concurrency: Concurrencies | None = None,
             rate: Rates | None = None,
-            **options: Unpack[JobKeywords],
+            **options: Unpack[PerJobKeywords],
         ) -> "LeaseTask[P, R]":
-            """See backend.task.LeaseTask.using()."""
+            """Return a copy of the task with the given options changed; see backend/task.py."""
             ...
 
     @overload
     def task(function: Callable[P, R], /) -> LeaseTask[P, R]: ...
     @overload
     def task(
-        *, takes_context: Literal[True], **options: Unpack[DjangoKeywords]
+        *, takes_context: Literal[True], **options: Unpack[DjangoTaskKeywords]
     ) -> Callable[[Callable[Concatenate[Any, P], R]], LeaseTask[P, R]]: ...
     @overload
     def task(
-        *, takes_context: Literal[False] = False, **options: Unpack[DjangoKeywords]
+        *, takes_context: Literal[False] = False, **options: Unpack[DjangoTaskKeywords]
     ) -> Callable[[Callable[P, R]], LeaseTask[P, R]]: ...
     def task(function: Any = None, /, **options: Any) -> Any:
-        """See django.tasks.task."""
+        """Turn a function into a task. At runtime, this is django.tasks.task."""
 else:
     from django.tasks import task
 

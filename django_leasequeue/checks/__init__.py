@@ -29,7 +29,7 @@ def check_settings(**kwargs: Any) -> list[CheckMessage]:
     """Check the LEASEQUEUE setting, and warn if its name appears to be misspelled."""
     messages = [
         make_check_message(problem.id, problem.message, problem.hint)
-        for problem in conf.problems()
+        for problem in conf.get_errors()
     ]
     if not hasattr(settings, "LEASEQUEUE"):
         names = filter(str.isupper, dir(settings))
@@ -41,7 +41,7 @@ def check_settings(**kwargs: Any) -> list[CheckMessage]:
 
 
 @register("leasequeue")
-def check_immediate(**kwargs: Any) -> list[CheckMessage]:
+def check_immediate_setting(**kwargs: Any) -> list[CheckMessage]:
     """Warn if IMMEDIATE, which runs jobs inside the request, is on while DEBUG is False."""
     # check_settings() reports invalid settings.
     with contextlib.suppress(ImproperlyConfigured):
@@ -58,7 +58,7 @@ def check_immediate(**kwargs: Any) -> list[CheckMessage]:
 
 
 @register("leasequeue")
-def check_commands(**kwargs: Any) -> list[CheckMessage]:
+def check_overridden_commands(**kwargs: Any) -> list[CheckMessage]:
     """Warn about management commands of this app that another app overrides."""
     app = apps.get_app_config(Job._meta.app_label)
     app_by_command = get_commands()
@@ -85,7 +85,7 @@ def make_check_message(id: str, message: str, hint: str | None) -> CheckMessage:
     return message_class(message, hint=hint, id=f"leasequeue.{id}")
 
 
-def import_error_message(
+def make_import_error_message(
     id: str, message: str, hint: str, error: Exception
 ) -> CheckMessage:
     """Return the check message for a module whose import raised `error`.
@@ -119,5 +119,5 @@ def _is_caused_by_database(error: BaseException | None) -> bool:
 
 def describe_error(error: Exception) -> str:
     """Return "ExceptionClass: message", truncated and sanitized for display."""
-    text = storable_text.clean_text(safe_str(error), 1_000)
+    text = storable_text.make_storable_text(safe_str(error), 1_000)
     return f"{type(error).__name__}: {text}"

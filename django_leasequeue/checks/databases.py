@@ -23,21 +23,23 @@ from django_leasequeue.db.prepared import is_direct_connection
 from django_leasequeue.models import Job
 
 SUPPORTED_VENDORS = frozenset({"postgresql", "mysql", "sqlite"})
-# The default number of seconds for which Python's sqlite3 waits for the write lock.
-# Workers hold the lock for milliseconds, but slow web requests may hold it much longer.
+# A shorter timeout for SQLite's write lock gets a warning. The value is the default of
+# Python's sqlite3. Workers hold the lock for milliseconds, but slow web requests may
+# hold it much longer.
 MIN_SQLITE_TIMEOUT_SECONDS = 5.0
 # The default size of a psycopg_pool connection pool.
 DEFAULT_POOL_SIZE = 4
 # The oldest versions in the test matrix, keyed by `connection.display_name`.
-MIN_VERSIONS = {
+MIN_DATABASE_VERSIONS = {
     "PostgreSQL": (15,),
     "MySQL": (8, 4),
     "MariaDB": (10, 11),
     "SQLite": (3, 37),
 }
-# Finds the text columns that don't use an exact (binary, NO PAD) collation. In every
-# character set, the names of those collations end in _nopad_bin or _0900_bin.
-_INEXACT_COLUMNS_SQL = """
+# Finds the text columns whose collation ignores case, accents or trailing spaces. In
+# every character set, the collations that compare exactly have names ending in
+# _nopad_bin or _0900_bin.
+_NON_BINARY_COLUMNS_SQL = """
 SELECT table_name, column_name FROM information_schema.columns
 WHERE table_schema = DATABASE() AND table_name IN %s AND collation_name <> ''
 AND collation_name NOT LIKE '%%\\_nopad\\_bin' AND collation_name NOT LIKE '%%\\_0900\\_bin'
@@ -52,19 +54,19 @@ def check_database_settings(databases: Any = None, **kwargs: Any) -> list[CheckM
         return []
     return [
         message
-        for alias in _get_job_aliases([job_alias])
+        for alias in _get_aliases_with_job_table([job_alias])
         for message in check_connection_settings(connections[alias])
     ]
 
 
-# This check must not have the "leasequeue" tag: given a tag and no alias, Django passes
-# all databases, so `check --tag leasequeue` would query each of them.
+# This check queries the databases, so it must not have the "leasequeue" tag. With that
+# tag, `check --tag leasequeue` would query every configured database.
 @register(Tags.database)
 def check_database_servers(databases: Any = None, **kwargs: Any) -> list[CheckMessage]:
     """Query the databases that Django passes in, and check their configuration and tables."""
     return [
         message
-        for alias in _get_job_aliases(databases or [])
+        for alias in _get_aliases_with_job_table(databases or [])
         for message in _check_database(alias)
     ]
 
@@ -72,7 +74,8 @@ def check_database_servers(databases: Any = None, **kwargs: Any) -> list[CheckMe
 def _check_database(alias: str) -> Iterator[CheckMessage]:
     connection = connections[alias]
     if connection.vendor not in SUPPORTED_VENDORS:
-        return  # check_database_settings() reports this if the jobs are stored there.
+        # check_database_settings() reports an unsupported database if it stores the jobs.
+        return
     if alias != router.db_for_write(Job):
         yield from check_connection_settings(connection)
     app = apps.get_app_config(Job._meta.app_label)
@@ -86,7 +89,7 @@ def _check_database(alias: str) -> Iterator[CheckMessage]:
         yield from check_tables(alias, tables)
 
 
-def _get_job_aliases(aliases: Iterable[str]) -> list[str]:
+def _get_aliases_with_job_table(aliases: Iterable[str]) -> list[str]:
     """Return the aliases of the databases that may contain the job table."""
     return [
         alias
@@ -96,7 +99,7 @@ def _get_job_aliases(aliases: Iterable[str]) -> list[str]:
     ]
 
 
-def isolation_warning(alias: str, level: str) -> CheckMessage:
+def make_isolation_level_warning(alias: str, level: str) -> CheckMessage:
     """Return the warning for an isolation level that hides recently committed rows."""
     return make_check_message(
         "W106",
@@ -132,8 +135,8 @@ def check_connection_settings(connection: Any) -> Iterator[CheckMessage]:
     if connection.vendor != "sqlite":
         level = get_configured_isolation_level(connection)
         if level not in (None, "READ COMMITTED"):
-            yield isolation_warning(alias, level)
-        yield from _check_driver(connection)
+            yield make_isolation_level_warning(alias, level)
+        yield from _check_driver_can_listen(connection)
         yield from _check_pool_size(alias, options.get("pool"))
     # An in-memory database isn't shared with other processes, so its lock settings don't matter.
     elif not connection.is_in_memory_db():
@@ -158,7 +161,7 @@ def get_configured_isolation_level(connection: Any) -> str | None:
     return None
 
 
-def _check_driver(connection: Any) -> Iterator[CheckMessage]:
+def _check_driver_can_listen(connection: Any) -> Iterator[CheckMessage]:
     if connection.vendor == "postgresql" and not driver_can_listen():
         yield make_check_message(
             "W113",
@@ -238,7 +241,7 @@ def _check_version(connection: Any) -> Iterator[CheckMessage]:
     name = connection.display_name
     server_version, min_version = (
         connection.get_database_version(),
-        MIN_VERSIONS.get(name),
+        MIN_DATABASE_VERSIONS.get(name),
     )
     if min_version and server_version < min_version:
         required, actual = (
@@ -287,7 +290,7 @@ def _check_default_isolation_level(connection: Any) -> Iterator[CheckMessage]:
     with transaction.atomic(using=connection.alias):
         fresh = reads_see_latest_commits(connection)
     if not fresh:
-        yield isolation_warning(
+        yield make_isolation_level_warning(
             connection.alias, "not READ COMMITTED by the server's default"
         )
 
@@ -378,12 +381,12 @@ def _fetch_column(connection: Any, statement: str, tables: list[str]) -> list[st
 def check_column_collations(
     connection: Any, tables: Iterable[type[models.Model]]
 ) -> Iterator[CheckMessage]:
-    """On MySQL and MariaDB, warn about columns that have lost their exact collation."""
+    """On MySQL and MariaDB, warn about columns whose collation no longer compares text exactly."""
     if connection.vendor != "mysql":
         return
     by_name = {model._meta.db_table: model for model in tables}
     with connection.cursor() as cursor:
-        cursor.execute(_INEXACT_COLUMNS_SQL, [list(by_name)])
+        cursor.execute(_NON_BINARY_COLUMNS_SQL, [list(by_name)])
         inexact_columns = set(cursor.fetchall())
     for table, model in by_name.items():
         fields: list[Any] = [
@@ -399,11 +402,11 @@ def check_column_collations(
                 f"Table {table} in database {connection.alias!r} treats different strings as "
                 f"equal, such as 'Mail' and 'mail', in {names}: dedup ids, queues or tasks get "
                 "mixed up.",
-                _get_repair_sql(connection, model, fields),
+                _build_collation_repair_sql(connection, model, fields),
             )
 
 
-def _get_repair_sql(
+def _build_collation_repair_sql(
     connection: Any, model: type[models.Model], fields: list[Any]
 ) -> str:
     """Return the ALTER TABLE statement that restores these columns' types and collations."""

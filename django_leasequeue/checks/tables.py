@@ -14,11 +14,11 @@ from django.db.models import QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.checks import make_check_message
-from django_leasequeue.db.bounded_reads import distinct_values
+from django_leasequeue.db.bounded_reads import get_distinct_values
 from django_leasequeue.models import GroupWait, Job, Schedule
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
-from django_leasequeue.worker.database import missing_migrations
+from django_leasequeue.worker.database import get_unapplied_migrations
 
 # The maximum number of tasks to report, and the sample sizes for checking the task
 # names and the arguments of pending jobs.
@@ -30,7 +30,7 @@ _MAX_QUEUES, _BATCH_SIZE = 200, 500
 
 def check_tables(alias: str, tables: list[str]) -> Iterator[CheckMessage]:
     """Query a database, and yield check messages about this app's tables and their rows."""
-    unapplied = missing_migrations(alias)
+    unapplied = get_unapplied_migrations(alias)
     if unapplied:
         yield make_check_message(
             "W111",
@@ -55,7 +55,8 @@ def check_tables(alias: str, tables: list[str]) -> Iterator[CheckMessage]:
 
 
 def _check_broken_schedules(alias: str) -> Iterator[CheckMessage]:
-    with contextlib.suppress(DatabaseError):  # W112 reports a missing table.
+    # The table may be missing, which check_tables() reports as W112.
+    with contextlib.suppress(DatabaseError):
         broken = Schedule.objects.using(alias).filter(enabled=True).exclude(problem="")
         for schedule in broken.order_by("name")[:20]:
             yield make_check_message(
@@ -71,15 +72,16 @@ def _check_pending_jobs(alias: str) -> Iterator[CheckMessage]:
     try:
         registry.autodiscover()
     except Exception:
-        # E201 reports the import error. Without the imports, valid tasks would appear
-        # to be unknown.
+        # Without all task modules, valid tasks would appear to be unknown, so skip this
+        # check. The import error itself is reported as E201.
         return
-    with contextlib.suppress(DatabaseError):  # W112 reports a missing table.
+    # The table may be missing, which check_tables() reports as W112.
+    with contextlib.suppress(DatabaseError):
         for unknown in find_unknown_tasks(alias):
             yield make_check_message(
                 "W115",
-                f"Database {alias!r} has {unknown.number} pending job(s) of the unknown task "
-                f"{unknown.task!r}, for example job {unknown.example_id}. "
+                f"Database {alias!r} has {unknown.job_count} pending job(s) of the unknown task "
+                f"{unknown.task!r}, for example job {unknown.example_job_id}. "
                 "Workers postpone such jobs a few times, then fail them.",
                 "If the task was renamed, add its old name to @task(aliases=[...]). Otherwise "
                 f"cancel the jobs: 'manage.py jobs cancel --task {unknown.task}'.",
@@ -87,9 +89,9 @@ def _check_pending_jobs(alias: str) -> Iterator[CheckMessage]:
         for mismatch in find_argument_mismatches(alias):
             yield make_check_message(
                 "W116",
-                f"Database {alias!r} has {mismatch.number} pending job(s) with arguments that the "
-                f"task {mismatch.task!r} no longer accepts, for example job {mismatch.example_id}: "
-                f"{mismatch.reason}",
+                f"Database {alias!r} has {mismatch.job_count} pending job(s) with arguments "
+                f"that the task {mismatch.task!r} no longer accepts, for example job "
+                f"{mismatch.example_job_id}: {mismatch.reason}",
                 "These jobs will fail. Give new parameters a default, or cancel the jobs and "
                 "dispatch new ones.",
             )
@@ -98,13 +100,13 @@ def _check_pending_jobs(alias: str) -> Iterator[CheckMessage]:
 class UnrunnableJobs(NamedTuple):
     """A summary of one task's pending jobs that the current code can't run.
 
-    `number` counts the jobs, `example_id` is the id of the first one found, and
+    `job_count` counts the jobs, `example_job_id` is the id of the first one found, and
     `reason` is its error.
     """
 
     task: str
-    number: int
-    example_id: int
+    job_count: int
+    example_job_id: int
     reason: str
 
 
@@ -117,9 +119,9 @@ def find_unknown_tasks(using: str) -> list[UnrunnableJobs]:
     return _summarize_by_task(
         (pk, task, "")
         for jobs in _sample_pending_jobs(using, TASK_NAME_SAMPLE_SIZE)
-        for pk, task in jobs.exclude(task__in=registry.all_names()).values_list(
-            "pk", "task"
-        )
+        for pk, task in jobs.exclude(
+            task__in=registry.get_names_and_aliases()
+        ).values_list("pk", "task")
     )
 
 
@@ -135,14 +137,14 @@ def _summarize_by_task(jobs: Iterable[tuple[int, str, str]]) -> list[UnrunnableJ
     summaries: dict[str, UnrunnableJobs] = {}
     for pk, task, reason in jobs:
         summary = summaries.get(task) or UnrunnableJobs(task, 0, pk, reason)
-        summaries[task] = summary._replace(number=summary.number + 1)
+        summaries[task] = summary._replace(job_count=summary.job_count + 1)
     return [summaries[task] for task in sorted(summaries)][:MAX_REPORTED_TASKS]
 
 
 def _iter_argument_errors(using: str) -> Iterator[tuple[int, str, str]]:
     """Yield (id, task name, error message) for each sampled job with invalid arguments."""
     for jobs in _sample_pending_jobs(using, ARGUMENT_SAMPLE_SIZE):
-        rows = jobs.filter(task__in=registry.all_names())
+        rows = jobs.filter(task__in=registry.get_names_and_aliases())
         columns: Any = rows.values_list("pk", "task", "args", "kwargs")
         for pk, task, args, kwargs in columns.iterator(chunk_size=100):
             if not isinstance(args, list) or not isinstance(kwargs, dict):
@@ -161,15 +163,15 @@ def _sample_pending_jobs(using: str, limit: int) -> Iterator[QuerySet[Job]]:
     those that wait for a concurrency slot or a group.
     """
     jobs = Job.objects.using(using)
-    queues = distinct_values(Job._meta.db_table, "queue", _MAX_QUEUES, using)
+    queues = get_distinct_values(Job._meta.db_table, "queue", _MAX_QUEUES, using)
     lanes = [
         {"suspect": suspect, "queue": queue} for queue in queues for suspect in (0, 1)
     ]
     jobs_per_lane = max(limit // max(len(lanes), 1), 1)
-    parts = db.first_pks(jobs, "leasequeue_claim", lanes, jobs_per_lane)
-    parts += db.first_pks(jobs, "leasequeue_awaits_slot", [{}], limit)
+    parts = db.get_first_pks(jobs, "leasequeue_claim", lanes, jobs_per_lane)
+    parts += db.get_first_pks(jobs, "leasequeue_awaits_slot", [{}], limit)
     waits = GroupWait.objects.using(using).order_by().values_list("job_id", flat=True)
     ids = sorted([pk for part in [*parts, waits[:limit]] for pk in part][:limit])
     for start in range(0, len(ids), _BATCH_SIZE):
         batch = ids[start : start + _BATCH_SIZE]
-        yield db.with_ids(jobs, batch, status=Status.PENDING).order_by("pk")
+        yield db.filter_by_ids(jobs, batch, status=Status.PENDING).order_by("pk")

@@ -1,6 +1,6 @@
 """System checks for tasks: import errors, and options that don't work as they appear to.
 
-Most of these checks run once per registered task; see for_each_task().
+Most of these checks run once per registered task; see make_per_task_check().
 """
 
 import contextlib
@@ -18,15 +18,15 @@ from django.utils import translation
 from django_leasequeue import hooks
 from django_leasequeue.checks import (
     describe_error,
-    import_error_message,
     make_check_message,
+    make_import_error_message,
 )
-from django_leasequeue.concurrency import queue_concurrency
+from django_leasequeue.concurrency import build_queue_concurrency_limit
 from django_leasequeue.conf import conf
 from django_leasequeue.dedup import as_dedup
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.schedules import firing
-from django_leasequeue.schedules.warnings import schedule_warnings
+from django_leasequeue.schedules.warnings import get_schedule_warnings
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
 
@@ -37,12 +37,14 @@ _TEST_MODULE_PATTERN = re.compile(r"(^|\.)(tests?|test_\w+|\w+_tests?|conftest)(
 def get_task_modules() -> list[str]:
     """Return the modules that may define tasks, including TASK_MODULES if it is valid."""
     try:
-        return [*registry.app_modules(), *conf.task_modules]
+        return [*registry.get_app_task_module_names(), *conf.task_modules]
     except ImproperlyConfigured:
-        return registry.app_modules()  # check_settings() reports the invalid setting.
+        return (
+            registry.get_app_task_module_names()
+        )  # check_settings() reports the invalid setting.
 
 
-def for_each_task(
+def make_per_task_check(
     check_task: Callable[[TaskOptions], Iterator[CheckMessage]],
 ) -> Callable[..., list[CheckMessage]]:
     """Turn a per-task check into a system check that runs it on all tasks, sorted by name.
@@ -53,10 +55,11 @@ def for_each_task(
 
     def check(**kwargs: Any) -> list[CheckMessage]:
         for module in get_task_modules():
-            with contextlib.suppress(Exception):  # check_tasks() reports import errors.
+            # check_task_imports() reports import errors.
+            with contextlib.suppress(Exception):
                 registry.import_tasks(module)
         messages: list[CheckMessage] = []
-        for name in registry.names():
+        for name in registry.get_task_names():
             # check_settings() reports invalid settings.
             with contextlib.suppress(ImproperlyConfigured):
                 messages.extend(check_task(registry.get(name)))
@@ -66,7 +69,7 @@ def for_each_task(
 
 
 @register("leasequeue")
-def check_tasks(**kwargs: Any) -> list[CheckMessage]:
+def check_task_imports(**kwargs: Any) -> list[CheckMessage]:
     """Report task modules that fail to import, e.g. because of a duplicate task name."""
     return [
         message for name in get_task_modules() for message in _check_module_import(name)
@@ -77,7 +80,7 @@ def _check_module_import(module: str) -> Iterator[CheckMessage]:
     try:
         registry.import_tasks(module)
     except Exception as error:
-        yield import_error_message(
+        yield make_import_error_message(
             "E201",
             f"Importing {module!r} raised {describe_error(error)}",
             "Workers can't start unless this module imports. See the traceback with 'manage.py "
@@ -87,9 +90,9 @@ def _check_module_import(module: str) -> Iterator[CheckMessage]:
 
 
 @register("leasequeue")
-@for_each_task
+@make_per_task_check
 def check_atomic_tasks(task: TaskOptions) -> Iterator[CheckMessage]:
-    """Report an atomic task that could hold SQLite's write lock until its lease expires."""
+    """Report an atomic task that could hold SQLite's write lock until the job's lease expires."""
     if connections[router.db_for_write(Job)].vendor != "sqlite":
         return
     max_timeout = conf.lease(task.queue) - conf.safety_buffer(task.queue)
@@ -109,14 +112,14 @@ def check_atomic_tasks(task: TaskOptions) -> Iterator[CheckMessage]:
 
 
 @register("leasequeue")
-@for_each_task
-def check_limits(task: TaskOptions) -> Iterator[CheckMessage]:
+@make_per_task_check
+def check_task_concurrency_keys(task: TaskOptions) -> Iterator[CheckMessage]:
     """Warn if a task's own concurrency keys exempt it from its queue's CONCURRENCY limit."""
     limit = conf.concurrency(task.queue)
     keys = [concurrency.key for concurrency in task.concurrency_keys]
     if not keys or limit is None:
         return
-    queue_key = queue_concurrency(task.queue, limit).key
+    queue_key = build_queue_concurrency_limit(task.queue, limit).key
     if queue_key not in keys:
         yield make_check_message(
             "W206",
@@ -128,8 +131,8 @@ def check_limits(task: TaskOptions) -> Iterator[CheckMessage]:
 
 
 @register("leasequeue")
-@for_each_task
-def check_dedup(task: TaskOptions) -> Iterator[CheckMessage]:
+@make_per_task_check
+def check_dedup_id_placeholders(task: TaskOptions) -> Iterator[CheckMessage]:
     """Warn if a task's constant dedup id looks like a format string, such as "user:{pk}"."""
     dedup = None if callable(task.dedup) else as_dedup(task.dedup)
     if dedup is None:
@@ -152,7 +155,7 @@ def check_dedup(task: TaskOptions) -> Iterator[CheckMessage]:
 
 
 @register("leasequeue")
-@for_each_task
+@make_per_task_check
 def check_schedules(task: TaskOptions) -> Iterator[CheckMessage]:
     """Report the task's schedules that would fail to create a job."""
     for rule in task.schedule:
@@ -169,12 +172,12 @@ def check_schedules(task: TaskOptions) -> Iterator[CheckMessage]:
 
 
 @register("leasequeue")
-@for_each_task
-def check_cron_lines(task: TaskOptions) -> Iterator[CheckMessage]:
+@make_per_task_check
+def check_cron_expressions(task: TaskOptions) -> Iterator[CheckMessage]:
     """Warn about cron expressions that are valid but probably don't fire when intended."""
     for rule in task.schedule:
         with translation.override(None):
-            warnings = schedule_warnings(rule.kind, rule.text)
+            warnings = get_schedule_warnings(rule.kind, rule.text)
         for warning in warnings:
             yield make_check_message(
                 "W210",
@@ -189,7 +192,7 @@ def check_task_locations(**kwargs: Any) -> list[CheckMessage]:
     """Warn about tasks in modules that workers don't import, such as a views module."""
     with contextlib.suppress(Exception):  # Django's own checks report URLconf errors.
         get_resolver().url_patterns  # noqa: B018, which imports them
-    return for_each_task(_check_task_location)()
+    return make_per_task_check(_check_task_location)()
 
 
 def _check_task_location(task: TaskOptions) -> Iterator[CheckMessage]:
@@ -205,9 +208,9 @@ def _check_task_location(task: TaskOptions) -> Iterator[CheckMessage]:
 
 
 @register("leasequeue")
-def check_hooks(**kwargs: Any) -> list[CheckMessage]:
+def check_callbacks_and_middleware(**kwargs: Any) -> list[CheckMessage]:
     """Report task callbacks and job middleware that can't be imported or called."""
-    messages = for_each_task(_check_callbacks)()
+    messages = make_per_task_check(_check_callbacks)()
     # check_settings() reports invalid settings.
     with contextlib.suppress(ImproperlyConfigured):
         for path in conf.middleware:
@@ -224,7 +227,7 @@ def _check_callbacks(task: TaskOptions) -> Iterator[CheckMessage]:
         try:
             hooks.check_callback(label, hooks.import_callable(path))
         except Exception as error:
-            yield import_error_message(
+            yield make_import_error_message(
                 "E203",
                 f"The {label}, {path!r}, can't be called: {describe_error(error)}",
                 "Use the dotted path of a function that takes one argument.",
@@ -236,7 +239,7 @@ def _check_middleware(path: str) -> Iterator[CheckMessage]:
     try:
         hooks.import_callable(path)
     except Exception as error:
-        yield import_error_message(
+        yield make_import_error_message(
             "E204",
             f"The middleware {path!r} can't be called: {describe_error(error)}",
             "Workers can't start until this entry of LEASEQUEUE['MIDDLEWARE'] is fixed.",

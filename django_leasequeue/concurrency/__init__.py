@@ -20,8 +20,12 @@ from hashlib import blake2b
 from string import Formatter
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, TypeVar, cast
 
-from django_leasequeue.clock import Duration, seconds
-from django_leasequeue.validation import MAX_INTEGER, check_integer, check_text
+from django_leasequeue.clock import Duration, to_seconds
+from django_leasequeue.validation import (
+    MAX_INTEGER,
+    check_integer,
+    check_storable_string,
+)
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -29,9 +33,9 @@ if TYPE_CHECKING:
 MAX_KEY_LENGTH = 255
 # Maximum number of concurrency keys, and of rates, per task, dispatch or queue.
 # Claiming a job locks one row for each of them.
-MAX_LIMITS = 10
+MAX_LIMITS_PER_OPTION = 10
 # Minimum length of a rate limit's window. SQLite's clock has millisecond precision.
-MIN_WINDOW_SECONDS = 0.001
+MIN_RATE_WINDOW_SECONDS = 0.001
 # The valid range of a limit, as worded in error messages.
 _LIMIT_RANGE_MESSAGE = f"at least 1 and at most {MAX_INTEGER:,}"
 # Argument types that may be formatted into a key, because their string form is predictable.
@@ -57,7 +61,7 @@ class Concurrency:
     supersedes: bool = False
 
     def __post_init__(self) -> None:
-        check_text("concurrency key", self.key, MAX_KEY_LENGTH)
+        check_storable_string("concurrency key", self.key, MAX_KEY_LENGTH)
         check_integer(
             "The limit of a concurrency key",
             self.limit,
@@ -86,28 +90,30 @@ class Rate:
     per: Duration
 
     def __post_init__(self) -> None:
-        check_text("rate key", self.key, MAX_KEY_LENGTH)
+        check_storable_string("rate key", self.key, MAX_KEY_LENGTH)
         check_integer(
             "The limit of a rate", self.limit, range_description=_LIMIT_RANGE_MESSAGE
         )
-        per = seconds(self.per, label="per", minimum=MIN_WINDOW_SECONDS)
+        per = to_seconds(self.per, label="per", minimum=MIN_RATE_WINDOW_SECONDS)
         object.__setattr__(self, "per", per)
 
 
 #: The types that the `concurrency` and `rate` options accept.
 Concurrencies: TypeAlias = str | Concurrency | Sequence[str | Concurrency]
 Rates: TypeAlias = Rate | Sequence[Rate]
-_Option = TypeVar("_Option", Concurrency, Rate)
+_ConcurrencyOrRate = TypeVar("_ConcurrencyOrRate", Concurrency, Rate)
 
 
-def from_json(option_class: type[_Option], value: Any) -> Any:
+def limit_option_from_json(option_class: type[_ConcurrencyOrRate], value: Any) -> Any:
     """Convert each dict in a JSON `concurrency` or `rate` value to an `option_class` instance."""
     if isinstance(value, list):
-        return [from_json(option_class, item) for item in value]
+        return [limit_option_from_json(option_class, item) for item in value]
     return option_class(**value) if isinstance(value, dict) else value
 
 
-def as_concurrencies(value: Concurrencies | None) -> tuple[Concurrency, ...]:
+def normalize_concurrency_option(
+    value: Concurrencies | None,
+) -> tuple[Concurrency, ...]:
     """Normalize the `concurrency` option to a tuple. Raise TypeError or ValueError if invalid."""
     if isinstance(cast(object, value), int):
         raise TypeError(
@@ -115,7 +121,7 @@ def as_concurrencies(value: Concurrencies | None) -> tuple[Concurrency, ...]:
         )
     options = tuple(
         option if isinstance(option, Concurrency) else Concurrency(option)
-        for option in _as_tuple("concurrency", value)
+        for option in _option_as_tuple("concurrency", value)
     )
     if any(option.supersedes for option in options[1:]):
         raise ValueError(
@@ -124,9 +130,9 @@ def as_concurrencies(value: Concurrencies | None) -> tuple[Concurrency, ...]:
     return options
 
 
-def as_rates(value: Rates | None) -> tuple[Rate, ...]:
+def normalize_rate_option(value: Rates | None) -> tuple[Rate, ...]:
     """Normalize the `rate` option to a tuple. Raise TypeError or ValueError if it is invalid."""
-    rates = _as_tuple("rate", value)
+    rates = _option_as_tuple("rate", value)
     for rate in rates:
         if not isinstance(rate, Rate):
             raise TypeError(
@@ -136,24 +142,24 @@ def as_rates(value: Rates | None) -> tuple[Rate, ...]:
     return rates
 
 
-def _as_tuple(option: str, value: Any) -> tuple[Any, ...]:
+def _option_as_tuple(option: str, value: Any) -> tuple[Any, ...]:
     if not isinstance(value, list | tuple):
         return () if value is None else (value,)
-    if len(value) > MAX_LIMITS:
+    if len(value) > MAX_LIMITS_PER_OPTION:
         raise ValueError(
-            f"{option} takes at most {MAX_LIMITS} limits, not {len(value)}."
+            f"{option} takes at most {MAX_LIMITS_PER_OPTION} limits, not {len(value)}."
         )
     return tuple(value)
 
 
-def queue_key(queue: str) -> str:
-    """Return the key for the concurrency and rate limits that the settings put on a queue."""
+def get_queue_limit_key(queue: str) -> str:
+    """Return the key under which a queue's own concurrency and rate limits are counted."""
     return f"queue:{queue}"
 
 
-def queue_concurrency(queue: str, limit: int) -> Concurrency:
+def build_queue_concurrency_limit(queue: str, limit: int) -> Concurrency:
     """Return the Concurrency for a queue's CONCURRENCY entry in the QUEUES setting."""
-    return Concurrency(queue_key(queue), limit)
+    return Concurrency(get_queue_limit_key(queue), limit)
 
 
 def validate_key_format(
@@ -189,12 +195,12 @@ def validate_key_format(
 
 
 def with_formatted_key(
-    option: _Option,
+    option: _ConcurrencyOrRate,
     task: str,
     signature: inspect.Signature,
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
-) -> _Option:
+) -> _ConcurrencyOrRate:
     """Return a copy of `option` with the task's arguments substituted into its key.
 
     The arguments must match `signature`. Raise TypeError if the key uses an argument
@@ -244,24 +250,29 @@ class Limit(NamedTuple):
         return cls(option.key, option.limit, getattr(option, "per", None))
 
     @property
-    def line(self) -> int:
-        """The primary key of the WaitingLine in which jobs wait for this limit."""
-        return line_id(self.key, self.per)
+    def waiting_line_id(self) -> int:
+        """The primary key of the WaitingLine row, which orders the jobs that wait for
+        this limit.
+        """
+        return get_waiting_line_id(self.key, self.per)
 
 
 @lru_cache(maxsize=4096)
-def line_id(key: str, per: float | None = None) -> int:
-    """Return the primary key of a limit's WaitingLine. It is a 63-bit hash, which saves a query."""
+def get_waiting_line_id(key: str, per: float | None = None) -> int:
+    """Return the primary key of the WaitingLine row for a concurrency key or rate limit.
+
+    The id is a 63-bit hash of `key` and `per`, so that no query is needed to find it.
+    """
     name = f"{float(per or 0)!r} {key}".encode()
     return int.from_bytes(blake2b(name, digest_size=8).digest()) >> 1
 
 
-def limit_columns(limits: Iterable[Limit]) -> dict[str, Any]:
+def limits_to_column_values(limits: Iterable[Limit]) -> dict[str, Any]:
     """Return the column values that store these limits in a job's row.
 
-    Of two limits with the same key and period, the smaller one is kept.
-    `concurrency_key` and `concurrency_limit` hold the first concurrency limit. `limits`
-    holds all limits, or None if those two columns are enough.
+    If two limits have the same key and period, the smaller one is kept.
+    `concurrency_key` and `concurrency_limit` hold the first concurrency limit. The
+    `limits` column holds all limits, or None if the other two columns are enough.
     """
     smallest: dict[tuple[str, float | None], Limit] = {}
     for limit in sorted(limits, key=lambda limit: limit.per is not None):
@@ -294,7 +305,7 @@ def parse_limits(stored: object) -> list[Limit]:
 
 
 class HasConcurrencyKeys(Protocol):
-    """The attributes that concurrency_keys() needs, as on a ClaimedJob or a values_list() row."""
+    """A job or a values_list() row that has the columns from which concurrency keys are read."""
 
     @property
     def concurrency_key(self) -> str | None: ...
@@ -302,21 +313,21 @@ class HasConcurrencyKeys(Protocol):
     def limits(self) -> object: ...
 
 
-class HasLimits(HasConcurrencyKeys, Protocol):
-    """An object, such as a values_list() row, that has the columns of limit_columns()."""
+class HasLimitColumns(HasConcurrencyKeys, Protocol):
+    """A job or a values_list() row that has all columns in which limits are stored."""
 
     @property
     def concurrency_limit(self) -> int | None: ...
 
 
-def get_limits(job: Job | HasLimits) -> list[Limit]:
-    """Return all limits of a job, or of a row with the columns of limit_columns()."""
+def get_job_limits(job: Job | HasLimitColumns) -> list[Limit]:
+    """Return all concurrency and rate limits that are stored in a job's columns."""
     if job.limits is None and job.concurrency_key is not None:
         return [Limit(job.concurrency_key, job.concurrency_limit or 1)]
     return parse_limits(job.limits)
 
 
-def concurrency_keys(job: Job | HasConcurrencyKeys) -> list[str]:
+def get_concurrency_keys(job: Job | HasConcurrencyKeys) -> list[str]:
     """Return the concurrency keys that a job counts against while it runs."""
     if job.limits is None:
         return [] if job.concurrency_key is None else [job.concurrency_key]

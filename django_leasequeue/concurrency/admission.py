@@ -1,4 +1,4 @@
-"""Decide which of a claim's locked jobs may start under their concurrency and rate limits."""
+"""Check concurrency and rate limits while claiming jobs, to decide which jobs may start."""
 
 from __future__ import annotations
 
@@ -9,32 +9,35 @@ from django.db.models import Case, Q, QuerySet, TextField, Value, When
 
 from django_leasequeue import db
 from django_leasequeue.claim_order import CLAIM_ORDER, claim_sort_key
-from django_leasequeue.concurrency import Limit, line_id, parse_limits
-from django_leasequeue.concurrency.lines import LockedLines, report_freed_slots
-from django_leasequeue.concurrency.slots import (
-    AWAITS_SLOT_INDEX,
-    PENDING_FILTER,
-    Holder,
-    first_waiting_job,
-    get_live_holders,
-    ignore_database_errors,
-    lock_attempts,
-    parse_holders,
-    slots_queryset,
-    wake_for_free_slots,
-    wake_jobs,
+from django_leasequeue.concurrency import Limit, get_waiting_line_id, parse_limits
+from django_leasequeue.concurrency.lines import (
+    LockedWaitingLines,
+    request_wake_for_freed_slots,
 )
-from django_leasequeue.fields import JSONTextField, read_json
+from django_leasequeue.concurrency.slots import (
+    AWAITS_SLOT_INDEX_NAME,
+    PENDING_FILTER,
+    SlotHolder,
+    first_waiting_job_subquery,
+    get_running_slot_holders,
+    ignore_database_errors,
+    iter_lock_attempts,
+    parse_slot_holders,
+    slots_queryset,
+    wake_jobs,
+    wake_jobs_for_free_slots,
+)
+from django_leasequeue.fields import JSONTextField, decode_json_column
 from django_leasequeue.states import Blocked
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
 
-class MissingSlots(Exception):
-    """Raised if concurrency keys have no Slots row yet.
+class MissingSlotRowsError(Exception):
+    """Raised if the database rows that track some concurrency keys don't exist yet.
 
-    The caller creates the rows with slots.create_slot_rows() and retries the claim.
+    The caller creates them with slots.create_slot_rows() and retries the claim.
     """
 
     def __init__(self, keys: set[str]) -> None:
@@ -43,42 +46,46 @@ class MissingSlots(Exception):
 
 
 @dataclass(slots=True)
-class _KeySlots:
-    """The slots of one concurrency key, whose Slots row this claim has locked."""
+class _ConcurrencyKeyState:
+    """The in-memory state of one concurrency key, while this claim has its database row locked."""
 
     # The jobs that hold a slot, including those that this claim is starting.
-    holders: list[Holder]
-    # Whether any jobs are waiting for a slot, and whether wake_stranded_jobs() has
-    # woken one of them since the last claim.
-    has_waiters: bool
-    was_woken: bool
-    is_changed: bool = False
-    # Jobs that this claim has woken because they are ahead of a job that it has locked.
-    woken: set[int] = field(default_factory=set)
+    slot_holders: list[SlotHolder]
+    # Whether any jobs are blocked because the key has no free slot, and whether the
+    # periodic check for such jobs has woken one since the last claim.
+    has_waiting_jobs: bool
+    has_recently_woken_job: bool
+    needs_saving: bool = False
+    # The ids of waiting jobs that this claim has unblocked, because it is their turn
+    # before a job that the claim wanted to start.
+    woken_job_ids: set[int] = field(default_factory=set)
 
-    def is_full_for(self, job: db.ClaimedRow, limit: int) -> bool:
-        """Return whether `limit` leaves no slot for the job. Woken jobs count as holders."""
-        return len(self.holders) + len(self.woken - {job.id}) >= limit
+    def has_no_free_slot_for(self, job: db.ClaimedJobRow, limit: int) -> bool:
+        """Return whether the key has no free slot for the job under `limit`.
 
-    def assign_to(self, job: db.ClaimedRow) -> None:
+        Each other job that has just been woken counts as using a slot.
+        """
+        return len(self.slot_holders) + len(self.woken_job_ids - {job.id}) >= limit
+
+    def assign_slot_to(self, job: db.ClaimedJobRow) -> None:
         """Assign a slot to the job."""
-        self.woken.discard(job.id)
-        self.holders.append((job.id, job.claims))
-        self.is_changed = True
+        self.woken_job_ids.discard(job.id)
+        self.slot_holders.append((job.id, job.claims))
+        self.needs_saving = True
 
 
-class Admission:
-    """Decides, within one claim's transaction, which of the locked jobs may start.
+class LimitEnforcer:
+    """Decides which jobs may start under their limits, within one claim's transaction.
 
     `rows` is the unfiltered job queryset. If `manage_waiting` is true, jobs without a
-    free slot are marked as blocked, and waiting jobs that are ahead of the locked ones
-    are woken. Otherwise, only the jobs that start are changed.
+    free slot are marked as blocked, and waiting jobs whose turn comes first are woken.
+    Otherwise, only the jobs that start are changed.
 
-    `contended` is given when claiming limited jobs (those with a rate limit or several
-    concurrency keys). It holds the line ids of the limits that other claims were found
-    to have locked, and is updated in place. Such a claim ends its transaction as soon
-    as it finds another contended limit. Otherwise, several claims could each hold some
-    of the locks that a job needs, and none could start it.
+    `contended` is given when claiming jobs that have a rate limit or several
+    concurrency keys. It holds the WaitingLine ids of the limits that other claims have
+    locked, and is updated in place. The transaction then ends as soon as another such
+    limit is found. Otherwise, several claims could each hold some of the locks that a
+    job needs, and none could start it.
     """
 
     def __init__(
@@ -87,55 +94,55 @@ class Admission:
         manage_waiting: bool = True,
         contended: set[int] | None = None,
     ) -> None:
-        self._retries_locks, self._contended = (
+        self._should_retry_locked_rows, self._contended_limit_ids = (
             contended is None,
             set() if contended is None else contended,
         )
-        self._initial_contended_count = len(self._contended)
-        self._rows, self._manage_waiting = rows, manage_waiting
+        self._initial_contended_limit_count = len(self._contended_limit_ids)
+        self._job_queryset, self._should_block_and_wake_jobs = rows, manage_waiting
         # The slots that this claim has locked, by concurrency key.
-        self._locked_slots: dict[str, _KeySlots] = {}
+        self._locked_slots_by_key: dict[str, _ConcurrencyKeyState] = {}
         # Concurrency keys for which this claim has marked at least one job as blocked.
-        self._full_keys: set[str] = set()
+        self._keys_without_free_slots: set[str] = set()
         # Jobs that were skipped because another claim has locked one of their limits.
-        self._skipped_ids: set[int] = set()
-        # Maps each concurrency key that limited jobs wait for to the number of its slots in use.
-        self._awaited_keys: dict[str, int] = {}
-        #: Whether any limited jobs were added to a waiting line or woken from one.
-        self.changed_waiting_lines = False
+        self._skipped_job_ids: set[int] = set()
+        # For each concurrency key whose waiting line has jobs, the number of its slots in use.
+        self._used_slots_by_key: dict[str, int] = {}
+        #: Whether this claim has added a job to a waiting line, or has woken a job in one.
+        self.has_blocked_or_woken_jobs = False
 
     @property
     def has_concurrency_keys(self) -> bool:
-        """Whether any of the jobs had a concurrency key."""
-        return bool(self._locked_slots or self._full_keys)
+        """Whether any job that was checked so far has a concurrency key."""
+        return bool(self._locked_slots_by_key or self._keys_without_free_slots)
 
     @property
     def should_release_locks(self) -> bool:
         """Whether the transaction should end now, to release its locks to a competing claim."""
-        return len(self._contended) > self._initial_contended_count
+        return len(self._contended_limit_ids) > self._initial_contended_limit_count
 
-    def admit(
-        self, jobs: list[db.ClaimedRow], max_jobs: int
-    ) -> tuple[list[db.ClaimedRow], bool]:
+    def select_startable_jobs(
+        self, jobs: list[db.ClaimedJobRow], max_jobs: int
+    ) -> tuple[list[db.ClaimedJobRow], bool]:
         """Return up to `max_jobs` jobs that may start, and whether to query for more jobs.
 
-        Jobs that a limit holds back are marked as blocked. Raise MissingSlots or
-        MissingLines if a limit has no row yet.
+        Jobs that a limit holds back are marked as blocked. Raise MissingSlotRowsError or
+        MissingWaitingLinesError if a limit has no row yet.
         """
         limits = {
             job.id: job_limits
             for job in jobs
             if job.limits is not None
-            and (job_limits := parse_limits(read_json(job.limits)))
+            and (job_limits := parse_limits(decode_json_column(job.limits)))
         }
-        skipped_before = len(self._skipped_ids)
-        if self._contended:
+        skipped_before = len(self._skipped_job_ids)
+        if self._contended_limit_ids:
             skipped = {
                 job.id
                 for job in jobs
-                if self._needs_contended_limit(job, limits.get(job.id, []))
+                if self._has_limit_locked_by_other_claim(job, limits.get(job.id, []))
             }
-            self._skipped_ids |= skipped
+            self._skipped_job_ids |= skipped
             jobs = [job for job in jobs if job.id not in skipped]
             limits = {
                 pk: job_limits for pk, job_limits in limits.items() if pk not in skipped
@@ -147,147 +154,166 @@ class Admission:
             for limit in job_limits
             if limit.per is None
         }
-        self._lock_slots(keys)
+        self._lock_slot_rows(keys)
         others = [job for job in jobs if job.id not in limits]
-        admitted, query_again = self._admit_by_key(others, max_jobs)
+        admitted, query_again = self._apply_single_key_limits(others, max_jobs)
         if limits:
             limited = [job for job in jobs if job.id in limits]
-            lines = LockedLines(self._rows, self._slots_in_use)
-            admitted += self._admit_limited(
+            lines = LockedWaitingLines(self._job_queryset, self._count_used_slots)
+            admitted += self._apply_rate_and_multi_key_limits(
                 lines, limited, limits, max_jobs - len(admitted)
             )
             # Store the same start time in the job's row as in the rate limit's window.
             admitted = [job._replace(claimed_at=lines.now) for job in admitted]
-            query_again |= lines.has_moved_jobs
-        self._store_holders()
-        query_again |= len(self._skipped_ids) > skipped_before
+            query_again |= lines.has_blocked_or_woken_jobs
+        self._save_slot_holders()
+        query_again |= len(self._skipped_job_ids) > skipped_before
         return (
             admitted,
-            query_again and self._manage_waiting and not self.should_release_locks,
+            query_again
+            and self._should_block_and_wake_jobs
+            and not self.should_release_locks,
         )
 
-    def _needs_contended_limit(self, job: db.ClaimedRow, limits: list[Limit]) -> bool:
-        """Return whether the job has a limit that another claim has locked."""
-        if job.concurrency_key and line_id(job.concurrency_key) in self._contended:
+    def _has_limit_locked_by_other_claim(
+        self, job: db.ClaimedJobRow, limits: list[Limit]
+    ) -> bool:
+        """Return whether another claim has locked the database row of one of the job's limits."""
+        if (
+            job.concurrency_key
+            and get_waiting_line_id(job.concurrency_key) in self._contended_limit_ids
+        ):
             return True
-        return any(limit.line in self._contended for limit in limits)
+        return any(
+            limit.waiting_line_id in self._contended_limit_ids for limit in limits
+        )
 
-    def _admit_limited(
+    def _apply_rate_and_multi_key_limits(
         self,
-        lines: LockedLines,
-        jobs: list[db.ClaimedRow],
+        lines: LockedWaitingLines,
+        jobs: list[db.ClaimedJobRow],
         limits: dict[int, list[Limit]],
         max_jobs: int,
-    ) -> list[db.ClaimedRow]:
-        """Return the limited jobs that all of their limits allow. Add the others to
-        waiting lines.
+    ) -> list[db.ClaimedJobRow]:
+        """Return the jobs that may start, among those with a rate limit or several
+        concurrency keys.
+
+        A job may start only if all of its limits allow it. Otherwise it is added to the
+        waiting line of the limit that blocks it.
         """
         with_slots = {
             pk: job_limits
             for pk, job_limits in limits.items()
             if all(
-                limit.key in self._locked_slots
+                limit.key in self._locked_slots_by_key
                 for limit in job_limits
                 if limit.per is None
             )
         }
-        contended = lines.lock_for_jobs(with_slots)
-        if not self._retries_locks:
-            self._contended |= contended
-        admitted: list[db.ClaimedRow] = []
+        contended = lines.lock_lines_for_jobs(with_slots)
+        if not self._should_retry_locked_rows:
+            self._contended_limit_ids |= contended
+        admitted: list[db.ClaimedJobRow] = []
         for job in jobs:
             job_limits, has_room = limits[job.id], len(admitted) < max_jobs
-            if job.id not in with_slots or not lines.has_locked_all(job_limits):
-                self._skipped_ids.add(job.id)
+            if job.id not in with_slots or not lines.has_locked_all_limits(job_limits):
+                self._skipped_job_ids.add(job.id)
                 continue
             keys = [limit for limit in job_limits if limit.per is None]
-            for key in keys if self._manage_waiting and has_room else ():
-                self._wake_jobs_ahead(job, key)
+            for key in keys if self._should_block_and_wake_jobs and has_room else ():
+                self._wake_earlier_waiting_jobs(job, key)
             blocking_limit = lines.get_blocking_limit(
-                job, job_limits, in_order=self._manage_waiting
+                job, job_limits, in_order=self._should_block_and_wake_jobs
             )
-            if blocking_limit is not None and self._manage_waiting:
+            if blocking_limit is not None and self._should_block_and_wake_jobs:
                 lines.add_waiting_job(job, job_limits, blocking_limit)
             elif blocking_limit is None and has_room:
-                lines.record_start(job, job_limits)
+                lines.record_job_start(job, job_limits)
                 for key in keys:
-                    self._locked_slots[key.key].assign_to(job)
+                    self._locked_slots_by_key[key.key].assign_slot_to(job)
                 admitted.append(job)
         lines.save()
-        self.changed_waiting_lines |= lines.has_moved_jobs
-        self._awaited_keys |= lines.awaited_keys
+        self.has_blocked_or_woken_jobs |= lines.has_blocked_or_woken_jobs
+        self._used_slots_by_key |= lines.used_slots_by_key
         return admitted
 
-    def _slots_in_use(self, key: str) -> int:
-        return len(self._locked_slots[key].holders) + len(self._locked_slots[key].woken)
+    def _count_used_slots(self, key: str) -> int:
+        return len(self._locked_slots_by_key[key].slot_holders) + len(
+            self._locked_slots_by_key[key].woken_job_ids
+        )
 
-    def _admit_by_key(
-        self, jobs: list[db.ClaimedRow], max_jobs: int
-    ) -> tuple[list[db.ClaimedRow], bool]:
+    def _apply_single_key_limits(
+        self, jobs: list[db.ClaimedJobRow], max_jobs: int
+    ) -> tuple[list[db.ClaimedJobRow], bool]:
         """Apply the concurrency limits of jobs that have at most one key and no rate limit.
 
         Return the jobs that may start, and whether any job was held back or woken.
         """
-        admitted: list[db.ClaimedRow] = []
-        waiting: list[db.ClaimedRow] = []
+        admitted: list[db.ClaimedJobRow] = []
+        waiting: list[db.ClaimedJobRow] = []
         woken = False
         for job in jobs:
             has_room = len(admitted) < max_jobs
             if job.concurrency_key is None:
                 admitted += [job] if has_room else []
                 continue
-            slots = self._locked_slots.get(job.concurrency_key)
+            slots = self._locked_slots_by_key.get(job.concurrency_key)
             if slots is None:
                 # Another claim has locked this key and is assigning its slots, so go on
                 # to the next job.
-                self._skipped_ids.add(job.id)
+                self._skipped_job_ids.add(job.id)
                 continue
             # A manually inserted row may have a key without a limit. The limit is then 1.
             key = Limit(job.concurrency_key, job.concurrency_limit or 1)
-            if self._manage_waiting and has_room:
-                woken |= self._wake_jobs_ahead(job, key)
-            if slots.is_full_for(job, key.limit):
+            if self._should_block_and_wake_jobs and has_room:
+                woken |= self._wake_earlier_waiting_jobs(job, key)
+            if slots.has_no_free_slot_for(job, key.limit):
                 waiting.append(job)
-                slots.is_changed |= slots.was_woken and self._manage_waiting
+                slots.needs_saving |= (
+                    slots.has_recently_woken_job and self._should_block_and_wake_jobs
+                )
             elif has_room:
-                slots.assign_to(job)
+                slots.assign_slot_to(job)
                 admitted.append(job)
-        if waiting and self._manage_waiting:
-            self._full_keys |= {
+        if waiting and self._should_block_and_wake_jobs:
+            self._keys_without_free_slots |= {
                 job.concurrency_key
                 for job in waiting
                 if job.concurrency_key is not None
             }
-            to_block = db.with_ids(
-                self._rows, [job.id for job in waiting], **PENDING_FILTER
+            to_block = db.filter_by_ids(
+                self._job_queryset, [job.id for job in waiting], **PENDING_FILTER
             )
             to_block.update(blocked=Blocked.AWAITS_SLOT)
         return admitted, bool(waiting or woken)
 
-    def wake_if_freed(self) -> None:
-        """Wake blocked jobs whose slots became free during the claim. Call this after the commit.
+    def wake_jobs_if_slots_freed(self) -> None:
+        """Wake the jobs that this claim has blocked, if a slot has become free in the meantime.
 
-        A run that ended before the commit could not see that these jobs are blocked, so
-        it didn't wake them.
+        Call this after the commit. A job that finished before the commit could not see
+        that they were blocked, so it didn't wake them.
         """
-        report_freed_slots(self._rows, self._awaited_keys)
-        if self._full_keys:
-            full = Q(key__in=sorted(self._full_keys))
+        request_wake_for_freed_slots(self._job_queryset, self._used_slots_by_key)
+        if self._keys_without_free_slots:
+            full = Q(key__in=sorted(self._keys_without_free_slots))
             with ignore_database_errors():
-                wake_for_free_slots(self._rows, full)
+                wake_jobs_for_free_slots(self._job_queryset, full)
 
-    def _lock_slots(self, keys: set[str]) -> None:
-        """Lock the Slots rows of these keys and load their holders, skipping contended rows."""
-        slots = slots_queryset(self._rows)
-        # Maps each key to its stored holders, and whether a waiting job was woken since
-        # the last claim.
+    def _lock_slot_rows(self, keys: set[str]) -> None:
+        """Lock the Slots rows of these concurrency keys, and load the jobs that hold their slots.
+
+        Rows that another claim keeps locked are skipped.
+        """
+        slots = slots_queryset(self._job_queryset)
+        # Maps each locked key to its `holders` column, and to whether a waiting job was
+        # woken since the last claim.
         held: dict[str, tuple[object, bool]] = {}
-        remaining = keys - self._locked_slots.keys()
-        for _ in lock_attempts() if remaining else ():
+        remaining = keys - self._locked_slots_by_key.keys()
+        for _ in iter_lock_attempts() if remaining else ():
             queryset = slots.filter(key__in=sorted(remaining)).order_by("key")
             locked = {
                 key: (holders, woken_at is not None)
-                for key, holders, woken_at in db.lock_available(
+                for key, holders, woken_at in db.lock_available_rows(
                     queryset.values_list("key", "holders", "called_at")
                 )
             }
@@ -299,69 +325,78 @@ class Admission:
                 "key", flat=True
             )
             if missing := remaining - set(existing):
-                raise MissingSlots(missing)
-            if not self._retries_locks:
-                self._contended.update(map(line_id, remaining))
+                raise MissingSlotRowsError(missing)
+            if not self._should_retry_locked_rows:
+                self._contended_limit_ids.update(map(get_waiting_line_id, remaining))
                 break
         if not held:
             return
         stored = [holders for holders, _ in held.values()]
-        live = get_live_holders(self._rows, stored, locking=True)
+        live = get_running_slot_holders(self._job_queryset, stored, locking=True)
         heads = slots.filter(key__in=sorted(held)).annotate(
-            head=first_waiting_job(self._rows, "pk")
+            head=first_waiting_job_subquery(self._job_queryset, "pk")
         )
         keys_with_waiters = {
             key for key, head in heads.values_list("key", "head") if head is not None
         }
         for key, (holders, was_woken) in held.items():
             live_holders = [
-                holder for holder in parse_holders(holders) if holder in live
+                holder for holder in parse_slot_holders(holders) if holder in live
             ]
-            self._locked_slots[key] = _KeySlots(
+            self._locked_slots_by_key[key] = _ConcurrencyKeyState(
                 live_holders, key in keys_with_waiters, was_woken
             )
 
-    def _wake_jobs_ahead(self, job: db.ClaimedRow, key: Limit) -> bool:
-        """Wake waiting jobs that are ahead of `job` in claim order. Return whether
-        there were any.
+    def _wake_earlier_waiting_jobs(self, job: db.ClaimedJobRow, key: Limit) -> bool:
+        """Wake the jobs that wait for this concurrency key and should start before `job`.
+
+        Return whether any job was woken.
         """
-        slots, woken = self._locked_slots[key.key], False
-        while slots.has_waiters and not slots.is_full_for(job, key.limit):
-            heads = self._rows.filter(
+        slots, woken = self._locked_slots_by_key[key.key], False
+        while slots.has_waiting_jobs and not slots.has_no_free_slot_for(job, key.limit):
+            heads = self._job_queryset.filter(
                 blocked=Blocked.AWAITS_SLOT,
                 concurrency_key=key.key,
                 queue=job.queue,
                 run_at__lte=db.DatabaseNow(),
             ).order_by(*CLAIM_ORDER)
-            heads = db.force_index(heads, AWAITS_SLOT_INDEX)
-            sort_values = heads.values_list("priority", db.SortableTime("run_at"), "pk")
+            heads = db.force_index(heads, AWAITS_SLOT_INDEX_NAME)
+            sort_values = heads.values_list(
+                "priority", db.SortableTimestamp("run_at"), "pk"
+            )
             head = sort_values.first()
             if head is None or claim_sort_key(*head) >= job.sort_key:
                 break
-            if not wake_jobs(self._rows, [head[2]]):
-                break  # The row is locked, and a claim never waits for that.
-            slots.woken.add(head[2])
+            if not wake_jobs(self._job_queryset, [head[2]]):
+                # The waiting job's row is locked, and a claim never waits for a lock.
+                break
+            slots.woken_job_ids.add(head[2])
             woken = True
         return woken
 
-    def _store_holders(self) -> None:
-        """Save the slot holders of all concurrency keys that have changed."""
+    def _save_slot_holders(self) -> None:
+        """Save which jobs hold the slots of each concurrency key that has changed."""
         changed = {
-            key: slots for key, slots in self._locked_slots.items() if slots.is_changed
+            key: slots
+            for key, slots in self._locked_slots_by_key.items()
+            if slots.needs_saving
         }
         if not changed:
             return
         holders = Case(
             *(
-                When(key=key, then=Value(slots.holders, output_field=JSONTextField()))
+                When(
+                    key=key,
+                    then=Value(slots.slot_holders, output_field=JSONTextField()),
+                )
                 for key, slots in changed.items()
             ),
             output_field=TextField(),
         )
-        table = slots_queryset(self._rows)
+        table = slots_queryset(self._job_queryset)
         with db.force_index_in_writes(table):
             table.filter(key__in=sorted(changed)).update(
                 holders=holders, used_at=db.DatabaseNow(), called_at=None
             )
         for slots in changed.values():
-            slots.is_changed = slots.was_woken = False
+            slots.needs_saving = slots.has_recently_woken_job = False

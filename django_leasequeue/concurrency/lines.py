@@ -1,14 +1,14 @@
-"""Waiting lines, which decide when a limited job may start and keep its turn until then.
+"""Waiting lines, which keep jobs in order while they wait for a rate or concurrency limit.
 
-A limited job has a rate limit or several concurrency keys. Each limit has a line: a
-WaitingLine row, which for a rate limit also stores the recent start times. A claim
-locks all lines of a job, and starts the job only if every limit has capacity. It takes
-all or nothing and never waits for a lock, so jobs can't deadlock.
+They are used for jobs that have a rate limit or several concurrency keys. Each limit
+has a line: a WaitingLine row, which for a rate limit also stores the recent start
+times. A claim locks all lines of a job, and starts the job only if every limit has
+capacity. It takes all or nothing and never waits for a lock, so jobs can't deadlock.
 
 A job that may not start gets an entry (a WaitingJob row) in the line of the limit that
-blocks it. It is marked as Blocked.AWAITS_TURN, so claims skip it. Advancing a line
-wakes (unblocks) as many of its first jobs as the limit allows. Woken jobs keep their
-entries until they start, so newer jobs can't overtake them and advancing twice is
+blocks it. It is marked as Blocked.AWAITS_TURN_IN_LINE, so claims skip it. Advancing a
+line wakes (unblocks) as many of its first jobs as the limit allows. Woken jobs keep
+their entries until they start, so newer jobs can't overtake them and advancing twice is
 harmless. Each line stores when it should next be advanced, and the first claim after
 that time advances it.
 
@@ -32,14 +32,17 @@ from django.db.models import Q, QuerySet
 from django_leasequeue import db
 from django_leasequeue.claim_order import claim_sort_key
 from django_leasequeue.concurrency import Limit, parse_limits, slots
-from django_leasequeue.concurrency.slots import RETRY_SECONDS, lines_queryset
-from django_leasequeue.concurrency.window import (
-    SECOND,
-    RateWindow,
-    to_datetime,
-    to_micros,
+from django_leasequeue.concurrency.slots import (
+    TRANSIENT_RETRY_SECONDS,
+    waiting_lines_queryset,
 )
-from django_leasequeue.fields import NOW
+from django_leasequeue.concurrency.window import (
+    MICROS_PER_SECOND,
+    RateWindow,
+    datetime_to_micros,
+    micros_to_datetime,
+)
+from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.validation import MAX_INTEGER
 
@@ -47,25 +50,27 @@ if TYPE_CHECKING:
     from django_leasequeue.models import Job
     from django_leasequeue.models.line import WaitingJob, WaitingLine
 
-# Maximum number of woken jobs per line and queue. Each job that starts wakes the next one.
-FRONT_SIZE = 100
-# Maximum number of due lines that one claim advances.
-_ADVANCE_BATCH_SIZE = 20
-# Lines are polled, because a woken job may be cancelled and a worker may die before it
-# reports a free slot. The interval equals the time for which the line has been idle,
-# within these bounds (in microseconds).
-MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = SECOND, 30 * SECOND
-# Microseconds for which an empty line is kept after its last start has left the rate window.
-_RETENTION_MICROS = 3600 * SECOND
-# The ordering of the entries in a line, and the index that provides it.
-ENTRY_ORDERING = ("queue", "rank", "due", "job")
-ENTRY_INDEX = "leasequeue_line_order"
+# Maximum number of jobs of one queue that a waiting line keeps unblocked at a time.
+# Whenever one of them starts, the next is woken.
+MAX_WOKEN_JOBS = 100
+# Maximum number of waiting lines whose jobs are woken in one transaction.
+_WAITING_LINE_BATCH_SIZE = 20
+# Waiting lines are checked periodically, because a woken job may be cancelled and a
+# worker may die before it reports a free slot. The interval equals the time for which
+# the line has been idle, within these bounds (in microseconds).
+MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = MICROS_PER_SECOND, 30 * MICROS_PER_SECOND
+# How long to keep the row of an empty waiting line, after its last job start has
+# stopped counting towards the rate limit.
+_EMPTY_LINE_RETENTION_MICROS = 3600 * MICROS_PER_SECOND
+# The order of the jobs in a waiting line, and the index that provides it.
+WAITING_JOB_ORDERING = ("queue", "rank", "due", "job")
+WAITING_JOB_INDEX_NAME = "leasequeue_line_order"
 
 
-class MissingLines(Exception):
-    """Raised if limits have no WaitingLine row yet.
+class MissingWaitingLinesError(Exception):
+    """Raised if the WaitingLine rows for some rate or concurrency limits don't exist yet.
 
-    The caller creates the rows with create_lines() and retries the claim.
+    The caller creates them with create_waiting_lines() and retries the claim.
     """
 
     def __init__(self, limits: list[Limit]) -> None:
@@ -73,8 +78,11 @@ class MissingLines(Exception):
         super().__init__(limits)
 
 
-class _LineEntry(NamedTuple):
-    """A job's entry in a waiting line (a WaitingJob row). The first three fields sort it."""
+class _WaitingJobEntry(NamedTuple):
+    """A job's entry in a waiting line. The fields are columns of its WaitingJob row.
+
+    Entries are sorted by the first three: negated priority, due time and job id.
+    """
 
     rank: int
     due: int
@@ -85,362 +93,422 @@ class _LineEntry(NamedTuple):
 
 
 @dataclass(slots=True)
-class _LockedLine:
+class _WaitingLineState:
     """A WaitingLine row that this transaction has locked."""
 
     pk: int
     key: str
     per: float | None
     # The rate limit's sliding window. None if the line belongs to a concurrency key.
-    window: RateWindow | None
-    shared: set[int]
-    has_jobs: bool
+    rate_window: RateWindow | None
+    common_limit_ids: set[int]
+    has_waiting_jobs: bool
     used_at: int
-    # Number of jobs that have moved from this line to other lines in this transaction.
-    moved_count: int = 0
-    # The first entries of the line, cached by queue and then by job id.
-    front_entries: dict[str, dict[int, _LineEntry]] = field(default_factory=dict)
+    # Number of jobs that this transaction has moved from this waiting line to that of
+    # another limit.
+    moved_job_count: int = 0
+    # A cache of the line's first entries, keyed by queue and then by job id.
+    first_entries_by_queue: dict[str, dict[int, _WaitingJobEntry]] = field(
+        default_factory=dict
+    )
 
 
-class LockedLines:
-    """The waiting lines that one transaction has locked, with their state at the time `now`.
+class LockedWaitingLines:
+    """The waiting lines that one transaction has locked, and the changes to save to them.
 
+    A waiting line orders the jobs that wait for one rate limit or concurrency key.
     `rows` is the unfiltered job queryset. `slots_in_use(key)` returns the number of
     occupied slots of a concurrency key.
     """
 
     def __init__(self, rows: QuerySet[Job], slots_in_use: Callable[[str], int]) -> None:
-        self._rows, self._slots_in_use = rows, slots_in_use
-        self._entries = slots.line_entries_queryset(rows)
-        self._locked: dict[int, _LockedLine] = {}
-        self._now = self._batch_size = 0
-        # The existing entries of the claim's jobs, as {job id: {line id: entry id}}.
-        self._entry_ids: defaultdict[int, dict[int, int]] = defaultdict(dict)
+        self._job_queryset, self._count_used_slots = rows, slots_in_use
+        self._entry_queryset = slots.waiting_jobs_queryset(rows)
+        self._locked_lines_by_id: dict[int, _WaitingLineState] = {}
+        self._now_micros = self._candidate_job_count = 0
+        # The WaitingJob rows of the jobs being claimed, as {job id: {waiting line id: row id}}.
+        self._entry_ids_by_job: defaultdict[int, dict[int, int]] = defaultdict(dict)
         # Pending changes for save(): entries to delete, entries to create, and jobs to block.
-        self._entries_to_delete: list[int] = []
+        self._entry_ids_to_delete: list[int] = []
         self._entries_to_create: list[WaitingJob] = []
-        self._jobs_to_block: list[int] = []
-        # Ids of the lines that save() has to advance, because they have changed or are due.
-        self._lines_to_advance: set[int] = set()
-        #: Whether any jobs were added to a line or woken.
-        self.has_moved_jobs = False
-        #: Maps each concurrency key that jobs still wait for to the number of its slots in use.
-        self.awaited_keys: dict[str, int] = {}
+        self._job_ids_to_block: list[int] = []
+        # The waiting lines in which save() must look for jobs to wake, because they
+        # have changed or are due.
+        self._line_ids_to_check: set[int] = set()
+        #: Whether any job was added to a waiting line, or was woken in one.
+        self.has_blocked_or_woken_jobs = False
+        #: For each concurrency key that jobs still wait for, the number of its slots in use.
+        self.used_slots_by_key: dict[str, int] = {}
 
     @property
     def now(self) -> datetime:
         """The database time at which the lines were locked. It is used as the jobs' start time."""
-        return to_datetime(self._now)
+        return micros_to_datetime(self._now_micros)
 
-    def lock_for_jobs(self, limits: dict[int, list[Limit]]) -> set[int]:
-        """Lock the lines for `limits`, which maps each job id to the job's limits.
+    def lock_lines_for_jobs(self, limits: dict[int, list[Limit]]) -> set[int]:
+        """Lock the waiting line of each limit in `limits`, which maps job ids to their limits.
 
-        Return the ids of the lines that another claim has locked. Raise MissingLines if
-        a line doesn't exist.
+        Return the ids of the lines that another claim has locked. Raise
+        MissingWaitingLinesError if a line doesn't exist.
         """
         needed = {
-            limit.line: limit for job_limits in limits.values() for limit in job_limits
+            limit.waiting_line_id: limit
+            for job_limits in limits.values()
+            for limit in job_limits
         }
-        table = lines_queryset(self._rows)
-        self.load(db.lock_available(db.with_ids(table, needed).order_by("pk")))
-        if contended := needed.keys() - self._locked.keys():
-            existing = db.with_ids(table, contended).values_list("pk", flat=True)
+        table = waiting_lines_queryset(self._job_queryset)
+        self.load_locked_lines(
+            db.lock_available_rows(db.filter_by_ids(table, needed).order_by("pk"))
+        )
+        if contended := needed.keys() - self._locked_lines_by_id.keys():
+            existing = db.filter_by_ids(table, contended).values_list("pk", flat=True)
             if missing := contended - set(existing):
-                raise MissingLines([needed[pk] for pk in missing])
-        self._batch_size = len(limits)
-        if any(line.has_jobs for line in self._locked.values()):
-            entries = self._entries.filter(job__in=list(limits))
+                raise MissingWaitingLinesError([needed[pk] for pk in missing])
+        self._candidate_job_count = len(limits)
+        if any(line.has_waiting_jobs for line in self._locked_lines_by_id.values()):
+            entries = self._entry_queryset.filter(job__in=list(limits))
             for pk, job, line in entries.values_list("pk", "job", "line"):
-                self._entry_ids[job][line] = pk
+                self._entry_ids_by_job[job][line] = pk
         return contended
 
-    def load(self, locked: Iterable[WaitingLine]) -> None:
+    def load_locked_lines(self, locked: Iterable[WaitingLine]) -> None:
         """Load WaitingLine rows that this transaction has locked, and read the database's clock."""
-        # Read the clock while holding the locks, so that a line's starts are recorded
-        # in chronological order.
-        self._now = to_micros(db.database_now(self._rows.db))
+        # Read the clock while holding the locks, so that the job starts of a rate limit
+        # are recorded in chronological order.
+        self._now_micros = datetime_to_micros(db.database_now(self._job_queryset.db))
         for row in locked:
             if row.wake_at is not None and row.wake_at <= self.now:
-                self._lines_to_advance.add(row.pk)
+                self._line_ids_to_check.add(row.pk)
             window = (
-                None if row.per is None else RateWindow(row.starts, row.per, self._now)
+                None
+                if row.per is None
+                else RateWindow(row.starts, row.per, self._now_micros)
             )
-            has_jobs, used_at = row.wake_at is not None, to_micros(row.used_at)
-            self._locked[row.pk] = _LockedLine(
+            has_jobs, used_at = row.wake_at is not None, datetime_to_micros(row.used_at)
+            self._locked_lines_by_id[row.pk] = _WaitingLineState(
                 row.pk, row.key, row.per, window, set(row.shared), has_jobs, used_at
             )
 
-    def has_locked_all(self, limits: list[Limit]) -> bool:
-        """Return whether this transaction has locked the lines of all these limits."""
-        return all(limit.line in self._locked for limit in limits)
+    def has_locked_all_limits(self, limits: list[Limit]) -> bool:
+        """Return whether this transaction has locked the WaitingLine rows of all these limits."""
+        return all(
+            limit.waiting_line_id in self._locked_lines_by_id for limit in limits
+        )
 
     def get_blocking_limit(
-        self, job: db.ClaimedRow, limits: list[Limit], in_order: bool
+        self, job: db.ClaimedJobRow, limits: list[Limit], in_order: bool
     ) -> Limit | None:
         """Return the limit that delays the job the longest, or None if the job may start now.
 
-        If `in_order` is true, capacity is reserved for the jobs that are ahead of it in
-        a line.
+        If `in_order` is true, the job may not use capacity that earlier waiting jobs
+        need.
         """
         available_times = [
-            (self._available_at(self._locked[limit.line], limit.limit), limit)
+            (
+                self._get_next_start_time(
+                    self._locked_lines_by_id[limit.waiting_line_id], limit.limit
+                ),
+                limit,
+            )
             for limit in limits
         ]
         available_at, slowest_limit = max(available_times, key=lambda pair: pair[0])
-        if available_at > self._now:
+        if available_at > self._now_micros:
             return slowest_limit
-        sort_key = self._sort_key(job.priority, job.run_at, job.id)
+        sort_key = self._get_job_sort_key(job.priority, job.run_at, job.id)
         for limit in limits if in_order else ():
-            line = self._locked[limit.line]
-            front = self._get_front_entries(line, job.queue).values()
+            line = self._locked_lines_by_id[limit.waiting_line_id]
+            front = self._get_first_entries(line, job.queue).values()
             limits_ahead = [
                 entry.limit
                 for entry in front
                 if entry[:3] < sort_key and entry.job != job.id
             ]
-            if self._count_startable(line, [*limits_ahead, limit.limit]) <= len(
+            if self._count_startable_jobs(line, [*limits_ahead, limit.limit]) <= len(
                 limits_ahead
             ):
                 return limit
         return None
 
-    def record_start(self, job: db.ClaimedRow, limits: list[Limit]) -> None:
-        """Count the job's start against its limits, and remove it from their lines."""
+    def record_job_start(self, job: db.ClaimedJobRow, limits: list[Limit]) -> None:
+        """Count the job's start against each of its limits, and remove it from their
+        waiting lines.
+        """
         for limit in limits:
-            line = self._locked[limit.line]
-            self._remove_entry(line, job)
-            self._lines_to_advance.add(line.pk)
-            line.used_at = self._now
-            if line.window is not None:
-                line.window.add_start()
+            line = self._locked_lines_by_id[limit.waiting_line_id]
+            self._remove_job_from_line(line, job)
+            self._line_ids_to_check.add(line.pk)
+            line.used_at = self._now_micros
+            if line.rate_window is not None:
+                line.rate_window.record_job_start()
 
     def add_waiting_job(
-        self, job: db.ClaimedRow, limits: list[Limit], blocking_limit: Limit
+        self, job: db.ClaimedJobRow, limits: list[Limit], blocking_limit: Limit
     ) -> None:
         """Add the job to the waiting line of the limit that blocks it."""
-        self._jobs_to_block.append(job.id)
-        self.has_moved_jobs = True
-        needed = {limit.line for limit in limits}
-        rank, due, _ = self._sort_key(job.priority, job.run_at, job.id)
+        self._job_ids_to_block.append(job.id)
+        self.has_blocked_or_woken_jobs = True
+        needed = {limit.waiting_line_id for limit in limits}
+        rank, due, _ = self._get_job_sort_key(job.priority, job.run_at, job.id)
         for limit in limits:
-            line = self._locked[limit.line]
-            had_entry = self._remove_entry(line, job)
-            # The job keeps its entry in another line if all jobs in that line also need
-            # the blocking limit. Otherwise they would all follow it from line to line,
-            # and move back after each start.
+            line = self._locked_lines_by_id[limit.waiting_line_id]
+            had_entry = self._remove_job_from_line(line, job)
+            # A job may keep its place in the line of a limit that doesn't block it, if
+            # every job in that line also has the blocking limit. Otherwise all of them
+            # would move to the other line one by one, and move back after each start.
             if limit != blocking_limit and not (
-                had_entry and blocking_limit.line in line.shared
+                had_entry and blocking_limit.waiting_line_id in line.common_limit_ids
             ):
-                line.moved_count += had_entry
+                line.moved_job_count += had_entry
                 continue
-            if not line.has_jobs:
-                line.has_jobs, line.shared, line.used_at = True, needed, self._now
-            line.shared = line.shared & needed
-            entry = self._entries.model(
+            if not line.has_waiting_jobs:
+                line.has_waiting_jobs, line.common_limit_ids, line.used_at = (
+                    True,
+                    needed,
+                    self._now_micros,
+                )
+            line.common_limit_ids = line.common_limit_ids & needed
+            entry = self._entry_queryset.model(
                 line=line.pk,
                 queue=job.queue,
                 rank=rank,
                 due=due,
                 job=job.id,
                 limit=limit.limit,
-                awaits=blocking_limit.line,
+                awaits=blocking_limit.waiting_line_id,
             )
             self._entries_to_create.append(entry)
-            self._lines_to_advance.add(line.pk)
+            self._line_ids_to_check.add(line.pk)
 
     def save(self) -> None:
-        """Write the pending changes to the database, and advance the lines."""
-        self._delete_entries(self._entries_to_delete)
-        self._entries.bulk_create(self._entries_to_create, batch_size=FRONT_SIZE)
-        if self._jobs_to_block:
-            waiting = db.with_ids(
-                self._rows, self._jobs_to_block, status=Status.PENDING
+        """Write the pending changes to the database, and wake the waiting jobs that may
+        now start.
+        """
+        self._delete_entries(self._entry_ids_to_delete)
+        self._entry_queryset.bulk_create(
+            self._entries_to_create, batch_size=MAX_WOKEN_JOBS
+        )
+        if self._job_ids_to_block:
+            waiting = db.filter_by_ids(
+                self._job_queryset, self._job_ids_to_block, status=Status.PENDING
             )
-            waiting.update(blocked=Blocked.AWAITS_TURN)
-        for line in self._locked.values():
-            # Always advance the line of a concurrency key. A run that has just freed a
-            # slot may have found the line locked, and so could not mark it as due.
-            may_have_free_slot = line.has_jobs and line.window is None
-            if line.pk not in self._lines_to_advance and not may_have_free_slot:
+            waiting.update(blocked=Blocked.AWAITS_TURN_IN_LINE)
+        for line in self._locked_lines_by_id.values():
+            # Always check the line of a concurrency key for jobs to wake. A job that
+            # has just freed a slot can't mark the line as due while this transaction
+            # has it locked.
+            may_have_free_slot = line.has_waiting_jobs and line.rate_window is None
+            if line.pk not in self._line_ids_to_check and not may_have_free_slot:
                 continue
             times = []
             for front, queue in (
-                self._front_entries_per_queue(line) if line.has_jobs else ()
+                self._iter_first_entries_per_queue(line)
+                if line.has_waiting_jobs
+                else ()
             ):
-                wake_at, any_woken = self._advance(line, front, queue)
+                wake_at, any_woken = self._wake_startable_jobs(line, front, queue)
                 times.append(wake_at)
-                self.has_moved_jobs |= any_woken
-            if times and line.window is None:
-                self.awaited_keys[line.key] = self._slots_in_use(line.key)
-            retention = round((line.per or 0) * SECOND) + _RETENTION_MICROS
-            db.with_ids(lines_queryset(self._rows), [line.pk]).update(
-                starts=line.window.stored if line.window else [],
-                shared=sorted(line.shared),
-                wake_at=to_datetime(min(times)) if times else None,
-                used_at=to_datetime(line.used_at),
-                kept_until=to_datetime(line.used_at + retention),
+                self.has_blocked_or_woken_jobs |= any_woken
+            if times and line.rate_window is None:
+                self.used_slots_by_key[line.key] = self._count_used_slots(line.key)
+            retention = (
+                round((line.per or 0) * MICROS_PER_SECOND)
+                + _EMPTY_LINE_RETENTION_MICROS
+            )
+            db.filter_by_ids(
+                waiting_lines_queryset(self._job_queryset), [line.pk]
+            ).update(
+                starts=line.rate_window.starts_to_save if line.rate_window else [],
+                shared=sorted(line.common_limit_ids),
+                wake_at=micros_to_datetime(min(times)) if times else None,
+                used_at=micros_to_datetime(line.used_at),
+                kept_until=micros_to_datetime(line.used_at + retention),
             )
 
-    def _advance(
-        self, line: _LockedLine, front: list[_LineEntry], queue: str
+    def _wake_startable_jobs(
+        self, line: _WaitingLineState, front: list[_WaitingJobEntry], queue: str
     ) -> tuple[int, bool]:
-        """Wake as many of one queue's first jobs in the line as the limit allows.
+        """Wake as many of a queue's first jobs in the waiting line as the limit allows.
 
-        Return when to advance the line again, and whether any job was woken.
+        Return when to check the line again, and whether any job was woken.
         """
-        capacity = self._count_startable(line, [entry.limit for entry in front])
-        # If jobs have just moved to other lines, the next ones will probably move too.
-        # Wake extra jobs, so that a job behind thousands of them reaches the front
-        # quickly.
-        candidates = front[: capacity + 2 * line.moved_count] if capacity else []
-        blocked, stale = self._find_blocked_and_stale(
+        capacity = self._count_startable_jobs(line, [entry.limit for entry in front])
+        # If jobs have just moved to the waiting line of another limit, the next ones
+        # will probably move too. Wake extra jobs, so that a job behind thousands of
+        # them reaches the front quickly.
+        candidates = front[: capacity + 2 * line.moved_job_count] if capacity else []
+        blocked, stale = self._find_blocked_and_stale_job_ids(
             line, front[: len(candidates) + 1], queue
         )
         if stale:
-            blocked, stale = self._find_blocked_and_stale(line, front, queue)
+            blocked, stale = self._find_blocked_and_stale_job_ids(line, front, queue)
         to_wake = {entry.job for entry in candidates if entry.awaits == line.pk} | stale
-        woken = _wake_jobs(self._rows, to_wake & blocked)
-        # A job that stays blocked because its row is locked must keep its entry, or
-        # nothing would wake it later.
+        woken = _wake_jobs(self._job_queryset, to_wake & blocked)
+        # A job that couldn't be woken because its row is locked must stay in the
+        # waiting line, or nothing would wake it later.
         dropped_ids = stale - (blocked - woken)
-        dropped_ids |= {entry.job for entry in front if entry.awaits not in line.shared}
+        dropped_ids |= {
+            entry.job for entry in front if entry.awaits not in line.common_limit_ids
+        }
         self._delete_entries([entry.pk for entry in front if entry.job in dropped_ids])
         if woken:
-            line.used_at = max(line.used_at, self._now)
+            line.used_at = max(line.used_at, self._now_micros)
         if dropped_ids:
-            return self._now, bool(woken)
-        times = [self._next_poll_at(line)] if capacity or stale else []
+            return self._now_micros, bool(woken)
+        times = [self._get_next_poll_time(line)] if capacity or stale else []
         if capacity < len(front):
-            times.append(self._available_at(line, front[capacity].limit - capacity))
-            # Cancelling, changing or deleting the first job doesn't update the line. So
-            # poll the line whenever a job further back could start under its own,
-            # higher limit. The limits of jobs beyond the first FRONT_SIZE entries are
-            # unknown, so assume the maximum.
+            times.append(
+                self._get_next_start_time(line, front[capacity].limit - capacity)
+            )
+            # A job further back may have a higher limit than the first job. It can
+            # start if the first job is cancelled, changed or deleted, which doesn't
+            # update the line. So poll the line whenever the highest limit has capacity.
+            # If not all entries were read, assume the highest possible limit.
             highest = (
                 max(entry.limit for entry in front)
-                if len(front) < FRONT_SIZE
+                if len(front) < MAX_WOKEN_JOBS
                 else MAX_INTEGER
             )
             times.append(
-                max(self._available_at(line, highest), self._next_poll_at(line))
+                max(
+                    self._get_next_start_time(line, highest),
+                    self._get_next_poll_time(line),
+                )
             )
         return min(times), bool(woken)
 
-    def _find_blocked_and_stale(
-        self, line: _LockedLine, entries: list[_LineEntry], queue: str
+    def _find_blocked_and_stale_job_ids(
+        self, line: _WaitingLineState, entries: list[_WaitingJobEntry], queue: str
     ) -> tuple[set[int], set[int]]:
-        """Return the ids of these entries' jobs that are blocked, and of those with a
-        stale entry.
+        """Return two sets of job ids: jobs that are still blocked, and jobs whose entry
+        is outdated.
+
+        An entry in the waiting line is outdated if its job is no longer pending, has
+        expired, or has a different queue, priority, due time or limit.
         """
         by_job = {entry.job: entry for entry in entries}
         waiting = {
             "status": Status.PENDING,
-            "blocked__in": [Blocked.NO_BUT_LIMITED, Blocked.AWAITS_TURN],
+            "blocked__in": [
+                Blocked.NOT_BLOCKED_WITH_LIMITS,
+                Blocked.AWAITS_TURN_IN_LINE,
+            ],
         }
-        jobs = db.with_ids(self._rows, by_job, **waiting).order_by()
+        jobs = db.filter_by_ids(self._job_queryset, by_job, **waiting).order_by()
         expired = Q(started_at__isnull=True, expires_at__lte=db.DatabaseNow())
         blocked, stale = set(), set(by_job)
         for job in jobs.annotate(
-            due=db.SortableTime("run_at"), expired=expired
+            due=db.SortableTimestamp("run_at"), expired=expired
         ).values_list(
             "pk", "blocked", "queue", "priority", "due", "limits", "expired", named=True
         ):
             entry = by_job[job.pk]
-            if job.blocked == Blocked.AWAITS_TURN:
+            if job.blocked == Blocked.AWAITS_TURN_IN_LINE:
                 blocked.add(job.pk)
             if (
                 job.queue == queue
                 and not job.expired
-                and self._sort_key(job.priority, job.due, job.pk) == entry[:3]
+                and self._get_job_sort_key(job.priority, job.due, job.pk) == entry[:3]
                 and Limit(line.key, entry.limit, line.per) in parse_limits(job.limits)
             ):
                 stale.remove(job.pk)
         return blocked, stale
 
-    def _count_startable(self, line: _LockedLine, limits: list[int]) -> int:
-        """Return how many of the jobs with these limits may start now, taken in order."""
-        for jobs_ahead, limit in enumerate(limits[:FRONT_SIZE]):
-            if self._available_at(line, limit - jobs_ahead) > self._now:
+    def _count_startable_jobs(self, line: _WaitingLineState, limits: list[int]) -> int:
+        """Return how many waiting jobs may start now. `limits` has each job's limit, in order."""
+        for jobs_ahead, limit in enumerate(limits[:MAX_WOKEN_JOBS]):
+            if self._get_next_start_time(line, limit - jobs_ahead) > self._now_micros:
                 return jobs_ahead
-        return min(len(limits), FRONT_SIZE)
+        return min(len(limits), MAX_WOKEN_JOBS)
 
-    def _available_at(self, line: _LockedLine, limit: int) -> int:
-        """Return when `limit` next allows a start, or the next poll time if that is unknown."""
-        if line.window is not None and limit > 0:
-            return line.window.next_start_at(limit)
-        if line.window is None and self._slots_in_use(line.key) < limit:
-            return self._now
-        return self._next_poll_at(line)
+    def _get_next_start_time(self, line: _WaitingLineState, limit: int) -> int:
+        """Return the time at which `limit` allows another job to start.
 
-    def _next_poll_at(self, line: _LockedLine) -> int:
-        """Return when to poll the line next. The interval grows while the line is idle."""
-        idle_time = self._now - line.used_at
-        return self._now + min(max(idle_time, MIN_POLL_INTERVAL), MAX_POLL_INTERVAL)
-
-    def _get_front_entries(
-        self, line: _LockedLine, queue: str
-    ) -> dict[int, _LineEntry]:
-        """Return a queue's first entries in the line, by job id.
-
-        Extra entries are read, so that FRONT_SIZE remain even if all of the claim's
-        jobs leave.
+        If that is unknown, as for a concurrency key without a free slot, return the
+        time of the next poll.
         """
-        if line.has_jobs and queue not in line.front_entries:
+        if line.rate_window is not None and limit > 0:
+            return line.rate_window.get_next_start_time(limit)
+        if line.rate_window is None and self._count_used_slots(line.key) < limit:
+            return self._now_micros
+        return self._get_next_poll_time(line)
+
+    def _get_next_poll_time(self, line: _WaitingLineState) -> int:
+        """Return when to check the waiting line again. The interval grows while the
+        line is idle.
+        """
+        idle_time = self._now_micros - line.used_at
+        return self._now_micros + min(
+            max(idle_time, MIN_POLL_INTERVAL), MAX_POLL_INTERVAL
+        )
+
+    def _get_first_entries(
+        self, line: _WaitingLineState, queue: str
+    ) -> dict[int, _WaitingJobEntry]:
+        """Return a queue's first entries in the waiting line, by job id.
+
+        Extra entries are read, so that MAX_WOKEN_JOBS remain even if all jobs that are
+        being claimed leave the line.
+        """
+        if line.has_waiting_jobs and queue not in line.first_entries_by_queue:
             entries = self._read_entries(
-                line, FRONT_SIZE + self._batch_size, queue=queue
+                line, MAX_WOKEN_JOBS + self._candidate_job_count, queue=queue
             )
-            removed_ids = set(self._entries_to_delete)
-            line.front_entries[queue] = {
+            removed_ids = set(self._entry_ids_to_delete)
+            line.first_entries_by_queue[queue] = {
                 entry.job: entry for _, entry in entries if entry.pk not in removed_ids
             }
-        return line.front_entries.get(queue, {})
+        return line.first_entries_by_queue.get(queue, {})
 
-    def _front_entries_per_queue(
-        self, line: _LockedLine
-    ) -> Iterator[tuple[list[_LineEntry], str]]:
-        """Yield (first entries, queue) for each queue that has jobs in the line.
+    def _iter_first_entries_per_queue(
+        self, line: _WaitingLineState
+    ) -> Iterator[tuple[list[_WaitingJobEntry], str]]:
+        """Yield (first entries, queue) for each queue that has jobs in the waiting line.
 
-        Each queue is advanced separately, because not every worker serves every queue.
+        Jobs are woken separately for each queue, because not every worker serves every
+        queue.
         """
         queue = ""
-        while entries := self._read_entries(line, FRONT_SIZE, queue__gt=queue):
+        while entries := self._read_entries(line, MAX_WOKEN_JOBS, queue__gt=queue):
             queue = entries[0][0]
             yield [entry for name, entry in entries if name == queue], queue
-            if len(entries) < FRONT_SIZE and entries[-1][0] == queue:
+            if len(entries) < MAX_WOKEN_JOBS and entries[-1][0] == queue:
                 return
 
     def _read_entries(
-        self, line: _LockedLine, limit: int, **queues: str
-    ) -> list[tuple[str, _LineEntry]]:
-        """Return up to `limit` (queue, entry) pairs from the front of the line."""
-        entries = self._entries.filter(line=line.pk, **queues)
-        entries = entries.order_by(*ENTRY_ORDERING)
-        entries = db.force_index(entries, ENTRY_INDEX)
-        values = list(entries.values_list("queue", *_LineEntry._fields)[:limit])
-        return [(queue, _LineEntry(*entry)) for queue, *entry in values]
+        self, line: _WaitingLineState, limit: int, **queues: str
+    ) -> list[tuple[str, _WaitingJobEntry]]:
+        """Return the first entries of the waiting line, as up to `limit` (queue, entry) pairs."""
+        entries = self._entry_queryset.filter(line=line.pk, **queues)
+        entries = entries.order_by(*WAITING_JOB_ORDERING)
+        entries = db.force_index(entries, WAITING_JOB_INDEX_NAME)
+        values = list(entries.values_list("queue", *_WaitingJobEntry._fields)[:limit])
+        return [(queue, _WaitingJobEntry(*entry)) for queue, *entry in values]
 
-    def _remove_entry(self, line: _LockedLine, job: db.ClaimedRow) -> bool:
-        """Remove the job's entry from the line, and return whether it had one."""
-        pk = self._entry_ids[job.id].pop(line.pk, None)
+    def _remove_job_from_line(
+        self, line: _WaitingLineState, job: db.ClaimedJobRow
+    ) -> bool:
+        """Remove the job from the waiting line, and return whether it was in that line."""
+        pk = self._entry_ids_by_job[job.id].pop(line.pk, None)
         if pk is not None:
-            self._entries_to_delete.append(pk)
-            self._lines_to_advance.add(line.pk)
-            line.front_entries.get(job.queue, {}).pop(job.id, None)
+            self._entry_ids_to_delete.append(pk)
+            self._line_ids_to_check.add(line.pk)
+            line.first_entries_by_queue.get(job.queue, {}).pop(job.id, None)
         return pk is not None
 
     def _delete_entries(self, entries: list[int]) -> None:
         if entries:
-            db.delete_rows(db.with_ids(self._entries, entries))
+            db.delete_rows(db.filter_by_ids(self._entry_queryset, entries))
 
-    def _sort_key(
+    def _get_job_sort_key(
         self, priority: int, run_at: float | datetime | str, pk: int
     ) -> tuple[int, int, int]:
-        """Return a job's sort key within a line. `run_at` is a value from db.SortableTime."""
+        """Return the key that sorts a job within a waiting line. `run_at` is a raw column value."""
         if isinstance(run_at, int | float):
-            return claim_sort_key(priority, round(run_at * SECOND), pk)
-        connection = connections[self._rows.db]
+            return claim_sort_key(priority, round(run_at * MICROS_PER_SECOND), pk)
+        connection = connections[self._job_queryset.db]
         return claim_sort_key(
-            priority, to_micros(db.parse_db_datetime(run_at, connection)), pk
+            priority, datetime_to_micros(db.parse_db_datetime(run_at, connection)), pk
         )
 
 
@@ -448,111 +516,141 @@ def _wake_jobs(rows: QuerySet[Job], ids: set[int]) -> set[int]:
     """Unblock these waiting jobs, skipping locked rows. Return the ids that were unblocked."""
 
     def wake_unlocked(jobs: QuerySet[Job]) -> list[int]:
-        locked_ids = db.lock_available(jobs.values_list("pk", flat=True))
-        db.with_ids(rows, locked_ids, status=Status.PENDING).update(
-            blocked=Blocked.NO_BUT_LIMITED, unblocked_at=db.DatabaseNow()
+        locked_ids = db.lock_available_rows(jobs.values_list("pk", flat=True))
+        db.filter_by_ids(rows, locked_ids, status=Status.PENDING).update(
+            blocked=Blocked.NOT_BLOCKED_WITH_LIMITS, unblocked_at=db.DatabaseNow()
         )
         return locked_ids
 
     if not ids:
         return set()
-    blocked = db.with_ids(rows, ids, blocked=Blocked.AWAITS_TURN).order_by("pk")
-    return set().union(*db.change_with_row_fallback(blocked, wake_unlocked))
+    blocked = db.filter_by_ids(rows, ids, blocked=Blocked.AWAITS_TURN_IN_LINE).order_by(
+        "pk"
+    )
+    return set().union(*db.update_in_bulk_or_one_by_one(blocked, wake_unlocked))
 
 
-def advance_due_lines(rows: QuerySet[Job]) -> bool:
-    """Advance a batch of due waiting lines. Return False if none is due, or all are locked."""
+def wake_jobs_in_waiting_lines(rows: QuerySet[Job]) -> bool:
+    """Wake jobs in a batch of the waiting lines whose `wake_at` time has passed.
+
+    Return False if there are no such lines, or if all of them are locked.
+    """
     in_use: dict[str, int] = {}
-    lines = LockedLines(rows, in_use.__getitem__)
-    due = lines_queryset(rows).filter(wake_at__lte=db.DatabaseNow()).order_by("wake_at")
-    # Find the lines without locking them. Then lock them by primary key, in the same
-    # way as claims.
-    ids = list(due.values_list("pk", flat=True)[: 25 * _ADVANCE_BATCH_SIZE])
+    lines = LockedWaitingLines(rows, in_use.__getitem__)
+    due = (
+        waiting_lines_queryset(rows)
+        .filter(wake_at__lte=db.DatabaseNow())
+        .order_by("wake_at")
+    )
+    # Find the due waiting lines without locking them. Then lock them by primary key, as claims do.
+    ids = list(due.values_list("pk", flat=True)[: 25 * _WAITING_LINE_BATCH_SIZE])
     with db.write_transaction(rows):
         locked_lines: list[WaitingLine] = []
         while ids and not locked_lines:
-            batch = db.with_ids(
-                lines_queryset(rows),
-                ids[:_ADVANCE_BATCH_SIZE],
+            batch = db.filter_by_ids(
+                waiting_lines_queryset(rows),
+                ids[:_WAITING_LINE_BATCH_SIZE],
                 wake_at__lte=db.DatabaseNow(),
             )
             locked_lines, ids = (
-                db.lock_available(batch.order_by("pk")),
-                ids[_ADVANCE_BATCH_SIZE:],
+                db.lock_available_rows(batch.order_by("pk")),
+                ids[_WAITING_LINE_BATCH_SIZE:],
             )
         if not locked_lines:
             return False
         for row in locked_lines:
             if row.per is None:
-                in_use[row.key] = len(slots.get_holder_ids(rows, row.key))
-        lines.load(locked_lines)
+                in_use[row.key] = len(slots.get_job_ids_holding_slots(rows, row.key))
+        lines.load_locked_lines(locked_lines)
         lines.save()
-    report_freed_slots(rows, lines.awaited_keys)
+    request_wake_for_freed_slots(rows, lines.used_slots_by_key)
     return True
 
 
-def report_freed_slots(rows: QuerySet[Job], in_use: dict[str, int]) -> None:
-    """Mark the lines of these concurrency keys as due if a slot has been freed.
+def request_wake_for_freed_slots(rows: QuerySet[Job], in_use: dict[str, int]) -> None:
+    """Request a wake-up for each concurrency key that had a slot freed during the transaction.
 
     `in_use` has the number of occupied slots that the transaction saw for each key.
-    Call this after the commit. A run that ended before the commit either did not see
-    the waiting jobs or found the line locked.
+    Call this after the commit. A job that finished before the commit could not request
+    the wake-up itself: it either didn't see the waiting jobs or found their waiting
+    line locked.
     """
     with slots.ignore_database_errors():
         freed = [
-            key for key in in_use if len(slots.get_holder_ids(rows, key)) < in_use[key]
+            key
+            for key in in_use
+            if len(slots.get_job_ids_holding_slots(rows, key)) < in_use[key]
         ]
         if freed:
-            slots.make_lines_due(rows, freed)
+            slots.mark_waiting_lines_as_due(rows, freed)
 
 
-def create_lines(rows: QuerySet[Job], limits: list[Limit]) -> None:
+def create_waiting_lines(rows: QuerySet[Job], limits: list[Limit]) -> None:
     """Create the WaitingLine rows for these limits, ignoring any that already exist."""
-    table = lines_queryset(rows)
+    table = waiting_lines_queryset(rows)
     times = {
         "used_at": db.DatabaseNow(),
-        "kept_until": db.DatabaseNow(_RETENTION_MICROS / SECOND),
+        "kept_until": db.DatabaseNow(_EMPTY_LINE_RETENTION_MICROS / MICROS_PER_SECOND),
     }
     new_lines = [
-        table.model(pk=limit.line, key=limit.key, per=limit.per, **times)
-        for limit in sorted(limits, key=lambda limit: limit.line)
+        table.model(pk=limit.waiting_line_id, key=limit.key, per=limit.per, **times)
+        for limit in sorted(limits, key=lambda limit: limit.waiting_line_id)
     ]
     create = partial(table.bulk_create, new_lines, ignore_conflicts=True)
-    db.retry_transient(rows.db, RETRY_SECONDS, create)
+    db.retry_transient(rows.db, TRANSIENT_RETRY_SECONDS, create)
 
 
-def get_exhausted_rates(
+def get_exhausted_rate_limits(
     rows: QuerySet[Job], limits: list[Limit]
 ) -> dict[Limit, datetime]:
-    """Map each rate limit that allows no start now to the time when it does. Takes no locks."""
-    rates = {limit.line: limit for limit in limits if limit.per is not None}
-    queryset = db.with_ids(lines_queryset(rows), rates).order_by("key", "per")
+    """Return the rate limits that are used up, each with the time when it next allows a start.
+
+    No locks are taken.
+    """
+    rates = {limit.waiting_line_id: limit for limit in limits if limit.per is not None}
+    queryset = db.filter_by_ids(waiting_lines_queryset(rows), rates).order_by(
+        "key", "per"
+    )
     exhausted = {}
-    for pk, starts, per, now in queryset.values_list("pk", "starts", "per", NOW):
-        available_at = to_datetime(
-            RateWindow(starts, per, to_micros(now)).next_start_at(rates[pk].limit)
+    for pk, starts, per, now in queryset.values_list(
+        "pk", "starts", "per", DATABASE_NOW
+    ):
+        available_at = micros_to_datetime(
+            RateWindow(starts, per, datetime_to_micros(now)).get_next_start_time(
+                rates[pk].limit
+            )
         )
         if available_at > now:
             exhausted[rates[pk]] = available_at
     return exhausted
 
 
-def prune(rows: QuerySet[Job]) -> int:
-    """Delete waiting lines that have no jobs and no recent starts, and return the count."""
-    table, removed = lines_queryset(rows), 0
+def prune_unused_waiting_lines(rows: QuerySet[Job]) -> int:
+    """Delete the waiting lines that are empty and have no recent job starts. Return
+    their number.
+    """
+    table, removed = waiting_lines_queryset(rows), 0
     unused = {"wake_at__isnull": True, "kept_until__lt": db.DatabaseNow()}
 
-    def remove(ids: list[int]) -> int:
+    def delete_if_unused(ids: list[int]) -> int:
         with db.write_transaction(rows):
-            still_unused = db.with_ids(table, ids, **unused).order_by("pk")
-            locked_ids = db.lock_available(still_unused.values_list("pk", flat=True))
-            return db.delete_rows(db.with_ids(table, locked_ids)) if locked_ids else 0
+            still_unused = db.filter_by_ids(table, ids, **unused).order_by("pk")
+            locked_ids = db.lock_available_rows(
+                still_unused.values_list("pk", flat=True)
+            )
+            return (
+                db.delete_rows(db.filter_by_ids(table, locked_ids)) if locked_ids else 0
+            )
 
     while True:
         ids = list(
             table.filter(**unused).values_list("pk", flat=True)[: slots.KEY_BATCH_SIZE]
         )
-        count = db.retry_transient(rows.db, RETRY_SECONDS, remove, ids) if ids else 0
+        count = (
+            db.retry_transient(rows.db, TRANSIENT_RETRY_SECONDS, delete_if_unused, ids)
+            if ids
+            else 0
+        )
         removed += count
         if count < slots.KEY_BATCH_SIZE:
             return removed

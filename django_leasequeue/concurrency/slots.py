@@ -1,8 +1,8 @@
 """Track which jobs hold the slots of a concurrency key, and wake jobs that wait for one.
 
-Each concurrency key has a Slots row that lists its holders, as pairs of a job id and
-the number of the claim that took the slot. A slot is free once that claim is no longer
-running or its lease has expired, so a crash can't leak a slot.
+Each concurrency key has a row in the Slots table. The row lists the jobs that hold a
+slot, each as a job id and the job's claim count when it took the slot. A slot is free
+once that run has ended or its lease has expired, so a crash can't leak a slot.
 
 A job that finds no free slot is marked as Blocked.AWAITS_SLOT, and claims skip it.
 Waking the job removes that mark. It doesn't reserve a slot: the next claim decides
@@ -26,57 +26,61 @@ from django.db.models.functions import Coalesce
 
 from django_leasequeue import db
 from django_leasequeue.claim_order import CLAIM_ORDER
-from django_leasequeue.concurrency import line_id
+from django_leasequeue.concurrency import get_waiting_line_id
 from django_leasequeue.states import Blocked, Status
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job, Slots
     from django_leasequeue.models.line import WaitingJob, WaitingLine
 
-# Seconds to retry a write after transient errors. This can be short, because
-# wake_stranded_jobs() soon makes up for a failed write.
-RETRY_SECONDS = 5.0
-# Seconds before wake_stranded_jobs() wakes another job for the same free slot. The
-# first job may not have started only because the workers are busy.
-_WAKE_AGAIN_SECONDS = 10.0
+# Seconds to retry a write after transient errors. This can be short, because a periodic
+# check soon wakes any jobs that a failed write has left blocked.
+TRANSIENT_RETRY_SECONDS = 5.0
+# Seconds before the periodic check wakes a second job for a slot that is still free.
+# The first job may only be waiting for a busy worker.
+_MIN_WAKE_INTERVAL_SECONDS = 10.0
 # Seconds for which a concurrency key must be unused before its row is deleted.
 _PRUNE_AFTER_SECONDS = 3600.0
-# Maximum number of keys per call of wake_stranded_jobs(), and per batch of prune().
+# Maximum number of concurrency keys that periodic maintenance handles in one batch.
 KEY_BATCH_SIZE = 500
 # How often to try to lock a row that another claim has locked, and the pause between tries.
 _LOCK_ATTEMPTS, _LOCK_PAUSE_SECONDS = 5, 0.003
-_LIMIT_OR_DEFAULT = Coalesce("concurrency_limit", Value(1))
-# The index of the jobs that wait for a slot, ordered by key, queue and claim order.
-AWAITS_SLOT_INDEX = "leasequeue_awaits_slot"
-# Only pending jobs may be blocked or woken, so each of these updates has this filter.
+_CONCURRENCY_LIMIT_OR_DEFAULT = Coalesce("concurrency_limit", Value(1))
+# The database index of the jobs that wait for a slot. It is ordered by key, by queue,
+# and then in the order in which jobs are claimed.
+AWAITS_SLOT_INDEX_NAME = "leasequeue_awaits_slot"
+# Every UPDATE that blocks or wakes jobs uses this filter, because it must only change
+# pending jobs.
 PENDING_FILTER = {"status": Status.PENDING}
-# The holder of a slot: a job's id, and the number of the claim that took the slot.
-Holder = tuple[int, int]
+# A job that holds a concurrency slot, as (job id, the job's claim count when it took the slot).
+SlotHolder = tuple[int, int]
 
 
-def get_holder_ids(rows: QuerySet[Job], key: str) -> list[int]:
+def get_job_ids_holding_slots(rows: QuerySet[Job], key: str) -> list[int]:
     """Return the ids of the jobs that currently hold a slot of the key. Takes no locks."""
     stored = list(
         slots_queryset(rows).filter(key=key).values_list("holders", flat=True)
     )
-    return sorted(pk for pk, _ in get_live_holders(rows, stored))
+    return sorted(pk for pk, _ in get_running_slot_holders(rows, stored))
 
 
-def get_live_holders(
+def get_running_slot_holders(
     rows: QuerySet[Job], stored: Iterable[object], *, locking: bool = False
-) -> set[Holder]:
-    """Return the stored holders whose claim is still running and whose lease hasn't expired.
+) -> set[SlotHolder]:
+    """Return the recorded slot holders that are still running and have an unexpired lease.
 
-    With `locking` (inside a transaction), rows whose lease appears to have expired are
-    locked, to make sure that no renewal is in progress. A row that can't be locked
-    counts as running.
+    `stored` contains values of the `holders` column. With `locking` (inside a
+    transaction), jobs whose lease appears to have expired are locked, to make sure that
+    no renewal is in progress. A job that can't be locked counts as running.
     """
     candidates = {
-        holder for stored_holders in stored for holder in parse_holders(stored_holders)
+        holder
+        for stored_holders in stored
+        for holder in parse_slot_holders(stored_holders)
     }
     if not candidates:
         return set()
-    running = db.with_ids(
+    running = db.filter_by_ids(
         rows, sorted({pk for pk, _ in candidates}), status=Status.RUNNING
     )
     running = running.annotate(past=Q(processing_until__lte=db.DatabaseNow()))
@@ -87,22 +91,24 @@ def get_live_holders(
             "status": Status.RUNNING,
             "processing_until__lte": db.DatabaseNow(),
         }
-        expired_jobs = db.with_ids(
+        expired_jobs = db.filter_by_ids(
             rows, sorted(expired_ids), **expired_filter
         ).order_by("pk")
-        expired_ids = set(db.lock_available(expired_jobs.values_list("pk", flat=True)))
+        expired_ids = set(
+            db.lock_available_rows(expired_jobs.values_list("pk", flat=True))
+        )
     return candidates & {
         (pk, claims) for pk, claims, _ in job_states if pk not in expired_ids
     }
 
 
-def parse_holders(stored: object) -> list[Holder]:
+def parse_slot_holders(stored: object) -> list[SlotHolder]:
     """Parse the `holders` column of a Slots row, ignoring invalid entries from manual edits."""
     pairs = stored if isinstance(stored, list) else []
-    return [(pair[0], pair[1]) for pair in pairs if _is_holder(pair)]
+    return [(pair[0], pair[1]) for pair in pairs if _is_valid_slot_holder(pair)]
 
 
-def _is_holder(pair: object) -> bool:
+def _is_valid_slot_holder(pair: object) -> bool:
     return (
         isinstance(pair, list)
         and len(pair) == 2
@@ -112,20 +118,22 @@ def _is_holder(pair: object) -> bool:
 
 def slots_queryset(rows: QuerySet[Job]) -> QuerySet[Slots]:
     """Return a queryset of all Slots rows in the same database as `rows`."""
-    return QuerySet(db.get_sibling_model(rows.model, "Slots"), using=rows.db)
+    return QuerySet(db.get_model_from_same_app(rows.model, "Slots"), using=rows.db)
 
 
-def lines_queryset(rows: QuerySet[Job]) -> QuerySet[WaitingLine]:
+def waiting_lines_queryset(rows: QuerySet[Job]) -> QuerySet[WaitingLine]:
     """Return a queryset of all WaitingLine rows in the same database as `rows`."""
-    return QuerySet(db.get_sibling_model(rows.model, "WaitingLine"), using=rows.db)
+    return QuerySet(
+        db.get_model_from_same_app(rows.model, "WaitingLine"), using=rows.db
+    )
 
 
-def line_entries_queryset(rows: QuerySet[Job]) -> QuerySet[WaitingJob]:
+def waiting_jobs_queryset(rows: QuerySet[Job]) -> QuerySet[WaitingJob]:
     """Return a queryset of all WaitingJob rows in the same database as `rows`."""
-    return QuerySet(db.get_sibling_model(rows.model, "WaitingJob"), using=rows.db)
+    return QuerySet(db.get_model_from_same_app(rows.model, "WaitingJob"), using=rows.db)
 
 
-def lock_attempts() -> Iterator[None]:
+def iter_lock_attempts() -> Iterator[None]:
     """Yield once per attempt to lock a contended row, with a short random pause in between."""
     for attempt in range(_LOCK_ATTEMPTS):
         if attempt:
@@ -133,16 +141,17 @@ def lock_attempts() -> Iterator[None]:
         yield
 
 
-def first_waiting_job(
+def first_waiting_job_subquery(
     rows: QuerySet[Job], column: str | Combinable, *, last: bool = False
 ) -> Subquery:
-    """Return a subquery for a column of the first job that waits for the outer query's `key`.
+    """Return a subquery for `column` of the first job that waits for a concurrency slot.
 
-    With `last`, use the last job instead. The ordering lists all columns of the index,
-    because MySQL would otherwise sort.
+    The concurrency key is the outer query's `key`. With `last`, use the last job
+    instead. The ordering lists all columns of the index, because MySQL would otherwise
+    sort.
     """
     waiting = rows.filter(blocked=Blocked.AWAITS_SLOT, concurrency_key=OuterRef("key"))
-    waiting = db.force_index(waiting, AWAITS_SLOT_INDEX)
+    waiting = db.force_index(waiting, AWAITS_SLOT_INDEX_NAME)
     ordered = waiting.order_by("blocked", "concurrency_key", "queue", *CLAIM_ORDER)
     return Subquery((ordered.reverse() if last else ordered).values_list(column)[:1])
 
@@ -150,7 +159,7 @@ def first_waiting_job(
 def create_slot_rows(
     rows: QuerySet[Job],
     keys: Collection[str],
-    holders: Mapping[str, list[Holder]] | None = None,
+    holders: Mapping[str, list[SlotHolder]] | None = None,
 ) -> None:
     """Create the Slots rows for these keys, ignoring any that already exist.
 
@@ -162,55 +171,61 @@ def create_slot_rows(
         for key in sorted(keys)
     ]
     create = partial(slots.bulk_create, new_rows, ignore_conflicts=True)
-    db.retry_transient(rows.db, RETRY_SECONDS, create)
+    db.retry_transient(rows.db, TRANSIENT_RETRY_SECONDS, create)
 
 
 # --- Waking jobs that wait for a slot
 
 
-def wake_waiting(rows: QuerySet[Job], counts: Mapping[str, int]) -> None:
-    """Wake waiting jobs after slots were freed. `counts` maps each key to its freed slots.
+def wake_waiting_jobs(rows: QuerySet[Job], counts: Mapping[str, int]) -> None:
+    """Wake waiting jobs after slots were freed. `counts` has the number of freed slots per key.
 
     Call this after the commit that freed the slots. A claim that blocks a job checks
-    again after its own commit, so at least one of the two transactions sees the other's
-    change.
+    for free slots after its own commit, so at least one of the two transactions sees
+    the other's change.
     """
     if counts:
         with ignore_database_errors():
-            db.retry_transient(rows.db, RETRY_SECONDS, _wake_by_key, rows, counts)
+            db.retry_transient(
+                rows.db,
+                TRANSIENT_RETRY_SECONDS,
+                _wake_jobs_per_concurrency_key,
+                rows,
+                counts,
+            )
 
 
-def wake_waiting_on_commit(rows: QuerySet[Job], counts: Mapping[str, int]) -> None:
-    """Call wake_waiting() once the current transaction, which frees these slots, has committed.
+def wake_waiting_jobs_on_commit(rows: QuerySet[Job], counts: Mapping[str, int]) -> None:
+    """Wake waiting jobs once the current transaction, which frees their slots, has committed.
 
-    If Django can't run on_commit() callbacks because autocommit is off,
-    wake_stranded_jobs() wakes the jobs later.
+    If autocommit is off, Django can't run on_commit() callbacks. A periodic check then
+    wakes the jobs later.
     """
     if counts:
-        db.on_commit(partial(wake_waiting, rows, counts), using=rows.db)
+        db.on_commit(partial(wake_waiting_jobs, rows, counts), using=rows.db)
 
 
 def ignore_database_errors() -> contextlib.AbstractContextManager[None]:
-    """Ignore database errors in the block. wake_stranded_jobs() makes up for its work later.
+    """Ignore database errors while waking jobs, since a periodic check will wake them later.
 
     The caller's earlier work is already committed, and must not appear to have failed.
     """
     return contextlib.suppress(Error)
 
 
-def wake_for_free_slots(
+def wake_jobs_for_free_slots(
     rows: QuerySet[Job], key_filter: Q, *, record_time: bool = False
 ) -> None:
-    """For each key that matches `key_filter`, wake as many waiting jobs as it has free slots.
+    """For each concurrency key that matches `key_filter`, wake one waiting job per free slot.
 
-    If `record_time` is true, store the time in `called_at`, so that
-    wake_stranded_jobs() skips these keys for a while.
+    If `record_time` is true, save the time of the wake-up, so that the periodic check
+    skips these keys for a while.
     """
     queryset = slots_queryset(rows).filter(key_filter).order_by()
     queryset = queryset.annotate(
-        limit=first_waiting_job(rows, _LIMIT_OR_DEFAULT),
-        first_queue=first_waiting_job(rows, "queue"),
-        last_queue=first_waiting_job(rows, "queue", last=True),
+        limit=first_waiting_job_subquery(rows, _CONCURRENCY_LIMIT_OR_DEFAULT),
+        first_queue=first_waiting_job_subquery(rows, "queue"),
+        last_queue=first_waiting_job_subquery(rows, "queue", last=True),
     )
     key_rows = list(
         queryset.values_list("key", "holders", "limit", "first_queue", "last_queue")
@@ -218,29 +233,41 @@ def wake_for_free_slots(
     with_waiters = [row for row in key_rows if row[2] is not None]
     if not with_waiters:
         return
-    live = get_live_holders(rows, [stored for _, stored, *_ in with_waiters])
+    live = get_running_slot_holders(rows, [stored for _, stored, *_ in with_waiters])
     counts = {}
     for key, stored, max_running, first_queue, last_queue in with_waiters:
         if first_queue != last_queue:
             # The first job may be in a queue that no worker serves, so use the highest
             # limit among the first jobs of all queues.
             max_running = max(
-                (limit for _, limit in _first_limit_per_queue(rows, key)), default=0
+                (limit for _, limit in _iter_concurrency_limit_per_queue(rows, key)),
+                default=0,
             )
-        free = max_running - len(live.intersection(parse_holders(stored)))
+        free = max_running - len(live.intersection(parse_slot_holders(stored)))
         if free > 0:
             counts[key] = free
     if counts and record_time:
         recorded_keys = db.retry_transient(
-            rows.db, RETRY_SECONDS, _record_wake_time, rows, key_filter, set(counts)
+            rows.db,
+            TRANSIENT_RETRY_SECONDS,
+            _record_wake_time,
+            rows,
+            key_filter,
+            set(counts),
         )
         counts = {key: counts[key] for key in recorded_keys}
     if counts:
-        db.retry_transient(rows.db, RETRY_SECONDS, _wake_by_key, rows, counts)
+        db.retry_transient(
+            rows.db,
+            TRANSIENT_RETRY_SECONDS,
+            _wake_jobs_per_concurrency_key,
+            rows,
+            counts,
+        )
 
 
 def _record_wake_time(rows: QuerySet[Job], key_filter: Q, keys: set[str]) -> set[str]:
-    """Set `called_at` of these keys to now, and return the keys that were updated.
+    """Record that jobs of these concurrency keys are woken now. Return the updated keys.
 
     Rows that a claim has locked are skipped, because its process may be frozen in
     mid-transaction.
@@ -248,7 +275,9 @@ def _record_wake_time(rows: QuerySet[Job], key_filter: Q, keys: set[str]) -> set
     slots = slots_queryset(rows)
     with db.write_transaction(rows):
         queryset = slots.filter(key_filter, key__in=sorted(keys)).order_by("key")
-        locked_keys = set(db.lock_available(queryset.values_list("key", flat=True)))
+        locked_keys = set(
+            db.lock_available_rows(queryset.values_list("key", flat=True))
+        )
         if locked_keys:
             with db.force_index_in_writes(slots):
                 slots.filter(key__in=sorted(locked_keys)).update(
@@ -257,23 +286,31 @@ def _record_wake_time(rows: QuerySet[Job], key_filter: Q, keys: set[str]) -> set
     return locked_keys
 
 
-def _wake_by_key(rows: QuerySet[Job], counts: Mapping[str, int]) -> None:
-    """Wake `counts[key]` jobs per key in each queue, as not every worker serves every queue."""
+def _wake_jobs_per_concurrency_key(
+    rows: QuerySet[Job], counts: Mapping[str, int]
+) -> None:
+    """Wake up to `counts[key]` waiting jobs for each concurrency key.
+
+    That many jobs are woken in each queue, because not every worker serves every queue.
+    """
     queryset = slots_queryset(rows).filter(key__in=sorted(counts)).order_by()
-    lines = db.with_ids(
-        lines_queryset(rows), map(line_id, counts), wake_at__isnull=False, per=None
+    lines = db.filter_by_ids(
+        waiting_lines_queryset(rows),
+        map(get_waiting_line_id, counts),
+        wake_at__isnull=False,
+        per=None,
     )
     queryset = queryset.annotate(
         in_lines=Exists(lines),
-        head=first_waiting_job(rows, "pk"),
-        first_queue=first_waiting_job(rows, "queue"),
-        last_queue=first_waiting_job(rows, "queue", last=True),
+        head=first_waiting_job_subquery(rows, "pk"),
+        first_queue=first_waiting_job_subquery(rows, "queue"),
+        last_queue=first_waiting_job_subquery(rows, "queue", last=True),
     )
     key_rows = list(
         queryset.values_list("key", "head", "first_queue", "last_queue", "in_lines")
     )
     if any(in_lines for *_, in_lines in key_rows):
-        make_lines_due(rows, counts)
+        mark_waiting_lines_as_due(rows, counts)
     per_queue_keys: set[str] = set()
     key_by_first_job: dict[int, str] = {}
     for key, head, first_queue, last_queue, _ in key_rows:
@@ -283,47 +320,53 @@ def _wake_by_key(rows: QuerySet[Job], counts: Mapping[str, int]) -> None:
             per_queue_keys.add(key)
     if key_by_first_job:
         woken_ids = wake_jobs(rows, list(key_by_first_job))
-        # If the first job of a key is locked, wake another job of that key instead.
+        # If a key's first waiting job couldn't be woken because it is locked, wake another one.
         per_queue_keys |= {
             key for head, key in key_by_first_job.items() if head not in woken_ids
         }
     for key in sorted(per_queue_keys):
-        _wake_in_each_queue(rows, key, counts[key])
+        _wake_jobs_in_each_queue(rows, key, counts[key])
 
 
-def make_lines_due(rows: QuerySet[Job], keys: Iterable[str]) -> None:
-    """Make the next claim advance the waiting lines of these concurrency keys.
+def mark_waiting_lines_as_due(rows: QuerySet[Job], keys: Iterable[str]) -> None:
+    """Make the next claim wake the jobs in the waiting lines of these concurrency keys.
 
     A locked line is skipped. The claim that has locked it checks for freed slots after
-    its commit; see lines.report_freed_slots().
+    its commit; see lines.request_wake_for_freed_slots().
     """
-    lines = lines_queryset(rows)
-    awaited = db.with_ids(lines, map(line_id, keys), wake_at__isnull=False)
+    lines = waiting_lines_queryset(rows)
+    awaited = db.filter_by_ids(
+        lines, map(get_waiting_line_id, keys), wake_at__isnull=False
+    )
     with db.write_transaction(rows):
-        locked_ids = db.lock_available(
+        locked_ids = db.lock_available_rows(
             awaited.order_by("pk").values_list("pk", flat=True)
         )
-        if db.with_ids(lines, locked_ids).update(wake_at=db.DatabaseNow()):
+        if db.filter_by_ids(lines, locked_ids).update(wake_at=db.DatabaseNow()):
             db.notify_workers(rows.db, rows.model._meta.db_table)
 
 
-def _wake_in_each_queue(rows: QuerySet[Job], key: str, count: int) -> None:
+def _wake_jobs_in_each_queue(rows: QuerySet[Job], key: str, count: int) -> None:
     waiting = rows.filter(blocked=Blocked.AWAITS_SLOT, concurrency_key=key)
-    for queue, _ in _first_limit_per_queue(rows, key):
+    for queue, _ in _iter_concurrency_limit_per_queue(rows, key):
         in_queue = waiting.filter(queue=queue).order_by(*CLAIM_ORDER)
-        db.change_with_row_fallback(
-            in_queue, partial(_wake_unlocked, rows, AWAITS_SLOT_INDEX), count
+        db.update_in_bulk_or_one_by_one(
+            in_queue, partial(_wake_unlocked_jobs, rows, AWAITS_SLOT_INDEX_NAME), count
         )
 
 
-def _first_limit_per_queue(rows: QuerySet[Job], key: str) -> Iterator[tuple[str, int]]:
-    """Yield (queue, limit of its first job) for each queue in which jobs wait for the key."""
+def _iter_concurrency_limit_per_queue(
+    rows: QuerySet[Job], key: str
+) -> Iterator[tuple[str, int]]:
+    """For each queue with jobs that wait for the key, yield (queue, its first job's limit)."""
     waiting = rows.filter(blocked=Blocked.AWAITS_SLOT, concurrency_key=key)
     queue = ""
     while True:
         remaining = waiting.filter(queue__gt=queue).order_by("queue", *CLAIM_ORDER)
-        remaining = db.force_index(remaining, AWAITS_SLOT_INDEX)
-        first_job = remaining.values_list("queue", _LIMIT_OR_DEFAULT).first()
+        remaining = db.force_index(remaining, AWAITS_SLOT_INDEX_NAME)
+        first_job = remaining.values_list(
+            "queue", _CONCURRENCY_LIMIT_OR_DEFAULT
+        ).first()
         if first_job is None:
             return
         queue = first_job[0]
@@ -332,18 +375,20 @@ def _first_limit_per_queue(rows: QuerySet[Job], key: str) -> Iterator[tuple[str,
 
 def wake_jobs(rows: QuerySet[Job], ids: list[int]) -> set[int]:
     """Unblock these waiting jobs, skipping locked rows. Return the ids that were unblocked."""
-    queryset = db.with_ids(rows, ids, blocked=Blocked.AWAITS_SLOT).order_by("pk")
-    parts = db.change_with_row_fallback(
-        queryset, partial(_wake_unlocked, rows, "PRIMARY")
+    queryset = db.filter_by_ids(rows, ids, blocked=Blocked.AWAITS_SLOT).order_by("pk")
+    parts = db.update_in_bulk_or_one_by_one(
+        queryset, partial(_wake_unlocked_jobs, rows, "PRIMARY")
     )
     return set().union(*parts)
 
 
-def _wake_unlocked(rows: QuerySet[Job], index: str, jobs: QuerySet[Job]) -> set[int]:
+def _wake_unlocked_jobs(
+    rows: QuerySet[Job], index: str, jobs: QuerySet[Job]
+) -> set[int]:
     """Unblock the jobs in the queryset that are not locked, and return their ids."""
-    locked_ids = set(db.lock_available(jobs.values_list("pk", flat=True), index))
+    locked_ids = set(db.lock_available_rows(jobs.values_list("pk", flat=True), index))
     if locked_ids:
-        db.with_ids(rows, locked_ids, **PENDING_FILTER).update(
+        db.filter_by_ids(rows, locked_ids, **PENDING_FILTER).update(
             blocked=Blocked.NO, unblocked_at=db.DatabaseNow()
         )
     return locked_ids
@@ -352,14 +397,16 @@ def _wake_unlocked(rows: QuerySet[Job], index: str, jobs: QuerySet[Job]) -> set[
 # --- Recovering from missed wake-ups and deleted Slots rows
 
 
-def wake_stranded_jobs(rows: QuerySet[Job], after: str = "") -> tuple[str, bool]:
-    """Wake jobs that are still blocked although their key has a free slot.
+def recover_missed_wakeups(rows: QuerySet[Job], after: str = "") -> tuple[str, bool]:
+    """Unblock jobs that still wait for a concurrency key although it has a free slot.
 
-    This happens, for example, if a worker dies between freeing a slot and waking the
-    next job. Slots rows that were deleted are also recreated.
+    This periodic check is needed, for example, if a worker dies after freeing a slot
+    but before unblocking the next job. It also recreates a key's database row if that
+    was deleted.
 
-    One call handles a batch of keys, starting after the key `after`. Return the key at
-    which to continue ("" after the last batch), and whether any keys exist.
+    Each call checks one batch of keys, in sorted order after `after`. Return the value
+    of `after` for the next call ("" after the last batch), and whether any concurrency
+    keys exist.
     """
     batch = list(
         slots_queryset(rows)
@@ -369,25 +416,25 @@ def wake_stranded_jobs(rows: QuerySet[Job], after: str = "") -> tuple[str, bool]
     )
     last = batch[-1] if len(batch) == KEY_BATCH_SIZE else ""
     in_batch = Q(key__gt=after, key__lte=last) if last else Q(key__gt=after)
-    removed = _find_keys_without_row(rows, after, batch, last)
+    removed = _find_keys_missing_slot_row(rows, after, batch, last)
     if removed:
         _restore_slot_rows(rows, removed)
     if batch or removed:
-        cutoff = db.DatabaseNow(-_WAKE_AGAIN_SECONDS)
+        cutoff = db.DatabaseNow(-_MIN_WAKE_INTERVAL_SECONDS)
         due = Q(called_at__isnull=True) | Q(called_at__lt=cutoff)
-        wake_for_free_slots(rows, due & in_batch, record_time=True)
+        wake_jobs_for_free_slots(rows, due & in_batch, record_time=True)
     return last, bool(batch or after or removed)
 
 
-def _find_keys_without_row(
+def _find_keys_missing_slot_row(
     rows: QuerySet[Job], after: str, existing_keys: list[str], last: str
 ) -> set[str]:
-    """Return the keys that jobs are waiting for but whose Slots row has been deleted.
+    """Return the concurrency keys that jobs wait for, but whose database row has been deleted.
 
-    The keys between `after` and `last` are checked; an empty `last` means no upper
-    bound. `existing_keys` lists those that have a row. Only the first few hundred
-    waiting jobs are read, plus as many from a random key onwards, so that repeated
-    calls eventually cover all jobs.
+    Only keys between `after` and `last` are checked; an empty `last` means no upper
+    bound. `existing_keys` lists the keys that have a row. To limit the cost, only a few
+    hundred waiting jobs are read from the start, and as many from a random key onwards.
+    Repeated calls eventually cover all jobs.
     """
     waiting = rows.filter(blocked=Blocked.AWAITS_SLOT).order_by(
         "concurrency_key", "queue", *CLAIM_ORDER
@@ -397,14 +444,14 @@ def _find_keys_without_row(
         remaining = waiting.filter(concurrency_key__gt=start)
         if last:
             remaining = remaining.filter(concurrency_key__lte=last)
-        remaining = db.force_index(remaining, AWAITS_SLOT_INDEX)
+        remaining = db.force_index(remaining, AWAITS_SLOT_INDEX_NAME)
         batch = list(
             remaining.values_list("concurrency_key", flat=True)[:KEY_BATCH_SIZE]
         )
         awaited_keys.update(key for key in batch if key is not None)
         if len(batch) < KEY_BATCH_SIZE:
             break
-    # Check again below, because a row may have been created in the meantime.
+    # These keys are queried again below, because a row may have been created in the meantime.
     missing = awaited_keys.difference(existing_keys)
     if not missing:
         return missing
@@ -419,7 +466,7 @@ def _find_keys_without_row(
 def _restore_slot_rows(rows: QuerySet[Job], keys: set[str]) -> None:
     """Recreate the Slots rows of these keys, with the currently running jobs as holders."""
     running = rows.filter(status=Status.RUNNING, concurrency_key__in=sorted(keys))
-    stored: defaultdict[str, list[Holder]] = defaultdict(list)
+    stored: defaultdict[str, list[SlotHolder]] = defaultdict(list)
     for key, pk, claims in running.values_list("concurrency_key", "pk", "claims"):
         if key is not None:
             stored[key].append((pk, claims))
@@ -429,7 +476,7 @@ def _restore_slot_rows(rows: QuerySet[Job], keys: set[str]) -> None:
 # --- Pruning unused keys
 
 
-def prune(rows: QuerySet[Job]) -> int:
+def prune_unused_concurrency_keys(rows: QuerySet[Job]) -> int:
     """Delete the Slots rows of concurrency keys that are no longer used, and return the count."""
     removed = 0
     slots = slots_queryset(rows)
@@ -437,29 +484,34 @@ def prune(rows: QuerySet[Job]) -> int:
     while True:
         old = (
             slots.filter(unused)
-            .annotate(head=first_waiting_job(rows, "pk"))
+            .annotate(head=first_waiting_job_subquery(rows, "pk"))
             .order_by("used_at")
         )
         old = old.filter(head__isnull=True)
         keys = list(old.values_list("key", flat=True)[:KEY_BATCH_SIZE])
         removed += db.retry_transient(
-            rows.db, RETRY_SECONDS, _prune_batch, rows, keys, unused
+            rows.db, TRANSIENT_RETRY_SECONDS, _prune_key_batch, rows, keys, unused
         )
         if len(keys) < KEY_BATCH_SIZE:
             return removed
 
 
-def _prune_batch(rows: QuerySet[Job], keys: list[str], unused: Q) -> int:
-    """Delete the rows of these keys that have no live holders. Mark the others as used."""
+def _prune_key_batch(rows: QuerySet[Job], keys: list[str], unused: Q) -> int:
+    """Delete the rows of the keys that no running job uses, and return their number.
+
+    The rows of the other keys are marked as recently used.
+    """
     slots = slots_queryset(rows)
     with db.write_transaction(rows):
         queryset = slots.filter(unused, key__in=keys).order_by("key")
-        holders_by_key = dict(db.lock_available(queryset.values_list("key", "holders")))
-        live = get_live_holders(rows, holders_by_key.values(), locking=True)
+        holders_by_key = dict(
+            db.lock_available_rows(queryset.values_list("key", "holders"))
+        )
+        live = get_running_slot_holders(rows, holders_by_key.values(), locking=True)
         unused_keys = [
             key
             for key in holders_by_key
-            if live.isdisjoint(parse_holders(holders_by_key[key]))
+            if live.isdisjoint(parse_slot_holders(holders_by_key[key]))
         ]
         with db.force_index_in_writes(slots):
             slots.filter(key__in=[*holders_by_key.keys() - unused_keys]).update(

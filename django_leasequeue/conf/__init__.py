@@ -17,7 +17,7 @@ from django.core.signals import setting_changed
 from django.dispatch import receiver
 
 from django_leasequeue.backoff import Backoff
-from django_leasequeue.concurrency import Limit, queue_key
+from django_leasequeue.concurrency import Limit, get_queue_limit_key
 from django_leasequeue.conf.settings import (
     PER_QUEUE_KEYS,
     SETTINGS,
@@ -29,14 +29,14 @@ from django_leasequeue.validation import check_queue_name
 T = TypeVar("T")
 
 
-class _GlobalSetting(Generic[T]):
+class _GlobalSettingDescriptor(Generic[T]):
     """A descriptor that returns a top-level LEASEQUEUE setting, which applies to all queues."""
 
     def __init__(self, key: str) -> None:
-        self._key = key
+        self._setting_name = key
 
     def __get__(self, conf: object, owner: type) -> T:
-        return get_global_setting(self._key)
+        return get_global_setting(self._setting_name)
 
 
 class Conf:
@@ -46,11 +46,15 @@ class Conf:
     """
 
     def lease(self, queue: str) -> float:
-        """Return the lease duration in seconds: how long a claim or renewal reserves a job."""
+        """Return for how many seconds a worker holds a job after claiming it or
+        renewing the lease.
+        """
         return get_queue_setting("LEASE", queue)
 
     def safety_buffer(self, queue: str) -> float:
-        """Return how many seconds before the lease expires a worker's writes are refused."""
+        """Return the final seconds of a lease, during which the worker may no longer
+        update the job.
+        """
         problem = get_safety_buffer_error(queue)
         if problem:
             raise problem
@@ -79,48 +83,48 @@ class Conf:
     def rates(self, queue: str) -> list[Limit]:
         """Return the rate limits that apply to every job in the queue."""
         rates = get_queue_setting("RATE", queue) or ()
-        return [Limit(queue_key(queue), limit, per) for limit, per in rates]
+        return [Limit(get_queue_limit_key(queue), limit, per) for limit, per in rates]
 
     def retention(self, queue: str) -> RetentionRules:
         """Return how long finished jobs are kept, by status."""
         global_rules = SETTINGS["RETENTION"].default | get_global_setting("RETENTION")
         return global_rules | get_queue_setting("RETENTION", queue)
 
-    # The number of child processes per worker.
-    processes = _GlobalSetting[int]("PROCESSES")
+    # The number of processes that each worker starts to run jobs.
+    processes = _GlobalSettingDescriptor[int]("PROCESSES")
     # The number of jobs that each process runs concurrently in threads.
-    threads = _GlobalSetting[int]("THREADS")
+    threads = _GlobalSettingDescriptor[int]("THREADS")
     # The number of `async def` jobs that each process runs concurrently, in addition to
     # its threads.
-    async_tasks = _GlobalSetting[int]("ASYNC_TASKS")
+    async_tasks = _GlobalSettingDescriptor[int]("ASYNC_TASKS")
     # Whether a busy thread keeps its database connections open even if CONN_MAX_AGE is 0.
-    keep_connections = _GlobalSetting[bool]("KEEP_CONNECTIONS")
+    keep_connections = _GlobalSettingDescriptor[bool]("KEEP_CONNECTIONS")
     # The number of seconds that running jobs get to finish after the first SIGTERM.
-    shutdown_timeout = _GlobalSetting[float]("SHUTDOWN_TIMEOUT")
+    shutdown_timeout = _GlobalSettingDescriptor[float]("SHUTDOWN_TIMEOUT")
     # The number of seconds without progress after which a worker counts as stalled.
     # None disables the check.
-    stall_timeout = _GlobalSetting[float | None]("STALL_TIMEOUT")
+    stall_timeout = _GlobalSettingDescriptor[float | None]("STALL_TIMEOUT")
     # Whether PostgreSQL wakes idle workers through LISTEN/NOTIFY.
-    notify = _GlobalSetting[bool]("NOTIFY")
+    notify = _GlobalSettingDescriptor[bool]("NOTIFY")
     # The number of seconds between an idle worker's polls for jobs, unless it is woken earlier.
-    poll_interval = _GlobalSetting[float]("POLL_INTERVAL")
+    poll_interval = _GlobalSettingDescriptor[float]("POLL_INTERVAL")
     # Modules that define tasks, in addition to each app's `tasks` module.
-    task_modules = _GlobalSetting[tuple[str, ...]]("TASK_MODULES")
+    task_modules = _GlobalSettingDescriptor[tuple[str, ...]]("TASK_MODULES")
     # The dotted paths of the job middleware, which wraps each run.
-    middleware = _GlobalSetting[tuple[str, ...]]("MIDDLEWARE")
+    middleware = _GlobalSettingDescriptor[tuple[str, ...]]("MIDDLEWARE")
     # The maximum size of a job's arguments, encoded as JSON.
-    max_argument_bytes = _GlobalSetting[int]("MAX_ARGUMENT_BYTES")
+    max_argument_bytes = _GlobalSettingDescriptor[int]("MAX_ARGUMENT_BYTES")
     # The maximum size of a stored result, encoded as JSON.
-    max_result_bytes = _GlobalSetting[int]("MAX_RESULT_BYTES")
+    max_result_bytes = _GlobalSettingDescriptor[int]("MAX_RESULT_BYTES")
     # The number of most recent errors that are kept per job.
-    max_errors = _GlobalSetting[int]("MAX_ERRORS")
+    max_errors = _GlobalSettingDescriptor[int]("MAX_ERRORS")
     # Whether a dispatch runs its job immediately in the calling process, for development.
-    immediate = _GlobalSetting[bool]("IMMEDIATE")
+    immediate = _GlobalSettingDescriptor[bool]("IMMEDIATE")
     # Whether dispatches and runs create OpenTelemetry spans.
-    tracing = _GlobalSetting[bool]("TRACING")
-    # A run that starts at least this many seconds after its dispatch begins a new
-    # trace, which links to the original one.
-    trace_link_after = _GlobalSetting[float]("TRACE_LINK_AFTER")
+    tracing = _GlobalSettingDescriptor[bool]("TRACING")
+    # A run normally joins the trace of its dispatch. If it starts at least this many
+    # seconds later, it begins a new trace with a link to that one.
+    trace_link_after = _GlobalSettingDescriptor[float]("TRACE_LINK_AFTER")
 
     @property
     def tracer(self) -> Any:
@@ -132,7 +136,7 @@ class Conf:
             return import_module("django_leasequeue.monitoring.tracing")
         return None
 
-    def problems(self) -> list[InvalidSetting]:
+    def get_errors(self) -> list[InvalidSetting]:
         """Return an error for each invalid entry in LEASEQUEUE, in definition order."""
         return list(find_setting_errors())
 
@@ -146,7 +150,7 @@ conf = Conf()
 @lru_cache
 def get_global_setting(key: str) -> Any:
     """Return a top-level setting or its default. Raise InvalidSetting if it is invalid."""
-    setting, values = SETTINGS[key], raw_settings()
+    setting, values = SETTINGS[key], get_raw_settings()
     if key not in values:
         return setting.default
     return setting.parse(f"LEASEQUEUE[{key!r}]", values[key])
@@ -161,20 +165,22 @@ def get_queue_setting(key: str, queue: str | None) -> Any:
     `queue=None` represents any queue that has no entry in QUEUES.
     """
     setting_path = f"LEASEQUEUE['QUEUES'][{queue!r}]"
-    queue_settings = _require_dict(setting_path, raw_queues().get(queue, {}))
+    queue_settings = _require_dict(
+        setting_path, get_raw_queue_settings().get(queue, {})
+    )
     if key not in queue_settings:
         return get_global_setting(key)
     return SETTINGS[key].parse(f"{setting_path}[{key!r}]", queue_settings[key])
 
 
-def raw_settings() -> dict[str, Any]:
+def get_raw_settings() -> dict[str, Any]:
     """Return the unvalidated LEASEQUEUE dict, or {} if it isn't set."""
     return _require_dict("LEASEQUEUE", getattr(project, "LEASEQUEUE", {}))
 
 
-def raw_queues() -> dict[Any, Any]:
+def get_raw_queue_settings() -> dict[Any, Any]:
     """Return the unvalidated LEASEQUEUE["QUEUES"] dict, or {} if it isn't set."""
-    return _require_dict("LEASEQUEUE['QUEUES']", raw_settings().get("QUEUES", {}))
+    return _require_dict("LEASEQUEUE['QUEUES']", get_raw_settings().get("QUEUES", {}))
 
 
 def _require_dict(setting_path: str, value: object) -> dict[str, Any]:
@@ -186,7 +192,7 @@ def _require_dict(setting_path: str, value: object) -> dict[str, Any]:
 
 
 @receiver(setting_changed)
-def _clear_caches(*, setting: str, **kwargs: Any) -> None:
+def _clear_settings_caches(*, setting: str, **kwargs: Any) -> None:
     if setting == "LEASEQUEUE":
         get_global_setting.cache_clear()
         get_queue_setting.cache_clear()
@@ -198,7 +204,7 @@ def _clear_caches(*, setting: str, **kwargs: Any) -> None:
 def find_setting_errors() -> Iterator[InvalidSetting]:
     """Yield an error for each invalid entry in LEASEQUEUE, in definition order."""
     try:
-        values = raw_settings()
+        values = get_raw_settings()
     except InvalidSetting as error:
         yield error
         return
@@ -206,7 +212,7 @@ def find_setting_errors() -> Iterator[InvalidSetting]:
         if key == "QUEUES":
             yield from _validate_queues(value)
         else:
-            yield from _validate_value("LEASEQUEUE", key, value, SETTINGS)
+            yield from _validate_setting_value("LEASEQUEUE", key, value, SETTINGS)
     yield from _validate_safety_buffers(values.get("QUEUES"))
 
 
@@ -243,7 +249,7 @@ def _validate_queues(queues: Any) -> Iterator[InvalidSetting]:
             yield error
             continue
         for key, value in values.items():
-            yield from _validate_value(setting_path, key, value, PER_QUEUE_KEYS)
+            yield from _validate_setting_value(setting_path, key, value, PER_QUEUE_KEYS)
 
 
 def _validate_queue_name(setting_path: str, name: Any) -> Iterator[InvalidSetting]:
@@ -258,7 +264,7 @@ def _validate_queue_name(setting_path: str, name: Any) -> Iterator[InvalidSettin
         yield InvalidSetting("E006", f"{setting_path}: {error}", hint)
 
 
-def _validate_value(
+def _validate_setting_value(
     setting_path: str, key: Any, value: Any, allowed: Collection[str]
 ) -> Iterator[InvalidSetting]:
     if key not in allowed:
@@ -299,7 +305,7 @@ def _validate_safety_buffers(queues: Any) -> Iterator[InvalidSetting]:
         try:
             problem = get_safety_buffer_error(queue)
         except InvalidSetting:
-            continue  # _validate_value() has already reported the invalid value.
+            continue  # _validate_setting_value() has already reported the invalid value.
         if problem:
             yield problem
 

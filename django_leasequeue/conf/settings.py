@@ -15,15 +15,20 @@ from django.db.models import Q
 
 from django_leasequeue import backoff, db
 from django_leasequeue.backoff import Exponential
-from django_leasequeue.clock import seconds
-from django_leasequeue.concurrency import MAX_LIMITS, MIN_WINDOW_SECONDS
+from django_leasequeue.clock import to_seconds
+from django_leasequeue.concurrency import MAX_LIMITS_PER_OPTION, MIN_RATE_WINDOW_SECONDS
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.validation import MAX_INTEGER
 
-# These upper bounds exceed what any installation needs. A process uses about 50 MB, a
-# thread uses a stack and an OS thread id, and a coroutine uses a few kilobytes.
-MAX_WORKER_SIZES = {"PROCESSES": 10_000, "THREADS": 10_000, "ASYNC_TASKS": 1_000_000}
-_DAY_SECONDS = 24 * 3600.0
+# The largest allowed values of these settings, far above what any installation needs. A
+# process uses about 50 MB, a thread uses a stack and an OS thread id, and a coroutine
+# uses a few kilobytes.
+WORKER_SETTING_MAXIMUMS = {
+    "PROCESSES": 10_000,
+    "THREADS": 10_000,
+    "ASYNC_TASKS": 1_000_000,
+}
+_SECONDS_PER_DAY = 24 * 3600.0
 _RETENTION_RULE_KEYS = ("age", "count")
 
 
@@ -39,7 +44,7 @@ class DurationSetting:
 
     def parse(self, setting_path: str, value: Any) -> float:
         try:
-            return seconds(value, label=setting_path, minimum=self.minimum)
+            return to_seconds(value, label=setting_path, minimum=self.minimum)
         except TypeError as error:
             raise InvalidSetting("E003", str(error)) from error
         except ValueError as error:
@@ -116,9 +121,9 @@ class RateSetting:
         if value is None:
             return None
         rates = value if isinstance(value, list | tuple) else [value]
-        if len(rates) > MAX_LIMITS:
+        if len(rates) > MAX_LIMITS_PER_OPTION:
             raise InvalidSetting(
-                "E004", f"{setting_path} takes at most {MAX_LIMITS} rates."
+                "E004", f"{setting_path} takes at most {MAX_LIMITS_PER_OPTION} rates."
             )
         parsed_rates = []
         for rate in rates:
@@ -132,7 +137,7 @@ class RateSetting:
             limit = IntegerSetting(0, minimum=1).parse(
                 f"{setting_path}['limit']", rate["limit"]
             )
-            per = DurationSetting(0, MIN_WINDOW_SECONDS).parse(
+            per = DurationSetting(0, MIN_RATE_WINDOW_SECONDS).parse(
                 f"{setting_path}['per']", rate["per"]
             )
             parsed_rates.append((limit, per))
@@ -190,11 +195,12 @@ class DottedNamesSetting:
     """A setting that is a list of dotted names, such as module paths."""
 
     # How error messages refer to one item and to several items.
-    singular: str
-    plural: str
-    # The minimum number of dot-separated parts, and the check id and hint for an invalid name.
-    parts: int
-    problem: str
+    item_name: str
+    item_name_plural: str
+    # The minimum number of dot-separated parts in a name, and the system check id and
+    # hint that are reported for an invalid name.
+    min_parts: int
+    check_id: str
     hint: str
     default: tuple[str, ...] = ()
 
@@ -202,19 +208,20 @@ class DottedNamesSetting:
         if not isinstance(value, list | tuple):
             type_name = type(value).__name__
             hint = f"Write [{value!r}]." if isinstance(value, str) else None
-            message = (
-                f"{setting_path} must be a list of {self.plural}, not {type_name}."
-            )
+            message = f"{setting_path} must be a list of {self.item_name_plural}, not {type_name}."
             raise InvalidSetting("E003", message, hint)
         for name in value:
             if not isinstance(name, str):
                 type_name = type(name).__name__
-                message = f"{setting_path} must contain {self.plural}, not {type_name}."
+                message = f"{setting_path} must contain {self.item_name_plural}, not {type_name}."
                 raise InvalidSetting("E003", message)
             parts = name.split(".")
-            if len(parts) < self.parts or not all(map(str.isidentifier, parts)):
-                message = f"{setting_path} contains {name!r}, which is not a valid {self.singular}."
-                raise InvalidSetting(self.problem, message, self.hint)
+            if len(parts) < self.min_parts or not all(map(str.isidentifier, parts)):
+                message = (
+                    f"{setting_path} contains {name!r}, "
+                    f"which is not a valid {self.item_name}."
+                )
+                raise InvalidSetting(self.check_id, message, self.hint)
         return tuple(value)
 
 
@@ -270,14 +277,14 @@ Setting = (
 
 SETTINGS: dict[str, Setting] = {
     # When a worker disappears, its jobs wait this long before they run again.
-    # Kubernetes also waits 300 s before it evicts the pods of an unreachable node.
-    # Leases are renewed after each third of their duration, so two renewals may fail.
-    # The minimum allows for testing lease expiry. Below one second, a busy machine
-    # would lose leases despite timely renewals, and jobs would run twice.
+    # Kubernetes waits the same 300 s before it evicts the pods of an unreachable node.
+    # Workers renew a lease after each third of its duration, so it survives one failed
+    # renewal. The low minimum lets tests exercise lease expiry. Below one second, a
+    # busy machine would lose leases despite timely renewals, and jobs would run twice.
     "LEASE": DurationSetting(300.0, minimum=1.0),
-    # A tenth of the default lease. This gives a worker's last write time to arrive and
-    # commit, and exceeds any expected clock skew between the nodes of a database
-    # cluster.
+    # A worker stops updating a job this long before its lease expires. The default, a
+    # tenth of the default lease, gives the last write time to arrive and commit. It
+    # also exceeds any expected clock skew between the nodes of a database cluster.
     "SAFETY_BUFFER": DurationSetting(30.0),
     # The number of times that a worker may die while running only this job. One crash
     # may be bad luck and two are suspicious, so the limit is three, as in Sidekiq's
@@ -289,17 +296,17 @@ SETTINGS: dict[str, Setting] = {
     "MAX_ATTEMPTS": IntegerSetting(1, minimum=1),
     # The time limit of a run. There is no default, because it depends on the project's tasks.
     "TIMEOUT": TimeLimitSetting(),
-    # The maximum delay equals the default lease, so a job waits no longer after a
-    # failure than after a crash.
+    # The default backoff is capped at 300 s, the default LEASE, so that a job waits no
+    # longer after a failure than after a worker's crash.
     "BACKOFF": BackoffSetting(Exponential(base=1, factor=2, max=300, jitter=0.25)),
     # Successful jobs are rarely inspected after a day, which is also Solid Queue's
     # default. Failures are kept for a month, so that they can still be found after a
     # holiday.
     "RETENTION": RetentionSetting(
         {
-            Status.SUCCEEDED: RetentionRule(_DAY_SECONDS),
-            Status.FAILED: RetentionRule(30 * _DAY_SECONDS),
-            Status.CANCELLED: RetentionRule(30 * _DAY_SECONDS),
+            Status.SUCCEEDED: RetentionRule(_SECONDS_PER_DAY),
+            Status.FAILED: RetentionRule(30 * _SECONDS_PER_DAY),
+            Status.CANCELLED: RetentionRule(30 * _SECONDS_PER_DAY),
         }
     ),
     # The maximum number of a queue's jobs that run concurrently, across all workers.
@@ -307,40 +314,46 @@ SETTINGS: dict[str, Setting] = {
     # The maximum number of a queue's jobs that start per time window, across all workers.
     "RATE": RateSetting(),
     # The default is 1, because each additional process needs the memory of another interpreter.
-    "PROCESSES": IntegerSetting(1, minimum=1, maximum=MAX_WORKER_SIZES["PROCESSES"]),
+    "PROCESSES": IntegerSetting(
+        1, minimum=1, maximum=WORKER_SETTING_MAXIMUMS["PROCESSES"]
+    ),
     # Because of the GIL, more threads only help I/O-bound tasks. Each thread holds a
     # database connection, and PostgreSQL allows only 100 in total by default.
-    "THREADS": IntegerSetting(4, minimum=1, maximum=MAX_WORKER_SIZES["THREADS"]),
-    # If every coroutine uses the database, 50 take half of PostgreSQL's default 100 connections.
+    "THREADS": IntegerSetting(4, minimum=1, maximum=WORKER_SETTING_MAXIMUMS["THREADS"]),
+    # The default of 50 coroutines needs at most half of the 100 connections that
+    # PostgreSQL allows by default.
     "ASYNC_TASKS": IntegerSetting(
-        50, minimum=1, maximum=MAX_WORKER_SIZES["ASYNC_TASKS"]
+        50, minimum=1, maximum=WORKER_SETTING_MAXIMUMS["ASYNC_TASKS"]
     ),
-    # Connecting takes longer than most jobs do (2 to 5 ms on PostgreSQL). Turn this off
-    # if tasks leave session state behind that db/session_reset.py doesn't reset.
+    # Connections are kept by default, because connecting (2 to 5 ms on PostgreSQL)
+    # takes longer than most jobs do. Turn this off if tasks leave session state behind
+    # that db/session_reset.py doesn't reset.
     "KEEP_CONNECTIONS": BooleanSetting(True),
-    # Kubernetes and Heroku kill a process 30 s after SIGTERM. This leaves 5 s to release its jobs.
+    # Kubernetes and Heroku kill a process 30 s after SIGTERM. The default leaves the
+    # worker 5 s to return its unfinished jobs to the queue.
     "SHUTDOWN_TIMEOUT": DurationSetting(25.0),
-    # The worker's own operations take milliseconds, except for database calls, which
-    # are allowed more time. The default is a tenth of the lease, so a stall delays jobs
-    # far less than a lost worker does.
+    # A worker that makes no progress for this long counts as stalled. Its own
+    # operations take milliseconds, except for database calls, which are allowed more
+    # time. The default is a tenth of the default lease, so a stall delays jobs far less
+    # than a dead worker does.
     "STALL_TIMEOUT": TimeLimitSetting(30.0, minimum=1.0),
     # Turn this off behind a transaction pooler, where LISTEN fails because clients share sessions.
     "NOTIFY": BooleanSetting(True),
-    # This is short enough that a user waiting for a job doesn't notice. Reading a few
-    # index entries five times per second is a negligible load.
+    # The default interval is short enough that a user waiting for a job doesn't notice.
+    # Reading a few index entries five times per second is a negligible load.
     "POLL_INTERVAL": DurationSetting(0.2, minimum=0.01),
     "TASK_MODULES": DottedNamesSetting(
         "dotted module name",
         "module names",
-        parts=1,
-        problem="E008",
+        min_parts=1,
+        check_id="E008",
         hint="Write it as in an import statement: 'shop.background'.",
     ),
     "MIDDLEWARE": DottedNamesSetting(
         "dotted path",
         "dotted paths",
-        parts=2,
-        problem="E010",
+        min_parts=2,
+        check_id="E010",
         hint="Use a dotted path, such as 'shop.hooks.in_tenant'.",
     ),
     # 1 MiB is a sixteenth of MariaDB's default max_allowed_packet, the lowest limit
@@ -407,34 +420,35 @@ def parse_retention(label: str, value: Any) -> RetentionRules:
     UnknownRetentionKey if it is invalid.
     """
     if not isinstance(value, Mapping) or value.keys() & set(_RETENTION_RULE_KEYS):
-        rule = _parse_rule(label, value)
+        rule = _parse_retention_rule(label, value)
         return dict.fromkeys(sorted(FINAL), rule)
     statuses = sorted(FINAL)
-    _check_keys(label, value, [*statuses, *_RETENTION_RULE_KEYS])
+    _check_retention_keys(label, value, [*statuses, *_RETENTION_RULE_KEYS])
     return {
-        status: _parse_rule(f"{label}[{status.value!r}]", value[status])
+        status: _parse_retention_rule(f"{label}[{status.value!r}]", value[status])
         for status in statuses
         if status in value
     }
 
 
-def _parse_rule(label: str, value: Any) -> RetentionRule:
+def _parse_retention_rule(label: str, value: Any) -> RetentionRule:
     if isinstance(value, RetentionRule):
         return value
     if not isinstance(value, Mapping):
-        return RetentionRule(_parse_age(label, value))
-    _check_keys(label, value, _RETENTION_RULE_KEYS)
+        return RetentionRule(_parse_retention_age(label, value))
+    _check_retention_keys(label, value, _RETENTION_RULE_KEYS)
     age, count = value.get("age"), value.get("count")
     return RetentionRule(
-        _parse_age(f"{label}['age']", age), _parse_count(f"{label}['count']", count)
+        _parse_retention_age(f"{label}['age']", age),
+        _parse_retention_count(f"{label}['count']", count),
     )
 
 
-def _parse_age(label: str, value: Any) -> float | None:
-    return None if value is None else seconds(value, label=label)
+def _parse_retention_age(label: str, value: Any) -> float | None:
+    return None if value is None else to_seconds(value, label=label)
 
 
-def _parse_count(label: str, value: Any) -> int | None:
+def _parse_retention_count(label: str, value: Any) -> int | None:
     if value is None:
         return None
     # bool is a subclass of int, so isinstance() would accept True.
@@ -449,7 +463,9 @@ def _parse_count(label: str, value: Any) -> int | None:
     return value
 
 
-def _check_keys(label: str, value: Mapping[Any, Any], valid_keys: Any) -> None:
+def _check_retention_keys(
+    label: str, value: Mapping[Any, Any], valid_keys: Any
+) -> None:
     for key in value:
         if key not in valid_keys:
             close_matches = get_close_matches(str(key).lower(), valid_keys, n=1)
@@ -464,9 +480,9 @@ def _check_keys(label: str, value: Mapping[Any, Any], valid_keys: Any) -> None:
             )
 
 
-def no_open_dedup_window() -> Q:
-    """Return a Q object for jobs without an open dedup window, which would prevent deletion."""
-    # A job that has released its dedup id can be deleted even if its window is still open.
+def no_dedup_window_condition() -> Q:
+    """Return a Q object for the jobs whose dedup `ttl` doesn't prevent their deletion."""
+    # A job that no longer has its dedup id can be deleted even before `dedup_until`.
     return (
         Q(dedup_id__isnull=True)
         | Q(dedup_until__isnull=True)

@@ -9,33 +9,33 @@ attributes such as `mysql_is_mariadb`, so the lines that use one have a `type: i
 
 from django_leasequeue.db.base import MAX_WORKER_IDS_LENGTH, QUEUE_TABLE
 from django_leasequeue.db.bounded_reads import (
-    bounded_counts,
-    earliest_times,
-    find_pk_boundaries,
-    finished_queue_task_pairs,
-    first_match,
-    first_pks,
+    count_up_to_limit,
+    find_pk_ranges_for_times,
+    first_match_subquery,
     force_index_scans,
+    get_earliest_times,
+    get_finished_queue_task_pairs,
+    get_first_pks,
 )
 from django_leasequeue.db.claims import (
-    ClaimedRow,
+    ClaimedJobRow,
     ClaimTarget,
     Lane,
-    RawTime,
+    RawTimestamp,
     get_claimed_rows,
-    get_lanes,
-    get_lanes_and_line_delay,
-    lock_due,
-    start_due,
-    start_locked,
+    get_lanes_and_wake_delay,
+    get_pending_lanes,
+    lock_due_jobs,
+    start_due_jobs,
+    start_locked_jobs,
 )
 from django_leasequeue.db.deletes import (
     can_delete_during_insert_conflict,
     delete_jobs,
     delete_related_rows,
     delete_rows,
+    exclude_jobs_with_dependencies,
     needs_delete_collector,
-    without_dependencies,
 )
 from django_leasequeue.db.errors import (
     add_migration_hint,
@@ -43,48 +43,48 @@ from django_leasequeue.db.errors import (
     is_caused_by_outage,
     is_connection_lost,
     is_lock_timeout,
-    is_row_rejection,
-    is_sequence_behind,
+    is_read_only_or_full,
+    is_row_specific_error,
+    is_stale_sequence_error,
     is_transient,
     is_unique_violation,
-    is_unwritable,
     retry_transient,
     try_to_connect,
 )
-from django_leasequeue.db.holders import count_skipped, find_holder
+from django_leasequeue.db.holders import find_job_by_dedup_id, record_skipped_duplicate
 from django_leasequeue.db.index_hints import force_index, force_index_in_writes
 from django_leasequeue.db.inserts import (
     build_inserted_instance,
     build_inserted_instances,
     bulk_insert_returns_ids,
-    can_update_in_order,
     first_inserted_id,
-    insert_columns,
     insert_from_select,
     insert_row,
     insert_rows,
+    insert_rows_from_columns,
     reserve_ids,
+    supports_update_order_by,
     update_in_order,
 )
 from django_leasequeue.db.locks import (
     blocks_other_writers,
     bulk_update_by_id,
     exclude_ids,
+    filter_by_ids,
     has_row_locks,
-    lock_available,
-    lock_if_unchanged,
+    lock_available_rows,
     lock_rows,
+    lock_rows_still_matching,
     locking_read_bypasses_snapshot,
+    prevent_index_use,
     reads_see_latest_commits,
     take_write_lock,
     update_when_unlocked,
-    with_ids,
-    without_index,
     write_transaction,
 )
-from django_leasequeue.db.meta import get_field, get_sibling_model
+from django_leasequeue.db.meta import get_field, get_model_from_same_app
 from django_leasequeue.db.notify import (
-    ChangeDetector,
+    DatabaseWriteDetector,
     NotifyListener,
     PooledConnectionError,
     can_listen,
@@ -94,31 +94,31 @@ from django_leasequeue.db.notify import (
 )
 from django_leasequeue.db.prepared import (
     enable_prepared_statements,
-    set_parameters_if_direct,
+    set_session_parameters_unless_pooled,
 )
 from django_leasequeue.db.refused_rows import (
-    change_each_skipping_rejected,
-    change_with_row_fallback,
-    unwritable_job_ids,
+    get_unwritable_job_ids,
+    update_in_bulk_or_one_by_one,
+    update_jobs_one_by_one,
 )
 from django_leasequeue.db.schema import (
-    ExactText,
+    BinaryCollatedText,
     PartialIndex,
     PartialUnique,
     add_partial_index,
     drop_partial_index,
-    exact_collation,
+    get_binary_collation,
     reset_storage_parameters_sql,
     set_storage_parameters_sql,
 )
-from django_leasequeue.db.settles import settle
+from django_leasequeue.db.settles import mark_jobs_succeeded
 from django_leasequeue.db.statements import (
     bulk_exists,
     can_write_without_transaction,
 )
 from django_leasequeue.db.timestamps import (
     DatabaseNow,
-    SortableTime,
+    SortableTimestamp,
     adapt_datetime,
     clamp_datetime_sql,
     database_now,
@@ -126,14 +126,14 @@ from django_leasequeue.db.timestamps import (
     parse_db_datetime,
 )
 from django_leasequeue.db.transactions import (
-    NowWithLockTimeout,
+    DatabaseNowSettingLockTimeout,
     accepts_writes,
     atomic_with_lock_timeout,
-    callback_name,
+    get_callback_name,
+    insert_on_commit_callback,
     on_commit,
-    on_commit_before,
     with_lock_timeout,
 )
 
-# # Projects' migrations refer to these two names. All other names are internal.
+# Projects' migrations refer to these two names. All other names are internal.
 __all__ = ["PartialIndex", "PartialUnique"]

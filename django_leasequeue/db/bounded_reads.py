@@ -23,7 +23,7 @@ from django_leasequeue.states import Status
 MAX_UNION_SELECTS = 200
 
 
-def bounded_counts(
+def count_up_to_limit(
     rows: QuerySet[Model], index: str, filters: Sequence[dict[str, Any]], limit: int
 ) -> list[int]:
     """Count the rows that match each of `filters`, stopping at `limit` for each.
@@ -32,11 +32,11 @@ def bounded_counts(
     partial index of the model. The index's own condition is added to each filter. One
     query is run for every 200 filters.
     """
-    counts = dict(_read_ranges(rows, index, filters, limit, "COUNT(*)"))
+    counts = dict(_read_index_ranges(rows, index, filters, limit, "COUNT(*)"))
     return [counts[number] for number in range(len(filters))]
 
 
-def first_pks(
+def get_first_pks(
     rows: QuerySet[Model],
     index: str,
     filters: Sequence[dict[str, Any]],
@@ -45,17 +45,18 @@ def first_pks(
 ) -> list[list[int]]:
     """Return the primary keys of up to `limit` rows for each of `filters`.
 
-    `index` and `filters` are as for bounded_counts(). The first rows according to
-    `order` are returned, which must name the next columns of the index. Without
-    `order`, any rows may be returned. One query is run for every 200 filters.
+    Each filter is a dict of filter() arguments on the leading columns of the partial
+    index `index`. The rows are taken in the given `order`, which must name the next
+    columns of the index. Without `order`, any rows may be returned. One query is run
+    for every 200 filters.
     """
     pks: list[list[int]] = [[] for _ in filters]
-    for number, key in _read_ranges(rows, index, filters, limit, "part.*", order):
+    for number, key in _read_index_ranges(rows, index, filters, limit, "part.*", order):
         pks[number].append(key)
     return pks
 
 
-def earliest_times(
+def get_earliest_times(
     rows: QuerySet[Model],
     index: str,
     filters: Sequence[dict[str, Any]],
@@ -63,10 +64,15 @@ def earliest_times(
     order: Sequence[str],
     instant: Expression,
 ) -> list[datetime | None]:
-    """Return, for each filter, the minimum of `instant` over the rows that first_pks() finds."""
+    """Return the earliest value of the time expression `instant` for each of `filters`.
+
+    Only the first `limit` matching rows in `order` are read for each filter.
+    """
     rows = rows.annotate(instant=instant)
     times = dict(
-        _read_ranges(rows, index, filters, limit, "MIN(instant)", order, "instant")
+        _read_index_ranges(
+            rows, index, filters, limit, "MIN(instant)", order, "instant"
+        )
     )
     return [
         None if value is None else parse_db_datetime(value, connections[rows.db])
@@ -74,16 +80,15 @@ def earliest_times(
     ]
 
 
-def first_match(rows: QuerySet[Model], outer: str, *order: str) -> Subquery:
-    """Return a subquery for the primary key of the first row that matches the outer column `outer`.
+def first_match_subquery(rows: QuerySet[Model], outer: str, *order: str) -> Subquery:
+    """Return a subquery for the primary key of the first row that matches an outer column.
 
-    `order` lists the columns of an index, as for order_by(). Its first column is
-    compared with `outer`.
+    `order` lists the columns of an index, as for order_by(). The first of them is
+    compared with the outer query's column `outer`.
 
-    The planner doesn't know the outer value. For a column with few distinct values, it
-    expects a match within a few rows and scans the table, once for each outer row.
-    Ordering by the index's columns prevents that, because any other plan would need a
-    sort.
+    The ordering forces the planner to use that index, because any other plan would need
+    a sort. Otherwise, for a column with few distinct values, it would expect an early
+    match and scan the table once for each outer row.
     """
     column, value = order[0].removeprefix("-"), OuterRef(outer)
     # Use a range, since PostgreSQL and SQLite ignore the ordering by a column that is compared
@@ -93,7 +98,7 @@ def first_match(rows: QuerySet[Model], outer: str, *order: str) -> Subquery:
     return Subquery(matches.order_by(*order).values("pk")[:1])
 
 
-def _read_ranges(
+def _read_index_ranges(
     rows: QuerySet[Model],
     index: str,
     filters: Sequence[dict[str, Any]],
@@ -102,16 +107,16 @@ def _read_ranges(
     order: Sequence[str] = (),
     column: str = "pk",
 ) -> Iterator[tuple[int, Any]]:
-    """Yield (position in `filters`, value) pairs from one index range per filter.
+    """Read one index range per filter, and yield (position in `filters`, value) pairs.
 
-    `select_sql` is the SQL that is selected from each range's `column`, such as
+    `select_sql` is the SQL that computes the values from each range's `column`, such as
     "COUNT(*)".
     """
     connection = connections[rows.db]
     quote = connection.ops.quote_name
     [model_index] = [ix for ix in rows.model._meta.indexes if ix.name == index]
     if connection.vendor == "mysql":
-        # MySQL has no separate index for limited jobs. They are in the claim index.
+        # MySQL has no partial indexes, so the rows of leasequeue_limited are in leasequeue_claim.
         mysql_index = "leasequeue_claim" if index == "leasequeue_limited" else index
         rows = force_index(rows, mysql_index)
     elif connection.vendor == "sqlite":
@@ -123,7 +128,7 @@ def _read_ranges(
     # Inline the index's condition as literals, because SQLite ignores a partial index
     # if the condition is given as parameters.
     index_conditions = [
-        _literal_condition(name, value, quote)
+        _build_literal_condition(name, value, quote)
         for name, value in model_index.where.items()
     ]
     for start in range(0, len(filters), MAX_UNION_SELECTS):
@@ -144,7 +149,9 @@ def _read_ranges(
             yield from cursor.fetchall()
 
 
-def _literal_condition(name: str, value: object, quote: Callable[[str], str]) -> str:
+def _build_literal_condition(
+    name: str, value: object, quote: Callable[[str], str]
+) -> str:
     name, _, lookup = name.partition("__")
     column = quote(name)  # "group" is a reserved word in SQL.
     if lookup == "isnull":
@@ -172,7 +179,7 @@ _DISTINCT_GROUP_BY_SQL = (
 )
 
 
-def distinct_values(table: str, column: str, limit: int, using: str) -> list[str]:
+def get_distinct_values(table: str, column: str, limit: int, using: str) -> list[str]:
     """Return up to `limit` distinct values of a column, in ascending order.
 
     This is fast for any number of rows if the column is NOT NULL and leads an index.
@@ -230,7 +237,7 @@ GROUP BY status, queue, task ORDER BY NULL LIMIT {limit}
 """
 
 
-def finished_queue_task_pairs(
+def get_finished_queue_task_pairs(
     table: str, status: Status, limit: int, using: str
 ) -> list[tuple[str, str]]:
     """Return up to `limit` distinct (queue, task) pairs of finished jobs with this status."""
@@ -256,14 +263,14 @@ def finished_queue_task_pairs(
 
 # --- Searching a table by primary key
 
-# Number of queries with which find_pk_boundaries() narrows down a range of primary keys.
-_NARROWING_ROUNDS = 4
+# Number of queries with which find_pk_ranges_for_times() narrows down a range of primary keys.
+_PK_SEARCH_ROUNDS = 4
 
 
-def find_pk_boundaries(
+def find_pk_ranges_for_times(
     rows: QuerySet[Model], column: str, instants: Sequence[datetime]
 ) -> list[tuple[int, int]]:
-    """Locate each of `instants` in the table, as a (low, high) pair of primary keys.
+    """Find where each of `instants` falls in the table, as a (low, high) pair of primary keys.
 
     Rows whose `column` is before the instant have keys below `high`. All other rows
     have keys of `low` or above. Usually there is no key between `low` and `high`, and
@@ -284,9 +291,9 @@ def find_pk_boundaries(
         if first is None:
             return [(0, 0) for _ in instants]
         boundaries = [(first, last + 1) for _ in instants]
-        samples_needed = int((last + 1 - first) ** (1 / _NARROWING_ROUNDS)) + 2
+        samples_needed = int((last + 1 - first) ** (1 / _PK_SEARCH_ROUNDS)) + 2
         count = min(samples_needed, MAX_UNION_SELECTS // len(instants))
-        for _ in range(_NARROWING_ROUNDS):
+        for _ in range(_PK_SEARCH_ROUNDS):
             parts: list[str] = []
             params: list[datetime | str] = []
             for number, (low, high) in enumerate(boundaries):
@@ -310,10 +317,10 @@ def find_pk_boundaries(
     return boundaries
 
 
-# Planner settings that force_index_scans() turns off. Bitmap scans are included,
-# because PostgreSQL would use one to read a whole queue in order to find a few jobs
-# next to an id.
-_SCAN_SETTINGS = ("enable_seqscan", "enable_bitmapscan")
+# The PostgreSQL planner settings that force_index_scans() turns off. Bitmap scans are
+# included, because the planner would use one to read a whole queue just to find a few
+# jobs.
+_DISABLED_PLANNER_SETTINGS = ("enable_seqscan", "enable_bitmapscan")
 
 
 @contextlib.contextmanager
@@ -335,20 +342,23 @@ def force_index_scans(using: str) -> Iterator[None]:
     block = contextlib.nullcontext() if in_atomic_block else transaction.atomic(using)
     with block, connection.cursor() as cursor:
         read_sql = ", ".join(
-            f"current_setting('{setting}') AS {setting}" for setting in _SCAN_SETTINGS
+            f"current_setting('{setting}') AS {setting}"
+            for setting in _DISABLED_PLANNER_SETTINGS
         )
         disable_sql = ", ".join(
-            f"set_config('{setting}', 'off', true)" for setting in _SCAN_SETTINGS
+            f"set_config('{setting}', 'off', true)"
+            for setting in _DISABLED_PLANNER_SETTINGS
         )
         cursor.execute(
-            f"SELECT {', '.join(_SCAN_SETTINGS)}, {disable_sql} "
+            f"SELECT {', '.join(_DISABLED_PLANNER_SETTINGS)}, {disable_sql} "
             f"FROM (SELECT {read_sql} OFFSET 0) now"
         )
-        previous_values = cursor.fetchone()[: len(_SCAN_SETTINGS)]
+        previous_values = cursor.fetchone()[: len(_DISABLED_PLANNER_SETTINGS)]
         yield
         if in_atomic_block:
             restore_sql = ", ".join(
-                f"set_config('{setting}', %s, true)" for setting in _SCAN_SETTINGS
+                f"set_config('{setting}', %s, true)"
+                for setting in _DISABLED_PLANNER_SETTINGS
             )
             cursor.execute(f"SELECT {restore_sql}", previous_values)
 

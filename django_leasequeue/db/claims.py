@@ -12,25 +12,29 @@ from django.db import DatabaseError
 from django.db.models import QuerySet
 
 from django_leasequeue.claim_order import claim_sort_key
-from django_leasequeue.db.base import BaseStatements
-from django_leasequeue.db.statements import get_statements
+from django_leasequeue.db.base import BaseJobStatements
+from django_leasequeue.db.statements import get_job_statements
 from django_leasequeue.db.timestamps import adapt_datetime, parse_db_datetime
 from django_leasequeue.states import Blocked
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# A timestamp in the form that is fastest to read from each database. See SortableTime.
-RawTime = float | str | datetime
+# A timestamp in the form that is fastest to read from each database: epoch seconds, a
+# string or a datetime.
+RawTimestamp = float | str | datetime
 
 
 class Lane(NamedTuple):
     """All unblocked pending jobs of one queue and priority.
 
-    The jobs of a lane are adjacent in the claim index and ordered by `run_at`, so a
-    claim never sorts. Jobs that are not due, or are in a paused queue or one that the
-    worker doesn't serve, cost one index lookup per lane, however many there are. Solo
-    jobs (which run in a process of their own) and limited jobs have separate lanes.
+    The jobs of a lane are adjacent in the index and ordered by `run_at`, so claiming
+    them needs no sort. Jobs that can't be claimed cost only one index lookup per lane,
+    however many there are. This applies to jobs that are not due, and to paused or
+    unserved queues.
+
+    Two kinds of jobs have separate lanes: those that must run in a process of their
+    own, and "limited" jobs, which have a rate limit or several concurrency keys.
     """
 
     queue: str
@@ -40,31 +44,36 @@ class Lane(NamedTuple):
     solo: bool
     # False only if no claimable job has a concurrency key, in any lane. Always True on MySQL and
     # MariaDB, where a claim reads its rows before it starts them anyway.
-    may_have_keys: bool
+    may_have_concurrency_keys: bool
     # Whether the lane's jobs have a rate limit or several concurrency keys.
     limited: bool
 
 
 class LaneRow(NamedTuple):
-    """A result row of the lane queries: either a lane, or the summary row about limited jobs."""
+    """A result row of the query for the queues and priorities that have pending jobs.
+
+    A row describes one lane (queue and priority). One extra row summarizes the jobs
+    that have a rate limit or several concurrency keys.
+    """
 
     # These columns describe a lane. They are all NULL in the summary row.
     queue: str | None
     priority: int
     due_in_seconds: float
     suspect: int
-    may_have_keys: int
+    may_have_concurrency_keys: int
     limited: int
-    # These columns are only set in the summary row: the lowest `blocked` value among
-    # pending limited jobs, and the seconds until the next waiting line is due. MySQL
-    # and MariaDB only search for Blocked.NO_BUT_LIMITED.
-    min_blocked: int | None
-    line_due_in_seconds: float | None
+    # Only the summary row has these columns. The first is the lowest `blocked` value
+    # among pending jobs with a rate limit or several concurrency keys. (MySQL and
+    # MariaDB only search for Blocked.NOT_BLOCKED_WITH_LIMITS.) The second is the number of
+    # seconds until waiting jobs should next be woken.
+    min_blocked_value: int | None
+    next_wake_in_seconds: float | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClaimTarget:
-    """The jobs that a claim statement may select, and the lease that it gives them."""
+    """Describes which jobs to claim, and the lease that the claimed jobs get."""
 
     token: UUID
     worker: str
@@ -77,7 +86,7 @@ class ClaimTarget:
 
     @property
     def is_limited(self) -> bool:
-        """Whether the target is in a lane of limited jobs."""
+        """Whether the jobs to claim have a rate limit or several concurrency keys."""
         return self.lane is not None and self.lane.limited
 
     def as_parameters(self) -> dict[str, object]:
@@ -96,22 +105,22 @@ class ClaimTarget:
         return values
 
 
-class ClaimedRow(NamedTuple):
-    """The columns that a claim reads from a job's row, in the order of its statements."""
+class ClaimedJobRow(NamedTuple):
+    """The columns that are read from a job's row when it is claimed, in the order of the SELECT."""
 
     priority: int
-    run_at: RawTime
+    run_at: RawTimestamp
     concurrency_limit: int | None
     limits: str | None
     timeout: float | None
     # Seconds until the job expires. None if it has no expiry or has started before.
     expires_in: float | None
     # When the job last stopped being blocked. None if it was never blocked.
-    unblocked_at: RawTime | None
+    unblocked_at: RawTimestamp | None
     trace_context: str | None
     nonce: int | None
-    # Only read if `nonce` is None.
-    created_at: RawTime | None
+    # The job's creation time. It is only read from the database if `nonce` is None.
+    created_at: RawTimestamp | None
     id: int
     queue: str
     task: str
@@ -129,40 +138,48 @@ class ClaimedRow(NamedTuple):
     claimed_at: datetime
 
     @property
-    def sort_key(self) -> tuple[int, RawTime, int]:
-        """The job's position in the claim order of its queue."""
+    def sort_key(self) -> tuple[int, RawTimestamp, int]:
+        """The key that sorts the jobs of a queue into the order in which they are claimed."""
         return claim_sort_key(self.priority, self.run_at, self.id)
 
 
-def get_lanes(rows: QuerySet[Job], queues: Sequence[str] | None = None) -> list[Lane]:
-    """Return the lanes of all queues that are not paused, in no particular order.
+def get_pending_lanes(
+    rows: QuerySet[Job], queues: Sequence[str] | None = None
+) -> list[Lane]:
+    """Return each lane (queue and priority) that has unblocked pending jobs, in any order.
 
-    If `queues` is given, only their lanes are read.
+    Paused queues are excluded. If `queues` is given, only these queues are read.
     """
-    return get_lanes_and_line_delay(rows, queues)[0]
+    return get_lanes_and_wake_delay(rows, queues)[0]
 
 
-def get_lanes_and_line_delay(
+def get_lanes_and_wake_delay(
     rows: QuerySet[Job], queues: Sequence[str] | None
 ) -> tuple[list[Lane], float | None]:
-    """Return the result of get_lanes(), and the seconds until the next waiting line is due.
+    """Return the queues and priorities that have jobs, and the seconds until the next wake-up.
 
-    The seconds are None if no job waits in a line for a rate or concurrency limit.
+    The first result is that of get_pending_lanes(). The second is the time until jobs
+    in a waiting line for a rate or concurrency limit should next be woken, or None if
+    there are no such jobs.
     """
-    statements = get_statements(rows)
-    values = {"queues": statements.string_list(queues)} if queues else {}
+    statements = get_job_statements(rows)
+    values = {"queues": statements.strings_as_parameter(queues)} if queues else {}
 
     def fetch(sql: str) -> list[LaneRow]:
-        return [LaneRow(*row) for row in statements.fetch_prepared(sql, values)]
+        return [
+            LaneRow(*row) for row in statements.fetch_as_prepared_statement(sql, values)
+        ]
 
-    lane_rows = fetch(statements.lanes_and_summary(named_queues=bool(queues)))
+    lane_rows = fetch(statements.lanes_and_summary_sql(named_queues=bool(queues)))
     [summary] = [row for row in lane_rows if row.queue is None]
-    # Run the second query only if a limited job can be claimed. Jobs that are blocked
-    # in a waiting line have a higher `blocked` value.
-    min_blocked = summary.min_blocked
-    if min_blocked is not None and min_blocked <= Blocked.NO_BUT_LIMITED:
-        lane_rows = fetch(statements.all_lanes(named_queues=bool(queues)))
-    # A process that runs release 0.1.0 may have put a limited job into an ordinary lane.
+    # Jobs with a rate limit or several concurrency keys need a second query. Skip it if
+    # all of them are blocked, in which case their `blocked` value is higher.
+    min_blocked = summary.min_blocked_value
+    if min_blocked is not None and min_blocked <= Blocked.NOT_BLOCKED_WITH_LIMITS:
+        lane_rows = fetch(statements.all_lanes_sql(named_queues=bool(queues)))
+    # A process that runs release 0.1.0 may have set Blocked.NO on a job with a rate
+    # limit or several concurrency keys. Its limits must still be checked when it is
+    # claimed.
     has_misplaced_job = min_blocked == Blocked.NO
     result = [
         Lane(
@@ -170,74 +187,82 @@ def get_lanes_and_line_delay(
             priority=row.priority,
             due_in_seconds=float(row.due_in_seconds),
             solo=bool(row.suspect),
-            may_have_keys=bool(row.may_have_keys) or has_misplaced_job,
+            may_have_concurrency_keys=bool(row.may_have_concurrency_keys)
+            or has_misplaced_job,
             limited=bool(row.limited),
         )
         for row in lane_rows
         if row.queue is not None
     ]
-    return result, None if summary.line_due_in_seconds is None else float(
-        summary.line_due_in_seconds
+    return result, None if summary.next_wake_in_seconds is None else float(
+        summary.next_wake_in_seconds
     )
 
 
-def start_due(rows: QuerySet[Job], target: ClaimTarget, limit: int) -> list[ClaimedRow]:
-    """Start up to `limit` due jobs of the target's lane, and return them in no particular order.
+def start_due_jobs(
+    rows: QuerySet[Job], target: ClaimTarget, limit: int
+) -> list[ClaimedJobRow]:
+    """Mark up to `limit` due jobs as running with one UPDATE, and return them in any order.
 
-    Jobs with a concurrency key are skipped, and so are locked rows if the server can do that. Not
-    available on MySQL and MariaDB.
+    Jobs with a concurrency key are skipped, and so are locked rows if the server can do
+    that. Not available on MySQL and MariaDB.
     """
-    statements = get_statements(rows)
+    statements = get_job_statements(rows)
     values = {**target.as_parameters(), "limit": limit}
-    return _fetch_claimed(statements, statements.start_due(), values)
+    return _fetch_claimed_rows(statements, statements.start_due_jobs_sql(), values)
 
 
-def lock_due(
+def lock_due_jobs(
     rows: QuerySet[Job], target: ClaimTarget, limit: int, unwritable: Iterable[int]
-) -> list[ClaimedRow]:
-    """Lock up to `limit` of the target's jobs, and return them in claim order.
+) -> list[ClaimedJobRow]:
+    """Lock up to `limit` jobs that match `target`, and return them in the order to start them.
 
-    The returned rows already have the values that start_locked() will write. Jobs whose
-    ids are in `unwritable` are skipped. Call this inside write_transaction().
+    The returned rows already have the values that start_locked_jobs() will write. Jobs
+    whose ids are in `unwritable` are skipped. Call this inside write_transaction().
     """
-    statements = get_statements(rows)
+    statements = get_job_statements(rows)
     values = target.as_parameters()
     if target.job_id is not None:
-        return _fetch_claimed(statements, statements.lock_by_id(), values)
-    values.update(limit=limit, unwritable=statements.id_list(unwritable))
-    return _fetch_claimed(statements, statements.lock_due(target.is_limited), values)
+        return _fetch_claimed_rows(statements, statements.lock_job_by_id_sql(), values)
+    values.update(limit=limit, unwritable=statements.ids_as_parameter(unwritable))
+    return _fetch_claimed_rows(
+        statements, statements.lock_due_jobs_sql(target.is_limited), values
+    )
 
 
-def start_locked(
-    rows: QuerySet[Job], target: ClaimTarget, locked: list[ClaimedRow]
+def start_locked_jobs(
+    rows: QuerySet[Job], target: ClaimTarget, locked: list[ClaimedJobRow]
 ) -> None:
-    """Mark jobs as running. `locked` must come from one lock_due() call in this transaction."""
+    """Mark jobs as running. They must come from one lock_due_jobs() call in this transaction."""
     if not locked:
         return
-    statements = get_statements(rows)
+    statements = get_job_statements(rows)
     values = {
         **target.as_parameters(),
-        "ids": statements.id_list(row.id for row in locked),
-        # Store the time of the SELECT, not of the UPDATE, so that the rows agree with `locked`.
+        "ids": statements.ids_as_parameter(row.id for row in locked),
+        # Store the time at which the jobs were selected, because the rows in `locked`
+        # already report that as their start time.
         "now": adapt_datetime(locked[0].claimed_at, statements.connection),
     }
-    if statements.execute(statements.start_locked(), values) != len(locked):
+    if statements.execute(statements.start_locked_jobs_sql(), values) != len(locked):
         raise DatabaseError("Locked rows were changed unexpectedly.")
 
 
-def get_claimed_rows(rows: QuerySet[Job], token: UUID) -> list[ClaimedRow]:
+def get_claimed_rows(rows: QuerySet[Job], token: UUID) -> list[ClaimedJobRow]:
     """Return the running jobs that were claimed with this token."""
-    statements = get_statements(rows)
-    return _fetch_claimed(statements, statements.select_claimed(), {"token": token.hex})
+    statements = get_job_statements(rows)
+    return _fetch_claimed_rows(
+        statements, statements.select_claimed_jobs_sql(), {"token": token.hex}
+    )
 
 
-def _fetch_claimed(
-    statements: BaseStatements, sql: str, values: Mapping[str, Any]
-) -> list[ClaimedRow]:
-    fetched = statements.fetch_prepared(sql, values)
+def _fetch_claimed_rows(
+    statements: BaseJobStatements, sql: str, values: Mapping[str, Any]
+) -> list[ClaimedJobRow]:
+    fetched = statements.fetch_as_prepared_statement(sql, values)
     # The last column, `claimed_at`, is usually the same in all rows, so it is parsed only once.
     times = {
         raw: parse_db_datetime(raw, statements.connection)
         for raw in {row[-1] for row in fetched}
     }
-    return [ClaimedRow._make((*row[:-1], times[row[-1]])) for row in fetched]
+    return [ClaimedJobRow._make((*row[:-1], times[row[-1]])) for row in fetched]

@@ -34,16 +34,16 @@ from django.db.models.signals import post_delete, pre_delete
 
 from django_leasequeue.db.errors import (
     is_lock_timeout,
-    is_row_rejection,
+    is_row_specific_error,
     is_transient,
     retry_if,
 )
 from django_leasequeue.db.index_hints import force_index, force_index_in_writes
 from django_leasequeue.db.locks import (
-    lock_available,
-    lock_dedup_entries,
-    with_ids,
-    without_index,
+    filter_by_ids,
+    lock_available_rows,
+    lock_dedup_index_entries,
+    prevent_index_use,
     write_transaction,
 )
 from django_leasequeue.db.transactions import atomic_with_lock_timeout
@@ -56,8 +56,8 @@ if TYPE_CHECKING:
 # Seconds to wait for locks on a job's index entries and on related rows of other
 # models. If the wait times out, the job is not deleted.
 _LOCK_TIMEOUT_SECONDS = 1
-KeepCallback = Callable[[list[int]], set[int]]
-LockCallback = Callable[[QuerySet["Job", Any]], list[Any]]
+FindJobsToKeepCallback = Callable[[list[int]], set[int]]
+LockRowsCallback = Callable[[QuerySet["Job", Any]], list[Any]]
 
 
 def delete_jobs(
@@ -65,8 +65,8 @@ def delete_jobs(
     ids: list[int],
     condition: Q,
     retry_seconds: float,
-    keep: KeepCallback,
-    lock: LockCallback = lock_available,
+    keep: FindJobsToKeepCallback,
+    lock: LockRowsCallback = lock_available_rows,
 ) -> set[int]:
     """Delete the jobs in `ids` that match `condition`, and return the deleted ids.
 
@@ -77,8 +77,8 @@ def delete_jobs(
     retried for up to `retry_seconds`.
 
     `keep` is called with the ids of the locked jobs, and returns those that dependent
-    jobs (followers) still need. `lock` locks the rows of a values_list() queryset, and
-    returns those that may be deleted.
+    jobs still need. `lock` locks the rows of a values_list() queryset, and returns
+    those that may be deleted.
     """
     try:
         delete_batch = partial(_delete_batch, rows, ids, condition, keep, lock)
@@ -87,7 +87,7 @@ def delete_jobs(
         pass  # This includes ProtectedError and RestrictedError.
     except Error as error:
         connection = connections[rows.db]
-        if not is_row_rejection(error, connection) and not is_lock_timeout(
+        if not is_row_specific_error(error, connection) and not is_lock_timeout(
             error, connection
         ):
             raise
@@ -108,8 +108,8 @@ def _delete_batch(
     rows: QuerySet[Job],
     ids: list[int],
     condition: Q,
-    keep: KeepCallback,
-    lock: LockCallback,
+    keep: FindJobsToKeepCallback,
+    lock: LockRowsCallback,
 ) -> set[int]:
     """Lock and delete one batch of jobs in a single transaction. See delete_jobs()."""
     with (
@@ -117,19 +117,19 @@ def _delete_batch(
         write_transaction(rows),
         _short_postgresql_lock_timeout(rows.db),
     ):
-        matching = rows.filter(without_index(condition, using=rows.db))
-        candidates = with_ids(matching, ids).order_by("pk")
-        locked_ids = lock_dedup_entries(
+        matching = rows.filter(prevent_index_use(condition, using=rows.db))
+        candidates = filter_by_ids(matching, ids).order_by("pk")
+        locked_ids = lock_dedup_index_entries(
             rows, [pk for (pk,) in lock(candidates.values_list("pk"))]
         )
         if not locked_ids:
             return set()
         needs_collector = needs_delete_collector(rows.model)
-        # Most batches have no dependencies between jobs, so first try a DELETE that
-        # needs no extra queries about them. Without the CASE, PostgreSQL would also
-        # read the condition's index in order to run fewer subqueries.
+        # Most jobs have no dependencies, so first try a DELETE that needs no extra
+        # queries about them. The CASE keeps PostgreSQL from reading a second index for
+        # `condition`, which it would do to run fewer subqueries.
         still_matches = Case(When(condition, then=True), default=False)
-        independent = without_dependencies(
+        independent = exclude_jobs_with_dependencies(
             rows.filter(still_matches, pk__in=locked_ids)
         )
         if not needs_collector and delete_rows(independent) == len(locked_ids):
@@ -154,7 +154,7 @@ def _delete_with_collector(rows: QuerySet[Job]) -> None:
         rows = rows.only("pk")
     with ExitStack() as stack:
         stack.enter_context(force_index_in_writes(rows))
-        for related_rows, _, index in _related_tables(rows):
+        for related_rows, _, index in _get_related_tables(rows):
             stack.enter_context(force_index_in_writes(related_rows, index))
         force_index(rows).delete()
 
@@ -169,7 +169,7 @@ def delete_rows(rows: QuerySet[Model]) -> int:
         return raw_delete(rows)
 
 
-def without_dependencies(rows: QuerySet[Job]) -> QuerySet[Job]:
+def exclude_jobs_with_dependencies(rows: QuerySet[Job]) -> QuerySet[Job]:
     """Filter for jobs that neither depend on other jobs nor have any that depend on them.
 
     The result is meant for delete_rows(). In a DELETE, InnoDB locks every row that a
@@ -187,8 +187,8 @@ def without_dependencies(rows: QuerySet[Job]) -> QuerySet[Job]:
         if connection.vendor == "mysql":
             match = f"FORCE INDEX ({index}) WHERE {column} = {value}"
         else:
-            # Use a range instead of "=", so that the ORDER BY selects the index. See
-            # first_match().
+            # Compare with a range instead of "=". PostgreSQL and SQLite would otherwise
+            # ignore the ORDER BY, which is there to make them use the index.
             match = f"WHERE {column} BETWEEN {value} AND {value} ORDER BY {column}"
         parts.append(
             f"({value} IS NULL OR "
@@ -204,7 +204,7 @@ def delete_related_rows(
 
     `skip_model` is the name of a model that is known to have no such rows.
     """
-    for related_rows, column, index in _related_tables(rows):
+    for related_rows, column, index in _get_related_tables(rows):
         if related_rows.model.__name__ == skip_model:
             continue
         job_is_deleted = ~Exists(rows.model._base_manager.filter(pk=OuterRef(column)))
@@ -213,7 +213,9 @@ def delete_related_rows(
             raw_delete(orphans)
 
 
-def _related_tables(rows: QuerySet[Job]) -> Iterator[tuple[QuerySet[Model], str, str]]:
+def _get_related_tables(
+    rows: QuerySet[Job],
+) -> Iterator[tuple[QuerySet[Model], str, str]]:
     """Yield (queryset, foreign key column, index) for this app's models that refer to jobs."""
     for relation in rows.model._meta.related_objects:
         field, related_model = relation.field, relation.related_model
@@ -245,10 +247,10 @@ def _has_delete_receivers(model: type[Model]) -> bool:
 
 
 def can_delete_during_insert_conflict(using: str) -> bool:
-    """Return whether a row can be deleted while a conflicting INSERT's transaction is open.
+    """Return whether a row can be deleted while another transaction is trying to duplicate it.
 
-    This is false on InnoDB. There, a transaction that gets a duplicate key error keeps
-    a lock on the index entry until it ends.
+    This is false on InnoDB. There, a transaction whose INSERT gets a duplicate key
+    error keeps the existing row's index entry locked until the transaction ends.
     """
     return connections[using].vendor != "mysql"
 

@@ -26,47 +26,68 @@ from django.db.models import Model
 from django_leasequeue import clock
 from django_leasequeue.private_api.connections import (
     copy_without_pool,
-    get_error_connection,
-    open_driver,
+    find_connection_for_error,
+    open_driver_connection,
 )
 
-# Deadlock (Galera also reports it on COMMIT and ROLLBACK), lock wait timeout, and row
-# changed since the snapshot (MariaDB 10.6.18 and later with innodb_snapshot_isolation).
-_MYSQL_TRANSIENT = {1213, 1205, 1020}
+# MySQL error codes that are safe to retry: deadlock (Galera also reports it on COMMIT
+# and ROLLBACK), lock wait timeout, and row changed since the snapshot (MariaDB 10.6.18
+# and later with innodb_snapshot_isolation).
+_MYSQL_TRANSIENT_CODES = {1213, 1205, 1020}
 # Lock wait timeout, and NOWAIT on a locked row. Both roll back only the statement.
-_MYSQL_LOCK_TIMEOUT = {1205, 3572}
+_MYSQL_LOCK_TIMEOUT_CODES = {1205, 3572}
 # serialization_failure, deadlock_detected, lock_not_available
-_POSTGRES_TRANSIENT = {"40001", "40P01", "55P03"}
-_POSTGRES_LOCK_TIMEOUT = "55P03"
-# Server has gone away, connection lost during a query, connection refused, server
-# shutdown, killed by an administrator, idle timeout (MySQL 8 and MariaDB), and a COMMIT
-# during which a Galera node lost contact with its cluster.
-_MYSQL_CONNECTION_LOST = {2002, 2003, 2006, 2013, 2055, 1053, 1927, 3169, 4031, 1180}
-# Too many connections (in total or for this user), unknown host (which a DNS failover
-# can cause for a while), blocked host, and offline mode.
-_MYSQL_CONNECTION_LOST |= {1040, 1203, 1226, 2005, 1129, 3032}
+_POSTGRES_TRANSIENT_CODES = {"40001", "40P01", "55P03"}
+_POSTGRES_LOCK_TIMEOUT_CODE = "55P03"
+# MySQL error codes for a lost connection: server has gone away, connection lost during
+# a query, connection refused, server shutdown, killed by an administrator, idle timeout
+# (MySQL 8 and MariaDB), and a COMMIT during which a Galera node lost contact with its
+# cluster.
+_MYSQL_CONNECTION_LOST_CODES = {
+    2002,
+    2003,
+    2006,
+    2013,
+    2055,
+    1053,
+    1927,
+    3169,
+    4031,
+    1180,
+}
+# These codes mean that a new connection failed: too many connections (in total or for
+# this user), unknown host (which a DNS failover can cause for a while), blocked host,
+# and offline mode.
+_MYSQL_CONNECTION_LOST_CODES |= {1040, 1203, 1226, 2005, 1129, 3032}
 # SQLITE_BUSY (the file is locked) and SQLITE_LOCKED (a table is locked in shared-cache mode).
-_SQLITE_TRANSIENT = ("database is locked", "database table is locked")
+_SQLITE_TRANSIENT_MESSAGES = ("database is locked", "database table is locked")
 # A Galera node rejects all statements with this code while it is disconnected from its
 # cluster or still synchronizing.
 _GALERA_NODE_NOT_READY = 1047
 # The server is read-only (by an option, the transaction mode or the server mode), or
 # the disk or the table is full.
-_MYSQL_UNWRITABLE = {1290, 1792, 1836, 1021, 1114, _GALERA_NODE_NOT_READY}
+_MYSQL_READ_ONLY_OR_FULL_CODES = {1290, 1792, 1836, 1021, 1114, _GALERA_NODE_NOT_READY}
 # read_only_sql_transaction, disk_full
-_POSTGRES_UNWRITABLE = {"25006", "53100"}
-_SQLITE_UNWRITABLE = ("attempt to write a readonly", "database or disk is full")
+_POSTGRES_READ_ONLY_OR_FULL_CODES = {"25006", "53100"}
+_SQLITE_READ_ONLY_OR_FULL_MESSAGES = (
+    "attempt to write a readonly",
+    "database or disk is full",
+)
 # SQLSTATE prefixes of errors that no particular row causes: query_canceled (e.g. by
 # statement_timeout), insufficient resources, syntax error or missing privilege, and a
 # prepared statement whose table has since been altered.
-_POSTGRES_NOT_ROW_SPECIFIC = ("57014", "53", "42", "0A")
+_POSTGRES_STATEMENT_LEVEL_CODES = ("57014", "53", "42", "0A")
 # Statement timeout (one code each for MySQL and MariaDB), and missing table or column privilege.
-_MYSQL_NOT_ROW_SPECIFIC = {3024, 1969, 1142, 1143}
+_MYSQL_STATEMENT_LEVEL_CODES = {3024, 1969, 1142, 1143}
 # Unknown table, unknown column.
-_MYSQL_UNMIGRATED = {1146, 1054}
+_MYSQL_MISSING_SCHEMA_CODES = {1146, 1054}
 # undefined_table, undefined_column
-_POSTGRES_UNMIGRATED = {"42P01", "42703"}
-_SQLITE_UNMIGRATED = ("no such table", "no such column", "has no column named")
+_POSTGRES_MISSING_SCHEMA_CODES = {"42P01", "42703"}
+_SQLITE_MISSING_SCHEMA_MESSAGES = (
+    "no such table",
+    "no such column",
+    "has no column named",
+)
 # Duplicate entry for a unique key. The error message names the key.
 _MYSQL_DUPLICATE_ENTRY = 1062
 # PostgreSQL closes the session after any error of these severities, for example on an
@@ -81,11 +102,11 @@ T = TypeVar("T")
 def is_transient(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
     """Return whether the statement was definitely rolled back and can safely be retried."""
     if connection.vendor == "mysql":
-        return _mysql_error_code(error) in _MYSQL_TRANSIENT
+        return _mysql_error_code(error) in _MYSQL_TRANSIENT_CODES
     if connection.vendor == "postgresql":
-        return _sqlstate(error) in _POSTGRES_TRANSIENT
+        return _sqlstate(error) in _POSTGRES_TRANSIENT_CODES
     return isinstance(error, OperationalError) and str(error).startswith(
-        _SQLITE_TRANSIENT
+        _SQLITE_TRANSIENT_MESSAGES
     )
 
 
@@ -125,8 +146,10 @@ def retry_if(
     seconds: float,
     function: Callable[[], T],
 ) -> T:
-    """Like retry_transient(), but retry errors for which `should_retry(error,
-    connection)` is true.
+    """Call `function`, and retry it for up to `seconds` after certain database errors.
+
+    An error is retried if `should_retry(error, connection)` is true, except inside the
+    caller's transaction.
     """
     connection = connections[using]
     deadline = clock.now() + seconds
@@ -157,9 +180,9 @@ def is_lock_timeout(error: BaseException, connection: BaseDatabaseWrapper) -> bo
     continues.
     """
     if connection.vendor == "mysql":
-        return _mysql_error_code(error) in _MYSQL_LOCK_TIMEOUT
+        return _mysql_error_code(error) in _MYSQL_LOCK_TIMEOUT_CODES
     if connection.vendor == "postgresql":
-        return _sqlstate(error) == _POSTGRES_LOCK_TIMEOUT
+        return _sqlstate(error) == _POSTGRES_LOCK_TIMEOUT_CODE
     return False
 
 
@@ -168,7 +191,7 @@ def is_connection_lost(error: BaseException, connection: BaseDatabaseWrapper) ->
     if connection.vendor == "mysql":
         return (
             isinstance(error, InterfaceError)
-            or _mysql_error_code(error) in _MYSQL_CONNECTION_LOST
+            or _mysql_error_code(error) in _MYSQL_CONNECTION_LOST_CODES
         )
     if connection.vendor == "postgresql":
         cause: Any = error.__cause__
@@ -184,34 +207,41 @@ def is_connection_lost(error: BaseException, connection: BaseDatabaseWrapper) ->
     return False
 
 
-def is_unwritable(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
+def is_read_only_or_full(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
     """Return whether the server rejects all writes, because it is read-only or full."""
     if connection.vendor == "mysql":
-        return _mysql_error_code(error) in _MYSQL_UNWRITABLE
+        return _mysql_error_code(error) in _MYSQL_READ_ONLY_OR_FULL_CODES
     if connection.vendor == "postgresql":
-        return _sqlstate(error) in _POSTGRES_UNWRITABLE
+        return _sqlstate(error) in _POSTGRES_READ_ONLY_OR_FULL_CODES
     return isinstance(error, OperationalError) and str(error).startswith(
-        _SQLITE_UNWRITABLE
+        _SQLITE_READ_ONLY_OR_FULL_MESSAGES
     )
 
 
-def is_row_rejection(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
-    """Return whether a working server rejected the statement, possibly because of one row.
+def is_row_specific_error(
+    error: BaseException, connection: BaseDatabaseWrapper
+) -> bool:
+    """Return whether the error may have been caused by one particular row.
 
-    Typical causes are a trigger or a constraint that the project has added, and a
-    corrupt page.
+    The server is working, but has rejected the statement. Typical causes are a trigger
+    or a constraint that the project has added, and a corrupt page.
     """
     if not isinstance(error.__cause__, connection.Database.Error):  # type: ignore[attr-defined]
         return False  # Django raised the error, not the driver.
     state = _sqlstate(error) or ""
     if (
-        state.startswith(_POSTGRES_NOT_ROW_SPECIFIC)
-        or _mysql_error_code(error) in _MYSQL_NOT_ROW_SPECIFIC
+        state.startswith(_POSTGRES_STATEMENT_LEVEL_CODES)
+        or _mysql_error_code(error) in _MYSQL_STATEMENT_LEVEL_CODES
     ):
         return False
     if connection.vendor == "sqlite" and isinstance(error, OperationalError):
         return False  # This is a disk error or an invalid statement.
-    other_checks = (is_transient, is_connection_lost, is_unwritable, is_unmigrated)
+    other_checks = (
+        is_transient,
+        is_connection_lost,
+        is_read_only_or_full,
+        is_missing_table_or_column,
+    )
     return not any(check(error, connection) for check in other_checks)
 
 
@@ -245,7 +275,7 @@ def is_unique_violation(
     return str(error) == f"UNIQUE constraint failed: {columns}"
 
 
-def is_sequence_behind(error: BaseException, model: type[models.Model]) -> bool:
+def is_stale_sequence_error(error: BaseException, model: type[models.Model]) -> bool:
     """Return whether an INSERT failed because PostgreSQL's sequence returned an id in use.
 
     This happens after a restore that fills the table but doesn't advance the sequence.
@@ -255,14 +285,16 @@ def is_sequence_behind(error: BaseException, model: type[models.Model]) -> bool:
     return name is not None and name == f"{model._meta.db_table}_pkey"
 
 
-def is_unmigrated(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
+def is_missing_table_or_column(
+    error: BaseException, connection: BaseDatabaseWrapper
+) -> bool:
     """Return whether the statement failed because a table or column doesn't exist."""
     if connection.vendor == "mysql":
-        return _mysql_error_code(error) in _MYSQL_UNMIGRATED
+        return _mysql_error_code(error) in _MYSQL_MISSING_SCHEMA_CODES
     if connection.vendor == "postgresql":
-        return _sqlstate(error) in _POSTGRES_UNMIGRATED
+        return _sqlstate(error) in _POSTGRES_MISSING_SCHEMA_CODES
     return isinstance(error, OperationalError) and any(
-        message in str(error) for message in _SQLITE_UNMIGRATED
+        message in str(error) for message in _SQLITE_MISSING_SCHEMA_MESSAGES
     )
 
 
@@ -272,7 +304,7 @@ def add_migration_hint(rows: models.QuerySet[Model]) -> Iterator[None]:
     try:
         yield
     except Error as error:
-        if is_unmigrated(error, connections[rows.db]):
+        if is_missing_table_or_column(error, connections[rows.db]):
             label = rows.model._meta.app_label
             note = (
                 f"The tables of the queue in database {rows.db!r} are missing or don't match "
@@ -298,7 +330,7 @@ def _mysql_error_code(error: BaseException) -> int | None:
 # --- Detecting outages. A job whose task failed only because of an outage runs again.
 
 # The drivers' connection parameters that identify a database server or an SQLite file.
-_SERVER_PARAMS = ("host", "port", "service", "unix_socket", "read_default_file")
+_SERVER_ADDRESS_PARAMS = ("host", "port", "service", "unix_socket", "read_default_file")
 _SQLITE_FILE_PARAMS = ("database",)
 
 
@@ -309,14 +341,14 @@ def is_caused_by_outage(error: BaseException, using: str) -> bool:
     writes. The database error may be anywhere in the exception chain of `error`, and
     may come from another thread or from another alias of the same server.
     """
-    server = _server_identity(connections[using])
+    server = _get_server_address(connections[using])
     return any(
-        _server_identity(connection) == server
+        _get_server_address(connection) == server
         and (
             _is_confirmed_connection_loss(db_error, connection)
-            or is_unwritable(db_error, connection)
+            or is_read_only_or_full(db_error, connection)
         )
-        for db_error, connection in _database_errors(error)
+        for db_error, connection in _iter_chained_database_errors(error)
     )
 
 
@@ -325,30 +357,37 @@ def try_to_connect(using: str) -> None:
     # Bypass the connection pool, whose connections are reserved for tasks.
     connection = copy_without_pool(connections[using])
     with connection.wrap_database_errors:
-        open_driver(connection).close()
+        open_driver_connection(connection).close()
 
 
-def _server_identity(connection: BaseDatabaseWrapper) -> tuple[Any, ...]:
+def _get_server_address(connection: BaseDatabaseWrapper) -> tuple[Any, ...]:
     """Return a value that is equal for connections to the same server or SQLite file."""
     params = connection.get_connection_params()
-    names = _SQLITE_FILE_PARAMS if connection.vendor == "sqlite" else _SERVER_PARAMS
+    names = (
+        _SQLITE_FILE_PARAMS if connection.vendor == "sqlite" else _SERVER_ADDRESS_PARAMS
+    )
     return connection.vendor, *(str(params.get(name)) for name in names)
 
 
 def _is_confirmed_connection_loss(
     error: Error, connection: BaseDatabaseWrapper
 ) -> bool:
-    """Like is_connection_lost(), but exclude psycopg's errors on an open connection."""
+    """Return whether the error means that the connection is really lost.
+
+    Unlike is_connection_lost(), this is false if psycopg raised the error on a
+    connection that is still open.
+    """
     if not is_connection_lost(error, connection):
         return False
     if _sqlstate(error) or connection.vendor != "postgresql":
         return True
-    # psycopg raises the same error for a statement that it can't send, such as one with
-    # more than 65,535 parameters. So check that the connection is really closed.
+    # A statement that psycopg can't send, such as one with more than 65,535 parameters,
+    # raises the same error as a lost connection. So check that the connection is really
+    # closed.
     return connection.connection is None or bool(connection.connection.closed)
 
 
-def _database_errors(error: BaseException) -> Iterator[tuple[Error, Any]]:
+def _iter_chained_database_errors(error: BaseException) -> Iterator[tuple[Error, Any]]:
     """Yield (error, connection) for each database error in an exception's chain or group."""
     stack: list[BaseException | None] = [error]
     seen = set()
@@ -359,7 +398,7 @@ def _database_errors(error: BaseException) -> Iterator[tuple[Error, Any]]:
         seen.add(id(current))
         if (
             isinstance(current, Error)
-            and (connection := get_error_connection(current)) is not None
+            and (connection := find_connection_for_error(current)) is not None
         ):
             yield current, connection
         stack += [current.__cause__, current.__context__]

@@ -20,18 +20,18 @@ if TYPE_CHECKING:
     pass
 
 
-def text_by_pk(texts: dict[int, str | None]) -> Expression | None:
+def build_per_row_text_expression(texts: dict[int, str | None]) -> Expression | None:
     """Return an expression that gives each row its string from `texts`, by primary key.
 
     None is stored as NULL.
     """
     if len(set(texts.values())) > 1:
-        return ValueByPk(texts, TextField())
+        return CaseByPrimaryKey(texts, TextField())
     [text] = set(texts.values())
     return None if text is None else Value(text, output_field=TextField())
 
 
-class ValueByPk(Func):
+class CaseByPrimaryKey(Func):
     """A CASE expression that maps each row's primary key to a value, or else to NULL.
 
     Case(When(...)) is avoided because compiling one When() takes Django longer than a
@@ -40,13 +40,15 @@ class ValueByPk(Func):
 
     def __init__(self, values: Mapping[int, object], field: Field[Any, Any]) -> None:
         super().__init__(F("pk"), output_field=field)
-        self._values = {pk: value for pk, value in values.items() if value is not None}
+        self._values_by_pk = {
+            pk: value for pk, value in values.items() if value is not None
+        }
 
     def as_sql(
         self, compiler: SQLCompiler, connection: BaseDatabaseWrapper, *_: Any, **__: Any
     ) -> tuple[str, Any]:
         key, _ = compiler.compile(self.get_source_expressions()[0])
-        cases = " ".join(f"WHEN {int(pk)} THEN %s" for pk in self._values)
+        cases = " ".join(f"WHEN {int(pk)} THEN %s" for pk in self._values_by_pk)
         prepare = self.output_field.get_db_prep_value
-        values = [prepare(value, connection) for value in self._values.values()]
+        values = [prepare(value, connection) for value in self._values_by_pk.values()]
         return f"CASE {key} {cases} END", values

@@ -15,25 +15,27 @@ from django.db.models import QuerySet
 from django_leasequeue import clock
 from django_leasequeue.db.errors import is_lock_timeout, is_transient
 from django_leasequeue.db.inserts import instance_from_values
-from django_leasequeue.db.statements import get_statements
+from django_leasequeue.db.statements import get_job_statements
 from django_leasequeue.private_api.querysets import get_select_columns
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
 
-def find_holder(
+def find_job_by_dedup_id(
     rows: QuerySet[Job], queue: str, dedup_id: str, *, locking: bool = False
 ) -> Job | None:
-    """Return the job whose row has this dedup id, whether or not it still holds the id.
+    """Return the job in `queue` whose row has this dedup id, or None.
 
-    The job has the annotations of dedup.annotate_dedup_state(). `locking` makes this a locking
-    read, which on InnoDB also sees rows that the transaction's snapshot hides.
+    The job is returned even if it no longer prevents duplicates. It is annotated with
+    whether its deduplication window is open and whether it has expired. `locking` makes
+    this a locking read, which on InnoDB also sees rows that the transaction's snapshot
+    hides.
     """
-    statements = get_statements(rows)
+    statements = get_job_statements(rows)
     connection = statements.connection
     columns, fields = get_select_columns(rows.model, rows.db)
-    sql = statements.find_holder(columns, locking)
+    sql = statements.select_by_dedup_id_sql(columns, locking)
     matches = statements.fetch(sql, {"queue": queue, "dedup_id": dedup_id})
     if not matches:
         return None
@@ -49,21 +51,26 @@ def find_holder(
     return job
 
 
-def count_skipped(rows: QuerySet[Job], pk: int, seconds: float) -> bool:
+def record_skipped_duplicate(rows: QuerySet[Job], pk: int, seconds: float) -> bool:
     """Increment a job's count of skipped duplicate dispatches, and return whether it worked.
 
     While the row is locked, retry for up to `seconds` instead of waiting in the
     database's lock queue. Return False if the row stays locked or has been deleted.
     Call this outside a transaction.
     """
-    statements = get_statements(rows)
+    statements = get_job_statements(rows)
     connection = statements.connection
     deadline = clock.now() + seconds
     pause = 0.001
     while True:
         with _without_busy_timeout(connection):
             try:
-                updated = statements.execute(statements.count_skipped(), {"id": pk}) > 0
+                updated = (
+                    statements.execute(
+                        statements.record_skipped_duplicate_sql(), {"id": pk}
+                    )
+                    > 0
+                )
             except Error as error:
                 if not (
                     is_lock_timeout(error, connection)

@@ -40,7 +40,7 @@ def force_index_in_writes(
     if connection.vendor != "mysql":
         yield
         return
-    prefixes = _get_hinted_prefixes(rows.model, index)
+    prefixes = _get_sql_prefixes_with_hint(rows.model, index)
 
     def add_hint(execute: Callable[..., Any], sql: str, *arguments: Any) -> Any:
         for plain, hinted in prefixes.items():
@@ -58,7 +58,7 @@ def force_index_in_writes(
 
 
 @cache
-def _get_hinted_prefixes(model: type[Model], index: str) -> dict[str, str]:
+def _get_sql_prefixes_with_hint(model: type[Model], index: str) -> dict[str, str]:
     """Map the prefixes of a model's UPDATE and DELETE statements to versions with the hint."""
     table = f"`{model._meta.db_table}`"
     hinted = f"{table} FORCE INDEX ({index})"

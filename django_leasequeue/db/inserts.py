@@ -36,23 +36,23 @@ _MIN_JSON_TABLE_ROWS = 100
 # exceed the packet size (they are escaped twice) or the server's sort buffer.
 _MAX_JSON_TABLE_LENGTH = 1000
 # For each Python type, the field class that stores its values without conversion.
-_PASSTHROUGH_FIELDS = {str: models.CharField, int: models.IntegerField}
+_NO_CONVERSION_FIELDS_BY_TYPE = {str: models.CharField, int: models.IntegerField}
 # Matches strings that are safe to inline in SQL between quotes, without escaping.
 _SAFE_LITERAL_RE = re.compile(r"[\w\[\]{}.:-]*", re.ASCII)
 # An SQL fragment and its parameters.
 _SqlAndParams = tuple[str, list[Any]]
-Row = TypeVar("Row", bound=Model)
+ModelT = TypeVar("ModelT", bound=Model)
 
 
 class InsertTemplate(NamedTuple):
-    """The SQL that is shared by all INSERTs that set the same fields."""
+    """The cached parts of an INSERT statement, which depend only on the fields that it sets."""
 
     # The fields that the caller sets, plus those whose default can't be inlined as an SQL literal.
     fields: "tuple[models.Field[Any, Any], ...]"
     # "INSERT INTO table (columns)". The columns of `fields` come first.
-    prefix: str
+    prefix_sql: str
     # The inlined defaults that follow the values of `fields`, such as ", 0, 'pending'".
-    defaults: str
+    defaults_sql: str
 
 
 def insert_row(
@@ -76,7 +76,7 @@ def insert_row(
         )
         values.append(value_sql)
         params += value_params
-    sql = f"{template.prefix} VALUES ({', '.join(values)}{template.defaults})"
+    sql = f"{template.prefix_sql} VALUES ({', '.join(values)}{template.defaults_sql})"
     with connection.cursor() as cursor:
         if not connection.features.can_return_columns_from_insert:
             cursor.execute(sql, params)
@@ -84,8 +84,8 @@ def insert_row(
         cursor.execute(
             f"{sql}{returning_clause(connection, rows.model)}, created_at", params
         )
-        # Use the last row, because Galera may return the row of a failed try first. See
-        # fetch_inserted_ids().
+        # Use the last row. MariaDB with Galera retries a conflicting INSERT by itself,
+        # and may return the row of the failed try first.
         pk, created_at = cursor.fetchall()[-1]
     return {"id": pk, "created_at": parse_db_datetime(created_at, connection)}
 
@@ -111,29 +111,34 @@ def insert_rows(
         if name in encoded_fields:
             default = field.get_db_prep_save(default, connection)
         columns[name] = [row.get(name, default) for row in new_rows]
-    return insert_columns(rows, columns, encoded_fields)
+    return insert_rows_from_columns(rows, columns, encoded_fields)
 
 
-def insert_columns(
+def insert_rows_from_columns(
     rows: models.QuerySet[Model],
     values_by_field: Mapping[str, list[Any]],
     encoded_fields: Collection[str],
 ) -> list[int] | None:
-    """Like insert_rows(), but take a mapping from each field name to its list of values."""
+    """Insert rows that are given as one list of values per field, and return their ids.
+
+    Return None if the database can't return the ids.
+    """
     connection = connections[rows.db]
     template = get_insert_template(
         connection, rows.model, tuple(sorted(values_by_field))
     )
     [total] = set(map(len, values_by_field.values()))
     columns = [
-        _Column(field, values_by_field[field.name], field.name in encoded_fields)
+        _InsertColumn(field, values_by_field[field.name], field.name in encoded_fields)
         if field.name in values_by_field
-        else _Column(field, [field.get_default()] * total, False)
+        else _InsertColumn(field, [field.get_default()] * total, False)
         for field in template.fields
     ]
     ids: list[int] = []
     with connection.cursor() as cursor:
-        for sql, params, count in _insert_statements(connection, template, columns):
+        for sql, params, count in _build_insert_statements(
+            connection, template, columns
+        ):
             returns_ids = _can_return_ids(connection, count)
             returning_sql = (
                 returning_clause(connection, rows.model) if returns_ids else ""
@@ -155,7 +160,7 @@ def _can_return_ids(connection: BaseDatabaseWrapper, count: int) -> bool:
     )
 
 
-class _Column:
+class _InsertColumn:
     """A field and its value in each of the rows to insert."""
 
     def __init__(
@@ -163,17 +168,19 @@ class _Column:
     ) -> None:
         self.field, self.values, self.is_encoded = field, values, is_encoded
         first = values[0]
-        # Non-empty lists and dicts can compare equal and still differ as JSON, e.g. [1]
-        # and [True].
+        # Never treat a non-empty list or dict as a constant. Two of them can compare
+        # equal and still differ as JSON, e.g. [1] and [True].
         is_container = isinstance(first, list | dict) and first
-        self.is_constant = not is_container and values.count(first) == len(values)
-        sample = values[:1] if self.is_constant else values
+        self.is_same_in_all_rows = not is_container and values.count(first) == len(
+            values
+        )
+        sample = values[:1] if self.is_same_in_all_rows else values
         self.has_expressions = any(
             hasattr(value_type, "resolve_expression")
             for value_type in set(map(type, sample))
         )
 
-    def constant_sql(self, connection: BaseDatabaseWrapper) -> _SqlAndParams:
+    def compile_shared_value(self, connection: BaseDatabaseWrapper) -> _SqlAndParams:
         """Return the SQL and the parameters for a column that has the same value in all rows."""
         value = self.values[0]
         if not self.has_expressions:
@@ -182,19 +189,19 @@ class _Column:
                 return literal, []
         return to_sql_and_params(connection, self.field, value, self.is_encoded)
 
-    def db_values(self, connection: BaseDatabaseWrapper) -> list[Any]:
+    def get_db_values(self, connection: BaseDatabaseWrapper) -> list[Any]:
         """Return the value of each row, prepared for the database."""
         if self.is_encoded:
             return self.values
         return [to_db_value(connection, self.field, value) for value in self.values]
 
-    def row_sql_and_params(
+    def compile_each_value(
         self, connection: BaseDatabaseWrapper
     ) -> tuple[list[str], list[list[Any]]]:
-        """Return a list with the SQL of each row's value, and a list with its parameters."""
+        """Return the SQL for this column's value in each row, and the matching parameter lists."""
         count = len(self.values)
-        if self.is_constant:
-            sql, params = self.constant_sql(connection)
+        if self.is_same_in_all_rows:
+            sql, params = self.compile_shared_value(connection)
             return [sql] * count, [params] * count
         if self.has_expressions:
             compiled = [
@@ -202,11 +209,13 @@ class _Column:
                 for value in self.values
             ]
             return [sql for sql, _ in compiled], [params for _, params in compiled]
-        return ["%s"] * count, [[value] for value in self.db_values(connection)]
+        return ["%s"] * count, [[value] for value in self.get_db_values(connection)]
 
 
-def _insert_statements(
-    connection: BaseDatabaseWrapper, template: InsertTemplate, columns: list[_Column]
+def _build_insert_statements(
+    connection: BaseDatabaseWrapper,
+    template: InsertTemplate,
+    columns: list[_InsertColumn],
 ) -> Iterator[tuple[str, list[Any], int]]:
     """Yield (SQL, parameters, row count) for each INSERT that is needed.
 
@@ -215,12 +224,14 @@ def _insert_statements(
     which these databases unpack faster than they parse a VALUES list. MySQL and MariaDB
     get a VALUES list, unless _should_use_json_table() is true.
     """
-    varying = [column for column in columns if not column.is_constant] or columns[:1]
-    build_table = _TABLE_BUILDERS.get(connection.vendor)
+    varying = [
+        column for column in columns if not column.is_same_in_all_rows
+    ] or columns[:1]
+    build_table = _VALUES_TABLE_BUILDERS.get(connection.vendor)
     if build_table is None and _should_use_json_table(connection, varying):
-        build_table = _json_table
+        build_table = _build_mysql_json_table
     if build_table is None or any(column.has_expressions for column in varying):
-        yield from _values_statements(connection, template, columns)
+        yield from _build_insert_values_statements(connection, template, columns)
         return
     table, names, table_params = build_table(connection, varying)
     name_by_column = dict(zip(map(id, varying), names, strict=True))
@@ -229,17 +240,17 @@ def _insert_statements(
         if id(column) in name_by_column:
             selected.append(name_by_column[id(column)])
         else:
-            value, constant_params = column.constant_sql(connection)
+            value, constant_params = column.compile_shared_value(connection)
             selected.append(value)
             params += constant_params
-    sql = f"{template.prefix} SELECT {', '.join(selected)}{template.defaults} FROM {table}"
+    sql = f"{template.prefix_sql} SELECT {', '.join(selected)}{template.defaults_sql} FROM {table}"
     yield sql, params + table_params, len(columns[0].values)
 
 
-def _unnest_table(
-    connection: BaseDatabaseWrapper, columns: list[_Column]
+def _build_unnest_table(
+    connection: BaseDatabaseWrapper, columns: list[_InsertColumn]
 ) -> tuple[str, list[str], list[Any]]:
-    """Build the table of varying values for PostgreSQL, by using UNNEST()."""
+    """Return a PostgreSQL UNNEST() table of the values to insert: (SQL, columns, parameters)."""
     arrays: list[str] = []
     params: list[Any] = []
     for column in columns:
@@ -250,23 +261,25 @@ def _unnest_table(
         else:
             db_type, *_ = (column.field.db_type(connection) or "").split("(")
             arrays.append(f"%s::{db_type}[]")
-            params.append(column.db_values(connection))
+            params.append(column.get_db_values(connection))
     names = [f"given.c{number}" for number in range(len(columns))]
     aliases = ", ".join(name.partition(".")[2] for name in names)
     return f"UNNEST({', '.join(arrays)}) AS given({aliases})", names, params
 
 
-def _json_each_table(
-    connection: BaseDatabaseWrapper, columns: list[_Column]
+def _build_json_each_table(
+    connection: BaseDatabaseWrapper, columns: list[_InsertColumn]
 ) -> tuple[str, list[str], list[Any]]:
-    """Build the table of varying values for SQLite, by using JSON_EACH()."""
-    value_rows = zip(*(column.db_values(connection) for column in columns), strict=True)
+    """Return an SQLite JSON_EACH() table of the values to insert: (SQL, columns, parameters)."""
+    value_rows = zip(
+        *(column.get_db_values(connection) for column in columns), strict=True
+    )
     names = [f"JSON_EXTRACT(value, '$[{number}]')" for number in range(len(columns))]
     return "JSON_EACH(%s)", names, [json.dumps(list(value_rows))]
 
 
 def _should_use_json_table(
-    connection: BaseDatabaseWrapper, columns: list[_Column]
+    connection: BaseDatabaseWrapper, columns: list[_InsertColumn]
 ) -> bool:
     """Return whether to insert these columns through MySQL's JSON_TABLE instead of VALUES.
 
@@ -296,10 +309,10 @@ def _should_use_json_table(
         return cursor.fetchone()[0] == 2
 
 
-def _json_table(
-    connection: BaseDatabaseWrapper, columns: list[_Column]
+def _build_mysql_json_table(
+    connection: BaseDatabaseWrapper, columns: list[_InsertColumn]
 ) -> tuple[str, list[str], list[Any]]:
-    """Build the table of varying values for MySQL, by using JSON_TABLE()."""
+    """Return a MySQL JSON_TABLE() of the values to insert: (SQL, columns, parameters)."""
     value_rows = zip(*(column.values for column in columns), strict=True)
     names = [f"c{number}" for number in range(len(columns))]
     declared = ", ".join(
@@ -310,22 +323,27 @@ def _json_table(
     return f"{table} ORDER BY place", names, [json.dumps(list(value_rows))]
 
 
-# For each vendor, the function that turns the varying columns into a table to SELECT
-# from. It returns the table's SQL, its column names and its parameters. The table
-# yields its rows in the order of the values, so ids are assigned in that order.
-_TABLE_BUILDERS = {"postgresql": _unnest_table, "sqlite": _json_each_table}
+# For each vendor, the function that builds a table of values for INSERT ... SELECT. It
+# returns the table's SQL, its column names and its parameters. The table keeps the
+# order of the values, so ids are assigned in that order.
+_VALUES_TABLE_BUILDERS = {
+    "postgresql": _build_unnest_table,
+    "sqlite": _build_json_each_table,
+}
 
 
-def _values_statements(
-    connection: BaseDatabaseWrapper, template: InsertTemplate, columns: list[_Column]
+def _build_insert_values_statements(
+    connection: BaseDatabaseWrapper,
+    template: InsertTemplate,
+    columns: list[_InsertColumn],
 ) -> Iterator[tuple[str, list[Any], int]]:
     """Yield INSERT ... VALUES statements, split to stay within the parameter limit."""
-    cells = [column.row_sql_and_params(connection) for column in columns]
+    cells = [column.compile_each_value(connection) for column in columns]
     value_rows = zip(*(sql for sql, _ in cells), strict=True)
-    row_sqls = [f"({', '.join(row)}{template.defaults})" for row in value_rows]
+    row_sqls = [f"({', '.join(row)}{template.defaults_sql})" for row in value_rows]
     column_params = [params for _, params in cells if any(params)]
     params_per_row = sum(max(map(len, column)) for column in column_params)
-    batch_size = max(1, _max_parameters(connection) // max(1, params_per_row))
+    batch_size = max(1, _get_max_query_parameters(connection) // max(1, params_per_row))
     for start in range(0, len(row_sqls), batch_size):
         batch = row_sqls[start : start + batch_size]
         by_row = zip(
@@ -335,10 +353,14 @@ def _values_statements(
         params = [
             param for row in by_row for cell_params in row for param in cell_params
         ]
-        yield f"{template.prefix} VALUES {', '.join(batch)}", params, len(batch)
+        yield (
+            f"{template.prefix_sql} VALUES {', '.join(batch)}",
+            params,
+            len(batch),
+        )
 
 
-def _max_parameters(connection: BaseDatabaseWrapper) -> int:
+def _get_max_query_parameters(connection: BaseDatabaseWrapper) -> int:
     if connection.vendor in _MAX_PARAMETERS:
         return _MAX_PARAMETERS[connection.vendor]
     # Python may be built without sqlite3 if the project uses another database.
@@ -347,7 +369,7 @@ def _max_parameters(connection: BaseDatabaseWrapper) -> int:
     return connection.connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
 
 
-_template_cache: dict[tuple[Any, ...], InsertTemplate] = {}
+_insert_template_cache: dict[tuple[Any, ...], InsertTemplate] = {}
 
 
 def get_insert_template(
@@ -355,7 +377,7 @@ def get_insert_template(
 ) -> InsertTemplate:
     """Return the cached InsertTemplate for an INSERT that sets the fields in `names`."""
     key = (model, connection.vendor, names)
-    if key not in _template_cache:
+    if key not in _insert_template_cache:
         quote = connection.ops.quote_name
         fields, inlined_defaults = [], {}
         for field in model._meta.concrete_fields:
@@ -372,8 +394,8 @@ def get_insert_template(
         )
         start = f"INSERT INTO {quote(model._meta.db_table)} ({columns})"
         defaults = "".join(f", {default}" for default in inlined_defaults.values())
-        _template_cache[key] = InsertTemplate(tuple(fields), start, defaults)
-    return _template_cache[key]
+        _insert_template_cache[key] = InsertTemplate(tuple(fields), start, defaults)
+    return _insert_template_cache[key]
 
 
 def to_db_value(
@@ -381,7 +403,9 @@ def to_db_value(
 ) -> Any:
     """Prepare a field's value for use as a query parameter."""
     # Skip get_db_prep_save(): it is slow and leaves these types unchanged.
-    if value is None or isinstance(field, _PASSTHROUGH_FIELDS.get(type(value), ())):
+    if value is None or isinstance(
+        field, _NO_CONVERSION_FIELDS_BY_TYPE.get(type(value), ())
+    ):
         return value
     return field.get_db_prep_save(value, connection)
 
@@ -393,7 +417,9 @@ def to_sql_and_params(
     is_encoded: bool = False,
 ) -> tuple[str, list[Any]]:
     """Return the SQL (usually a placeholder) and the parameters for a field's value."""
-    if is_encoded or isinstance(field, _PASSTHROUGH_FIELDS.get(type(value), ())):
+    if is_encoded or isinstance(
+        field, _NO_CONVERSION_FIELDS_BY_TYPE.get(type(value), ())
+    ):
         return "%s", [value]
     if hasattr(value, "resolve_expression"):
         return getattr(value, f"as_{connection.vendor}")(None, connection)
@@ -505,7 +531,7 @@ def reserve_ids(rows: QuerySet[Model], count: int) -> list[int] | None:
         return sorted(number for (number,) in cursor.fetchall()) or None
 
 
-def can_update_in_order(rows: QuerySet[Model]) -> bool:
+def supports_update_order_by(rows: QuerySet[Model]) -> bool:
     """Return whether the database supports UPDATE ... ORDER BY, for update_in_order()."""
     return connections[rows.db].vendor == "mysql"
 
@@ -525,19 +551,19 @@ def update_in_order(
 # --- Building model instances without a query
 
 
-def build_inserted_instance(rows: QuerySet[Row], values: dict[str, Any]) -> Row:
+def build_inserted_instance(rows: QuerySet[ModelT], values: dict[str, Any]) -> ModelT:
     """Build the model instance for a row that was inserted with `values`, keyed by attname.
 
     Other fields get their defaults. A datetime field whose value is an expression is
     deferred: the database computed it, so it is loaded on first access.
     """
-    return instance_from_values(rows, _instance_attributes(rows.model, values))
+    return instance_from_values(rows, _build_instance_attributes(rows.model, values))
 
 
 def build_inserted_instances(
-    rows: QuerySet[Row], shared: dict[str, Any], per_row: dict[str, list[Any]]
-) -> list[Row]:
-    """Like build_inserted_instance(), but for many rows.
+    rows: QuerySet[ModelT], shared: dict[str, Any], per_row: dict[str, list[Any]]
+) -> list[ModelT]:
+    """Build the model instances for several inserted rows, without a query.
 
     `shared` has the values that are the same in all rows. `per_row` maps each other
     attname to a list with one value per row.
@@ -546,7 +572,7 @@ def build_inserted_instances(
     [count] = set(map(len, per_row.values()))
     # Rebuild the dict, because CPython copies a dict much faster if no key was ever
     # deleted from it.
-    shared_attributes = dict(_instance_attributes(model, shared).items())
+    shared_attributes = dict(_build_instance_attributes(model, shared).items())
     attribute_dicts = [shared_attributes.copy() for _ in range(count)]
     for name, column in per_row.items():
         for values, value in zip(attribute_dicts, column, strict=True):
@@ -558,7 +584,9 @@ def build_inserted_instances(
     return _instances_from_values(rows, attribute_dicts)
 
 
-def _instance_attributes(model: type[Model], values: dict[str, Any]) -> dict[str, Any]:
+def _build_instance_attributes(
+    model: type[Model], values: dict[str, Any]
+) -> dict[str, Any]:
     """Return an instance's attributes: `values` plus defaults, without deferred fields."""
     defaults, callable_defaults, datetime_fields = _get_field_defaults(model)
     attributes = defaults | values
@@ -589,7 +617,7 @@ def _get_field_defaults(
     return defaults, callable_defaults, datetime_fields
 
 
-def instance_from_values(rows: QuerySet[Row], values: dict[str, Any]) -> Row:
+def instance_from_values(rows: QuerySet[ModelT], values: dict[str, Any]) -> ModelT:
     """Build a model instance as from_db() would, but without the slow constructor.
 
     `values` is keyed by attname and becomes the instance's `__dict__`. Missing fields
@@ -599,8 +627,8 @@ def instance_from_values(rows: QuerySet[Row], values: dict[str, Any]) -> Row:
 
 
 def _instances_from_values(
-    rows: QuerySet[Row], attribute_dicts: list[dict[str, Any]]
-) -> list[Row]:
+    rows: QuerySet[ModelT], attribute_dicts: list[dict[str, Any]]
+) -> list[ModelT]:
     """Build an instance for each dict. Use from_db() if an init signal has receivers."""
     model: Any = rows.model
     alias = rows.db

@@ -2,7 +2,7 @@
 
 Writes to several jobs lock their rows in ascending primary key order, so they can't
 deadlock with each other. InnoDB (MySQL and MariaDB) locks every row that a statement
-scans, so there the index is forced: with_ids() forces the primary key, and
+scans, so there the index is forced: filter_by_ids() forces the primary key, and
 force_index() any other index. SQLite has a single lock for the whole file, which
 write_transaction() acquires first.
 """
@@ -34,15 +34,15 @@ from django_leasequeue.db.meta import get_column, get_field
 from django_leasequeue.db.transactions import (
     is_read_committed,
     isolation_variable_name,
-    read_committed,
+    read_committed_transaction,
 )
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# Seconds for which lock_if_unchanged() retries with NOWAIT on InnoDB before it waits
-# for the lock. InnoDB keeps a lock that it had to wait for, even if the row no longer
-# matches. Workers hold their locks for much less time than this. A longer wait means a
+# Seconds to retry a row lock with NOWAIT on InnoDB before waiting for it. Waiting is
+# avoided because InnoDB then keeps the lock even if the row no longer matches the
+# query. Workers hold their locks for much less time than this. A longer wait means a
 # slow caller or a deadlock, which the server should resolve, as PostgreSQL does after
 # one second.
 NOWAIT_RETRY_SECONDS = 1.0
@@ -62,7 +62,7 @@ def write_transaction(rows: QuerySet[Model]) -> Iterator[None]:
     if not connection.features.has_select_for_update or is_read_committed(connection):
         begin: AbstractContextManager[None] = transaction.atomic(using=rows.db)
     else:
-        begin = read_committed(rows.db)
+        begin = read_committed_transaction(rows.db)
     with begin:
         take_write_lock(rows)
         yield
@@ -97,7 +97,7 @@ def lock_rows(rows: QuerySet[Model, T]) -> list[T]:
     return list(force_index(rows))
 
 
-def lock_available(rows: QuerySet[Model, T], index: str = "PRIMARY") -> list[T]:
+def lock_available_rows(rows: QuerySet[Model, T], index: str = "PRIMARY") -> list[T]:
     """Lock and return the rows, skipping any that another transaction has locked.
 
     If the server doesn't support SKIP LOCKED, wait for them instead. SQLite has no row
@@ -118,7 +118,7 @@ def lock_available(rows: QuerySet[Model, T], index: str = "PRIMARY") -> list[T]:
     return list(force_index(rows, index))
 
 
-def lock_if_unchanged(
+def lock_rows_still_matching(
     rows: QuerySet[Model, T], ids: Iterable[int], condition: Q
 ) -> list[T]:
     """Lock and return the rows with these ids that still match `condition`.
@@ -128,8 +128,11 @@ def lock_if_unchanged(
     these locks by rolling back to a savepoint.
     """
     connection = connections[rows.db]
-    # InnoDB releases the lock on a non-matching row only if it did not have to wait for it.
-    queryset = rows.filter(without_index(condition, using=rows.db), _PrimaryKeyIn(ids))
+    # InnoDB unlocks a row that fails the condition only if it did not have to wait for
+    # the lock, so NOWAIT is tried first below.
+    queryset = rows.filter(
+        prevent_index_use(condition, using=rows.db), _PrimaryKeyIn(ids)
+    )
     if connection.vendor != "mysql":
         return lock_rows(queryset)
     deadline = clock.now() + NOWAIT_RETRY_SECONDS
@@ -145,41 +148,43 @@ def lock_if_unchanged(
     return lock_rows(queryset)
 
 
-def lock_dedup_entries(rows: QuerySet[Job], ids: list[int]) -> list[int]:
-    """Lock the dedup index entries of locked jobs without waiting, before deleting the jobs.
+def lock_dedup_index_entries(rows: QuerySet[Job], ids: list[int]) -> list[int]:
+    """Lock these jobs' entries in the unique dedup index, and return the ids that may be deleted.
 
-    Return the ids of the jobs whose entries no other transaction has locked. This only
-    matters on InnoDB. There, a dispatch whose INSERT hits a duplicate key keeps the
-    index entry locked and then waits for the row, so a DELETE that waited for the entry
-    would deadlock with it.
+    The jobs' rows must be locked already. A job is left out if another transaction has
+    locked its index entry. This only matters on InnoDB. There, an INSERT that hits a
+    duplicate key locks the index entry and then waits for the row. A DELETE that waited
+    for the entry would deadlock with it.
     """
     if connections[rows.db].vendor != "mysql" or not ids:
         return ids
-    holders = with_ids(rows, ids, dedup_id__isnull=False).order_by()
+    holders = filter_by_ids(rows, ids, dedup_id__isnull=False).order_by()
     by_queue: defaultdict[str, dict[int, str | None]] = defaultdict(dict)
     for pk, queue, dedup_id in holders.values_list("pk", "queue", "dedup_id"):
         by_queue[queue][pk] = dedup_id
     locked_elsewhere: set[int] = set()
     for queue, dedup_ids in by_queue.items():
         entries = rows.filter(queue=queue, dedup_id__in=dedup_ids.values()).order_by()
-        locked = lock_available(
+        locked = lock_available_rows(
             entries.values_list("pk", flat=True), "leasequeue_dedup"
         )
         locked_elsewhere |= dedup_ids.keys() - locked
     return [pk for pk in ids if pk not in locked_elsewhere]
 
 
-def with_ids(rows: QuerySet[M], ids: Iterable[int], **condition: Any) -> QuerySet[M]:
-    """Filter for the rows with these ids that match `condition`, using only the primary key.
+def filter_by_ids(
+    rows: QuerySet[M], ids: Iterable[int], **condition: Any
+) -> QuerySet[M]:
+    """Filter for the rows with these ids that match `condition`, using only the primary key index.
 
     If InnoDB used an index on the condition, it would lock the index entry before the
-    row, which is the reverse of the order in all other writes. So update() on the
-    returned queryset forces the primary key, as lock_available() and delete_rows() do.
+    row. All other writes lock the row first, so they could deadlock. update() on the
+    returned queryset therefore forces the primary key.
     """
     queryset = rows.filter(
-        without_index(Q(**condition), using=rows.db), _PrimaryKeyIn(ids)
+        prevent_index_use(Q(**condition), using=rows.db), _PrimaryKeyIn(ids)
     )
-    return _PrimaryKeyQuerySet(queryset.model, queryset.query, queryset.db)
+    return _ForcePrimaryKeyQuerySet(queryset.model, queryset.query, queryset.db)
 
 
 def bulk_update_by_id(rows: QuerySet[Model], changes: dict[int, dict[str, Any]]) -> int:
@@ -201,15 +206,15 @@ def bulk_update_by_id(rows: QuerySet[Model], changes: dict[int, dict[str, Any]])
             [field.get_db_prep_save(value, connection) for value in values.values()],
         )
     ids = [pk for pk, row in changes.items() if row]
-    return with_ids(rows, ids).update(**cases) if ids else 0
+    return filter_by_ids(rows, ids).update(**cases) if ids else 0
 
 
 def exclude_ids(rows: QuerySet[M], ids: Iterable[int]) -> QuerySet[M]:
-    """Exclude the rows with these ids. Unlike with_ids(), this allows any index to be used."""
+    """Exclude the rows with these ids. Unlike filter_by_ids(), this allows any index to be used."""
     return rows.filter(~Q(_PrimaryKeyIn(ids)))
 
 
-class _PrimaryKeyQuerySet(QuerySet[M]):
+class _ForcePrimaryKeyQuerySet(QuerySet[M]):
     """A queryset whose update() forces the primary key index on MySQL and MariaDB."""
 
     def update(self, **changes: Any) -> int:
@@ -235,15 +240,15 @@ class _PrimaryKeyIn(Lookup):
             raise EmptyResultSet
         key, params = self.process_lhs(compiler, connection)
         id_list = ", ".join(map(str, self.rhs))
-        # Under READ COMMITTED, InnoDB unlocks a row that fails the rest of the
-        # condition, unless the row was selected by "id = 7". MySQL rewrites a one-item
-        # IN list to that form, so add the unused id 0.
+        # Add the unused id 0, so that MySQL can't rewrite a one-item list to "id = 7".
+        # With that form, InnoDB would keep the row locked even if it fails the rest of
+        # the WHERE clause.
         if connection.vendor == "mysql":
             id_list = f"0, {id_list}"
         return f"{key} IN ({id_list})", list(params)
 
 
-def without_index(condition: Q, *, using: str) -> Q | Exact:
+def prevent_index_use(condition: Q, *, using: str) -> Q | Exact:
     """Rewrite a condition so that the database can't use an index for it.
 
     The query's other conditions then decide which index is used. This is for planners
@@ -274,7 +279,7 @@ def reads_see_latest_commits(connection: BaseDatabaseWrapper) -> bool:
 
 
 def locking_read_bypasses_snapshot(connection: BaseDatabaseWrapper) -> bool:
-    """Return whether a locking read sees the latest committed rows despite a snapshot.
+    """Return whether SELECT ... FOR UPDATE sees rows committed after the transaction's snapshot.
 
     This is true for InnoDB. MariaDB with innodb_snapshot_isolation raises an error
     instead if the row has changed.
@@ -309,9 +314,9 @@ def update_when_unlocked(
         batch = remaining[:UPDATE_BATCH_SIZE]
         try:
             with write_transaction(rows):
-                queryset = with_ids(rows, batch).order_by("pk")
-                locked_ids = lock_available(queryset.values_list("pk", flat=True))
-                with_ids(rows, locked_ids).update(**columns)
+                queryset = filter_by_ids(rows, batch).order_by("pk")
+                locked_ids = lock_available_rows(queryset.values_list("pk", flat=True))
+                filter_by_ids(rows, locked_ids).update(**columns)
         except Error as error:
             if not is_transient(error, connection):
                 raise

@@ -20,7 +20,7 @@ def get_column(model: type[Model], name: str) -> str:
     return str(field.column)
 
 
-def get_sibling_model(model: type[Model], name: str) -> type[Any]:
+def get_model_from_same_app(model: type[Model], name: str) -> type[Any]:
     """Return another model of the same app, for modules that can't import the models.
 
     The models import these modules, so importing a model there would be circular.

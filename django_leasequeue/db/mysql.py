@@ -17,109 +17,118 @@ from collections.abc import Iterable, Sequence
 
 from django_leasequeue.claim_order import LANE_ORDER_SQL
 from django_leasequeue.db.base import (
-    IS_FIRST_START,
+    IS_FIRST_START_SQL,
     MAX_WORKER_IDS_LENGTH,
-    NOT_PAUSED,
-    UNBLOCK_SQL,
-    BaseStatements,
+    QUEUE_NOT_PAUSED_SQL,
+    UNBLOCK_JOB_SQL,
+    BaseJobStatements,
 )
 from django_leasequeue.states import Blocked
 
-_NOW = "UTC_TIMESTAMP(6)"
+_NOW_SQL = "UTC_TIMESTAMP(6)"
 
 
-def _seconds_until(time_sql: str) -> str:
-    return f"TIMESTAMPDIFF(MICROSECOND, {_NOW}, {time_sql}) / 1e6"
+def _seconds_until_sql(time_sql: str) -> str:
+    return f"TIMESTAMPDIFF(MICROSECOND, {_NOW_SQL}, {time_sql}) / 1e6"
 
 
-_EXPIRES_IN = f"CASE WHEN {IS_FIRST_START} THEN {_seconds_until('expires_at')} END"
-# The columns of a ClaimedRow except the last two, which the claim changes.
-_COLUMNS = f"""
-    priority, run_at, concurrency_limit, limits, timeout, {_EXPIRES_IN},
+_SECONDS_UNTIL_EXPIRY_SQL = (
+    f"CASE WHEN {IS_FIRST_START_SQL} THEN {_seconds_until_sql('expires_at')} END"
+)
+# The SELECT list for a ClaimedJobRow. Each statement appends the last two columns,
+# `claims` and `claimed_at`.
+_CLAIMED_JOB_COLUMNS = f"""
+    priority, run_at, concurrency_limit, limits, timeout, {_SECONDS_UNTIL_EXPIRY_SQL},
     unblocked_at, trace_context, nonce, CASE WHEN nonce IS NULL THEN created_at END,
     id, queue, task, args, kwargs,
     meta, errors, attempts, max_attempts, recoveries, lost_alone, round, concurrency_key
 """
 
 
-class MySQLStatements(BaseStatements):
-    now = _NOW
+class MySQLStatements(BaseJobStatements):
+    now_sql = _NOW_SQL
 
-    def id_list(self, ids: Iterable[int]) -> tuple[int, ...]:
+    def ids_as_parameter(self, ids: Iterable[int]) -> tuple[int, ...]:
         # Add the unused id 0, so that the list is never empty and a single id doesn't
         # become "id = 7". With that form, InnoDB keeps a row locked even if it fails
         # the rest of the condition.
         return (0, *ids)
 
-    def string_list(self, values: Sequence[str]) -> tuple[str, ...]:
+    def strings_as_parameter(self, values: Sequence[str]) -> tuple[str, ...]:
         return tuple(values)
 
-    def not_blocked(self, limited: bool) -> str:
-        # MySQL has no partial indexes, so the claim index also contains the limited jobs.
-        return f"blocked = {Blocked.NO_BUT_LIMITED if limited else Blocked.NO}"
+    def not_blocked_condition(self, limited: bool) -> str:
+        # MySQL has no partial indexes, so one index serves all jobs and only `blocked`
+        # is compared.
+        return f"blocked = {Blocked.NOT_BLOCKED_WITH_LIMITS if limited else Blocked.NO}"
 
-    def count_skipped(self) -> str:
+    def record_skipped_duplicate_sql(self) -> str:
         # With a plain subquery, MySQL would treat the row as a constant and wait for its lock, and
         # MariaDB would scan the whole table.
         return f"""
-            UPDATE (SELECT id FROM {self.table} WHERE id = %(id)s LIMIT 1 {self.for_update}) free
+            UPDATE (SELECT id FROM {self.table} WHERE id = %(id)s LIMIT 1
+                    {self.for_update_clause}) free
             STRAIGHT_JOIN {self.table} job ON job.id = free.id
-            SET job.suppressed = job.suppressed + 1, job.last_suppressed_at = {_NOW}
+            SET job.suppressed = job.suppressed + 1, job.last_suppressed_at = {_NOW_SQL}
         """
 
-    def lanes(self, limited: bool, named_queues: bool) -> str:
-        # A GROUP BY on the first columns of an index jumps from lane to lane, so the cost depends
-        # on the number of lanes, not of jobs. The status is a range, because MariaDB drops a column
-        # that equals a constant from the grouping, which then no longer matches the index.
-        # Both values of `suspect` are listed, so that the index can seek on `queue`.
+    def lanes_sql(self, limited: bool, named_queues: bool) -> str:
+        # A GROUP BY on the first columns of an index reads one entry per queue and
+        # priority, however many jobs there are. The status is compared as a range,
+        # because MariaDB drops a column that equals a constant from the grouping, which
+        # then no longer matches the index. Both values of `suspect` are listed, so that
+        # the index can seek on `queue`.
         queues = "AND suspect IN (0, 1) AND queue IN %(queues)s" if named_queues else ""
-        # `may_have_keys` is always TRUE. Searching for jobs with concurrency keys would
+        # The query always reports that jobs may have concurrency keys. Checking would
         # save nothing, because on MySQL every claim reads its rows before it starts
         # them.
         return f"""
-            SELECT queue, priority, {_seconds_until("run_at")} AS due_in, suspect,
-                TRUE AS may_have_keys, {limited} AS limited,
-                NULL AS min_blocked, NULL AS line_due_in
+            SELECT queue, priority, {_seconds_until_sql("run_at")} AS due_in_seconds, suspect,
+                TRUE AS may_have_concurrency_keys, {limited} AS limited,
+                NULL AS min_blocked_value, NULL AS next_wake_in_seconds
             FROM (
                 SELECT suspect, queue, priority, MIN(run_at) AS run_at
                 FROM {self.table} FORCE INDEX (leasequeue_claim)
-                WHERE {self.not_blocked(limited)} AND status >= 'pending' AND status <= 'pending'
+                WHERE {self.not_blocked_condition(limited)}
+                    AND status >= 'pending' AND status <= 'pending'
                     {queues}
                 GROUP BY blocked, status, suspect, queue, priority
             ) heads
-            WHERE {NOT_PAUSED}
+            WHERE {QUEUE_NOT_PAUSED_SQL}
         """
 
-    def limits_summary(self) -> str:
+    def limits_summary_sql(self) -> str:
         first_wake = "(SELECT MIN(wake_at) FROM leasequeue_waitingline)"
         return f"""
             SELECT NULL, NULL, NULL, NULL, NULL, NULL,
                 (SELECT blocked FROM {self.table} FORCE INDEX (leasequeue_claim)
-                 WHERE {self.not_blocked(limited=True)} AND status = 'pending' LIMIT 1)
-                    AS min_blocked,
-                {_seconds_until(first_wake)} AS line_due_in
+                 WHERE {self.not_blocked_condition(limited=True)} AND status = 'pending' LIMIT 1)
+                    AS min_blocked_value,
+                {_seconds_until_sql(first_wake)} AS next_wake_in_seconds
         """
 
-    def lock_due(self, limited: bool) -> str:
+    def lock_due_jobs_sql(self, limited: bool) -> str:
         return f"""
-            SELECT {_COLUMNS}, claims + 1, {_NOW} FROM {self.table} FORCE INDEX (leasequeue_claim)
-            WHERE {self.due_in_lane(limited)} AND id NOT IN %(unwritable)s
-            ORDER BY {LANE_ORDER_SQL} LIMIT %(limit)s {self.for_update}
+            SELECT {_CLAIMED_JOB_COLUMNS}, claims + 1, {_NOW_SQL}
+            FROM {self.table} FORCE INDEX (leasequeue_claim)
+            WHERE {self.due_jobs_condition(limited)} AND id NOT IN %(unwritable)s
+            ORDER BY {LANE_ORDER_SQL} LIMIT %(limit)s {self.for_update_clause}
         """
 
-    def lock_by_id(self) -> str:
+    def lock_job_by_id_sql(self) -> str:
         return f"""
-            SELECT {_COLUMNS}, claims + 1, {_NOW} FROM {self.table} FORCE INDEX (PRIMARY)
-            WHERE {self.claimable_by_id} {self.for_update}
+            SELECT {_CLAIMED_JOB_COLUMNS}, claims + 1, {_NOW_SQL}
+            FROM {self.table} FORCE INDEX (PRIMARY)
+            WHERE {self.claimable_by_id_condition} {self.for_update_clause}
         """
 
-    def start_locked(self) -> str:
+    def start_locked_jobs_sql(self) -> str:
         return f"""
             UPDATE {self.table} FORCE INDEX (PRIMARY) SET
-                {UNBLOCK_SQL},
+                {UNBLOCK_JOB_SQL},
                 status = 'running',
                 processing_token = %(token)s,
-                processing_until = {_NOW} + INTERVAL %(lease)s SECOND,
+                processing_until = {_NOW_SQL} + INTERVAL %(lease)s SECOND,
                 claims = claims + 1,
                 worker = %(worker)s,
                 worker_ids = RIGHT(CONCAT(worker_ids, %(worker)s, '\n'), {MAX_WORKER_IDS_LENGTH}),
@@ -128,32 +137,32 @@ class MySQLStatements(BaseStatements):
             WHERE status = 'pending' AND id IN %(ids)s
         """
 
-    def select_claimed(self) -> str:
+    def select_claimed_jobs_sql(self) -> str:
         return f"""
-            SELECT {_COLUMNS}, claims, last_attempted_at FROM {self.table}
+            SELECT {_CLAIMED_JOB_COLUMNS}, claims, last_attempted_at FROM {self.table}
             WHERE status = 'running' AND processing_token = %(token)s
         """
 
-    # The arguments of the following methods are comma-separated lists, which settles.py builds.
-    # INTERVAL() finds a row's index among the sorted ids by binary search, whereas a CASE or a JSON
-    # object would be scanned for each row.
+    # The following methods take comma-separated lists of SQL values, which settles.py
+    # builds. INTERVAL() finds a row's position in the sorted ids by binary search. A
+    # CASE or a JSON object would be scanned for each row.
 
-    def _holds_lease(self, first_ids: str, tokens: str) -> str:
+    def _lease_is_held_condition(self, first_ids: str, tokens: str) -> str:
         return f"""
             id IN %(ids)s AND processing_token = ELT(INTERVAL(id, {first_ids}), {tokens})
             AND status = 'running' AND NOT rerun
-            AND processing_until > {_NOW} + INTERVAL %(buffer)s SECOND
+            AND processing_until > {_NOW_SQL} + INTERVAL %(buffer)s SECOND
         """
 
-    def lock_leased(self, first_ids: str, tokens: str) -> str:
+    def lock_leased_jobs_sql(self, first_ids: str, tokens: str) -> str:
         """Return SQL that locks the jobs whose leases are still held, and selects their ids."""
         return f"""
             SELECT id FROM {self.table} FORCE INDEX (PRIMARY)
-            WHERE {self._holds_lease(first_ids, tokens)}
-            ORDER BY id {self.for_update}
+            WHERE {self._lease_is_held_condition(first_ids, tokens)}
+            ORDER BY id {self.for_update_clause}
         """
 
-    def settle_locked(
+    def mark_locked_succeeded_sql(
         self,
         *,
         first_ids: str,
@@ -163,18 +172,18 @@ class MySQLStatements(BaseStatements):
         delays: str,
         lengths: str,
     ) -> str:
-        """Like settle(), but for the rows that lock_leased() has locked. No ids are returned."""
+        """Return SQL that marks jobs as succeeded. Their rows must be locked already."""
         index = f"INTERVAL(id, {ids})"
         return f"""
             UPDATE {self.table} FORCE INDEX (PRIMARY) SET
                 status = 'succeeded',
                 attempts = attempts + 1,
                 result = ELT({index}, {results}),
-                finished_at = {_NOW},
+                finished_at = {_NOW_SQL},
                 run_started_at = last_attempted_at + INTERVAL ELT({index}, {delays}) MICROSECOND,
                 run_seconds = ELT({index}, {lengths}) / 1e6,
                 last_token = processing_token,
                 processing_token = NULL,
                 processing_until = NULL
-            WHERE {self._holds_lease(first_ids, tokens)}
+            WHERE {self._lease_is_held_condition(first_ids, tokens)}
         """

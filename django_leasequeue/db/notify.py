@@ -1,7 +1,7 @@
 """Let idle workers find out quickly that there may be new jobs.
 
 PostgreSQL sends a NOTIFY, which a NotifyListener receives. SQLite, MySQL and MariaDB
-have no notifications. There, a ChangeDetector checks for writes so cheaply that it can
+have no notifications. There, a DatabaseWriteDetector checks for writes so cheaply that it can
 be polled often.
 """
 
@@ -17,76 +17,80 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django_leasequeue import clock
 from django_leasequeue.db.prepared import is_direct_connection
 from django_leasequeue.private_api.postgresql import uses_psycopg3
-from django_leasequeue.states import NOT_BLOCKED, Status, sql_list
+from django_leasequeue.states import NOT_BLOCKED_STATES, Status, to_sql_list
 
-# Seconds to keep querying SQLite instead of trusting the file's mtime. The first
-# applies after the file changes, because the write may be committed later. The second
-# applies after a commit is seen, because another write may get the same mtime.
+# For this many seconds, SQLite is queried because its file's mtime may not reveal a
+# commit. The first value applies after the file changes, as the write may be committed
+# later. The second applies after a commit is seen, as another write may get the same
+# mtime.
 _COMMIT_DELAY_SECONDS, _MTIME_RESOLUTION_SECONDS = 5.0, 0.05
 _STATEMENT_COUNT_RE = re.compile(r"Questions: (\d+)")
 
 
-class ChangeDetector:
-    """Detects writes by other connections to the database `using`, by reading a change marker.
+class DatabaseWriteDetector:
+    """Detects writes by other connections to a database, by polling a cheap change marker.
 
-    An instance belongs to one thread and uses that thread's connection. On SQLite the
-    marker is PRAGMA data_version, which ignores the connection's own writes. On MySQL
-    and MariaDB it is the number of statements that the server has received from all
-    connections, including this one and including reads. Reading the marker doesn't
-    change it.
+    The marker is a value that differs after a write. On SQLite it is PRAGMA
+    data_version, which ignores the connection's own writes. On MySQL and MariaDB it is
+    the number of statements that the server has received from all connections,
+    including this one and including reads. Reading the marker doesn't change it.
+
+    An instance belongs to one thread, and uses that thread's connection to `using`.
     """
 
     def __init__(self, using: str) -> None:
         self._connection: Any = connections[using]
-        # Whether this connection's own statements change the marker.
+        # Whether this connection's own statements are reported as changes.
         self.counts_own_statements = self._connection.vendor == "mysql"
-        # MySQL counts each stat() call as a statement, but MariaDB doesn't. To correct
-        # for that, track the number of calls, and how much each one adds to the count
-        # (0 or 1).
-        self._stat_calls = 0
-        self._increment_per_stat: int | None = None
-        # SQLite only: the database file, the file that receives writes (the WAL, if
-        # there is one), its last seen mtime and size, and the time until which the
-        # mtime can't be trusted.
-        self._path: str | None = None
-        self._watched_file: str | None = None
-        self._file_state: tuple[int, int] | None = None
-        self._distrust_mtime_until = 0.0
-        self._version: int | None = None
+        # The server's statement count is read with the driver's stat(). MySQL counts
+        # that call as a statement, but MariaDB doesn't. To correct for this, track the
+        # number of calls and how much each adds to the count (0 or 1).
+        self._stat_call_count = 0
+        self._statements_per_stat_call: int | None = None
+        # These attributes are only used on SQLite, to detect writes from the mtime and
+        # size of a file. The watched file is the write-ahead log if there is one, or
+        # else the database file.
+        self._database_path: str | None = None
+        self._watched_file_path: str | None = None
+        self._last_mtime_and_size: tuple[int, int] | None = None
+        self._mtime_unreliable_until = 0.0
+        self._last_data_version: int | None = None
 
-    def is_unchanged(self) -> bool:
-        """Return True if read() would certainly return the same marker as last time.
+    def is_database_file_unchanged(self) -> bool:
+        """Return True if the SQLite file's mtime shows that nothing has been written.
 
-        This only checks the mtime of the SQLite file, which costs a quarter of a
-        read().
+        This costs a quarter of read_change_marker(). False means that the marker must
+        be read.
         """
-        if self._watched_file is None:
+        if self._watched_file_path is None:
             return False
         try:
-            status = os.stat(self._watched_file)
+            status = os.stat(self._watched_file_path)
         except OSError:
             return False
         file_state = status.st_mtime_ns, status.st_size
-        if file_state != self._file_state:
-            self._file_state, self._distrust_mtime_until = (
+        if file_state != self._last_mtime_and_size:
+            self._last_mtime_and_size, self._mtime_unreliable_until = (
                 file_state,
                 clock.now() + _COMMIT_DELAY_SECONDS,
             )
-        return clock.now() > self._distrust_mtime_until
+        return clock.now() > self._mtime_unreliable_until
 
-    def read(self) -> Hashable | None:
-        """Return the current change marker, or None if the database or driver has none.
+    def read_change_marker(self) -> Hashable | None:
+        """Return a value that differs after the database has been written to.
 
-        Markers from different connections are never equal. Database errors are
-        propagated.
+        Return None if the database or driver offers no such value. Values from
+        different connections are never equal. Database errors are propagated.
         """
         connection = self._connection
-        # The marker includes the driver's connection itself, because its id() could be reused.
+        # The result includes the driver's connection, so that it differs after a
+        # reconnect. The connection's id() wouldn't be enough, because Python may reuse
+        # it.
         if connection.vendor == "sqlite":
             # ensure_connection() is slower than this check.
             if connection.connection is None:
                 connection.ensure_connection()
-            return connection.connection, self._data_version(connection.connection)
+            return connection.connection, self._read_data_version(connection.connection)
         if connection.vendor != "mysql":
             return None
         with connection.wrap_database_errors:
@@ -94,47 +98,49 @@ class ChangeDetector:
             # Only mysqlclient has stat().
             if not hasattr(connection.connection, "stat"):
                 return None
-            return connection.connection, self._statement_count(connection.connection)
+            return connection.connection, self._read_statement_count(
+                connection.connection
+            )
 
-    def _data_version(self, driver: Any) -> int:
-        """Return SQLite's data_version, and update which file is_unchanged() checks."""
+    def _read_data_version(self, driver: Any) -> int:
+        """Return SQLite's data_version, and choose the file whose mtime is watched for writes."""
         (version,) = driver.execute("PRAGMA data_version").fetchone()
-        if version != self._version:
-            self._version, self._distrust_mtime_until = (
+        if version != self._last_data_version:
+            self._last_data_version, self._mtime_unreliable_until = (
                 version,
                 clock.now() + _MTIME_RESOLUTION_SECONDS,
             )
-        if self._path is None:
+        if self._database_path is None:
             # The path is "" for an in-memory database.
-            self._path = driver.execute("PRAGMA database_list").fetchone()[2]
-        wal_path = f"{self._path}-wal"
-        self._watched_file = (
-            wal_path if os.path.exists(wal_path) else self._path or None
+            self._database_path = driver.execute("PRAGMA database_list").fetchone()[2]
+        wal_path = f"{self._database_path}-wal"
+        self._watched_file_path = (
+            wal_path if os.path.exists(wal_path) else self._database_path or None
         )
         return version
 
-    def _statement_count(self, driver: Any) -> int | None:
+    def _read_statement_count(self, driver: Any) -> int | None:
         """Return the MySQL server's statement count, excluding this object's stat() calls."""
-        count = self._read_server_counter(driver)
+        count = self._read_raw_statement_count(driver)
         if count is None:
             return None
-        if self._increment_per_stat is None:
+        if self._statements_per_stat_call is None:
             # Measure how much a stat() call adds to the count. Other connections can
             # only increase the difference between two readings, so the smallest
             # difference is the best estimate.
             readings = [
                 count,
-                *(self._read_server_counter(driver) or count for _ in range(3)),
+                *(self._read_raw_statement_count(driver) or count for _ in range(3)),
             ]
             max_increment = 0 if self._connection.mysql_is_mariadb else 1
-            self._increment_per_stat = min(
+            self._statements_per_stat_call = min(
                 max_increment, *(b - a for a, b in pairwise(readings))
             )
-            self._stat_calls, count = 0, readings[-1]
-        return count - self._stat_calls * self._increment_per_stat
+            self._stat_call_count, count = 0, readings[-1]
+        return count - self._stat_call_count * self._statements_per_stat_call
 
-    def _read_server_counter(self, driver: Any) -> int | None:
-        self._stat_calls += 1
+    def _read_raw_statement_count(self, driver: Any) -> int | None:
+        self._stat_call_count += 1
         match = _STATEMENT_COUNT_RE.search(driver.stat())
         return int(match[1]) if match else None
 
@@ -154,19 +160,20 @@ class ChangeDetector:
 # database and doesn't change when a table or schema is renamed.
 
 # The first key of the advisory lock: "LEQU" in ASCII. The second key is the table's OID.
-_LOCK_KEY = 0x4C455155
+_NOTIFY_LOCK_KEY = 0x4C455155
 _CHANNEL_PREFIX = "leasequeue_"
 # There are two triggers because only a row-level trigger can test a row's values. The
 # INSERT trigger fires once per statement. The UPDATE trigger fires only for jobs that
 # become claimable or due sooner.
 _INSERT_TRIGGER, _UPDATE_TRIGGER = "leasequeue_inserted", "leasequeue_made_due"
-# The lock is taken and released in one expression, which PostgreSQL doesn't interrupt.
-# Otherwise a statement could be cancelled while its session holds the lock.
-_CREATE_FUNCTION_SQL = f"""
+# The function takes and releases the advisory lock in one expression, which PostgreSQL
+# doesn't interrupt. Otherwise a cancelled statement could leave its session holding the
+# lock.
+_CREATE_NOTIFY_FUNCTION_SQL = f"""
 CREATE OR REPLACE FUNCTION leasequeue_notify() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
-    IF NOT (CASE WHEN pg_catalog.pg_try_advisory_lock({_LOCK_KEY}, TG_RELID::pg_catalog.int4)
-        THEN pg_catalog.pg_advisory_unlock({_LOCK_KEY}, TG_RELID::pg_catalog.int4)
+    IF NOT (CASE WHEN pg_catalog.pg_try_advisory_lock({_NOTIFY_LOCK_KEY}, TG_RELID::pg_catalog.int4)
+        THEN pg_catalog.pg_advisory_unlock({_NOTIFY_LOCK_KEY}, TG_RELID::pg_catalog.int4)
         ELSE FALSE END)
     THEN
         PERFORM pg_catalog.pg_notify('{_CHANNEL_PREFIX}' || TG_RELID, '');
@@ -179,7 +186,7 @@ CREATE OR REPLACE TRIGGER {_INSERT_TRIGGER} AFTER INSERT ON {{table}}
 FOR EACH STATEMENT EXECUTE FUNCTION leasequeue_notify();
 CREATE OR REPLACE TRIGGER {_UPDATE_TRIGGER} AFTER UPDATE OF status, run_at, blocked ON {{table}}
 FOR EACH ROW WHEN (
-    NEW.status = '{Status.PENDING.value}' AND NEW.blocked IN ({sql_list(NOT_BLOCKED)})
+    NEW.status = '{Status.PENDING.value}' AND NEW.blocked IN ({to_sql_list(NOT_BLOCKED_STATES)})
     AND (OLD.status <> NEW.status OR OLD.blocked <> NEW.blocked OR NEW.run_at < OLD.run_at)
 ) EXECUTE FUNCTION leasequeue_notify()
 """
@@ -192,7 +199,7 @@ def create_notify_triggers_sql(
     if connection.vendor != "postgresql":
         return []
     triggers = _CREATE_TRIGGERS_SQL.format(table=connection.ops.quote_name(table))
-    return [_CREATE_FUNCTION_SQL, *triggers.split(";")]
+    return [_CREATE_NOTIFY_FUNCTION_SQL, *triggers.split(";")]
 
 
 def drop_notify_triggers_sql(connection: BaseDatabaseWrapper, table: str) -> list[str]:
@@ -228,8 +235,8 @@ def can_listen(connection: BaseDatabaseWrapper) -> bool:
     """Return whether a NotifyListener can be used with this connection's database and settings."""
     if connection.vendor != "postgresql" or not driver_can_listen():
         return False
-    # Django's documentation requires this setting for transaction poolers, with which
-    # LISTEN doesn't work.
+    # LISTEN doesn't work through a transaction pooler. Django's documentation requires
+    # this setting for such poolers, so it indicates that one is used.
     return not connection.settings_dict.get("DISABLE_SERVER_SIDE_CURSORS")
 
 
@@ -257,8 +264,8 @@ class NotifyListener:
             )
             pid, self._table_oid, table_oid = cursor.fetchone()
             self._driver = self._connection.connection
-            # Check this before changing any settings, because a pooler may give the
-            # session to other clients.
+            # Check for a pooler before changing session settings, which it would pass
+            # on to other clients.
             if not is_direct_connection(self._connection, pid):
                 raise PooledConnectionError("the connection goes through a pooler")
             # Make the server close the session if the worker is suspended or
@@ -286,12 +293,12 @@ class NotifyListener:
 
     def start_waiting(self) -> None:
         """Take the shared advisory lock, which makes dispatches send notifications."""
-        self._call_lock_function("pg_advisory_lock_shared")
+        self._call_advisory_lock_function("pg_advisory_lock_shared")
         self.is_waiting = True
 
     def stop_waiting(self) -> None:
         """Release the advisory lock. Notifications still arrive while other workers are waiting."""
-        self._call_lock_function("pg_advisory_unlock_shared")
+        self._call_advisory_lock_function("pg_advisory_unlock_shared")
         self.is_waiting = False
 
     def ping(self) -> None:
@@ -299,9 +306,11 @@ class NotifyListener:
         with self._connection.cursor() as cursor:
             cursor.execute("SELECT 1")
 
-    def _call_lock_function(self, function: str) -> None:
+    def _call_advisory_lock_function(self, function: str) -> None:
         with self._connection.cursor() as cursor:
-            cursor.execute(f"SELECT {function}(%s, %s)", [_LOCK_KEY, self._table_oid])
+            cursor.execute(
+                f"SELECT {function}(%s, %s)", [_NOTIFY_LOCK_KEY, self._table_oid]
+            )
 
     def _on_notification(self, _: Any) -> None:
         # psycopg calls this for a notification that arrives along with a query result.

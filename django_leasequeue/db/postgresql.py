@@ -12,83 +12,91 @@ from typing import Any
 
 from django_leasequeue.claim_order import LANE_ORDER_SQL
 from django_leasequeue.db.base import (
-    IS_FIRST_START,
+    IS_FIRST_START_SQL,
     MAX_WORKER_IDS_LENGTH,
-    NOT_PAUSED,
-    UNBLOCK_SQL,
-    BaseStatements,
-    Parameters,
+    QUEUE_NOT_PAUSED_SQL,
+    UNBLOCK_JOB_SQL,
+    BaseJobStatements,
+    QueryParameters,
 )
 from django_leasequeue.states import Blocked
 
-_NOW = "STATEMENT_TIMESTAMP()"
-_PLACEHOLDER = re.compile(r"%\((\w+)\)s")
-# ORDER BY must list all of these columns to make the claim index the only cheap plan.
-# If the query is ordered by the queue alone, the planner may choose the dedup index and
-# scan finished jobs.
-_INDEX_ORDER = f"suspect, queue, priority, {LANE_ORDER_SQL}"
-_EXPIRES_IN = (
-    f"CASE WHEN {IS_FIRST_START} THEN DATE_PART('epoch', expires_at - {_NOW}) END"
+_NOW_SQL = "STATEMENT_TIMESTAMP()"
+_NAMED_PLACEHOLDER_RE = re.compile(r"%\((\w+)\)s")
+# The ORDER BY must list all columns of the index leasequeue_claim, so that it is the
+# only cheap plan. If the query were ordered by the queue alone, the planner might
+# choose the dedup index and scan finished jobs.
+_CLAIM_INDEX_ORDER_SQL = f"suspect, queue, priority, {LANE_ORDER_SQL}"
+_SECONDS_UNTIL_EXPIRY_SQL = (
+    f"CASE WHEN {IS_FIRST_START_SQL} "
+    f"THEN DATE_PART('epoch', expires_at - {_NOW_SQL}) END"
 )
-# The columns of a ClaimedRow except the last two, which the claim changes. Times are read as
-# numbers or strings, since Django makes the driver build each datetime in Python.
-_COLUMNS = f"""
-    priority, DATE_PART('epoch', run_at), concurrency_limit, limits, timeout, {_EXPIRES_IN},
-    DATE_PART('epoch', unblocked_at), trace_context, nonce,
+# The SELECT list for a ClaimedJobRow. Each statement appends the last two columns,
+# `claims` and `claimed_at`. Times are read as numbers or strings, since Django makes
+# the driver build each datetime in Python, which is slow.
+_CLAIMED_JOB_COLUMNS = f"""
+    priority, DATE_PART('epoch', run_at), concurrency_limit, limits, timeout,
+    {_SECONDS_UNTIL_EXPIRY_SQL}, DATE_PART('epoch', unblocked_at), trace_context, nonce,
     CASE WHEN nonce IS NULL THEN DATE_PART('epoch', created_at) END, id, queue, task, args, kwargs,
     meta, errors, attempts, max_attempts, recoveries, lost_alone, round, concurrency_key
 """
 
 
 @lru_cache
-def _to_positional(sql: str) -> tuple[str, list[str]]:
+def _to_positional_placeholders(sql: str) -> tuple[str, list[str]]:
     """Convert named placeholders to positional ones. Return the SQL and the names in order."""
-    return _PLACEHOLDER.sub("%s", sql.strip()), _PLACEHOLDER.findall(sql)
+    return _NAMED_PLACEHOLDER_RE.sub("%s", sql.strip()), _NAMED_PLACEHOLDER_RE.findall(
+        sql
+    )
 
 
-class PostgreSQLStatements(BaseStatements):
-    now = _NOW
+class PostgreSQLStatements(BaseJobStatements):
+    now_sql = _NOW_SQL
 
-    def bind(self, sql: str, values: Mapping[str, Any]) -> tuple[str, Parameters]:
+    def bind_parameters(
+        self, sql: str, values: Mapping[str, Any]
+    ) -> tuple[str, QueryParameters]:
         # Execute wrappers such as django-pgtrigger's prepend a statement with a positional
         # parameter, and psycopg can't mix positional and named ones.
-        sql, names = _to_positional(sql)
+        sql, names = _to_positional_placeholders(sql)
         return sql, [values[name] for name in names]
 
-    def id_list(self, ids: Iterable[int]) -> str:
+    def ids_as_parameter(self, ids: Iterable[int]) -> str:
         return "{" + ",".join(map(str, ids)) + "}"
 
-    def string_list(self, values: Sequence[str]) -> list[str]:
+    def strings_as_parameter(self, values: Sequence[str]) -> list[str]:
         return list(values)
 
-    def count_skipped(self) -> str:
+    def record_skipped_duplicate_sql(self) -> str:
         return f"""
-            UPDATE {self.table} SET suppressed = suppressed + 1, last_suppressed_at = {_NOW}
-            WHERE id = (SELECT id FROM {self.table} WHERE id = %(id)s {self.for_update})
+            UPDATE {self.table} SET suppressed = suppressed + 1, last_suppressed_at = {_NOW_SQL}
+            WHERE id = (SELECT id FROM {self.table} WHERE id = %(id)s {self.for_update_clause})
         """
 
-    def lanes(self, limited: bool, named_queues: bool) -> str:
-        # The subquery for `may_have_keys` is ordered like its index, which makes that
-        # index the only cheap plan. Paused queues are excluded without a join, because
-        # PostgreSQL might sort for a join.
+    def lanes_sql(self, limited: bool, named_queues: bool) -> str:
+        # The subquery that checks for concurrency keys is ordered like its index, which
+        # makes that index the only cheap plan. Paused queues are excluded without a
+        # join, because PostgreSQL might sort for a join.
         heads = (
-            self._named_lane_heads(limited)
+            self._first_jobs_in_named_queues_sql(limited)
             if named_queues
-            else self._all_lane_heads(limited)
+            else self._first_job_per_lane_sql(limited)
         )
         return f"""
             WITH RECURSIVE lanes(suspect, queue, priority, run_at) AS ({heads})
             SELECT queue::text, priority::int4,
-                EXTRACT(EPOCH FROM run_at - {_NOW})::float8 AS due_in, suspect::int4,
+                EXTRACT(EPOCH FROM run_at - {_NOW_SQL})::float8 AS due_in_seconds, suspect::int4,
                 ((SELECT concurrency_key FROM {self.table}
                   WHERE blocked = {Blocked.NO} AND status = 'pending'
                       AND concurrency_key IS NOT NULL
-                  ORDER BY blocked, concurrency_key, id LIMIT 1) IS NOT NULL) AS may_have_keys,
-                {limited} AS limited, NULL::int4 AS min_blocked, NULL::float8 AS line_due_in
-            FROM lanes WHERE {NOT_PAUSED}
+                  ORDER BY blocked, concurrency_key, id LIMIT 1) IS NOT NULL)
+                    AS may_have_concurrency_keys,
+                {limited} AS limited, NULL::int4 AS min_blocked_value,
+                NULL::float8 AS next_wake_in_seconds
+            FROM lanes WHERE {QUEUE_NOT_PAUSED_SQL}
         """
 
-    def _all_lane_heads(self, limited: bool) -> str:
+    def _first_job_per_lane_sql(self, limited: bool) -> str:
         """Return SQL that selects the first job of each lane (queue and priority).
 
         Each step of the recursion seeks the next lane in the index (a "loose index
@@ -98,13 +106,16 @@ class PostgreSQLStatements(BaseStatements):
             "(suspect, queue, priority) > (lanes.suspect, lanes.queue, lanes.priority)"
         )
         return f"""
-            ({self._lane_head(limited, "TRUE")})
+            ({self._first_pending_job_sql(limited, "TRUE")})
             UNION ALL
-            SELECT head.* FROM lanes CROSS JOIN LATERAL ({self._lane_head(limited, next_lane)}) head
+            SELECT head.* FROM lanes
+            CROSS JOIN LATERAL ({self._first_pending_job_sql(limited, next_lane)}) head
         """
 
-    def _named_lane_heads(self, limited: bool) -> str:
-        """Like _all_lane_heads(), but only for the queues in the `queues` parameter."""
+    def _first_jobs_in_named_queues_sql(self, limited: bool) -> str:
+        """Return SQL that selects the first job of each priority in the queues of the
+        `queues` parameter.
+        """
         first_lane = "suspect = kinds.suspect AND queue = named.queue"
         next_lane = "suspect = lanes.suspect AND queue = lanes.queue AND priority > lanes.priority"
         # The subquery hides the number of queues from the planner. Otherwise PostgreSQL
@@ -112,34 +123,35 @@ class PostgreSQLStatements(BaseStatements):
         return f"""
             SELECT head.* FROM (VALUES (0), (1)) kinds(suspect)
             CROSS JOIN UNNEST((SELECT %(queues)s::text[])) named(queue)
-            CROSS JOIN LATERAL ({self._lane_head(limited, first_lane)}) head
+            CROSS JOIN LATERAL ({self._first_pending_job_sql(limited, first_lane)}) head
             UNION ALL
-            SELECT head.* FROM lanes CROSS JOIN LATERAL ({self._lane_head(limited, next_lane)}) head
+            SELECT head.* FROM lanes
+            CROSS JOIN LATERAL ({self._first_pending_job_sql(limited, next_lane)}) head
         """
 
-    def _lane_head(self, limited: bool, condition: str) -> str:
-        """Return SQL that selects the first entry of the claim index that matches `condition`."""
+    def _first_pending_job_sql(self, limited: bool, condition: str) -> str:
+        """Return SQL that selects the first unblocked pending job that matches `condition`."""
         return f"""
             SELECT suspect, queue, priority, run_at FROM {self.table}
-            WHERE status = 'pending' AND {self.not_blocked(limited)} AND {condition}
-            ORDER BY {_INDEX_ORDER} LIMIT 1
+            WHERE status = 'pending' AND {self.not_blocked_condition(limited)} AND {condition}
+            ORDER BY {_CLAIM_INDEX_ORDER_SQL} LIMIT 1
         """
 
-    def limits_summary(self) -> str:
+    def limits_summary_sql(self) -> str:
         return f"""
             SELECT NULL, NULL, NULL, NULL, NULL, NULL,
                 (SELECT blocked FROM {self.table} WHERE status = 'pending' AND limits IS NOT NULL
-                 ORDER BY blocked, {_INDEX_ORDER} LIMIT 1)::int4 AS min_blocked,
-                DATE_PART('epoch', (SELECT MIN(wake_at) FROM leasequeue_waitingline) - {_NOW})
-                    AS line_due_in
+                 ORDER BY blocked, {_CLAIM_INDEX_ORDER_SQL} LIMIT 1)::int4 AS min_blocked_value,
+                DATE_PART('epoch', (SELECT MIN(wake_at) FROM leasequeue_waitingline) - {_NOW_SQL})
+                    AS next_wake_in_seconds
         """
 
-    def _start_assignments(self, started_at: str) -> str:
+    def _mark_running_assignments(self, started_at: str) -> str:
         """Return the SET assignments that mark a job as running."""
         return f"""
             status = 'running',
             processing_token = %(token)s,
-            processing_until = {_NOW} + %(lease)s * INTERVAL '1 second',
+            processing_until = {_NOW_SQL} + %(lease)s * INTERVAL '1 second',
             claims = claims + 1,
             worker = %(worker)s::text,
             worker_ids = RIGHT(worker_ids || %(worker)s::text || CHR(10), {MAX_WORKER_IDS_LENGTH}),
@@ -147,45 +159,46 @@ class PostgreSQLStatements(BaseStatements):
             last_attempted_at = {started_at}
         """
 
-    def start_due(self) -> str:
+    def start_due_jobs_sql(self) -> str:
         # ARRAY() guarantees that the subquery runs once, whatever the plan of the UPDATE.
         return f"""
-            UPDATE {self.table} SET {self._start_assignments(_NOW)}
+            UPDATE {self.table} SET {self._mark_running_assignments(_NOW_SQL)}
             WHERE status = 'pending' AND id = ANY(ARRAY(
                 SELECT id FROM {self.table}
-                WHERE {self.due_in_lane(limited=False)} AND concurrency_key IS NULL
-                ORDER BY {LANE_ORDER_SQL} LIMIT %(limit)s {self.for_update}))
-            RETURNING {_COLUMNS}, claims, last_attempted_at::text
+                WHERE {self.due_jobs_condition(limited=False)} AND concurrency_key IS NULL
+                ORDER BY {LANE_ORDER_SQL} LIMIT %(limit)s {self.for_update_clause}))
+            RETURNING {_CLAIMED_JOB_COLUMNS}, claims, last_attempted_at::text
         """
 
-    def lock_due(self, limited: bool) -> str:
+    def lock_due_jobs_sql(self, limited: bool) -> str:
         return f"""
-            SELECT {_COLUMNS}, claims + 1, {_NOW}::text FROM {self.table}
-            WHERE {self.due_in_lane(limited)} AND id <> ALL(%(unwritable)s::bigint[])
-            ORDER BY {LANE_ORDER_SQL} LIMIT %(limit)s {self.for_update}
+            SELECT {_CLAIMED_JOB_COLUMNS}, claims + 1, {_NOW_SQL}::text FROM {self.table}
+            WHERE {self.due_jobs_condition(limited)} AND id <> ALL(%(unwritable)s::bigint[])
+            ORDER BY {LANE_ORDER_SQL} LIMIT %(limit)s {self.for_update_clause}
         """
 
-    def lock_by_id(self) -> str:
+    def lock_job_by_id_sql(self) -> str:
         return f"""
-            SELECT {_COLUMNS}, claims + 1, {_NOW}::text FROM {self.table}
-            WHERE {self.claimable_by_id} {self.for_update}
+            SELECT {_CLAIMED_JOB_COLUMNS}, claims + 1, {_NOW_SQL}::text FROM {self.table}
+            WHERE {self.claimable_by_id_condition} {self.for_update_clause}
         """
 
-    def start_locked(self) -> str:
+    def start_locked_jobs_sql(self) -> str:
         return f"""
-            UPDATE {self.table} SET {UNBLOCK_SQL}, {self._start_assignments("%(now)s::timestamptz")}
+            UPDATE {self.table} SET {UNBLOCK_JOB_SQL},
+                {self._mark_running_assignments("%(now)s::timestamptz")}
             WHERE status = 'pending' AND id = ANY(%(ids)s::bigint[])
         """
 
-    def select_claimed(self) -> str:
+    def select_claimed_jobs_sql(self) -> str:
         return f"""
-            SELECT {_COLUMNS}, claims, last_attempted_at::text FROM {self.table}
+            SELECT {_CLAIMED_JOB_COLUMNS}, claims, last_attempted_at::text FROM {self.table}
             WHERE status = 'running' AND processing_token = %(token)s
         """
 
-    def settle(self) -> str:
-        # The subquery is there because only a SELECT can skip locked rows. WIDTH_BUCKET finds a
-        # row's index among the sorted ids by binary search.
+    def mark_succeeded_sql(self) -> str:
+        # The subquery is needed because only a SELECT can skip locked rows.
+        # WIDTH_BUCKET finds a row's position in the sorted ids by binary search.
         index = "WIDTH_BUCKET(id, %(ids)s::bigint[])"
         token_index = "WIDTH_BUCKET(id, %(first_ids)s::bigint[])"
         return f"""
@@ -193,7 +206,7 @@ class PostgreSQLStatements(BaseStatements):
                 status = 'succeeded',
                 attempts = attempts + 1,
                 result = COALESCE(%(result)s::text, %(results)s::jsonb ->> id::text),
-                finished_at = {_NOW},
+                finished_at = {_NOW_SQL},
                 run_started_at = last_attempted_at
                     + (%(delays)s::float8[])[{index}] * INTERVAL '1 microsecond',
                 run_seconds = (%(lengths)s::float8[])[{index}] / 1000000,
@@ -205,7 +218,7 @@ class PostgreSQLStatements(BaseStatements):
                 WHERE id = ANY(%(ids)s::bigint[])
                     AND processing_token = (%(tokens)s::uuid[])[{token_index}]
                     AND status = 'running' AND NOT rerun
-                    AND processing_until > {_NOW} + %(buffer)s * INTERVAL '1 second'
-                {self.for_update}))
+                    AND processing_until > {_NOW_SQL} + %(buffer)s * INTERVAL '1 second'
+                {self.for_update_clause}))
             RETURNING id
         """

@@ -30,12 +30,14 @@ _PREPARE_THRESHOLD = 2
 _SLOW_STATEMENT_SECONDS = 0.01
 # Minimum seconds between two DISCARD PLANS. A statement can also be slow because of
 # network latency or a large claim, and then discarding doesn't help.
-_DISCARD_INTERVAL_SECONDS = 30.0
+_DISCARD_PLANS_INTERVAL_SECONDS = 30.0
 # Maps each driver connection to the time at which its plans were last discarded.
 _plans_discarded_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
 # Maps each Django connection to the driver's cursor that prepares statements. The
 # cursor stays open, because opening one takes as long as sending a statement.
-_preparing_cursors: WeakKeyDictionary[BaseDatabaseWrapper, Any] = WeakKeyDictionary()
+_prepared_statement_cursors: WeakKeyDictionary[BaseDatabaseWrapper, Any] = (
+    WeakKeyDictionary()
+)
 
 
 def is_direct_connection(connection: BaseDatabaseWrapper, pid: int) -> bool:
@@ -47,13 +49,13 @@ def is_direct_connection(connection: BaseDatabaseWrapper, pid: int) -> bool:
     return pid == connection.connection.info.backend_pid
 
 
-def set_parameters_if_direct(
+def set_session_parameters_unless_pooled(
     connection: BaseDatabaseWrapper, values: Mapping[str, str]
 ) -> bool:
-    """Set PostgreSQL session parameters, unless the connection goes through a pooler.
+    """Set PostgreSQL session parameters, and return whether they were set.
 
-    Return whether they were set. A pooler would pass the changed session on to other
-    clients.
+    Nothing is set if the connection goes through a pooler, which would pass the changed
+    session on to other clients.
     """
     calls = ", ".join("SET_CONFIG(%s, %s, FALSE)" for _ in values)
     pairs = [part for item in values.items() for part in item]
@@ -68,30 +70,30 @@ def set_parameters_if_direct(
 
 
 def enable_prepared_statements(connection: BaseDatabaseWrapper) -> None:
-    """Make fetch() use prepared statements until the connection is closed.
+    """Use prepared statements for polling and claiming jobs, until the connection is closed.
 
-    Use this only on a worker's own connection.
+    Call this only on a worker's own connection.
     """
     driver = connection.connection
     if hasattr(driver, "prepare_threshold"):  # psycopg 3
         driver.prepare_threshold = _PREPARE_THRESHOLD
         # Django's default cursor interpolates parameters on the client, so it can't
         # prepare statements.
-        _preparing_cursors[connection] = create_server_binding_cursor(driver)
+        _prepared_statement_cursors[connection] = create_server_binding_cursor(driver)
 
 
-def fetch(
+def fetch_rows(
     connection: BaseDatabaseWrapper,
     sql: str,
     params: Sequence[Any] | Mapping[str, Any] | None,
 ) -> list[tuple[Any, ...]]:
-    """Execute a query and return its rows. Prepare it if enable_prepared_statements() was called.
+    """Execute a query and return its rows, as a prepared statement if those are enabled.
 
     Raise NotSupportedError, once per session, if the result types of a prepared
     statement have changed.
     """
     connection.ensure_connection()
-    prepared = _preparing_cursors.get(connection)
+    prepared = _prepared_statement_cursors.get(connection)
     if (
         prepared is None
         or prepared.connection is not connection.connection
@@ -108,19 +110,19 @@ def fetch(
     except NotSupportedError:
         # A migration has changed a column's type since the statement was prepared. Stop
         # using prepared statements, so that the retry succeeds.
-        del _preparing_cursors[connection]
+        del _prepared_statement_cursors[connection]
         raise
     rows = cursor.fetchall()
     if clock.now() - started > _SLOW_STATEMENT_SECONDS:
-        _discard_plans(connection.connection)
+        _discard_cached_plans(connection.connection)
     return rows
 
 
-def _discard_plans(driver: Any) -> None:
+def _discard_cached_plans(driver: Any) -> None:
     now = clock.now()
     if (
-        now - _plans_discarded_at.get(driver, -_DISCARD_INTERVAL_SECONDS)
-        >= _DISCARD_INTERVAL_SECONDS
+        now - _plans_discarded_at.get(driver, -_DISCARD_PLANS_INTERVAL_SECONDS)
+        >= _DISCARD_PLANS_INTERVAL_SECONDS
     ):
         _plans_discarded_at[driver] = now
         # The slow statement has succeeded, so its rows must be returned. If the connection breaks

@@ -16,7 +16,7 @@ from django.db.models import QuerySet
 
 from django_leasequeue import clock
 from django_leasequeue.db.errors import (
-    is_row_rejection,
+    is_row_specific_error,
 )
 from django_leasequeue.db.locks import exclude_ids, write_transaction
 from django_leasequeue.loggers import PackageLogger
@@ -27,9 +27,11 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-# Seconds until a rejected job is tried again. Workers thus notice a repaired row by themselves.
-_SKIP_SECONDS = 60.0
-# If more jobs than this are rejected, individual rows are not the cause, and the error is raised.
+# Seconds to skip a job after the database has rejected an update of its row. It is then
+# tried again, in case the row has been repaired.
+_SKIP_REJECTED_JOB_SECONDS = 60.0
+# If the updates of more jobs than this are rejected, the cause can't be individual
+# rows, so the error is raised.
 _MAX_REJECTED_JOBS = 1000
 # Maximum number of job ids in one log message.
 _MAX_LOGGED_IDS = 50
@@ -37,15 +39,15 @@ _MAX_LOGGED_IDS = 50
 logger = PackageLogger("django_leasequeue.worker")
 
 # Maps a database alias and a job id to the clock.now() value until which the job is skipped.
-_skipped_until: defaultdict[str, dict[int, float]] = defaultdict(dict)
+_jobs_skipped_until: defaultdict[str, dict[int, float]] = defaultdict(dict)
 
 
-def unwritable_job_ids(using: str) -> list[int]:
+def get_unwritable_job_ids(using: str) -> list[int]:
     """Return the ids of jobs whose update the database has rejected within the last minute.
 
     Callers should skip these jobs. Only rejections in this process are known.
     """
-    skip_until = _skipped_until[using]
+    skip_until = _jobs_skipped_until[using]
     if not skip_until:
         return []
     now = clock.now()
@@ -54,7 +56,7 @@ def unwritable_job_ids(using: str) -> list[int]:
     return list(skip_until)
 
 
-def change_with_row_fallback(
+def update_in_bulk_or_one_by_one(
     jobs: QuerySet[Job], change: Callable[[QuerySet[Job]], T], limit: int | None = None
 ) -> list[T]:
     """Call `change` with all of `jobs`. If the database rejects that, call it for each job.
@@ -64,13 +66,13 @@ def change_with_row_fallback(
     then nothing is changed.
     """
     rows = jobs.model._base_manager.using(jobs.db)
-    if unwritable_ids := unwritable_job_ids(jobs.db):
+    if unwritable_ids := get_unwritable_job_ids(jobs.db):
         jobs = exclude_ids(jobs, unwritable_ids)
     try:
         with write_transaction(rows):
             return [change(jobs[:limit])]
     except Error as error:
-        if not is_row_rejection(error, connections[jobs.db]):
+        if not is_row_specific_error(error, connections[jobs.db]):
             raise
     results: list[T] = []
 
@@ -78,20 +80,18 @@ def change_with_row_fallback(
         results.append(change(jobs.filter(pk=pk)))
         return True
 
-    change_each_skipping_rejected(
-        rows, jobs.values_list("pk", flat=True)[:limit], change_one
-    )
+    update_jobs_one_by_one(rows, jobs.values_list("pk", flat=True)[:limit], change_one)
     return results
 
 
-def change_each_skipping_rejected(
+def update_jobs_one_by_one(
     rows: QuerySet[Job], ids: Iterable[int], change: Callable[[int], bool]
 ) -> None:
-    """Call `change` with each job id until it returns False, skipping rejected jobs.
+    """Call `change` with each job id, skipping jobs whose update the database rejects.
 
-    All calls share one transaction. Each has a savepoint, so a rejection only rolls
-    back the changes to that job. Any other database error rolls back everything and is
-    raised.
+    Stop when `change` returns False. All calls share one transaction. Each has a
+    savepoint, so a rejection only rolls back the changes to that job. Any other
+    database error rolls back everything and is raised.
     """
     connection = connections[rows.db]
     rejections: dict[int, Error] = {}
@@ -101,8 +101,8 @@ def change_each_skipping_rejected(
                 with transaction.atomic(using=rows.db):
                     should_continue = change(pk)
             except Error as error:
-                rejected_count = len(_skipped_until[rows.db]) + len(rejections)
-                if rejected_count >= _MAX_REJECTED_JOBS or not is_row_rejection(
+                rejected_count = len(_jobs_skipped_until[rows.db]) + len(rejections)
+                if rejected_count >= _MAX_REJECTED_JOBS or not is_row_specific_error(
                     error, connection
                 ):
                     raise
@@ -111,12 +111,12 @@ def change_each_skipping_rejected(
                 if not should_continue:
                     break
     if rejections:
-        until = clock.now() + _SKIP_SECONDS
-        _skipped_until[rows.db].update(dict.fromkeys(rejections, until))
-        _log_rejections(rejections)
+        until = clock.now() + _SKIP_REJECTED_JOB_SECONDS
+        _jobs_skipped_until[rows.db].update(dict.fromkeys(rejections, until))
+        _log_rejected_updates(rejections)
 
 
-def _log_rejections(rejections: dict[int, Error]) -> None:
+def _log_rejected_updates(rejections: dict[int, Error]) -> None:
     ids, [error, *_] = sorted(rejections), rejections.values()
     # A failing log handler must not roll back the changes that succeeded.
     with contextlib.suppress(Exception):

@@ -7,7 +7,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 
 
-def exact_collation(connection: Any) -> str | None:
+def get_binary_collation(connection: Any) -> str | None:
     """Return the collation that compares strings exactly, including case and trailing spaces.
 
     Return None if the database's default collation already does that.
@@ -17,7 +17,7 @@ def exact_collation(connection: Any) -> str | None:
     return "utf8mb4_nopad_bin" if connection.mysql_is_mariadb else "utf8mb4_0900_bin"
 
 
-class ExactText(models.Func):
+class BinaryCollatedText(models.Func):
     """An expression that compares and groups strings exactly, whatever the column's collation."""
 
     arity = 1
@@ -168,9 +168,9 @@ class PartialUnique(models.UniqueConstraint):
 
 # PostgreSQL storage parameters for the job table. Each row is usually updated twice:
 # when the job is claimed and when it finishes. The fillfactor leaves room in each page
-# for these two row versions. A version in the same page writes a third less WAL than
-# one in another page, and reuses the space of a dead version sooner. See
-# docs/performance.md for measurements.
+# for these two row versions. An update that stays in its page writes a third less WAL,
+# and the space of the old version is reused sooner. See docs/performance.md for
+# measurements.
 STORAGE_PARAMETERS = {"fillfactor": 50}
 
 

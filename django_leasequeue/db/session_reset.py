@@ -16,18 +16,18 @@ from django_leasequeue.db.prepared import is_direct_connection
 from django_leasequeue.db.transactions import isolation_variable_name
 from django_leasequeue.private_api.connections import (
     get_isolation_level,
-    has_custom_connect,
+    overrides_get_new_connection,
     set_isolation_level,
 )
 from django_leasequeue.private_api.postgresql import (
     configure_session,
     get_configured_pool,
-    get_message_lists,
+    get_notice_and_notify_lists,
     has_used_named_cursors,
 )
 
 # Attributes of the drivers' connections that affect all later cursors and transactions.
-_DRIVER_OPTIONS = (
+_DRIVER_ATTRIBUTES_TO_RESTORE = (
     "cursor_factory",
     "cursorclass",
     "deferrable",
@@ -40,36 +40,38 @@ _DRIVER_OPTIONS = (
 )
 
 
-def create_session_reset(
+def create_session_resetter(
     connection: BaseDatabaseWrapper, driver: Any, params: dict[str, Any]
-) -> "SessionReset | None":
-    """Return a SessionReset for a driver connection, or None if it can only be closed.
+) -> "SessionResetter | None":
+    """Return an object that resets this connection's session, or None if that isn't possible.
 
     `connection` is Django's wrapper, whose get_new_connection(params) has just returned
     `driver`.
     """
-    if has_custom_connect(connection) and get_configured_pool(connection) is None:
-        # A custom get_new_connection() may set session state that a reset would lose.
-        # The method is only called again after a reset if the connection comes from a
-        # pool.
+    if (
+        overrides_get_new_connection(connection)
+        and get_configured_pool(connection) is None
+    ):
+        # A custom get_new_connection() may set session state, which a reset would lose.
+        # It only gets to set that state again if the connection comes from a pool.
         return None
     if connection.vendor == "postgresql":
-        return _PostgreSQLReset(connection, driver)
+        return _PostgreSQLSessionResetter(connection, driver)
     if connection.vendor == "sqlite" and not connection.is_in_memory_db():  # type: ignore[attr-defined]
-        return _SQLiteReset(connection, driver)
-    if connection.vendor == "mysql" and _can_change_user(driver, params):
-        return _MySQLReset(connection, driver, params)
+        return _SQLiteSessionResetter(connection, driver)
+    if connection.vendor == "mysql" and _can_call_mysql_change_user(driver, params):
+        return _MySQLSessionResetter(connection, driver, params)
     return None
 
 
-class SessionReset:
+class SessionResetter:
     """Resets the session of one driver connection, so that the connection can be reused."""
 
     def __init__(self, connection: BaseDatabaseWrapper, driver: Any) -> None:
         self.connection, self.driver = connection, driver
-        self._options = {
+        self._initial_driver_options = {
             name: getattr(driver, name)
-            for name in _DRIVER_OPTIONS
+            for name in _DRIVER_ATTRIBUTES_TO_RESTORE
             if hasattr(driver, name)
         }
 
@@ -80,18 +82,20 @@ class SessionReset:
         must be closed too.
         """
         driver = self.driver
-        for name, value in self._options.items():
+        for name, value in self._initial_driver_options.items():
             if getattr(driver, name) != value:
                 setattr(driver, name, value)
-        return self._reset_server()
+        return self._reset_server_session()
 
-    def resume(self) -> None:
-        """Repeat the setup of get_new_connection(), before Django initializes the next session."""
+    def prepare_for_reuse(self) -> None:
+        """Prepare the reset connection for reuse, by repeating the setup of
+        get_new_connection().
+        """
 
-    def mark_set_up(self) -> None:
+    def mark_setup_complete(self) -> None:
         """Record that Django and the connection_created receivers have set up the session."""
 
-    def _reset_server(self) -> bool:
+    def _reset_server_session(self) -> bool:
         raise NotImplementedError
 
 
@@ -112,60 +116,69 @@ _CHECK_CURSORS_AND_PREPARED_SQL = (
     "AND NOT EXISTS (SELECT FROM pg_catalog.pg_prepared_statements WHERE from_sql)"
 )
 # Caches for each driver connection whether it goes directly to the server, without a pooler.
-_is_direct: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
+_direct_connection_cache: weakref.WeakKeyDictionary[Any, bool] = (
+    weakref.WeakKeyDictionary()
+)
 
 
-class _PostgreSQLReset(SessionReset):
+class _PostgreSQLSessionResetter(SessionResetter):
     def __init__(self, connection: BaseDatabaseWrapper, driver: Any) -> None:
         super().__init__(connection, driver)
         self._isolation_level = get_isolation_level(connection)
         self._pool = get_configured_pool(connection)
-        self._message_lists = {
-            name: list(items) for name, items in get_message_lists(driver).items()
+        self._initial_handlers_and_messages = {
+            name: list(items)
+            for name, items in get_notice_and_notify_lists(driver).items()
         }
-        self._sql = _DISCARD_STATE_SQL
+        self._reset_sql = _DISCARD_STATE_SQL
         if zone := connection.timezone_name:
-            self._sql += "SET TIME ZONE '{}'; ".format(zone.replace("'", "''"))
+            self._reset_sql += "SET TIME ZONE '{}'; ".format(zone.replace("'", "''"))
 
-    def resume(self) -> None:
+    def prepare_for_reuse(self) -> None:
         set_isolation_level(self.connection, self._isolation_level)
 
-    def _reset_server(self) -> bool:
-        # A pooler may send the reset to the session of another client.
-        if not self._is_direct() or not self._discard_session_state():
+    def _reset_server_session(self) -> bool:
+        # Don't reset a session through a pooler, which may send the statements to
+        # another client's session.
+        if not self._is_direct_connection() or not self._discard_session_state():
             return False
         if self._pool is not None:
             # Django sets the role only when the pool opens a connection.
             configure_session(self.connection, self.driver)
-        for name, items in get_message_lists(self.driver).items():
+        for name, items in get_notice_and_notify_lists(self.driver).items():
             if items:
                 items.clear()
-                items.extend(self._message_lists.get(name, ()))
+                items.extend(self._initial_handlers_and_messages.get(name, ()))
         return True
 
-    def _is_direct(self) -> bool:
-        if self.driver not in _is_direct:
+    def _is_direct_connection(self) -> bool:
+        if self.driver not in _direct_connection_cache:
             with self.connection.cursor() as cursor:
                 cursor.execute("SELECT pg_catalog.pg_backend_pid()")
                 [pid] = cursor.fetchone()
-            _is_direct[self.driver] = is_direct_connection(self.connection, pid)
-        return _is_direct[self.driver]
+            _direct_connection_cache[self.driver] = is_direct_connection(
+                self.connection, pid
+            )
+        return _direct_connection_cache[self.driver]
 
     def _discard_session_state(self) -> bool:
         """Discard the session's state, and return whether the session is now clean."""
-        driver, threshold = self.driver, self._options.get("prepare_threshold")
+        driver, threshold = (
+            self.driver,
+            self._initial_driver_options.get("prepare_threshold"),
+        )
         with self.connection.cursor() as cursor:
             if threshold is None and not has_used_named_cursors(self.connection):
-                cursor.execute(self._sql + _DROP_CURSORS_AND_PREPARED_SQL)
+                cursor.execute(self._reset_sql + _DROP_CURSORS_AND_PREPARED_SQL)
                 return True
-            # Only check for leftovers here, although that is slower than dropping them.
-            # Python may still refer to psycopg's prepared statements, or to the cursor
-            # of an unfinished iterator(), which is closed whenever it is garbage
-            # collected.
+            # Check for leftover cursors and prepared statements instead of dropping
+            # them, although that is slower. psycopg may still use its prepared
+            # statements. The cursor of an unfinished iterator() is closed when it is
+            # garbage collected, and must still exist then.
             if threshold is not None:
                 # Several statements can't be prepared as one.
                 driver.prepare_threshold = None
-            cursor.execute(self._sql + _CHECK_CURSORS_AND_PREPARED_SQL)
+            cursor.execute(self._reset_sql + _CHECK_CURSORS_AND_PREPARED_SQL)
             # Move to the last statement's result. psycopg 3 starts at the first, and
             # psycopg2 keeps only the last.
             while hasattr(driver, "pgconn") and cursor.nextset():
@@ -180,12 +193,12 @@ class _PostgreSQLReset(SessionReset):
 
 # Caches for each alias whether the server accepts change_user(). A proxy or an
 # authentication plugin may reject it, and the server delays each rejection by a second.
-_accepts_change_user: dict[str, bool] = {}
+_supports_change_user_by_alias: dict[str, bool] = {}
 # "Server has gone away" and "Lost connection". These don't mean that change_user() is unsupported.
-_CONNECTION_LOST = (2006, 2013)
+_MYSQL_DISCONNECT_CODES = (2006, 2013)
 
 
-def _can_change_user(driver: Any, params: dict[str, Any]) -> bool:
+def _can_call_mysql_change_user(driver: Any, params: dict[str, Any]) -> bool:
     """Return whether the driver has change_user(), and `params` contains all the credentials."""
     return (
         hasattr(driver, "change_user")
@@ -196,41 +209,41 @@ def _can_change_user(driver: Any, params: dict[str, Any]) -> bool:
     )
 
 
-class _MySQLReset(SessionReset):
+class _MySQLSessionResetter(SessionResetter):
     """Resets a MySQL session by logging in again, because no SQL statement can reset one."""
 
     def __init__(
         self, connection: BaseDatabaseWrapper, driver: Any, params: dict[str, Any]
     ) -> None:
         super().__init__(connection, driver)
-        self._params = params
-        self._init_connect_checked = False
+        self._connection_params = params
+        self._has_checked_init_connect_setting = False
 
-    def _reset_server(self) -> bool:
-        alias, params = self.connection.alias, self._params
-        if not _accepts_change_user.get(alias, True):
+    def _reset_server_session(self) -> bool:
+        alias, params = self.connection.alias, self._connection_params
+        if not _supports_change_user_by_alias.get(alias, True):
             return False
-        if not self._init_connect_checked:
+        if not self._has_checked_init_connect_setting:
             with self.connection.cursor() as cursor:
                 cursor.execute("SELECT @@GLOBAL.init_connect")
                 if cursor.fetchone()[0]:
                     # The server runs init_connect only for new connections.
                     return False
-            self._init_connect_checked = True
+            self._has_checked_init_connect_setting = True
         try:
             self.driver.change_user(
                 params["user"], params.get("password", ""), params["database"]
             )
         except self.connection.Database.Error as error:  # type: ignore[attr-defined]
-            if error.args[0] not in _CONNECTION_LOST:
-                _accepts_change_user.setdefault(alias, False)
+            if error.args[0] not in _MYSQL_DISCONNECT_CODES:
+                _supports_change_user_by_alias.setdefault(alias, False)
             raise
-        _accepts_change_user[alias] = True
+        _supports_change_user_by_alias[alias] = True
         return True
 
-    def resume(self) -> None:
+    def prepare_for_reuse(self) -> None:
         """Apply the options that the driver applies after connecting, in the same order."""
-        connection, params = self.connection, self._params
+        connection, params = self.connection, self._connection_params
         sql = f"SET NAMES {params['charset'] or self.driver.character_set_name()}"
         if collation := params.get("collation"):
             sql += f" COLLATE {collation}"
@@ -250,7 +263,7 @@ class _MySQLReset(SessionReset):
     def _init_connection_state(self) -> None:
         """Run Django's init_connection_state(), but skip setting the isolation level.
 
-        resume() has already set the level, so this saves a round trip.
+        prepare_for_reuse() has already set the level, so this saves a round trip.
         """
         connection = self.connection
         del connection.init_connection_state
@@ -264,7 +277,7 @@ class _MySQLReset(SessionReset):
 
 # --- SQLite
 
-_READ_ACTIONS = {
+_SQLITE_READ_ACTIONS = {
     sqlite3.SQLITE_FUNCTION,
     sqlite3.SQLITE_READ,
     sqlite3.SQLITE_RECURSIVE,
@@ -272,41 +285,50 @@ _READ_ACTIONS = {
     sqlite3.SQLITE_SELECT,
     sqlite3.SQLITE_TRANSACTION,
 }
-_WRITE_ACTIONS = {sqlite3.SQLITE_DELETE, sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE}
+_SQLITE_WRITE_ACTIONS = {
+    sqlite3.SQLITE_DELETE,
+    sqlite3.SQLITE_INSERT,
+    sqlite3.SQLITE_UPDATE,
+}
 
 
-class _SQLiteReset(SessionReset):
-    """Allows an SQLite connection to be reused only if it has just read and written rows."""
+class _SQLiteSessionResetter(SessionResetter):
+    """Lets an SQLite connection be reused if its session state has not changed.
+
+    SQLite can't reset a session, so an authorizer callback watches for statements that
+    do more than read and write rows.
+    """
 
     def __init__(self, connection: BaseDatabaseWrapper, driver: Any) -> None:
         super().__init__(connection, driver)
-        self._has_session_state = self._is_set_up = False
-        # The driver holds the only strong reference to the authorizer, so the weak
-        # reference dies if other code replaces it.
-        authorizer = partial(self._authorize)
-        self._authorizer = weakref.ref(authorizer)
+        self._has_session_state = self._is_setup_complete = False
+        # Keep only a weak reference to the authorizer callback. If other code replaces
+        # the callback, the reference dies, which shows that statements are no longer
+        # being watched.
+        authorizer = partial(self._detect_session_state_change)
+        self._authorizer_weakref = weakref.ref(authorizer)
         driver.set_authorizer(authorizer)
 
-    def resume(self) -> None:
-        self._is_set_up = False
+    def prepare_for_reuse(self) -> None:
+        self._is_setup_complete = False
 
-    def mark_set_up(self) -> None:
-        self._is_set_up = True
+    def mark_setup_complete(self) -> None:
+        self._is_setup_complete = True
 
-    def _reset_server(self) -> bool:
-        is_watched = self._is_set_up and self._authorizer() is not None
+    def _reset_server_session(self) -> bool:
+        is_watched = self._is_setup_complete and self._authorizer_weakref() is not None
         return is_watched and not self._has_session_state
 
-    def _authorize(
+    def _detect_session_state_change(
         self, action: int, name: Any, value: Any, database: Any, trigger: Any
     ) -> int:
         """Record whether a statement changes session state. SQLite calls this as it parses."""
         if action == sqlite3.SQLITE_PRAGMA:
             # PRAGMAs during setup are harmless, because the connection_created
             # receivers run again for the next job.
-            self._has_session_state |= self._is_set_up and value is not None
-        elif action in _WRITE_ACTIONS:
+            self._has_session_state |= self._is_setup_complete and value is not None
+        elif action in _SQLITE_WRITE_ACTIONS:
             self._has_session_state |= database != "main"
-        elif action not in _READ_ACTIONS:
+        elif action not in _SQLITE_READ_ACTIONS:
             self._has_session_state = True
         return sqlite3.SQLITE_OK

@@ -14,29 +14,29 @@ from django_leasequeue.db.locks import write_transaction
 from django_leasequeue.db.mysql import MySQLStatements
 from django_leasequeue.db.statements import (
     can_write_without_transaction,
-    get_statements,
+    get_job_statements,
 )
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# Maximum total characters of the results in one statement. PostgreSQL accepts 256 MiB
-# for the parameter, and a character may take four bytes.
-MAX_RESULTS_LENGTH = 32 * 2**20
+# Maximum total length of the job results that one statement stores. PostgreSQL accepts
+# 256 MiB for the parameter, and a character may take four bytes.
+MAX_TOTAL_RESULT_LENGTH = 32 * 2**20
 
-# A successful run: its claim token as 32 hex digits, its encoded result, and its start
-# delay and duration in microseconds. This is a plain tuple because a NamedTuple is slow
-# to create.
-Success = tuple[str, str | None, tuple[int, int] | None]
+# A successful run of a job, as (lease token in hex, encoded result, timing). The timing
+# is the delay from the claim to the start, and the duration, both in microseconds. This
+# is a plain tuple because a NamedTuple is slow to create.
+SuccessfulRun = tuple[str, str | None, tuple[int, int] | None]
 
 
-class _RowsChanged(Exception):
+class _UnexpectedRowCount(Exception):
     """Raised to roll back an UPDATE that did not match all of the rows locked for it."""
 
 
-def settle(
+def mark_jobs_succeeded(
     rows: QuerySet[Job],
-    successes: Mapping[int, Success],
+    successes: Mapping[int, SuccessfulRun],
     buffer: float,
     *,
     token_only: bool,
@@ -45,25 +45,25 @@ def settle(
     """Mark jobs as succeeded, and return the ids of those that were updated.
 
     `successes` is keyed by job id. A row is updated only if it still has the run's
-    token. Jobs that have lost their lease, are locked or have a requested rerun are
-    left unchanged. No job is updated if the results are too long for one statement.
+    lease token. Jobs that have lost their lease, are locked or have a requested rerun
+    are left unchanged. No job is updated if the results are too long for one statement.
 
     `buffer` is the number of seconds that must remain on each lease. `token_only` skips
     that check, for a transaction that blocks all other writers. `in_block` means that
     the current transaction was opened only for this call, so an error may break it. Any
     other transaction is protected by a savepoint.
     """
-    statements = get_statements(rows)
+    statements = get_job_statements(rows)
     connection = statements.connection
     results = {pk: result for pk, (_, result, _) in successes.items()}
     distinct_results = set(results.values())
     if (
         len(distinct_results) > 1
-        and sum(len(text or "") for text in distinct_results) > MAX_RESULTS_LENGTH
+        and sum(len(text or "") for text in distinct_results) > MAX_TOTAL_RESULT_LENGTH
     ):
         return []
     if isinstance(statements, MySQLStatements):
-        return _lock_and_settle(rows, statements, successes, buffer, in_block)
+        return _lock_and_mark_succeeded(rows, statements, successes, buffer, in_block)
 
     values: dict[str, object] = {"buffer": buffer, "token_only": token_only}
     if connection.vendor == "sqlite":
@@ -72,7 +72,9 @@ def settle(
         )
     else:
         ids = sorted(successes)
-        lists = _token_lists(successes, ids, quote="") | _time_lists(successes, ids)
+        lists = _format_lease_tokens_for_sql(
+            successes, ids, quote=""
+        ) | _format_run_timings_for_sql(successes, ids)
         values |= {name: "{" + items + "}" for name, items in lists.items()}
     if len(distinct_results) > 1:
         # Don't escape non-ASCII characters, because not every database encoding can
@@ -84,50 +86,58 @@ def settle(
         in_block if connection.in_atomic_block else can_write_without_transaction(rows)
     )
     with contextlib.nullcontext() if can_skip_atomic else write_transaction(rows):
-        return [pk for (pk,) in statements.fetch(statements.settle(), values)]
+        return [
+            pk for (pk,) in statements.fetch(statements.mark_succeeded_sql(), values)
+        ]
 
 
-def _lock_and_settle(
+def _lock_and_mark_succeeded(
     rows: QuerySet[Job],
     statements: MySQLStatements,
-    successes: Mapping[int, Success],
+    successes: Mapping[int, SuccessfulRun],
     buffer: float,
     in_block: bool,
 ) -> list[int]:
-    """Implement settle() as a locking read and an UPDATE, since MySQL's UPDATE returns no rows."""
+    """Mark jobs as succeeded with a locking SELECT and an UPDATE, as MySQL has no RETURNING."""
     can_skip_atomic = (
         statements.connection.in_atomic_block and in_block and len(successes) == 1
     )
     with (
-        contextlib.suppress(_RowsChanged),
+        contextlib.suppress(_UnexpectedRowCount),
         contextlib.nullcontext() if can_skip_atomic else write_transaction(rows),
     ):
         ids = sorted(successes)
-        sql = statements.lock_leased(**_token_lists(successes, ids, quote="'"))
-        values = {"buffer": buffer, "ids": statements.id_list(ids)}
+        sql = statements.lock_leased_jobs_sql(
+            **_format_lease_tokens_for_sql(successes, ids, quote="'")
+        )
+        values = {"buffer": buffer, "ids": statements.ids_as_parameter(ids)}
         ids = sorted(pk for (pk,) in statements.fetch(sql, values))
         if ids:
             results = {f"result_{pk}": successes[pk][1] for pk in ids}
-            sql = statements.settle_locked(
+            sql = statements.mark_locked_succeeded_sql(
                 results=",".join([f"%({name})s" for name in results]),
-                **_token_lists(successes, ids, quote="'"),
-                **_time_lists(successes, ids),
+                **_format_lease_tokens_for_sql(successes, ids, quote="'"),
+                **_format_run_timings_for_sql(successes, ids),
             )
-            values = {"buffer": buffer, "ids": statements.id_list(ids), **results}
+            values = {
+                "buffer": buffer,
+                "ids": statements.ids_as_parameter(ids),
+                **results,
+            }
             if statements.execute(sql, values) != len(ids):
-                raise _RowsChanged
+                raise _UnexpectedRowCount
         return ids
     return []
 
 
-def _token_lists(
-    successes: Mapping[int, Success], ids: list[int], quote: str
+def _format_lease_tokens_for_sql(
+    successes: Mapping[int, SuccessfulRun], ids: list[int], quote: str
 ) -> dict[str, str]:
-    """Return the claim tokens of these sorted ids as run-length encoded, comma-separated lists.
+    """Return the lease tokens of these sorted job ids as two comma-separated lists for SQL.
 
-    Adjacent ids usually share a token, and a long list is slow to parse. So `tokens`
-    has one entry for each sequence of ids with the same token, and `first_ids` has the
-    first id of each sequence.
+    Adjacent jobs usually share a token, and a long list is slow to parse. So `tokens`
+    has only one entry for each sequence of jobs with the same token, and `first_ids`
+    has the first id of each sequence.
     """
     first_ids, tokens = [], []
     for token, sequence in groupby(ids, lambda pk: successes[pk][0]):
@@ -136,7 +146,9 @@ def _token_lists(
     return {"first_ids": ",".join(first_ids), "tokens": ",".join(tokens)}
 
 
-def _time_lists(successes: Mapping[int, Success], ids: list[int]) -> dict[str, str]:
+def _format_run_timings_for_sql(
+    successes: Mapping[int, SuccessfulRun], ids: list[int]
+) -> dict[str, str]:
     """Return the ids, and each run's start delay and duration, as comma-separated lists."""
     pairs = [successes[pk][2] or ("NULL", "NULL") for pk in ids]
     return {

@@ -11,63 +11,67 @@ from collections.abc import Iterable, Sequence
 
 from django_leasequeue.claim_order import LANE_ORDER_SQL
 from django_leasequeue.db.base import (
-    IS_FIRST_START,
+    IS_FIRST_START_SQL,
     MAX_WORKER_IDS_LENGTH,
-    NOT_PAUSED,
-    UNBLOCK_SQL,
-    BaseStatements,
+    QUEUE_NOT_PAUSED_SQL,
+    UNBLOCK_JOB_SQL,
+    BaseJobStatements,
 )
 from django_leasequeue.states import Blocked
 
 # SQLite's clock has millisecond precision. The trailing zeros give all stored
 # timestamps the same length, so that comparing them as strings is correct.
 _TIME_FORMAT = "'%%Y-%%m-%%d %%H:%%M:%%f000'"
-_NOW = f"STRFTIME({_TIME_FORMAT}, 'now')"
+_NOW_SQL = f"STRFTIME({_TIME_FORMAT}, 'now')"
 # The Julian day at which the year 9999 ends.
 _MAX_JULIAN_DAY = 5373484.5
 
 
-def _seconds_until(julian_day: str) -> str:
+def _seconds_until_sql(julian_day: str) -> str:
     return f"({julian_day} - JULIANDAY('now')) * 86400.0"
 
 
-_EXPIRES_IN = (
-    f"CASE WHEN {IS_FIRST_START} THEN {_seconds_until('JULIANDAY(expires_at)')} END"
+_SECONDS_UNTIL_EXPIRY_SQL = (
+    f"CASE WHEN {IS_FIRST_START_SQL} "
+    f"THEN {_seconds_until_sql('JULIANDAY(expires_at)')} END"
 )
-# The columns of a ClaimedRow except the last two, which the claim changes.
-_COLUMNS = f"""
-    priority, run_at, concurrency_limit, limits, timeout, {_EXPIRES_IN},
+# The SELECT list for a ClaimedJobRow. Each statement appends the last two columns,
+# `claims` and `claimed_at`.
+_CLAIMED_JOB_COLUMNS = f"""
+    priority, run_at, concurrency_limit, limits, timeout, {_SECONDS_UNTIL_EXPIRY_SQL},
     unblocked_at, trace_context, nonce, CASE WHEN nonce IS NULL THEN created_at END,
     id, queue, task, args, kwargs,
     meta, errors, attempts, max_attempts, recoveries, lost_alone, round, concurrency_key
 """
 
 
-class SQLiteStatements(BaseStatements):
-    now = _NOW
+class SQLiteStatements(BaseJobStatements):
+    now_sql = _NOW_SQL
 
-    def id_list(self, ids: Iterable[int]) -> str:
+    def ids_as_parameter(self, ids: Iterable[int]) -> str:
         return f"[{','.join(map(str, ids))}]"
 
-    def string_list(self, values: Sequence[str]) -> str:
+    def strings_as_parameter(self, values: Sequence[str]) -> str:
         return json.dumps(values)
 
-    def _indexed_table(self, limited: bool) -> str:
+    def _table_with_index_hint(self, limited: bool) -> str:
         """Return the table name with an INDEXED BY clause for the index that a claim reads."""
         index = "leasequeue_limited" if limited else "leasequeue_claim"
         return f"{self.table} INDEXED BY {index}"
 
-    def count_skipped(self) -> str:
+    def record_skipped_duplicate_sql(self) -> str:
         return f"""
-            UPDATE {self.table} SET suppressed = suppressed + 1, last_suppressed_at = {_NOW}
+            UPDATE {self.table} SET suppressed = suppressed + 1, last_suppressed_at = {_NOW_SQL}
             WHERE id = %(id)s
         """
 
-    def lanes(self, limited: bool, named_queues: bool) -> str:
-        # SQLite has no LATERAL and seeks an index by one bound at a time: first the next queue,
-        # then the next lower priority. The cost depends on the number of lanes, not of jobs.
+    def lanes_sql(self, limited: bool, named_queues: bool) -> str:
+        # SQLite has no LATERAL, and seeks an index by one column at a time. So the
+        # query finds each queue first, and then each of its priorities. The cost
+        # doesn't depend on the number of jobs.
         jobs = f"""
-            {self._indexed_table(limited)} WHERE status = 'pending' AND {self.not_blocked(limited)}
+            {self._table_with_index_hint(limited)}
+            WHERE status = 'pending' AND {self.not_blocked_condition(limited)}
         """
         if named_queues:
             queues = "SELECT suspect, value FROM kinds, JSON_EACH(%(queues)s)"
@@ -82,7 +86,7 @@ class SQLiteStatements(BaseStatements):
             """
         # JULIANDAY() is NULL for an invalid time, and for the last half millisecond of
         # the year 9999. One NULL here would prevent all other jobs from being claimed.
-        due_in = _seconds_until(f"COALESCE(JULIANDAY(run_at), {_MAX_JULIAN_DAY})")
+        due_in = _seconds_until_sql(f"COALESCE(JULIANDAY(run_at), {_MAX_JULIAN_DAY})")
         return f"""
             WITH RECURSIVE kinds(suspect) AS (VALUES (0), (1)),
             queues(suspect, queue) AS ({queues}),
@@ -101,30 +105,32 @@ class SQLiteStatements(BaseStatements):
                         AND priority = l.priority)
                 FROM lanes l WHERE l.priority IS NOT NULL
             )
-            SELECT queue, priority, {due_in} AS due_in, suspect,
+            SELECT queue, priority, {due_in} AS due_in_seconds, suspect,
                 (SELECT concurrency_key FROM {self.table} INDEXED BY leasequeue_keyed
                  WHERE blocked = {Blocked.NO} AND status = 'pending' AND concurrency_key IS NOT NULL
-                 ORDER BY blocked, concurrency_key, id LIMIT 1) IS NOT NULL AS may_have_keys,
-                {limited} AS limited, NULL AS min_blocked, NULL AS line_due_in
-            FROM heads WHERE run_at IS NOT NULL AND {NOT_PAUSED}
+                 ORDER BY blocked, concurrency_key, id LIMIT 1) IS NOT NULL
+                    AS may_have_concurrency_keys,
+                {limited} AS limited, NULL AS min_blocked_value, NULL AS next_wake_in_seconds
+            FROM heads WHERE run_at IS NOT NULL AND {QUEUE_NOT_PAUSED_SQL}
         """
 
-    def limits_summary(self) -> str:
+    def limits_summary_sql(self) -> str:
         first_wake = "JULIANDAY((SELECT MIN(wake_at) FROM leasequeue_waitingline))"
         return f"""
             SELECT NULL, NULL, NULL, NULL, NULL, NULL,
-                (SELECT MIN(blocked) FROM {self._indexed_table(limited=True)}
-                 WHERE status = 'pending' AND limits IS NOT NULL) AS min_blocked,
-                {_seconds_until(first_wake)} AS line_due_in
+                (SELECT MIN(blocked) FROM {self._table_with_index_hint(limited=True)}
+                 WHERE status = 'pending' AND limits IS NOT NULL) AS min_blocked_value,
+                {_seconds_until_sql(first_wake)} AS next_wake_in_seconds
         """
 
-    def all_lanes(self, named_queues: bool) -> str:
-        # SQLite evaluates 'now' again between the rows that it returns, so lanes that are fetched
-        # later would seem older. ORDER BY makes SQLite compute all rows first, which a MATERIALIZED
-        # CTE only does from version 3.39 on.
-        return f"SELECT * FROM ({super().all_lanes(named_queues)}) ORDER BY due_in"
+    def all_lanes_sql(self, named_queues: bool) -> str:
+        # SQLite evaluates 'now' again between the rows that it returns, so the jobs in
+        # later rows would seem to have been due for longer. ORDER BY makes SQLite
+        # compute all rows first. A MATERIALIZED CTE only does that from version 3.39
+        # on.
+        return f"SELECT * FROM ({super().all_lanes_sql(named_queues)}) ORDER BY due_in_seconds"
 
-    def _start_assignments(self, started_at: str) -> str:
+    def _mark_running_assignments(self, started_at: str) -> str:
         """Return the SET assignments that mark a job as running."""
         return f"""
             status = 'running',
@@ -137,43 +143,45 @@ class SQLiteStatements(BaseStatements):
             last_attempted_at = {started_at}
         """
 
-    def start_due(self) -> str:
+    def start_due_jobs_sql(self) -> str:
         return f"""
-            UPDATE {self.table} NOT INDEXED SET {self._start_assignments(_NOW)}
+            UPDATE {self.table} NOT INDEXED SET {self._mark_running_assignments(_NOW_SQL)}
             WHERE status = 'pending' AND id IN (
-                SELECT id FROM {self._indexed_table(limited=False)}
-                WHERE {self.due_in_lane(limited=False)} AND concurrency_key IS NULL
+                SELECT id FROM {self._table_with_index_hint(limited=False)}
+                WHERE {self.due_jobs_condition(limited=False)} AND concurrency_key IS NULL
                 ORDER BY {LANE_ORDER_SQL} LIMIT %(limit)s)
-            RETURNING {_COLUMNS}, claims, last_attempted_at
+            RETURNING {_CLAIMED_JOB_COLUMNS}, claims, last_attempted_at
         """
 
-    def lock_due(self, limited: bool) -> str:
+    def lock_due_jobs_sql(self, limited: bool) -> str:
         return f"""
-            SELECT {_COLUMNS}, claims + 1, {_NOW} FROM {self._indexed_table(limited)}
-            WHERE {self.due_in_lane(limited)}
+            SELECT {_CLAIMED_JOB_COLUMNS}, claims + 1, {_NOW_SQL}
+            FROM {self._table_with_index_hint(limited)}
+            WHERE {self.due_jobs_condition(limited)}
                 AND id NOT IN (SELECT value FROM JSON_EACH(%(unwritable)s))
             ORDER BY {LANE_ORDER_SQL} LIMIT %(limit)s
         """
 
-    def lock_by_id(self) -> str:
+    def lock_job_by_id_sql(self) -> str:
         return f"""
-            SELECT {_COLUMNS}, claims + 1, {_NOW} FROM {self.table} NOT INDEXED
-            WHERE {self.claimable_by_id}
+            SELECT {_CLAIMED_JOB_COLUMNS}, claims + 1, {_NOW_SQL} FROM {self.table} NOT INDEXED
+            WHERE {self.claimable_by_id_condition}
         """
 
-    def start_locked(self) -> str:
+    def start_locked_jobs_sql(self) -> str:
         return f"""
-            UPDATE {self.table} NOT INDEXED SET {UNBLOCK_SQL}, {self._start_assignments("%(now)s")}
+            UPDATE {self.table} NOT INDEXED SET {UNBLOCK_JOB_SQL},
+                {self._mark_running_assignments("%(now)s")}
             WHERE status = 'pending' AND id IN (SELECT value FROM JSON_EACH(%(ids)s))
         """
 
-    def select_claimed(self) -> str:
+    def select_claimed_jobs_sql(self) -> str:
         return f"""
-            SELECT {_COLUMNS}, claims, last_attempted_at FROM {self.table}
+            SELECT {_CLAIMED_JOB_COLUMNS}, claims, last_attempted_at FROM {self.table}
             WHERE status = 'running' AND processing_token = %(token)s
         """
 
-    def settle(self) -> str:
+    def mark_succeeded_sql(self) -> str:
         # `runs` maps each job id to [token, microseconds from the claim to the start of the run,
         # microseconds that the run took].
         return f"""
@@ -181,7 +189,7 @@ class SQLiteStatements(BaseStatements):
                 status = 'succeeded',
                 attempts = attempts + 1,
                 result = COALESCE(%(result)s, JSON_EXTRACT(%(results)s, '$."' || id || '"')),
-                finished_at = {_NOW},
+                finished_at = {_NOW_SQL},
                 run_started_at = STRFTIME({_TIME_FORMAT},
                     JULIANDAY(last_attempted_at) + JSON_EXTRACT(run, '$[1]') / 1000 / 864e5),
                 run_seconds = JSON_EXTRACT(run, '$[2]') / 1e6,

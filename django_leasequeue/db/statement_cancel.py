@@ -6,17 +6,20 @@ from typing import Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from django_leasequeue.private_api.connections import copy_without_pool, open_driver
+from django_leasequeue.private_api.connections import (
+    copy_without_pool,
+    open_driver_connection,
+)
 
 # Seconds to wait for the server at each step of a cancel request.
-_TIMEOUT_SECONDS = 2
+_CANCEL_TIMEOUT_SECONDS = 2
 # libpq's PQTRANS_ACTIVE.
-_STATUS_ACTIVE = 1
+_POSTGRES_STATUS_ACTIVE = 1
 # ER_NO_SUCH_THREAD
 _MYSQL_NO_SUCH_SESSION = 1094
 
 
-def session_id(connection: BaseDatabaseWrapper) -> int | None:
+def get_server_session_id(connection: BaseDatabaseWrapper) -> int | None:
     """Return the server's session id for an open connection, without running a query.
 
     Return None on SQLite, and behind PgBouncer, whose ids are not the server's.
@@ -36,9 +39,9 @@ def cancel_statement(
     """Cancel the running statement, if any, on another thread's connection.
 
     The caller must keep that thread from closing the connection meanwhile. `session` is
-    the result of session_id() from before the statement, because mysqlclient rejects
-    calls on a busy connection. `is_thread_idle` means that the thread is known not to
-    be in a driver call. The driver's errors are propagated.
+    the server's session id. It must have been read before the statement began, because
+    mysqlclient rejects calls on a busy connection. `is_thread_idle` means that the
+    thread is known not to be in a driver call. The driver's errors are propagated.
     """
     driver = connection.connection
     if driver is None:
@@ -46,17 +49,17 @@ def cancel_statement(
     if connection.vendor == "postgresql":
         # Check the driver's status instead of `is_thread_idle`, because an exception
         # can make a thread leave psycopg while its statement is still running.
-        if driver.info.transaction_status != _STATUS_ACTIVE:
+        if driver.info.transaction_status != _POSTGRES_STATUS_ACTIVE:
             return
         # Unlike pg_cancel_backend(), a cancel request passes through PgBouncer.
         if hasattr(driver, "cancel_safe"):  # psycopg 3.2
-            driver.cancel_safe(timeout=_TIMEOUT_SECONDS)
+            driver.cancel_safe(timeout=_CANCEL_TIMEOUT_SECONDS)
         else:
             driver.cancel()
     elif is_thread_idle:
         return
     elif connection.vendor == "mysql" and session is not None:
-        with _separate_cursor(connection) as cursor:
+        with _cursor_on_new_connection(connection) as cursor:
             _kill_query(connection, cursor, session)
     elif connection.vendor == "sqlite":
         driver.interrupt()
@@ -71,7 +74,7 @@ def cancel_session_statement(
     is not cancelled. Only the settings of `connection` are used. The driver's errors
     are propagated.
     """
-    with _separate_cursor(connection) as cursor:
+    with _cursor_on_new_connection(connection) as cursor:
         if connection.vendor == "postgresql":
             cursor.execute(
                 "SELECT PG_CANCEL_BACKEND(pid) FROM pg_stat_activity WHERE pid = %s "
@@ -88,21 +91,24 @@ def cancel_session_statement(
 def _kill_query(connection: BaseDatabaseWrapper, cursor: Any, session: int) -> None:
     try:
         cursor.execute(f"KILL QUERY {session:d}")
-    # django-stubs lacks Database, the driver's module.
+    # The type stubs don't declare `connection.Database`, which is the driver's module.
     except connection.Database.Error as error:  # type: ignore[attr-defined]
         if error.args[0] != _MYSQL_NO_SUCH_SESSION:
             raise
 
 
 @contextmanager
-def _separate_cursor(connection: BaseDatabaseWrapper) -> Iterator[Any]:
+def _cursor_on_new_connection(connection: BaseDatabaseWrapper) -> Iterator[Any]:
     """Yield a driver cursor on a new connection with the same settings and short timeouts."""
     # Bypass the pool, which may be exhausted by the statements that need to be cancelled.
     other = copy_without_pool(connection)
     options = other.settings_dict["OPTIONS"]
-    options["connect_timeout"] = _TIMEOUT_SECONDS
+    options["connect_timeout"] = _CANCEL_TIMEOUT_SECONDS
     if other.vendor == "mysql":
-        options |= {"read_timeout": _TIMEOUT_SECONDS, "write_timeout": _TIMEOUT_SECONDS}
-    driver = open_driver(other)
+        options |= {
+            "read_timeout": _CANCEL_TIMEOUT_SECONDS,
+            "write_timeout": _CANCEL_TIMEOUT_SECONDS,
+        }
+    driver = open_driver_connection(other)
     with closing(driver), closing(driver.cursor()) as cursor:
         yield cursor

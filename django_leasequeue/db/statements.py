@@ -1,4 +1,4 @@
-"""Choose the BaseStatements subclass for a queryset's database."""
+"""Choose the class that builds the raw SQL for a queryset's database."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from django.db import connections
 from django.db.models import Model, QuerySet
 
-from django_leasequeue.db.base import BaseStatements
+from django_leasequeue.db.base import BaseJobStatements
 from django_leasequeue.db.mysql import MySQLStatements
 from django_leasequeue.db.postgresql import PostgreSQLStatements
 from django_leasequeue.db.sqlite import SQLiteStatements
@@ -17,15 +17,15 @@ from django_leasequeue.private_api.querysets import compile_select
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-_STATEMENTS_BY_VENDOR: dict[str, type[BaseStatements]] = {
+_STATEMENTS_BY_VENDOR: dict[str, type[BaseJobStatements]] = {
     "postgresql": PostgreSQLStatements,
     "mysql": MySQLStatements,
     "sqlite": SQLiteStatements,
 }
 
 
-def get_statements(rows: QuerySet[Job]) -> BaseStatements:
-    """Return the BaseStatements instance for a queryset's connection and table."""
+def get_job_statements(rows: QuerySet[Job]) -> BaseJobStatements:
+    """Return the object that builds and executes raw SQL for the queryset's database and table."""
     connection = connections[rows.db]
     return _STATEMENTS_BY_VENDOR[connection.vendor](
         connection, rows.model._meta.db_table
@@ -33,7 +33,7 @@ def get_statements(rows: QuerySet[Job]) -> BaseStatements:
 
 
 def can_write_without_transaction(rows: QuerySet[Job]) -> bool:
-    """Return whether a single UPDATE sees the newest rows without write_transaction()."""
+    """Return whether a single UPDATE may run in autocommit mode and still see the latest rows."""
     connection = connections[rows.db]
     return connection.vendor == "sqlite" or is_read_committed(connection)
 

@@ -18,13 +18,13 @@ CompiledSQL = tuple[str, Any]
 _DATETIME_FIELD = models.DateTimeField()
 # Python's datetimes cover the years 1 to 9999, and time zones differ by up to a day.
 # Any instant between these two bounds can be represented in every time zone.
-_DAY = timedelta(days=1)
-_MIN_DATETIME = datetime.min.replace(tzinfo=UTC) + _DAY
-_MAX_DATETIME = datetime.max.replace(tzinfo=UTC) - _DAY
+_ONE_DAY = timedelta(days=1)
+_MIN_DATETIME = datetime.min.replace(tzinfo=UTC) + _ONE_DAY
+_MAX_DATETIME = datetime.max.replace(tzinfo=UTC) - _ONE_DAY
 
 
 class DatabaseNow(models.Func):
-    """The database's current time in UTC, plus `delta`.
+    """The database's current time in UTC, plus an optional offset.
 
     `delta` is a number of seconds or a timedelta, and may be negative. Django's Now()
     is CURRENT_TIMESTAMP on MySQL, which uses the session's time zone. This expression
@@ -35,7 +35,7 @@ class DatabaseNow(models.Func):
     output_field: "models.Field[Any, Any]" = _DATETIME_FIELD  # pyright: ignore[reportIncompatibleVariableOverride]
 
     def __init__(self, delta: timedelta | float = 0) -> None:
-        self.delta = (
+        self.offset = (
             timedelta(seconds=delta) if isinstance(delta, int | float) else delta
         )
         super().__init__(output_field=_DATETIME_FIELD)
@@ -50,19 +50,19 @@ class DatabaseNow(models.Func):
     def as_postgresql(
         self, compiler: SQLCompiler, connection: BaseDatabaseWrapper, **_: Any
     ) -> CompiledSQL:
-        if not self.delta:
+        if not self.offset:
             return "STATEMENT_TIMESTAMP()", []
         return "(STATEMENT_TIMESTAMP() + %s::interval)", [
-            f"{_to_microseconds(self.delta)} microseconds"
+            f"{_to_microseconds(self.offset)} microseconds"
         ]
 
     def as_mysql(
         self, compiler: SQLCompiler, connection: BaseDatabaseWrapper, **_: Any
     ) -> CompiledSQL:
-        if not self.delta:
+        if not self.offset:
             return "UTC_TIMESTAMP(6)", []
         return "(UTC_TIMESTAMP(6) + INTERVAL %s MICROSECOND)", [
-            _to_microseconds(self.delta)
+            _to_microseconds(self.offset)
         ]
 
     def as_sqlite(
@@ -71,12 +71,12 @@ class DatabaseNow(models.Func):
         # SQLite's clock has millisecond precision. The trailing zeros give all stored
         # timestamps the same length, so that comparing them as strings is correct.
         now = "STRFTIME('%%Y-%%m-%%d %%H:%%M:%%f000', 'now'"
-        if not self.delta:
+        if not self.offset:
             return f"{now})", []
-        return f"{now}, %s)", [f"{self.delta.total_seconds():+.3f} seconds"]
+        return f"{now}, %s)", [f"{self.offset.total_seconds():+.3f} seconds"]
 
 
-class SortableTime(models.Func):
+class SortableTimestamp(models.Func):
     """Selects a timestamp in the form that is fastest to read. The values sort chronologically."""
 
     template = "%(expressions)s"

@@ -1,6 +1,6 @@
 """Transaction helpers: isolation levels, lock timeouts, commit callbacks and state checks.
 
-Writes to jobs use locks.write_transaction(), which builds on read_committed().
+Writes to jobs use locks.write_transaction(), which builds on read_committed_transaction().
 """
 
 import math
@@ -18,9 +18,9 @@ from django_leasequeue.db.errors import in_transaction
 from django_leasequeue.db.timestamps import DatabaseNow
 from django_leasequeue.private_api.connections import get_isolation_level
 from django_leasequeue.private_api.transactions import (
-    get_commit_callbacks,
-    get_commit_hooks,
-    is_test_case_block,
+    get_on_commit_callbacks,
+    get_on_commit_entries,
+    is_test_case_atomic_block,
     sqlite_begin_immediate,
 )
 
@@ -28,7 +28,7 @@ M = TypeVar("M", bound=Model)
 
 
 @contextmanager
-def read_committed(using: str) -> Iterator[None]:
+def read_committed_transaction(using: str) -> Iterator[None]:
     """Run the block in a READ COMMITTED transaction, whatever the configured isolation level.
 
     SQLite has no such level. There, the block takes the write lock at its start, so no
@@ -46,7 +46,7 @@ def read_committed(using: str) -> Iterator[None]:
             yield
         return
     connection.ensure_connection()
-    if connection.vendor == "postgresql" and _can_set_level_in_begin(
+    if connection.vendor == "postgresql" and _can_set_isolation_level_in_begin(
         connection.connection
     ):
         with (
@@ -65,7 +65,7 @@ def read_committed(using: str) -> Iterator[None]:
         yield
 
 
-def _can_set_level_in_begin(driver: Any) -> bool:
+def _can_set_isolation_level_in_begin(driver: Any) -> bool:
     """Return whether the driver can set the isolation level as part of BEGIN.
 
     psycopg 3 can. psycopg2 would send a separate statement.
@@ -129,32 +129,33 @@ def on_commit(call: Callable[[], Any], *, using: str) -> bool:
 
     # Django 5.2 reads __qualname__ when it logs a failing callback, and a partial
     # doesn't have one.
-    callback.__qualname__ = callback_name(call)
+    callback.__qualname__ = get_callback_name(call)
     transaction.on_commit(callback, using=using, robust=True)
     return True
 
 
-def callback_name(call: Callable[..., Any]) -> str:
+def get_callback_name(call: Callable[..., Any]) -> str:
     """Return the qualified name of a function, or of the function that a partial wraps."""
     function = call.func if isinstance(call, partial) else call
     return getattr(function, "__qualname__", repr(function))
 
 
-def on_commit_before(
+def insert_on_commit_callback(
     callback: Callable[[], Any], comes_later: Callable[[object], bool], *, using: str
 ) -> None:
-    """Add a robust on_commit() callback before the first one for which `comes_later` is true.
+    """Register a robust on_commit() callback so that it runs before certain others.
 
-    For use in an atomic block. In a TestCase the callback is added last, since
+    It is inserted before the first pending callback for which `comes_later` is true.
+    Call this inside an atomic block. In a TestCase the callback is added last, since
     captureOnCommitCallbacks() finds new callbacks by their position.
     """
     connection = connections[using]
     transaction.on_commit(callback, using=using, robust=True)
-    if is_test_case_block(connection, 0):
+    if is_test_case_atomic_block(connection, 0):
         return
-    hooks = get_commit_hooks(connection)
+    hooks = get_on_commit_entries(connection)
     added = hooks.pop()
-    callbacks = get_commit_callbacks(connection)
+    callbacks = get_on_commit_callbacks(connection)
     later = (index for index, other in enumerate(callbacks) if comes_later(other))
     hooks.insert(next(later, len(hooks)), added)
 
@@ -163,7 +164,7 @@ def on_commit_before(
 
 # Values of psycopg's transaction_status: ACTIVE, INTRANS and INERROR. The others are 0
 # (idle) and 4 (broken connection).
-_POSTGRES_IN_TRANSACTION = {1, 2, 3}
+_POSTGRES_OPEN_TRANSACTION_STATUSES = {1, 2, 3}
 # "Transaction characteristics can't be changed while a transaction is in progress"
 _MYSQL_TRANSACTION_IN_PROGRESS = 1568
 
@@ -179,15 +180,17 @@ def has_open_transaction(connection: BaseDatabaseWrapper) -> bool:
     if driver is None:
         return False
     if connection.vendor == "postgresql":
-        return int(driver.info.transaction_status) in _POSTGRES_IN_TRANSACTION
+        return (
+            int(driver.info.transaction_status) in _POSTGRES_OPEN_TRANSACTION_STATUSES
+        )
     if connection.vendor == "sqlite":
         return driver.in_transaction
     return _mysql_has_open_transaction(connection)
 
 
 def _mysql_has_open_transaction(connection: BaseDatabaseWrapper) -> bool:
-    # Without a scope, SET applies to the next transaction only, which MySQL rejects
-    # while a transaction is open.
+    # This SET changes nothing, but MySQL rejects it while a transaction is open,
+    # because it applies to the next transaction.
     name = isolation_variable_name(connection)
     try:
         with connection.cursor() as cursor:
@@ -240,7 +243,8 @@ def atomic_with_lock_timeout(using: str, seconds: float) -> Iterator[None]:
             )
             previous = cursor.fetchone()[0]
         yield
-        # A commit or a rollback restores the setting, but the release of a savepoint does not.
+        # Restore the timeout for the rest of the caller's transaction. Releasing a
+        # savepoint, unlike a commit or a rollback, doesn't do that.
         if is_savepoint and not transaction.get_rollback(using):
             with connection.cursor() as cursor:
                 cursor.execute(
@@ -272,8 +276,8 @@ class _SetLockTimeout(models.Func):
         return f"({_lock_timeout_sql(self.seconds)} IS NOT NULL)", []
 
 
-class NowWithLockTimeout(DatabaseNow):
-    """A DatabaseNow expression that also sets the statement's lock timeout to `seconds`.
+class DatabaseNowSettingLockTimeout(DatabaseNow):
+    """The database's current time, with the side effect of setting a lock timeout of `seconds`.
 
     The timeout only applies to PostgreSQL, and lasts until the transaction ends.
     """
@@ -298,7 +302,7 @@ def _lock_timeout_sql(seconds: float) -> str:
 
 # --- Checks of the database as a whole
 
-_READ_ONLY_QUERIES = {
+_IS_READ_ONLY_SQL_BY_VENDOR = {
     # This is also true on a standby, and for a database or role that is set to read-only.
     "postgresql": "SELECT current_setting('transaction_read_only') = 'on'",
     "mysql": "SELECT @@GLOBAL.read_only",
@@ -313,12 +317,12 @@ def accepts_writes(using: str) -> bool:
     """
     connection = connections[using]
     with connection.cursor() as cursor:
-        cursor.execute(_READ_ONLY_QUERIES[connection.vendor])
+        cursor.execute(_IS_READ_ONLY_SQL_BY_VENDOR[connection.vendor])
         row = cursor.fetchone()
-    return row is None or _is_off(row[0])
+    return row is None or _is_setting_off(row[0])
 
 
-def _is_off(value: Any) -> bool:
+def _is_setting_off(value: Any) -> bool:
     """Return whether a server setting is off. It may be a number or, on MariaDB 12, a word."""
     text = value.decode() if isinstance(value, bytes) else str(value)
     # MariaDB has several values that mean read-only, so test for the known "off" values.
@@ -326,16 +330,19 @@ def _is_off(value: Any) -> bool:
 
 
 # Maps each database alias to its NAME setting at the time when the app was loaded.
-_configured_names: dict[str, str] = {}
+_database_names_at_startup: dict[str, str] = {}
 
 
-def record_database_names() -> None:
-    """Record the database names before a test runner changes them. Called by AppConfig.ready()."""
+def save_original_database_settings() -> None:
+    """Remember each database's NAME setting, so that a switch to a test database can be detected.
+
+    AppConfig.ready() calls this before a test runner changes the names.
+    """
     for alias, entry in settings.DATABASES.items():
-        _configured_names[alias] = str(entry.get("NAME") or "")
+        _database_names_at_startup[alias] = str(entry.get("NAME") or "")
 
 
-def is_configured_database(connection: Any) -> bool:
+def is_same_database_in_subprocess(connection: Any) -> bool:
     """Return whether a subprocess would open the same database for this connection's alias.
 
     This is false for an in-memory database and for a test database. A subprocess reads
@@ -345,4 +352,4 @@ def is_configured_database(connection: Any) -> bool:
     if connection.vendor == "sqlite" and connection.is_in_memory_db():
         return False
     name = str(connection.settings_dict.get("NAME") or "")
-    return _configured_names.get(connection.alias, name) == name
+    return _database_names_at_startup.get(connection.alias, name) == name

@@ -15,14 +15,14 @@ if TYPE_CHECKING:
 logger = PackageLogger("django_leasequeue.jobs")
 
 
-def log_changes(using: str, **ids_by_change: Collection[int]) -> None:
+def log_job_changes(using: str, **ids_by_change: Collection[int]) -> None:
     """Log one line per changed job, after the current transaction commits.
 
     Each keyword names a kind of change, as in `cancelled=[1, 2]`.
     """
     if not logger.isEnabledFor(logging.INFO):
         return
-    origin = origins.current_origin()
+    origin = origins.get_dispatch_origin()
 
     def write_log() -> None:
         for change, ids in ids_by_change.items():

@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django.utils.translation import gettext_noop
 
-from django_leasequeue.states import TRANSITIONS
+from django_leasequeue.states import STATUS_TRANSITIONS
 
 if TYPE_CHECKING:
     pass
 
 
-class ResultReport(NamedTuple):
-    """The texts that report one field of an action's result, such as `cancelled` or `busy`.
+class ResultMessages(NamedTuple):
+    """The messages for one field of an action's result, such as `cancelled` or `busy`.
 
     `message` is printed by `manage.py jobs`. `log_message` is added to the admin log of
     each job, and is "" if the jobs weren't changed. `json_key` is the key in `--json`
@@ -30,56 +30,56 @@ class ResultReport(NamedTuple):
     json_key: str = ""
 
     @property
-    def changed(self) -> bool:
-        """Whether the action changed the jobs in this result field."""
+    def describes_change(self) -> bool:
+        """Whether these messages describe jobs that were changed, rather than skipped."""
         return bool(self.log_message)
 
 
 class Action(NamedTuple):
     """A manual action on jobs, such as cancel or retry.
 
-    `label` is its display name, which the admin translates. `method` names the method
-    of `Job.objects` that performs it. `reports` maps each field of that method's result
-    to its texts.
+    `label` is its display name, which the admin translates. `method_name` is the method
+    of `Job.objects` that performs it. `messages_by_field` maps each field of that
+    method's result to its messages.
     """
 
     label: str
-    method: str
-    reports: dict[str, ResultReport]
+    method_name: str
+    messages_by_field: dict[str, ResultMessages]
 
     @property
     def allowed_statuses(self) -> Set[str]:
         """The statuses in which a job can be changed by this action."""
-        return TRANSITIONS[self.method][0]
+        return STATUS_TRANSITIONS[self.method_name][0]
 
 
 _LOCKED_MESSAGE = "another transaction has locked them or their dedup id; try again"
-_COMMON_REPORTS = {
-    "busy": ResultReport(_LOCKED_MESSAGE, json_key="locked"),
-    "gone": ResultReport("they do not exist or do not match the filters"),
+_COMMON_RESULT_MESSAGES = {
+    "busy": ResultMessages(_LOCKED_MESSAGE, json_key="locked"),
+    "gone": ResultMessages("they do not exist or do not match the filters"),
 }
 
 CANCEL = Action(
     gettext_noop("Cancel"),
     "cancel",
     {
-        "cancelled": ResultReport("Cancelled", "Cancelled."),
-        "requested": ResultReport("Running, and asked to stop", "Asked to stop."),
-        "unchanged": ResultReport("they had already finished", json_key="ended"),
-        **_COMMON_REPORTS,
+        "cancelled": ResultMessages("Cancelled", "Cancelled."),
+        "requested": ResultMessages("Running, and asked to stop", "Asked to stop."),
+        "unchanged": ResultMessages("they had already finished", json_key="ended"),
+        **_COMMON_RESULT_MESSAGES,
     },
 )
 RETRY = Action(
     gettext_noop("Run again"),
     "retry",
     {
-        "retried": ResultReport("Requeued", "Requeued."),
-        "conflicts": ResultReport(
+        "retried": ResultMessages("Requeued", "Requeued."),
+        "conflicts": ResultMessages(
             "another job now holds their dedup id or that of a predecessor"
         ),
-        "unfinished": ResultReport("they are pending or running"),
-        **_COMMON_REPORTS,
-        "busy": ResultReport(
+        "unfinished": ResultMessages("they are pending or running"),
+        **_COMMON_RESULT_MESSAGES,
+        "busy": ResultMessages(
             "another transaction has locked them, their dedup id or a predecessor; try again",
             json_key="locked",
         ),
@@ -89,48 +89,50 @@ RUN_NOW = Action(
     gettext_noop("Run now"),
     "run_now",
     {
-        "made_due": ResultReport("Due now", "Rescheduled to run immediately."),
-        "unchanged": ResultReport("they were already due"),
-        "not_waiting": ResultReport("they are running or finished"),
-        **_COMMON_REPORTS,
+        "made_due": ResultMessages("Due now", "Rescheduled to run immediately."),
+        "unchanged": ResultMessages("they were already due"),
+        "not_waiting": ResultMessages("they are running or finished"),
+        **_COMMON_RESULT_MESSAGES,
     },
 )
 CHANGE = Action(
     gettext_noop("Change"),
     "change",
     {
-        "changed": ResultReport("Changed", "Changed."),
-        "unchanged": ResultReport("they already had these values"),
-        "conflicts": ResultReport("another job holds their dedup id in the new queue"),
-        "not_waiting": ResultReport("they are running or finished"),
-        **_COMMON_REPORTS,
+        "changed": ResultMessages("Changed", "Changed."),
+        "unchanged": ResultMessages("they already had these values"),
+        "conflicts": ResultMessages(
+            "another job holds their dedup id in the new queue"
+        ),
+        "not_waiting": ResultMessages("they are running or finished"),
+        **_COMMON_RESULT_MESSAGES,
     },
 )
-# # The result field `claimed_since` needs no report: the command never targets a
-# specific run, and the admin logs nothing for such jobs.
+# The result field `claimed_since` (jobs that were claimed again) needs no message. The
+# command never targets a specific run, and the admin logs nothing for such jobs.
 RELEASE = Action(
     gettext_noop("Release"),
     "force_release",
     {
-        "released": ResultReport(
+        "released": ResultMessages(
             "Released from their workers and requeued", "Released from its worker."
         ),
-        "cancelled": ResultReport(
+        "cancelled": ResultMessages(
             "Cancelled", "Released from its worker and cancelled."
         ),
-        "not_running": ResultReport("they were not running"),
-        **_COMMON_REPORTS,
+        "not_running": ResultMessages("they were not running"),
+        **_COMMON_RESULT_MESSAGES,
     },
 )
 DELETE = Action(
     gettext_noop("Delete"),
     "remove",
     {
-        "removed": ResultReport("Deleted", "Deleted."),
-        "running": ResultReport("they are running"),
-        "in_window": ResultReport("their dedup windows are open"),
-        **_COMMON_REPORTS,
-        "busy": ResultReport(
+        "removed": ResultMessages("Deleted", "Deleted."),
+        "running": ResultMessages("they are running"),
+        "in_window": ResultMessages("their dedup windows are open"),
+        **_COMMON_RESULT_MESSAGES,
+        "busy": ResultMessages(
             "they are locked, or are still referenced by followers or other models; try again",
             json_key="kept",
         ),

@@ -20,12 +20,12 @@ RETRY_SECONDS = 10.0
 ResultT = TypeVar("ResultT", bound=tuple[set[int] | dict[int, Any], ...])
 
 
-def batches(ids: Iterable[int]) -> Iterator[list[int]]:
+def sorted_id_batches(ids: Iterable[int]) -> Iterator[list[int]]:
     """Sort the ids and yield them in lists of at most BATCH_SIZE."""
-    return batches_in_order(sorted(ids))
+    return split_into_batches(sorted(ids))
 
 
-def batches_in_order(ids: list[int]) -> Iterator[list[int]]:
+def split_into_batches(ids: list[int]) -> Iterator[list[int]]:
     """Yield the ids in lists of at most BATCH_SIZE, keeping their order."""
     for start in range(0, len(ids), BATCH_SIZE):
         yield ids[start : start + BATCH_SIZE]
@@ -42,7 +42,7 @@ def apply_in_batches(
     Return `result`. `change` must run in a single transaction, because it is retried
     after transient errors.
     """
-    for batch in batches(ids):
+    for batch in sorted_id_batches(ids):
         merge_results(
             result, db.retry_transient(rows.db, RETRY_SECONDS, change, rows, batch)
         )

@@ -18,15 +18,26 @@ from django.db.models.functions import Coalesce
 
 from django_leasequeue import db
 from django_leasequeue.concurrency import slots
-from django_leasequeue.fields import NOW, UTCDateTimeField
+from django_leasequeue.fields import DATABASE_NOW, UTCDateTimeField
 from django_leasequeue.jobs import deferred
-from django_leasequeue.jobs.batching import RETRY_SECONDS, apply_in_batches, batches
+from django_leasequeue.jobs.batching import (
+    RETRY_SECONDS,
+    apply_in_batches,
+    sorted_id_batches,
+)
 from django_leasequeue.jobs.columns import JobColumns
-from django_leasequeue.jobs.events import CANCEL_REQUESTED, CANCELLED, user_event_update
-from django_leasequeue.jobs.row_updates import CLEAR_RERUN_REQUEST, cancelled_columns
-from django_leasequeue.jobs.selection import Selection
+from django_leasequeue.jobs.events import (
+    CANCEL_REQUESTED,
+    CANCELLED,
+    build_user_event_update,
+)
+from django_leasequeue.jobs.row_updates import (
+    CLEAR_RERUN_REQUEST,
+    build_cancelled_columns,
+)
+from django_leasequeue.jobs.selection import JobSelection
 from django_leasequeue.states import Status
-from django_leasequeue.workflows.dependencies import UNFINISHED
+from django_leasequeue.workflows.dependencies import UNFINISHED_STATUSES
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -35,8 +46,8 @@ if TYPE_CHECKING:
 class CancelResult(NamedTuple):
     """The result of cancel(), as sets of job ids.
 
-    - `cancelled_columns`: the jobs were pending and are now cancelled.
-    - `get_cancel_requests`: the jobs are running. Each is cancelled as soon as its task checks
+    - `cancelled`: the jobs were pending and are now cancelled.
+    - `requested`: the jobs are running. Each is cancelled as soon as its task checks
       for the request, or its run ends without success.
     - `busy`: another transaction has locked the row; try again.
     - `unchanged`: the jobs had already finished.
@@ -50,7 +61,7 @@ class CancelResult(NamedTuple):
     gone: set[int]
 
 
-def cancel(selection: Selection) -> CancelResult:
+def cancel(selection: JobSelection) -> CancelResult:
     """Cancel the selected jobs and return a CancelResult.
 
     Inside the caller's transaction, cancel requests for running jobs are written after
@@ -58,10 +69,10 @@ def cancel(selection: Selection) -> CancelResult:
     """
     rows = selection.rows
     result = CancelResult(set(), set(), set(), set(), set())
-    apply_in_batches(result, partial(_cancel, selection), rows, selection.ids)
-    for batch in batches(result.requested):
+    apply_in_batches(result, partial(_cancel_batch, selection), rows, selection.ids)
+    for batch in sorted_id_batches(result.requested):
         try:
-            deferred.defer(rows, partial(_request_cancel, rows), batch)
+            deferred.defer_until_commit(rows, partial(_request_cancel, rows), batch)
         except Error as error:
             if not db.is_lock_timeout(error, connections[rows.db]):
                 raise
@@ -70,27 +81,33 @@ def cancel(selection: Selection) -> CancelResult:
     return result
 
 
-def _cancel(selection: Selection, rows: QuerySet[Job], ids: list[int]) -> CancelResult:
+def _cancel_batch(
+    selection: JobSelection, rows: QuerySet[Job], ids: list[int]
+) -> CancelResult:
     """Cancel the pending jobs among `ids`, and classify the other jobs by status."""
     with db.write_transaction(rows):
-        pending = db.with_ids(rows, ids, status=Status.PENDING).order_by("pk")
-        locked = selection.lock(pending.values_list("pk", "concurrency_key", NOW))
+        pending = db.filter_by_ids(rows, ids, status=Status.PENDING).order_by("pk")
+        locked = selection.lock(
+            pending.values_list("pk", "concurrency_key", DATABASE_NOW)
+        )
         cancelled_ids = {pk for pk, *_ in locked}
         if cancelled_ids:
             now = locked[0][-1]
-            db.with_ids(rows, cancelled_ids, status=Status.PENDING).update(
-                **_cancel_columns(now)
+            db.filter_by_ids(rows, cancelled_ids, status=Status.PENDING).update(
+                **_build_cancel_columns(now)
             )
     # Other jobs with the same concurrency key may be blocked behind the cancelled ones,
     # so wake them.
     keys = Counter(key for _, key, _ in locked if key is not None)
-    slots.wake_waiting_on_commit(rows, keys)
+    slots.wake_waiting_jobs_on_commit(rows, keys)
     other_statuses = dict(
         rows.filter(pk__in=set(ids) - cancelled_ids).values_list("pk", "status")
     )
-    ended = {pk for pk, status in other_statuses.items() if status not in UNFINISHED}
+    ended = {
+        pk for pk, status in other_statuses.items() if status not in UNFINISHED_STATUSES
+    }
     running = {pk for pk, status in other_statuses.items() if status == Status.RUNNING}
-    running -= selection.no_longer_selected(running)
+    running -= selection.find_ids_no_longer_matching(running)
     busy = other_statuses.keys() - running - ended
     return CancelResult(
         cancelled_ids,
@@ -102,7 +119,7 @@ def _cancel(selection: Selection, rows: QuerySet[Job], ids: list[int]) -> Cancel
 
 
 def _request_cancel(rows: QuerySet[Job], ids: set[int]) -> None:
-    """Request the cancellation of these running jobs, and cancel any that are pending again."""
+    """Ask the running jobs in `ids` to stop, and cancel any that have become pending again."""
     db.retry_transient(
         rows.db, RETRY_SECONDS, _write_cancel_requests, rows, sorted(ids)
     )
@@ -112,39 +129,39 @@ def _write_cancel_requests(rows: QuerySet[Job], ids: list[int]) -> None:
     # Wait for the row locks instead of skipping locked rows. A job may be moving from
     # running to pending, or being claimed again, and a read without a lock would miss
     # it.
-    unfinished = Q(status__in=UNFINISHED)
-    statuses = rows.values_list("pk", "status", "concurrency_key", NOW)
+    unfinished = Q(status__in=UNFINISHED_STATUSES)
+    statuses = rows.values_list("pk", "status", "concurrency_key", DATABASE_NOW)
     keys: Counter[str] = Counter()
     with (
         db.write_transaction(rows),
         db.atomic_with_lock_timeout(rows.db, RETRY_SECONDS),
     ):
-        locked = db.lock_if_unchanged(statuses, ids, unfinished)
+        locked = db.lock_rows_still_matching(statuses, ids, unfinished)
         pending = [pk for pk, status, *_ in locked if status == Status.PENDING]
         running = [pk for pk, status, *_ in locked if status == Status.RUNNING]
         now: Any = locked[0][-1] if locked else None
         if pending:
-            changes = _cancel_columns(now)
-            db.with_ids(rows, pending, status=Status.PENDING).update(**changes)
+            changes = _build_cancel_columns(now)
+            db.filter_by_ids(rows, pending, status=Status.PENDING).update(**changes)
             keys.update(key for pk, _, key, _ in locked if pk in pending and key)
         if running:
-            changes = _cancel_request_columns(now)
-            db.with_ids(rows, running, status=Status.RUNNING).update(**changes)
-    slots.wake_waiting_on_commit(rows, keys)
+            changes = _build_cancel_request_columns(now)
+            db.filter_by_ids(rows, running, status=Status.RUNNING).update(**changes)
+    slots.wake_waiting_jobs_on_commit(rows, keys)
 
 
-def _cancel_columns(now: datetime) -> JobColumns:
-    return {**cancelled_columns(), **user_event_update(CANCELLED, now)}
+def _build_cancel_columns(now: datetime) -> JobColumns:
+    return {**build_cancelled_columns(), **build_user_event_update(CANCELLED, now)}
 
 
-def _cancel_request_columns(now: datetime) -> JobColumns:
+def _build_cancel_request_columns(now: datetime) -> JobColumns:
     requested_at = Coalesce(
         F("cancel_requested_at"), db.DatabaseNow(), output_field=UTCDateTimeField()
     )
     return {
         "cancel_requested_at": requested_at,
         **CLEAR_RERUN_REQUEST,
-        **user_event_update(CANCEL_REQUESTED, now),
+        **build_user_event_update(CANCEL_REQUESTED, now),
     }
 
 

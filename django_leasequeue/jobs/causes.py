@@ -18,7 +18,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_leasequeue import db
-from django_leasequeue.fields import NOW
+from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs import events
 from django_leasequeue.jobs.obstacles import Obstacle, get_obstacles
 from django_leasequeue.jobs.queues import worker_serves_queue
@@ -29,12 +29,12 @@ from django_leasequeue.time_formats import format_local_time, serialize_datetime
 if TYPE_CHECKING:
     from django_leasequeue.models import Job, Queue, Worker
 
-# Maximum number of live workers to read. If there are more, the list is incomplete, so
-# a missing worker is never reported as a cause.
-MAX_WORKERS = 1000
+# Maximum number of live workers to read. With more workers than this, the list is
+# incomplete, so the explanation never claims that a job has no worker.
+MAX_WORKERS_TO_READ = 1000
 # Maximum number of characters quoted from an error message or a cancel reason.
 _MAX_EXCERPT_LENGTH = 200
-# Potentially large columns that no cause needs. They are deferred when the job is read.
+# Potentially large columns that aren't needed to explain a job's state, and so aren't loaded.
 _LARGE_COLUMNS = {
     "args",
     "kwargs",
@@ -51,7 +51,7 @@ class CauseKind(StrEnum):
     """The kinds of Cause. docs/troubleshooting.md lists each kind with its data."""
 
     # The job's row is missing or has an unknown status.
-    GONE = "gone"
+    JOB_NOT_FOUND = "gone"
     UNKNOWN_STATUS = "unknown_status"
     # The job has finished.
     SUCCEEDED = "succeeded"
@@ -61,29 +61,29 @@ class CauseKind(StrEnum):
     RUNNING = "running"
     CANCEL_REQUESTED = "cancel_requested"
     SUPERSEDED = "superseded"
-    TIME_LIMIT = "time_limit"
-    LEASE_PAST = "lease_past"
+    HAS_TIME_LIMIT = "time_limit"
+    LEASE_EXPIRED = "lease_past"
     # The job must start before its `expires_at`.
-    EXPIRES = "expires"
+    EXPIRES_LATER = "expires"
     EXPIRED = "expired"
     # The job isn't due yet.
     DUE_LATER = "due_later"
     RETRY_LATER = "retry_later"
     UNKNOWN_TASK = "unknown_task"
     # The job is waiting for a worker, its queue or other jobs.
-    READ_ONLY = "read_only"
+    DATABASE_READ_ONLY = "read_only"
     QUEUE_PAUSED = "queue_paused"
     NO_WORKER = "no_worker"
-    QUEUE_NOT_TAKEN = "queue_not_taken"
-    TASK_MISSING = "task_missing"
-    BLOCKED = "blocked"
+    NO_WORKER_FOR_QUEUE = "queue_not_taken"
+    WORKERS_LACK_TASK = "task_missing"
+    CONCURRENCY_LIMITED = "blocked"
     RATE_LIMITED = "rate_limited"
-    IN_LINE = "in_line"
+    AWAITS_TURN = "in_line"
     AWAITS_GROUP = "awaits_group"
     AWAITS_JOBS = "awaits_jobs"
     RUNS_ALONE = "runs_alone"
-    BEHIND = "behind"
-    NEXT = "next"
+    BEHIND_OTHER_JOBS = "behind"
+    NEXT_IN_QUEUE = "next"
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,8 +114,11 @@ class AvailableWorker(NamedTuple):
 
 
 @dataclass
-class JobView:
-    """A job read from the database, with lazily loaded live workers and queue pause state."""
+class JobDiagnostics:
+    """The data needed to explain a job's state.
+
+    The live workers and the pause state of the job's queue are loaded on first access.
+    """
 
     job: Job
     # The database's time when the job was read.
@@ -124,19 +127,22 @@ class JobView:
 
     @cached_property
     def live_workers(self) -> list[tuple[str, Any, Any, Any]]:
-        """The name, queues, excluded queues and tasks of up to MAX_WORKERS + 1 live workers."""
-        model: type[Worker] = db.get_sibling_model(self.rows.model, "Worker")
+        """The (name, queues, excluded queues, tasks) of each live worker.
+
+        At most MAX_WORKERS_TO_READ + 1 workers are read.
+        """
+        model: type[Worker] = db.get_model_from_same_app(self.rows.model, "Worker")
         live = model.objects.using(self.rows.db).live().order_by()
         columns = live.values_list("name", "queues", "exclude", "tasks")
-        return list(columns[: MAX_WORKERS + 1])
+        return list(columns[: MAX_WORKERS_TO_READ + 1])
 
     @property
-    def has_all_live_workers(self) -> bool:
-        """Whether `live_workers` is complete, rather than cut off at MAX_WORKERS."""
-        return len(self.live_workers) <= MAX_WORKERS
+    def is_worker_list_complete(self) -> bool:
+        """Whether `live_workers` is complete, rather than cut off at MAX_WORKERS_TO_READ."""
+        return len(self.live_workers) <= MAX_WORKERS_TO_READ
 
     @cached_property
-    def workers(self) -> list[AvailableWorker]:
+    def workers_serving_queue(self) -> list[AvailableWorker]:
         """The live workers that serve the job's queue."""
         return [
             AvailableWorker(name, tasks)
@@ -145,9 +151,9 @@ class JobView:
         ]
 
     @cached_property
-    def pause(self) -> dict[str, Any] | None:
+    def queue_pause_info(self) -> dict[str, Any] | None:
         """When, by whom and why the job's queue was paused, or None if it isn't paused."""
-        model: type[Queue] = db.get_sibling_model(self.rows.model, "Queue")
+        model: type[Queue] = db.get_model_from_same_app(self.rows.model, "Queue")
         paused = (
             model.objects.using(self.rows.db)
             .paused()
@@ -159,24 +165,31 @@ class JobView:
 
     @cached_property
     def obstacles(self) -> list[Obstacle]:
-        """Everything that holds the job back, including a pause of its queue."""
-        paused_queues = [self.job.queue] if self.pause else []
+        """The reasons why workers can't claim the job now, including a paused queue."""
+        paused_queues = [self.job.queue] if self.queue_pause_info else []
         return get_obstacles(self.job, self.now, paused_queues)
 
 
-def load_job_view(rows: QuerySet[Job], identity: dict[str, Any]) -> JobView | None:
+def load_job_diagnostics(
+    rows: QuerySet[Job], identity: dict[str, Any]
+) -> JobDiagnostics | None:
     """Read the job without its large columns. Return None if it doesn't exist."""
-    jobs = rows.filter(**identity).defer(*_LARGE_COLUMNS).annotate(now=NOW).order_by()
+    jobs = (
+        rows.filter(**identity)
+        .defer(*_LARGE_COLUMNS)
+        .annotate(now=DATABASE_NOW)
+        .order_by()
+    )
     # pyright doesn't know about attributes added by annotate(), such as `now`.
-    return next((JobView(job, job.now, rows) for job in jobs), None)  # pyright: ignore[reportAttributeAccessIssue]
+    return next((JobDiagnostics(job, job.now, rows) for job in jobs), None)  # pyright: ignore[reportAttributeAccessIssue]
 
 
 # Causes for finished jobs
 
 
-def explain_finished_job(view: JobView) -> list[Cause]:
+def explain_finished_job(diagnostics: JobDiagnostics) -> list[Cause]:
     """Return a cause that describes how and when the job finished."""
-    job = view.job
+    job = diagnostics.job
     assert job.finished_at is not None
     data = {"at": job.finished_at, "worker": job.worker}
     params = {"at": format_local_time(job.finished_at)}
@@ -185,7 +198,7 @@ def explain_finished_job(view: JobView) -> list[Cause]:
             sentence = _("It succeeded at %(at)s.")
             return [Cause(CauseKind.SUCCEEDED, sentence % params, data)]
         case Status.FAILED:
-            return [_failure_cause(job, data, params)]
+            return [_explain_failed_job(job, data, params)]
     requested_at, reason = (
         job.cancel_requested_at,
         events.get_self_cancel_reason(job.events),
@@ -203,7 +216,7 @@ def explain_finished_job(view: JobView) -> list[Cause]:
         data["reason"] = reason
         sentence = _("Its own task cancelled it at %(at)s.")
         if reason:
-            params["reason"] = first_line(reason)
+            params["reason"] = truncate_to_first_line(reason)
             sentence = _("Its own task cancelled it at %(at)s: %(reason)s")
     elif job.expires_at and events.ended_by_expiry(job.events):
         data |= {"reason": events.EXPIRED, "expires_at": job.expires_at}
@@ -222,8 +235,9 @@ def explain_finished_job(view: JobView) -> list[Cause]:
 
 
 def describe_predecessor_failure(failure: dict[str, Any]) -> str:
-    """Explain why a dependent job was cancelled, given
-    events.get_predecessor_failure()'s result.
+    """Return a sentence explaining that a job was cancelled because of a job it depends on.
+
+    `failure` is the result of events.get_predecessor_failure().
     """
     if "group" in failure:
         sentence = _(
@@ -244,8 +258,10 @@ def describe_predecessor_failure(failure: dict[str, Any]) -> str:
     return sentence % {"job": failure.get("job")}
 
 
-def _failure_cause(job: Job, data: dict[str, Any], params: dict[str, Any]) -> Cause:
-    error = last_error(job.errors)
+def _explain_failed_job(
+    job: Job, data: dict[str, Any], params: dict[str, Any]
+) -> Cause:
+    error = get_last_error(job.errors)
     details = {**data, "attempts": job.attempts, "max_attempts": job.max_attempts}
     details |= {
         "exception_class": error["exception_class"],
@@ -262,7 +278,7 @@ def _failure_cause(job: Job, data: dict[str, Any], params: dict[str, Any]) -> Ca
     )
 
 
-def last_error(errors: object) -> dict[str, Any]:
+def get_last_error(errors: object) -> dict[str, Any]:
     """Return the exception class, message and time of the latest error, with "" for
     missing values.
     """
@@ -278,11 +294,11 @@ def last_error(errors: object) -> dict[str, Any]:
 def summarize_error(error: dict[str, Any]) -> str:
     """Format an error as its class name and the first line of its message."""
     name = error["exception_class"].rpartition(".")[2]
-    first = first_line(error["message"])
+    first = truncate_to_first_line(error["message"])
     return ": ".join(filter(None, (name, first))) or _("no error was recorded.")
 
 
-def first_line(text: str) -> str:
+def truncate_to_first_line(text: str) -> str:
     """Return the first line of `text`, truncated if it is long. "…" marks omitted text."""
     lines = text.splitlines()
     first = lines[0] if lines else ""
@@ -294,11 +310,11 @@ def first_line(text: str) -> str:
 # Causes for running jobs
 
 
-def explain_running_job(view: JobView) -> list[Cause]:
+def explain_running_job(diagnostics: JobDiagnostics) -> list[Cause]:
     """Return causes that describe a running job's worker, lease and pending requests."""
-    job = view.job
+    job = diagnostics.job
     assert job.processing_until is not None
-    is_live = job.worker in {name for name, *_rest in view.live_workers}
+    is_live = job.worker in {name for name, *_rest in diagnostics.live_workers}
     data = {
         "worker": job.worker,
         "until": job.processing_until,
@@ -306,7 +322,7 @@ def explain_running_job(view: JobView) -> list[Cause]:
         "worker_is_live": is_live,
     }
     params = {"worker": job.worker, "until": format_local_time(job.processing_until)}
-    if job.processing_until > view.now:
+    if job.processing_until > diagnostics.now:
         running_sentence = _(
             "%(worker)s is running it and keeps renewing its lease, which now lasts until "
             "%(until)s."
@@ -318,24 +334,27 @@ def explain_running_job(view: JobView) -> list[Cause]:
             )
         return [
             Cause(CauseKind.RUNNING, running_sentence % params, data),
-            *_cancel_request_causes(view),
-            *_superseded_causes(job),
-            *_time_limit_causes(job),
+            *_explain_cancel_request(diagnostics),
+            *_explain_superseded_job(job),
+            *_explain_time_limit(job),
         ]
     expired_sentence = _(
         "The lease of %(worker)s expired at %(until)s without a renewal. The next worker to poll "
         "will recover the job."
     )
     return [
-        Cause(CauseKind.LEASE_PAST, expired_sentence % params, data),
-        *_cancel_request_causes(view),
-        *_superseded_causes(job),
-        *explain_missing_worker(view),
+        Cause(CauseKind.LEASE_EXPIRED, expired_sentence % params, data),
+        *_explain_cancel_request(diagnostics),
+        *_explain_superseded_job(job),
+        *explain_missing_worker(diagnostics),
     ]
 
 
-def _time_limit_causes(job: Job) -> list[Cause]:
-    """Return a cause for the run's time limit, if any, per this process's code and settings."""
+def _explain_time_limit(job: Job) -> list[Cause]:
+    """Return a Cause that states the running job's time limit, or [] if it has none.
+
+    The limit is taken from this process's code and settings.
+    """
     task, seconds = registry.find(job.task), job.timeout
     if task is not None:
         seconds = task.get_timeout(job.queue, seconds)
@@ -343,10 +362,10 @@ def _time_limit_causes(job: Job) -> list[Cause]:
         return []
     sentence = _("Its run has a time limit of %(seconds)s s.")
     params = {"seconds": f"{seconds:.12g}"}
-    return [Cause(CauseKind.TIME_LIMIT, sentence % params, {"seconds": seconds})]
+    return [Cause(CauseKind.HAS_TIME_LIMIT, sentence % params, {"seconds": seconds})]
 
 
-def _superseded_causes(job: Job) -> list[Cause]:
+def _explain_superseded_job(job: Job) -> list[Cause]:
     if job.superseded_by is None:
         return []
     sentence = _(
@@ -357,8 +376,8 @@ def _superseded_causes(job: Job) -> list[Cause]:
     return [Cause(CauseKind.SUPERSEDED, sentence % data, data)]
 
 
-def _cancel_request_causes(view: JobView) -> list[Cause]:
-    at = view.job.cancel_requested_at
+def _explain_cancel_request(diagnostics: JobDiagnostics) -> list[Cause]:
+    at = diagnostics.job.cancel_requested_at
     if at is None:
         return []
     sentence = _(
@@ -377,29 +396,35 @@ def _cancel_request_causes(view: JobView) -> list[Cause]:
 # Causes for jobs that no worker can claim
 
 
-def explain_missing_worker(view: JobView) -> list[Cause]:
+def explain_missing_worker(diagnostics: JobDiagnostics) -> list[Cause]:
     """Return the reasons why no worker can claim the job.
 
     The database may be read-only, no live worker may serve the queue, or none may know
     the task.
     """
     causes = []
-    if not db.accepts_writes(view.rows.db):
+    if not db.accepts_writes(diagnostics.rows.db):
         sentence = _(
             "The database is read-only (for example during maintenance or after a failover), so "
             "no worker can claim a job."
         )
-        causes.append(Cause(CauseKind.READ_ONLY, sentence, {"database": view.rows.db}))
-    if view.workers:
-        return causes + _missing_task_causes(view)
-    if view.has_all_live_workers:
-        causes.append(_no_worker_cause(view))
+        causes.append(
+            Cause(
+                CauseKind.DATABASE_READ_ONLY,
+                sentence,
+                {"database": diagnostics.rows.db},
+            )
+        )
+    if diagnostics.workers_serving_queue:
+        return causes + _explain_task_unknown_to_workers(diagnostics)
+    if diagnostics.is_worker_list_complete:
+        causes.append(_explain_unserved_queue(diagnostics))
     return causes
 
 
-def _no_worker_cause(view: JobView) -> Cause:
-    """Return the cause for a queue that no live worker serves, or for having no workers at all."""
-    queue, count = view.job.queue, len(view.live_workers)
+def _explain_unserved_queue(diagnostics: JobDiagnostics) -> Cause:
+    """Return a Cause stating that no worker is alive, or that none serves the job's queue."""
+    queue, count = diagnostics.job.queue, len(diagnostics.live_workers)
     data = {"queue": queue, "workers": count}
     if not count:
         sentence = _(
@@ -414,15 +439,15 @@ def _no_worker_cause(view: JobView) -> Cause:
         "runjobs serves every queue, unless restricted by --queues or --exclude.",
         count,
     )
-    return Cause(CauseKind.QUEUE_NOT_TAKEN, sentence % data, data)
+    return Cause(CauseKind.NO_WORKER_FOR_QUEUE, sentence % data, data)
 
 
-def _missing_task_causes(view: JobView) -> list[Cause]:
-    """Return a cause if none of the workers that serve the job's queue knows its task."""
-    task, workers = view.job.task, view.workers
+def _explain_task_unknown_to_workers(diagnostics: JobDiagnostics) -> list[Cause]:
+    """Return a Cause if the job's task is unknown to all workers of its queue, or else []."""
+    task, workers = diagnostics.job.task, diagnostics.workers_serving_queue
     if (
         any(worker_knows_task(worker.tasks, [task]) for worker in workers)
-        or not view.has_all_live_workers
+        or not diagnostics.is_worker_list_complete
     ):
         return []
     # The job may use an alias of the task, but Worker rows list only canonical task names.
@@ -439,11 +464,14 @@ def _missing_task_causes(view: JobView) -> list[Cause]:
         len(workers),
     )
     data = {"task": task, "workers": len(workers)}
-    return [Cause(CauseKind.TASK_MISSING, sentence % data, data)]
+    return [Cause(CauseKind.WORKERS_LACK_TASK, sentence % data, data)]
 
 
 def worker_knows_task(tasks: object, names: Iterable[str]) -> bool:
-    """Return whether a worker's task list includes any of `names`, or True if it is unknown."""
+    """Return whether a worker's `tasks` include any of `names`.
+
+    Return True if the worker's task list isn't available.
+    """
     return not isinstance(tasks, list) or not set(names).isdisjoint(map(str, tasks))
 
 

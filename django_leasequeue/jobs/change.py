@@ -2,7 +2,7 @@
 
 The new values are validated like those of a dispatch, before anything is written. New
 arguments have the same effects as a dispatch with `Dedup(replace=True)`: see
-duplicates.action_for().
+duplicates.get_duplicate_action().
 
 Locked rows are skipped, so a change never waits for a claim, and a claim never waits
 for a change.
@@ -23,19 +23,19 @@ from django_leasequeue import db
 from django_leasequeue.clock import Duration
 from django_leasequeue.concurrency import (
     Limit,
-    get_limits,
-    limit_columns,
-    queue_key,
+    get_job_limits,
+    get_queue_limit_key,
+    limits_to_column_values,
     slots,
 )
 from django_leasequeue.conf import conf
 from django_leasequeue.dedup import Dedup
 from django_leasequeue.exceptions import LeaseQueueError
-from django_leasequeue.fields import NOW
+from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs import dedup_takeover, events, row_updates
-from django_leasequeue.jobs.batching import RETRY_SECONDS, batches
-from django_leasequeue.jobs.dedup_takeover import TakeoverResult, TakeoverStatus
-from django_leasequeue.jobs.selection import Selection
+from django_leasequeue.jobs.batching import RETRY_SECONDS, sorted_id_batches
+from django_leasequeue.jobs.dedup_takeover import DedupAcquireResult, DedupAcquireStatus
+from django_leasequeue.jobs.selection import JobSelection
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.errors import safe_str
@@ -54,14 +54,23 @@ if TYPE_CHECKING:
 
 _ARGUMENT_COLUMNS = ("args", "kwargs")
 # Columns whose previous values are recorded in the job's "changed" event.
-_RECORDED_COLUMNS = ("queue", "priority", "run_at", "max_attempts", *_ARGUMENT_COLUMNS)
+_COLUMNS_RECORDED_IN_EVENT = (
+    "queue",
+    "priority",
+    "run_at",
+    "max_attempts",
+    *_ARGUMENT_COLUMNS,
+)
 # Maximum length of the previous arguments, as JSON, in a "changed" event. Longer
 # arguments are recorded as "…".
 MAX_RECORDED_ARGUMENTS_LENGTH = 500
 
 
-class _PendingJob(NamedTuple):
-    """The columns that change() reads. `args` and `kwargs` are read only if they will change."""
+class _PendingJobRow(NamedTuple):
+    """The columns of a pending job that change() reads.
+
+    `args` and `kwargs` are read only if new arguments were requested.
+    """
 
     pk: int
     task: str
@@ -139,55 +148,65 @@ class ChangeRequest:
         max_attempts: int | None = None,
     ) -> None:
         # The new column values that are the same for every job.
-        self._columns: dict[str, Any] = {}
+        self._shared_column_values: dict[str, Any] = {}
         if priority is not None:
-            self._columns["priority"] = check_priority(priority)
+            self._shared_column_values["priority"] = check_priority(priority)
         if queue is not None:
-            self._columns["queue"] = check_queue_name(queue)
+            self._shared_column_values["queue"] = check_queue_name(queue)
         if max_attempts is not None:
             check_integer("max_attempts", max_attempts)
-            self._columns["max_attempts"] = max_attempts
+            self._shared_column_values["max_attempts"] = max_attempts
         wait, at = clean_start_time(delay, run_at)
         if at is not None:
-            self._columns["run_at"] = at
-        self._delay: timedelta | None = None if delay is None else wait
-        self.has_arguments = not (args is None and kwargs is None)
-        self._arguments = () if args is None else args, kwargs
-        # A cache, by task name, of the job that a dispatch with the new arguments would store.
-        self._prepared_by_task: dict[str, PreparedJob] = {}
-        if not (self._columns or self.has_arguments or delay is not None):
+            self._shared_column_values["run_at"] = at
+        self._new_delay: timedelta | None = None if delay is None else wait
+        self.changes_arguments = not (args is None and kwargs is None)
+        self._new_arguments = () if args is None else args, kwargs
+        # Caches the job that a dispatch with the new arguments would store, keyed by task name.
+        self._prepared_job_by_task: dict[str, PreparedJob] = {}
+        if not (
+            self._shared_column_values or self.changes_arguments or delay is not None
+        ):
             raise TypeError(
                 "Specify at least one value to change: "
                 f"{', '.join(ChangeKeywords.__annotations__)}."
             )
 
-    def check_tasks(self, rows: QuerySet[Job], ids: Iterable[int]) -> None:
+    def validate_against_tasks(self, rows: QuerySet[Job], ids: Iterable[int]) -> None:
         """Validate the new arguments and queue against the task of each pending job in `ids`."""
-        # A job can inherit its time limit from its queue. Only SQLite restricts that
-        # limit, so the new queue needs no check on other databases.
-        queue = None if db.has_row_locks(rows) else self._columns.get("queue")
-        for batch in batches(ids) if self.has_arguments or queue else ():
-            pending = db.with_ids(rows, batch, status=Status.PENDING).order_by()
+        # A job can inherit its timeout from its queue, so a new queue can change the
+        # timeout. Only SQLite restricts timeouts, so other databases need no check.
+        queue = (
+            None if db.has_row_locks(rows) else self._shared_column_values.get("queue")
+        )
+        for batch in sorted_id_batches(ids) if self.changes_arguments or queue else ():
+            pending = db.filter_by_ids(rows, batch, status=Status.PENDING).order_by()
             for task, timeout in pending.values_list("task", "timeout").distinct():
-                if self.has_arguments:
+                if self.changes_arguments:
                     self._prepare_job(task)
                 if queue:
                     _check_queue_change_on_sqlite(task, queue, timeout)
 
-    def check_expiries(self, rows: QuerySet[Job], ids: Iterable[int]) -> None:
+    def validate_due_times(self, rows: QuerySet[Job], ids: Iterable[int]) -> None:
         """Raise ValueError if the new due time of a pending job in `ids` is after its expiry."""
-        if self._delay is None and "run_at" not in self._columns:
+        if self._new_delay is None and "run_at" not in self._shared_column_values:
             return
         columns = ("pk", "expires_at", "started_at", "now")
-        for batch in batches(ids):
-            expiring = db.with_ids(
+        for batch in sorted_id_batches(ids):
+            expiring = db.filter_by_ids(
                 rows, batch, status=Status.PENDING, expires_at__isnull=False
             )
-            for job in expiring.annotate(now=NOW).values_list(*columns, named=True):
+            for job in expiring.annotate(now=DATABASE_NOW).values_list(
+                *columns, named=True
+            ):
                 self._check_due_before_expiry(job)
 
-    def _check_due_before_expiry(self, job: _PendingJob) -> None:
-        due = job.now + self._delay if self._delay else self._columns.get("run_at")
+    def _check_due_before_expiry(self, job: _PendingJobRow) -> None:
+        due = (
+            job.now + self._new_delay
+            if self._new_delay
+            else self._shared_column_values.get("run_at")
+        )
         if due is None or job.expires_at is None or job.started_at is not None:
             return
         if job.now < job.expires_at <= due:
@@ -196,22 +215,22 @@ class ChangeRequest:
                 f"be due until {due}. Choose an earlier time, or dispatch a new job."
             )
 
-    def get_changed_columns(self, job: _PendingJob) -> dict[str, Any]:
+    def get_changed_columns(self, job: _PendingJobRow) -> dict[str, Any]:
         """Return the new values of the columns that differ from the job's current values."""
-        new = dict(self._columns)
-        if self._delay is not None:
-            due = job.now + self._delay
+        new = dict(self._shared_column_values)
+        if self._new_delay is not None:
+            due = job.now + self._new_delay
             # With a zero delay, a job that is already due keeps its position in the queue.
-            new["run_at"] = due if self._delay else min(due, job.run_at)
+            new["run_at"] = due if self._new_delay else min(due, job.run_at)
         self._check_due_before_expiry(job)
-        limits = get_limits(job)
-        if self.has_arguments:
-            new |= self._argument_columns(job)
-            limits = self._limits_for(job)
+        limits = get_job_limits(job)
+        if self.changes_arguments:
+            new |= self._build_argument_columns(job)
+            limits = self._recompute_limits(job)
         if "queue" in new:
             limits = _replace_queue_limits(limits, job.queue, new["queue"])
-        if limits != get_limits(job):
-            new |= limit_columns(limits)
+        if limits != get_job_limits(job):
+            new |= limits_to_column_values(limits)
         # Compare by repr(), because True == 1 although they are different arguments.
         return {
             name: value
@@ -219,7 +238,7 @@ class ChangeRequest:
             if repr(value) != repr(getattr(job, name))
         }
 
-    def _argument_columns(self, job: _PendingJob) -> dict[str, Any]:
+    def _build_argument_columns(self, job: _PendingJobRow) -> dict[str, Any]:
         """Return the columns for the new arguments and the matching dedup id.
 
         A dedup id that the task derives from its arguments is recomputed. An id that
@@ -237,43 +256,48 @@ class ChangeRequest:
             version.dedup and version.dedup.id for version in (before, prepared)
         )
         if old_id == (job.dedup_id or job.released_dedup_id) and new_id != old_id:
-            new |= _dedup_columns(prepared.dedup, job.now)
+            new |= _build_dedup_columns(prepared.dedup, job.now)
         return new
 
-    def _limits_for(self, job: _PendingJob) -> list[Limit]:
+    def _recompute_limits(self, job: _PendingJobRow) -> list[Limit]:
         """Return the job's limits, with the task's limits recomputed for the new arguments."""
         task, new_values = (
             registry.resolve(job.task),
             self._prepare_job(job.task).values,
         )
         try:
-            before = task.limits_for(job.args, job.kwargs)
+            before = task.get_limits_for_args(job.args, job.kwargs)
         # The task's code has changed since the job was dispatched.
         except (TypeError, ValueError):
-            return get_limits(job)
-        after = task.limits_for(new_values["args"], new_values["kwargs"])
-        # Map each old key to a list, because two limits may have had the same key with
-        # the old arguments.
+            return get_job_limits(job)
+        after = task.get_limits_for_args(new_values["args"], new_values["kwargs"])
+        # Map each old limit's key to a list of new limits, because two limits may have
+        # shared a key under the old arguments.
         replacements = defaultdict(list)
         for old, new in zip(before, after, strict=True):
-            replacements[old.line].append(new)
-        # If a key is unchanged, keep the job's limit, because its dispatch may have
-        # overridden the task's.
+            replacements[old.waiting_line_id].append(new)
+        # If a limit's key is unchanged, keep the limit stored on the job, because the
+        # dispatch may have overridden the task's value.
         return [
-            old if new.line == old.line else new
-            for old in get_limits(job)
-            for new in replacements.get(old.line, [old])
+            old if new.waiting_line_id == old.waiting_line_id else new
+            for old in get_job_limits(job)
+            for new in replacements.get(old.waiting_line_id, [old])
         ]
 
     def _prepare_job(self, task: str) -> PreparedJob:
         """Return the job that dispatching `task` with the new arguments would store."""
-        if task not in self._prepared_by_task:
-            self._prepared_by_task[task] = prepare_job(JobSpec(task, *self._arguments))
-        return self._prepared_by_task[task]
+        if task not in self._prepared_job_by_task:
+            self._prepared_job_by_task[task] = prepare_job(
+                JobSpec(task, *self._new_arguments)
+            )
+        return self._prepared_job_by_task[task]
 
 
 def _check_queue_change_on_sqlite(name: str, queue: str, timeout: float | None) -> None:
-    """Raise ValueError if an atomic task could outlast its lease in the new queue on SQLite."""
+    """Raise ValueError if moving the job would give it a timeout that is unsafe on SQLite.
+
+    On SQLite, an atomic task must time out before its lease ends.
+    """
     task = registry.find(name)
     if (
         task
@@ -283,7 +307,7 @@ def _check_queue_change_on_sqlite(name: str, queue: str, timeout: float | None) 
         raise ValueError(problem)
 
 
-def _dedup_columns(dedup: Dedup | None, now: datetime) -> dict[str, Any]:
+def _build_dedup_columns(dedup: Dedup | None, now: datetime) -> dict[str, Any]:
     """Return the dedup columns that a dispatch at `now` would store for this Dedup."""
     window = None if dedup is None else dedup.window
     return {
@@ -304,8 +328,8 @@ def get_change_error(
     """
     try:
         request, ids = ChangeRequest(**values), list(ids)
-        request.check_tasks(rows, ids)
-        request.check_expiries(rows, ids)
+        request.validate_against_tasks(rows, ids)
+        request.validate_due_times(rows, ids)
     except (TypeError, ValueError, LeaseQueueError) as error:
         return safe_str(error)
     except Error:
@@ -317,58 +341,58 @@ def get_change_error(
 
 def _replace_queue_limits(limits: list[Limit], old: str, new: str) -> list[Limit]:
     """Return a job's limits with the old queue's limits replaced by the new queue's."""
-    kept = [existing for existing in limits if existing.key != queue_key(old)]
+    kept = [existing for existing in limits if existing.key != get_queue_limit_key(old)]
     limit = conf.concurrency(new)
-    # A queue's concurrency limit applies to jobs without a concurrency key of their
-    # own, and to jobs that were subject to both their own key and the old queue's
-    # limit.
+    # The new queue's concurrency limit applies in two cases: the job has no concurrency
+    # key of its own, or it was already subject to the old queue's limit.
     keys = [existing.key for existing in limits if existing.per is None]
-    if limit is not None and (not keys or queue_key(old) in keys):
-        kept.append(Limit(queue_key(new), limit))
+    if limit is not None and (not keys or get_queue_limit_key(old) in keys):
+        kept.append(Limit(get_queue_limit_key(new), limit))
     return [*kept, *conf.rates(new)]
 
 
-def change(selection: Selection, request: ChangeRequest) -> ChangeResult:
+def change(selection: JobSelection, request: ChangeRequest) -> ChangeResult:
     """Change the selected pending jobs and return a ChangeResult."""
     rows, ids = selection.rows, selection.ids
-    request.check_tasks(rows, ids)
-    request.check_expiries(rows, selection.expiring)
+    request.validate_against_tasks(rows, ids)
+    request.validate_due_times(rows, selection.ids_with_expiry)
     result = ChangeResult(set(), set(), {}, set(), set(), set())
-    for batch in batches(ids):
+    for batch in sorted_id_batches(ids):
         part = _change_batch(selection, request, batch)
         result.changed.update(part.changed)
         result.unchanged.update(part.unchanged)
         _classify_skipped_jobs(rows, set(batch).difference(*part), result)
         # Change each job that needs a new dedup id in its own transaction, because it
         # may have to wait for the id.
-        for pk in sorted(part.postponed):
+        for pk in sorted(part.needing_dedup_id):
             match dedup_takeover.retry_on_dedup_race(
                 rows, _change_with_new_dedup_id, selection, request, pk
             ):
-                case TakeoverStatus.DONE, _:
+                case DedupAcquireStatus.ACQUIRED, _:
                     result.changed.add(pk)
-                case TakeoverStatus.CONFLICT, holder:
+                case DedupAcquireStatus.HELD_BY_OTHER_JOB, holder:
                     result.conflicts[pk] = holder
-                case TakeoverStatus.BUSY, _:
+                case DedupAcquireStatus.ROW_LOCKED, _:
                     result.busy.add(pk)
                 case _:
                     _classify_skipped_jobs(rows, {pk}, result)
     return result
 
 
-class _BatchResult(NamedTuple):
-    """The result of changing one batch. Jobs in `postponed` need a dedup id and are
-    changed later.
+class _BatchChangeResult(NamedTuple):
+    """The ids of the jobs in one batch, grouped by whether they were changed.
+
+    Jobs in `needing_dedup_id` must first acquire a new dedup id, and are changed later.
     """
 
     changed: set[int]
     unchanged: set[int]
-    postponed: set[int]
+    needing_dedup_id: set[int]
 
 
 def _change_batch(
-    selection: Selection, request: ChangeRequest, ids: list[int]
-) -> _BatchResult:
+    selection: JobSelection, request: ChangeRequest, ids: list[int]
+) -> _BatchChangeResult:
     """Change a batch of jobs in one transaction.
 
     If a dedup id is taken or locked, try again without the jobs that need a new one.
@@ -378,7 +402,13 @@ def _change_batch(
     for postpone_dedup in (False, True):
         try:
             return db.retry_transient(
-                rows.db, RETRY_SECONDS, _change, selection, request, ids, postpone_dedup
+                rows.db,
+                RETRY_SECONDS,
+                _change_unlocked_jobs,
+                selection,
+                request,
+                ids,
+                postpone_dedup,
             )
         except Error as error:
             is_taken = isinstance(error, IntegrityError) and db.is_unique_violation(
@@ -388,16 +418,19 @@ def _change_batch(
                 raise
     # Both attempts failed, which can happen because InnoDB also locks the gaps between
     # index entries. The caller reports these jobs as busy.
-    return _BatchResult(set(), set(), set())
+    return _BatchChangeResult(set(), set(), set())
 
 
-def _change(
-    selection: Selection, request: ChangeRequest, ids: list[int], postpone_dedup: bool
-) -> _BatchResult:
+def _change_unlocked_jobs(
+    selection: JobSelection,
+    request: ChangeRequest,
+    ids: list[int],
+    postpone_dedup: bool,
+) -> _BatchChangeResult:
     """Change the pending jobs in `ids` that aren't locked.
 
     With `postpone_dedup`, skip the jobs that need a new dedup id and return them as
-    `postponed`.
+    `needing_dedup_id`.
     """
     rows, postponed = selection.rows, set[int]()
     with (
@@ -412,48 +445,52 @@ def _change(
             postponed = {
                 job.pk
                 for job, new in updates
-                if _required_dedup_key(job, new) is not None
+                if _get_dedup_key_to_acquire(job, new) is not None
             }
         changed = {job.pk for job, new in updates if new} - postponed
         _write_changes(rows, [update for update in updates if update[0].pk in changed])
-    return _BatchResult(
+    return _BatchChangeResult(
         changed, {job.pk for job, _ in updates} - changed - postponed, postponed
     )
 
 
 def _change_with_new_dedup_id(
-    rows: QuerySet[Job], selection: Selection, request: ChangeRequest, pk: int
-) -> TakeoverResult:
+    rows: QuerySet[Job], selection: JobSelection, request: ChangeRequest, pk: int
+) -> DedupAcquireResult:
     """Change one job that needs a new dedup id, or return the job that holds that id."""
     updates = [
         (job, request.get_changed_columns(job))
         for job in _lock_pending_jobs(selection, request, [pk])
     ]
     if not updates:
-        return TakeoverStatus.INELIGIBLE, None
+        return DedupAcquireStatus.JOB_UNAVAILABLE, None
     [(job, new)] = updates
-    needed = _required_dedup_key(job, new)
+    needed = _get_dedup_key_to_acquire(job, new)
     if needed is not None:
         fate, holder = dedup_takeover.acquire_dedup_id(rows, *needed)
-        if fate is not TakeoverStatus.DONE:
+        if fate is not DedupAcquireStatus.ACQUIRED:
             return fate, holder
     if new:  # `new` is empty if a concurrent caller has just made the same change.
         _write_changes(rows, updates)
-    return TakeoverStatus.DONE, None
+    return DedupAcquireStatus.ACQUIRED, None
 
 
 def _lock_pending_jobs(
-    selection: Selection, request: ChangeRequest, ids: list[int]
-) -> list[_PendingJob]:
+    selection: JobSelection, request: ChangeRequest, ids: list[int]
+) -> list[_PendingJobRow]:
     """Lock and return the pending jobs in `ids`, skipping rows that are already locked."""
-    omitted = () if request.has_arguments else _ARGUMENT_COLUMNS
-    columns = [name for name in _PendingJob._fields if name not in omitted]
-    pending = db.with_ids(selection.rows, ids, status=Status.PENDING).order_by("pk")
-    return selection.lock(pending.annotate(now=NOW).values_list(*columns, named=True))
+    omitted = () if request.changes_arguments else _ARGUMENT_COLUMNS
+    columns = [name for name in _PendingJobRow._fields if name not in omitted]
+    pending = db.filter_by_ids(selection.rows, ids, status=Status.PENDING).order_by(
+        "pk"
+    )
+    return selection.lock(
+        pending.annotate(now=DATABASE_NOW).values_list(*columns, named=True)
+    )
 
 
-def _required_dedup_key(
-    job: _PendingJob, new: dict[str, Any]
+def _get_dedup_key_to_acquire(
+    job: _PendingJobRow, new: dict[str, Any]
 ) -> tuple[str, str] | None:
     """Return the (queue, dedup id) that the job must acquire for this change, or None."""
     queue, dedup_id = new.get("queue", job.queue), new.get("dedup_id", job.dedup_id)
@@ -462,7 +499,7 @@ def _required_dedup_key(
 
 
 def _write_changes(
-    rows: QuerySet[Job], updates: list[tuple[_PendingJob, dict[str, Any]]]
+    rows: QuerySet[Job], updates: list[tuple[_PendingJobRow, dict[str, Any]]]
 ) -> None:
     """Write the new columns of jobs that the transaction has locked."""
     claimed = [
@@ -470,7 +507,7 @@ def _write_changes(
         for job, new in updates
         if job.claims and set(new) & set(_ARGUMENT_COLUMNS)
     ]
-    with_steps = _ids_with_steps(rows, claimed)
+    with_steps = _find_job_ids_with_steps(rows, claimed)
     # Jobs with the same new values share one UPDATE. Usually that is all of them.
     groups = defaultdict(list)
     for job, new in updates:
@@ -488,19 +525,19 @@ def _write_changes(
         columns = dict(new)
         if job.pk in with_steps:
             # Start a new round, because the recorded steps belong to the old arguments.
-            columns |= row_updates.reset_round_columns()
-        if _ends_slot_wait(job, new):
-            columns["blocked"] = row_updates.without_limit_wait(
+            columns |= row_updates.build_attempt_reset_columns()
+        if _change_unblocks_job(job, new):
+            columns["blocked"] = row_updates.unblock_from_limits_expression(
                 new.get("limits", job.limits)
             )
         details_by_id = {
-            member.pk: {"was": _previous_values(member, member_columns)}
+            member.pk: {"was": _get_previous_column_values(member, member_columns)}
             for member, member_columns in group
         }
-        columns |= events.user_event_update_per_job(
+        columns |= events.build_user_event_update_per_job(
             events.CHANGED, job.now, details_by_id
         )
-        db.with_ids(rows, details_by_id, status=Status.PENDING).update(**columns)
+        db.filter_by_ids(rows, details_by_id, status=Status.PENDING).update(**columns)
     # Other jobs with the same concurrency key may be blocked behind the changed ones,
     # so wake them.
     keys = Counter(
@@ -508,28 +545,30 @@ def _write_changes(
         for job, new in updates
         if job.concurrency_key is not None
         and job.blocked == Blocked.NO
-        and ("queue" in new or _ends_slot_wait(job, new))
+        and ("queue" in new or _change_unblocks_job(job, new))
     )
-    slots.wake_waiting_on_commit(rows, keys)
+    slots.wake_waiting_jobs_on_commit(rows, keys)
     if any("queue" in new for _, new in updates):
         # Wake the new queue's workers. The database trigger doesn't notify them about a
         # job that was already due.
         db.notify_workers(rows.db, rows.model._meta.db_table)
 
 
-def _ends_slot_wait(job: _PendingJob, new: dict[str, Any]) -> bool:
-    """Return whether the change ends the job's wait for a slot, due to a new key or a
-    later time.
+def _change_unblocks_job(job: _PendingJobRow, new: dict[str, Any]) -> bool:
+    """Return whether a job that waits for a concurrency or rate limit must be unblocked.
+
+    That is necessary if the change gives the job different limits or a later due time.
     """
     if job.limits is not None and {"queue", "priority", "run_at"} & new.keys():
-        return True  # The job needs a new position in the waiting line of its limit.
+        # The change alters the job's position among the jobs that wait for the same limit.
+        return True
     changes_limits = bool(
         {"concurrency_key", "concurrency_limit", "limits"} & new.keys()
     )
     return changes_limits or new.get("run_at", job.now) > job.now
 
 
-def _ids_with_steps(rows: QuerySet[Job], ids: list[int]) -> set[int]:
+def _find_job_ids_with_steps(rows: QuerySet[Job], ids: list[int]) -> set[int]:
     """Return the ids of the jobs that have recorded steps in their current round."""
     if not ids:
         return set()
@@ -537,9 +576,13 @@ def _ids_with_steps(rows: QuerySet[Job], ids: list[int]) -> set[int]:
     return set(jobs.values_list("pk", flat=True))
 
 
-def _previous_values(job: _PendingJob, new: dict[str, Any]) -> dict[str, Any]:
+def _get_previous_column_values(
+    job: _PendingJobRow, new: dict[str, Any]
+) -> dict[str, Any]:
     """Return the old values of the changed columns for the event log, with arguments redacted."""
-    previous = {name: getattr(job, name) for name in _RECORDED_COLUMNS if name in new}
+    previous = {
+        name: getattr(job, name) for name in _COLUMNS_RECORDED_IN_EVENT if name in new
+    }
     if "run_at" in previous:
         previous["run_at"] = previous["run_at"].isoformat()
     data = {name: previous[name] for name in _ARGUMENT_COLUMNS if name in previous}

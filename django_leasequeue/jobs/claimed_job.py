@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from django_leasequeue import clock, db
-from django_leasequeue.fields import read_json
+from django_leasequeue.fields import decode_json_column
 from django_leasequeue.states import Status
 
 if TYPE_CHECKING:
     pass
 
-# A claimed job's `lease`, `buffer` and `renewed_at`.
+# A claimed job's lease duration, safety buffer and time of last renewal, all in seconds.
 LeaseTerms = tuple[float, float, float]
 # This datetime is naive because MySQL and SQLite return naive datetimes in UTC.
 _EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001
@@ -30,9 +30,9 @@ _EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001
 class ClaimedJob:
     """A job that a worker has claimed, with its lease and the state of its run.
 
-    Durations, such as `lease` and its safety `buffer`, are in seconds. Times of type
-    float are readings of `clock.now()`, which are valid only on this machine and until
-    it restarts.
+    Durations, such as `lease` and `safety_buffer`, are in seconds. Times of type float
+    are readings of `clock.now()`, which are valid only on this machine and until it
+    restarts.
     """
 
     id: int
@@ -45,18 +45,18 @@ class ClaimedJob:
     errors_text: str
     attempts: int
     max_attempts: int
-    # How often a worker was lost while running this job, and how often it was that
-    # worker's only job.
+    # `recoveries` counts the workers that died while running this job. `lost_alone`
+    # counts those that were running no other job at the time.
     recoveries: int
     lost_alone: int
     round: int
     concurrency_key: str | None
     claims: int
-    claimed_at: datetime  # By the database's clock, in UTC.
+    claimed_at: datetime  # When the job was claimed, by the database's clock, in UTC.
     worker: str
     token: UUID
     lease: float
-    buffer: float
+    safety_buffer: float
     # When the claim, or the latest acknowledged renewal, was sent to the database. The
     # lease ends no earlier than `lease` seconds after this time.
     renewed_at: float = field(default_factory=clock.now)
@@ -64,35 +64,34 @@ class ClaimedJob:
     timeout: float | None = None
     # The job expires at this time, or slightly later, unless its run has begun. None if
     # the job never expires.
-    start_by: float | None = None
+    start_deadline: float | None = None
     # When the database's response to the claim arrived. This is never before `claimed_at`.
-    received_at: float = field(default_factory=clock.now)
+    claim_received_at: float = field(default_factory=clock.now)
     # The job's final status, set just before its row is deleted. If the database's
     # response is lost, the retry uses this to recognize that the DELETE succeeded.
-    deleted_with_status: Status | None = None
+    status_before_delete: Status | None = None
     # Whether this run has tried to record a step.
     has_steps: bool = False
     # The run's latest progress as a JSON string, or None once it has been stored.
-    unstored_progress: str | None = None
+    unsaved_progress: str | None = None
     # The value of Job.limits, which is None unless the job has a rate or several concurrency keys.
     limits: object = None
-    # The later of `run_at` and `unblocked_at`. Like `trace_context`, it is the database
-    # driver's raw value.
-    due_at: db.RawTime | None = None
+    # When the job became ready to run: the later of `run_at` and `unblocked_at`. This
+    # field and `trace_context` hold the database driver's raw values.
+    due_at: db.RawTimestamp | None = None
     trace_context: str | None = None
-    # These fields distinguish the job from another job with the same id: see
-    # `identity`. `created_at` is a raw driver value, and is read only if `nonce` is
-    # None.
+    # `nonce` and `created_at` distinguish the job from another job that reuses its id.
+    # `created_at` is a raw driver value, and is used only if `nonce` is None.
     nonce: int | None = None
-    created_at: db.RawTime | None = None
+    created_at: db.RawTimestamp | None = None
     # When the run began and how many seconds it took. Each is None until it is known.
-    began_at: float | None = None
+    run_began_at: float | None = None
     run_seconds: float | None = None
 
     @classmethod
     def from_row(
         cls,
-        row: db.ClaimedRow,
+        row: db.ClaimedJobRow,
         *,
         worker: str,
         token: UUID,
@@ -120,11 +119,11 @@ class ClaimedJob:
             worker=worker,
             token=token,
             lease=lease,
-            buffer=buffer,
+            safety_buffer=buffer,
             renewed_at=sent_at,
             timeout=row.timeout,
-            start_by=None if row.expires_in is None else sent_at + row.expires_in,
-            limits=None if row.limits is None else read_json(row.limits),
+            start_deadline=None if row.expires_in is None else sent_at + row.expires_in,
+            limits=None if row.limits is None else decode_json_column(row.limits),
             due_at=row.run_at
             if row.unblocked_at is None
             else max(row.run_at, row.unblocked_at),
@@ -136,7 +135,7 @@ class ClaimedJob:
     @property
     def errors(self) -> list[dict[str, Any]]:
         """The errors of the job's earlier runs, oldest first."""
-        return [] if self.errors_text == "[]" else read_json(self.errors_text)
+        return [] if self.errors_text == "[]" else decode_json_column(self.errors_text)
 
     @property
     def fence(self) -> tuple[int, int]:
@@ -144,7 +143,7 @@ class ClaimedJob:
         return self.id, self.claims
 
     @property
-    def identity(self) -> str:
+    def id_with_nonce(self) -> str:
         """A string that identifies the job even if its id is reused: see jobs/identity.py."""
         if self.nonce is not None:
             return f"{self.id}:{self.nonce}"
@@ -153,61 +152,69 @@ class ClaimedJob:
 
     @property
     def idempotency_key(self) -> str:
-        """See JobContext.idempotency_key.
+        """The value of JobContext.idempotency_key for this job.
 
-        Never change how it is computed: workers of two releases may run attempts of one round.
+        Never change how it is computed. Workers of different releases may run attempts
+        of the same job, and must get the same key.
         """
-        # A replace or change() can give a job new arguments without starting a new round.
+        # Include the arguments, because `Dedup(replace=True)` or change() can alter
+        # them without starting a new round of attempts.
         parts = [
-            self.identity,
+            self.id_with_nonce,
             self.round,
-            read_json(self.args),
-            read_json(self.kwargs),
+            decode_json_column(self.args),
+            decode_json_column(self.kwargs),
         ]
         text = json.dumps(parts, sort_keys=True)
         return hashlib.sha256(text.encode()).hexdigest()[:32]
 
     @property
-    def is_held(self) -> bool:
+    def has_valid_lease(self) -> bool:
         """Whether the lease is still valid for writes, judging by this process's clock."""
-        return clock.now() < self.renewed_at + self.lease - self.buffer
+        return clock.now() < self.renewed_at + self.lease - self.safety_buffer
 
     @property
     def wait_seconds(self) -> float | None:
-        """Seconds between the job becoming due and unblocked and its start, or None if unknown."""
+        """Seconds that the job waited between becoming ready and starting, or None if unknown."""
         due = _to_timestamp(self.due_at)
         # Raw SQL can store '-infinity' on PostgreSQL, and any text on SQLite.
-        if due is None or due == -inf or self.began_at is None:
+        if due is None or due == -inf or self.run_began_at is None:
             return None
-        waited = self.claimed_at.timestamp() - due + self.began_at - self.received_at
+        waited = (
+            self.claimed_at.timestamp()
+            - due
+            + self.run_began_at
+            - self.claim_received_at
+        )
         return waited if waited > 0 else 0.0
 
-    def end_run(self) -> None:
+    def record_run_duration(self) -> None:
         """Record the run's duration, unless the run never began or it is already recorded."""
-        if self.began_at is not None and self.run_seconds is None:
-            self.run_seconds = clock.now() - self.began_at
+        if self.run_began_at is not None and self.run_seconds is None:
+            self.run_seconds = clock.now() - self.run_began_at
 
     def run_times_micros(self) -> tuple[int, int] | None:
-        """Return (delay from claim to start, run duration) in microseconds, or None if
-        it didn't run.
+        """Return (delay from claim to start, run duration) in microseconds.
+
+        Return None if the job didn't run.
         """
-        if self.began_at is None or self.run_seconds is None:
+        if self.run_began_at is None or self.run_seconds is None:
             return None
-        return int((self.began_at - self.received_at) * 1e6), int(
+        return int((self.run_began_at - self.claim_received_at) * 1e6), int(
             self.run_seconds * 1e6
         )
 
-    def database_time(self) -> datetime:
+    def estimate_database_time(self) -> datetime:
         """Estimate the database's current time from the claim's timestamp, without a query.
 
         The estimate lags by the latency of the claim's response and is never ahead, so
         it sorts before timestamps that the database generates later.
         """
-        elapsed = clock.now() - self.received_at
+        elapsed = clock.now() - self.claim_received_at
         return (self.claimed_at + timedelta(seconds=elapsed)).astimezone(UTC)
 
 
-def _to_timestamp(at: db.RawTime | None) -> float | None:
+def _to_timestamp(at: db.RawTimestamp | None) -> float | None:
     """Convert a raw time from the database driver to a Unix timestamp, or None if it is invalid."""
     if isinstance(at, str):
         try:
@@ -220,14 +227,14 @@ def _to_timestamp(at: db.RawTime | None) -> float | None:
 
 
 def group_by_lease_terms(jobs: list[ClaimedJob]) -> dict[LeaseTerms, list[int]]:
-    """Group the ids of claimed jobs by their (lease, buffer, renewed_at)."""
+    """Group the ids of claimed jobs by lease duration, safety buffer and time of last renewal."""
     terms = defaultdict(list)
     for job in jobs:
-        terms[job.lease, job.buffer, job.renewed_at].append(job.id)
+        terms[job.lease, job.safety_buffer, job.renewed_at].append(job.id)
     return terms
 
 
-def new_token() -> UUID:
+def new_claim_token() -> UUID:
     """Return a new claim token, a time-ordered UUID (version 7).
 
     Ordered tokens are appended to the end of their index. Random ones would cause page

@@ -13,7 +13,7 @@ index locks them in the opposite order, which deadlocks on InnoDB.
 There is one exception. On InnoDB, an INSERT that loses the race leaves the winner's
 index entry locked, and at REPEATABLE READ only a locking read through that entry can
 see the winner. Code that deletes jobs therefore skips a job whose entry is locked: see
-db.locks.lock_dedup_entries().
+db.locks.lock_dedup_index_entries().
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ from django_leasequeue import clock, db, dedup
 from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.exceptions import DispatchConflict
 from django_leasequeue.jobs import duplicates
-from django_leasequeue.jobs.duplicates import Holders
+from django_leasequeue.jobs.duplicates import JobsByDedupKey
 from django_leasequeue.jobs.insert import (
     insert,
-    insert_with_related,
+    insert_jobs_with_related_rows,
 )
 from django_leasequeue.tasks.job_spec import BatchIndex, DedupKey, PreparedJob
 from django_leasequeue.workflows import dependencies
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 JobAndOutcome: TypeAlias = "tuple[Job, DispatchOutcome]"
 
 
-class DedupAttempt:
+class DedupDispatchAttempt:
     """One attempt to dispatch a batch in which some jobs have dedup ids.
 
     A failed attempt is rolled back and leaves the caller's transaction usable. A batch
@@ -66,86 +66,95 @@ class DedupAttempt:
         use_locking_read: bool,
     ) -> None:
         self.rows, self.batch = rows, batch
-        self.is_single_row = is_single_row
-        self.deadline = deadline
+        self.is_single_job_insert = is_single_row
+        self.retry_deadline = deadline
         self.use_locking_read = use_locking_read
         self.connection = connections[rows.db]
         self.in_caller_transaction = db.in_transaction(self.connection)
-        # Without an atomic block there is no on_commit(), so no write can be deferred.
+        # With autocommit off and no atomic block, on_commit() isn't available, so
+        # writes can't be deferred until the commit.
         self.in_manual_transaction = (
             self.in_caller_transaction and not self.connection.in_atomic_block
         )
-        self.predecessor_keys = _get_predecessor_keys(batch)
+        self.predecessor_dedup_keys = _get_predecessor_dedup_keys(batch)
         self.exit_stack = ExitStack()
-        self.has_begun = False
+        self.is_transaction_open = False
 
     def run(self) -> list[JobAndOutcome] | None:
-        """Return the result of each dispatch, or None if a holder changed before it was locked."""
+        """Dispatch the batch and return (job, outcome) for each entry.
+
+        Return None if an existing job with one of the dedup ids changed before it could
+        be locked.
+        """
         with self.exit_stack:
-            if not self.is_single_row:
-                self._begin()
+            if not self.is_single_job_insert:
+                self._open_transaction()
             elif self.in_caller_transaction:
                 db.take_write_lock(self.rows)
-            found_holders = self._find_holders(self.batch)
-            if not _may_cancel_a_holder(self.batch, found_holders):
+            found_holders = self._find_existing_jobs(self.batch)
+            if not _may_cancel_duplicated_job(self.batch, found_holders):
                 results = self._dispatch_batch(self.batch, found_holders)
             else:
                 results = self._dispatch_one_by_one()
-            if results is not None and any(job.follows for job in self.batch):
+            if results is not None and any(job.dependencies for job in self.batch):
                 jobs = [job for job, _ in results]
                 is_new = [outcome is DispatchOutcome.ADDED for _, outcome in results]
                 new = compress(range(len(jobs)), is_new)
-                dependencies.store(self.rows, self.batch, jobs, new)
+                dependencies.store_dependencies(self.rows, self.batch, jobs, new)
             return results
 
-    def _begin(self) -> None:
+    def _open_transaction(self) -> None:
         """Open this attempt's transaction or savepoint, unless it is already open."""
-        if self.has_begun:
+        if self.is_transaction_open:
             return
-        self.has_begun = True
-        seconds = _seconds_left(self.deadline)
+        self.is_transaction_open = True
+        seconds = _seconds_left(self.retry_deadline)
         self.exit_stack.enter_context(
             db.atomic_with_lock_timeout(self.rows.db, seconds)
         )
         # For a single job inside the caller's transaction, run() has already taken the write lock.
-        if not (self.is_single_row and self.in_caller_transaction):
+        if not (self.is_single_job_insert and self.in_caller_transaction):
             db.take_write_lock(self.rows)
 
-    def _find_holders(self, batch: list[PreparedJob]) -> Holders:
-        keys = duplicates.group_by_key(batch)
-        return duplicates.find_holders(self.rows, keys, locking=self.use_locking_read)
+    def _find_existing_jobs(self, batch: list[PreparedJob]) -> JobsByDedupKey:
+        keys = duplicates.group_by_dedup_key(batch)
+        return duplicates.find_jobs_by_dedup_key(
+            self.rows, keys, locking=self.use_locking_read
+        )
 
     def _dispatch_one_by_one(self) -> list[JobAndOutcome] | None:
         results: list[JobAndOutcome] = []
         for prepared in self.batch:
-            decided = self._dispatch_batch([prepared], self._find_holders([prepared]))
+            decided = self._dispatch_batch(
+                [prepared], self._find_existing_jobs([prepared])
+            )
             if decided is None:
                 return None
             results += decided
         return results
 
     def _dispatch_batch(
-        self, batch: list[PreparedJob], found_holders: Holders
+        self, batch: list[PreparedJob], found_holders: JobsByDedupKey
     ) -> list[JobAndOutcome] | None:
-        """Lock the jobs that hold the dedup ids, then insert new jobs and handle the duplicates.
+        """Lock the existing jobs with the same dedup ids, then insert or deduplicate each dispatch.
 
-        Return None if a holder changed before it was locked.
+        Return None if an existing job changed before it could be locked.
         """
-        by_key = duplicates.group_by_key(batch)
-        is_fresh = not found_holders or self._reads_are_fresh()
+        by_key = duplicates.group_by_dedup_key(batch)
+        is_fresh = not found_holders or self._reads_see_latest_commits()
         if is_fresh:
-            duplicates.check_tasks(found_holders, by_key)
+            duplicates.check_for_task_conflicts(found_holders, by_key)
         unlocked = {
             key: holder
             for key, holder in found_holders.items()
-            if is_fresh and not self._needs_lock(holder, by_key[key])
+            if is_fresh and not self._must_lock_existing_job(holder, by_key[key])
         }
         holders = dict(unlocked)
         if to_lock := [
             holder for key, holder in found_holders.items() if key not in unlocked
         ]:
-            self._begin()
-            locked = duplicates.lock_holders(self.rows, to_lock, is_fresh)
+            self._open_transaction()
+            locked = duplicates.lock_existing_jobs(self.rows, to_lock, is_fresh)
             if locked is None:
                 return None
             former_holders = []
@@ -156,14 +165,14 @@ class DedupAttempt:
                     holders[key] = job
                 else:
                     former_holders.append(job)
-            duplicates.check_tasks(holders, by_key)
+            duplicates.check_for_task_conflicts(holders, by_key)
             if former_holders:
                 duplicates.release_dedup_ids(self.rows, former_holders)
-        return self._write(batch, holders, unlocked)
+        return self._insert_or_deduplicate(batch, holders, unlocked)
 
-    def _reads_are_fresh(self) -> bool:
-        """Return whether the lookup saw the latest committed rows, rather than an older
-        snapshot.
+    def _reads_see_latest_commits(self) -> bool:
+        """Return whether the lookup of existing jobs saw the latest commits, not an
+        older snapshot.
         """
         if not self.in_caller_transaction:
             return True
@@ -171,80 +180,91 @@ class DedupAttempt:
             self.connection
         )
 
-    def _needs_lock(self, holder: Job, dispatches: list[PreparedJob]) -> bool:
+    def _must_lock_existing_job(
+        self, holder: Job, dispatches: list[PreparedJob]
+    ) -> bool:
         return (
             self.in_manual_transaction
-            or dispatches[0].key in self.predecessor_keys
-            or duplicates.needs_lock(holder, dispatches, self.in_caller_transaction)
+            or dispatches[0].dedup_key in self.predecessor_dedup_keys
+            or duplicates.must_lock_existing_job(
+                holder, dispatches, self.in_caller_transaction
+            )
         )
 
-    def _write(
-        self, batch: list[PreparedJob], holders: Holders, unlocked: Holders
+    def _insert_or_deduplicate(
+        self,
+        batch: list[PreparedJob],
+        holders: JobsByDedupKey,
+        unlocked: JobsByDedupKey,
     ) -> list[JobAndOutcome]:
-        """Insert the jobs whose dedup ids are free, and apply the duplicates to the
-        existing jobs.
-        """
+        """Insert the jobs whose dedup ids are free, and merge duplicates into the existing jobs."""
         # The first dispatch with a free dedup id inserts a job. Later dispatches with
         # that id are duplicates of it.
         new: dict[int, PreparedJob] = {}
         taken = set(holders)
         for index, prepared in enumerate(batch):
-            if (key := prepared.key) not in taken:
+            if (key := prepared.dedup_key) not in taken:
                 new[index] = prepared
                 if key is not None:
                     taken.add(key)
-        jobs = self._insert(list(new.values())) if new else []
+        jobs = self._insert_new_jobs(list(new.values())) if new else []
         added = dict(zip(new, jobs, strict=True))
 
         results: list[JobAndOutcome] = []
         skipped_locked: Counter[Job] = Counter()
         skipped_unlocked: Counter[Job] = Counter()
         for index, prepared in enumerate(batch):
-            key = prepared.key
+            key = prepared.dedup_key
             if key is None or index in added:
                 results.append((added[index], DispatchOutcome.ADDED))
                 if key is not None:
                     holders[key] = added[index]
                 continue
             holder = holders[key]
-            action = duplicates.action_for(prepared, holder)
+            action = duplicates.get_duplicate_action(prepared, holder)
             results.append((holder, action.outcome))
             if not action.columns:
                 (skipped_unlocked if key in unlocked else skipped_locked)[holder] += 1
             elif key in unlocked:
-                duplicates.extend_window_on_commit(self.rows, holder)
+                duplicates.extend_dedup_window_on_commit(self.rows, holder)
             else:
-                duplicates.update_locked_holder(self.rows, holder, prepared, action)
-        duplicates.count_skipped_on_locked(self.rows, skipped_locked)
-        duplicates.count_skipped_on_commit(self.rows, skipped_unlocked)
+                duplicates.apply_duplicate_to_locked_job(
+                    self.rows, holder, prepared, action
+                )
+        duplicates.record_skipped_duplicates_now(self.rows, skipped_locked)
+        duplicates.record_skipped_duplicates_on_commit(self.rows, skipped_unlocked)
         return results
 
-    def _insert(self, batch: list[PreparedJob]) -> list[Job]:
-        if not self.is_single_row:
-            return insert_with_related(self.rows, batch)
-        if not (self.in_caller_transaction or self.has_begun):
-            return [insert(self.rows, batch[0], _seconds_left(self.deadline))]
+    def _insert_new_jobs(self, batch: list[PreparedJob]) -> list[Job]:
+        if not self.is_single_job_insert:
+            return insert_jobs_with_related_rows(self.rows, batch)
+        if not (self.in_caller_transaction or self.is_transaction_open):
+            return [insert(self.rows, batch[0], _seconds_left(self.retry_deadline))]
         # The savepoint keeps the caller's transaction usable if a concurrent dispatch
         # takes the dedup id first.
-        self._begin()
+        self._open_transaction()
         return [insert(self.rows, batch[0])]
 
 
-def _may_cancel_a_holder(batch: list[PreparedJob], found_holders: Holders) -> bool:
-    """Return whether a dispatch in the batch may cancel the job that another one duplicates.
+def _may_cancel_duplicated_job(
+    batch: list[PreparedJob], found_holders: JobsByDedupKey
+) -> bool:
+    """Return whether one dispatch in the batch may cancel a job that another one duplicates.
 
-    A dispatch can supersede that job, or give it an expiry in the past. The order then
-    matters, so such a batch is processed one dispatch at a time.
+    A dispatch can cancel a job by superseding it or by giving it an expiry in the past.
+    The order of dispatches then matters, so the batch is processed one dispatch at a
+    time.
     """
     if len(batch) == 1:
         return False
-    # Map each concurrency key to the dedup keys of the dispatches that supersede its
-    # jobs. None represents a dispatch without a dedup id.
+    # For each concurrency key, collect the dedup keys of the dispatches that cancel
+    # older jobs with that key (`supersedes=True`). None represents a dispatch without a
+    # dedup id.
     superseding = defaultdict(set)
     for prepared in batch:
         if prepared.supersedes:
-            superseding[prepared.values["concurrency_key"]].add(prepared.key)
-    for key, dispatches in duplicates.group_by_key(batch).items():
+            superseding[prepared.values["concurrency_key"]].add(prepared.dedup_key)
+    for key, dispatches in duplicates.group_by_dedup_key(batch).items():
         holder, is_repeated = found_holders.get(key), len(dispatches) > 1
         if is_repeated and any(isinstance(job.expires, datetime) for job in dispatches):
             return True
@@ -253,24 +273,25 @@ def _may_cancel_a_holder(batch: list[PreparedJob], found_holders: Holders) -> bo
             concurrency_keys.add(holder.concurrency_key)
         elif not is_repeated:
             continue
-        # Duplicates of the holder insert no job and supersede nothing, so only
-        # dispatches with a different dedup id count.
+        # A duplicate dispatch inserts no job and so supersedes nothing. Only dispatches
+        # with a different dedup id can cancel the existing job.
         for name in concurrency_keys:
             if any(other != key for other in superseding.get(name, ())):
                 return True
     return False
 
 
-def _get_predecessor_keys(batch: list[PreparedJob]) -> set[DedupKey | None]:
+def _get_predecessor_dedup_keys(batch: list[PreparedJob]) -> set[DedupKey | None]:
     """Return the dedup keys of the jobs that other jobs in the batch depend on.
 
-    The holders of these keys must be locked, so that they aren't deleted concurrently.
+    Existing jobs with these keys must be locked, so that they aren't deleted
+    concurrently.
     """
     return {
-        batch[predecessor.position].key
+        batch[predecessor.position].dedup_key
         for prepared in batch
-        if prepared.follows
-        for predecessor in prepared.follows.predecessors
+        if prepared.dependencies
+        for predecessor in prepared.dependencies.predecessors
         if isinstance(predecessor, BatchIndex)
     }
 
@@ -287,14 +308,15 @@ def dispatch_with_dedup(
     is_single_row: bool,
     timeout: float,
 ) -> list[JobAndOutcome]:
-    """Retry the dispatch until an attempt succeeds, and return its results.
+    """Dispatch jobs that have dedup ids, retrying after races. Return (job, outcome) for each.
 
-    An attempt is rolled back if its INSERT loses a race, it is a deadlock victim, or a
-    holder changes before it is locked. The next attempt then finds the winner.
+    An attempt is rolled back if a concurrent INSERT takes a dedup id first, if it
+    deadlocks, or if the job holding a dedup id changes before it is locked. The next
+    attempt then finds the job that has the id.
 
     Raise DispatchConflict after `timeout` seconds, or if the caller's transaction can't
-    see the holder at all. Errors that concern that transaction, and violations of any
-    constraint other than the dedup constraint, are raised unchanged.
+    see that job at all. Errors that concern the caller's transaction, and violations of
+    other constraints, are raised unchanged.
     """
     connection = connections[rows.db]
     deadline = clock.now() + timeout
@@ -302,7 +324,7 @@ def dispatch_with_dedup(
     lost_insert = None
 
     def run_attempt() -> list[JobAndOutcome] | None:
-        return DedupAttempt(
+        return DedupDispatchAttempt(
             rows,
             batch,
             is_single_row=is_single_row,
@@ -367,7 +389,7 @@ def _needs_locking_read(
 
 
 def _build_conflict_error(batch: list[PreparedJob], reason: str) -> DispatchConflict:
-    (queue, dedup_id), *others = duplicates.group_by_key(batch)
+    (queue, dedup_id), *others = duplicates.group_by_dedup_key(batch)
     if others:
         reason += f" (that id, or one of the {len(others)} others in its batch)"
     return DispatchConflict(dedup_id, queue, reason)

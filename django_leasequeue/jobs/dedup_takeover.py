@@ -22,31 +22,31 @@ if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
 
-class TakeoverStatus(Enum):
+class DedupAcquireStatus(Enum):
     """The outcome of an attempt to acquire a dedup id for a job."""
 
-    DONE = "it has the id, and was changed"
-    CONFLICT = "another job holds the id"
-    BUSY = "another transaction is changing the job that has the id"
-    INELIGIBLE = "it is locked, gone or in another status"
+    ACQUIRED = "it has the id, and was changed"
+    HELD_BY_OTHER_JOB = "another job holds the id"
+    ROW_LOCKED = "another transaction is changing the job that has the id"
+    JOB_UNAVAILABLE = "it is locked, gone or in another status"
 
 
-# The status, and for a conflict the id of the job that holds the dedup id. That id is
-# None if the caller's transaction can't see the job.
-TakeoverResult = tuple[TakeoverStatus, int | None]
+# A (status, job id) pair. After a conflict, the id is that of the job holding the dedup
+# id, or None if the caller's transaction can't see that job.
+DedupAcquireResult = tuple[DedupAcquireStatus, int | None]
 
 
 def retry_on_dedup_race(
-    rows: QuerySet[Job], change: Callable[..., TakeoverResult], *arguments: Any
-) -> TakeoverResult:
+    rows: QuerySet[Job], change: Callable[..., DedupAcquireResult], *arguments: Any
+) -> DedupAcquireResult:
     """Call `change(rows, *arguments)` in a transaction, retrying if it loses a race for a dedup id.
 
     `change` must lock its job, call acquire_dedup_id(), and update the job if that
     succeeds. Return the result of `change`.
     """
     connection = connections[rows.db]
-    # RETRY_SECONDS also limits the wait for a transaction that has taken the dedup id
-    # and doesn't commit.
+    # Stop retrying after RETRY_SECONDS. The same limit applies to waiting for another
+    # transaction that has taken the dedup id but doesn't commit.
     deadline = clock.now() + RETRY_SECONDS
     while True:
         try:
@@ -57,18 +57,18 @@ def retry_on_dedup_race(
             # A concurrent transaction took the dedup id first. The next attempt finds
             # its job, unless this transaction reads from a snapshot.
             if not db.reads_see_latest_commits(connection):
-                return TakeoverStatus.CONFLICT, None
+                return DedupAcquireStatus.HELD_BY_OTHER_JOB, None
             if clock.now() > deadline:
                 raise
         except Error as error:
             if not db.is_lock_timeout(error, connection):
                 raise
-            return TakeoverStatus.BUSY, None
+            return DedupAcquireStatus.ROW_LOCKED, None
 
 
 def _call_in_transaction(
-    rows: QuerySet[Job], change: Callable[..., TakeoverResult], *arguments: Any
-) -> TakeoverResult:
+    rows: QuerySet[Job], change: Callable[..., DedupAcquireResult], *arguments: Any
+) -> DedupAcquireResult:
     with (
         db.write_transaction(rows),
         db.atomic_with_lock_timeout(rows.db, RETRY_SECONDS),
@@ -76,25 +76,28 @@ def _call_in_transaction(
         return change(rows, *arguments)
 
 
-def acquire_dedup_id(rows: QuerySet[Job], queue: str, dedup_id: str) -> TakeoverResult:
+def acquire_dedup_id(
+    rows: QuerySet[Job], queue: str, dedup_id: str
+) -> DedupAcquireResult:
     """Make the dedup id available to the caller, unless another job still holds it.
 
-    If a job has the id but its hold has ended, the id is removed from that job.
+    If another job's row has the id but no longer reserves it, the id is cleared from
+    that row.
     """
-    holder = db.find_holder(rows, queue, dedup_id)
+    holder = db.find_job_by_dedup_id(rows, queue, dedup_id)
     if holder is None:
-        return TakeoverStatus.DONE, None
+        return DedupAcquireStatus.ACQUIRED, None
     connection = connections[rows.db]
     # Don't lock a job that certainly still holds the id, because it may be running.
     if not (dedup.holds_dedup_id(holder) and db.reads_see_latest_commits(connection)):
-        holder_row = db.with_ids(rows, [holder.pk], queue=queue, dedup_id=dedup_id)
-        locked = db.lock_available(dedup.annotate_dedup_state(holder_row))
-        if locked and deferred.apply_now(rows, [holder.pk]):
-            locked = db.lock_available(dedup.annotate_dedup_state(holder_row))
+        holder_row = db.filter_by_ids(rows, [holder.pk], queue=queue, dedup_id=dedup_id)
+        locked = db.lock_available_rows(dedup.annotate_dedup_state(holder_row))
+        if locked and deferred.apply_deferred_writes(rows, [holder.pk]):
+            locked = db.lock_available_rows(dedup.annotate_dedup_state(holder_row))
         if not locked:
-            return TakeoverStatus.BUSY, None
+            return DedupAcquireStatus.ROW_LOCKED, None
         holder = locked[0]
     if dedup.holds_dedup_id(holder):
-        return TakeoverStatus.CONFLICT, holder.pk
+        return DedupAcquireStatus.HELD_BY_OTHER_JOB, holder.pk
     release_dedup_ids(rows, [holder])
-    return TakeoverStatus.DONE, None
+    return DedupAcquireStatus.ACQUIRED, None

@@ -22,15 +22,15 @@ from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.dedup_pass import JobAndOutcome, dispatch_with_dedup
 from django_leasequeue.jobs.insert import (
     insert,
+    insert_jobs_with_related_rows,
     insert_series,
-    insert_with_related,
 )
 from django_leasequeue.loggers import PackageLogger
 from django_leasequeue.private_api.framework import has_receivers
 from django_leasequeue.signals import job_dispatched
 from django_leasequeue.states import Blocked
 from django_leasequeue.tasks.job_spec import PreparedJob
-from django_leasequeue.tasks.series import Series
+from django_leasequeue.tasks.series import JobSeries
 from django_leasequeue.workflows import dependencies
 
 if TYPE_CHECKING:
@@ -51,9 +51,13 @@ def dispatch(rows: QuerySet[Job], prepared: PreparedJob) -> JobAndOutcome:
     other than the dedup constraint is violated, for example when the id sequence is
     behind after a restore.
     """
-    store = partial(_store, rows, [prepared], is_single_row=prepared.is_single_insert)
+    store = partial(
+        _store_jobs, rows, [prepared], is_single_row=prepared.needs_only_insert
+    )
     [result] = (
-        _store_and_announce(rows, [prepared], store) if _is_observed() else store()
+        _store_jobs_and_notify(rows, [prepared], store)
+        if _has_dispatch_listeners()
+        else store()
     )
     return result
 
@@ -66,20 +70,27 @@ def dispatch_many(rows: QuerySet[Job], batch: list[PreparedJob]) -> list[JobAndO
     """
     if not batch:
         return []
-    store = partial(_store, rows, batch, is_single_row=False)
-    return _store_and_announce(rows, batch, store) if _is_observed() else store()
+    store = partial(_store_jobs, rows, batch, is_single_row=False)
+    return (
+        _store_jobs_and_notify(rows, batch, store)
+        if _has_dispatch_listeners()
+        else store()
+    )
 
 
-def can_dispatch_as_series(series: Series) -> bool:
-    """Return whether dispatch_series() can store the series: several jobs that need
-    only an INSERT.
+def can_dispatch_as_series(series: JobSeries) -> bool:
+    """Return whether the fast bulk insert in dispatch_series() can store these jobs.
+
+    It can if there are several jobs and they need nothing more than an INSERT.
     """
     first = series.first
-    needs_more = first.dedup or first.sqlite_error or not first.is_single_insert
-    return len(series.args) > 1 and not (needs_more or _is_observed())
+    needs_more = (
+        first.dedup or first.sqlite_timeout_error or not first.needs_only_insert
+    )
+    return len(series.args) > 1 and not (needs_more or _has_dispatch_listeners())
 
 
-def dispatch_series(rows: QuerySet[Job], series: Series) -> list[Job]:
+def dispatch_series(rows: QuerySet[Job], series: JobSeries) -> list[Job]:
     """Store jobs that differ only in their arguments, and return them.
 
     This is a faster equivalent of dispatch_many() that builds the INSERT column by
@@ -90,7 +101,7 @@ def dispatch_series(rows: QuerySet[Job], series: Series) -> list[Job]:
     )
 
 
-def _store(
+def _store_jobs(
     rows: QuerySet[Job], batch: list[PreparedJob], *, is_single_row: bool
 ) -> list[JobAndOutcome]:
     """Store the jobs, retrying after transient errors and lost races.
@@ -99,8 +110,8 @@ def _store(
     not need a transaction.
     """
     for prepared in batch:
-        if prepared.sqlite_error and not db.has_row_locks(rows):
-            raise ValueError(prepared.sqlite_error)
+        if prepared.sqlite_timeout_error and not db.has_row_locks(rows):
+            raise ValueError(prepared.sqlite_timeout_error)
     if expiring := [prepared for prepared in batch if prepared.expires is not None]:
         expiry.check_due_before_expiry(rows.db, expiring)
     if any(prepared.dedup is not None for prepared in batch):
@@ -115,24 +126,24 @@ def _store(
         ]
     else:
         jobs = db.retry_transient(
-            rows.db, DISPATCH_TIMEOUT_SECONDS, _insert_all, rows, batch
+            rows.db, DISPATCH_TIMEOUT_SECONDS, _insert_jobs_atomically, rows, batch
         )
     return [(job, DispatchOutcome.ADDED) for job in jobs]
 
 
-def _insert_all(rows: QuerySet[Job], batch: list[PreparedJob]) -> list[Job]:
+def _insert_jobs_atomically(rows: QuerySet[Job], batch: list[PreparedJob]) -> list[Job]:
     with db.write_transaction(rows):
-        jobs = insert_with_related(rows, batch)
-        if any(prepared.follows for prepared in batch):
-            dependencies.store(rows, batch, jobs, range(len(jobs)))
+        jobs = insert_jobs_with_related_rows(rows, batch)
+        if any(prepared.dependencies for prepared in batch):
+            dependencies.store_dependencies(rows, batch, jobs, range(len(jobs)))
     return jobs
 
 
 # Tracing, signals and logging
 
 
-def _is_observed() -> bool:
-    """Return whether tracing, a signal receiver or debug logging observes dispatches."""
+def _has_dispatch_listeners() -> bool:
+    """Return whether dispatches must be reported to tracing, a signal receiver or the debug log."""
     return bool(
         conf.tracing
         or has_receivers(job_dispatched)
@@ -140,19 +151,19 @@ def _is_observed() -> bool:
     )
 
 
-def _store_and_announce(
+def _store_jobs_and_notify(
     rows: QuerySet[Job],
     batch: list[PreparedJob],
     store: Callable[[], list[JobAndOutcome]],
 ) -> list[JobAndOutcome]:
     """Call `store()` in a tracing span, then log and signal the new jobs after the commit."""
-    results = conf.tracer.dispatch(batch, store) if conf.tracing else store()
+    results = conf.tracer.trace_dispatch(batch, store) if conf.tracing else store()
     by_origin: dict[str | None, list[Job]] = {}
     for prepared, (job, outcome) in zip(batch, results, strict=True):
         if outcome is DispatchOutcome.ADDED:
             by_origin.setdefault(prepared.dispatched_by, []).append(job)
 
-    def announce() -> None:
+    def log_and_send_signal() -> None:
         for origin, jobs in by_origin.items():
             for job in jobs:
                 extra = {"job_id": job.pk, "task": job.task, "queue": job.queue}
@@ -164,8 +175,8 @@ def _store_and_announce(
                 rows.model, jobs=jobs, dispatched_by=origin, using=rows.db
             )
 
-    if by_origin and not db.on_commit(announce, using=rows.db):
-        announce()
+    if by_origin and not db.on_commit(log_and_send_signal, using=rows.db):
+        log_and_send_signal()
     return results
 
 
@@ -174,7 +185,7 @@ def _store_and_announce(
 #: A function that runs a job immediately, given its id and database alias. It returns
 #: the job's resulting status, or None if the job wasn't run. The app config sets it,
 #: because this layer must not import the worker.
-immediate_runner: Callable[[int, str], str | None] | None = None
+immediate_job_runner: Callable[[int, str], str | None] | None = None
 
 
 def run_if_immediate(jobs: Iterable[Job], using: str) -> None:
@@ -196,9 +207,13 @@ def _run_immediately(jobs: list[Job], using: str) -> None:
     remaining = deque(jobs)
     while remaining:
         job = remaining.popleft()
-        status = None if immediate_runner is None else immediate_runner(job.pk, using)
-        # The job wasn't run. Refresh it only if it waited for other jobs, because it
-        # may have been run or cancelled when they finished.
+        status = (
+            None
+            if immediate_job_runner is None
+            else immediate_job_runner(job.pk, using)
+        )
+        # This call didn't run the job. A job that depends on other jobs still needs a
+        # refresh, because it may have been run or cancelled when they finished.
         if status is None and job.blocked != Blocked.AWAITS_JOBS:
             continue
         try:
@@ -208,9 +223,9 @@ def _run_immediately(jobs: list[Job], using: str) -> None:
             job.status = status or job.status
         if status is not None:
             rows: QuerySet[Job] = QuerySet(type(job), using=using)
-            ids = dependencies.get_follower_ids(rows, job.pk, job.group)
+            ids = dependencies.get_dependent_job_ids(rows, job.pk, job.group)
             remaining += (
-                db.with_ids(rows, ids)
+                db.filter_by_ids(rows, ids)
                 .exclude(blocked=Blocked.AWAITS_JOBS)
                 .order_by("pk")
             )

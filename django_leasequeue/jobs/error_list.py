@@ -18,9 +18,9 @@ def append_error(
 ) -> list[ErrorEntry]:
     """Return `errors` with `entry` appended, keeping only the newest `max_errors` entries.
 
-    An entry from as_repeatable() replaces an immediately preceding entry of the same
-    exception class and round, and their "times" are added. Repeats are thus counted
-    however small `max_errors` is.
+    An entry with a "times" counter is merged with the previous entry if that has the
+    same exception class and round. Repeats are thus counted however small `max_errors`
+    is.
     """
     # Store the new error even if the column was edited manually and is no longer a list.
     earlier = list(errors) if isinstance(errors, list) else []
@@ -29,17 +29,17 @@ def append_error(
     return [*earlier, entry][-max_errors:] if max_errors else []
 
 
-def as_repeatable(entry: ErrorEntry, round: int) -> ErrorEntry:
-    """Return a copy of the entry that is merged with consecutive repeats in the same round.
+def with_repeat_counter(entry: ErrorEntry, round: int) -> ErrorEntry:
+    """Return a copy of the error entry with a "times" counter, so that repeats can be merged.
 
     This is for errors that don't use up an attempt, and so need a separate limit: see
-    count_consecutive().
+    count_consecutive_errors().
     """
     return {**entry, "round": round, "times": 1}
 
 
-def count_consecutive(errors: object, entry: ErrorEntry) -> int:
-    """Return how many times in a row the repeatable error `entry` has most recently occurred."""
+def count_consecutive_errors(errors: object, entry: ErrorEntry) -> int:
+    """Return how many times in a row the error in `entry` occurred at the end of `errors`."""
     last = errors[-1] if isinstance(errors, list) and errors else {}
     return last["times"] if _is_same_error(last, entry) else 0
 
@@ -53,7 +53,7 @@ def _is_same_error(last: object, entry: ErrorEntry) -> bool:
     )
 
 
-def worker_lost_entry(
+def build_worker_lost_entry(
     how: str,
     *,
     attempt: int,

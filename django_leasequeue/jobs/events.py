@@ -1,7 +1,8 @@
 """Write and read a job's `events` column, which records cancels, manual retries and the like.
 
-The column holds one JSON object per line, the newest last, so an UPDATE can append an event
-without reading the column. An ordinary claim, renewal or settle adds no event.
+The column holds one JSON object per line, the newest last, so an UPDATE can append an
+event without reading the column. An ordinary claim, lease renewal or outcome adds no
+event.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from django.db.models import (
 from django.db.models.functions import Coalesce, Concat, Right
 
 from django_leasequeue import origins
-from django_leasequeue.db.expressions import text_by_pk
+from django_leasequeue.db.expressions import build_per_row_text_expression
 from django_leasequeue.jobs.columns import JobColumns
 from django_leasequeue.states import Status
 
@@ -44,19 +45,19 @@ UNBLOCKED = "unblocked"
 # The task succeeded, but its return value was dropped. The event records the `round`
 # and the `reason`.
 RESULT_NOT_STORED = "result_not_stored"
-# The job was edited. The event's `was` holds the previous values by column.
+# The job was edited. The event's "was" key maps each changed column to its previous value.
 CHANGED = "changed"
 # The job was released from its worker before it finished. The constants below are the
 # possible reasons.
 RELEASED = "released"
-WORKER_STOPS = "worker_stops"
-NEIGHBOUR_TIMEOUT = "neighbour_timeout"
+WORKER_SHUTDOWN = "worker_stops"
+OTHER_JOB_TIMED_OUT = "neighbour_timeout"
 WORKER_STALLED = "worker_stalled"
 LEASE_LOST = "lease_lost"
-MANUAL = "by_hand"
+RELEASED_MANUALLY = "by_hand"
 
 
-def event_update(kind: str, at: datetime, **details: Any) -> JobColumns:
+def build_event_update(kind: str, at: datetime, **details: Any) -> JobColumns:
     """Return the update() keyword that appends an event to the `events` column.
 
     `at` is an aware datetime. `details` are short JSON-serializable values; None values
@@ -68,19 +69,23 @@ def event_update(kind: str, at: datetime, **details: Any) -> JobColumns:
 def append_event(
     before: Expression | None, kind: str, at: datetime, /, **details: Any
 ) -> JobColumns:
-    """Like event_update(), for an UPDATE that may already set the `events` column to `before`."""
-    line = Value(_event_line(kind, at, details), output_field=TextField())
-    return _append_line(line, before)
+    """Return the update() keyword that appends an event to the expression `before`.
+
+    `before` is a value that the same UPDATE already assigns to `events`, or None to
+    append to the stored value.
+    """
+    line = Value(_format_event_line(kind, at, details), output_field=TextField())
+    return _append_event_line(line, before)
 
 
-def _event_line(kind: str, at: datetime, details: dict[str, Any]) -> str:
+def _format_event_line(kind: str, at: datetime, details: dict[str, Any]) -> str:
     present = {name: value for name, value in details.items() if value is not None}
     return _to_json_line(
         {"kind": kind, "at": at.astimezone(UTC).isoformat(), **present}
     )
 
 
-def _append_line(
+def _append_event_line(
     line: Expression | None, before: Expression | None = None
 ) -> JobColumns:
     if before is None:
@@ -96,24 +101,25 @@ def _to_json_line(entry: dict[str, Any]) -> str:
     return json.dumps(entry, separators=(",", ":")) + "\n"
 
 
-def user_event_update(kind: str, at: datetime, **details: Any) -> JobColumns:
-    """Like event_update(), but also record who triggered the current action, if known."""
-    return event_update(kind, at, by=origins.current_origin(), **details)
+def build_user_event_update(kind: str, at: datetime, **details: Any) -> JobColumns:
+    """Return the update() keyword that appends an event, recording who triggered it if known."""
+    return build_event_update(kind, at, by=origins.get_dispatch_origin(), **details)
 
 
-def user_event_update_per_job(
+def build_user_event_update_per_job(
     kind: str, at: datetime, details: dict[int, dict[str, Any]]
 ) -> JobColumns:
-    """Like user_event_update(), but with different details for each job id.
+    """Return the update() keyword that appends an event with different details for each job id.
 
-    The UPDATE must not match any job that is missing from `details`.
+    The event records who triggered it. The UPDATE must not match any job that is
+    missing from `details`.
     """
-    by = origins.current_origin()
+    by = origins.get_dispatch_origin()
     lines: dict[int, str | None] = {
-        pk: _event_line(kind, at, {"by": by, **job_details})
+        pk: _format_event_line(kind, at, {"by": by, **job_details})
         for pk, job_details in details.items()
     }
-    return _append_line(text_by_pk(lines))
+    return _append_event_line(build_per_row_text_expression(lines))
 
 
 def parse_events(text: str | None) -> list[dict[str, Any]]:
@@ -141,7 +147,7 @@ def get_self_cancel_reason(events: str | None) -> str | None:
     return reason if isinstance(reason, str) else None
 
 
-def why_result_not_stored(events: str | None, round: int) -> str:
+def get_result_not_stored_reason(events: str | None, round: int) -> str:
     """Return why the result of this round wasn't stored, or "" if no event records that."""
     for entry in parse_events(events):
         if entry["kind"] == RESULT_NOT_STORED and entry.get("round") == round:
@@ -162,12 +168,11 @@ def ended_by_expiry(events: str | None) -> bool:
 
 
 def get_predecessor_failure(events: str | None) -> dict[str, Any] | None:
-    """Return the details of the predecessor failure that cancelled a dependent job, or None.
+    """Return why a job was cancelled because of a job it depends on, or None if it wasn't.
 
-    "job" and "status" describe the job that didn't succeed. "predecessor" is the job
-    that this one directly depended on: either that same job, or one later in the chain.
-    If a member of an awaited group was deleted, "group" names the group and "job" is
-    None.
+    "job" and "status" describe the job that didn't succeed. "predecessor" is the direct
+    dependency, which may be that same job or one later in the chain. If a member of an
+    awaited group was deleted, "group" names the group and "job" is None.
     """
     last = (parse_events(events) or [{}])[-1]
     if last.get("kind") != CANCELLED or not last.keys() & {"predecessor", "group"}:

@@ -23,9 +23,9 @@ from django.db.models.functions import Least
 
 from django_leasequeue import clock, db
 from django_leasequeue.concurrency import slots
-from django_leasequeue.fields import NOW, UTCDateTimeField
+from django_leasequeue.fields import DATABASE_NOW, UTCDateTimeField
 from django_leasequeue.jobs import action_log, events, row_updates
-from django_leasequeue.jobs.batching import RETRY_SECONDS, batches
+from django_leasequeue.jobs.batching import RETRY_SECONDS, sorted_id_batches
 from django_leasequeue.states import Status
 from django_leasequeue.tasks.job_spec import PreparedJob
 
@@ -37,13 +37,13 @@ if TYPE_CHECKING:
 BATCH_SIZE = 500
 # Seconds after which a worker stops cancelling expired jobs and returns to claiming.
 _MAX_SWEEP_SECONDS = 0.5
-# The delay before rechecking an expired job that is locked, or that its worker may
-# still release unstarted.
-_RECHECK_DELAY = timedelta(seconds=1)
-# The maximum delay before a check, so that the Expiry rows of jobs that have already
-# run don't accumulate.
-_MAX_CHECK_DELAY = timedelta(days=1)
-_EXPIRED_FILTER = {
+# How long to wait before checking an expired job again if it couldn't be cancelled,
+# because its row was locked or a worker had claimed it.
+_EXPIRY_RECHECK_DELAY = timedelta(seconds=1)
+# The maximum delay until a job's expiry is checked. Checking also deletes the Expiry
+# rows of jobs that have already run, so the cap keeps those rows from accumulating.
+_MAX_EXPIRY_CHECK_DELAY = timedelta(days=1)
+_EXPIRED_JOB_FILTER = {
     "status": Status.PENDING,
     "started_at__isnull": True,
     "expires_at__lte": db.DatabaseNow(),
@@ -75,7 +75,7 @@ def check_due_before_expiry(using: str, batch: list[PreparedJob]) -> None:
                 )
 
 
-def check_holder_due_before_expiry(
+def check_replaced_job_due_before_expiry(
     using: str, holder: Job, prepared: PreparedJob
 ) -> None:
     """Raise ValueError if replacing a delayed job's arguments would make it expire
@@ -99,10 +99,10 @@ def check_holder_due_before_expiry(
 
 def get_expiry_checks(rows: QuerySet[Job]) -> QuerySet[Expiry]:
     """Return a queryset of all Expiry rows in the same database as `rows`."""
-    return QuerySet(db.get_sibling_model(rows.model, "Expiry"), using=rows.db)
+    return QuerySet(db.get_model_from_same_app(rows.model, "Expiry"), using=rows.db)
 
 
-def due_checks(rows: QuerySet[Job]) -> QuerySet[Expiry]:
+def get_due_expiry_checks(rows: QuerySet[Job]) -> QuerySet[Expiry]:
     """Return the Expiry rows that are due to be checked, oldest first."""
     return (
         get_expiry_checks(rows)
@@ -111,14 +111,17 @@ def due_checks(rows: QuerySet[Job]) -> QuerySet[Expiry]:
     )
 
 
-def schedule_checks(
+def schedule_expiry_checks(
     rows: QuerySet[Job], times: dict[int, datetime | timedelta]
 ) -> None:
     """Schedule an expiry check for each job id in `times`. A timedelta is relative to now."""
     checks = get_expiry_checks(rows)
     features = connections[rows.db].features
     checks.bulk_create(
-        [checks.model(pk, _check_time_expression(times[pk])) for pk in sorted(times)],
+        [
+            checks.model(pk, _next_check_time_expression(times[pk]))
+            for pk in sorted(times)
+        ],
         batch_size=BATCH_SIZE // 2,
         update_conflicts=True,
         update_fields=["check_at"],
@@ -126,12 +129,12 @@ def schedule_checks(
     )
 
 
-def _check_time_expression(when: datetime | timedelta) -> Expression:
+def _next_check_time_expression(when: datetime | timedelta) -> Expression:
     if isinstance(when, timedelta):
-        return db.DatabaseNow(min(when, _MAX_CHECK_DELAY))
+        return db.DatabaseNow(min(when, _MAX_EXPIRY_CHECK_DELAY))
     field = UTCDateTimeField()
     return Least(
-        Value(when, field), db.DatabaseNow(_MAX_CHECK_DELAY), output_field=field
+        Value(when, field), db.DatabaseNow(_MAX_EXPIRY_CHECK_DELAY), output_field=field
     )
 
 
@@ -140,89 +143,105 @@ def seconds_until_next_check(rows: QuerySet[Job]) -> float | None:
     first = (
         get_expiry_checks(rows)
         .order_by("check_at")
-        .values_list("check_at", NOW)
+        .values_list("check_at", DATABASE_NOW)
         .first()
     )
     return None if first is None else (first[0] - first[1]).total_seconds()
 
 
 def sweep_expired_jobs(rows: QuerySet[Job]) -> bool:
-    """Process due expiry checks for up to half a second. Return whether more may be due."""
+    """Cancel expired jobs for up to half a second. Return True if time ran out before the end."""
     deadline = clock.now() + _MAX_SWEEP_SECONDS
-    while _process_due_checks(rows) == BATCH_SIZE:
+    while _process_due_expiry_checks(rows) == BATCH_SIZE:
         if clock.now() >= deadline:
             return True
     return False
 
 
-def _process_due_checks(rows: QuerySet[Job]) -> int:
+def _process_due_expiry_checks(rows: QuerySet[Job]) -> int:
     """Process one batch of due expiry checks in a transaction, and return their number."""
     checks = get_expiry_checks(rows)
     # Find the rows without a lock, then lock them by primary key, as a dispatch does,
     # to avoid deadlocks.
-    due_ids = list(due_checks(rows).values_list("pk", flat=True)[:BATCH_SIZE])
+    due_ids = list(
+        get_due_expiry_checks(rows).values_list("pk", flat=True)[:BATCH_SIZE]
+    )
     with db.write_transaction(rows):
-        due = db.with_ids(checks, due_ids).order_by("pk")
-        ids = db.lock_available(due.values_list("pk", flat=True))
+        due = db.filter_by_ids(checks, due_ids).order_by("pk")
+        ids = db.lock_available_rows(due.values_list("pk", flat=True))
         if not ids:
             return 0
-        _cancel_unlocked(rows, ids)
-        next_checks = _next_check_delays(rows, ids)
-        schedule_checks(rows, next_checks)
+        _cancel_expired_skipping_locked(rows, ids)
+        next_checks = _get_next_check_delays(rows, ids)
+        schedule_expiry_checks(rows, next_checks)
         if obsolete := set(ids) - next_checks.keys():
-            db.delete_rows(db.with_ids(checks, obsolete))
+            db.delete_rows(db.filter_by_ids(checks, obsolete))
     return len(ids)
 
 
-def _next_check_delays(
+def _get_next_check_delays(
     rows: QuerySet[Job], ids: list[int]
 ) -> dict[int, datetime | timedelta]:
     """Return the delay until the next expiry check for each job in `ids` that can still expire."""
     never_started = Q(status=Status.PENDING, started_at__isnull=True)
     in_first_claim = Q(status=Status.RUNNING, started_at=F("last_attempted_at"))
-    jobs = db.with_ids(rows, ids, expires_at__isnull=False).order_by()
-    jobs = jobs.filter(db.without_index(never_started | in_first_claim, using=rows.db))
-    times = jobs.values_list("pk", "expires_at", NOW)
-    return {pk: at - now if at > now else _RECHECK_DELAY for pk, at, now in times}
+    jobs = db.filter_by_ids(rows, ids, expires_at__isnull=False).order_by()
+    jobs = jobs.filter(
+        db.prevent_index_use(never_started | in_first_claim, using=rows.db)
+    )
+    times = jobs.values_list("pk", "expires_at", DATABASE_NOW)
+    return {
+        pk: at - now if at > now else _EXPIRY_RECHECK_DELAY for pk, at, now in times
+    }
 
 
 def cancel_expired(rows: QuerySet[Job], ids: Iterable[int]) -> None:
     """Cancel the expired jobs in `ids`, in batches. Write nothing if none has expired."""
-    for batch in batches(ids):
-        expired = db.with_ids(rows, batch, **_EXPIRED_FILTER)
+    for batch in sorted_id_batches(ids):
+        expired = db.filter_by_ids(rows, batch, **_EXPIRED_JOB_FILTER)
         if db.retry_transient(rows.db, RETRY_SECONDS, expired.exists):
-            db.retry_transient(rows.db, RETRY_SECONDS, _cancel_unlocked, rows, batch)
+            db.retry_transient(
+                rows.db, RETRY_SECONDS, _cancel_expired_skipping_locked, rows, batch
+            )
 
 
-def _cancel_unlocked(rows: QuerySet[Job], ids: Iterable[int]) -> None:
+def _cancel_expired_skipping_locked(rows: QuerySet[Job], ids: Iterable[int]) -> None:
     """Cancel the expired jobs in `ids`, skipping rows that another transaction has locked."""
-    expired = db.with_ids(rows, ids, **_EXPIRED_FILTER).order_by("pk")
-    parts = db.change_with_row_fallback(expired, partial(_cancel, rows))
+    expired = db.filter_by_ids(rows, ids, **_EXPIRED_JOB_FILTER).order_by("pk")
+    parts = db.update_in_bulk_or_one_by_one(
+        expired, partial(_lock_and_cancel_jobs, rows)
+    )
     # Other jobs with the same concurrency key may be blocked behind the expired ones,
     # so wake them.
-    slots.wake_waiting_on_commit(rows, sum(parts, Counter()))
+    slots.wake_waiting_jobs_on_commit(rows, sum(parts, Counter()))
 
 
-def _cancel(rows: QuerySet[Job], expired: QuerySet[Job]) -> Counter[str]:
-    locked = db.lock_available(expired.values_list("pk", "concurrency_key", NOW))
+def _lock_and_cancel_jobs(rows: QuerySet[Job], expired: QuerySet[Job]) -> Counter[str]:
+    locked = db.lock_available_rows(
+        expired.values_list("pk", "concurrency_key", DATABASE_NOW)
+    )
     if locked:
-        columns = row_updates.cancelled_columns() | events.event_update(
+        columns = row_updates.build_cancelled_columns() | events.build_event_update(
             events.EXPIRED, locked[0][-1]
         )
         ids = [pk for pk, *_ in locked]
-        db.with_ids(rows, ids, status=Status.PENDING).update(**columns)
-        action_log.log_changes(rows.db, expired=ids)
+        db.filter_by_ids(rows, ids, status=Status.PENDING).update(**columns)
+        action_log.log_job_changes(rows.db, expired=ids)
     return Counter(key for _, key, _ in locked if key is not None)
 
 
-def cancel_expired_holders(rows: QuerySet[Job], holders: Iterable[Any]) -> None:
-    """Cancel the expired jobs among `holders`, which are locked and about to lose their dedup ids.
+def cancel_expired_before_dedup_release(
+    rows: QuerySet[Job], holders: Iterable[Any]
+) -> None:
+    """Cancel the expired jobs among `holders`, before their dedup ids pass to new jobs.
 
-    Otherwise a claim that read the clock before the expiry could start such a job
-    alongside the new job with the same dedup id.
+    The caller must have locked the jobs. Without this, a claim that read the clock just
+    before the expiry could start such a job alongside its replacement.
     """
     ids = [
         job.pk for job in holders if job.has_expired and job.status == Status.PENDING
     ]
     if ids:
-        slots.wake_waiting_on_commit(rows, _cancel(rows, db.with_ids(rows, ids)))
+        slots.wake_waiting_jobs_on_commit(
+            rows, _lock_and_cancel_jobs(rows, db.filter_by_ids(rows, ids))
+        )

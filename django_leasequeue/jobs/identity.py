@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
 
-def get_identity(job: Job) -> dict[str, Any]:
+def get_job_lookup_kwargs(job: Job) -> dict[str, Any]:
     """Return the filter() keywords that identify this instance's job.
 
     Only the id is used if the instance was constructed manually or loaded without its
@@ -28,4 +28,4 @@ def get_identity(job: Job) -> dict[str, Any]:
 
 def same_job_filter(job: Job) -> Q:
     """Return a Q object that matches this instance's job, but not a job that reuses its id."""
-    return Q(**get_identity(job))
+    return Q(**get_job_lookup_kwargs(job))

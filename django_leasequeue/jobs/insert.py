@@ -20,7 +20,7 @@ from django_leasequeue.jobs.supersede import supersede
 from django_leasequeue.states import Blocked
 from django_leasequeue.tasks import serialization
 from django_leasequeue.tasks.job_spec import PreparedJob
-from django_leasequeue.tasks.series import Series
+from django_leasequeue.tasks.series import JobSeries
 
 if TYPE_CHECKING:
     from django_leasequeue.models import GroupWait, Job
@@ -47,21 +47,24 @@ def insert(
     In autocommit mode, `lock_timeout` limits the seconds that the INSERT waits for a
     concurrent transaction with the same dedup id.
     """
-    columns = _build_columns(_new_nonce(), prepared)
+    columns = _build_new_job_columns(_new_nonce(), prepared)
     if lock_timeout is not None:
-        columns["created_at"] = db.NowWithLockTimeout(lock_timeout)
+        columns["created_at"] = db.DatabaseNowSettingLockTimeout(lock_timeout)
     with _add_sequence_reset_hint(rows):
         columns |= db.insert_row(rows, columns, JSON_ENCODED_COLUMNS)
-    return _build_job(rows, prepared, columns)
+    return _build_job_instance(rows, prepared, columns)
 
 
-def insert_with_related(rows: QuerySet[Job], batch: list[PreparedJob]) -> list[Job]:
-    """Insert jobs with their group waits and expiry checks, supersede older jobs, and return them.
+def insert_jobs_with_related_rows(
+    rows: QuerySet[Job], batch: list[PreparedJob]
+) -> list[Job]:
+    """Insert jobs along with their GroupWait and Expiry rows, and return them.
 
-    Dependencies on other jobs are left to the caller.
+    Older jobs that they supersede are cancelled. Dependencies on other jobs are left to
+    the caller.
     """
     jobs = insert_many(rows, batch)
-    store_group_waits(rows, batch, jobs)
+    create_group_wait_rows(rows, batch, jobs)
     store_expiry_checks(rows, batch, jobs)
     supersede(rows, batch, jobs)
     return jobs
@@ -73,15 +76,17 @@ def insert_many(rows: QuerySet[Job], batch: list[PreparedJob]) -> list[Job]:
     Ids ascend in the order of `batch`. Dedup ids are written in sorted order, so that
     two batches with the same dedup ids never deadlock.
     """
-    keyed = [index for index, prepared in enumerate(batch) if prepared.key is not None]
-    ordered = sorted(keyed, key=lambda index: batch[index].key or ())
+    keyed = [
+        index for index, prepared in enumerate(batch) if prepared.dedup_key is not None
+    ]
+    ordered = sorted(keyed, key=lambda index: batch[index].dedup_key or ())
     with _add_sequence_reset_hint(rows):
         # Without row locks, as on SQLite, only one transaction writes at a time, so the
         # order can't cause a deadlock.
         if ordered == keyed or not db.has_row_locks(rows):
             return _insert_in_chunks(rows, batch)
-        new_rows = list(map(partial(_build_columns, _new_nonce()), batch))
-        if db.can_update_in_order(rows):
+        new_rows = list(map(partial(_build_new_job_columns, _new_nonce()), batch))
+        if db.supports_update_order_by(rows):
             _insert_then_set_dedup_ids(
                 rows, batch, new_rows, [new_rows[index] for index in ordered]
             )
@@ -98,41 +103,44 @@ def insert_many(rows: QuerySet[Job], batch: list[PreparedJob]) -> list[Job]:
                 [batch[index] for index in order],
                 [new_rows[index] for index in order],
             )
-    return [_build_job(rows, *pair) for pair in zip(batch, new_rows, strict=True)]
+    return [
+        _build_job_instance(rows, *pair) for pair in zip(batch, new_rows, strict=True)
+    ]
 
 
-def insert_series(rows: QuerySet[Job], series: Series) -> list[Job]:
+def insert_series(rows: QuerySet[Job], series: JobSeries) -> list[Job]:
     """Atomically insert jobs that differ only in their arguments, and return them with
     their ids.
     """
-    shared = _build_columns(_new_nonce(), series.first)
+    shared = _build_new_job_columns(_new_nonce(), series.first)
     sizes = list(map(add, map(len, series.args), map(len, series.kwargs)))
     jobs: list[Job] = []
     with _add_sequence_reset_hint(rows), db.write_transaction(rows):
-        for start, end in _chunk_ranges(sizes):
+        for start, end in _split_into_chunk_ranges(sizes):
             arguments = {
                 "args": series.args[start:end],
                 "kwargs": series.kwargs[start:end],
             }
-            jobs += _insert_series_chunk(rows, shared, arguments)
+            jobs += _insert_similar_jobs(rows, shared, arguments)
     return jobs
 
 
-def _insert_series_chunk(
+def _insert_similar_jobs(
     rows: QuerySet[Job], columns: dict[str, Any], arguments: dict[str, list[str]]
 ) -> list[Job]:
     """Insert and return jobs that share `columns` and differ only in their JSON `arguments`."""
-    count, marker = len(arguments["args"]), _new_row_marker(rows)
+    count, marker = len(arguments["args"]), _build_new_row_marker(rows)
     shared = columns | marker
     values_by_column = {
         name: [value] * count for name, value in shared.items()
     } | arguments
-    ids = db.insert_columns(
+    ids = db.insert_rows_from_columns(
         rows, values_by_column, JSON_ENCODED_COLUMNS
     ) or _find_inserted_ids(rows, marker, count)
-    per_job = {name: serialization.load_each(arguments[name]) for name in arguments}
-    if "limits" in shared:  # Each instance gets its own list.
-        per_job["limits"] = serialization.load_each(
+    per_job = {name: serialization.load_many(arguments[name]) for name in arguments}
+    # Decode a separate copy for each job, so that instances don't share one list.
+    if "limits" in shared:
+        per_job["limits"] = serialization.load_many(
             [json.dumps(shared["limits"])] * count
         )
     return db.build_inserted_instances(rows, shared, per_job | {"id": ids})
@@ -140,18 +148,21 @@ def _insert_series_chunk(
 
 def _insert_in_chunks(rows: QuerySet[Job], batch: list[PreparedJob]) -> list[Job]:
     jobs = []
-    for start, end in _chunk_ranges([prepared.size for prepared in batch]):
+    for start, end in _split_into_chunk_ranges([prepared.size for prepared in batch]):
         chunk = batch[start:end]
-        new_rows = list(map(partial(_build_columns, _new_nonce()), chunk))
+        new_rows = list(map(partial(_build_new_job_columns, _new_nonce()), chunk))
         _insert_chunk(rows, new_rows)
-        jobs += [_build_job(rows, *pair) for pair in zip(chunk, new_rows, strict=True)]
+        jobs += [
+            _build_job_instance(rows, *pair)
+            for pair in zip(chunk, new_rows, strict=True)
+        ]
     return jobs
 
 
 def _insert_in_order(
     rows: QuerySet[Job], batch: list[PreparedJob], new_rows: list[dict[str, Any]]
 ) -> None:
-    for start, end in _chunk_ranges([prepared.size for prepared in batch]):
+    for start, end in _split_into_chunk_ranges([prepared.size for prepared in batch]):
         _insert_chunk(rows, new_rows[start:end])
 
 
@@ -195,7 +206,7 @@ def _insert_then_set_dedup_ids(
         columns |= {"dedup_id": columns.pop("released_dedup_id")}
 
 
-def _chunk_ranges(sizes: list[int]) -> Iterator[tuple[int, int]]:
+def _split_into_chunk_ranges(sizes: list[int]) -> Iterator[tuple[int, int]]:
     """Split a batch into (start, end) ranges that each fit in one INSERT, given each job's size."""
     start = total = 0
     for end, size in enumerate(sizes):
@@ -209,7 +220,7 @@ def _chunk_ranges(sizes: list[int]) -> Iterator[tuple[int, int]]:
 
 
 def _insert_chunk(rows: QuerySet[Job], new_rows: list[dict[str, Any]]) -> None:
-    if marker := _new_row_marker(rows):
+    if marker := _build_new_row_marker(rows):
         for columns in new_rows:
             columns |= marker
     ids = db.insert_rows(rows, new_rows, JSON_ENCODED_COLUMNS)
@@ -219,11 +230,12 @@ def _insert_chunk(rows: QuerySet[Job], new_rows: list[dict[str, Any]]) -> None:
         columns["id"] = pk
 
 
-def _new_row_marker(rows: QuerySet[Job]) -> dict[str, Any]:
-    """Return a unique column value to find new rows by, or {} if a bulk INSERT returns their ids.
+def _build_new_row_marker(rows: QuerySet[Job]) -> dict[str, Any]:
+    """Return a unique column value by which newly inserted rows can be found.
 
-    The ids can't be computed from the first one, because auto_increment_increment may
-    be any value.
+    Return {} if a bulk INSERT returns the ids. Otherwise the ids must be queried: they
+    can't be computed from the first id, because auto_increment_increment may be any
+    value.
     """
     return {} if db.bulk_insert_returns_ids(rows) else {"last_token": uuid4()}
 
@@ -242,7 +254,7 @@ def _new_nonce() -> int:
     return secrets.randbits(53)
 
 
-def _build_columns(nonce: int, prepared: PreparedJob) -> dict[str, Any]:
+def _build_new_job_columns(nonce: int, prepared: PreparedJob) -> dict[str, Any]:
     """Return the column values of a new job, omitting columns that keep their default."""
     values, texts, dedup = prepared.values, prepared.arguments_json, prepared.dedup
     columns = {
@@ -264,14 +276,16 @@ def _build_columns(nonce: int, prepared: PreparedJob) -> dict[str, Any]:
             columns["dedup_until"] = _cached_database_now(dedup.window)
     if values["limits"]:
         columns["limits"] = prepared.limits
-        columns["blocked"] = Blocked.NO_BUT_LIMITED.value
+        columns["blocked"] = Blocked.NOT_BLOCKED_WITH_LIMITS.value
     if prepared.schedule_columns is not None:
         columns |= prepared.schedule_columns
     if prepared.after_group is not None:
         columns["blocked"] = (
-            Blocked.LIMITED_AWAITS_GROUP if values["limits"] else Blocked.AWAITS_GROUP
+            Blocked.AWAITS_GROUP_WITH_LIMITS
+            if values["limits"]
+            else Blocked.AWAITS_GROUP
         ).value
-    if prepared.follows is not None:
+    if prepared.dependencies is not None:
         columns["blocked"] = Blocked.AWAITS_JOBS.value
     if prepared.dispatched_by is not None:
         columns["dispatched_by"] = prepared.dispatched_by
@@ -284,7 +298,7 @@ def _build_columns(nonce: int, prepared: PreparedJob) -> dict[str, Any]:
     return columns
 
 
-def _build_job(
+def _build_job_instance(
     rows: QuerySet[Job], prepared: PreparedJob, columns: dict[str, Any]
 ) -> Job:
     """Build the Job instance for an inserted row.
@@ -304,7 +318,7 @@ def _add_sequence_reset_hint(rows: QuerySet[Job]) -> Iterator[None]:
     try:
         yield
     except IntegrityError as error:
-        if db.is_sequence_behind(error, rows.model):
+        if db.is_stale_sequence_error(error, rows.model):
             error.add_note(
                 "The job id sequence is behind the ids in the table, which can happen after a "
                 "restore. 'manage.py sqlsequencereset leasequeue' prints the SQL that fixes it."
@@ -315,7 +329,7 @@ def _add_sequence_reset_hint(rows: QuerySet[Job]) -> Iterator[None]:
 # Related rows, written in the same transaction as the new jobs
 
 
-def store_group_waits(
+def create_group_wait_rows(
     rows: QuerySet[Job], batch: list[PreparedJob], jobs: list[Job]
 ) -> None:
     """Create a GroupWait row for each new job that must wait for a group to finish."""
@@ -325,7 +339,7 @@ def store_group_waits(
     ]
     waiting = [(pk, group) for pk, group in groups if group is not None]
     if waiting:
-        model: type[GroupWait] = db.get_sibling_model(rows.model, "GroupWait")
+        model: type[GroupWait] = db.get_model_from_same_app(rows.model, "GroupWait")
         model._base_manager.using(rows.db).bulk_create(
             [model(job_id=pk, group=group) for pk, group in waiting],
             batch_size=_GROUP_WAIT_BATCH_SIZE,
@@ -342,4 +356,4 @@ def store_expiry_checks(
         for prepared, job in pairs
         if prepared.expires is not None
     }:
-        expiry.schedule_checks(rows, times)
+        expiry.schedule_expiry_checks(rows, times)

@@ -17,21 +17,21 @@ from uuid import UUID
 from django.db.models import QuerySet
 
 from django_leasequeue import clock, db
-from django_leasequeue.concurrency import concurrency_keys, slots
+from django_leasequeue.concurrency import get_concurrency_keys, slots
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs import deferred
 from django_leasequeue.jobs.batching import apply_in_batches
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.columns import JobColumns
-from django_leasequeue.jobs.events import MANUAL
+from django_leasequeue.jobs.events import RELEASED_MANUALLY
 from django_leasequeue.jobs.row_updates import (
     RunningJobRow,
-    get_pending_requests,
-    not_started_columns,
-    release_columns,
-    rows_to_release,
+    as_running_job_rows,
+    build_not_started_columns,
+    build_release_columns,
+    get_requests_during_run,
 )
-from django_leasequeue.jobs.selection import Selection
+from django_leasequeue.jobs.selection import JobSelection
 from django_leasequeue.states import Status
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 RETRY_SECONDS = 5.0
 
 
-class Renewal(NamedTuple):
+class RenewalResult(NamedTuple):
     """The result of renewing the leases of one claim token, as sets of job ids.
 
     - `renewed`: the lease was extended.
@@ -70,7 +70,7 @@ class _LeaseExpiredDuringRenewal(Exception):
     """
 
 
-def renew(rows: QuerySet[Job], tokens: list[UUID]) -> dict[UUID, Renewal]:
+def renew(rows: QuerySet[Job], tokens: list[UUID]) -> dict[UUID, RenewalResult]:
     """Extend the leases of all running jobs with these tokens, and return a Renewal per token.
 
     Each lease gets the length configured for its queue. The number of queries doesn't
@@ -78,13 +78,15 @@ def renew(rows: QuerySet[Job], tokens: list[UUID]) -> dict[UUID, Renewal]:
     """
     while True:
         try:
-            return db.retry_transient(rows.db, RETRY_SECONDS, _renew, rows, tokens)
+            return db.retry_transient(
+                rows.db, RETRY_SECONDS, _renew_leases, rows, tokens
+            )
         except _LeaseExpiredDuringRenewal:
             # Try again. The next attempt's filter excludes the job whose lease expired.
             continue
 
 
-def _renew(rows: QuerySet[Job], tokens: list[UUID]) -> dict[UUID, Renewal]:
+def _renew_leases(rows: QuerySet[Job], tokens: list[UUID]) -> dict[UUID, RenewalResult]:
     # Find the jobs without a lock, then lock them by primary key, so that the lock
     # order matches the worker's other writes.
     running_filter = {"processing_token__in": tokens, "status": Status.RUNNING}
@@ -92,7 +94,7 @@ def _renew(rows: QuerySet[Job], tokens: list[UUID]) -> dict[UUID, Renewal]:
     jobs = rows.filter(**running_filter).order_by()
     for pk, queue, token in jobs.values_list("pk", "queue", "processing_token"):
         by_terms[conf.lease(queue), conf.safety_buffer(queue)].add((pk, token))
-    results = {token: Renewal(set(), set(), set()) for token in tokens}
+    results = {token: RenewalResult(set(), set(), set()) for token in tokens}
     for (lease, buffer), held in by_terms.items():
         ids = sorted(pk for pk, _ in held)
         valid_filter = {
@@ -101,15 +103,17 @@ def _renew(rows: QuerySet[Job], tokens: list[UUID]) -> dict[UUID, Renewal]:
         }
         # If the database rejects a job's UPDATE, the job is reported as busy, as if its
         # row were locked.
-        parts = db.change_with_row_fallback(
-            db.with_ids(rows, ids, **valid_filter),
+        parts = db.update_in_bulk_or_one_by_one(
+            db.filter_by_ids(rows, ids, **valid_filter),
             partial(_extend_valid_leases, rows, valid_filter, lease),
         )
         locked = set[_IdAndToken]().union(*parts)
         missed = held - locked
-        busy = missed & _matching_leases(rows, missed, valid_filter)
-        lost = (missed - busy) & _matching_leases(rows, missed - busy, running_filter)
-        # The order matches the fields of Renewal.
+        busy = missed & _find_matching_leases(rows, missed, valid_filter)
+        lost = (missed - busy) & _find_matching_leases(
+            rows, missed - busy, running_filter
+        )
+        # The three sets are in the same order as the fields of RenewalResult.
         for field_index, pairs in enumerate((locked, lost, busy)):
             for pk, token in pairs:
                 if token is not None:
@@ -121,25 +125,27 @@ def _extend_valid_leases(
     rows: QuerySet[Job], valid_filter: dict[str, Any], lease: float, jobs: QuerySet[Job]
 ) -> set[_IdAndToken]:
     """Extend the leases of the unlocked jobs in `jobs`, and return their (id, token) pairs."""
-    # Read the token again under the lock, because the job may have been claimed again
-    # under another of these tokens.
+    # Read the claim token again under the lock. The job may meanwhile have been claimed
+    # again under another of the tokens being renewed.
     locked = set(
-        db.lock_available(jobs.order_by("pk").values_list("pk", "processing_token"))
+        db.lock_available_rows(
+            jobs.order_by("pk").values_list("pk", "processing_token")
+        )
     )
-    renewed = db.with_ids(rows, sorted(pk for pk, _ in locked), **valid_filter).update(
-        processing_until=db.DatabaseNow(lease)
-    )
+    renewed = db.filter_by_ids(
+        rows, sorted(pk for pk, _ in locked), **valid_filter
+    ).update(processing_until=db.DatabaseNow(lease))
     if renewed != len(locked):
         raise _LeaseExpiredDuringRenewal
     return locked
 
 
-def _matching_leases(
+def _find_matching_leases(
     rows: QuerySet[Job], pairs: set[_IdAndToken], condition: dict[str, Any]
 ) -> set[_IdAndToken]:
     """Return the current (id, token) pairs of the jobs in `pairs` that match `condition`."""
     ids = sorted(pk for pk, _ in pairs)
-    jobs = db.with_ids(rows, ids, **condition) if ids else rows.none()
+    jobs = db.filter_by_ids(rows, ids, **condition) if ids else rows.none()
     return set(jobs.values_list("pk", "processing_token"))
 
 
@@ -151,9 +157,9 @@ def renew_in_task_transaction(rows: QuerySet[Job], job: ClaimedJob) -> bool:
     leases of the other running jobs are renewed too.
     """
     running_filter = {"processing_token": job.token, "status": Status.RUNNING}
-    jobs = db.with_ids(rows, [job.id], **running_filter)
+    jobs = db.filter_by_ids(rows, [job.id], **running_filter)
     still_held = any(
-        db.change_with_row_fallback(jobs, partial(_extend_leases, job.lease))
+        db.update_in_bulk_or_one_by_one(jobs, partial(_extend_leases, job.lease))
     )
     if not db.has_row_locks(rows):
         # Skip leases that had already ended at this job's last renewal, because their
@@ -165,7 +171,7 @@ def renew_in_task_transaction(rows: QuerySet[Job], job: ClaimedJob) -> bool:
             tokens[queue].add(token)
         for queue, queue_tokens in tokens.items():
             jobs = running.filter(queue=queue, processing_token__in=queue_tokens)
-            db.change_with_row_fallback(
+            db.update_in_bulk_or_one_by_one(
                 jobs, partial(_extend_leases, conf.lease(queue))
             )
     return still_held
@@ -173,8 +179,8 @@ def renew_in_task_transaction(rows: QuerySet[Job], job: ClaimedJob) -> bool:
 
 def _extend_leases(lease: float, jobs: QuerySet[Job]) -> int:
     """Extend the leases of the unlocked jobs in `jobs`, and return their number."""
-    ids = db.lock_available(jobs.order_by("pk").values_list("pk", flat=True))
-    return db.with_ids(jobs, ids).update(processing_until=db.DatabaseNow(lease))
+    ids = db.lock_available_rows(jobs.order_by("pk").values_list("pk", flat=True))
+    return db.filter_by_ids(jobs, ids).update(processing_until=db.DatabaseNow(lease))
 
 
 # Release by the worker that holds the token
@@ -203,11 +209,11 @@ def release(
     Without `death` and `why`, the jobs count as never started, and can still expire.
     """
     return db.retry_transient(
-        rows.db, RETRY_SECONDS, _release, rows, token, ids, death, solo, why
+        rows.db, RETRY_SECONDS, _release_jobs, rows, token, ids, death, solo, why
     )
 
 
-def _release(
+def _release_jobs(
     rows: QuerySet[Job],
     token: UUID,
     ids: Iterable[int] | None,
@@ -222,17 +228,17 @@ def _release(
     if not job_ids:
         return set()
     # If the database rejects a job's UPDATE, the job keeps its lease until it ends.
-    parts = db.change_with_row_fallback(
-        db.with_ids(rows, job_ids, **_running_with_token(token)),
-        partial(_release_unlocked, rows, token, death, solo, why),
+    parts = db.update_in_bulk_or_one_by_one(
+        db.filter_by_ids(rows, job_ids, **_running_with_token_filter(token)),
+        partial(_release_skipping_locked, rows, token, death, solo, why),
     )
     released = [row for part in parts for row in part]
-    keys = Counter(key for row in released for key in concurrency_keys(row))
-    slots.wake_waiting(rows, keys)
+    keys = Counter(key for row in released for key in get_concurrency_keys(row))
+    slots.wake_waiting_jobs(rows, keys)
     return {row.pk for row in released}
 
 
-def _release_unlocked(
+def _release_skipping_locked(
     rows: QuerySet[Job],
     token: UUID,
     death: str | None,
@@ -242,29 +248,29 @@ def _release_unlocked(
 ) -> list[RunningJobRow]:
     """Release the unlocked jobs in `jobs`, and return their rows."""
     released: set[int] = set()
-    locked = db.lock_available(rows_to_release(jobs.order_by("pk")))
-    for (buffer, *_), group in _group_by_update(locked, death, why):
-        changes = release_columns(group[0], death, solo, why)
+    locked = db.lock_available_rows(as_running_job_rows(jobs.order_by("pk")))
+    for (buffer, *_), group in _group_rows_by_shared_update(locked, death, why):
+        changes = build_release_columns(group[0], death, solo, why)
         if death is None and why is None:
-            changes |= not_started_columns()
+            changes |= build_not_started_columns()
         ids = {row.pk for row in group}
         released |= _update_if_lease_valid(rows, token, ids, buffer, changes)
     return [row for row in locked if row.pk in released]
 
 
-def _running_with_token(token: UUID) -> dict[str, Any]:
+def _running_with_token_filter(token: UUID) -> dict[str, Any]:
     return {"processing_token": token, "status": Status.RUNNING}
 
 
-def _group_by_update(
+def _group_rows_by_shared_update(
     jobs: Iterable[RunningJobRow], death: str | None, why: str | None
 ) -> Iterable[tuple[tuple[float, datetime | None, int | None], list[RunningJobRow]]]:
     """Group the rows that can be released by the same UPDATE. There is usually only one group."""
     groups = defaultdict(list)
     for row in jobs:
-        can_share_update = death is None and not any(get_pending_requests(row))
-        # The event records when the job was claimed, which can differ within one claim
-        # that took jobs from several queues or priorities.
+        can_share_update = death is None and not any(get_requests_during_run(row))
+        # The release event records when the job was claimed, so group by that time. It
+        # can differ within one claim that took jobs from several queues or priorities.
         claimed_at = None if why is None else row.last_attempted_at
         separate_id = None if can_share_update else row.pk
         groups[conf.safety_buffer(row.queue), claimed_at, separate_id].append(row)
@@ -280,12 +286,14 @@ def _update_if_lease_valid(
 ) -> set[int]:
     """Apply `changes` to the locked jobs whose leases are still valid, and return their ids."""
     until = db.DatabaseNow(buffer)
-    valid = db.with_ids(
-        rows, ids, **_running_with_token(token), processing_until__gt=until
+    valid = db.filter_by_ids(
+        rows, ids, **_running_with_token_filter(token), processing_until__gt=until
     )
     if valid.update(**changes) == len(ids):
         return ids
-    not_updated = db.with_ids(rows, ids, **_running_with_token(token)).order_by()
+    not_updated = db.filter_by_ids(
+        rows, ids, **_running_with_token_filter(token)
+    ).order_by()
     return ids - set(not_updated.values_list("pk", flat=True))
 
 
@@ -314,7 +322,7 @@ class ReleaseResult(NamedTuple):
 
 
 def force_release(
-    selection: Selection, claims: Mapping[int, int] | None = None
+    selection: JobSelection, claims: Mapping[int, int] | None = None
 ) -> ReleaseResult:
     """Release the selected running jobs from their workers: see Job.objects.force_release().
 
@@ -328,16 +336,19 @@ def force_release(
 
 
 def _force_release_batch(
-    selection: Selection, claims: Mapping[int, int], rows: QuerySet[Job], ids: list[int]
+    selection: JobSelection,
+    claims: Mapping[int, int],
+    rows: QuerySet[Job],
+    ids: list[int],
 ) -> ReleaseResult:
     released: set[int] = set()
     cancelled: set[int] = set()
     with db.write_transaction(rows):
-        running = db.with_ids(rows, ids, status=Status.RUNNING).order_by("pk")
-        locked = selection.lock(rows_to_release(running))
-        # A job with a deferred cancel request may be pending again. Lock it so that it
-        # can't start before the commit.
-        pending_with_writes = db.with_ids(
+        running = db.filter_by_ids(rows, ids, status=Status.RUNNING).order_by("pk")
+        locked = selection.lock(as_running_job_rows(running))
+        # A job whose cancellation is waiting for this transaction's commit may have
+        # become pending again. Lock it so that it can't start before the commit.
+        pending_with_writes = db.filter_by_ids(
             rows, deferred.ids_with_deferred_writes(rows, ids), status=Status.PENDING
         )
         selection.lock(pending_with_writes.order_by("pk").values_list("pk"))
@@ -349,15 +360,15 @@ def _force_release_batch(
         # Rows with the same new values share one UPDATE. Usually that is all of them.
         groups = defaultdict(list)
         for row in targeted:
-            groups[get_pending_requests(row)].append(row)
+            groups[get_requests_during_run(row)].append(row)
         for group in groups.values():
-            changes = release_columns(group[0], death=None, why=MANUAL)
+            changes = build_release_columns(group[0], death=None, why=RELEASED_MANUALLY)
             group_ids = {row.pk for row in group}
-            db.with_ids(rows, group_ids, status=Status.RUNNING).update(**changes)
+            db.filter_by_ids(rows, group_ids, status=Status.RUNNING).update(**changes)
             is_cancelled = changes.get("status") == Status.CANCELLED
             (cancelled if is_cancelled else released).update(group_ids)
-    keys = Counter(key for row in targeted for key in concurrency_keys(row))
-    slots.wake_waiting_on_commit(rows, keys)
+    keys = Counter(key for row in targeted for key in get_concurrency_keys(row))
+    slots.wake_waiting_jobs_on_commit(rows, keys)
     claimed_since = {row.pk for row in locked} - released - cancelled
     others = set(ids) - released - cancelled - claimed_since
     statuses = dict(rows.filter(pk__in=others).values_list("pk", "status"))

@@ -18,14 +18,14 @@ if TYPE_CHECKING:
 def row_with_valid_lease(rows: QuerySet[Job], job: ClaimedJob) -> QuerySet[Job]:
     """Return a queryset that matches the job only while this run holds its lease.
 
-    The lease must last longer than the safety buffer.
+    The time left on the lease must exceed the safety buffer.
     """
-    return db.with_ids(
+    return db.filter_by_ids(
         rows,
         [job.id],
         processing_token=job.token,
         status=Status.RUNNING,
-        processing_until__gt=db.DatabaseNow(job.buffer),
+        processing_until__gt=db.DatabaseNow(job.safety_buffer),
     )
 
 
@@ -55,7 +55,7 @@ def read_leases(
 ) -> dict[int, dict[str, Any]]:
     """Read the current lease columns of these jobs without locking, and return them by job id.
 
-    Each row's "lasts" key is whether the lease lasts longer than `buffer` seconds.
+    Each row's "lasts" value is True if more than `buffer` seconds of its lease remain.
     """
     # Check the lease in the same query as the other columns, because the row could
     # change between two queries.
@@ -83,10 +83,11 @@ def get_lease_loss_reason(
     return None if row["lasts"] else f"its lease expired before {failed_write}"
 
 
-def check_claim(rows: QuerySet[Job], job: ClaimedJob) -> None:
-    """Raise JobRunAborted if the job no longer has this run's token. The lease's end
-    isn't checked.
+def check_claim_token(rows: QuerySet[Job], job: ClaimedJob) -> None:
+    """Raise JobRunAborted if the job's row no longer has this run's claim token.
+
+    An expired lease alone doesn't raise.
     """
-    row = read_leases(rows, [job.id], job.buffer).get(job.id)
+    row = read_leases(rows, [job.id], job.safety_buffer).get(job.id)
     if row is None or row["processing_token"] != job.token:
         raise JobRunAborted(job.id, get_lease_loss_reason(job, row, "") or "")

@@ -1,7 +1,8 @@
-"""Determine what holds a pending job back.
+"""Determine why a pending job can't start.
 
-get_obstacles() is the single source for `why()`, run_job(), the admin and `manage.py jobs`. It
-runs no query, so a list can call it for each row. in_state() is the same rule as a filter.
+`why()`, run_job(), the admin and `manage.py jobs` all rely on get_obstacles(). It runs
+no query, so a list can call it for each row. pending_state_condition() applies the same
+rules in SQL.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
 from django_leasequeue.dedup import has_expired
-from django_leasequeue.states import NOT_BLOCKED, Blocked, Status
+from django_leasequeue.states import NOT_BLOCKED_STATES, Blocked, Status
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -28,18 +29,18 @@ class Obstacle(Enum):
     EXPIRED = auto()
     NOT_DUE = auto()
     QUEUE_PAUSED = auto()
-    # All slots of the job's only concurrency key were taken when a worker last checked.
-    SLOT = auto()
-    # The job is in the waiting line of a rate limit, or of one of several concurrency keys.
-    LIMIT = auto()
-    GROUP = auto()
-    PREDECESSORS = auto()
-    # A newer release has written a value to `blocked` that this one doesn't know.
+    # The job has a single concurrency key, whose limit was reached when a worker last checked.
+    NO_FREE_SLOT = auto()
+    # The job is waiting its turn under a rate limit, or under one of several concurrency limits.
+    AWAITS_LIMIT = auto()
+    AWAITS_GROUP = auto()
+    AWAITS_PREDECESSORS = auto()
+    # The `blocked` column has an unrecognized value, written by a newer version of this package.
     UNKNOWN = auto()
 
 
 class PendingState(TextChoices):
-    """A summary of a pending job's obstacles. Every pending job is in exactly one state."""
+    """What a pending job is waiting for. Every pending job is in exactly one of these states."""
 
     # The job is due and is only waiting for a worker.
     READY = "ready", _("Ready")
@@ -51,23 +52,26 @@ class PendingState(TextChoices):
     BLOCKED = "blocked", _("Blocked")
 
 
-_OBSTACLE_BY_BLOCKED: dict[int, Obstacle] = {
-    Blocked.AWAITS_SLOT: Obstacle.SLOT,
-    Blocked.AWAITS_TURN: Obstacle.LIMIT,
-    Blocked.AWAITS_GROUP: Obstacle.GROUP,
-    Blocked.LIMITED_AWAITS_GROUP: Obstacle.GROUP,
-    Blocked.AWAITS_JOBS: Obstacle.PREDECESSORS,
+_OBSTACLE_BY_BLOCKED_VALUE: dict[int, Obstacle] = {
+    Blocked.AWAITS_SLOT: Obstacle.NO_FREE_SLOT,
+    Blocked.AWAITS_TURN_IN_LINE: Obstacle.AWAITS_LIMIT,
+    Blocked.AWAITS_GROUP: Obstacle.AWAITS_GROUP,
+    Blocked.AWAITS_GROUP_WITH_LIMITS: Obstacle.AWAITS_GROUP,
+    Blocked.AWAITS_JOBS: Obstacle.AWAITS_PREDECESSORS,
 }
-_BLOCKING = frozenset({*_OBSTACLE_BY_BLOCKED.values(), Obstacle.UNKNOWN})
+_BLOCKED_STATE_OBSTACLES = frozenset(
+    {*_OBSTACLE_BY_BLOCKED_VALUE.values(), Obstacle.UNKNOWN}
+)
 
 
 def get_obstacles(
     job: Job, now: datetime, paused_queues: Container[str] = ()
 ) -> list[Obstacle]:
-    """Return everything that holds the job back, in the order in which it is reported.
+    """Return the reasons why workers can't claim the job now, in reporting order.
 
-    `now` is the database's time. The list is empty if the job only waits for a worker, or isn't
-    pending. A limit that is used up becomes an obstacle once a worker has tried to claim the job.
+    `now` is the database's time. The list is empty if the job only waits for a worker,
+    or isn't pending. An exhausted concurrency or rate limit is listed only after a
+    worker has tried to claim the job.
     """
     if job.status != Status.PENDING:
         return []
@@ -78,30 +82,30 @@ def get_obstacles(
         obstacles.append(Obstacle.NOT_DUE)
     if job.queue in paused_queues:
         obstacles.append(Obstacle.QUEUE_PAUSED)
-    if job.blocked not in NOT_BLOCKED:
-        obstacles.append(_OBSTACLE_BY_BLOCKED.get(job.blocked, Obstacle.UNKNOWN))
+    if job.blocked not in NOT_BLOCKED_STATES:
+        obstacles.append(_OBSTACLE_BY_BLOCKED_VALUE.get(job.blocked, Obstacle.UNKNOWN))
     return obstacles
 
 
-def get_state(job: Job, now: datetime) -> PendingState | None:
+def get_pending_state(job: Job, now: datetime) -> PendingState | None:
     """Return the state of a pending job, or None if the job isn't pending."""
     if job.status != Status.PENDING:
         return None
     obstacles = get_obstacles(job, now)
-    if _BLOCKING.intersection(obstacles):
+    if _BLOCKED_STATE_OBSTACLES.intersection(obstacles):
         return PendingState.BLOCKED
     if Obstacle.NOT_DUE not in obstacles:
         return PendingState.READY
     return PendingState.RETRYING if job.attempts else PendingState.SCHEDULED
 
 
-def in_state(state: str) -> Q:
+def pending_state_condition(state: str) -> Q:
     """Return a filter for the jobs in the given state."""
     pending = Q(status=Status.PENDING)
     if state == PendingState.BLOCKED:
-        # List the values instead of negating NOT_BLOCKED, so that an index can be used.
-        return pending & Q(blocked__in=sorted(_OBSTACLE_BY_BLOCKED))
-    not_blocked = pending & Q(blocked__in=NOT_BLOCKED)
+        # List the values instead of negating NOT_BLOCKED_STATES, so that an index can be used.
+        return pending & Q(blocked__in=sorted(_OBSTACLE_BY_BLOCKED_VALUE))
+    not_blocked = pending & Q(blocked__in=NOT_BLOCKED_STATES)
     if state == PendingState.READY:
         return not_blocked & Q(run_at__lte=db.DatabaseNow())
     attempts = Q(attempts__gt=0) if state == PendingState.RETRYING else Q(attempts=0)

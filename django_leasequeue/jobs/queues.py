@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 from django.db.models import Model, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.conf import conf, raw_queues
-from django_leasequeue.storable_text import clean_text
+from django_leasequeue.conf import conf, get_raw_queue_settings
+from django_leasequeue.storable_text import make_storable_text
 from django_leasequeue.tasks import registry
 from django_leasequeue.validation import check_queue_name
 
@@ -53,7 +53,7 @@ class QueueSelection:
         return cls(_split_names(queues), frozenset(_split_names(exclude)))
 
     @property
-    def accepts_all(self) -> bool:
+    def has_wildcard(self) -> bool:
         """Whether the selection contains `*`, and so includes queues that aren't listed by name."""
         return ALL_QUEUES in self.queues
 
@@ -62,7 +62,7 @@ class QueueSelection:
         """The explicitly listed queue names, in order."""
         return tuple(name for name in self.queues if name != ALL_QUEUES)
 
-    def rank(self, queue: str) -> int | None:
+    def get_queue_position(self, queue: str) -> int | None:
         """Return the queue's position in the selection (lowest first), or None if it
         isn't selected.
         """
@@ -70,7 +70,7 @@ class QueueSelection:
             return None
         if queue in self.queues:
             return self.queues.index(queue)
-        return self.queues.index(ALL_QUEUES) if self.accepts_all else None
+        return self.queues.index(ALL_QUEUES) if self.has_wildcard else None
 
 
 def worker_serves_queue(queues: Any, exclude: Any, queue: str) -> bool:
@@ -79,14 +79,17 @@ def worker_serves_queue(queues: Any, exclude: Any, queue: str) -> bool:
     Return True if the values, which come from a Worker row, are invalid.
     """
     try:
-        return QueueSelection(tuple(queues), frozenset(exclude)).rank(queue) is not None
+        return (
+            QueueSelection(tuple(queues), frozenset(exclude)).get_queue_position(queue)
+            is not None
+        )
     except (TypeError, ValueError):
         return True
 
 
 def shortest_lease(selection: QueueSelection) -> float:
     """Return the shortest lease that a job of these queues may have, in seconds."""
-    configured = raw_queues() if selection.accepts_all else ()
+    configured = get_raw_queue_settings() if selection.has_wildcard else ()
     # "" represents any queue without its own settings, which gets the default lease.
     return min(
         conf.lease(queue)
@@ -107,11 +110,11 @@ def pause(rows: QuerySet[Queue], name: str, by: str, reason: str) -> bool:
     name = check_queue_name(name)
     paused = {
         "paused_at": db.DatabaseNow(),
-        "paused_by": fit_to_column(rows, "paused_by", _require_str("by", by)),
-        "reason": fit_to_column(rows, "reason", _require_str("reason", reason)),
+        "paused_by": truncate_for_column(rows, "paused_by", _require_str("by", by)),
+        "reason": truncate_for_column(rows, "reason", _require_str("reason", reason)),
     }
     running = rows.filter(name=name, paused_at__isnull=True)
-    if _update_one(running, paused):
+    if _update_queue_row(running, paused):
         return True
     # The queue is either paused already or has no row yet. Another process may create
     # the row concurrently, so ignore conflicts and let the second UPDATE decide.
@@ -119,7 +122,7 @@ def pause(rows: QuerySet[Queue], name: str, by: str, reason: str) -> bool:
         rows.bulk_create, [rows.model(name=name)], ignore_conflicts=True
     )
     db.retry_transient(rows.db, RETRY_SECONDS, create_row)
-    return _update_one(running, paused)
+    return _update_queue_row(running, paused)
 
 
 def resume(rows: QuerySet[Queue], name: str, by: str, jobs_table: str) -> bool:
@@ -131,15 +134,17 @@ def resume(rows: QuerySet[Queue], name: str, by: str, jobs_table: str) -> bool:
     resumed = {
         "paused_at": None,
         "resumed_at": db.DatabaseNow(),
-        "resumed_by": fit_to_column(rows, "resumed_by", _require_str("by", by)),
+        "resumed_by": truncate_for_column(rows, "resumed_by", _require_str("by", by)),
     }
-    changed = _update_one(rows.filter(name=name, paused_at__isnull=False), resumed)
+    changed = _update_queue_row(
+        rows.filter(name=name, paused_at__isnull=False), resumed
+    )
     if changed:
         db.notify_workers(rows.db, jobs_table)
     return changed
 
 
-def _update_one(rows: QuerySet[Queue], values: dict[str, Any]) -> bool:
+def _update_queue_row(rows: QuerySet[Queue], values: dict[str, Any]) -> bool:
     return db.retry_transient(rows.db, RETRY_SECONDS, rows.update, **values) == 1
 
 
@@ -150,23 +155,23 @@ def _require_str(argument: str, text: object) -> str:
     raise TypeError(f"{argument} must be a str{hint}, not {type(text).__name__}.")
 
 
-def fit_to_column(rows: QuerySet[Model], column: str, text: str) -> str:
+def truncate_for_column(rows: QuerySet[Model], column: str, text: str) -> str:
     """Return `text` cleaned and truncated so that it can be stored in this column."""
     max_length = db.get_field(rows.model, column).max_length
-    return clean_text(text, max_length or len(text))
+    return make_storable_text(text, max_length or len(text))
 
 
-def declared_queues() -> set[str]:
+def get_declared_queues() -> set[str]:
     """Return the names of the queues that appear in the settings or in an imported task."""
-    return set(_get_task_queues()) | raw_queues().keys()
+    return set(_get_task_queues()) | get_raw_queue_settings().keys()
 
 
-def unknown_queues(names: Iterable[str], jobs: QuerySet[Job]) -> list[str]:
+def find_unknown_queues(names: Iterable[str], jobs: QuerySet[Job]) -> list[str]:
     """Return the queue names that no task, setting or job uses, and so are probably misspelled.
 
     The tasks must already be imported. Database errors are propagated.
     """
-    known = declared_queues()
+    known = get_declared_queues()
     return [
         name
         for name in names
@@ -188,4 +193,4 @@ def format_task_queues() -> str:
 
 
 def _get_task_queues() -> list[str]:
-    return sorted({registry.get(name).queue for name in registry.names()})
+    return sorted({registry.get(name).queue for name in registry.get_task_names()})

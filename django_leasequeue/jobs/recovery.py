@@ -1,4 +1,4 @@
-"""Recovery: before a claim, release the jobs whose lease has ended and cancel expired jobs."""
+"""Before a claim, requeue jobs whose worker was lost and cancel jobs that didn't start in time."""
 
 from __future__ import annotations
 
@@ -9,11 +9,14 @@ from typing import TYPE_CHECKING
 from django.db.models import Q, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.concurrency import concurrency_keys, slots
+from django_leasequeue.concurrency import get_concurrency_keys, slots
 from django_leasequeue.jobs import expiry
-from django_leasequeue.jobs.action_log import log_changes
+from django_leasequeue.jobs.action_log import log_job_changes
 from django_leasequeue.jobs.queues import QueueSelection
-from django_leasequeue.jobs.row_updates import release_columns, rows_to_release
+from django_leasequeue.jobs.row_updates import (
+    as_running_job_rows,
+    build_release_columns,
+)
 from django_leasequeue.states import Status
 
 if TYPE_CHECKING:
@@ -24,38 +27,46 @@ _MAX_RECOVERED_JOBS = 500
 
 
 def process_overdue_jobs(rows: QuerySet[Job], selection: QueueSelection) -> bool:
-    """Release jobs whose lease has ended and cancel expired jobs.
+    """Requeue running jobs whose lease ran out, and cancel pending jobs past their `expires_at`.
 
-    Return whether more jobs may have expired. This takes one statement if there is nothing to do.
+    Return True if there wasn't enough time to cancel them all. If there is nothing to
+    do, this takes a single query.
     """
-    if selection.accepts_all:
+    if selection.has_wildcard:
         queue_filter = ~Q(queue__in=selection.exclude) if selection.exclude else Q()
     else:
         queue_filter = Q(queue__in=selection.named_queues)
     lease_ended = rows.filter(
         status=Status.RUNNING, processing_until__lte=db.DatabaseNow()
     )
-    lost = lease_ended.filter(db.without_index(queue_filter, using=rows.db))
+    lost = lease_ended.filter(db.prevent_index_use(queue_filter, using=rows.db))
     lost = lost.order_by("processing_until", "id")
-    any_lost, any_due = db.bulk_exists(lost, expiry.due_checks(rows))
+    any_lost, any_due = db.bulk_exists(lost, expiry.get_due_expiry_checks(rows))
     if any_lost:
-        parts = db.change_with_row_fallback(
-            lost, partial(_recover, rows), _MAX_RECOVERED_JOBS
+        parts = db.update_in_bulk_or_one_by_one(
+            lost, partial(_recover_lost_jobs, rows), _MAX_RECOVERED_JOBS
         )
-        slots.wake_waiting(rows, sum(parts, Counter()))
+        slots.wake_waiting_jobs(rows, sum(parts, Counter()))
     return any_due and expiry.sweep_expired_jobs(rows)
 
 
-def _recover(rows: QuerySet[Job], lost: QuerySet[Job]) -> Counter[str]:
-    """Release these jobs in the current transaction, and count the freed slots of each key."""
+def _recover_lost_jobs(rows: QuerySet[Job], lost: QuerySet[Job]) -> Counter[str]:
+    """Release the `lost` jobs from their workers, in the current transaction.
+
+    Return the number of freed slots per concurrency key.
+    """
     freed: Counter[str] = Counter()
-    for row in db.lock_available(rows_to_release(lost), index="leasequeue_lease"):
-        freed.update(concurrency_keys(row))
+    for row in db.lock_available_rows(
+        as_running_job_rows(lost), index="leasequeue_lease"
+    ):
+        freed.update(get_concurrency_keys(row))
         how = "its lease ended without a renewal"
-        changes = release_columns(row, how, solo=bool(row.suspect))
-        job_row = db.with_ids(rows, [row.pk], processing_token=row.processing_token)
+        changes = build_release_columns(row, how, solo=bool(row.suspect))
+        job_row = db.filter_by_ids(
+            rows, [row.pk], processing_token=row.processing_token
+        )
         if job_row.update(**changes):
             is_cancelled = changes.get("status") is Status.CANCELLED
             change = "cancelled" if is_cancelled else "recovered"
-            log_changes(rows.db, **{change: [row.pk]})
+            log_job_changes(rows.db, **{change: [row.pk]})
     return freed

@@ -1,8 +1,8 @@
 """Delete jobs, either according to the retention rules (prune) or on request (remove).
 
 Finished jobs with the same status, queue and task share one retention rule, and are
-adjacent in an index, oldest first. This module calls them a partition. Pruning deletes
-the oldest jobs of each partition in small batches, up to a cutoff by age or count.
+adjacent in an index, oldest first. Pruning deletes the oldest jobs of each such
+retention group in small batches, up to a cutoff by age or count.
 
 Each batch is read without a lock, then deleted by primary key in a short transaction.
 Jobs are skipped if they are locked, were retried, have an open dedup window, or are
@@ -21,10 +21,14 @@ from django.db.models import Q, QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.concurrency import slots
-from django_leasequeue.conf.settings import RetentionRule, no_open_dedup_window
-from django_leasequeue.fields import NOW
-from django_leasequeue.jobs.batching import RETRY_SECONDS, batches, merge_results
-from django_leasequeue.jobs.selection import Selection
+from django_leasequeue.conf.settings import RetentionRule, no_dedup_window_condition
+from django_leasequeue.fields import DATABASE_NOW
+from django_leasequeue.jobs.batching import (
+    RETRY_SECONDS,
+    merge_results,
+    sorted_id_batches,
+)
+from django_leasequeue.jobs.selection import JobSelection
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.workflows import dependencies, removed_members
@@ -37,19 +41,19 @@ PRUNE_BATCH_SIZE = 500
 # Seconds to retry a pruning transaction after transient database errors.
 PRUNE_RETRY_SECONDS = 5.0
 _REMOVABLE_STATUSES = sorted({Status.PENDING, *FINAL})
-_FINISHED_INDEX = "leasequeue_finished"
+_FINISHED_JOBS_INDEX_NAME = "leasequeue_finished"
 _MAX_ID = 2**63 - 1
 # A job's position in the pruning order: (finished_at, id).
-_Position = tuple[datetime, int]
+_PrunePosition = tuple[datetime, int]
 
 
-class _Partition(NamedTuple):
+class _RetentionGroup(NamedTuple):
     """The finished jobs with one status, queue and task, which share a retention rule."""
 
     status: Status
     queue: str
     task: str
-    # The database's time when the partition was found.
+    # The database's time when this group was read.
     now: datetime
 
 
@@ -61,111 +65,121 @@ def prune(
 ) -> Counter[str]:
     """Delete the finished jobs that no retention rule keeps: see Job.objects.prune()."""
     removed: Counter[str] = Counter()
-    for partition in _iter_partitions(rows, queue):
-        rule = registry.get_retention(partition.task, partition.queue)[partition.status]
-        cutoff = _get_cutoff(rows, partition, rule)
+    for group in _iter_retention_groups(rows, queue):
+        rule = registry.get_retention(group.task, group.queue)[group.status]
+        cutoff = _get_prune_cutoff(rows, group, rule)
         if cutoff is None:
             continue
         counts = (
-            _count_prunable(rows, partition, cutoff)
+            _count_prunable(rows, group, cutoff)
             if dry_run
-            else _delete_up_to(rows, partition, cutoff)
+            else _delete_up_to_cutoff(rows, group, cutoff)
         )
         for count in counts:
-            removed[partition.status.value] += count
+            removed[group.status.value] += count
             if after_step is not None and not after_step():
                 return +removed
     return +removed
 
 
-def _iter_partitions(rows: QuerySet[Job], queue: str | None) -> Iterator[_Partition]:
+def _iter_retention_groups(
+    rows: QuerySet[Job], queue: str | None
+) -> Iterator[_RetentionGroup]:
     """Yield each (status, queue, task) of finished jobs, using at most two queries for each."""
     for status in sorted(FINAL):
         finished = rows.filter(status=status, finished_at__isnull=False)
         if queue is None:
-            partition = _first_partition(finished, status, "queue", "task")
+            group = _find_first_retention_group(finished, status, "queue", "task")
         else:
             # Don't order by `queue`: MariaDB would sort if ORDER BY named a column that
             # is constant in the query.
-            partition = _first_partition(finished.filter(queue=queue), status, "task")
-        while partition is not None:
-            yield partition
-            same_queue = finished.filter(queue=partition.queue, task__gt=partition.task)
-            following = _first_partition(same_queue, status, "task")
+            group = _find_first_retention_group(
+                finished.filter(queue=queue), status, "task"
+            )
+        while group is not None:
+            yield group
+            same_queue = finished.filter(queue=group.queue, task__gt=group.task)
+            following = _find_first_retention_group(same_queue, status, "task")
             if following is None and queue is None:
-                later_queues = finished.filter(queue__gt=partition.queue)
-                following = _first_partition(later_queues, status, "queue", "task")
-            partition = following
+                later_queues = finished.filter(queue__gt=group.queue)
+                following = _find_first_retention_group(
+                    later_queues, status, "queue", "task"
+                )
+            group = following
 
 
-def _first_partition(
+def _find_first_retention_group(
     finished: QuerySet[Job], status: Status, *order: str
-) -> _Partition | None:
+) -> _RetentionGroup | None:
     # Order by all columns of the index, so that the planner finds no cheaper plan than using it.
-    heads = finished.order_by(*order, "finished_at", "id").annotate(now=NOW)
-    heads = db.force_index(heads, _FINISHED_INDEX)
+    heads = finished.order_by(*order, "finished_at", "id").annotate(now=DATABASE_NOW)
+    heads = db.force_index(heads, _FINISHED_JOBS_INDEX_NAME)
     first = list(heads.values_list("queue", "task", "now")[:1])
-    return _Partition(status, *first[0]) if first else None
+    return _RetentionGroup(status, *first[0]) if first else None
 
 
-def _jobs_in_partition(rows: QuerySet[Job], partition: _Partition) -> QuerySet[Job]:
-    return rows.filter(
-        status=partition.status, queue=partition.queue, task=partition.task
-    )
+def _get_jobs_in_retention_group(
+    rows: QuerySet[Job], group: _RetentionGroup
+) -> QuerySet[Job]:
+    return rows.filter(status=group.status, queue=group.queue, task=group.task)
 
 
-def _get_cutoff(
-    rows: QuerySet[Job], partition: _Partition, rule: RetentionRule
-) -> _Position | None:
+def _get_prune_cutoff(
+    rows: QuerySet[Job], group: _RetentionGroup, rule: RetentionRule
+) -> _PrunePosition | None:
     """Return the (finished_at, id) of the newest job to delete, or None if the rule
     keeps all jobs.
     """
     cutoffs = []
     if rule.age is not None:
-        cutoffs.append((partition.now - timedelta(seconds=rule.age), _MAX_ID))
+        cutoffs.append((group.now - timedelta(seconds=rule.age), _MAX_ID))
     if rule.count is not None:
-        newest = _jobs_in_partition(rows, partition).filter(finished_at__isnull=False)
+        newest = _get_jobs_in_retention_group(rows, group).filter(
+            finished_at__isnull=False
+        )
         newest = newest.order_by("-finished_at", "-id")
-        newest = db.force_index(newest, _FINISHED_INDEX)
+        newest = db.force_index(newest, _FINISHED_JOBS_INDEX_NAME)
         positions = newest.values_list("finished_at", "id")[rule.count :][:1]
         cutoffs += [(at, pk) for at, pk in positions if at is not None]
     return max(cutoffs, default=None)
 
 
 def _count_prunable(
-    rows: QuerySet[Job], partition: _Partition, cutoff: _Position
+    rows: QuerySet[Job], group: _RetentionGroup, cutoff: _PrunePosition
 ) -> Iterator[int]:
-    """Yield the number of rows that _delete_up_to() would delete, for a dry run."""
+    """Yield the number of rows that _delete_up_to_cutoff() would delete, for a dry run."""
     finished_at, pk = cutoff
     up_to_cutoff = Q(finished_at__lt=finished_at) | Q(
         finished_at=finished_at, pk__lte=pk
     )
-    prunable = _jobs_in_partition(rows, partition).filter(
-        up_to_cutoff, no_open_dedup_window(), rerun=False
+    prunable = _get_jobs_in_retention_group(rows, group).filter(
+        up_to_cutoff, no_dedup_window_condition(), rerun=False
     )
-    prunable = prunable.exclude(dependencies.has_unfinished_follower(rows))
-    prunable = db.force_index(prunable, _FINISHED_INDEX)
+    prunable = prunable.exclude(dependencies.has_unfinished_dependents_condition(rows))
+    prunable = db.force_index(prunable, _FINISHED_JOBS_INDEX_NAME)
     yield prunable.filter(finished_at__lte=finished_at).count()
 
 
-def _delete_up_to(
-    rows: QuerySet[Job], partition: _Partition, cutoff: _Position
+def _delete_up_to_cutoff(
+    rows: QuerySet[Job], group: _RetentionGroup, cutoff: _PrunePosition
 ) -> Iterator[int]:
     """Delete the prunable jobs up to `cutoff` in batches, and yield the count for each batch."""
-    # Recheck this when deleting: a job that was retried meanwhile has another status or
-    # a later `finished_at`.
-    condition = Q(status=partition.status, finished_at__lte=cutoff[0], rerun=False)
-    keep = partial(dependencies.prepare_removal, rows)
-    last: _Position | None = None
+    # The DELETE checks this condition again, because a job may have been retried since
+    # it was read. It then has another status or a later `finished_at`.
+    condition = Q(status=group.status, finished_at__lte=cutoff[0], rerun=False)
+    keep = partial(dependencies.prepare_job_deletion, rows)
+    last: _PrunePosition | None = None
     while True:
         batch = _read_next_batch(
-            db.force_index(_jobs_in_partition(rows, partition), _FINISHED_INDEX),
+            db.force_index(
+                _get_jobs_in_retention_group(rows, group), _FINISHED_JOBS_INDEX_NAME
+            ),
             last,
             cutoff[0],
         )
         batch = [row for row in batch if row[:2] <= cutoff]
         ids = sorted(pk for _, pk, is_free in batch if is_free)
-        deletable = condition & no_open_dedup_window()
+        deletable = condition & no_dedup_window_condition()
         yield (
             len(db.delete_jobs(rows, ids, deletable, PRUNE_RETRY_SECONDS, keep))
             if ids
@@ -177,14 +191,16 @@ def _delete_up_to(
 
 
 def _read_next_batch(
-    rows: QuerySet[Job], last: _Position | None, until: datetime
+    rows: QuerySet[Job], last: _PrunePosition | None, until: datetime
 ) -> list[tuple[datetime, int, bool]]:
     """Return the next batch after `last`, as (finished_at, id, has no open dedup window) tuples.
 
     The scan continues from `last` instead of restarting, because the start of the index
     still holds skipped rows and, for a while, the entries of deleted rows.
     """
-    rows = rows.annotate(is_free=no_open_dedup_window()).order_by("finished_at", "id")
+    rows = rows.annotate(is_free=no_dedup_window_condition()).order_by(
+        "finished_at", "id"
+    )
     candidates: QuerySet[Job, Any] = rows.values_list("finished_at", "pk", "is_free")
     if last is None:
         return list(candidates.filter(finished_at__lte=until)[:PRUNE_BATCH_SIZE])
@@ -221,24 +237,24 @@ class RemoveResult(NamedTuple):
     gone: set[int]
 
 
-def remove(selection: Selection) -> RemoveResult:
+def remove(selection: JobSelection) -> RemoveResult:
     """Delete the selected jobs that aren't running: see Job.objects.remove().
 
     Rows are locked and checked again before they are deleted, so a job that a worker is
     about to claim is either claimed or deleted, never both.
     """
     result = RemoveResult(set(), set(), set(), set(), set())
-    for batch in batches(selection.ids):
+    for batch in sorted_id_batches(selection.ids):
         merge_results(result, _remove_batch(selection, batch))
     # Try the busy jobs once more, because the dependent jobs that needed them may just
     # have been deleted.
-    for batch in batches(result.busy if result.removed else ()):
+    for batch in sorted_id_batches(result.busy if result.removed else ()):
         result.busy.difference_update(batch)
         merge_results(result, _remove_batch(selection, batch))
     return result
 
 
-def _remove_batch(selection: Selection, ids: list[int]) -> RemoveResult:
+def _remove_batch(selection: JobSelection, ids: list[int]) -> RemoveResult:
     rows = selection.rows
     pending = rows.filter(pk__in=ids, status=Status.PENDING)
     keyed = pending.filter(concurrency_key__isnull=False).order_by()
@@ -247,26 +263,28 @@ def _remove_batch(selection: Selection, ids: list[int]) -> RemoveResult:
         for pk, key in keyed.values_list("pk", "concurrency_key")
         if key is not None
     }
-    deletable = Q(status__in=_REMOVABLE_STATUSES) & no_open_dedup_window()
+    deletable = Q(status__in=_REMOVABLE_STATUSES) & no_dedup_window_condition()
 
-    def ids_to_keep(locked: list[int]) -> set[int]:
-        kept = dependencies.prepare_removal(rows, locked)
-        removed_members.subtract_members(
-            rows, dependencies.get_dependencies(rows), set(locked) - kept
+    def get_ids_to_keep(locked: list[int]) -> set[int]:
+        kept = dependencies.prepare_job_deletion(rows, locked)
+        removed_members.subtract_from_group_sizes(
+            rows, dependencies.get_dependency_queryset(rows), set(locked) - kept
         )
         return kept
 
     removed = db.delete_jobs(
-        rows, ids, deletable, RETRY_SECONDS, ids_to_keep, selection.lock
+        rows, ids, deletable, RETRY_SECONDS, get_ids_to_keep, selection.lock
     )
     # Other jobs with the same concurrency key may be blocked behind the deleted ones,
     # so wake them.
-    slots.wake_waiting_on_commit(
+    slots.wake_waiting_jobs_on_commit(
         rows, Counter(keys[pk] for pk in removed if pk in keys)
     )
     others = set(ids) - removed
     others_query = (
-        rows.filter(pk__in=others).annotate(is_free=no_open_dedup_window()).order_by()
+        rows.filter(pk__in=others)
+        .annotate(is_free=no_dedup_window_condition())
+        .order_by()
     )
     remaining = {
         pk: values

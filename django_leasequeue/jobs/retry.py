@@ -24,20 +24,20 @@ from django.db.models import QuerySet
 
 from django_leasequeue import db, dedup
 from django_leasequeue.exceptions import RetryRefused
-from django_leasequeue.fields import NOW
+from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs import dedup_takeover, events, row_updates
 from django_leasequeue.jobs.batching import (
     RETRY_SECONDS,
     apply_in_batches,
-    batches,
-    batches_in_order,
     merge_results,
+    sorted_id_batches,
+    split_into_batches,
 )
 from django_leasequeue.jobs.columns import JobColumns
-from django_leasequeue.jobs.dedup_takeover import TakeoverResult, TakeoverStatus
-from django_leasequeue.jobs.retry_order import Node, RetryPlan
-from django_leasequeue.jobs.row_updates import new_round_columns
-from django_leasequeue.jobs.selection import Selection
+from django_leasequeue.jobs.dedup_takeover import DedupAcquireResult, DedupAcquireStatus
+from django_leasequeue.jobs.retry_order import DependencyNode, RetryPlan
+from django_leasequeue.jobs.row_updates import build_restart_columns
+from django_leasequeue.jobs.selection import JobSelection
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.workflows import dependencies
 
@@ -45,9 +45,9 @@ if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
 _FINISHED_FILTER = {"status__in": sorted(FINAL)}
-# The reasons why finished jobs weren't retried, keyed by job id and by the label of
-# each such job's group.
-SkipReasons = MutableMapping[Node, TakeoverResult]
+# Why each skipped job wasn't retried, keyed by job id. The job's group label is a key
+# too, so that jobs that depend on the group are also skipped.
+SkipReasons = MutableMapping[DependencyNode, DedupAcquireResult]
 
 
 class RetryResult(NamedTuple):
@@ -91,18 +91,23 @@ class RetryResult(NamedTuple):
         raise RetryRefused(pk, why, holder)
 
 
-def retry(selection: Selection, followers: set[int]) -> RetryResult:
-    """Make the selected finished jobs pending again, in a new round, and return a RetryResult.
+def retry(selection: JobSelection, followers: set[int]) -> RetryResult:
+    """Make the selected finished jobs pending again, with fresh attempts. Return a RetryResult.
 
     If several jobs need the same dedup id, it goes to the job that still has it, or
     else to the newest. Jobs that depend on other jobs wait for them again, and their
     ids are added to `followers`.
     """
     result = _retry_in_order(selection, selection.ids, followers)
-    for batch in batches(result.unfinished.intersection(selection.expiring)):
-        # An expired job counts as cancelled even if a lock has delayed the status
-        # change, so report it as busy rather than unfinished.
-        expired = db.with_ids(selection.rows, batch).filter(dedup.expired_condition())
+    for batch in sorted_id_batches(
+        result.unfinished.intersection(selection.ids_with_expiry)
+    ):
+        # An expired job can still be pending if a row lock kept it from being
+        # cancelled. Report it as busy rather than unfinished, because a later retry
+        # will work.
+        expired = db.filter_by_ids(selection.rows, batch).filter(
+            dedup.expired_condition()
+        )
         busy = set(expired.order_by().values_list("pk", flat=True))
         result.unfinished.difference_update(busy)
         result.busy.update(busy)
@@ -110,15 +115,15 @@ def retry(selection: Selection, followers: set[int]) -> RetryResult:
 
 
 def _retry_in_order(
-    selection: Selection, ids: list[int], followers: set[int]
+    selection: JobSelection, ids: list[int], followers: set[int]
 ) -> RetryResult:
     rows = selection.rows
     plan = db.retry_transient(rows.db, RETRY_SECONDS, RetryPlan.read, rows, ids)
     result = RetryResult(set(), {}, set(), set(), set())
     skipped: SkipReasons = {}
-    without_id = frozenset(plan.without_dedup_id)
+    without_id = frozenset(plan.ids_needing_dedup_id)
     for is_without_id, consecutive_ids in groupby(
-        plan.ordered_ids(), without_id.__contains__
+        plan.get_ids_in_retry_order(), without_id.__contains__
     ):
         if is_without_id:
             # Retry each of these jobs in its own transaction, because it may have to
@@ -131,11 +136,11 @@ def _retry_in_order(
                     ),
                 )
             continue
-        for batch in batches_in_order(list(consecutive_ids)):
+        for batch in split_into_batches(list(consecutive_ids)):
             part, newly_skipped = db.retry_transient(
                 rows.db,
                 RETRY_SECONDS,
-                _retry,
+                _retry_batch,
                 selection,
                 batch,
                 plan,
@@ -144,9 +149,9 @@ def _retry_in_order(
             )
             merge_results(result, part)
             skipped.update(newly_skipped)
-    if plan.without_dedup_id != without_id:
-        # Some jobs lost their dedup ids after the plan was read, which changes the
-        # order. Retry the skipped jobs with a new plan.
+    if plan.ids_needing_dedup_id != without_id:
+        # Some jobs lost their dedup ids after the retry order was planned, which
+        # changes that order. Plan again for the jobs that were skipped.
         skipped_ids = sorted({*result.busy, *result.conflicts})
         result.busy.clear()
         result.conflicts.clear()
@@ -154,8 +159,8 @@ def _retry_in_order(
     return result
 
 
-def _retry(
-    selection: Selection,
+def _retry_batch(
+    selection: JobSelection,
     ids: list[int],
     plan: RetryPlan,
     skipped_before: SkipReasons,
@@ -169,25 +174,27 @@ def _retry(
     # Don't modify `skipped_before`, because this transaction may be rolled back and retried.
     skipped = ChainMap({}, skipped_before)
     with db.write_transaction(rows):
-        finished = db.with_ids(rows, ids, **_FINISHED_FILTER).order_by("pk")
-        columns = finished.values_list("pk", "dedup_id", "released_dedup_id", NOW)
+        finished = db.filter_by_ids(rows, ids, **_FINISHED_FILTER).order_by("pk")
+        columns = finished.values_list(
+            "pk", "dedup_id", "released_dedup_id", DATABASE_NOW
+        )
         locked = selection.lock(columns)
         retryable = {
             pk
             for pk, current_dedup_id, released_dedup_id, _ in locked
             if current_dedup_id is not None or not released_dedup_id
         }
-        plan.without_dedup_id.update({pk for pk, *_ in locked} - retryable)
-        others = db.with_ids(rows, set(ids) - retryable).order_by()
+        plan.ids_needing_dedup_id.update({pk for pk, *_ in locked} - retryable)
+        others = db.filter_by_ids(rows, set(ids) - retryable).order_by()
         statuses = dict(others.values_list("pk", "status"))
         for pk in ids:
-            skip_reason = _predecessor_skip_reason(pk, plan, skipped)
+            skip_reason = _get_predecessor_skip_reason(pk, plan, skipped)
             if pk in retryable and skip_reason is None:
                 result.retried.add(pk)
             elif pk in retryable or statuses.get(pk) in FINAL:
-                _record_skip(
+                _record_skipped_job(
                     pk,
-                    skip_reason or (TakeoverStatus.BUSY, None),
+                    skip_reason or (DedupAcquireStatus.ROW_LOCKED, None),
                     plan,
                     skipped,
                     result,
@@ -195,46 +202,48 @@ def _retry(
             else:
                 (result.unfinished if pk in statuses else result.gone).add(pk)
         if result.retried:
-            db.with_ids(rows, result.retried, **_FINISHED_FILTER).update(
-                **_retry_columns(locked[0][-1])
+            db.filter_by_ids(rows, result.retried, **_FINISHED_FILTER).update(
+                **_build_retry_columns(locked[0][-1])
             )
-        waiting = result.retried & plan.predecessors.keys()
-        dependencies.block_retried_followers(rows, waiting)
+        waiting = result.retried & plan.predecessors_by_job_id.keys()
+        dependencies.block_retried_dependent_jobs(rows, waiting)
         followers.update(waiting)
     return result, skipped.maps[0]
 
 
-def _predecessor_skip_reason(
+def _get_predecessor_skip_reason(
     pk: int, plan: RetryPlan, skipped: SkipReasons
-) -> TakeoverResult | None:
+) -> DedupAcquireResult | None:
     """Return the reason why a predecessor of this job was skipped, or None if none was."""
-    predecessors = plan.predecessors.get(pk, ())
+    predecessors = plan.predecessors_by_job_id.get(pk, ())
     return next((skipped[node] for node in predecessors if node in skipped), None)
 
 
-def _record_skip(
+def _record_skipped_job(
     pk: int,
-    takeover_result: TakeoverResult,
+    takeover_result: DedupAcquireResult,
     plan: RetryPlan,
     skipped: SkipReasons,
     result: RetryResult,
 ) -> None:
-    """Record in `result` that a job wasn't retried, and in `skipped` so that its
-    dependents aren't.
+    """Record that a job wasn't retried.
+
+    It is added to `result` for the caller, and to `skipped` so that its dependent jobs
+    are skipped too.
     """
     takeover_status, holder = skipped[pk] = takeover_result
-    if pk in plan.groups:
-        skipped.setdefault(plan.groups[pk], takeover_result)
-    if takeover_status is TakeoverStatus.CONFLICT:
+    if pk in plan.group_by_job_id:
+        skipped.setdefault(plan.group_by_job_id[pk], takeover_result)
+    if takeover_status is DedupAcquireStatus.HELD_BY_OTHER_JOB:
         result.conflicts[pk] = holder
     else:
         result.busy.add(pk)
 
 
-def _retry_columns(now: datetime) -> JobColumns:
+def _build_retry_columns(now: datetime) -> JobColumns:
     return {
-        **new_round_columns(),
-        **events.user_event_update(events.RETRIED, now),
+        **build_restart_columns(),
+        **events.build_user_event_update(events.RETRIED, now),
         # Recompute `blocked`, because release 0.1.0 sets it to 0 on cancel even for a
         # job with limits.
         "blocked": row_updates.unblocked_expression(),
@@ -243,18 +252,22 @@ def _retry_columns(now: datetime) -> JobColumns:
     }
 
 
-def split_for_retry(rows: QuerySet[Job], ids: Iterable[int]) -> list[list[int]]:
-    """Split the ids into lists that can be passed to separate retry() calls with the
-    same result.
+def split_into_retry_batches(
+    rows: QuerySet[Job], ids: Iterable[int]
+) -> list[list[int]]:
+    """Split the job ids into batches that can each be passed to a separate retry() call.
+
+    Jobs that must be retried in a particular order, because of dependencies or dedup
+    ids, stay in one batch.
     """
-    return RetryPlan.read(rows, ids).independent_batches()
+    return RetryPlan.read(rows, ids).split_into_independent_batches()
 
 
 # Retrying a job whose dedup id was taken by another job
 
 
 def _retry_job_without_dedup_id(
-    selection: Selection,
+    selection: JobSelection,
     pk: int,
     plan: RetryPlan,
     skipped: SkipReasons,
@@ -265,50 +278,50 @@ def _retry_job_without_dedup_id(
     change = partial(
         _reacquire_dedup_id_and_retry, selection=selection, followers=followers
     )
-    takeover_result = _predecessor_skip_reason(
+    takeover_result = _get_predecessor_skip_reason(
         pk, plan, skipped
     ) or dedup_takeover.retry_on_dedup_race(rows, change, pk)
-    if takeover_result[0] is TakeoverStatus.DONE:
+    if takeover_result[0] is DedupAcquireStatus.ACQUIRED:
         result.retried.add(pk)
         return result
     status = rows.filter(pk=pk).values_list("status", flat=True).first()
     if status in FINAL:
-        _record_skip(pk, takeover_result, plan, skipped, result)
+        _record_skipped_job(pk, takeover_result, plan, skipped, result)
     else:
         (result.gone if status is None else result.unfinished).add(pk)
     return result
 
 
 def _reacquire_dedup_id_and_retry(
-    rows: QuerySet[Job], pk: int, selection: Selection, followers: set[int]
-) -> TakeoverResult:
+    rows: QuerySet[Job], pk: int, selection: JobSelection, followers: set[int]
+) -> DedupAcquireResult:
     """Reacquire the job's dedup id and retry it, or return the job that now holds the id."""
-    job_row = db.with_ids(rows, [pk], **_FINISHED_FILTER)
+    job_row = db.filter_by_ids(rows, [pk], **_FINISHED_FILTER)
     columns = (
         "pk",
         "queue",
         "dedup_id",
         "released_dedup_id",
-        dependencies.is_follower(rows),
-        NOW,
+        dependencies.has_dependencies_condition(rows),
+        DATABASE_NOW,
     )
     locked = selection.lock(job_row.values_list(*columns))
     if not locked:
-        return TakeoverStatus.INELIGIBLE, None
+        return DedupAcquireStatus.JOB_UNAVAILABLE, None
     _, queue, current_dedup_id, released_dedup_id, follows, now = locked[0]
     regained: dict[str, Any] = {}
     if current_dedup_id is None and released_dedup_id is not None:
         takeover_status, holder = dedup_takeover.acquire_dedup_id(
             rows, queue, released_dedup_id
         )
-        if takeover_status is not TakeoverStatus.DONE:
+        if takeover_status is not DedupAcquireStatus.ACQUIRED:
             return takeover_status, holder
         regained = dedup.restore_dedup_id_values()
-    job_row.update(**regained, **_retry_columns(now))
+    job_row.update(**regained, **_build_retry_columns(now))
     if follows:
-        dependencies.block_retried_followers(rows, {pk})
+        dependencies.block_retried_dependent_jobs(rows, {pk})
         followers.add(pk)
-    return TakeoverStatus.DONE, None
+    return DedupAcquireStatus.ACQUIRED, None
 
 
 # Making delayed jobs due
@@ -331,27 +344,29 @@ class RunNowResult(NamedTuple):
     gone: set[int]
 
 
-def run_now(selection: Selection) -> RunNowResult:
+def run_now(selection: JobSelection) -> RunNowResult:
     """Make the selected delayed jobs due immediately, and return a RunNowResult."""
     result = RunNowResult(set(), set(), set(), set(), set())
     return apply_in_batches(
-        result, partial(_run_now, selection), selection.rows, selection.ids
+        result, partial(_make_batch_due_now, selection), selection.rows, selection.ids
     )
 
 
-def _run_now(selection: Selection, rows: QuerySet[Job], ids: list[int]) -> RunNowResult:
+def _make_batch_due_now(
+    selection: JobSelection, rows: QuerySet[Job], ids: list[int]
+) -> RunNowResult:
     with db.write_transaction(rows):
-        delayed = _delayed_jobs(rows, ids).order_by("pk")
-        locked = selection.lock(delayed.values_list("pk", NOW))
+        delayed = _get_delayed_jobs(rows, ids).order_by("pk")
+        locked = selection.lock(delayed.values_list("pk", DATABASE_NOW))
         made_due = {pk for pk, _ in locked}
         if made_due:
-            event = events.user_event_update(events.MADE_DUE, locked[0][-1])
+            event = events.build_user_event_update(events.MADE_DUE, locked[0][-1])
             columns: JobColumns = {"run_at": db.DatabaseNow(), **event}
-            _delayed_jobs(rows, made_due).update(**columns)
+            _get_delayed_jobs(rows, made_due).update(**columns)
     others = set(ids) - made_due
     statuses = dict(rows.filter(pk__in=others).values_list("pk", "status"))
     pending = {pk for pk, status in statuses.items() if status == Status.PENDING}
-    busy = set(_delayed_jobs(rows, pending).values_list("pk", flat=True))
+    busy = set(_get_delayed_jobs(rows, pending).values_list("pk", flat=True))
     return RunNowResult(
         made_due,
         unchanged=pending - busy,
@@ -361,5 +376,7 @@ def _run_now(selection: Selection, rows: QuerySet[Job], ids: list[int]) -> RunNo
     )
 
 
-def _delayed_jobs(rows: QuerySet[Job], ids: Iterable[int]) -> QuerySet[Job]:
-    return db.with_ids(rows, ids, status=Status.PENDING, run_at__gt=db.DatabaseNow())
+def _get_delayed_jobs(rows: QuerySet[Job], ids: Iterable[int]) -> QuerySet[Job]:
+    return db.filter_by_ids(
+        rows, ids, status=Status.PENDING, run_at__gt=db.DatabaseNow()
+    )

@@ -26,21 +26,24 @@ from django.db.models.functions import Coalesce
 
 from django_leasequeue import db
 from django_leasequeue.conf import conf
-from django_leasequeue.db.expressions import ValueByPk, text_by_pk
-from django_leasequeue.fields import NOW, UTCDateTimeField
+from django_leasequeue.db.expressions import (
+    CaseByPrimaryKey,
+    build_per_row_text_expression,
+)
+from django_leasequeue.fields import DATABASE_NOW, UTCDateTimeField
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.columns import JobColumns
-from django_leasequeue.jobs.error_list import append_error, worker_lost_entry
+from django_leasequeue.jobs.error_list import append_error, build_worker_lost_entry
 from django_leasequeue.jobs.events import (
     CANCELLED,
     LEASE_LOST,
-    MANUAL,
     RELEASED,
+    RELEASED_MANUALLY,
     RESULT_NOT_STORED,
     SUPERSEDED,
     append_event,
-    event_update,
-    user_event_update,
+    build_event_update,
+    build_user_event_update,
 )
 from django_leasequeue.outcomes import (
     Cancelled,
@@ -51,7 +54,12 @@ from django_leasequeue.outcomes import (
     Snoozed,
     Succeeded,
 )
-from django_leasequeue.states import GROUP_WAITS, NO_DEPENDENCY_WAIT, Blocked, Status
+from django_leasequeue.states import (
+    AWAITING_GROUP_STATES,
+    NO_DEPENDENCY_STATES,
+    Blocked,
+    Status,
+)
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -71,39 +79,43 @@ CLEAR_RERUN_REQUEST: JobColumns = {
 # Columns for the outcome of a run
 
 
-class PendingRequests(NamedTuple):
-    """The requests made for a job while it ran, and whether its row can be deleted when
-    it finishes.
+class RequestsDuringRun(NamedTuple):
+    """The rerun, cancel and supersede requests that were made while a job ran.
+
+    `can_delete` is whether the job's row may be deleted when the job finishes.
     """
 
-    rerun: bool
-    cancel: bool
+    rerun_requested: bool
+    cancel_requested: bool
     superseded_by: int | None
     can_delete: bool
 
 
-def outcome_columns(
-    job: ClaimedJob, outcome: Outcome, requests: PendingRequests
+def build_outcome_columns(
+    job: ClaimedJob, outcome: Outcome, requests: RequestsDuringRun
 ) -> JobColumns:
     """Return the columns to write for a run's outcome, considering requests made during the run."""
-    columns: JobColumns = _base_outcome_columns(job, outcome)
+    columns: JobColumns = _build_base_outcome_columns(job, outcome)
     # A rerun request takes precedence, because the work of that dispatch must not be
     # lost. A cancel request that the task didn't check for still cancels the job,
     # unless the run succeeded.
-    if requests.rerun:
-        # Keep only the outcome's errors and events. The new round's columns come first,
-        # because MySQL would otherwise read `next_args` after it was cleared.
-        for_outcome, columns = columns, new_round_columns()
+    if requests.rerun_requested:
+        # The job starts over, so keep only the outcome's errors and events. The columns
+        # of the new round come first, because MySQL would otherwise read `next_args`
+        # after it was cleared.
+        for_outcome, columns = columns, build_restart_columns()
         if "errors" in for_outcome:
             columns["errors"] = for_outcome["errors"]
         if "events" in for_outcome:
             columns["events"] = for_outcome["events"]
         columns["status"] = Status.PENDING
-    elif requests.cancel and not isinstance(outcome, Succeeded):
-        columns = {**columns, **cancelled_columns()}
+    elif requests.cancel_requested and not isinstance(outcome, Succeeded):
+        columns = {**columns, **build_cancelled_columns()}
         columns.pop("run_at", None)
     elif requests.superseded_by is not None and columns.get("status") is Status.PENDING:
-        columns = _as_superseded(columns, requests.superseded_by, job.database_time())
+        columns = _add_superseded_columns(
+            columns, requests.superseded_by, job.estimate_database_time()
+        )
         columns.pop("run_at", None)
     # `last_token` must come first, so that MySQL reads `processing_token` before it is cleared.
     return {
@@ -114,71 +126,84 @@ def outcome_columns(
     }
 
 
-def _base_outcome_columns(job: ClaimedJob, outcome: Outcome) -> JobColumns:
+def _build_base_outcome_columns(job: ClaimedJob, outcome: Outcome) -> JobColumns:
     match outcome:
         case Succeeded(result, problem):
             columns: JobColumns = {"attempts": F("attempts") + 1, "result": result}
             if problem is not None:
                 details = {"round": job.round, "reason": problem}
-                columns |= event_update(
-                    RESULT_NOT_STORED, job.database_time(), **details
+                columns |= build_event_update(
+                    RESULT_NOT_STORED, job.estimate_database_time(), **details
                 )
-            return {**columns, **_finished_columns(Status.SUCCEEDED)}
+            return {**columns, **_build_finished_columns(Status.SUCCEEDED)}
         case Failed(error, counted):
             return {
-                **_error_columns(job, error, counted),
-                **_finished_columns(Status.FAILED),
+                **_build_error_columns(job, error, counted),
+                **_build_finished_columns(Status.FAILED),
             }
         case RetryLater(delay, error, False) if (
             error.get("exception_class") == _UNKNOWN_TASK_CLASS_PATH
         ):
             return {
-                **_error_columns(job, error, False),
-                **not_started_columns(),
-                **_reschedule_columns(delay),
+                **_build_error_columns(job, error, False),
+                **build_not_started_columns(),
+                **_build_reschedule_columns(delay),
             }
         case RetryLater(delay, error, counted):
-            return {**_error_columns(job, error, counted), **_reschedule_columns(delay)}
+            return {
+                **_build_error_columns(job, error, counted),
+                **_build_reschedule_columns(delay),
+            }
         case Snoozed(delay):
-            return _reschedule_columns(delay)
+            return _build_reschedule_columns(delay)
         case Cancelled(reason=None):
-            return cancelled_columns()
+            return build_cancelled_columns()
         case Cancelled(reason):
-            # Using this job's values is safe: jobs that share an UPDATE have the same
-            # worker and reason.
+            # Several jobs may share this UPDATE. Using this job's values is safe,
+            # because they all have the same worker and reason.
             cancel_details = {"worker": job.worker, "reason": reason}
             return {
-                **cancelled_columns(),
-                **event_update(CANCELLED, job.database_time(), **cancel_details),
+                **build_cancelled_columns(),
+                **build_event_update(
+                    CANCELLED, job.estimate_database_time(), **cancel_details
+                ),
             }
         case Released(lost=True):
             lost: JobColumns = {"recoveries": F("recoveries") + 1, "suspect": 1}
-            return {**_release_event(job, LEASE_LOST), **lost, "status": Status.PENDING}
+            return {
+                **_build_release_event(job, LEASE_LOST),
+                **lost,
+                "status": Status.PENDING,
+            }
         case Released(why=str(why)):
-            return {**_release_event(job, why), "status": Status.PENDING}
+            return {**_build_release_event(job, why), "status": Status.PENDING}
         case Released():
-            return {**not_started_columns(), "status": Status.PENDING}
+            return {**build_not_started_columns(), "status": Status.PENDING}
         case _:
             assert_never(outcome)
 
 
-def _error_columns(job: ClaimedJob, error: dict[str, Any], counted: bool) -> JobColumns:
+def _build_error_columns(
+    job: ClaimedJob, error: dict[str, Any], counted: bool
+) -> JobColumns:
     return {
         "attempts": F("attempts") + int(counted),
         "errors": append_error(job.errors, error, conf.max_errors),
     }
 
 
-def _release_event(job: ClaimedJob, why: str) -> JobColumns:
+def _build_release_event(job: ClaimedJob, why: str) -> JobColumns:
     # The event omits the claim number, because it can differ between jobs that share an UPDATE.
-    return event_update(RELEASED, job.database_time(), worker=job.worker, why=why)
+    return build_event_update(
+        RELEASED, job.estimate_database_time(), worker=job.worker, why=why
+    )
 
 
-def _finished_columns(status: Status) -> JobColumns:
+def _build_finished_columns(status: Status) -> JobColumns:
     return {"finished_at": db.DatabaseNow(), "status": status}
 
 
-def _reschedule_columns(delay: timedelta) -> JobColumns:
+def _build_reschedule_columns(delay: timedelta) -> JobColumns:
     return {
         "run_at": db.DatabaseNow(delay),
         **RESET_CRASH_COUNTERS,
@@ -188,7 +213,7 @@ def _reschedule_columns(delay: timedelta) -> JobColumns:
 
 def results_expression(group: list[tuple[ClaimedJob, Outcome]]) -> Expression | None:
     """Return an SQL expression that gives each succeeded job its own result."""
-    return text_by_pk(
+    return build_per_row_text_expression(
         {
             job.id: outcome.result
             for job, outcome in group
@@ -198,13 +223,16 @@ def results_expression(group: list[tuple[ClaimedJob, Outcome]]) -> Expression | 
 
 
 def progress_expression(group: list[tuple[ClaimedJob, Outcome]]) -> Expression | None:
-    """Return an SQL expression that gives each job its own unstored progress. Each must
-    have some.
+    """Return an SQL expression that sets each job's `progress` to its unsaved progress.
+
+    Every job in `group` must have unsaved progress.
     """
-    return text_by_pk({job.id: job.unstored_progress for job, _ in group})
+    return build_per_row_text_expression(
+        {job.id: job.unsaved_progress for job, _ in group}
+    )
 
 
-def run_time_columns(group: list[tuple[ClaimedJob, Outcome]]) -> JobColumns:
+def build_run_timing_columns(group: list[tuple[ClaimedJob, Outcome]]) -> JobColumns:
     """Return the columns for each job's run start time and duration, or {} if none of them ran."""
     starts, durations = {}, {}
     for job, _ in group:
@@ -214,8 +242,8 @@ def run_time_columns(group: list[tuple[ClaimedJob, Outcome]]) -> JobColumns:
     if not starts:
         return {}
     return {
-        "run_started_at": ValueByPk(starts, UTCDateTimeField()),
-        "run_seconds": ValueByPk(durations, FloatField()),
+        "run_started_at": CaseByPrimaryKey(starts, UTCDateTimeField()),
+        "run_seconds": CaseByPrimaryKey(durations, FloatField()),
     }
 
 
@@ -223,7 +251,7 @@ def run_time_columns(group: list[tuple[ClaimedJob, Outcome]]) -> JobColumns:
 
 
 class RunningJobRow(NamedTuple):
-    """The columns of a running job that release_columns() and its callers read."""
+    """The columns of a running job that build_release_columns() and its callers read."""
 
     pk: int
     queue: str
@@ -243,12 +271,14 @@ class RunningJobRow(NamedTuple):
     now: datetime
 
 
-def rows_to_release(rows: QuerySet[Job]) -> QuerySet[Job, RunningJobRow]:
+def as_running_job_rows(rows: QuerySet[Job]) -> QuerySet[Job, RunningJobRow]:
     """Return the jobs as named tuples with the fields of RunningJobRow."""
-    return rows.annotate(now=NOW).values_list(*RunningJobRow._fields, named=True)
+    return rows.annotate(now=DATABASE_NOW).values_list(
+        *RunningJobRow._fields, named=True
+    )
 
 
-def get_pending_requests(row: RunningJobRow) -> tuple[bool, bool, int | None]:
+def get_requests_during_run(row: RunningJobRow) -> tuple[bool, bool, int | None]:
     """Return a running job's (rerun requested, cancel requested, superseded_by).
 
     Jobs with equal values can be released by the same UPDATE.
@@ -256,7 +286,7 @@ def get_pending_requests(row: RunningJobRow) -> tuple[bool, bool, int | None]:
     return row.rerun, row.cancel_requested_at is not None, row.superseded_by
 
 
-def release_columns(
+def build_release_columns(
     row: RunningJobRow, death: str | None, solo: bool = False, why: str | None = None
 ) -> JobColumns:
     """Return the columns that release a running job after a shutdown or the loss of its worker.
@@ -275,9 +305,9 @@ def release_columns(
     superseded_by = None
     if row.rerun:
         # A new round resets the counters, so a lost worker isn't counted here.
-        changes: JobColumns = {**new_round_columns(), "status": Status.PENDING}
+        changes: JobColumns = {**build_restart_columns(), "status": Status.PENDING}
     elif row.cancel_requested_at is not None:
-        changes = cancelled_columns()
+        changes = build_cancelled_columns()
     elif row.superseded_by is not None:
         changes = {}
         superseded_by = row.superseded_by
@@ -288,7 +318,7 @@ def release_columns(
             changes["lost_alone"] = F("lost_alone") + int(solo)
             changes["suspect"] = 1
     if death is not None:
-        entry = worker_lost_entry(
+        entry = build_worker_lost_entry(
             death,
             attempt=row.attempts + 1,
             worker=row.worker,
@@ -296,25 +326,25 @@ def release_columns(
             started_at=row.last_attempted_at,
         )
         changes["errors"] = append_error(row.errors, entry, conf.max_errors)
-    elif why == MANUAL:
-        changes |= user_event_update(RELEASED, row.now, why=why)
+    elif why == RELEASED_MANUALLY:
+        changes |= build_user_event_update(RELEASED, row.now, why=why)
     elif why is not None:
         claimed_at = row.last_attempted_at and row.last_attempted_at.isoformat()
-        changes |= event_update(
+        changes |= build_event_update(
             RELEASED, row.now, worker=row.worker, started_at=claimed_at, why=why
         )
     if superseded_by is not None:
-        changes = _as_superseded(changes, superseded_by, row.now)
+        changes = _add_superseded_columns(changes, superseded_by, row.now)
     return {**changes, "processing_until": None, "processing_token": None}
 
 
-def _as_superseded(columns: JobColumns, by: int, at: datetime) -> JobColumns:
-    """Return `columns` with the changes that cancel the job as superseded by job `by`."""
+def _add_superseded_columns(columns: JobColumns, by: int, at: datetime) -> JobColumns:
+    """Return `columns`, extended to cancel the job because the newer job `by` replaces it."""
     event_column = append_event(columns.get("events"), SUPERSEDED, at, job=by)
-    return {**columns, **cancelled_columns(), **event_column}
+    return {**columns, **build_cancelled_columns(), **event_column}
 
 
-def not_started_columns() -> JobColumns:
+def build_not_started_columns() -> JobColumns:
     """Return the column update for a job that was claimed but whose task was never called.
 
     If this was the job's first claim, `started_at` is cleared so that the job can still
@@ -328,11 +358,11 @@ def not_started_columns() -> JobColumns:
     }
 
 
-def new_round_columns() -> JobColumns:
-    """Return the columns that start a new round, due now, using `next_args` if they are set.
+def build_restart_columns() -> JobColumns:
+    """Return the columns that restart a job with fresh attempts (a new round), due now.
 
-    The order matters: MySQL assigns from left to right, and must read `next_args`
-    before clearing it.
+    `next_args` and `next_kwargs`, if set, become the job's arguments. The order
+    matters: MySQL assigns from left to right, and must read them before clearing them.
     """
     text = TextField()
     return {
@@ -340,7 +370,7 @@ def new_round_columns() -> JobColumns:
         "kwargs": Coalesce(F("next_kwargs"), F("kwargs"), output_field=text),
         "next_args": None,
         "next_kwargs": None,
-        **reset_round_columns(),
+        **build_attempt_reset_columns(),
         "rerun": False,
         "cancel_requested_at": None,
         "superseded_by": None,
@@ -349,11 +379,11 @@ def new_round_columns() -> JobColumns:
     }
 
 
-def reset_round_columns() -> JobColumns:
-    """Return the columns that increment the round and reset its counters, result and progress.
+def build_attempt_reset_columns() -> JobColumns:
+    """Return the columns that increment `round` and reset the attempts, result and progress.
 
-    Errors are kept. Recorded steps need no change, because each step belongs to one
-    round.
+    Crash counters are reset too, but errors are kept. Recorded steps need no change,
+    because each step belongs to one round.
     """
     return {
         "round": F("round") + 1,
@@ -364,7 +394,7 @@ def reset_round_columns() -> JobColumns:
     }
 
 
-def cancelled_columns() -> JobColumns:
+def build_cancelled_columns() -> JobColumns:
     """Return the columns that mark a job as cancelled."""
     return {
         **CLEAR_RERUN_REQUEST,
@@ -378,21 +408,24 @@ def unblocked_expression() -> Case:
     """Return an expression for `blocked` that marks a job as not blocked."""
     return Case(
         When(limits__isnull=True, then=Value(Blocked.NO)),
-        default=Value(Blocked.NO_BUT_LIMITED),
+        default=Value(Blocked.NOT_BLOCKED_WITH_LIMITS),
         output_field=SmallIntegerField(),
     )
 
 
-def without_limit_wait(limits: object) -> Case:
-    """Return an expression for `blocked` that ends a wait for a limit but keeps any other wait.
+def unblock_from_limits_expression(limits: object) -> Case:
+    """Return an SQL expression for `blocked` that ends a wait for a concurrency or rate limit.
 
-    `limits` is the value that the job's `limits` column has after the same UPDATE.
+    A wait for other jobs or a group is kept. `limits` is the value that the job's
+    `limits` column has after the same UPDATE.
     """
-    free = Blocked.NO if limits is None else Blocked.NO_BUT_LIMITED
-    for_group = Blocked.AWAITS_GROUP if limits is None else Blocked.LIMITED_AWAITS_GROUP
+    free = Blocked.NO if limits is None else Blocked.NOT_BLOCKED_WITH_LIMITS
+    for_group = (
+        Blocked.AWAITS_GROUP if limits is None else Blocked.AWAITS_GROUP_WITH_LIMITS
+    )
     return Case(
-        When(blocked__in=NO_DEPENDENCY_WAIT, then=Value(free)),
-        When(blocked__in=GROUP_WAITS, then=Value(for_group)),
+        When(blocked__in=NO_DEPENDENCY_STATES, then=Value(free)),
+        When(blocked__in=AWAITING_GROUP_STATES, then=Value(for_group)),
         default=F("blocked"),
         output_field=SmallIntegerField(),
     )

@@ -17,41 +17,48 @@ if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
 # The columns that are searched for the term as a substring, in addition to the arguments.
-NAME_COLUMNS = ("task", "group", "dedup_id", "released_dedup_id")
+SEARCHED_NAME_COLUMNS = ("task", "group", "dedup_id", "released_dedup_id")
 # Maximum number of jobs that one search query examines. That takes milliseconds with
 # short arguments, and a second or two if each job has tens of kilobytes.
 SEARCH_BATCH_SIZE = 2_000
-_ARGUMENT_PATTERN = re.compile(r"(?:kw)?args\.([^\s:]+):\s*(.+)", re.DOTALL)
+_ARGUMENT_SEARCH_PATTERN = re.compile(r"(?:kw)?args\.([^\s:]+):\s*(.+)", re.DOTALL)
 
 
-class Search:
+class JobSearch:
     """A search for text in job names and arguments, or for one argument, as in "args.order.id:42".
 
-    The `condition` filter finds candidates in the database, and filter_matches() keeps
-    the real matches. `in_arguments` is whether the user is allowed to search arguments.
+    The `condition` filter finds candidates in the database, and
+    filter_matches() keeps the real matches. `in_arguments` is whether the user is
+    allowed to search arguments.
     """
 
     def __init__(self, text: str, *, in_arguments: bool) -> None:
-        argument_match = _ARGUMENT_PATTERN.fullmatch(text.strip())
-        self._path = argument_match[1].split(".") if argument_match else []
+        argument_match = _ARGUMENT_SEARCH_PATTERN.fullmatch(text.strip())
+        self._argument_path = argument_match[1].split(".") if argument_match else []
         self.term = argument_match[2] if argument_match else text.strip()
         # The term 42 matches both the number and the string, but "42" in quotes matches
         # only the string.
-        self._json_values = {_to_json(self.term)}
+        self._term_json_values = {_to_json(self.term)}
         substrings = {self.term, _to_json(self.term)[1:-1]}
         with contextlib.suppress(ValueError, RecursionError):
             as_json = _to_json(json.loads(self.term))
-            self._json_values.add(as_json)
+            self._term_json_values.add(as_json)
             substrings.add(as_json)
-        # Search only the arguments of known tasks without redaction. A task that this
-        # process doesn't know might redact its arguments too.
+        # Don't search the arguments of tasks that redact them. Skip tasks that this
+        # process doesn't know as well, since they might redact theirs.
         hidden_tasks = (
-            registry.get_redacted_task_names() if in_arguments else registry.all_names()
+            registry.get_redacted_task_names()
+            if in_arguments
+            else registry.get_names_and_aliases()
         )
-        self.condition = Q(task__in=sorted({*registry.all_names()} - {*hidden_tasks}))
-        self.condition &= _contains_any(("args", "kwargs"), substrings)
+        self.condition = Q(
+            task__in=sorted({*registry.get_names_and_aliases()} - {*hidden_tasks})
+        )
+        self.condition &= _contains_any_condition(("args", "kwargs"), substrings)
         if not argument_match:
-            self.condition |= _contains_any(NAME_COLUMNS, {self.term})
+            self.condition |= _contains_any_condition(
+                SEARCHED_NAME_COLUMNS, {self.term}
+            )
         # No column can contain NUL, and PostgreSQL rejects it in a query.
         if "\0" in text:
             self.condition = Q(pk__in=[])
@@ -62,7 +69,7 @@ class Search:
         This is done in Python because the database can't map positional arguments to
         parameter names.
         """
-        if not self._path:
+        if not self._argument_path:
             return ids
         jobs = rows.model._base_manager.using(rows.db).filter(pk__in=ids).order_by()
         matches = set()
@@ -71,16 +78,18 @@ class Search:
                 get_arguments_by_name(registry.get_signature(task), args, kwargs)
                 or kwargs
             )
-            if self._matches_at_path(by_name) or self._matches_at_path(args):
+            if self._matches_at_argument_path(
+                by_name
+            ) or self._matches_at_argument_path(args):
                 matches.add(pk)
         return [pk for pk in ids if pk in matches]
 
-    def newest_matches(self, rows: QuerySet[Job], count: int) -> list[int]:
+    def find_newest_matches(self, rows: QuerySet[Job], count: int) -> list[int]:
         """Return the ids of the newest `count` matching jobs, with no limit on the search time."""
         candidates = (
             rows.filter(self.condition).order_by("-pk").values_list("pk", flat=True)
         )
-        batch_size = SEARCH_BATCH_SIZE if self._path else count
+        batch_size = SEARCH_BATCH_SIZE if self._argument_path else count
         matches: list[int] = []
         remaining = candidates
         while True:
@@ -90,24 +99,24 @@ class Search:
                 return matches[:count]
             remaining = candidates.filter(pk__lt=ids[-1])
 
-    def _matches_at_path(self, value: Any) -> bool:
+    def _matches_at_argument_path(self, value: Any) -> bool:
         """Return whether the searched path in `value` leads to the term, or to a list
         containing it.
         """
-        for key in self._path:
+        for key in self._argument_path:
             try:
                 value = value[int(key) if isinstance(value, list) else key]
             except (LookupError, TypeError, ValueError):
                 return False
         values = [value, *value] if isinstance(value, list) else [value]
-        return not self._json_values.isdisjoint(map(_to_json, values))
+        return not self._term_json_values.isdisjoint(map(_to_json, values))
 
 
 def _to_json(value: object) -> str:
     return json.dumps(value, separators=(",", ":"))
 
 
-def _contains_any(columns: Iterable[str], terms: set[str]) -> Q:
+def _contains_any_condition(columns: Iterable[str], terms: set[str]) -> Q:
     condition = Q()
     for column in columns:
         for term in sorted(terms):

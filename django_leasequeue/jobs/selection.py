@@ -27,17 +27,24 @@ if TYPE_CHECKING:
 
 # These columns reveal whether a job has changed: every claim, outcome, duplicate
 # dispatch and action modifies at least one of them.
-_VERSION_COLUMNS = ("nonce", "status", "round", "claims", "suppressed", "events")
+_CHANGE_DETECTION_COLUMNS = (
+    "nonce",
+    "status",
+    "round",
+    "claims",
+    "suppressed",
+    "events",
+)
 
-M = TypeVar("M", bound=Model)
-Row = TypeVar("Row", bound=tuple[Any, ...])
+ModelT = TypeVar("ModelT", bound=Model)
+RowT = TypeVar("RowT", bound=tuple[Any, ...])
 
 
-class Selection:
+class JobSelection:
     """The jobs that matched a queryset when it was evaluated.
 
     `rows` is the whole job table, `ids` holds the selected ids in ascending order, and
-    `expiring` holds the ids of the selected jobs that have an expiry.
+    `ids_with_expiry` holds the ids of the selected jobs that have an `expires_at`.
     """
 
     def __init__(self, rows: QuerySet[Job], queryset: QuerySet[Job]) -> None:
@@ -45,47 +52,56 @@ class Selection:
         self._queryset = without_ordering(queryset).using(rows.db)
         # False if plain reads in the caller's transaction see an older snapshot than
         # its locking reads.
-        self._is_fresh = db.reads_see_latest_commits(connections[rows.db])
-        self._versions: dict[int, int] = {}
-        self.expiring: list[int] = []
-        jobs = self._queryset.values_list("pk", "expires_at", *_VERSION_COLUMNS)
+        self._sees_latest_commits = db.reads_see_latest_commits(connections[rows.db])
+        self._state_hash_by_job_id: dict[int, int] = {}
+        self.ids_with_expiry: list[int] = []
+        jobs = self._queryset.values_list(
+            "pk", "expires_at", *_CHANGE_DETECTION_COLUMNS
+        )
         for pk, expires_at, *version in jobs:
-            self._versions[pk] = hash(tuple(version))
+            self._state_hash_by_job_id[pk] = hash(tuple(version))
             if expires_at is not None:
-                self.expiring.append(pk)
-        self.ids = sorted(self._versions)
+                self.ids_with_expiry.append(pk)
+        self.ids = sorted(self._state_hash_by_job_id)
 
-    def lock(self, candidates: QuerySet[Job, Row]) -> list[Row]:
+    def lock(self, candidates: QuerySet[Job, RowT]) -> list[RowT]:
         """Lock and return the rows of `candidates` that are still selected, skipping locked rows.
 
         `candidates` is a values_list() of selected jobs whose first column is the
         primary key.
         """
-        if not self._is_fresh:
+        if not self._sees_latest_commits:
             # Filter first: at REPEATABLE READ, InnoDB keeps the lock of every row it reads.
             candidates = candidates.filter(pk__in=[row[0] for row in candidates])
-        locked = db.lock_available(candidates)
+        locked = db.lock_available_rows(candidates)
         ids = {row[0] for row in locked}
-        ids -= self.no_longer_selected(ids, locked=True)
-        if deferred.apply_now(self.rows, ids):
-            self.accept_changes(db.with_ids(self.rows, ids))
-            locked = db.lock_available(candidates.all())
+        ids -= self.find_ids_no_longer_matching(ids, locked=True)
+        if deferred.apply_deferred_writes(self.rows, ids):
+            self.record_own_changes(db.filter_by_ids(self.rows, ids))
+            locked = db.lock_available_rows(candidates.all())
         return [row for row in locked if row[0] in ids]
 
-    def no_longer_selected(
+    def find_ids_no_longer_matching(
         self, ids: Collection[int], *, locked: bool = False
     ) -> set[int]:
         """Return the ids of the jobs that have changed and no longer match the queryset's filter.
 
         `locked` is whether the current transaction has locked these jobs.
         """
-        read = db.lock_rows if locked and not self._is_fresh else list
-        # Reapply the filter only to jobs that have changed. It may depend on jobs that
-        # earlier batches have modified, and would then wrongly exclude unchanged jobs.
+        read = db.lock_rows if locked and not self._sees_latest_commits else list
+        # Reapply the filter only to jobs that have changed. The filter may refer to
+        # other jobs that earlier batches modified, and would then wrongly exclude
+        # unchanged jobs.
         current = read(
-            db.with_ids(self.rows, ids).order_by().values_list("pk", *_VERSION_COLUMNS)
+            db.filter_by_ids(self.rows, ids)
+            .order_by()
+            .values_list("pk", *_CHANGE_DETECTION_COLUMNS)
         )
-        changed = {row[0] for row in current if hash(row[1:]) != self._versions[row[0]]}
+        changed = {
+            row[0]
+            for row in current
+            if hash(row[1:]) != self._state_hash_by_job_id[row[0]]
+        }
         if not changed:
             return changed
         unsliced = without_slice(self._queryset)
@@ -93,15 +109,17 @@ class Selection:
             read(unsliced.filter(pk__in=changed).values_list("pk", flat=True))
         )
 
-    def accept_changes(self, jobs: QuerySet[Job]) -> None:
+    def record_own_changes(self, jobs: QuerySet[Job]) -> None:
         """Record the current state of jobs that the action itself changed, so they stay
         selected.
         """
-        for pk, *version in jobs.order_by().values_list("pk", *_VERSION_COLUMNS):
-            self._versions[pk] = hash(tuple(version))
+        for pk, *version in jobs.order_by().values_list(
+            "pk", *_CHANGE_DETECTION_COLUMNS
+        ):
+            self._state_hash_by_job_id[pk] = hash(tuple(version))
 
 
-def without_ordering(queryset: QuerySet[M]) -> QuerySet[M]:
+def without_ordering(queryset: QuerySet[ModelT]) -> QuerySet[ModelT]:
     """Return the queryset without its ordering, unless a slice or DISTINCT ON depends on it."""
     if is_sliced(queryset) or has_distinct_fields(queryset):
         return queryset

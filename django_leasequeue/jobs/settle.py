@@ -24,8 +24,8 @@ from django.db import IntegrityError
 from django.db.models import Q, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.concurrency import concurrency_keys, slots
-from django_leasequeue.conf.settings import RetentionRule, no_open_dedup_window
+from django_leasequeue.concurrency import get_concurrency_keys, slots
+from django_leasequeue.conf.settings import RetentionRule, no_dedup_window_condition
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.jobs import deferred
 from django_leasequeue.jobs.claimed_job import ClaimedJob
@@ -36,12 +36,12 @@ from django_leasequeue.jobs.lease_guard import (
     row_with_claim_token,
 )
 from django_leasequeue.jobs.row_updates import (
-    PendingRequests,
-    get_pending_requests,
-    outcome_columns,
+    RequestsDuringRun,
+    build_outcome_columns,
+    build_run_timing_columns,
+    get_requests_during_run,
     progress_expression,
     results_expression,
-    run_time_columns,
 )
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, RetryLater, Succeeded
 from django_leasequeue.states import FINAL, Status
@@ -50,8 +50,8 @@ from django_leasequeue.tasks import registry
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# Seconds to retry writing outcomes after transient errors. After that, the worker tries
-# again until the lease ends.
+# Seconds for which one attempt to store outcomes is retried after transient database
+# errors. The error is then raised to the worker.
 RETRY_SECONDS = 5.0
 _FinishedRuns = list[tuple[ClaimedJob, Outcome]]
 
@@ -68,20 +68,20 @@ class SettleStatus(Enum):
 
 
 class SettleResult(NamedTuple):
-    """The result of writing one run's outcome.
+    """The result of storing one run's outcome.
 
-    If the lease was lost, `holder` is the worker now recorded on the job, and `why` is
-    the reason. `cancelled` is whether the job ended as cancelled, even if the outcome
-    would have requeued it.
+    If the lease was lost, `current_worker` is the worker now recorded on the job, and
+    `why` is the reason. `cancelled` is whether the job ended as cancelled, even if the
+    outcome would have requeued it.
     """
 
-    verdict: SettleStatus
-    holder: str | None = None
+    write_status: SettleStatus
+    current_worker: str | None = None
     why: str = ""
     cancelled: bool = False
 
 
-_WRITTEN = SettleResult(SettleStatus.WRITTEN)
+_WRITTEN_RESULT = SettleResult(SettleStatus.WRITTEN)
 
 
 class _LeaseExpiredDuringWrite(Exception):
@@ -96,81 +96,88 @@ def settle(
     with_writes: bool = False,
     recognise: bool = True,
 ) -> list[SettleResult]:
-    """Write the outcomes of finished runs, and return a SettleResult for each, in order.
+    """Store the outcomes of finished runs, and return a SettleResult for each, in order.
 
     `with_writes` is True if the current transaction belongs to an atomic task. If that
-    transaction excludes all other writers (SQLite), only the token is checked, because
-    neither a renewal nor another claim could have happened.
+    transaction excludes all other writers (SQLite), only the claim token is checked,
+    because neither a renewal nor another claim could have happened.
 
-    `recognise` is whether an outcome already stored under the run's token counts as
-    this one, written by an earlier call whose response was lost. Pass False if two
-    processes may write an outcome for the run; this one is then reported as lost.
+    `recognise` decides what happens if an outcome is already stored under the run's
+    token. If True, it is assumed to come from an earlier call whose response was lost,
+    and counts as written. Pass False if another process may have stored it; the run is
+    then reported as lost.
 
     Raise the database's error if a transient error lasts longer than RETRY_SECONDS.
     That limit applies separately to the UPDATE of simple successes and to the
-    transaction for the others.
+    transaction for the other outcomes.
     """
     if with_writes:
-        # The task may have cancelled or superseded its own job. That happened before it
-        # returned, so apply those deferred writes first.
+        # The task may have cancelled or superseded its own job, and that write is
+        # waiting for the commit. Apply it first, because it was requested before the
+        # task returned.
         for job, _ in finished:
             if deferred.ids_with_deferred_writes(rows, [job.id]):
                 own = row_with_claim_token(rows, job).values_list("pk", flat=True)
-                deferred.apply_now(rows, db.lock_rows(own))
-    results = _settle_all(rows, finished, with_writes, recognise)
+                deferred.apply_deferred_writes(rows, db.lock_rows(own))
+    results = _store_all_outcomes(rows, finished, with_writes, recognise)
     freed: Counter[str] = Counter()
     for (job, _), result in zip(finished, results, strict=True):
-        if job.concurrency_key is not None and result.verdict is not SettleStatus.BUSY:
-            freed.update(concurrency_keys(job))
+        if (
+            job.concurrency_key is not None
+            and result.write_status is not SettleStatus.BUSY
+        ):
+            freed.update(get_concurrency_keys(job))
     if with_writes:
-        slots.wake_waiting_on_commit(rows, freed)
+        slots.wake_waiting_jobs_on_commit(rows, freed)
     else:
-        slots.wake_waiting(rows, freed)
+        slots.wake_waiting_jobs(rows, freed)
     return results
 
 
-def _settle_all(
+def _store_all_outcomes(
     rows: QuerySet[Job], finished: _FinishedRuns, with_writes: bool, recognise: bool
 ) -> list[SettleResult]:
     token_only = with_writes and db.blocks_other_writers(rows.db)
     written: set[ClaimedJob] = set()
     if recognise or len(finished) == 1:
-        # If writing the other outcomes fails, the caller retries the whole batch, and
-        # must then recognize the successes that were already written. So a batch takes
-        # this fast path only with `recognise`.
-        written = _settle_simple_successes(rows, finished, token_only, with_writes)
+        # Store successes separately only if that is safe to repeat. If the other
+        # outcomes then fail, the caller retries the whole batch, and only `recognise`
+        # lets it detect the successes that are already stored.
+        written = _store_simple_successes(rows, finished, token_only, with_writes)
     if len(written) == len(finished):
-        return [_WRITTEN] * len(finished)
+        return [_WRITTEN_RESULT] * len(finished)
     remaining = [pair for pair in finished if pair[0] not in written]
     others = iter(
-        _settle_other_outcomes(rows, remaining, token_only, with_writes, recognise)
+        _store_other_outcomes(rows, remaining, token_only, with_writes, recognise)
     )
-    return [_WRITTEN if job in written else next(others) for job, _ in finished]
+    return [_WRITTEN_RESULT if job in written else next(others) for job, _ in finished]
 
 
 # Simple successes, written by one UPDATE without reading first
 
 
-def _settle_simple_successes(
+def _store_simple_successes(
     rows: QuerySet[Job], finished: _FinishedRuns, token_only: bool, in_block: bool
 ) -> set[ClaimedJob]:
-    """Write simple successes with one UPDATE per safety buffer length. Return the jobs written.
+    """Store plain successes without reading their rows first. Return the jobs that were written.
 
-    No row is read first. This skips other outcomes, and jobs that are lost, are locked,
-    have a rerun request, have progress or an event to store, or must be deleted. If
-    several runs have the same job id, only the last is tried.
+    This takes one UPDATE per distinct safety buffer. It skips other outcomes, and jobs
+    that lost their lease, are locked, have a rerun request, have progress or an event
+    to store, or must be deleted. If several runs have the same job id, only the last is
+    tried.
 
-    If `token_only` is True, the token is checked but not the lease's end. `in_block` is
-    True if an error may break the current transaction, so that no savepoint is needed.
+    If `token_only` is True, the claim token is checked but not the lease's end.
+    `in_block` is True if an error may break the current transaction, so that no
+    savepoint is needed.
     """
     by_buffer: defaultdict[float, dict[ClaimedJob, str | None]] = defaultdict(dict)
     for job, outcome in finished:
         if (
             type(outcome) is Succeeded
             and outcome.problem is None
-            and job.unstored_progress is None
+            and job.unsaved_progress is None
         ):
-            by_buffer[job.buffer][job] = outcome.result
+            by_buffer[job.safety_buffer][job] = outcome.result
     written: set[ClaimedJob] = set()
     for buffer, results in by_buffer.items():
         deleted = set(jobs_to_delete_immediately(rows, list(results), Status.SUCCEEDED))
@@ -185,7 +192,7 @@ def _settle_simple_successes(
             ids = db.retry_transient(
                 rows.db,
                 RETRY_SECONDS,
-                db.settle,
+                db.mark_jobs_succeeded,
                 rows,
                 successes,
                 buffer,
@@ -199,7 +206,7 @@ def _settle_simple_successes(
 # All other outcomes, for which rows are locked and then updated or deleted
 
 
-def _settle_other_outcomes(
+def _store_other_outcomes(
     rows: QuerySet[Job],
     finished: _FinishedRuns,
     token_only: bool,
@@ -211,7 +218,7 @@ def _settle_other_outcomes(
     allow_delete = True
     while True:
         try:
-            write = partial(_settle_locked, rows, finished, token_only)
+            write = partial(_lock_jobs_and_store_outcomes, rows, finished, token_only)
             return db.retry_transient(
                 rows.db, RETRY_SECONDS, write, allow_delete, recognise
             )
@@ -225,17 +232,17 @@ def _settle_other_outcomes(
             allow_delete = False
 
 
-def _settle_locked(
+def _lock_jobs_and_store_outcomes(
     rows: QuerySet[Job],
     finished: _FinishedRuns,
     token_only: bool,
     allow_delete: bool,
     recognise: bool,
 ) -> list[SettleResult]:
-    verdicts: dict[ClaimedJob, SettleResult] = {}
+    results_by_job: dict[ClaimedJob, SettleResult] = {}
     with db.write_transaction(rows):
         held = _lock_jobs(rows, [job for job, _ in finished], token_only)
-        for columns, jobs in _group_by_update(finished, held):
+        for columns, jobs in _group_jobs_by_shared_update(finished, held):
             removable = [job for job in jobs if allow_delete and held[job].can_delete]
             status = columns["status"]  # pyright: ignore[reportTypedDictNotRequiredAccess]
             to_delete = jobs_to_delete_immediately(rows, removable, status)
@@ -245,40 +252,44 @@ def _settle_locked(
             _update_jobs(rows, columns, to_keep, token_only)
             is_cancelled = columns.get("status") is Status.CANCELLED
             result = SettleResult(SettleStatus.WRITTEN, cancelled=is_cancelled)
-            verdicts.update((job, result) for job in jobs)
-    missed = [(job, outcome) for job, outcome in finished if job not in verdicts]
+            results_by_job.update((job, result) for job in jobs)
+    missed = [(job, outcome) for job, outcome in finished if job not in results_by_job]
     if missed:
-        verdicts |= classify_unwritten_outcomes(rows, missed, recognise)
-    return [verdicts[job] for job, _ in finished]
+        results_by_job |= classify_unwritten_outcomes(rows, missed, recognise)
+    return [results_by_job[job] for job, _ in finished]
 
 
 def _rows_with_valid_leases(
     rows: QuerySet[Job], jobs: list[ClaimedJob], token_only: bool = False
 ) -> QuerySet[Job]:
-    """Return the rows of these jobs whose leases are valid. The jobs must share one safety buffer.
+    """Return the rows of those `jobs` whose leases are still valid.
 
-    Ids and tokens aren't matched as pairs here, so write only to jobs that _lock_jobs()
-    returned.
+    All jobs must have the same safety buffer. The filter doesn't pair each id with its
+    own token, so write only to jobs that _lock_jobs() returned.
     """
     condition: dict[str, Any] = {
         "processing_token__in": list({job.token for job in jobs}),
         "status": Status.RUNNING,
     }
     if not token_only:
-        condition["processing_until__gt"] = db.DatabaseNow(jobs[0].buffer)
-    return db.with_ids(rows, sorted(job.id for job in jobs), **condition)
+        condition["processing_until__gt"] = db.DatabaseNow(jobs[0].safety_buffer)
+    return db.filter_by_ids(rows, sorted(job.id for job in jobs), **condition)
 
 
 def _lock_jobs(
     rows: QuerySet[Job], jobs: list[ClaimedJob], token_only: bool
-) -> dict[ClaimedJob, PendingRequests]:
-    """Lock the rows that match these jobs' (id, token), and return each job's pending requests."""
+) -> dict[ClaimedJob, RequestsDuringRun]:
+    """Lock the rows that still have these jobs' claim tokens.
+
+    Return the rerun, cancel and supersede requests that were made for each job while it
+    ran.
+    """
     by_buffer = defaultdict(list)
     for job in jobs:
-        by_buffer[job.buffer].append(job)
+        by_buffer[job.safety_buffer].append(job)
     deletable = Q(dedup_id__isnull=True)
     if db.can_delete_during_insert_conflict(rows.db):
-        deletable = no_open_dedup_window()
+        deletable = no_dedup_window_condition()
     held = {}
     for buffer_group in by_buffer.values():
         valid = (
@@ -288,44 +299,48 @@ def _lock_jobs(
         )
         requests = ("rerun", "cancel_requested_at", "superseded_by")
         columns = ("pk", "processing_token", *requests, "can_delete")
-        locked = db.lock_available(valid.values_list(*columns, named=True))
+        locked = db.lock_available_rows(valid.values_list(*columns, named=True))
         by_id = {row.pk: row for row in locked}
         for job in buffer_group:
             row = by_id.get(job.id)
             if row is not None and row.processing_token == job.token:
-                held[job] = PendingRequests(*get_pending_requests(row), row.can_delete)
+                held[job] = RequestsDuringRun(
+                    *get_requests_during_run(row), row.can_delete
+                )
     return held
 
 
-def _group_by_update(
-    finished: _FinishedRuns, held: dict[ClaimedJob, PendingRequests]
+def _group_jobs_by_shared_update(
+    finished: _FinishedRuns, held: dict[ClaimedJob, RequestsDuringRun]
 ) -> Iterator[tuple[JobColumns, list[ClaimedJob]]]:
     """Yield (columns, jobs) for each group of jobs that can share one UPDATE."""
     groups: defaultdict[
-        tuple[float, PendingRequests, bool, Hashable], _FinishedRuns
+        tuple[float, RequestsDuringRun, bool, Hashable], _FinishedRuns
     ] = defaultdict(list)
     for job, outcome in finished:
         if job in held:
-            has_progress = job.unstored_progress is not None
+            has_progress = job.unsaved_progress is not None
             group_key = (
-                job.buffer,
+                job.safety_buffer,
                 held[job],
                 has_progress,
-                _update_group_key(job, outcome),
+                _get_shared_update_key(job, outcome),
             )
             groups[group_key].append((job, outcome))
     for (_, requests, has_progress, _), group in groups.items():
         job, outcome = group[0]
-        columns = outcome_columns(job, outcome, requests)
+        columns = build_outcome_columns(job, outcome, requests)
         if columns.get("status") is Status.SUCCEEDED:
             columns["result"] = results_expression(group)
-        if has_progress and not requests.rerun:  # A rerun starts without progress.
+        if (
+            has_progress and not requests.rerun_requested
+        ):  # A rerun starts without progress.
             columns["progress"] = progress_expression(group)
-        columns |= run_time_columns(group)
+        columns |= build_run_timing_columns(group)
         yield columns, [job for job, _ in group]
 
 
-def _update_group_key(job: ClaimedJob, outcome: Outcome) -> Hashable:
+def _get_shared_update_key(job: ClaimedJob, outcome: Outcome) -> Hashable:
     """Return a grouping key that is equal for outcomes that can share one UPDATE."""
     match outcome:
         case Failed() | RetryLater():
@@ -333,7 +348,9 @@ def _update_group_key(job: ClaimedJob, outcome: Outcome) -> Hashable:
         case Succeeded(problem=None):
             return Succeeded
         case Succeeded():
-            return job  # The event records the job's own round.
+            # The job can't share an UPDATE, because its "result not stored" event
+            # includes its round number.
+            return job
         case _:
             return outcome
 
@@ -356,17 +373,21 @@ def _delete_jobs(
     columns: JobColumns,
     token_only: bool,
 ) -> None:
-    """Delete these jobs. Update those that have dependencies instead, to be pruned later."""
+    """Delete the finished jobs.
+
+    Jobs that are linked to other jobs by dependencies are updated with `columns`
+    instead, and pruned later.
+    """
     if not jobs:
         return
     for job in jobs:
-        job.deleted_with_status = columns.get("status")
+        job.status_before_delete = columns.get("status")
     leased = _rows_with_valid_leases(rows, jobs, token_only)
-    kept = len(jobs) - db.delete_rows(db.without_dependencies(leased))
+    kept = len(jobs) - db.delete_rows(db.exclude_jobs_with_dependencies(leased))
     if kept and leased.update(**columns) != kept:
         raise _LeaseExpiredDuringWrite
-    # On a job's first claim, `has_steps` is reliable. After earlier claims, the job may
-    # have steps from those runs.
+    # `has_steps` covers only the current run. A job that was claimed before may also
+    # have steps from earlier runs.
     ids_with_steps = [job.id for job in jobs if job.claims > 1 or job.has_steps]
     if ids_with_steps:
         db.delete_related_rows(rows, ids_with_steps, skip_model="Dependency")
@@ -408,31 +429,32 @@ def classify_unwritten_outcomes(
     missed: list[tuple[ClaimedJob, Outcome]],
     recognise: bool = True,
 ) -> dict[ClaimedJob, SettleResult]:
-    """Read the jobs whose outcome wasn't written, and classify each as busy, lost or written.
+    """Find out why these outcomes weren't stored, and return a SettleResult for each job.
 
-    No lock is taken. For `recognise`, see settle().
+    The row may have been locked, the lease lost, or the outcome already stored by an
+    earlier call. No lock is taken. For `recognise`, see settle().
     """
     by_buffer = defaultdict(list)
     for job, outcome in missed:
-        by_buffer[job.buffer].append((job, outcome))
-    verdicts = {}
+        by_buffer[job.safety_buffer].append((job, outcome))
+    results_by_job = {}
     for buffer, buffer_group in by_buffer.items():
         rows_now = read_leases(rows, [job.id for job, _ in buffer_group], buffer)
         for job, outcome in buffer_group:
-            verdicts[job] = _classify_unwritten_outcome(
+            results_by_job[job] = _classify_unwritten_outcome(
                 job, outcome, rows_now.get(job.id), recognise
             )
-    return verdicts
+    return results_by_job
 
 
 def _classify_unwritten_outcome(
     job: ClaimedJob, outcome: Outcome, row: dict[str, Any] | None, recognise: bool
 ) -> SettleResult:
-    if row is None and job.deleted_with_status is not None and job.is_held:
+    if row is None and job.status_before_delete is not None and job.has_valid_lease:
         # An earlier attempt deleted the row, but its response was lost. No other worker
         # can have claimed the job, because the lease is still valid.
         return SettleResult(
-            SettleStatus.WRITTEN, cancelled=job.deleted_with_status is Status.CANCELLED
+            SettleStatus.WRITTEN, cancelled=job.status_before_delete is Status.CANCELLED
         )
     if row is not None and row["last_token"] == job.token and recognise:
         # An earlier attempt wrote this outcome, but its response was lost. If the job
@@ -454,6 +476,7 @@ def _was_cancelled_by_outcome(
     """
     if row["status"] != Status.CANCELLED or row["claims"] != job.claims:
         return False
-    # These columns are only set while a job is running, so the request preceded the outcome.
+    # A cancel request and `superseded_by` are only set on running jobs. If either is
+    # present, it was set before the outcome was stored.
     cancel_request = row["cancel_requested_at"] or row["superseded_by"]
     return isinstance(outcome, Cancelled) or cancel_request is not None

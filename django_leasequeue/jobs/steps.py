@@ -27,7 +27,7 @@ from django_leasequeue import db
 from django_leasequeue.exceptions import JobRunAborted
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.lease_guard import (
-    check_claim,
+    check_claim_token,
     get_lease_loss_reason,
     read_leases,
     row_with_claim_token,
@@ -44,8 +44,8 @@ MAX_STEP_NAME_LENGTH = 255
 # Seconds that a progress update waits for a lock or retries after transient errors.
 # This is short because another update follows soon.
 PROGRESS_RETRY_SECONDS = 1.0
-# Seconds to retry recording a step after transient errors. After that, the run tries
-# again while its lease is valid.
+# Seconds for which one attempt to record a step is retried after transient database
+# errors. The error is then raised to the caller.
 STEP_RETRY_SECONDS = 1.0
 
 
@@ -66,22 +66,22 @@ def store_progress(rows: QuerySet[Job], job: ClaimedJob, text: str) -> bool:
     )
 
 
-def step_names(rows: QuerySet[Job], job: ClaimedJob) -> set[str]:
+def get_step_names(rows: QuerySet[Job], job: ClaimedJob) -> set[str]:
     """Return the names of the steps recorded in the job's current round.
 
     Raise JobRunAborted if the job no longer has this run's token.
     """
-    # With an outer join, a job without steps yields one NULL, so an empty result means
-    # that the claim was lost.
+    # The outer join returns one NULL for a job without steps. An empty result therefore
+    # means that this run no longer holds the job.
     of_round = FilteredRelation("steps", condition=Q(steps__round=job.round))
     job_row = row_with_claim_token(rows, job).annotate(step=of_round).order_by()
     names = set(job_row.values_list("step__name", flat=True))
     if not names:
-        check_claim(rows, job)
+        check_claim_token(rows, job)
     return names - {None}
 
 
-def step_result(rows: QuerySet[Job], job: ClaimedJob, name: str) -> Any:
+def get_step_result(rows: QuerySet[Job], job: ClaimedJob, name: str) -> Any:
     """Return the result of a step recorded in the job's current round.
 
     Raise JobRunAborted if the job no longer has this run's token.
@@ -91,7 +91,7 @@ def step_result(rows: QuerySet[Job], job: ClaimedJob, name: str) -> Any:
     )
     for result in recorded.order_by().values_list("steps__result", flat=True):
         return result
-    check_claim(rows, job)
+    check_claim_token(rows, job)
     raise _step_queryset(rows).model.DoesNotExist(
         f"Step {name!r} of job {job.id} was deleted."
     )
@@ -117,7 +117,7 @@ def record_step(
     """
     write = partial(_write_step, rows, job, name, result, seconds, first)
     if db.in_transaction(connections[rows.db]):
-        write = partial(_in_savepoint, rows, write)
+        write = partial(_call_in_savepoint, rows, write)
     try:
         if db.retry_transient(rows.db, STEP_RETRY_SECONDS, write):
             return True
@@ -127,7 +127,7 @@ def record_step(
         ):
             raise
         return True
-    row = read_leases(rows, [job.id], job.buffer).get(job.id)
+    row = read_leases(rows, [job.id], job.safety_buffer).get(job.id)
     why = get_lease_loss_reason(job, row, "the step was recorded")
     if why is not None:
         raise JobRunAborted(job.id, why)
@@ -142,11 +142,12 @@ def _write_step(
     seconds: float,
     first: bool,
 ) -> bool:
-    # A job's first claim has no counters or old steps to clear.
+    # Only the first step of a later run has cleanup to do: crash counters and steps
+    # left by earlier runs.
     if not first or job.claims == 1:
         return _insert_step(rows, job, name, result, seconds)
     with db.write_transaction(rows):
-        if not db.lock_available(
+        if not db.lock_available_rows(
             row_with_valid_lease(rows, job).values_list("pk", flat=True)
         ):
             return False
@@ -159,7 +160,7 @@ def _write_step(
         return _insert_step(rows, job, name, result, seconds)
 
 
-def _in_savepoint(rows: QuerySet[Job], write: Callable[[], bool]) -> bool:
+def _call_in_savepoint(rows: QuerySet[Job], write: Callable[[], bool]) -> bool:
     # The IntegrityError for an already recorded step must not break the caller's transaction.
     with transaction.atomic(using=rows.db):
         return write()
@@ -189,5 +190,5 @@ def _insert_step(
 
 
 def _step_queryset(rows: QuerySet[Job]) -> QuerySet[Step]:
-    model: type[Step] = db.get_sibling_model(rows.model, "Step")
+    model: type[Step] = db.get_model_from_same_app(rows.model, "Step")
     return model._base_manager.using(rows.db)

@@ -18,28 +18,29 @@ from django.db.models import BigIntegerField, QuerySet
 from django.db.models.functions import Coalesce, Greatest
 
 from django_leasequeue import clock, db
-from django_leasequeue.fields import NOW
+from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs import action_log, deferred, events, row_updates
-from django_leasequeue.jobs.batching import BATCH_SIZE, RETRY_SECONDS, batches
+from django_leasequeue.jobs.batching import BATCH_SIZE, RETRY_SECONDS, sorted_id_batches
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.tasks.job_spec import PreparedJob
-from django_leasequeue.workflows.dependencies import UNFINISHED
+from django_leasequeue.workflows.dependencies import UNFINISHED_STATUSES
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# Seconds to keep polling for a locked job after the commit. A worker's writes finish
+# Seconds to keep trying to lock an older job after the commit. A worker's writes finish
 # well within this time, and a dispatch shouldn't wait for another caller's transaction.
 MAX_LOCK_WAIT_SECONDS = 0.25
 # Maps each concurrency key to the id of its newest job.
-NewestJobIds = dict[str, int]
+NewestJobIdByKey = dict[str, int]
 
 
 def supersede(rows: QuerySet[Job], batch: list[PreparedJob], jobs: list[Job]) -> None:
-    """Supersede older jobs that share a concurrency key with the new jobs, in the same transaction.
+    """Cancel the older jobs that share a concurrency key with new `supersedes=True` jobs.
 
-    Running and locked jobs are handled after the commit. So are jobs that a concurrent
-    dispatch commits in the meantime, which this transaction may not see.
+    Pending jobs are cancelled in the current transaction. Running and locked jobs are
+    handled after the commit, as are jobs from concurrent dispatches that this
+    transaction may not see.
     """
     newest = {
         # Ids ascend, so the last job with a key is the newest.
@@ -49,23 +50,36 @@ def supersede(rows: QuerySet[Job], batch: list[PreparedJob], jobs: list[Job]) ->
     }
     if not newest:
         return
-    older = _older_jobs(rows, newest)
+    older = _find_older_unfinished_jobs(rows, newest)
     remaining = set(older)
     # Lock only pending jobs: at REPEATABLE READ, InnoDB keeps the lock of every row it reads.
-    for batch_ids in batches(pk for pk in older if older[pk] == Status.PENDING):
-        remaining -= _supersede(rows, newest, batch_ids, [Status.PENDING])
+    for batch_ids in sorted_id_batches(
+        pk for pk in older if older[pk] == Status.PENDING
+    ):
+        remaining -= _cancel_or_mark_older_jobs(
+            rows, newest, batch_ids, [Status.PENDING]
+        )
 
-    def find_more() -> dict[int, str]:
-        return db.retry_transient(rows.db, RETRY_SECONDS, _older_jobs, rows, newest)
+    def find_older_jobs_after_commit() -> dict[int, str]:
+        return db.retry_transient(
+            rows.db, RETRY_SECONDS, _find_older_unfinished_jobs, rows, newest
+        )
 
-    deferred.defer(
-        rows, partial(_supersede_remaining, rows, newest), remaining, find_more
+    deferred.defer_until_commit(
+        rows,
+        partial(_cancel_older_jobs_after_commit, rows, newest),
+        remaining,
+        find_older_jobs_after_commit,
     )
 
 
-def _older_jobs(rows: QuerySet[Job], newest: NewestJobIds) -> dict[int, str]:
-    """Return {id: status} for the older pending and running jobs with these keys,
-    without locking.
+def _find_older_unfinished_jobs(
+    rows: QuerySet[Job], newest: NewestJobIdByKey
+) -> dict[int, str]:
+    """Return {id: status} for the unfinished jobs older than the newest job of their
+    concurrency key.
+
+    No lock is taken.
     """
     older = {}
     keys = list(newest)
@@ -88,18 +102,28 @@ def _older_jobs(rows: QuerySet[Job], newest: NewestJobIds) -> dict[int, str]:
     return older
 
 
-def _supersede_remaining(
-    rows: QuerySet[Job], newest: NewestJobIds, ids: set[int]
+def _cancel_older_jobs_after_commit(
+    rows: QuerySet[Job], newest: NewestJobIdByKey, ids: set[int]
 ) -> None:
-    """Supersede these jobs whether they are pending or running; poll briefly for locked ones."""
+    """Cancel the older jobs in `ids`, or mark them as replaced if they are running.
+
+    This runs after the dispatch has committed. Rows that another transaction has locked
+    are retried for up to MAX_LOCK_WAIT_SECONDS.
+    """
     deadline = clock.now() + MAX_LOCK_WAIT_SECONDS
-    for batch_ids in batches(ids):
+    for batch_ids in sorted_id_batches(ids):
         while True:
             superseded = db.retry_transient(
-                rows.db, RETRY_SECONDS, _supersede, rows, newest, batch_ids, UNFINISHED
+                rows.db,
+                RETRY_SECONDS,
+                _cancel_or_mark_older_jobs,
+                rows,
+                newest,
+                batch_ids,
+                UNFINISHED_STATUSES,
             )
-            remaining = db.with_ids(
-                rows, set(batch_ids) - superseded, status__in=UNFINISHED
+            remaining = db.filter_by_ids(
+                rows, set(batch_ids) - superseded, status__in=UNFINISHED_STATUSES
             )
             batch_ids = list(remaining.values_list("pk", flat=True))
             if not batch_ids or clock.now() > deadline:
@@ -107,16 +131,21 @@ def _supersede_remaining(
             time.sleep(random.uniform(0.005, 0.02))
 
 
-def _supersede(
-    rows: QuerySet[Job], newest: NewestJobIds, ids: list[int], statuses: list[Status]
+def _cancel_or_mark_older_jobs(
+    rows: QuerySet[Job],
+    newest: NewestJobIdByKey,
+    ids: list[int],
+    statuses: list[Status],
 ) -> set[int]:
-    """Supersede the jobs in `ids` that have one of `statuses`. Return the ids that
+    """Cancel pending jobs that a newer job replaces, and set `superseded_by` on running ones.
+
+    Only the jobs in `ids` that have one of `statuses` are affected. Return the ids that
     could be locked.
     """
     with db.write_transaction(rows):
-        candidates = db.with_ids(rows, ids, status__in=statuses).order_by("pk")
-        locked = db.lock_available(
-            candidates.values_list("pk", "status", "concurrency_key", NOW)
+        candidates = db.filter_by_ids(rows, ids, status__in=statuses).order_by("pk")
+        locked = db.lock_available_rows(
+            candidates.values_list("pk", "status", "concurrency_key", DATABASE_NOW)
         )
         groups = defaultdict(list)
         for pk, status, key, _ in locked:
@@ -126,7 +155,8 @@ def _supersede(
                 groups[status, newest[key]].append(pk)
         for (status, newest_id), batch_ids in groups.items():
             if status == Status.RUNNING:
-                # Two superseding dispatches may write in either order, so keep the higher job id.
+                # Two newer jobs may replace this job concurrently and write in either
+                # order, so keep the higher job id.
                 newer = Greatest(
                     Coalesce("superseded_by", 0),
                     newest_id,
@@ -134,10 +164,10 @@ def _supersede(
                 )
                 columns = {**row_updates.CLEAR_RERUN_REQUEST, "superseded_by": newer}
             else:
-                event = events.user_event_update(
+                event = events.build_user_event_update(
                     events.SUPERSEDED, locked[0][-1], job=newest_id
                 )
-                columns = {**row_updates.cancelled_columns(), **event}
-                action_log.log_changes(rows.db, superseded=batch_ids)
-            db.with_ids(rows, batch_ids, status=status).update(**columns)
+                columns = {**row_updates.build_cancelled_columns(), **event}
+                action_log.log_job_changes(rows.db, superseded=batch_ids)
+            db.filter_by_ids(rows, batch_ids, status=status).update(**columns)
     return {pk for pk, *_ in locked}

@@ -15,7 +15,7 @@ from django.db import connections
 from django.db.models import BooleanField, ExpressionWrapper, QuerySet
 
 from django_leasequeue import clock, db
-from django_leasequeue.clock import Duration, seconds
+from django_leasequeue.clock import Duration, to_seconds
 from django_leasequeue.dedup import expired_condition
 from django_leasequeue.exceptions import (
     JobFailed,
@@ -38,20 +38,21 @@ if TYPE_CHECKING:
 _MIN_POLL_INTERVAL, _POLL_INTERVAL_RATIO, _MAX_POLL_INTERVAL = 0.01, 0.1, 0.5
 # The interval is at least this many times the duration of the previous poll, so that
 # polling a large group or a slow filter doesn't keep the database busy.
-_MIN_SLEEP_TO_QUERY_RATIO = 4
+_MIN_SLEEP_TO_QUERY_TIME_RATIO = 4
 # Seconds to retry a poll after transient errors, such as a locked SQLite file.
 _RETRY_SECONDS = 5.0
 
 
 class Poller:
-    """A polling loop that ends when `is_done()` is true or `timeout` (seconds or
-    timedelta) passes.
+    """A loop that polls until `is_done()` returns True or the timeout passes.
+
+    `timeout` is a number of seconds, a timedelta, or None to wait indefinitely.
     """
 
     def __init__(self, is_done: Callable[[], bool], timeout: Duration | None) -> None:
         self._is_done = is_done
         if timeout is not None:
-            timeout = seconds(timeout, label="timeout")
+            timeout = to_seconds(timeout, label="timeout")
         self.timeout = timeout
 
     def wait(self) -> bool:
@@ -61,7 +62,7 @@ class Poller:
             polled_at = clock.now()
             if self._is_done():
                 return True
-            pause = self._next_interval(started_at, polled_at)
+            pause = self._get_sleep_seconds(started_at, polled_at)
             if pause <= 0:
                 return False
             time.sleep(pause)
@@ -74,12 +75,12 @@ class Poller:
             polled_at = clock.now()
             if await check():
                 return True
-            pause = self._next_interval(started_at, polled_at)
+            pause = self._get_sleep_seconds(started_at, polled_at)
             if pause <= 0:
                 return False
             await asyncio.sleep(pause)
 
-    def _next_interval(self, started_at: float, polled_at: float) -> float:
+    def _get_sleep_seconds(self, started_at: float, polled_at: float) -> float:
         """Return the seconds to sleep before the next poll, or 0 or less if the timeout
         has passed.
         """
@@ -88,7 +89,7 @@ class Poller:
             max(_MIN_POLL_INTERVAL, (now - started_at) * _POLL_INTERVAL_RATIO),
             _MAX_POLL_INTERVAL,
         )
-        pause = max(pause, (now - polled_at) * _MIN_SLEEP_TO_QUERY_RATIO)
+        pause = max(pause, (now - polled_at) * _MIN_SLEEP_TO_QUERY_TIME_RATIO)
         if self.timeout is not None:
             pause = min(pause, self.timeout - (now - started_at))
         return pause
@@ -106,7 +107,7 @@ def has_finished(job: Job, rows: QuerySet[Job]) -> bool:
     and the caller is in a transaction, which might never see it finish.
     """
 
-    def check() -> bool:
+    def check_finished() -> bool:
         job_row = rows.filter(same_job_filter(job))
         if _any_unfinished(job_row, job_row, rows):
             return False
@@ -114,7 +115,7 @@ def has_finished(job: Job, rows: QuerySet[Job]) -> bool:
         # Check the status again, because the job may just have been retried.
         return job.status in FINAL
 
-    return _poll_once(check, rows)
+    return _poll_once(check_finished, rows)
 
 
 def all_finished(jobs: QuerySet[Job], rows: QuerySet[Job]) -> bool:
@@ -155,7 +156,9 @@ def get_result_or_raise(job: Job) -> Any:
     return job.result
 
 
-def timeout_error(job: Job, rows: QuerySet[Job], timeout: float | None) -> WaitTimeout:
+def build_timeout_error(
+    job: Job, rows: QuerySet[Job], timeout: float | None
+) -> WaitTimeout:
     """Refresh the job, and return the WaitTimeout to raise because it didn't finish in time."""
     refresh_job(job, rows)
     return WaitTimeout(f"job {job.pk} ({job.status})", timeout)
@@ -170,7 +173,11 @@ def refresh_job(job: Job, rows: QuerySet[Job]) -> None:
 
 
 def _poll_once(check: Callable[[], bool], rows: QuerySet[Job]) -> bool:
-    """Call `check()` with retries. Raise WaitInTransaction if it is false inside a transaction."""
+    """Call `check()` and return its result, retrying after transient database errors.
+
+    Raise WaitInTransaction if it returns False inside a transaction, which might never
+    see the job finish.
+    """
     is_done = db.retry_transient(rows.db, _RETRY_SECONDS, check)
     if not is_done and db.in_transaction(connections[rows.db]):
         raise WaitInTransaction(rows.db)

@@ -14,25 +14,31 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_leasequeue import db
-from django_leasequeue.claim_order import earlier_in_lane
-from django_leasequeue.concurrency import Limit, get_limits, lines, parse_limits, slots
+from django_leasequeue.claim_order import due_earlier_condition
+from django_leasequeue.concurrency import (
+    Limit,
+    get_job_limits,
+    lines,
+    parse_limits,
+    slots,
+)
 from django_leasequeue.jobs import events
 from django_leasequeue.jobs.causes import (
     Cause,
     CauseKind,
-    JobView,
+    JobDiagnostics,
     explain_finished_job,
     explain_missing_worker,
     explain_running_job,
-    last_error,
-    load_job_view,
+    get_last_error,
+    load_job_diagnostics,
     summarize_error,
 )
 from django_leasequeue.jobs.obstacles import Obstacle, get_obstacles
 from django_leasequeue.states import FINAL, Blocked, Status
 from django_leasequeue.time_formats import format_duration, format_local_time
 from django_leasequeue.workflows import followers
-from django_leasequeue.workflows.dependencies import REMOVED
+from django_leasequeue.workflows.dependencies import REMOVED_STATUS
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -41,30 +47,36 @@ if TYPE_CHECKING:
 # explanation says "more than".
 MAX_JOBS_AHEAD = 1000
 # Maximum number of running jobs listed as holding the slots of a concurrency key.
-MAX_LISTED_JOBS = 10
+MAX_LISTED_RUNNING_JOBS = 10
 # Maximum number of unfinished jobs counted in a group.
 MAX_COUNTED_GROUP_JOBS = 1000
-# run_job() ignores a job's due time and a paused queue. For slots and limits, it checks
-# current usage instead of the job's `blocked` column.
-_IGNORED_BY_RUN_JOB = frozenset(
-    {Obstacle.NOT_DUE, Obstacle.QUEUE_PAUSED, Obstacle.SLOT, Obstacle.LIMIT}
+# The obstacles that don't stop run_job(). It ignores a job's due time and a paused
+# queue. For concurrency and rate limits, it checks current usage instead of the job's
+# `blocked` column.
+_OBSTACLES_IGNORED_BY_RUN_JOB = frozenset(
+    {
+        Obstacle.NOT_DUE,
+        Obstacle.QUEUE_PAUSED,
+        Obstacle.NO_FREE_SLOT,
+        Obstacle.AWAITS_LIMIT,
+    }
 )
 
 
 def why(rows: QuerySet[Job], identity: dict[str, Any]) -> list[Cause]:
     """Return the causes that explain why a job isn't running, or what it is doing instead.
 
-    `identity` is the filter from get_identity(). There is at least one cause, and those
-    that currently block the job come first.
+    `identity` is the filter from get_job_lookup_kwargs(). There is at least one cause,
+    and those that currently block the job come first.
 
     This takes at most seven queries, however large the tables are. Each uses an index,
-    and none waits for a lock. A job with rates takes one more, plus two for each of
-    several concurrency keys.
+    and none waits for a lock. A job with rate limits takes one more. A job with several
+    concurrency keys takes two more per key.
     """
-    view = load_job_view(rows, identity)
-    if view is None:
-        return [_missing_job_cause(rows, identity["pk"])]
-    return _causes_by_status(view)
+    diagnostics = load_job_diagnostics(rows, identity)
+    if diagnostics is None:
+        return [_explain_missing_job(rows, identity["pk"])]
+    return _explain_job_by_status(diagnostics)
 
 
 def why_not_runnable(rows: QuerySet[Job], pk: int) -> Cause | None:
@@ -73,59 +85,65 @@ def why_not_runnable(rows: QuerySet[Job], pk: int) -> Cause | None:
     Unlike a worker, run_job() ignores the job's due time, a paused queue, and jobs that have
     waited longer for the same limit.
     """
-    view = load_job_view(rows, {"pk": pk})
-    if view is None:
-        return _missing_job_cause(rows, pk)
-    if view.job.status != Status.PENDING:
-        return _causes_by_status(view)[0]
-    for obstacle in get_obstacles(view.job, view.now):
-        if obstacle not in _IGNORED_BY_RUN_JOB:
-            return _explain_obstacle(obstacle, view)[0]
-    return next(iter(_exhausted_limit_causes(view, get_limits(view.job))), None)
+    diagnostics = load_job_diagnostics(rows, {"pk": pk})
+    if diagnostics is None:
+        return _explain_missing_job(rows, pk)
+    if diagnostics.job.status != Status.PENDING:
+        return _explain_job_by_status(diagnostics)[0]
+    for obstacle in get_obstacles(diagnostics.job, diagnostics.now):
+        if obstacle not in _OBSTACLES_IGNORED_BY_RUN_JOB:
+            return _explain_obstacle(obstacle, diagnostics)[0]
+    return next(
+        iter(_explain_exhausted_limits(diagnostics, get_job_limits(diagnostics.job))),
+        None,
+    )
 
 
-def _causes_by_status(view: JobView) -> list[Cause]:
-    status = view.job.status
+def _explain_job_by_status(diagnostics: JobDiagnostics) -> list[Cause]:
+    status = diagnostics.job.status
     if status in FINAL:
-        return _outdated_failure_causes(view) or explain_finished_job(view)
+        return _explain_outdated_dependency_failure(
+            diagnostics
+        ) or explain_finished_job(diagnostics)
     if status == Status.RUNNING:
-        return explain_running_job(view)
+        return explain_running_job(diagnostics)
     if status == Status.PENDING:
-        return explain_pending_job(view)
+        return explain_pending_job(diagnostics)
     sentence = _("Its status is “%(status)s”, which this release does not know.")
     data = {"status": status}
     return [Cause(CauseKind.UNKNOWN_STATUS, sentence % data, data)]
 
 
-def _missing_job_cause(rows: QuerySet[Job], pk: int) -> Cause:
+def _explain_missing_job(rows: QuerySet[Job], pk: int) -> Cause:
     sentence = _(
         "There is no job %(job)s in database “%(database)s”: it finished and was removed "
         "(RETENTION), or its dispatch was rolled back or is not committed yet."
     )
     data = {"job": pk, "database": rows.db}
-    return Cause(CauseKind.GONE, sentence % data, data)
+    return Cause(CauseKind.JOB_NOT_FOUND, sentence % data, data)
 
 
-def _outdated_failure_causes(view: JobView) -> list[Cause]:
-    """Explain a job that was cancelled because of a predecessor that was since retried or removed.
+def _explain_outdated_dependency_failure(diagnostics: JobDiagnostics) -> list[Cause]:
+    """Explain a job that was cancelled because a job it depends on didn't succeed.
 
-    Return [] for any other job.
+    This applies only if that other job has since been retried or removed. Return []
+    otherwise.
     """
-    job = view.job
+    job = diagnostics.job
     failure = events.get_predecessor_failure(job.events)
     if job.status != Status.CANCELLED or failure is None:
         return []
-    if followers.filter_current_failures(view.rows, {job.pk: failure}):
+    if followers.exclude_outdated_failures(diagnostics.rows, {job.pk: failure}):
         return []
-    [progress] = followers.get_predecessor_states(
-        view.rows, {job.pk: job.claims}
+    [progress] = followers.get_awaited_job_states(
+        diagnostics.rows, {job.pk: job.claims}
     ).values()
-    obstacle, status = progress.failure or (None, None)
+    obstacle, status = progress.failed_dependency or (None, None)
     explanation = _(
         "It was cancelled because job %(job)s did not succeed, but that job has since been "
         "retried or removed."
     )
-    if status == REMOVED or progress.incomplete_group is not None:
+    if status == REMOVED_STATUS or progress.group_with_deleted_jobs is not None:
         advice = _("It can't be resumed, since a job that it follows was removed.")
     elif obstacle is None:
         advice = _("Retry this job to resume it.")
@@ -137,7 +155,7 @@ def _outdated_failure_causes(view: JobView) -> list[Cause]:
         advice = _(
             "It follows job %(obstacle)s, which is cancelled: retry them together."
         )
-    [cause] = explain_finished_job(view)
+    [cause] = explain_finished_job(diagnostics)
     data = cause.data | {"obstacle": obstacle}
     return [Cause(CauseKind.CANCELLED, f"{explanation} {advice}" % data, data)]
 
@@ -145,53 +163,58 @@ def _outdated_failure_causes(view: JobView) -> list[Cause]:
 # Causes for pending jobs
 
 
-def explain_pending_job(view: JobView) -> list[Cause]:
+def explain_pending_job(diagnostics: JobDiagnostics) -> list[Cause]:
     """Return the causes that hold a pending job back, or else its position in the queue."""
-    job = view.job
-    if Obstacle.EXPIRED in view.obstacles:
-        return _explain_obstacle(Obstacle.EXPIRED, view)
-    is_due = Obstacle.NOT_DUE not in view.obstacles
+    job = diagnostics.job
+    if Obstacle.EXPIRED in diagnostics.obstacles:
+        return _explain_obstacle(Obstacle.EXPIRED, diagnostics)
+    is_due = Obstacle.NOT_DUE not in diagnostics.obstacles
     causes = [
         cause
-        for obstacle in view.obstacles
-        for cause in _explain_obstacle(obstacle, view)
+        for obstacle in diagnostics.obstacles
+        for cause in _explain_obstacle(obstacle, diagnostics)
     ]
-    if is_due and job.blocked == Blocked.NO_BUT_LIMITED:
-        # A limit may be used up although no worker has put the job in its waiting line yet.
-        causes += _exhausted_limit_causes(view, parse_limits(job.limits))
-    causes += explain_missing_worker(view)
+    if is_due and job.blocked == Blocked.NOT_BLOCKED_WITH_LIMITS:
+        # A concurrency or rate limit may be exhausted even though no worker has marked
+        # the job as blocked yet.
+        causes += _explain_exhausted_limits(diagnostics, parse_limits(job.limits))
+    causes += explain_missing_worker(diagnostics)
     is_held_back = bool(causes)
-    causes += _solo_run_causes(job)
+    causes += _explain_isolated_run(job)
     if not is_held_back:
-        causes.append(_queue_position_cause(view))
-    return causes + _upcoming_expiry_causes(job)
+        causes.append(_explain_queue_position(diagnostics))
+    return causes + _explain_upcoming_expiry(job)
 
 
-def _explain_obstacle(obstacle: Obstacle, view: JobView) -> list[Cause]:
-    """Return the causes that describe an obstacle, querying their details."""
-    job = view.job
+def _explain_obstacle(obstacle: Obstacle, diagnostics: JobDiagnostics) -> list[Cause]:
+    """Return the causes that describe why the job can't start, for one Obstacle."""
+    job = diagnostics.job
     match obstacle:
         case Obstacle.EXPIRED:
-            return [_expired_cause(job)]
+            return [_explain_expired_job(job)]
         case Obstacle.NOT_DUE:
-            return [_not_due_cause(view)]
+            return [_explain_job_not_due(diagnostics)]
         case Obstacle.QUEUE_PAUSED:
-            return [_paused_queue_cause(view)]
-        case Obstacle.SLOT:
+            return [_explain_paused_queue(diagnostics)]
+        case Obstacle.NO_FREE_SLOT:
             key, limit = job.concurrency_key or "", job.concurrency_limit or 1
-            return [_no_slot_cause(key, limit, slots.get_holder_ids(view.rows, key))]
-        case Obstacle.LIMIT:
-            return _limit_wait_causes(view)
-        case Obstacle.GROUP:
-            return [_group_wait_cause(view)]
-        case Obstacle.PREDECESSORS:
-            return [_predecessor_wait_cause(view)]
+            return [
+                _explain_concurrency_slot_wait(
+                    key, limit, slots.get_job_ids_holding_slots(diagnostics.rows, key)
+                )
+            ]
+        case Obstacle.AWAITS_LIMIT:
+            return _explain_wait_for_limits(diagnostics)
+        case Obstacle.AWAITS_GROUP:
+            return [_explain_wait_for_group(diagnostics)]
+        case Obstacle.AWAITS_PREDECESSORS:
+            return [_explain_wait_for_predecessors(diagnostics)]
         case Obstacle.UNKNOWN:
             sentence = _("It is blocked for a reason that this release does not know.")
             return [Cause(CauseKind.UNKNOWN_STATUS, sentence, {"status": job.status})]
 
 
-def _expired_cause(job: Job) -> Cause:
+def _explain_expired_job(job: Job) -> Cause:
     sentence = _(
         "It expired at %(at)s and can't start any more. A worker will mark it as cancelled."
     )
@@ -202,25 +225,29 @@ def _expired_cause(job: Job) -> Cause:
     )
 
 
-def _upcoming_expiry_causes(job: Job) -> list[Cause]:
+def _explain_upcoming_expiry(job: Job) -> list[Cause]:
     at = job.expires_at
     if at is None or job.started_at is not None:
         return []
     sentence = _("It expires at %(at)s unless it has started by then.")
     return [
-        Cause(CauseKind.EXPIRES, sentence % {"at": format_local_time(at)}, {"at": at})
+        Cause(
+            CauseKind.EXPIRES_LATER,
+            sentence % {"at": format_local_time(at)},
+            {"at": at},
+        )
     ]
 
 
-def _not_due_cause(view: JobView) -> Cause:
-    job = view.job
+def _explain_job_not_due(diagnostics: JobDiagnostics) -> Cause:
+    job = diagnostics.job
     data: dict[str, Any] = {"at": job.run_at}
-    wait = (job.run_at - view.now).total_seconds()
+    wait = (job.run_at - diagnostics.now).total_seconds()
     params: dict[str, Any] = {
         "at": format_local_time(job.run_at),
         "in": format_duration(wait),
     }
-    error = last_error(job.errors)
+    error = get_last_error(job.errors)
     if not _awaits_retry(job, error["at"]):
         sentence = _("It is due later: at %(at)s, in %(in)s.")
         return Cause(CauseKind.DUE_LATER, sentence % params, data)
@@ -254,9 +281,9 @@ def _awaits_retry(job: Job, error_at: str) -> bool:
 
 
 def _is_from_latest_run(job: Job, at: str) -> bool:
-    """Return whether the error recorded `at` this time is from the latest run.
+    """Return whether an error with the ISO timestamp `at` is from the job's latest run.
 
-    Some runs, such as snoozed ones, record no error.
+    It may be older, because some runs, such as snoozed ones, record no error.
     """
     if job.last_attempted_at is None:
         return False
@@ -267,13 +294,13 @@ def _is_from_latest_run(job: Job, at: str) -> bool:
         return False
 
 
-def _paused_queue_cause(view: JobView) -> Cause:
-    pause = view.pause
+def _explain_paused_queue(diagnostics: JobDiagnostics) -> Cause:
+    pause = diagnostics.queue_pause_info
     assert pause is not None
     at, by, reason = pause["paused_at"], pause["paused_by"], pause["reason"]
-    data = {"queue": view.job.queue, "at": at, "by": by, "reason": reason}
+    data = {"queue": diagnostics.job.queue, "at": at, "by": by, "reason": reason}
     params = {
-        "queue": view.job.queue,
+        "queue": diagnostics.job.queue,
         "at": format_local_time(at),
         "by": by,
         "why": reason,
@@ -287,12 +314,12 @@ def _paused_queue_cause(view: JobView) -> Cause:
     return Cause(CauseKind.QUEUE_PAUSED, text, data)
 
 
-def _no_slot_cause(key: str, limit: int, jobs: list[int]) -> Cause:
+def _explain_concurrency_slot_wait(key: str, limit: int, jobs: list[int]) -> Cause:
     data = {"key": key, "limit": limit, "jobs": jobs}
     params: dict[str, Any] = {
         "key": key,
         "count": limit,
-        "jobs": ", ".join(map(str, jobs[:MAX_LISTED_JOBS])),
+        "jobs": ", ".join(map(str, jobs[:MAX_LISTED_RUNNING_JOBS])),
     }
     if not jobs:
         sentence = _(
@@ -307,26 +334,34 @@ def _no_slot_cause(key: str, limit: int, jobs: list[int]) -> Cause:
             "time. Ids of the running jobs: %(jobs)s.",
             limit,
         )
-        if len(jobs) > MAX_LISTED_JOBS:
+        if len(jobs) > MAX_LISTED_RUNNING_JOBS:
             params["jobs"] += " …"
-    return Cause(CauseKind.BLOCKED, sentence % params, data)
+    return Cause(CauseKind.CONCURRENCY_LIMITED, sentence % params, data)
 
 
-def _limit_wait_causes(view: JobView) -> list[Cause]:
-    """Return the causes for a job that is waiting for a rate or concurrency limit, if it is due."""
-    if Obstacle.NOT_DUE in view.obstacles:
+def _explain_wait_for_limits(diagnostics: JobDiagnostics) -> list[Cause]:
+    """Explain which rate or concurrency limits a blocked job waits for. Return [] if it
+    isn't due.
+    """
+    if Obstacle.NOT_DUE in diagnostics.obstacles:
         return []
     sentence = _(
         "Its limits allow a start now. It is waiting for a worker, or for jobs ahead of it."
     )
-    reached = _exhausted_limit_causes(view, parse_limits(view.job.limits))
-    return reached or [Cause(CauseKind.IN_LINE, sentence)]
+    reached = _explain_exhausted_limits(
+        diagnostics, parse_limits(diagnostics.job.limits)
+    )
+    return reached or [Cause(CauseKind.AWAITS_TURN, sentence)]
 
 
-def _exhausted_limit_causes(view: JobView, limits: list[Limit]) -> list[Cause]:
+def _explain_exhausted_limits(
+    diagnostics: JobDiagnostics, limits: list[Limit]
+) -> list[Cause]:
     """Return a cause for each rate or concurrency limit that is currently exhausted."""
     causes = []
-    for rate, next_start in lines.get_exhausted_rates(view.rows, limits).items():
+    for rate, next_start in lines.get_exhausted_rate_limits(
+        diagnostics.rows, limits
+    ).items():
         sentence = ngettext(
             "It is waiting for its rate limit “%(key)s”: at most %(limit)d job starts in %(per)s "
             "s. The next start is allowed at %(at)s.",
@@ -338,17 +373,21 @@ def _exhausted_limit_causes(view: JobView, limits: list[Limit]) -> list[Cause]:
         params = data | {"per": f"{rate.per:.12g}", "at": format_local_time(next_start)}
         causes.append(Cause(CauseKind.RATE_LIMITED, sentence % params, data))
     for key, limit, per in limits:
-        if per is None and len(jobs := slots.get_holder_ids(view.rows, key)) >= limit:
-            causes.append(_no_slot_cause(key, limit, jobs))
+        if (
+            per is None
+            and len(jobs := slots.get_job_ids_holding_slots(diagnostics.rows, key))
+            >= limit
+        ):
+            causes.append(_explain_concurrency_slot_wait(key, limit, jobs))
     return causes
 
 
-def _group_wait_cause(view: JobView) -> Cause:
+def _explain_wait_for_group(diagnostics: JobDiagnostics) -> Cause:
     """Describe the group that the job waits for, and count its unfinished jobs."""
-    job_row = view.rows.filter(pk=view.job.pk).order_by()
+    job_row = diagnostics.rows.filter(pk=diagnostics.job.pk).order_by()
     group = job_row.values_list("group_wait__group", flat=True).first()
     unfinished = [Status.PENDING, Status.RUNNING]
-    members = view.rows.filter(group=group, status__in=unfinished).order_by()
+    members = diagnostics.rows.filter(group=group, status__in=unfinished).order_by()
     count = members[: MAX_COUNTED_GROUP_JOBS + 1].count() if group is not None else 0
     data = {"group": group, "left": min(count, MAX_COUNTED_GROUP_JOBS)}
     if count > MAX_COUNTED_GROUP_JOBS:
@@ -371,13 +410,13 @@ def _group_wait_cause(view: JobView) -> Cause:
     return Cause(CauseKind.AWAITS_GROUP, sentence % data, data)
 
 
-def _predecessor_wait_cause(view: JobView) -> Cause:
+def _explain_wait_for_predecessors(diagnostics: JobDiagnostics) -> Cause:
     """Describe the predecessors that the job waits for."""
-    job = view.job
-    [progress] = followers.get_predecessor_states(
-        view.rows, {job.pk: job.claims}
+    job = diagnostics.job
+    [progress] = followers.get_awaited_job_states(
+        diagnostics.rows, {job.pk: job.claims}
     ).values()
-    failed = progress.failure and progress.failure[0]
+    failed = progress.failed_dependency and progress.failed_dependency[0]
     data: dict[str, Any] = {
         "left": progress.unfinished_count,
         "job": progress.first_unfinished_id,
@@ -388,8 +427,8 @@ def _predecessor_wait_cause(view: JobView) -> Cause:
             "It follows job %(failed)s, which did not succeed. The next worker to check will "
             "cancel it."
         )
-    elif progress.incomplete_group is not None:
-        data["group"] = progress.incomplete_group
+    elif progress.group_with_deleted_jobs is not None:
+        data["group"] = progress.group_with_deleted_jobs
         sentence = _(
             "A job of the group “%(group)s”, which it follows, was removed. The next worker to "
             "check will cancel it."
@@ -407,7 +446,7 @@ def _predecessor_wait_cause(view: JobView) -> Cause:
     return Cause(CauseKind.AWAITS_JOBS, sentence % data, data)
 
 
-def _solo_run_causes(job: Job) -> list[Cause]:
+def _explain_isolated_run(job: Job) -> list[Cause]:
     if not job.suspect:
         return []
     sentence = ngettext(
@@ -421,10 +460,10 @@ def _solo_run_causes(job: Job) -> list[Cause]:
     return [Cause(CauseKind.RUNS_ALONE, sentence % {"count": job.recoveries}, data)]
 
 
-def _queue_position_cause(view: JobView) -> Cause:
+def _explain_queue_position(diagnostics: JobDiagnostics) -> Cause:
     """Return a cause that gives the number of jobs ahead of this one in its queue."""
-    count = count_jobs_ahead(view)
-    workers = sorted(worker.name for worker in view.workers)
+    count = count_jobs_ahead(diagnostics)
+    workers = sorted(worker.name for worker in diagnostics.workers_serving_queue)
     data = {
         "ahead": min(count, MAX_JOBS_AHEAD),
         "more": count > MAX_JOBS_AHEAD,
@@ -433,14 +472,14 @@ def _queue_position_cause(view: JobView) -> Cause:
     params = {"count": min(count, MAX_JOBS_AHEAD), "workers": len(workers)}
     if count > MAX_JOBS_AHEAD:
         sentence = _("It is waiting behind more than %(count)d jobs of its queue.")
-        return Cause(CauseKind.BEHIND, sentence % params, data)
+        return Cause(CauseKind.BEHIND_OTHER_JOBS, sentence % params, data)
     if count:
         sentence = ngettext(
             "It is waiting behind %(count)d job of its queue.",
             "It is waiting behind %(count)d jobs of its queue.",
             count,
         )
-        return Cause(CauseKind.BEHIND, sentence % params, data)
+        return Cause(CauseKind.BEHIND_OTHER_JOBS, sentence % params, data)
     sentence = ngettext(
         "It is next in its queue, which has %(workers)d live worker. If it does not start, that "
         "worker is busy or died within the last minute, or an open transaction has locked the "
@@ -449,10 +488,10 @@ def _queue_position_cause(view: JobView) -> Cause:
         "are busy or died within the last minute, or an open transaction has locked the job.",
         len(workers),
     )
-    return Cause(CauseKind.NEXT, sentence % params, data)
+    return Cause(CauseKind.NEXT_IN_QUEUE, sentence % params, data)
 
 
-def count_jobs_ahead(view: JobView) -> int:
+def count_jobs_ahead(diagnostics: JobDiagnostics) -> int:
     """Return how many due jobs in the queue will be claimed before this one, up to
     MAX_JOBS_AHEAD + 1.
 
@@ -460,17 +499,21 @@ def count_jobs_ahead(view: JobView) -> int:
     higher priority, and the earlier jobs with the same priority. It takes three more if
     jobs with a rate or several concurrency keys are due.
     """
-    lanes = db.get_lanes(view.rows, [view.job.queue])
-    count = _count_ahead(view, lanes, Q(blocked=Blocked.NO))
+    lanes = db.get_pending_lanes(diagnostics.rows, [diagnostics.job.queue])
+    count = _count_matching_jobs_ahead(diagnostics, lanes, Q(blocked=Blocked.NO))
     if any(lane.limited for lane in lanes):
-        count += _count_ahead(
-            view, lanes, Q(blocked=Blocked.NO_BUT_LIMITED, limits__isnull=False)
+        count += _count_matching_jobs_ahead(
+            diagnostics,
+            lanes,
+            Q(blocked=Blocked.NOT_BLOCKED_WITH_LIMITS, limits__isnull=False),
         )
     return min(count, MAX_JOBS_AHEAD + 1)
 
 
-def _count_ahead(view: JobView, lanes: list[db.Lane], blocked_filter: Q) -> int:
-    job = view.job
+def _count_matching_jobs_ahead(
+    diagnostics: JobDiagnostics, lanes: list[db.Lane], blocked_filter: Q
+) -> int:
+    job = diagnostics.job
     higher_priorities = [
         lane.priority
         for lane in lanes
@@ -480,21 +523,21 @@ def _count_ahead(view: JobView, lanes: list[db.Lane], blocked_filter: Q) -> int:
     ]
     count = 0
     if higher_priorities:
-        count = _count_waiting(
-            view,
+        count = _count_pending_jobs_in_queue(
+            diagnostics,
             blocked_filter
             & Q(priority__in=higher_priorities, run_at__lte=db.DatabaseNow()),
         )
     if count > MAX_JOBS_AHEAD:
         return count
-    earlier = earlier_in_lane(job.run_at, job.pk)
-    return count + _count_waiting(
-        view, blocked_filter & Q(priority=job.priority) & earlier
+    earlier = due_earlier_condition(job.run_at, job.pk)
+    return count + _count_pending_jobs_in_queue(
+        diagnostics, blocked_filter & Q(priority=job.priority) & earlier
     )
 
 
-def _count_waiting(view: JobView, condition: Q) -> int:
-    job, rows = view.job, view.rows
+def _count_pending_jobs_in_queue(diagnostics: JobDiagnostics, condition: Q) -> int:
+    job, rows = diagnostics.job, diagnostics.rows
     waiting = rows.filter(status=Status.PENDING, suspect=job.suspect, queue=job.queue)
     waiting = db.force_index(waiting, "leasequeue_claim")
     ids = waiting.filter(condition).order_by().values_list("pk", flat=True)

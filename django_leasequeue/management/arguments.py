@@ -11,16 +11,20 @@ from django.db import connections, router
 
 from django_leasequeue import parsing
 from django_leasequeue.models import Job
-from django_leasequeue.validation import check_flag, check_queue_name
+from django_leasequeue.validation import check_boolean, check_queue_name
 
 T = TypeVar("T")
 
 
-class StrictCommand(BaseCommand):
-    """A command that rejects conflicting repeated options and checks call_command() keywords."""
+class StrictOptionsCommand(BaseCommand):
+    """A management command with stricter option handling.
+
+    It rejects an option that is repeated with different values, and validates keyword
+    arguments passed to call_command().
+    """
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        make_strict(parser)
+        reject_conflicting_repeated_options(parser)
 
     def execute(self, *args: Any, **options: Any) -> Any:
         """Validate keywords from call_command(), which bypass the parser, then run the command."""
@@ -32,25 +36,28 @@ class StrictCommand(BaseCommand):
                     options[name] = [value]
                 elif default is False:
                     try:
-                        check_flag(name, value)
+                        check_boolean(name, value)
                     except TypeError as error:
                         raise CommandError(str(error), returncode=2) from None
         return super().execute(*args, **options)
 
 
-def make_strict(parser: ArgumentParser) -> None:
-    """Make StoreOnce the default action of a parser or subparser. Call it before adding options."""
-    parser.register("action", None, StoreOnce)
+def reject_conflicting_repeated_options(parser: ArgumentParser) -> None:
+    """Make a parser reject options that are repeated with different values.
+
+    Call this before adding any options. It sets StoreOnceAction as the default action.
+    """
+    parser.register("action", None, StoreOnceAction)
     parser.set_defaults(parser=parser)
 
 
 # --- Repeated options
 
-# The attribute of the namespace that lists the options parsed so far.
+# Name of the argparse Namespace attribute that records which options were already parsed.
 _SEEN_OPTIONS_ATTR = "given_options"
 
 
-class StoreOnce(Action):
+class StoreOnceAction(Action):
     """Store an option's value, but reject a repeat with a different value.
 
     By default, argparse would silently keep the last value.
@@ -65,12 +72,12 @@ class StoreOnce(Action):
     ) -> None:
         seen_options = vars(namespace).setdefault(_SEEN_OPTIONS_ATTR, set())
         if self.option_strings and self.dest in seen_options:
-            values = self.combine(getattr(namespace, self.dest), values)
+            values = self.merge_repeated_values(getattr(namespace, self.dest), values)
         seen_options.add(self.dest)
         setattr(namespace, self.dest, values)
 
-    def combine(self, first: Any, second: Any) -> Any:
-        """Return the value of an option that is given twice."""
+    def merge_repeated_values(self, first: Any, second: Any) -> Any:
+        """Return the value to store when the option is given a second time."""
         if first != second:
             raise ArgumentError(
                 self, f"given twice, as {str(first)!r} and {str(second)!r}; keep one."
@@ -78,21 +85,21 @@ class StoreOnce(Action):
         return first
 
 
-class JoinWithCommas(StoreOnce):
+class JoinWithCommasAction(StoreOnceAction):
     """Store a comma-separated list. Repeating the option appends to the list."""
 
-    def combine(self, first: str, second: str) -> str:
+    def merge_repeated_values(self, first: str, second: str) -> str:
         return first if first == second else f"{first},{second}"
 
 
-class LastWins(StoreOnce):
+class KeepLastValueAction(StoreOnceAction):
     """Keep the last value of a repeated option, and print a warning if the values differ.
 
-    This lets the caller of a wrapper script override a number that the script passes to
-    the worker.
+    If a wrapper script passes an option such as --threads, its caller can still
+    override it.
     """
 
-    def combine(self, first: Any, second: Any) -> Any:
+    def merge_repeated_values(self, first: Any, second: Any) -> Any:
         if first != second:
             sys.stderr.write(
                 f"{self.option_strings[0]} is given twice. Using {second}, not {first}.\n"
@@ -120,7 +127,7 @@ def get_database_alias(arguments: dict[str, Any]) -> str:
 # --- Argument types
 
 
-def _argument_type(parse: Callable[[str], T]) -> Callable[[str], T]:
+def _as_argparse_type(parse: Callable[[str], T]) -> Callable[[str], T]:
     """Wrap a parsing function so that argparse shows the message of its ValueError."""
 
     @wraps(parse)
@@ -133,12 +140,12 @@ def _argument_type(parse: Callable[[str], T]) -> Callable[[str], T]:
     return convert
 
 
-duration_type = _argument_type(parsing.parse_duration)
-datetime_type = _argument_type(parsing.parse_time)
-json_type = _argument_type(parsing.parse_json)
+parse_duration_argument = _as_argparse_type(parsing.parse_duration)
+parse_datetime_argument = _as_argparse_type(parsing.parse_time)
+parse_json_argument = _as_argparse_type(parsing.parse_json)
 
 
-def utf8_string_type(text: str) -> str:
+def validate_utf8_argument(text: str) -> str:
     """Reject a string that can't be encoded as UTF-8, and so can't be sent to a database."""
     try:
         text.encode()
@@ -147,24 +154,24 @@ def utf8_string_type(text: str) -> str:
     return text
 
 
-def nonempty_string_type(text: str) -> str:
+def validate_nonempty_argument(text: str) -> str:
     """Reject an empty string, which usually comes from an unset shell variable."""
     if not text:
         raise ArgumentTypeError("must not be empty.")
-    return utf8_string_type(text)
+    return validate_utf8_argument(text)
 
 
-@_argument_type
-def queue_name_type(text: str) -> str:
+@_as_argparse_type
+def validate_queue_name_argument(text: str) -> str:
     """Validate the name of a single queue."""
     if "," in text or text == "*":
         raise ValueError(
             f"takes the name of one queue, not {text!r}. Only runjobs accepts '*' and commas."
         )
-    return check_queue_name(nonempty_string_type(text))
+    return check_queue_name(validate_nonempty_argument(text))
 
 
-def limit_type(text: str) -> int:
+def parse_limit_argument(text: str) -> int:
     """Parse a --limit value. The upper bound keeps it within the range of every database."""
     if not (text.isdecimal() and 1 <= int(text) <= 10**9):
         raise ArgumentTypeError("must be at least 1 and at most 1,000,000,000")

@@ -1,6 +1,7 @@
-"""The `manage.py jobs` subcommands cancel, retry, run-now, change, release and delete.
+"""The subcommands of `manage.py jobs` that change jobs.
 
-Each one selects jobs, asks for confirmation, changes the jobs and reports the result.
+They are `cancel`, `retry`, `run-now`, `change`, `release` and `delete`. Each one
+selects jobs, asks for confirmation, changes the jobs and reports the result.
 """
 
 import sys
@@ -13,9 +14,12 @@ from django.db.models import BigIntegerField, QuerySet
 
 from django_leasequeue.jobs import actions, retry
 from django_leasequeue.jobs.actions import Action
-from django_leasequeue.jobs.batching import batches
+from django_leasequeue.jobs.batching import sorted_id_batches
 from django_leasequeue.jobs.change import get_change_error
-from django_leasequeue.management.arguments import datetime_type, json_type
+from django_leasequeue.management.arguments import (
+    parse_datetime_argument,
+    parse_json_argument,
+)
 from django_leasequeue.management.job_selection import (
     CommandContext,
     add_common_arguments,
@@ -35,7 +39,7 @@ from django_leasequeue.workflows import followers
 # Maximum number of jobs that one invocation of the command changes.
 MAX_JOBS_PER_ACTION = 10_000
 # Maximum job ids listed in a message, and (task, queue) pairs in the confirmation prompt.
-_MAX_LISTED_ITEMS = 20
+_MAX_ITEMS_IN_SUMMARY = 20
 
 
 class ActionSubcommand(NamedTuple):
@@ -49,10 +53,10 @@ class ActionSubcommand(NamedTuple):
     action: Action
     default_statuses: list[str]
     help: str
-    options: Mapping[str, "NewValueOption"] = {}
+    options: Mapping[str, "JobFieldOption"] = {}
 
 
-class NewValueOption(NamedTuple):
+class JobFieldOption(NamedTuple):
     """A command-line option of `jobs change` that sets a new value on the jobs."""
 
     flag: str
@@ -61,39 +65,39 @@ class NewValueOption(NamedTuple):
     help: str
 
 
-_NEW_VALUE_OPTIONS = {
-    "priority": NewValueOption(
+_JOB_FIELD_OPTIONS = {
+    "priority": JobFieldOption(
         "--priority",
         int,
         "N",
         "New priority, from -100 to 100. Higher values run first.",
     ),
-    "queue": NewValueOption("--to-queue", str, "NAME", "Move the jobs to this queue."),
-    "delay": NewValueOption(
+    "queue": JobFieldOption("--to-queue", str, "NAME", "Move the jobs to this queue."),
+    "delay": JobFieldOption(
         "--delay",
         str,
         "SPAN",
         "Make the jobs due after this delay, in seconds or as 15m; 0 means now.",
     ),
-    "run_at": NewValueOption(
+    "run_at": JobFieldOption(
         "--run-at",
-        datetime_type,
+        parse_datetime_argument,
         "TIME",
         "Make the jobs due at this time, such as 2049-07-01T08:00.",
     ),
-    "max_attempts": NewValueOption(
+    "max_attempts": JobFieldOption(
         "--max-attempts", int, "N", "Maximum number of attempts, including the first."
     ),
-    "args": NewValueOption(
+    "args": JobFieldOption(
         "--args",
-        json_type,
+        parse_json_argument,
         "JSON",
         "New positional arguments, such as '[7]'. --args and --kwargs together replace all "
         "arguments.",
     ),
-    "kwargs": NewValueOption(
+    "kwargs": JobFieldOption(
         "--kwargs",
-        json_type,
+        parse_json_argument,
         "JSON",
         "New keyword arguments, such as '{\"full\": true}'.",
     ),
@@ -123,7 +127,7 @@ ACTION_SUBCOMMANDS = {
         [Status.PENDING.value],
         "Change the priority, queue, due time, attempts or arguments of pending jobs. Other "
         "values are kept. Without ids, filters select pending jobs.",
-        _NEW_VALUE_OPTIONS,
+        _JOB_FIELD_OPTIONS,
     ),
     "release": ActionSubcommand(
         actions.RELEASE,
@@ -167,27 +171,31 @@ def run_action(subcommand: ActionSubcommand, context: CommandContext) -> str | N
         context, None if context.arguments["ids"] else subcommand.default_statuses
     )
     if not (context.is_quiet and context.arguments["yes"]):
-        context.print_time_notes()
+        context.print_resolved_times()
     selected = _fetch_selected_jobs(context, matching)
     if subcommand.options:
         _validate_new_values(context, options, selected)
     if selected and not _ask_for_confirmation(context, action.label, selected):
         return "Nothing was changed."
-    ids_by_outcome: dict[str, set[int]] = {field: set() for field in action.reports}
+    ids_by_outcome: dict[str, set[int]] = {
+        field: set() for field in action.messages_by_field
+    }
     ids_by_outcome["gone"].update(set(context.arguments["ids"]) - selected.keys())
     is_retry = action is actions.RETRY
     for batch in (
-        retry.split_for_retry(context.jobs, selected) if is_retry else batches(selected)
+        retry.split_into_retry_batches(context.jobs, selected)
+        if is_retry
+        else sorted_id_batches(selected)
     ):
         # Apply the filters again, since a job may have changed while the prompt was waiting.
-        result = getattr(matching.filter(pk__in=batch), action.method)(**options)
+        result = getattr(matching.filter(pk__in=batch), action.method_name)(**options)
         ids_by_outcome["gone"].update(set(batch).difference(*result))
         for field, ids in ids_by_outcome.items():
             ids.update(getattr(result, field))
-    outcomes = action.reports.items()
-    stopped = {}
+    outcomes = action.messages_by_field.items()
+    cancelled = {}
     if is_retry:
-        stopped = followers.get_cancelled_after_retry(
+        cancelled = followers.get_dependents_still_cancelled(
             context.jobs, ids_by_outcome["retried"]
         )._asdict()
     if context.wants_json:
@@ -195,12 +203,14 @@ def run_action(subcommand: ActionSubcommand, context: CommandContext) -> str | N
             outcome.json_key or field: sorted(ids_by_outcome[field])
             for field, outcome in outcomes
         }
-        context.print_json(by_key | stopped)
+        context.print_json(by_key | cancelled)
     elif not context.is_quiet:
-        _report_results(context, action, ids_by_outcome)
-        _report_cancelled_followers(context, stopped)
+        _print_action_results(context, action, ids_by_outcome)
+        _print_cancelled_dependents(context, cancelled)
     unchanged_count = sum(
-        len(ids_by_outcome[field]) for field, outcome in outcomes if not outcome.changed
+        len(ids_by_outcome[field])
+        for field, outcome in outcomes
+        if not outcome.describes_change
     )
     return (
         f"{plural(unchanged_count, 'job was', 'jobs were')} not changed."
@@ -219,7 +229,7 @@ def _validate_new_values(
         raise usage_error(error_message)
     if options["queue"] is not None:
         for text in get_unknown_queue_warnings([options["queue"]], context.jobs):
-            context.warnings.write_text(text)
+            context.stderr.write_text(text)
 
 
 def _fetch_selected_jobs(
@@ -249,7 +259,7 @@ def _fetch_selected_jobs(
     )
     if len(rows) > limit:
         rows.pop()
-        context.warnings.write_text(
+        context.stderr.write_text(
             f"More jobs match; only the newest {arguments['limit']} are included (--limit). "
             "Repeat the command for the rest."
         )
@@ -269,9 +279,9 @@ def _ask_for_confirmation(
     task_counts = Counter(
         (job.task, job.queue) for job in selected.values()
     ).most_common()
-    for (task, queue), count in task_counts[:_MAX_LISTED_ITEMS]:
+    for (task, queue), count in task_counts[:_MAX_ITEMS_IN_SUMMARY]:
         context.stdout.write_text(f"{plural(count, 'job')} of {task} in queue {queue}")
-    if others := sum(count for _, count in task_counts[_MAX_LISTED_ITEMS:]):
+    if others := sum(count for _, count in task_counts[_MAX_ITEMS_IN_SUMMARY:]):
         context.stdout.write_text(f"{plural(others, 'job')} of other tasks and queues")
     status_counts = Counter(job.status for job in selected.values())
     parts = ", ".join(
@@ -285,12 +295,12 @@ def _ask_for_confirmation(
         return False
 
 
-def _report_results(
+def _print_action_results(
     context: CommandContext, action: Action, ids_by_outcome: dict[str, set[int]]
 ) -> None:
-    for field, outcome in action.reports.items():
+    for field, outcome in action.messages_by_field.items():
         job_ids = ids_by_outcome[field]
-        if job_ids and outcome.changed:
+        if job_ids and outcome.describes_change:
             context.stdout.write_text(
                 f"{outcome.message}: {plural(len(job_ids), 'job')}."
             )
@@ -303,17 +313,17 @@ def _report_results(
         warn_about_misspelt_filters(context)
 
 
-def _report_cancelled_followers(
-    context: CommandContext, stopped: dict[str, list[int]]
+def _print_cancelled_dependents(
+    context: CommandContext, cancelled: dict[str, list[int]]
 ) -> None:
-    """List the followers (dependent jobs) that are still cancelled after a retry."""
-    if ids := stopped.get("cancelled_again"):
+    """Print the dependent jobs that are still cancelled after a retry."""
+    if ids := cancelled.get("cancelled_again"):
         context.stdout.write_text(
             "Cancelled again, since a job that they follow did not succeed: "
             f"{_format_job_ids(ids)}. See 'jobs why'."
         )
-    if ids := stopped.get("left_cancelled"):
-        is_truncated = len(ids) == followers.MAX_LEFT_CANCELLED
+    if ids := cancelled.get("left_cancelled"):
+        is_truncated = len(ids) == followers.MAX_REPORTED_CANCELLED_JOBS
         context.stdout.write_text(
             f"These followers stay cancelled unless you retry them too"
             f"{f' (the first {len(ids)})' if is_truncated else ''}: {' '.join(map(str, ids))}"
@@ -322,9 +332,9 @@ def _report_cancelled_followers(
 
 def _format_job_ids(ids: Iterable[int]) -> str:
     sorted_ids = sorted(ids)
-    names = ", ".join(map(str, sorted_ids[:_MAX_LISTED_ITEMS]))
+    names = ", ".join(map(str, sorted_ids[:_MAX_ITEMS_IN_SUMMARY]))
     return (
-        f"{names} and {len(sorted_ids) - _MAX_LISTED_ITEMS} more"
-        if len(sorted_ids) > _MAX_LISTED_ITEMS
+        f"{names} and {len(sorted_ids) - _MAX_ITEMS_IN_SUMMARY} more"
+        if len(sorted_ids) > _MAX_ITEMS_IN_SUMMARY
         else names
     )

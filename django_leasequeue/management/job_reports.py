@@ -1,8 +1,8 @@
 """The read-only subcommands of `manage.py jobs`: list, show, why, group, stats, workers.
 
 Each has a help string, a function that adds its options, and a function that prints its
-output. The latter returns None on success, or an error message, which makes the command
-exit with 1.
+output. The printing function returns None on success. On failure it returns an error
+message, and the command exits with 1.
 """
 
 import json
@@ -17,29 +17,29 @@ from django.db.models import QuerySet
 
 from django_leasequeue import db, history
 from django_leasequeue.dedup import has_expired
-from django_leasequeue.fields import NOW, BrokenJSON
+from django_leasequeue.fields import DATABASE_NOW, BrokenJSON
 from django_leasequeue.history import Event
-from django_leasequeue.jobs.batching import batches
-from django_leasequeue.jobs.causes import CauseKind, last_error, summarize_error
+from django_leasequeue.jobs.batching import sorted_id_batches
+from django_leasequeue.jobs.causes import CauseKind, get_last_error, summarize_error
 from django_leasequeue.jobs.obstacles import (
     Obstacle,
     PendingState,
     get_obstacles,
-    get_state,
+    get_pending_state,
     ready_since,
 )
-from django_leasequeue.jobs.search import Search
+from django_leasequeue.jobs.search import JobSearch
 from django_leasequeue.management.arguments import (
-    duration_type,
-    limit_type,
-    queue_name_type,
-    utf8_string_type,
+    parse_duration_argument,
+    parse_limit_argument,
+    validate_queue_name_argument,
+    validate_utf8_argument,
 )
 from django_leasequeue.management.job_selection import (
     CommandContext,
     add_common_arguments,
     add_filter_arguments,
-    annotate_now,
+    annotate_database_time,
     filter_jobs,
     usage_error,
     warn_about_misspelt_filters,
@@ -52,7 +52,7 @@ from django_leasequeue.monitoring import (
     figures,
     workers,
 )
-from django_leasequeue.monitoring.trends import failures_between
+from django_leasequeue.monitoring.trends import read_failures_between
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.time_formats import format_duration, format_local_time
@@ -61,12 +61,12 @@ from django_leasequeue.workflows import dependencies, groups
 
 if TYPE_CHECKING:
 
-    class ListedJob(Job):
+    class JobWithQueryTime(Job):
         """A job annotated with the database's time at which it was read."""
 
         now: datetime
 else:
-    ListedJob = Job
+    JobWithQueryTime = Job
 
 # --- jobs list
 
@@ -101,7 +101,7 @@ _EXTRA_LIST_COLUMNS = (
 def add_list_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--search",
-        type=utf8_string_type,
+        type=validate_utf8_argument,
         metavar="TEXT",
         help="Only jobs with this text in their task, group, dedup id or arguments, or with a "
         "given argument, as in args.customer_id:42. Arguments are not searched if the task "
@@ -120,7 +120,7 @@ def list_jobs(context: CommandContext) -> str | None:
     if context.wants_json:
         context.print_json([_job_as_dict(job) for job in jobs])
         if len(fetched) > limit:
-            context.warnings.write_text(truncation_notice)
+            context.stderr.write_text(truncation_notice)
         return None
     if not jobs:
         context.stdout.write_text("No job matches.")
@@ -135,8 +135,8 @@ def list_jobs(context: CommandContext) -> str | None:
         "attempts",
         "when",
     )
-    cells = [_job_cells(job) for job in jobs]
-    notes = _get_job_notes(context, jobs)
+    cells = [_build_job_table_row(job) for job in jobs]
+    notes = _build_note_column(context, jobs)
     if notes:
         titles += ("note",)
     rows = [(*row, notes.get(row[0], "")) for row in cells] if notes else cells
@@ -155,40 +155,48 @@ def list_jobs(context: CommandContext) -> str | None:
     return None
 
 
-def _fetch_jobs(context: CommandContext, count: int) -> list[ListedJob]:
+def _fetch_jobs(context: CommandContext, count: int) -> list[JobWithQueryTime]:
     """Return the newest jobs that match the filters and the search."""
     matching = filter_jobs(context)
     jobs = cast(
-        "QuerySet[ListedJob]",
-        annotate_now(matching).only(*_LIST_COLUMNS, *_EXTRA_LIST_COLUMNS),
+        "QuerySet[JobWithQueryTime]",
+        annotate_database_time(matching).only(*_LIST_COLUMNS, *_EXTRA_LIST_COLUMNS),
     )
     text = context.arguments["search"]
     if not text:
         return list(jobs[:count])
-    matches: list[ListedJob] = []
-    for ids in batches(Search(text, in_arguments=True).newest_matches(matching, count)):
+    matches: list[JobWithQueryTime] = []
+    for ids in sorted_id_batches(
+        JobSearch(text, in_arguments=True).find_newest_matches(matching, count)
+    ):
         matches[:0] = jobs.filter(pk__in=ids)
     return matches
 
 
-def _job_as_dict(job: ListedJob) -> dict[str, Any]:
+def _job_as_dict(job: JobWithQueryTime) -> dict[str, Any]:
     columns = {name: getattr(job, name) for name in _LIST_COLUMNS}
-    return {**columns, "state": get_state(job, job.now)}
+    return {**columns, "state": get_pending_state(job, job.now)}
 
 
-def _get_job_notes(context: CommandContext, jobs: list[ListedJob]) -> dict[int, str]:
-    """Return a note for each job id: its obstacles, its latest error, or its worker."""
+def _build_note_column(
+    context: CommandContext, jobs: list[JobWithQueryTime]
+) -> dict[int, str]:
+    """Return the text of the "note" column, by job id.
+
+    A note says why the job is waiting, what its last error was, or which worker runs
+    it.
+    """
     pending = [job for job in jobs if job.status == Status.PENDING]
-    notes = _obstacle_notes(context, pending)
+    notes = _describe_pending_states(context, pending)
     with_error = (
         job.pk
         for job in jobs
         if job.status == Status.FAILED
-        or get_state(job, job.now) is PendingState.RETRYING
+        or get_pending_state(job, job.now) is PendingState.RETRYING
     )
-    for ids in batches(with_error):
+    for ids in sorted_id_batches(with_error):
         for pk, errors in context.jobs.filter(pk__in=ids).values_list("pk", "errors"):
-            parts = (notes.get(pk), summarize_error(last_error(errors)))
+            parts = (notes.get(pk), summarize_error(get_last_error(errors)))
             notes[pk] = "; ".join(filter(None, parts))
     running = [job for job in jobs if job.status == Status.RUNNING]
     names = Worker.objects.using(context.database).live().values_list("name", flat=True)
@@ -200,17 +208,20 @@ def _get_job_notes(context: CommandContext, jobs: list[ListedJob]) -> dict[int, 
     return notes
 
 
-def _obstacle_notes(
-    context: CommandContext, pending: list[ListedJob]
+def _describe_pending_states(
+    context: CommandContext, pending: list[JobWithQueryTime]
 ) -> dict[int, str]:
-    """Return each job's state, the key that blocks it, and whether its queue is paused."""
+    """Return a note on each pending job's state, by job id.
+
+    The note also mentions a concurrency key that blocks the job, and a paused queue.
+    """
     queues = Queue.objects.using(context.database).paused()
     paused = set(queues.values_list("name", flat=True)) if pending else set()
     notes = {}
     for job in pending:
         obstacles = get_obstacles(job, job.now, paused)
-        note = str(get_state(job, job.now))
-        if Obstacle.SLOT in obstacles:
+        note = str(get_pending_state(job, job.now))
+        if Obstacle.NO_FREE_SLOT in obstacles:
             note += f" by key {job.concurrency_key}"
         if Obstacle.QUEUE_PAUSED in obstacles:
             note += ", queue paused"
@@ -218,7 +229,7 @@ def _obstacle_notes(
     return notes
 
 
-def _job_cells(job: ListedJob) -> tuple[Any, ...]:
+def _build_job_table_row(job: JobWithQueryTime) -> tuple[Any, ...]:
     attempts = f"{job.attempts}/{job.max_attempts}"
     return (
         job.pk,
@@ -231,7 +242,7 @@ def _job_cells(job: ListedJob) -> tuple[Any, ...]:
     )
 
 
-def _describe_timing(job: ListedJob) -> str:
+def _describe_timing(job: JobWithQueryTime) -> str:
     """Return how long the job has been in its status, or how long until it is due."""
 
     def since(at: datetime | None) -> str:
@@ -258,15 +269,15 @@ GROUP_HELP = "Show the progress of a group and the jobs that follow it."
 
 def add_group_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
-        "label", type=utf8_string_type, metavar="LABEL", help="The group's label."
+        "label", type=validate_utf8_argument, metavar="LABEL", help="The group's label."
     )
     add_common_arguments(parser)
 
 
 def show_group(context: CommandContext) -> str | None:
-    """Print the group's counts and followers."""
+    """Print a group's job counts by status, and the jobs that depend on the group."""
     try:
-        group = groups.summary(context.jobs, context.arguments["label"])
+        group = groups.get_group_summary(context.jobs, context.arguments["label"])
     except ValueError as error:
         raise usage_error(str(error)) from None
     titles = ("id", "task", "status")
@@ -275,17 +286,19 @@ def show_group(context: CommandContext) -> str | None:
         context.print_json({**group._asdict(), "followers": followers})
         return None
     context.stdout.write_text(f"Finished jobs: {group.ended} of {group.total}.")
-    context.stdout.write_pairs(
+    context.stdout.write_name_value_pairs(
         (name, str(count)) for name, count in group.counts.items()
     )
     if group.followers:
         context.stdout.write_blank_line()
         count = len(group.followers)
         suffix = (
-            f" (the first {count})" if count == groups.MAX_SUMMARY_FOLLOWERS else ""
+            f" (the first {count})"
+            if count == groups.MAX_DEPENDENT_JOBS_IN_SUMMARY
+            else ""
         )
         context.stdout.write_text(f"Followed by{suffix}:")
-        context.stdout.write_records(titles, group.followers)
+        context.stdout.write_table_or_lines(titles, group.followers)
     return None
 
 
@@ -296,16 +309,17 @@ SHOW_HELP = (
 )
 # Maximum number of steps shown for a job. The newest are shown.
 MAX_SHOWN_STEPS = 200
-# Maximum number of predecessors, and of followers, listed for a job.
+# Maximum related jobs listed in each direction: jobs that this job depends on, and jobs
+# that depend on it.
 MAX_SHOWN_DEPENDENCIES = 1000
 # JSON values longer than this many characters are printed on several lines.
 _MAX_INLINE_JSON_LENGTH = 60
-_LEADING_FIELDS = ("id", "status", "queue", "task")
+_FIELDS_SHOWN_FIRST = ("id", "status", "queue", "task")
 # Columns that `jobs show` omits, because they are internal or are shown in a later section.
 _OMITTED_FIELDS = ("processing_token", "last_token", "worker_ids", "errors", "events")
 
 
-def add_id_arguments(parser: ArgumentParser) -> None:
+def add_single_job_arguments(parser: ArgumentParser) -> None:
     """Add the options of `jobs show` and `jobs why`, which take a single job id."""
     parser.add_argument("id", type=int, metavar="ID", help="The job's id.")
     add_common_arguments(parser)
@@ -313,7 +327,9 @@ def add_id_arguments(parser: ArgumentParser) -> None:
 
 def show_job(context: CommandContext) -> str | None:
     """Print a job's fields, dependencies, steps, timeline and errors."""
-    rows = context.jobs.filter(pk=context.arguments["id"]).annotate(read_at=NOW)
+    rows = context.jobs.filter(pk=context.arguments["id"]).annotate(
+        read_at=DATABASE_NOW
+    )
     job = rows.first()
     if job is None:
         return f"There is no job {context.arguments['id']} in database {context.database!r}."
@@ -334,10 +350,10 @@ def show_job(context: CommandContext) -> str | None:
         partial(history.format_step_result, redaction=redaction),
     )
     links: dict[str, list[Any]] = {
-        "after": dependencies.get_predecessor_refs(
+        "after": dependencies.get_awaited_ids_and_groups(
             context.jobs, job.pk, MAX_SHOWN_DEPENDENCIES
         ),
-        "followers": dependencies.get_follower_ids(
+        "followers": dependencies.get_dependent_job_ids(
             context.jobs, job.pk, job.group, MAX_SHOWN_DEPENDENCIES
         ),
     }
@@ -347,7 +363,7 @@ def show_job(context: CommandContext) -> str | None:
         return None
     if job.timeout == 0:
         columns["timeout"] = "no limit"
-    context.stdout.write_pairs(
+    context.stdout.write_name_value_pairs(
         (field.name, _format_value(columns[field.name]))
         for field in _get_ordered_fields()
         if field.name not in _OMITTED_FIELDS
@@ -356,7 +372,7 @@ def show_job(context: CommandContext) -> str | None:
     )
     if any(links.values()):
         context.stdout.write_blank_line()
-        context.stdout.write_pairs(
+        context.stdout.write_name_value_pairs(
             (
                 name
                 if len(related) < MAX_SHOWN_DEPENDENCIES
@@ -374,11 +390,13 @@ def show_job(context: CommandContext) -> str | None:
         context.stdout.write_text(f"Steps of this round{suffix}:")
         titles = ("name", "result", "seconds", "recorded at", "attempt", "worker")
         context.stdout.write_table(
-            titles, map(_step_cells, steps), {"name", "result", "worker"}
+            titles, map(_build_step_table_row, steps), {"name", "result", "worker"}
         )
     context.stdout.write_blank_line()
     context.stdout.write_text("Timeline:")
-    context.stdout.write_table(("at", "event"), map(_event_cells, events), {"event"})
+    context.stdout.write_table(
+        ("at", "event"), map(_build_event_table_row, events), {"event"}
+    )
     _print_errors(context, columns["errors"])
     return None
 
@@ -387,7 +405,7 @@ def _get_ordered_fields() -> Any:
     """Return the concrete fields of Job, with the most important ones first."""
     fields = Job._meta.concrete_fields
     leading = [
-        field for name in _LEADING_FIELDS for field in fields if field.name == name
+        field for name in _FIELDS_SHOWN_FIRST for field in fields if field.name == name
     ]
     return [*leading, *(field for field in fields if field not in leading)]
 
@@ -398,11 +416,11 @@ def _fetch_steps(context: CommandContext, job: Job) -> list[dict[str, Any]]:
     return list(steps.order_by("-pk").values(*names)[:MAX_SHOWN_STEPS])[::-1]
 
 
-def _event_cells(event: Event) -> tuple[str, str]:
+def _build_event_table_row(event: Event) -> tuple[str, str]:
     return "" if event.at is None else format_local_time(event.at), event.words
 
 
-def _step_cells(step: dict[str, Any]) -> tuple[Any, ...]:
+def _build_step_table_row(step: dict[str, Any]) -> tuple[Any, ...]:
     result = json.dumps(step["result"], ensure_ascii=False)
     if len(result) > 60:
         result = f"{result[:60]}…"
@@ -455,7 +473,7 @@ def add_stats_arguments(parser: ArgumentParser) -> None:
     start = parser.add_mutually_exclusive_group()
     start.add_argument(
         "--window",
-        type=duration_type,
+        type=parse_duration_argument,
         default=3600.0,
         metavar="SPAN",
         help="How far back from now, or from --until, failures are counted. Default: 1h.",
@@ -473,7 +491,7 @@ def add_stats_arguments(parser: ArgumentParser) -> None:
     )
     parser.add_argument(
         "--queue",
-        type=queue_name_type,
+        type=validate_queue_name_argument,
         action="append",
         default=[],
         metavar="NAME",
@@ -481,7 +499,7 @@ def add_stats_arguments(parser: ArgumentParser) -> None:
     )
     parser.add_argument(
         "--limit",
-        type=limit_type,
+        type=parse_limit_argument,
         default=None,
         metavar="N",
         help="How many queues to show, sorted by name. Default: 100.",
@@ -497,8 +515,8 @@ def show_stats(context: CommandContext) -> str | None:
     )
     when = f"within {format_duration(stats.window)}"
     if options["since"] is not None or options["until"] is not None:
-        since, until = _get_failure_period(context)
-        failed, more = failures_between(
+        since, until = _get_failure_count_time_range(context)
+        failed, more = read_failures_between(
             context.database, since, until, options["queue"]
         )
         window = (until - since).total_seconds()
@@ -517,7 +535,9 @@ def show_stats(context: CommandContext) -> str | None:
             "running",
             "workers",
         )
-        context.stdout.write_records(titles, [*map(_queue_cells, stats.queues)])
+        context.stdout.write_table_or_lines(
+            titles, [*map(_build_queue_table_row, stats.queues)]
+        )
         if stats.more_queues:
             context.stdout.write_text(
                 f"Showing {len(stats.queues):,} of {len(stats.queues) + stats.more_queues:,} "
@@ -543,11 +563,11 @@ def show_stats(context: CommandContext) -> str | None:
             (failure.queue, failure.task, _format_count(failure.count, failure.more))
             for failure in stats.failures
         ]
-        context.stdout.write_records(("queue", "task", "failed"), rows)
+        context.stdout.write_table_or_lines(("queue", "task", "failed"), rows)
     return None
 
 
-def _get_failure_period(context: CommandContext) -> tuple[datetime, datetime]:
+def _get_failure_count_time_range(context: CommandContext) -> tuple[datetime, datetime]:
     """Return the start and end of the period in which failures are counted."""
     options = context.arguments
     since, until = (
@@ -565,7 +585,7 @@ def _get_failure_period(context: CommandContext) -> tuple[datetime, datetime]:
     return since, until
 
 
-def _queue_cells(queue: QueueFigures) -> tuple[Any, ...]:
+def _build_queue_table_row(queue: QueueFigures) -> tuple[Any, ...]:
     oldest = None if queue.oldest_ready is None else format_duration(queue.oldest_ready)
     numbers = [
         _format_count(min(getattr(queue, name) or 0, MOST_COUNTED), name in queue.more)
@@ -586,17 +606,19 @@ WHY_HELP = "Explain why a job is not running, or what it is doing."
 
 
 def explain_job(context: CommandContext) -> str | None:
-    """Print the reasons why a job is not running, with the current blocker first."""
+    """Print the reasons why a job is not running, with the main reason first."""
     pk = context.arguments["id"]
     causes = Job.objects.using(context.database).why(pk)
     if context.wants_json:
         context.print_json({"job": pk, "causes": [cause.as_dict() for cause in causes]})
-    elif causes[0].kind is CauseKind.GONE:
+    elif causes[0].kind is CauseKind.JOB_NOT_FOUND:
         return causes[0].sentence
     else:
         for cause in causes:
             context.stdout.write_text(cause.sentence)
-    return "There is no such job." if causes[0].kind is CauseKind.GONE else None
+    return (
+        "There is no such job." if causes[0].kind is CauseKind.JOB_NOT_FOUND else None
+    )
 
 
 # --- jobs workers
@@ -631,7 +653,8 @@ def list_workers(context: CommandContext) -> str | None:
         "up",
     )
     rows = [
-        _worker_cells(worker, running_counts[worker.name]) for worker in all_workers
+        _build_worker_table_row(worker, running_counts[worker.name])
+        for worker in all_workers
     ]
     if context.stdout.table_fits(titles, rows):
         context.stdout.write_table(titles, rows, ())
@@ -646,7 +669,7 @@ def list_workers(context: CommandContext) -> str | None:
     return None
 
 
-def _worker_cells(worker: WorkerFigures, running: int) -> tuple[Any, ...]:
+def _build_worker_table_row(worker: WorkerFigures, running: int) -> tuple[Any, ...]:
     versions = worker.versions if isinstance(worker.versions, dict) else {}
     up = (worker.last_seen_at - worker.started_at).total_seconds()
     return (
@@ -654,12 +677,12 @@ def _worker_cells(worker: WorkerFigures, running: int) -> tuple[Any, ...]:
         worker.state,
         f"{format_duration(worker.unseen)} ago",
         running,
-        _format_names(worker.queues),
-        _format_names(worker.exclude) or None,
+        _format_name_list(worker.queues),
+        _format_name_list(worker.exclude) or None,
         versions.get("django_leasequeue") or None,
         format_duration(up),
     )
 
 
-def _format_names(value: Any) -> str:
+def _format_name_list(value: Any) -> str:
     return ", ".join(map(str, value)) if isinstance(value, list) else str(value)

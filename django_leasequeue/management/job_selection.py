@@ -14,17 +14,17 @@ from django.core.management.base import CommandError
 from django.db.models import Q, QuerySet
 
 from django_leasequeue.exceptions import UnknownTask
-from django_leasequeue.fields import NOW
+from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs.obstacles import (
     PendingState,
-    in_state,
+    pending_state_condition,
 )
-from django_leasequeue.jobs.queues import unknown_queue_message, unknown_queues
+from django_leasequeue.jobs.queues import find_unknown_queues, unknown_queue_message
 from django_leasequeue.management.arguments import (
     add_database_argument,
-    limit_type,
-    nonempty_string_type,
-    queue_name_type,
+    parse_limit_argument,
+    validate_nonempty_argument,
+    validate_queue_name_argument,
 )
 from django_leasequeue.management.terminal import TerminalWriter, to_json
 from django_leasequeue.models import Job
@@ -47,14 +47,15 @@ _FILTER_OPTIONS = (
 class CommandContext:
     """The database alias, output streams and options passed to a subcommand of `jobs`.
 
-    `time_notes` has one message for each time option, stating how it was interpreted.
+    `resolved_time_messages` tell the user which exact time an option such as `--since
+    2h` was resolved to.
     """
 
     database: str
     stdout: TerminalWriter
-    warnings: TerminalWriter
+    stderr: TerminalWriter
     arguments: dict[str, Any]
-    time_notes: list[str]
+    resolved_time_messages: list[str]
 
     @property
     def jobs(self) -> QuerySet[Job]:
@@ -71,10 +72,13 @@ class CommandContext:
         """True if only errors should be printed (--verbosity 0)."""
         return self.arguments["verbosity"] < 1
 
-    def print_time_notes(self) -> None:
-        """Print how the time options were interpreted. With --json, print this to stderr."""
-        for sentence in self.time_notes:
-            (self.warnings if self.wants_json else self.stdout).write_text(sentence)
+    def print_resolved_times(self) -> None:
+        """Print the exact times that options such as `--since 2h` were resolved to.
+
+        With --json, print them to stderr.
+        """
+        for sentence in self.resolved_time_messages:
+            (self.stderr if self.wants_json else self.stdout).write_text(sentence)
 
     def print_json(self, value: Any) -> None:
         """Print a JSON document."""
@@ -90,14 +94,14 @@ def filter_jobs(
     """
     arguments, jobs = context.arguments, context.jobs.order_by("-pk")
     if arguments["state"] is not None:
-        jobs, statuses = jobs.filter(in_state(arguments["state"])), None
+        jobs, statuses = jobs.filter(pending_state_condition(arguments["state"])), None
     statuses = arguments["status"] or statuses
     if statuses:
         jobs = jobs.filter(status__in=statuses)
     if arguments["queue"] is not None:
         jobs = jobs.filter(queue=arguments["queue"])
     if arguments["task"] is not None:
-        jobs = jobs.filter(task__in=_task_name_and_aliases(arguments["task"]))
+        jobs = jobs.filter(task__in=_get_task_name_and_aliases(arguments["task"]))
     if arguments["group"] is not None:
         jobs = jobs.filter(group=arguments["group"])
     if arguments["older_than"] is not None:
@@ -111,7 +115,7 @@ def filter_jobs(
     return jobs
 
 
-def _task_name_and_aliases(task: str) -> list[str]:
+def _get_task_name_and_aliases(task: str) -> list[str]:
     # Fall back to the name as given, since a task that was removed from the code may
     # still have jobs.
     with contextlib.suppress(Exception):
@@ -137,23 +141,25 @@ def warn_about_misspelt_filters(context: CommandContext) -> None:
             try:
                 registry.resolve(arguments["task"])
             except UnknownTask as error:
-                context.warnings.write_text(str(error))
+                context.stderr.write_text(str(error))
     if arguments["queue"] is not None:
         for text in get_unknown_queue_warnings([arguments["queue"]], context.jobs):
-            context.warnings.write_text(text)
+            context.stderr.write_text(text)
 
 
 def get_unknown_queue_warnings(names: Iterable[str], jobs: QuerySet[Job]) -> list[str]:
     """Return a warning for each unknown queue name, or [] if the tasks can't be imported."""
     with contextlib.suppress(Exception):
         registry.autodiscover()
-        return [unknown_queue_message(name) for name in unknown_queues(names, jobs)]
+        return [
+            unknown_queue_message(name) for name in find_unknown_queues(names, jobs)
+        ]
     return []
 
 
-def annotate_now(jobs: QuerySet[Job]) -> QuerySet[Job]:
+def annotate_database_time(jobs: QuerySet[Job]) -> QuerySet[Job]:
     """Annotate the jobs with the database's current time as `now`."""
-    return jobs.annotate(now=NOW)
+    return jobs.annotate(now=DATABASE_NOW)
 
 
 def usage_error(message: str) -> CommandError:
@@ -164,11 +170,14 @@ def usage_error(message: str) -> CommandError:
 def add_filter_arguments(parser: ArgumentParser, *, limit: int) -> None:
     """Add the options that filter jobs. `limit` is the default value of --limit."""
     parser.add_argument(
-        "--queue", type=queue_name_type, metavar="NAME", help="Only jobs in this queue."
+        "--queue",
+        type=validate_queue_name_argument,
+        metavar="NAME",
+        help="Only jobs in this queue.",
     )
     parser.add_argument(
         "--task",
-        type=nonempty_string_type,
+        type=validate_nonempty_argument,
         metavar="NAME",
         help="Only jobs of this task, including its aliases.",
     )
@@ -184,7 +193,7 @@ def add_filter_arguments(parser: ArgumentParser, *, limit: int) -> None:
     )
     parser.add_argument(
         "--group",
-        type=nonempty_string_type,
+        type=validate_nonempty_argument,
         metavar="LABEL",
         help="Only jobs in this group.",
     )
@@ -206,7 +215,7 @@ def add_filter_arguments(parser: ArgumentParser, *, limit: int) -> None:
     )
     parser.add_argument(
         "--limit",
-        type=limit_type,
+        type=parse_limit_argument,
         default=limit,
         metavar="N",
         help=f"Maximum number of jobs, newest first. Default: {limit}.",

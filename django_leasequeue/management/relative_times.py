@@ -1,7 +1,8 @@
 """Resolve the options of `manage.py jobs` that are relative to now, such as `--until 2h`.
 
-The parser leaves them as strings. They are resolved once, by the database's clock, so a
-subcommand uses exactly the time that it prints, however long the user takes to confirm.
+The parser leaves them as strings. They are resolved only once, using the database's
+clock. The time shown to the user is therefore the time that is applied, even if the
+confirmation takes a while.
 """
 
 import re
@@ -13,18 +14,19 @@ from django.core.management.base import CommandError
 from django.utils import timezone
 
 from django_leasequeue import db
-from django_leasequeue.clock import seconds
+from django_leasequeue.clock import to_seconds
 from django_leasequeue.parsing import (
     AmbiguousInput,
-    get_alternative_meaning,
+    get_non_duration_meaning,
     is_duration,
     parse_duration,
     parse_time,
 )
 from django_leasequeue.time_formats import format_duration, format_local_time
 
-# Maps each argparse destination to its flag, the equivalent flag that accepts an
-# absolute time, and the start of the message that reports the resolved value.
+# The options that take a time or duration, by argparse destination. Each value is
+# (flag, the flag to use for an absolute time, the prefix of the message that reports
+# the resolved time).
 _TIME_OPTIONS = {
     "older_than": ("--older-than", "--until", "Only jobs dispatched before"),
     "since": ("--since", "--since", "Only jobs from"),
@@ -34,18 +36,18 @@ _TIME_OPTIONS = {
 }
 
 
-def resolve_times(
+def resolve_time_options(
     arguments: dict[str, Any],
     database: str,
     *,
     changes_jobs: bool,
     warn: Callable[[str], None],
 ) -> list[str]:
-    """Replace the time options in `arguments` with parsed values; return a message for each.
+    """Parse the time options in `arguments` in place, and return a message describing each.
 
-    The delay becomes a timedelta, and the others become datetimes. A bare number that
-    looks like a date is an error if the subcommand changes jobs, and a warning
-    otherwise. Raise CommandError for an invalid value.
+    --delay becomes a timedelta, and the other options become datetimes. Raise
+    CommandError for an invalid value. A bare number that looks like a date is an error
+    if `changes_jobs` is true, and only a warning otherwise.
     """
     values = {}
     for name, (flag, time_flag, _) in _TIME_OPTIONS.items():
@@ -54,11 +56,11 @@ def resolve_times(
         try:
             if isinstance(value, str | int | float):
                 text = str(value).strip()
-                ambiguity = _describe_ambiguity(text, flag, time_flag)
+                ambiguity = _describe_time_ambiguity(text, flag, time_flag)
                 if ambiguity and changes_jobs:
                     raise ValueError(ambiguity)
                 value = (
-                    _parse_time_or_age(text)
+                    _parse_absolute_or_relative_time(text)
                     if flag == time_flag
                     else _parse_timedelta(text)
                 )
@@ -69,7 +71,7 @@ def resolve_times(
                     warn(
                         f"Warning: {flag}: {ambiguity} It is read as {interpretation}."
                     )
-            values[name] = _normalize_value(value)
+            values[name] = _to_datetime_or_timedelta(value)
         except (TypeError, ValueError) as error:
             raise CommandError(f"{flag}: {error}", returncode=2) from None
     if not values:
@@ -88,12 +90,13 @@ def resolve_times(
     return notes
 
 
-def _describe_ambiguity(text: str, flag: str, time_flag: str) -> str | None:
+def _describe_time_ambiguity(text: str, flag: str, time_flag: str) -> str | None:
     """Return a message if `text` could be either a time or a number of seconds, else None."""
-    # A value such as "1.5" is a plausible number of seconds for a delay, but not for a job's age.
+    # For --delay, accept a value such as "1.5" as seconds. For the other options, such
+    # a short duration is unlikely, so the user may have meant something else.
     if flag == "--delay" and re.fullmatch(r"[0-9]\.[0-9]", text):
         return None
-    reading = get_alternative_meaning(text, may_be_time=flag == time_flag)
+    reading = get_non_duration_meaning(text, may_be_time=flag == time_flag)
     if reading is None:
         return None
     return (
@@ -106,7 +109,7 @@ def _parse_timedelta(text: str) -> timedelta:
     return timedelta(seconds=parse_duration(text))
 
 
-def _parse_time_or_age(text: str) -> datetime | timedelta:
+def _parse_absolute_or_relative_time(text: str) -> datetime | timedelta:
     """Parse an absolute time into a datetime, or a relative one such as "2h" into a timedelta."""
     if text == "midnight":
         today = datetime.now(timezone.get_current_timezone()).date()
@@ -123,11 +126,14 @@ def _parse_time_or_age(text: str) -> datetime | timedelta:
         ) from None
 
 
-def _normalize_value(value: Any) -> datetime | timedelta:
-    """Return an aware datetime or a valid timedelta. call_command() may pass any value."""
+def _to_datetime_or_timedelta(value: Any) -> datetime | timedelta:
+    """Convert an option's value to an aware datetime or a validated timedelta.
+
+    The value can have any type if it was passed to call_command().
+    """
     if isinstance(value, datetime):
         return timezone.make_aware(value) if timezone.is_naive(value) else value
-    return timedelta(seconds=seconds(value, label="the duration"))
+    return timedelta(seconds=to_seconds(value, label="the duration"))
 
 
 def _format_relative_time(at: datetime, now: datetime) -> str:

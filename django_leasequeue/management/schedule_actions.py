@@ -1,4 +1,4 @@
-"""`manage.py jobs schedules`: list schedules, or put, pause, resume, run or remove them."""
+"""`manage.py jobs schedules`: list, save ("put"), pause, resume, run or remove schedules."""
 
 from argparse import ArgumentParser
 from typing import Any
@@ -14,11 +14,11 @@ from django_leasequeue.exceptions import (
     UnknownTask,
 )
 from django_leasequeue.management.arguments import (
-    datetime_type,
-    duration_type,
-    json_type,
-    limit_type,
-    utf8_string_type,
+    parse_datetime_argument,
+    parse_duration_argument,
+    parse_json_argument,
+    parse_limit_argument,
+    validate_utf8_argument,
 )
 from django_leasequeue.management.job_selection import (
     CommandContext,
@@ -34,7 +34,7 @@ from django_leasequeue.worker.log import plural
 
 HELP = "List schedules with their ticks and problems, or put, pause, resume, run or remove one."
 # Default for --limit when schedules are listed as a table. JSON output is unlimited by default.
-_DEFAULT_LIMIT = 1000
+_DEFAULT_LIST_LIMIT = 1000
 # The options that each action takes.
 _OPTIONS_BY_ACTION = {
     "list": ("search", "limit"),
@@ -55,7 +55,7 @@ _OPTIONS_BY_ACTION = {
     "remove": (),
 }
 # Exceptions that the Schedule.objects methods raise for invalid or conflicting requests.
-_REQUEST_ERRORS = (
+_INVALID_REQUEST_EXCEPTIONS = (
     TypeError,
     ValueError,
     UnknownTask,
@@ -63,7 +63,7 @@ _REQUEST_ERRORS = (
     DedupConflict,
     DispatchConflict,
 )
-_JSON_TEXT_FIELDS = (
+_JSON_OUTPUT_TEXT_FIELDS = (
     "name",
     "task",
     "kind",
@@ -73,7 +73,7 @@ _JSON_TEXT_FIELDS = (
     "state",
     "problem",
 )
-_JSON_ACTIVITY_FIELDS = (
+_JSON_OUTPUT_ACTIVITY_FIELDS = (
     "last_tick",
     "next_tick",
     "fired",
@@ -87,36 +87,36 @@ def add_arguments(parser: ArgumentParser) -> None:
     """Add the options of `jobs schedules`."""
     add = parser.add_argument
     add("action", nargs="?", choices=list(_OPTIONS_BY_ACTION), default="list")
-    add("name", type=utf8_string_type, nargs="?", help="The schedule's name.")
+    add("name", type=validate_utf8_argument, nargs="?", help="The schedule's name.")
     add(
         "--search",
-        type=utf8_string_type,
+        type=validate_utf8_argument,
         metavar="TEXT",
         help="list: only names that contain this.",
     )
     add(
         "--limit",
-        type=limit_type,
-        help=f"list: maximum number of schedules. Default: {_DEFAULT_LIMIT}; as JSON, all.",
+        type=parse_limit_argument,
+        help=f"list: maximum number of schedules. Default: {_DEFAULT_LIST_LIMIT}; as JSON, all.",
     )
     add("--task", help="put: the name of the task.")
     add("--cron", metavar="LINE", help="put: a cron line, such as '0 7 * * MON'.")
     add(
         "--every",
-        type=duration_type,
+        type=parse_duration_argument,
         metavar="SPAN",
         help="put: an interval, such as 15m.",
     )
     add("--tz", help="put: the cron line's time zone. Default: the project's.")
     add(
         "--starts",
-        type=datetime_type,
+        type=parse_datetime_argument,
         metavar="TIME",
         help="put: the time at which the schedule starts.",
     )
     add(
         "--ends",
-        type=datetime_type,
+        type=parse_datetime_argument,
         metavar="TIME",
         help="put: the time at which the schedule ends (exclusive).",
     )
@@ -124,19 +124,19 @@ def add_arguments(parser: ArgumentParser) -> None:
     add(
         "--args",
         dest="task_args",
-        type=json_type,
+        type=parse_json_argument,
         metavar="JSON",
         help="put, run: positional arguments as a JSON list.",
     )
     add(
         "--kwargs",
-        type=json_type,
+        type=parse_json_argument,
         metavar="JSON",
         help="put, run: keyword arguments as a JSON object.",
     )
     add(
         "--options",
-        type=json_type,
+        type=parse_json_argument,
         metavar="JSON",
         help='put: options as a JSON object, such as {"queue": "mail"}.',
     )
@@ -150,7 +150,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 def run(context: CommandContext) -> str | None:
     """Run the requested action. Return an error message if it failed, or else None."""
     action, name = context.arguments["action"], context.arguments["name"]
-    flags = _get_action_options(context)
+    action_options = _get_action_options(context)
     rows = Schedule.objects.using(context.database)
     if name is None and action != "list":
         raise CommandError(
@@ -158,19 +158,19 @@ def run(context: CommandContext) -> str | None:
         )
     try:
         if action == "put":
-            _put_schedule(context, rows, str(name), flags)
+            _create_or_update_schedule(context, rows, str(name), action_options)
             return None
         if name is not None:
             rows = rows.filter(name=name)
             if not rows.exists():
                 return f"There is no schedule {name!r}."
         if action == "list":
-            _list_schedules(context, rows, **flags)
+            _list_schedules(context, rows, **action_options)
         elif action == "run":
-            return _run_now(context, rows, flags)
+            return _run_schedule_now(context, rows, action_options)
         else:
-            _change_schedule(context, rows, action, flags)
-    except _REQUEST_ERRORS as error:
+            _pause_resume_or_remove_schedule(context, rows, action, action_options)
+    except _INVALID_REQUEST_EXCEPTIONS as error:
         is_usage_error = action in ("put", "list")
         raise CommandError(
             format_error(error), returncode=2 if is_usage_error else 1
@@ -182,24 +182,27 @@ def _get_action_options(context: CommandContext) -> dict[str, Any]:
     """Return the options that were given. Raise CommandError if the action doesn't accept one."""
     arguments = context.arguments | {"args": context.arguments["task_args"]}
     action = arguments["action"]
-    flags = {
+    action_options = {
         name: arguments[name]
         for names in _OPTIONS_BY_ACTION.values()
         for name in names
         if arguments[name] is not None
     }
-    for name in flags:
+    for name in action_options:
         if name not in _OPTIONS_BY_ACTION[action]:
             raise CommandError(f"'{action}' does not accept --{name}.", returncode=2)
     if "by" in _OPTIONS_BY_ACTION[action]:
-        flags.setdefault("by", get_system_username())
-    return flags
+        action_options.setdefault("by", get_system_username())
+    return action_options
 
 
-def _put_schedule(
-    context: CommandContext, rows: ScheduleQuerySet, name: str, flags: dict[str, Any]
+def _create_or_update_schedule(
+    context: CommandContext,
+    rows: ScheduleQuerySet,
+    name: str,
+    flags: dict[str, Any],
 ) -> None:
-    """Create or update a schedule from the command-line options, and print its next tick."""
+    """Create or update a schedule from the command-line options, and print its next run time."""
     if "task" not in flags or ("cron" in flags) == ("every" in flags):
         raise ValueError("'put' needs --task, and either --cron or --every.")
     task, options = flags.pop("task"), flags.pop("options", {})
@@ -218,7 +221,7 @@ def _put_schedule(
         recurrence = cron(flags.pop("cron"), **flags)
     else:
         recurrence = every(seconds=flags.pop("every"), **flags)
-    schedule = rows._put(name, task, recurrence, **options)
+    schedule = rows._put_without_warnings(name, task, recurrence, **options)
     _print_warnings(context, [schedule])
     next_tick = _format_time(schedule.next_tick) or f"none, it is {schedule.state}"
     bounds = "".join(
@@ -233,8 +236,11 @@ def _put_schedule(
     )
 
 
-def _change_schedule(
-    context: CommandContext, rows: ScheduleQuerySet, action: str, flags: dict[str, Any]
+def _pause_resume_or_remove_schedule(
+    context: CommandContext,
+    rows: ScheduleQuerySet,
+    action: str,
+    action_options: dict[str, Any],
 ) -> None:
     """Pause, resume or remove a schedule, and print whether that changed anything."""
     name = context.arguments["name"]
@@ -243,15 +249,15 @@ def _change_schedule(
         "resume": ("was resumed", "was not paused"),
         "remove": ("was removed", "was already removed"),
     }[action]
-    changed = bool(getattr(rows, action)(**flags))
+    changed = bool(getattr(rows, action)(**action_options))
     message = f"Schedule {name!r} {changed_text if changed else unchanged_text}."
     _print_result(context, message, {"name": name, "changed": changed})
 
 
-def _run_now(
-    context: CommandContext, rows: ScheduleQuerySet, flags: dict[str, Any]
+def _run_schedule_now(
+    context: CommandContext, rows: ScheduleQuerySet, action_options: dict[str, Any]
 ) -> str | None:
-    dispatches = rows.run_now(**flags)
+    dispatches = rows.run_now(**action_options)
     if not dispatches:
         return "The schedule was removed in the meantime."
     [(job, outcome)] = dispatches
@@ -287,7 +293,7 @@ def _list_schedules(
         context.print_json([_schedule_as_dict(schedule) for schedule in schedules])
         _print_warnings(context, schedules)
         return
-    stdout, limit = context.stdout, limit or _DEFAULT_LIMIT
+    stdout, limit = context.stdout, limit or _DEFAULT_LIST_LIMIT
     schedules = list(rows[:limit])
     if not schedules:
         stdout.write_text(
@@ -298,7 +304,7 @@ def _list_schedules(
         )
         return
     titles = ("schedule", "state", "when", "task", "last tick", "next tick", "jobs")
-    cells = [_schedule_cells(schedule) for schedule in schedules]
+    cells = [_build_schedule_table_row(schedule) for schedule in schedules]
     if stdout.table_fits(titles, cells):
         stdout.write_table(titles, cells, ())
     else:
@@ -323,23 +329,21 @@ def _list_schedules(
 def _print_warnings(context: CommandContext, schedules: list[Schedule]) -> None:
     for schedule in schedules:
         for warning in schedule.warnings():
-            context.warnings.write_text(
-                f"Warning: schedule {schedule.name!r}: {warning}"
-            )
+            context.stderr.write_text(f"Warning: schedule {schedule.name!r}: {warning}")
 
 
 def _schedule_as_dict(schedule: Schedule) -> dict[str, Any]:
     return {
         name: getattr(schedule, name)
-        for name in (*_JSON_TEXT_FIELDS, *_JSON_ACTIVITY_FIELDS)
+        for name in (*_JSON_OUTPUT_TEXT_FIELDS, *_JSON_OUTPUT_ACTIVITY_FIELDS)
     }
 
 
-def _schedule_cells(schedule: Schedule) -> tuple[Any, ...]:
+def _build_schedule_table_row(schedule: Schedule) -> tuple[Any, ...]:
     when = schedule.expression_text
     if schedule.kind == CRON:
         when += f" {schedule.tz}"
-    # Omit the next tick of a broken schedule, which is stuck at a time in the past.
+    # Omit the next run time of a broken schedule, since it is stuck in the past.
     ticks = (
         _format_time(schedule.last_tick),
         _format_time(None if schedule.problem else schedule.next_tick),

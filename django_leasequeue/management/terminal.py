@@ -27,7 +27,7 @@ from django_leasequeue import db
 from django_leasequeue.worker.log import escape_for_terminal
 
 # The width used when output goes to a file or pipe, so that nothing is truncated or wrapped.
-_NON_TERMINAL_WIDTH = 10_000
+_PIPED_OUTPUT_WIDTH = 10_000
 # Minimum width, in characters, of a column that wraps.
 _MIN_WRAPPED_COLUMN_WIDTH = 8
 # The Rich style for each job status.
@@ -47,11 +47,11 @@ class TerminalWriter:
     """
 
     def __init__(self, out: OutputWrapper, color: bool | None = None) -> None:
-        self._out = out
+        self._stream = out
         self._is_terminal = out.isatty()
-        self._color = self._is_terminal if color is None else color
+        self._use_color = self._is_terminal if color is None else color
         self._encoding = getattr(out, "encoding", None) or "utf-8"
-        self._width = Console(file=io.StringIO()).width
+        self._terminal_width = Console(file=io.StringIO()).width
 
     def write_table(
         self,
@@ -66,7 +66,7 @@ class TerminalWriter:
         """
         rows = list(rows)
         if self.table_fits(titles, rows):
-            self._write_padded(titles, rows)
+            self._write_space_padded_table(titles, rows)
             return
         table = Table(box=None, pad_edge=False, header_style="bold")
         for title in titles:
@@ -76,15 +76,18 @@ class TerminalWriter:
                 escaped, overflow="fold", no_wrap=width is None, min_width=width
             )
         for row in rows:
-            table.add_row(*map(self._styled_cell, row))
+            table.add_row(*map(self._build_styled_cell, row))
         self._write_rich_table(table)
 
-    def write_records(
+    def write_table_or_lines(
         self, titles: Sequence[str], rows: Sequence[Sequence[Any]]
     ) -> None:
-        """Write a table, or several lines per row if it doesn't fit, so that no value is split."""
+        """Write a table if it fits the terminal, and otherwise several lines per row.
+
+        Unlike write_table(), this never wraps in the middle of a value.
+        """
         if self.table_fits(titles, rows):
-            self._write_padded(titles, rows)
+            self._write_space_padded_table(titles, rows)
             return
         for row in rows:
             first, *others = (
@@ -93,7 +96,10 @@ class TerminalWriter:
             )
             lines = [first]
             for text in others:
-                if len(lines) > 1 and cell_len(f"{lines[-1]}, {text}") <= self._width:
+                if (
+                    len(lines) > 1
+                    and cell_len(f"{lines[-1]}, {text}") <= self._terminal_width
+                ):
                     lines[-1] += f", {text}"
                 else:
                     lines.append(f"  {text}")
@@ -107,9 +113,9 @@ class TerminalWriter:
             max(cell_len(self._format_value(value)) for value in column)
             for column in zip(titles, *rows, strict=True)
         ]
-        return sum(widths) + 2 * (len(widths) - 1) <= self._width
+        return sum(widths) + 2 * (len(widths) - 1) <= self._terminal_width
 
-    def write_pairs(self, pairs: Iterable[tuple[str, Any]]) -> None:
+    def write_name_value_pairs(self, pairs: Iterable[tuple[str, Any]]) -> None:
         """Write (name, value) pairs in two aligned columns."""
         table = Table(box=None, pad_edge=False, show_header=False)
         table.add_column(style="bold", no_wrap=True)
@@ -117,7 +123,7 @@ class TerminalWriter:
         for name, value in pairs:
             table.add_row(
                 Text(escape_for_terminal(name, self._encoding)),
-                self._styled_cell(value, lines=True),
+                self._build_styled_cell(value, lines=True),
             )
         self._write_rich_table(table)
 
@@ -130,12 +136,12 @@ class TerminalWriter:
         With `lines=True`, keep the message's own line breaks and don't wrap it.
         """
         text = escape_for_terminal(text, self._encoding, lines=lines)
-        if self._is_terminal and not lines and len(text) > self._width:
+        if self._is_terminal and not lines and len(text) > self._terminal_width:
             # Wrap at spaces, since the terminal itself would break the line in the
             # middle of a name.
             text = textwrap.fill(
                 text,
-                self._width,
+                self._terminal_width,
                 subsequent_indent="    ",
                 break_long_words=False,
                 break_on_hyphens=False,
@@ -145,11 +151,12 @@ class TerminalWriter:
     def _format_value(self, value: Any) -> str:
         return "-" if value is None else escape_for_terminal(value, self._encoding)
 
-    def _write_padded(
+    def _write_space_padded_table(
         self, titles: Sequence[str], rows: Iterable[Sequence[Any]]
     ) -> None:
-        """Write a table that needs no wrapping, bypassing Rich, which takes minutes for
-        100,000 rows.
+        """Write a table that needs no wrapping, by padding the cells with spaces.
+
+        This avoids the Rich library, which takes minutes to render 100,000 rows.
         """
         table = [
             [self._format_value(value) for value in row] for row in (titles, *rows)
@@ -161,13 +168,15 @@ class TerminalWriter:
             for text, width in zip(row, widths, strict=True):
                 style = _STATUS_STYLES.get(text) if lines else "bold"
                 line += (
-                    Style.parse(style).render(text) if style and self._color else text
+                    Style.parse(style).render(text)
+                    if style and self._use_color
+                    else text
                 )
                 line += " " * (width - cell_len(text) + 2)
             lines.append(line.rstrip())
         self._write_raw("\n".join(lines))
 
-    def _styled_cell(self, value: Any, *, lines: bool = False) -> Text:
+    def _build_styled_cell(self, value: Any, *, lines: bool = False) -> Text:
         if value is None:
             return Text("-", style="dim")
         escaped = escape_for_terminal(value, self._encoding, lines=lines)
@@ -178,9 +187,9 @@ class TerminalWriter:
         buffer = io.StringIO()
         console = Console(
             file=buffer,
-            force_terminal=self._color,
-            no_color=not self._color,
-            width=None if self._is_terminal else _NON_TERMINAL_WIDTH,
+            force_terminal=self._use_color,
+            no_color=not self._use_color,
+            width=None if self._is_terminal else _PIPED_OUTPUT_WIDTH,
             markup=False,
             highlight=False,
             emoji=False,
@@ -193,12 +202,12 @@ class TerminalWriter:
 
     def _write_raw(self, text: str) -> None:
         try:
-            self._out.write(text)
-            self._out.flush()
+            self._stream.write(text)
+            self._stream.flush()
         except BrokenPipeError:
             # The reader, such as `head`, has closed the pipe. Redirect to /dev/null so
             # that flushing the buffer at exit doesn't fail again.
-            os.dup2(os.open(os.devnull, os.O_WRONLY), self._out.fileno())
+            os.dup2(os.open(os.devnull, os.O_WRONLY), self._stream.fileno())
 
 
 @contextmanager

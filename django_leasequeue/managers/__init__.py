@@ -31,25 +31,25 @@ from django_leasequeue.jobs import (
     retry,
     why,
 )
-from django_leasequeue.jobs.action_log import log_changes
-from django_leasequeue.jobs.batching import batches
+from django_leasequeue.jobs.action_log import log_job_changes
+from django_leasequeue.jobs.batching import sorted_id_batches
 from django_leasequeue.jobs.cancel import CancelResult
 from django_leasequeue.jobs.change import ChangeKeywords, ChangeResult
 from django_leasequeue.jobs.dispatch import can_dispatch_as_series, run_if_immediate
 from django_leasequeue.jobs.remove import RemoveResult
 from django_leasequeue.jobs.retry import RetryResult, RunNowResult
-from django_leasequeue.jobs.selection import Selection
+from django_leasequeue.jobs.selection import JobSelection
 from django_leasequeue.jobs.wait import Poller, all_finished
 from django_leasequeue.managers.base import alters_data, queryset_only
-from django_leasequeue.managers.worker_methods import WorkerMethods
+from django_leasequeue.managers.worker_methods import WorkerQuerySetMethods
 from django_leasequeue.private_api.querysets import (
-    get_combinator,
+    get_set_operation,
     is_sliced,
 )
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import (
-    OPTIONS,
+    DISPATCH_OPTION_NAMES,
     JobSpec,
     TaskLike,
     prepare_job,
@@ -60,16 +60,18 @@ from django_leasequeue.tasks.keywords import (
     unexpected_option_error,
 )
 from django_leasequeue.tasks.series import prepare_batch
-from django_leasequeue.validation import check_flag, check_integer
+from django_leasequeue.validation import check_boolean, check_integer
 from django_leasequeue.workflows import groups
-from django_leasequeue.workflows.after import prepare_followers
+from django_leasequeue.workflows.after import resolve_batch_dependencies
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
 
 class Dispatch(NamedTuple):
-    """The result of a dispatch: the job (new, or the holder of the dedup id) and the outcome."""
+    """The result of a dispatch: the outcome, and the new job or the existing one that
+    it duplicates.
+    """
 
     job: "Job"
     outcome: DispatchOutcome
@@ -80,7 +82,7 @@ class Dispatch(NamedTuple):
         return self.outcome == DispatchOutcome.ADDED
 
 
-def _raise_missing_attribute(dispatch: Dispatch, name: str) -> None:
+def _raise_attribute_error_with_hint(dispatch: Dispatch, name: str) -> None:
     """Raise AttributeError, with a hint if the attribute exists on `dispatch.job`."""
     hint = f" Use .job.{name}" if hasattr(type(dispatch.job), name) else ""
     raise AttributeError(f"A Dispatch has no attribute {name!r}.{hint}")
@@ -88,7 +90,7 @@ def _raise_missing_attribute(dispatch: Dispatch, name: str) -> None:
 
 # With __getattr__() defined, type checkers would accept any attribute.
 if not TYPE_CHECKING:
-    Dispatch.__getattr__ = _raise_missing_attribute
+    Dispatch.__getattr__ = _raise_attribute_error_with_hint
 
 
 def _load_deferred_fields(dispatches: list[Dispatch]) -> list[Dispatch]:
@@ -107,7 +109,7 @@ def _load_deferred_fields(dispatches: list[Dispatch]) -> list[Dispatch]:
     return dispatches
 
 
-class JobQuerySet(WorkerMethods):
+class JobQuerySet(WorkerQuerySetMethods):
     """The queryset of jobs, with its filters and actions. `using(alias)` selects the database."""
 
     # --- Dispatching jobs
@@ -121,47 +123,49 @@ class JobQuerySet(WorkerMethods):
         kwargs: Mapping[str, Any] | None = None,
         **options: Unpack[DispatchKeywords],
     ) -> Dispatch:
-        """Store a job, or find the one that holds its dedup id, in the caller's transaction.
+        """Create a job in the caller's transaction, unless an existing job has the same dedup id.
 
         - `task`: a task or its registered name.
         - `args`, `kwargs`: JSON values that match the function's signature.
-        - `queue`, `priority` (-100 to 100, larger first), `max_attempts` (including the first
-          run): override the task's options.
-        - `delay`: seconds or a timedelta from now, by the database's clock. Alternatively, pass
-          an aware datetime as `run_at`.
+        - `queue`, `priority` (-100 to 100, larger first), `max_attempts` (including the
+          first run): override the task's options.
+        - `delay`: seconds or a timedelta from now, by the database's clock.
+          Alternatively, pass an aware datetime as `run_at`.
         - `group`: a label for related jobs.
         - `meta`: a dict for your own data.
         - `dedup`: an id or a Dedup.
-        - `concurrency`: a key (one job at a time), a Concurrency, or a list. Replaces the
-          task's.
+        - `concurrency`: a key (one job at a time), a Concurrency, or a list. Replaces
+          the task's.
         - `rate`: a Rate or a list. Replaces the task's.
-        - `timeout`: how long a run may take, in seconds or as a timedelta. Defaults to the
-          task's; None disables it.
-        - `expires`: seconds or a timedelta from now, or an aware datetime. A job that has not
-          started by then is cancelled. Defaults to the task's; None disables it.
+        - `timeout`: how long a run may take, in seconds or as a timedelta. Defaults to
+          the task's; None disables it.
+        - `expires`: seconds or a timedelta from now, or an aware datetime. A job that
+          has not started by then is cancelled. Defaults to the task's; None disables
+          it.
         - `after`: a job, a Group, or a list of these. The new job starts once they have
-          succeeded. If one does not succeed, the new job is cancelled, unless `even_if_failed`
-          is set.
+          succeeded. If one does not succeed, the new job is cancelled, unless
+          `even_if_failed` is set.
         - `after_group`: the job starts once no job in this group is pending or running.
 
-        Returns (job, outcome). Raises TypeError or ValueError for invalid arguments, and
-        UnknownTask or UndiscoverableTask if workers could not find the task. Raises JobGone if
-        a job in `after` does not exist, DedupConflict if another task's job holds the dedup id,
-        and DispatchConflict if the id's holder can't be determined.
+        Returns (job, outcome). Raises TypeError or ValueError for invalid arguments,
+        and UnknownTask or UndiscoverableTask if workers could not find the task. Raises
+        JobGone if a job in `after` does not exist, DedupConflict if another task's job
+        holds the dedup id, and DispatchConflict if the job that holds the id can't be
+        determined.
         """
-        if not OPTIONS.issuperset(options):
+        if not DISPATCH_OPTION_NAMES.issuperset(options):
             raise unexpected_option_error("JobQuerySet.dispatch", options)
         spec = JobSpec(task, args, kwargs, **options)
         prepared = prepare_job(spec)
-        rows = self._get_table()
+        rows = self._get_write_queryset()
         if spec.after is not None:
-            prepare_followers([spec], [prepared], rows.db)
+            resolve_batch_dependencies([spec], [prepared], rows.db)
         with db.add_migration_hint(rows):
             result = Dispatch(*dispatch.dispatch(rows, prepared))
             if spec.after_group is not None and result.added:
-                groups.start_on_commit(rows)
-            if prepared.follows is not None and result.added:
-                groups.start_on_commit(rows, waiting=[result.job.pk])
+                groups.start_ready_jobs_on_commit(rows)
+            if prepared.dependencies is not None and result.added:
+                groups.start_ready_jobs_on_commit(rows, waiting=[result.job.pk])
         if result.added:
             run_if_immediate([result.job], rows.db)
         return result
@@ -191,7 +195,7 @@ class JobQuerySet(WorkerMethods):
         in order, as if they were dispatched one by one. Raises what dispatch() raises.
         """
         spec_list, batch = prepare_batch(specs)
-        rows = self._get_table()
+        rows = self._get_write_queryset()
         if (
             len(batch) == 1
             and spec_list[0].after is None
@@ -207,11 +211,13 @@ class JobQuerySet(WorkerMethods):
             return list(map(tuple.__new__, repeat(Dispatch), pairs))
         prepared = [job for series in batch for job in series.jobs()]
         if any(spec.after is not None or spec.after_group for spec in spec_list):
-            prepare_followers(spec_list, prepared, rows.db)
+            resolve_batch_dependencies(spec_list, prepared, rows.db)
         with db.add_migration_hint(rows):
             result = dispatch.dispatch_many(rows, prepared)
-            if any(item.after_group or item.follows for item in prepared):
-                groups.start_on_commit(rows, waiting=[job.pk for job, _ in result])
+            if any(item.after_group or item.dependencies for item in prepared):
+                groups.start_ready_jobs_on_commit(
+                    rows, waiting=[job.pk for job, _ in result]
+                )
         dispatches = list(map(Dispatch._make, result))
         run_if_immediate((item.job for item in dispatches if item.added), rows.db)
         return dispatches
@@ -227,18 +233,19 @@ class JobQuerySet(WorkerMethods):
 
     @queryset_only
     def cancel(self) -> CancelResult:
-        """Cancel these jobs: pending ones immediately, running ones when their task checks.
+        """Cancel the pending jobs in this queryset, and ask the running ones to stop.
 
-        Returns a CancelResult that lists which jobs were cancelled, asked to stop, locked by
+        A running job stops when its task next checks for cancellation. Returns a
+        CancelResult that lists which jobs were cancelled, asked to stop, locked by
         another transaction, or already finished. Available only on a queryset.
         """
-        selection = self._get_selection()
+        selection = self._select_jobs()
         rows, result = selection.rows, cancel.cancel(selection)
-        log_changes(
+        log_job_changes(
             rows.db, cancelled=result.cancelled, cancel_requested=result.requested
         )
         if result.cancelled:
-            groups.start_on_commit(rows, ended=result.cancelled)
+            groups.start_ready_jobs_on_commit(rows, ended=result.cancelled)
         return result
 
     @queryset_only
@@ -248,23 +255,24 @@ class JobQuerySet(WorkerMethods):
 
     @queryset_only
     def retry(self) -> RetryResult:
-        """Run the finished jobs in this queryset again, each in a new round that is due now.
+        """Make the finished jobs in this queryset pending again, and due now.
 
-        Attempts, steps, result and progress are reset; errors are kept. A job is skipped if
-        another job now holds its dedup id. Returns a RetryResult that lists the retried jobs,
-        and the skipped ones by reason. Followers are retried with or after their predecessors,
-        and are skipped with them. Available only on a queryset.
+        Each starts a new round: attempts, steps, result and progress are reset; errors
+        are kept. A job is skipped if another job now holds its dedup id. A job that
+        depends on other jobs is retried with or after them, and is skipped if they are.
+        Returns a RetryResult that lists the retried jobs, and the skipped ones by
+        reason. Available only on a queryset.
 
-        Commits in batches of at most 500 jobs. Inside the caller's transaction, all rows stay
-        locked until it ends, and a rollback undoes the retry. A transient database error is
-        raised if it lasts longer than 10 s.
+        Commits in batches of at most 500 jobs. Inside the caller's transaction, all
+        rows stay locked until it ends, and a rollback undoes the retry. A transient
+        database error is raised if it lasts longer than 10 s.
         """
-        selection = self._get_selection_after_expiry()
+        selection = self._cancel_expired_and_select()
         followers: set[int] = set()
         rows, result = selection.rows, retry.retry(selection, followers)
-        log_changes(rows.db, retried=result.retried)
+        log_job_changes(rows.db, retried=result.retried)
         if followers:
-            groups.start_on_commit(rows, waiting=followers)
+            groups.start_ready_jobs_on_commit(rows, waiting=followers)
         return result
 
     @queryset_only
@@ -279,9 +287,9 @@ class JobQuerySet(WorkerMethods):
         Paused queues, concurrency limits and groups still apply. Returns a RunNowResult that
         lists the jobs made due, and the skipped ones by reason. Available only on a queryset.
         """
-        selection = self._get_selection_after_expiry()
+        selection = self._cancel_expired_and_select()
         rows, result = selection.rows, retry.run_now(selection)
-        log_changes(rows.db, made_due=result.made_due)
+        log_job_changes(rows.db, made_due=result.made_due)
         return result
 
     @queryset_only
@@ -321,9 +329,9 @@ class JobQuerySet(WorkerMethods):
             kwargs=kwargs,
             max_attempts=max_attempts,
         )
-        selection = self._get_selection_after_expiry()
+        selection = self._cancel_expired_and_select()
         result = change.change(selection, changes)
-        log_changes(selection.rows.db, changed=result.changed)
+        log_job_changes(selection.rows.db, changed=result.changed)
         return result
 
     @queryset_only
@@ -354,11 +362,11 @@ class JobQuerySet(WorkerMethods):
             check_integer(
                 "A job id in claims", pk, maximum=models.BigIntegerField.MAX_BIGINT
             )
-        selection = self._get_selection()
+        selection = self._select_jobs()
         rows, result = selection.rows, lease.force_release(selection, claims)
-        log_changes(rows.db, released=result.released, cancelled=result.cancelled)
+        log_job_changes(rows.db, released=result.released, cancelled=result.cancelled)
         if result.cancelled:
-            groups.start_on_commit(rows, ended=result.cancelled)
+            groups.start_ready_jobs_on_commit(rows, ended=result.cancelled)
         return result
 
     @queryset_only
@@ -377,10 +385,10 @@ class JobQuerySet(WorkerMethods):
         RemoveResult that lists the removed jobs, and the skipped ones by reason. Available only
         on a queryset.
         """
-        selection = self._get_selection()
+        selection = self._select_jobs()
         rows, result = selection.rows, remove.remove(selection)
         if result.removed:
-            groups.start_on_commit(rows, ended=result.removed)
+            groups.start_ready_jobs_on_commit(rows, ended=result.removed)
         return result
 
     @queryset_only
@@ -396,15 +404,15 @@ class JobQuerySet(WorkerMethods):
         dry_run: bool = False,
         after_step: Callable[[], bool] | None = None,
     ) -> Counter[str]:
-        """Remove finished jobs that are past their retention.
+        """Delete the finished jobs that the retention rules no longer keep.
 
-        `queue`: only jobs in this queue. `dry_run`: only count them. `after_step`: called after
-        each transaction, which removes a few hundred rows; if it returns False, no more are
-        removed. Returns a Counter by status. A task's own retention applies only if the task
-        has been imported.
+        `queue`: only jobs in this queue. `dry_run`: only count them. `after_step`:
+        called after each transaction, which removes a few hundred rows; if it returns
+        False, no more are removed. Returns a Counter by status. A task's own retention
+        applies only if the task has been imported.
         """
-        check_flag("dry_run", dry_run)
-        return remove.prune(self._get_table(), queue, dry_run, after_step)
+        check_boolean("dry_run", dry_run)
+        return remove.prune(self._get_write_queryset(), queue, dry_run, after_step)
 
     # --- Filters
 
@@ -453,22 +461,23 @@ class JobQuerySet(WorkerMethods):
     def wait(self, timeout: Duration | None = None) -> dict[Status, int]:
         """Wait until all these jobs have finished, and return their counts().
 
-        `timeout`: seconds or a timedelta; None waits for ever. The query runs again on each
-        poll, so jobs that are added meanwhile are waited for too. Filter by a value that
-        doesn't change, such as the group. Raises WaitTimeout, and WaitInTransaction unless all
-        have ended already.
+        `timeout`: seconds or a timedelta; None waits forever. The query runs again on
+        each poll, so jobs that are added meanwhile are waited for too. Filter by a
+        value that doesn't change, such as the group. Raises WaitTimeout if the time
+        runs out. Inside a transaction it raises WaitInTransaction, unless all jobs have
+        already finished.
         """
-        wait, counts = self._prepare_wait(timeout)
+        wait, counts = self._build_poller(timeout)
         if not wait.wait():
-            raise self._timeout_error(wait)
+            raise self._build_timeout_error(wait)
         return counts
 
     @queryset_only
     async def await_all(self, timeout: Duration | None = None) -> dict[Status, int]:
         """Async version of wait(). It does not block the event loop."""
-        wait, counts = self._prepare_wait(timeout)
+        wait, counts = self._build_poller(timeout)
         if not await wait.wait_async():
-            raise await sync_to_async(self._timeout_error)(wait)
+            raise await sync_to_async(self._build_timeout_error)(wait)
         return counts
 
     def why(self, pk: int) -> list[causes.Cause]:
@@ -478,61 +487,64 @@ class JobQuerySet(WorkerMethods):
         `sentence` and `data`. The current obstacle comes first. Runs a few queries and takes no
         lock.
         """
-        return self._why({"pk": pk})
+        return self._explain_job({"pk": pk})
 
-    def _why(self, identity: dict[str, Any]) -> list[causes.Cause]:
-        rows = self._get_table()
+    def _explain_job(self, job_filter: dict[str, Any]) -> list[causes.Cause]:
+        rows = self._get_write_queryset()
         with db.add_migration_hint(rows):
-            return why.why(rows, identity)
+            return why.why(rows, job_filter)
 
     async def awhy(self, pk: int) -> list[causes.Cause]:
         """See why()."""
         return await sync_to_async(self.why)(pk)
 
-    def _prepare_wait(
+    def _build_poller(
         self, timeout: Duration | None
     ) -> tuple[Poller, dict[Status, int]]:
-        """Return a Wait for these jobs, and a dict that receives their counts when it ends."""
+        """Return a Poller that waits for these jobs, and a dict that it fills with
+        their final counts.
+        """
         self._reject_combined_queryset()
-        rows = self._get_table_ignoring_filter()
+        rows = self._get_unfiltered_queryset()
         queryset = self.using(rows.db)
         counts: dict[Status, int] = {}
 
-        def is_over() -> bool:
+        def all_jobs_finished() -> bool:
             if not all_finished(queryset, rows):
                 return False
             counts.update(queryset.counts())
-            # Check the counts too, because a job may have been added or retried in the meantime.
+            # A job may have been added or retried since all_finished() ran, so check
+            # the counts too.
             return not counts[Status.PENDING] and not counts[Status.RUNNING]
 
-        return Poller(is_over, timeout), counts
+        return Poller(all_jobs_finished, timeout), counts
 
-    def _timeout_error(self, wait: Poller) -> WaitTimeout:
-        numbers = self.using(self._get_table_ignoring_filter().db).counts()
+    def _build_timeout_error(self, wait: Poller) -> WaitTimeout:
+        numbers = self.using(self._get_unfiltered_queryset().db).counts()
         unfinished = numbers[Status.PENDING] + numbers[Status.RUNNING]
         return WaitTimeout(
             f"{unfinished} of {sum(numbers.values())} jobs", wait.timeout
         )
 
-    def _get_selection(self) -> Selection:
+    def _select_jobs(self) -> JobSelection:
         self._reject_combined_queryset()
-        return Selection(self._get_table_ignoring_filter(), self)
+        return JobSelection(self._get_unfiltered_queryset(), self)
 
-    def _get_selection_after_expiry(self) -> Selection:
+    def _cancel_expired_and_select(self) -> JobSelection:
         """Return a Selection of these jobs, after cancelling any that have expired.
 
         Workers may not have cancelled the expired jobs yet.
         """
-        selection = self._get_selection()
-        expiry.cancel_expired(selection.rows, selection.expiring)
-        for batch in batches(selection.expiring):
-            selection.accept_changes(
-                db.with_ids(selection.rows, batch).filter(expired_condition())
+        selection = self._select_jobs()
+        expiry.cancel_expired(selection.rows, selection.ids_with_expiry)
+        for batch in sorted_id_batches(selection.ids_with_expiry):
+            selection.record_own_changes(
+                db.filter_by_ids(selection.rows, batch).filter(expired_condition())
             )
         return selection
 
     def _reject_combined_queryset(self) -> None:
-        if combinator := get_combinator(self):
+        if combinator := get_set_operation(self):
             raise TypeError(
                 f"This method does not support a queryset created by {combinator}(). "
                 "Build the queryset with filter() and |, & or ~Q, or select the jobs with "

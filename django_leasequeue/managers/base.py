@@ -7,7 +7,7 @@ from django.db import models, router
 
 from django_leasequeue.jobs.selection import without_ordering
 from django_leasequeue.private_api.querysets import (
-    get_explicit_alias,
+    get_explicit_db_alias,
     is_filtered,
     is_sliced,
 )
@@ -33,11 +33,11 @@ ModelT = TypeVar("ModelT", bound=models.Model)
 class BaseQuerySet(models.QuerySet[ModelT]):
     """Base class for querysets with methods that act on the whole table, such as dispatch()."""
 
-    def _get_table(self) -> models.QuerySet[ModelT]:
+    def _get_write_queryset(self) -> models.QuerySet[ModelT]:
         """Return a plain queryset of the whole table on the write database.
 
-        Raise TypeError if this queryset is filtered or sliced, because that would be
-        ignored.
+        Raise TypeError if this queryset is filtered or sliced, because the caller would
+        silently ignore the filter.
         """
         if is_filtered(self) or is_sliced(self):
             raise TypeError(
@@ -45,15 +45,17 @@ class BaseQuerySet(models.QuerySet[ModelT]):
                 f"{self.model.__name__}.objects or {self.model.__name__}.objects.using(alias)."
             )
         # Read from the write database too, because a replica may not have the latest rows yet.
-        alias = get_explicit_alias(self) or router.db_for_write(self.model)
+        alias = get_explicit_db_alias(self) or router.db_for_write(self.model)
         return models.QuerySet(self.model, using=alias)
 
-    def _get_table_ignoring_filter(self) -> models.QuerySet[ModelT]:
+    def _get_unfiltered_queryset(self) -> models.QuerySet[ModelT]:
         """Return a queryset of the whole table on the write database, ignoring any filter."""
-        return type(self)(self.model, using=get_explicit_alias(self))._get_table()
+        return type(self)(
+            self.model, using=get_explicit_db_alias(self)
+        )._get_write_queryset()
 
-    def _get_table_and_ids(self) -> tuple[models.QuerySet[ModelT], list[int]]:
+    def _get_write_queryset_and_ids(self) -> tuple[models.QuerySet[ModelT], list[int]]:
         """Return a queryset of the whole table, and the sorted ids of this queryset's rows."""
-        rows = self._get_table_ignoring_filter()
+        rows = self._get_unfiltered_queryset()
         ids = without_ordering(self).using(rows.db).values_list("pk", flat=True)
         return rows, sorted(set(ids))

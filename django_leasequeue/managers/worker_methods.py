@@ -1,6 +1,7 @@
 """The methods of `Job.objects` that only workers call.
 
-They are undocumented, but earlier releases published them, so their signatures must not change.
+They are undocumented, but earlier versions exposed them, so their signatures must not
+change.
 """
 
 from collections.abc import Collection
@@ -10,7 +11,7 @@ from uuid import UUID
 from django_leasequeue.concurrency import lines, slots
 from django_leasequeue.jobs import claim, lease, settle, steps
 from django_leasequeue.jobs.cancel import get_cancel_requests
-from django_leasequeue.jobs.claim import Claim
+from django_leasequeue.jobs.claim import ClaimResult
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.jobs.settle import SettleResult
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from django_leasequeue.models import Job  # noqa: F401 (used in a string below)
 
 
-class WorkerMethods(BaseQuerySet["Job"]):
+class WorkerQuerySetMethods(BaseQuerySet["Job"]):
     """The worker-only methods of JobQuerySet, each a thin wrapper around a function."""
 
     @alters_data
@@ -38,7 +39,7 @@ class WorkerMethods(BaseQuerySet["Job"]):
         alone: bool = False,
         at_once: int | None = None,
         likely: object = None,
-    ) -> Claim:
+    ) -> ClaimResult:
         """Claim up to `limit` due jobs for a worker. See jobs.claim.claim().
 
         `likely` is ignored, and only kept for backward compatibility.
@@ -53,59 +54,67 @@ class WorkerMethods(BaseQuerySet["Job"]):
             free_threads=at_once,
         )
         if since is not None:
-            return claim.find_claimed(self._get_table(), request, since)
-        return claim.claim(self._get_table(), request)
+            return claim.find_claimed(self._get_write_queryset(), request, since)
+        return claim.claim(self._get_write_queryset(), request)
 
     @alters_data
     def claim_job(self, pk: int, token: UUID, worker: str) -> ClaimedJob | None:
         """Claim one specific job. See jobs.claim.claim_job()."""
-        return claim.claim_job(self._get_table(), pk, token, worker)
+        return claim.claim_job(self._get_write_queryset(), pk, token, worker)
 
     @alters_data
     def call_forgotten(self, after: str = "") -> tuple[str, bool]:
-        """Wake jobs that still wait although a slot is free. See concurrency.slots."""
-        return slots.wake_stranded_jobs(self._get_table(), after)
+        """Unblock jobs that still wait for a concurrency key although it is below its limit."""
+        return slots.recover_missed_wakeups(self._get_write_queryset(), after)
 
     @alters_data
     def start_left_behind(self) -> None:
-        """Unblock the jobs that older workers left blocked. See workflows.groups."""
-        groups.unblock_jobs_left_by_old_workers(self._get_table())
+        """Unblock jobs whose group has finished, but which workers of version 0.1.0
+        left blocked.
+        """
+        groups.unblock_jobs_left_by_old_workers(self._get_write_queryset())
 
     @alters_data
     def prune_slots(self) -> int:
-        """Delete unused Slots and WaitingLine rows, and return how many were deleted."""
-        return slots.prune(self._get_table()) + lines.prune(self._get_table())
+        """Delete the Slots and WaitingLine rows of limits that are no longer used;
+        return the count.
+        """
+        return slots.prune_unused_concurrency_keys(
+            self._get_write_queryset()
+        ) + lines.prune_unused_waiting_lines(self._get_write_queryset())
 
     def cancel_requested(self, tokens: list[UUID]) -> dict[UUID, set[int]]:
         """Return the ids of the jobs whose cancellation was requested, by lease token."""
-        return get_cancel_requests(self._get_table(), tokens)
+        return get_cancel_requests(self._get_write_queryset(), tokens)
 
     @alters_data
     def progress(self, job: ClaimedJob, text: str) -> bool:
         """Store a running job's progress. See jobs.steps."""
-        return steps.store_progress(self._get_table(), job, text)
+        return steps.store_progress(self._get_write_queryset(), job, text)
 
     @alters_data
     def record_step(
         self, job: ClaimedJob, name: str, result: str, seconds: float, *, first: bool
     ) -> bool:
         """Store the result of a completed step. See jobs.steps."""
-        return steps.record_step(self._get_table(), job, name, result, seconds, first)
+        return steps.record_step(
+            self._get_write_queryset(), job, name, result, seconds, first
+        )
 
     @alters_data
-    def renew(self, token: UUID) -> lease.Renewal:
+    def renew(self, token: UUID) -> lease.RenewalResult:
         """Renew the leases of the jobs claimed with this token. See jobs.lease."""
         return self.renew_all([token])[token]
 
     @alters_data
-    def renew_all(self, tokens: list[UUID]) -> dict[UUID, lease.Renewal]:
+    def renew_all(self, tokens: list[UUID]) -> dict[UUID, lease.RenewalResult]:
         """Renew the leases of the jobs claimed with any of these tokens. See jobs.lease."""
-        return lease.renew(self._get_table(), tokens)
+        return lease.renew(self._get_write_queryset(), tokens)
 
     @alters_data
     def renew_own(self, job: ClaimedJob) -> bool:
         """Renew one job's lease from inside its task's transaction. See jobs.lease."""
-        return lease.renew_in_task_transaction(self._get_table(), job)
+        return lease.renew_in_task_transaction(self._get_write_queryset(), job)
 
     @alters_data
     def settle(
@@ -116,7 +125,9 @@ class WorkerMethods(BaseQuerySet["Job"]):
         recognise: bool = True,
     ) -> list[SettleResult]:
         """Store the outcomes of finished runs. See jobs.settle."""
-        return settle.settle(self._get_table(), finished, with_writes, recognise)
+        return settle.settle(
+            self._get_write_queryset(), finished, with_writes, recognise
+        )
 
     @alters_data
     def release(
@@ -129,11 +140,13 @@ class WorkerMethods(BaseQuerySet["Job"]):
         why: str | None = None,
     ) -> set[int]:
         """Release the jobs claimed with this token back to the queue. See jobs.lease."""
-        return lease.release(self._get_table(), token, ids, death, alone, why)
+        return lease.release(self._get_write_queryset(), token, ids, death, alone, why)
 
     @alters_data
     def start_after_groups(
         self, seen: groups.DependencyCheckState | None = None
     ) -> groups.DependencyCheckResult:
-        """Unblock the jobs whose group or predecessors have finished. See workflows.groups."""
-        return groups.start_ready_jobs(self._get_table(), seen)
+        """Unblock the jobs that were waiting for a group or for other jobs that have
+        now finished.
+        """
+        return groups.start_ready_jobs(self._get_write_queryset(), seen)

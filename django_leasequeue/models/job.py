@@ -1,8 +1,8 @@
-"""The Job model and the models that belong to jobs.
+"""The Job model, and the models that store additional data about jobs.
 
 GroupWait marks a job that waits for a group, Expiry marks a job that may expire, and
-Dependency records the jobs that a job waits for. Slots tracks the holders of a
-concurrency key, and Step stores the result of a completed step.
+Dependency records the jobs that a job waits for. Slots records which running jobs count
+against a concurrency limit, and Step stores the result of a completed step.
 """
 
 from collections.abc import Iterable
@@ -28,18 +28,18 @@ from django_leasequeue.fields import (
 )
 from django_leasequeue.history import Event
 from django_leasequeue.jobs.causes import Cause
-from django_leasequeue.jobs.identity import get_identity, same_job_filter
+from django_leasequeue.jobs.identity import get_job_lookup_kwargs, same_job_filter
 from django_leasequeue.jobs.steps import MAX_STEP_NAME_LENGTH
 from django_leasequeue.jobs.wait import (
+    build_timeout_error,
     get_job_poller,
     get_result_or_raise,
-    timeout_error,
 )
 from django_leasequeue.managers import JobManager, JobQuerySet
 from django_leasequeue.managers.base import alters_data
-from django_leasequeue.origins import MAX_ORIGIN_LENGTH
-from django_leasequeue.states import FINAL, GROUP_WAITS, Blocked, Status
-from django_leasequeue.tasks.job_spec import MAX_GROUP_LENGTH
+from django_leasequeue.origins import MAX_DISPATCHED_BY_LENGTH
+from django_leasequeue.states import AWAITING_GROUP_STATES, FINAL, Blocked, Status
+from django_leasequeue.tasks.job_spec import MAX_GROUP_LABEL_LENGTH
 from django_leasequeue.tasks.options import MAX_TASK_NAME_LENGTH
 from django_leasequeue.validation import MAX_QUEUE_NAME_LENGTH
 
@@ -54,10 +54,10 @@ class Job(models.Model):
     methods. All times come from the database's clock and are in UTC.
     """
 
-    # The column order reduces WAL volume. For an update within a page, PostgreSQL logs
-    # all bytes from the first changed one to the last. The columns that change on every
-    # claim therefore come near the end, followed by the status and the columns that
-    # change when an outcome is stored.
+    # The field order reduces the size of PostgreSQL's write-ahead log, which stores an
+    # updated row from its first changed byte to its last. Columns that change together
+    # are therefore adjacent, near the end: first those that a claim sets, then the
+    # status, then those that are set when a run ends.
 
     id = models.BigAutoField(primary_key=True)
     queue = ExactCharField(_("queue"), max_length=MAX_QUEUE_NAME_LENGTH)
@@ -65,10 +65,11 @@ class Job(models.Model):
     task = ExactCharField(_("task"), max_length=MAX_TASK_NAME_LENGTH)
     args = JSONTextField(_("arguments"), default=list)
     kwargs = JSONTextField(_("keyword arguments"), default=dict)
-    # Arguments that a duplicate dispatch stored for the next round of a running job, or NULL.
+    # If a duplicate dispatch asks a running job to run again with new arguments, they
+    # are kept here until the current run ends. Otherwise NULL.
     next_args = JSONTextField(_("next arguments"), null=True)
     next_kwargs = JSONTextField(_("next keyword arguments"), null=True)
-    group = ExactCharField(_("group"), max_length=MAX_GROUP_LENGTH, null=True)
+    group = ExactCharField(_("group"), max_length=MAX_GROUP_LABEL_LENGTH, null=True)
     # From -100 to 100. Higher priorities run first.
     priority = models.SmallIntegerField(_("priority"), default=0)
     # The earliest time at which the job may start. Retries, snoozes, manual changes and
@@ -79,21 +80,22 @@ class Job(models.Model):
     meta = models.JSONField(_("meta"), default=dict, blank=True)
     created_at = UTCDateTimeField(_("created at"))
 
-    # The dedup id that this job holds. Once the job no longer holds it, the next
-    # dispatch with the same id moves it to `released_dedup_id`.
+    # The id that prevents duplicates of this job. When the id no longer applies to this
+    # job, the next dispatch with the same id moves it to `released_dedup_id`.
     dedup_id = ExactCharField(_("dedup id"), max_length=MAX_DEDUP_ID_LENGTH, null=True)
     released_dedup_id = ExactCharField(
         _("released dedup id"), max_length=MAX_DEDUP_ID_LENGTH, null=True
     )
-    # The length and the end of the dedup window, or NULL without a window. The `extend`
-    # option moves the end.
+    # For a dedup id with a `ttl`: the length of the period in which duplicates are
+    # skipped, and when it ends. NULL without a `ttl`. The `extend` option postpones the
+    # end.
     dedup_ttl = models.DurationField(_("dedup window"), null=True)
     dedup_until = UTCDateTimeField(_("dedup window ends"), null=True)
-    # How long the job holds its dedup id regardless of the window: until it is
-    # "finished" or "removed". "" means that only the window applies.
+    # The Dedup's `until` option: the job keeps its dedup id until it is "finished" or
+    # "removed". "" means that it only keeps the id until `dedup_until`.
     dedup_hold = ExactCharField(_("dedup hold"), max_length=8, default="", blank=True)
-    # Set by a duplicate dispatch while the job is running. When the run ends, the job
-    # starts a new round instead of finishing.
+    # Whether the job must run again after the current run, instead of finishing. Set by
+    # a duplicate dispatch while the job is running.
     rerun = models.BooleanField(_("rerun"), default=False)
     # The number of duplicate dispatches that created no job because this job held their
     # dedup id, and the time of the latest one.
@@ -102,34 +104,37 @@ class Job(models.Model):
 
     # The job only starts while fewer than `concurrency_limit` jobs with this key are
     # running. Both fields are set at dispatch, and are NULL without a key. The Slots
-    # model tracks which jobs hold the key's slots.
+    # model tracks the running jobs of each key.
     concurrency_key = ExactCharField(
         _("concurrency key"), max_length=MAX_KEY_LENGTH, null=True
     )
     concurrency_limit = models.PositiveIntegerField(_("concurrency limit"), null=True)
-    # A value of the `Blocked` enum in states.py: what a pending job waits for besides
-    # its due time, such as a concurrency slot, a group or other jobs. In other statuses
-    # it is Blocked.NO, or Blocked.NO_BUT_LIMITED for a job with `limits`. Claims skip
-    # blocked jobs, which the partial claim index excludes.
+    # Why a pending job can't start even when it is due, e.g. because it waits for a
+    # concurrency limit or for other jobs. The values are defined by states.Blocked. A
+    # job that isn't pending has one of the NOT_BLOCKED_STATES. Workers don't claim
+    # blocked jobs, and the partial index for claims excludes them.
     #
     # A BooleanField wouldn't work here: SQLite only uses a partial index if the query
     # spells the condition the same way, and Django's SQL for booleans changed between
     # 6.0 and 6.1.
     blocked = models.SmallIntegerField(_("blocked"), default=Blocked.NO.value)
-    # The name of the schedule that created the job, and the tick (scheduled time) that it is for.
+    # The name of the schedule that created the job, and the scheduled time that it was
+    # created for.
     schedule = ExactCharField(_("schedule"), max_length=255, null=True)
     tick = UTCDateTimeField(_("tick"), null=True)
 
-    # The number of the current round of attempts, starting at 1. It is incremented by a
-    # rerun, by a manual retry, and by changing the arguments of a job that has steps.
+    # A round is one series of attempts; this is the number of the current one, starting
+    # at 1. A new round begins with a rerun, a manual retry, or a change to the
+    # arguments of a job that has steps.
     round = models.PositiveIntegerField(_("round"), default=1)
     # How many times the job lost its worker in this round since it last recorded something.
     recoveries = models.PositiveIntegerField(_("recoveries"), default=0)
-    # How many of the `recoveries` happened while the worker was running no other job.
-    # MAX_RECOVERIES limits this number.
+    # How many times the job's worker was lost while it was running only this job. The
+    # MAX_RECOVERIES setting limits this number.
     lost_alone = models.PositiveIntegerField(_("lost alone"), default=0)
-    # 1 if `recoveries` > 0, in which case the job runs in a process of its own. This is
-    # a separate column because the claim index needs an equality condition.
+    # 1 if the job may have crashed a worker (`recoveries` > 0), so that it must run in
+    # a process of its own. This is a separate column because the index for claims needs
+    # an equality condition.
     suspect = models.SmallIntegerField(_("suspect"), default=0)
     # The latest errors (at most MAX_ERRORS), oldest first. They are kept across rounds.
     errors = JSONTextField(_("errors"), default=list)
@@ -144,8 +149,8 @@ class Job(models.Model):
     # The times of the job's first claim and of its latest claim.
     started_at = UTCDateTimeField(_("started at"), null=True)
     last_attempted_at = UTCDateTimeField(_("last attempted at"), null=True)
-    # How many times the job was claimed. Together with the id, this is the fencing
-    # token by which external systems can reject a stale run.
+    # How many times the job was claimed. External systems can use the job's id and this
+    # number as a fencing token, to reject writes from an outdated run.
     claims = models.PositiveIntegerField(_("claims"), default=0)
     # The lease's expiry time and token. A claim sets both, and they are NULL unless the
     # job is running.
@@ -155,11 +160,13 @@ class Job(models.Model):
         _("status"), max_length=16, choices=Status.choices, default=Status.PENDING
     )
 
-    # The number of attempts completed in this round. Crashes, shutdowns and snoozes don't count.
+    # The number of attempts completed since the job was dispatched or restarted.
+    # Crashes, shutdowns and snoozes don't count.
     attempts = models.PositiveIntegerField(_("attempts"), default=0)
-    # The token of the last lease that was released or settled. It lets a worker detect
-    # that its write succeeded when the database's response was lost. Before the first
-    # claim, it holds the token of the bulk insert that created the job.
+    # The token of the last lease that a worker ended, by releasing the job or storing
+    # its outcome. If the database's response was lost, the worker reads this to find
+    # out whether its write succeeded. Before the first claim, it holds the token of the
+    # bulk insert that created the job.
     last_token = TokenField(_("last token"), null=True)
     # The task's return value. NULL until the job succeeds, or if the value isn't
     # JSON-serializable.
@@ -169,23 +176,25 @@ class Job(models.Model):
 
     # Where the job was dispatched from, such as "job 41", or NULL if unknown. See origins.py.
     dispatched_by = models.CharField(
-        _("dispatched by"), max_length=MAX_ORIGIN_LENGTH, null=True
+        _("dispatched by"), max_length=MAX_DISPATCHED_BY_LENGTH, null=True
     )
-    # A log of manual actions and incidents such as releases, or NULL if there were
-    # none. See jobs/events.py.
+    # A log of manual actions and incidents, such as a worker releasing the job at
+    # shutdown. NULL if there were none. See jobs/events.py.
     events = models.TextField(_("events"), null=True)
     # For a job with a rate limit or several concurrency keys, the list of all its
     # limits. See concurrency.Limit.
     limits = JSONTextField(_("limits"), null=True)
     # When the job last stopped waiting for a limit, a group or other jobs, or NULL if
-    # it never waited. The time spent waiting for a worker is measured from here.
-    # Updating `run_at` instead would change the claim order.
+    # it never waited. Its wait for a worker is measured from this time. `run_at` can't
+    # be used for that, because updating it would change the job's position in the
+    # queue.
     unblocked_at = UTCDateTimeField(_("unblocked at"), null=True)
 
     # The time limit of a run in seconds, if the dispatch set one. 0 means no limit, and
     # NULL means that the task's option or the TIMEOUT setting applies.
     timeout = models.FloatField(_("time limit"), null=True)
-    # The job expires if it hasn't started by this time. Starting a new round clears the field.
+    # The job expires if it hasn't started by this time. A manual retry or a rerun
+    # clears the field.
     expires_at = UTCDateTimeField(_("expires at"), null=True)
 
     # The start time and duration of the last run whose outcome was stored. They can't
@@ -195,13 +204,13 @@ class Job(models.Model):
     run_seconds = models.FloatField(_("run time in seconds"), null=True)
     # The OpenTelemetry propagation headers of the dispatch, or NULL if TRACING is off.
     trace_context = JSONTextField(_("trace context"), null=True)
-    # A random number that distinguishes this job from another with the same id.
+    # A random number that distinguishes this job from another job with the same id.
     # Databases reuse ids after a failover or restore that lost commits, and SQLite does
     # so after a rollback. The jobs of a batch share one nonce. NULL if an earlier
-    # release dispatched the job.
+    # version of this package dispatched the job.
     nonce = models.BigIntegerField(_("nonce"), null=True)
-    # The id of a newer job that superseded this one while it was running. If set, this
-    # job is cancelled instead of requeued.
+    # The id of a newer job that was dispatched to replace this one while it was
+    # running. If set, this job is cancelled instead of becoming pending again.
     superseded_by = models.BigIntegerField(_("superseded by"), null=True)
 
     objects: ClassVar[JobManager] = JobManager()
@@ -229,8 +238,8 @@ class Job(models.Model):
             models.UniqueConstraint(
                 fields=["queue", "dedup_id"], name="leasequeue_dedup"
             ),
-            # The condition keeps jobs without a schedule out of the index. Otherwise,
-            # every status update would have to rewrite their entries.
+            # The condition keeps jobs without a schedule out of the index, so that
+            # updating their status doesn't have to write to it.
             PartialUnique(
                 name="leasequeue_tick",
                 where={"schedule__isnull": False},
@@ -256,8 +265,8 @@ class Job(models.Model):
             ),
         ]
         indexes = [
-            # Used by claims, which read the first due jobs of one queue and priority.
-            # See db/claims.py.
+            # Workers use this index to find the next due jobs of one queue and
+            # priority. See db/claims.py.
             PartialIndex(
                 name="leasequeue_claim",
                 where={"status": Status.PENDING.value, "blocked": Blocked.NO.value},
@@ -269,8 +278,8 @@ class Job(models.Model):
                 where={"status": Status.RUNNING.value},
                 fields=["processing_until", "id"],
             ),
-            # Finds the running jobs of a lease token, for renewals and for releases by
-            # the supervisor.
+            # Finds the running jobs that were claimed with a given token, so that their
+            # leases can be renewed or released.
             PartialIndex(
                 name="leasequeue_token",
                 where={"status": Status.RUNNING.value},
@@ -284,19 +293,19 @@ class Job(models.Model):
                 where={"group__isnull": False},
                 fields=["group", "id"],
             ),
-            # Finds the jobs that wait for a concurrency slot, in claim order per queue.
-            # On MySQL, the index also contains all other jobs, but their `blocked`
-            # value doesn't change when they are claimed or finish, so their entries
-            # aren't rewritten.
+            # Finds the jobs that wait for a concurrency limit, in the order in which
+            # they should start. MySQL has no partial indexes, so there it contains all
+            # jobs. That is cheap, because claiming or finishing a job doesn't change
+            # these columns.
             PartialIndex(
                 name="leasequeue_awaits_slot",
                 where={"blocked": Blocked.AWAITS_SLOT.value},
                 fields=["concurrency_key", "queue", *CLAIM_ORDER],
             ),
-            # Finds the pending jobs of a concurrency key, to check whether any can be
-            # claimed and which ones a dispatch supersedes. On MySQL, it also contains
-            # finished jobs: the status is left out so that status changes don't update
-            # the index.
+            # Finds the pending jobs with a given concurrency key, to check whether any
+            # can start and which ones a new job replaces. MySQL has no partial indexes,
+            # so there it also contains finished jobs. The status isn't an index column,
+            # so that status changes don't update the index.
             PartialIndex(
                 name="leasequeue_keyed",
                 where={
@@ -306,18 +315,18 @@ class Job(models.Model):
                 fields=["blocked", "concurrency_key", "id"],
                 leading=False,
             ),
-            # The claim index for jobs with `limits`. MySQL doesn't need it, because its
-            # main claim index already contains those jobs.
+            # Workers use this index to find the next due jobs that have `limits`. MySQL
+            # doesn't need it, because there "leasequeue_claim" contains all jobs.
             PartialIndex(
                 name="leasequeue_limited",
                 where={"status": Status.PENDING.value, "limits__isnull": False},
                 fields=["blocked", "suspect", "queue", "priority", *LANE_ORDER],
             ),
-            # Finds the finished jobs that share a retention rule, oldest first; see
-            # jobs/remove.py. With partial indexes, each job's entry is written once,
-            # when it finishes. On MySQL, which has none, storing an outcome takes up to
-            # 10% longer because of this index. The status is included so that a search
-            # for old successes doesn't scan a month of failures.
+            # Finds the oldest finished jobs by status, queue and task, for pruning; see
+            # jobs/remove.py. The status is included so that a search for old successes
+            # doesn't scan a month of failures. In a partial index, a job's entry is
+            # only written when the job finishes. MySQL has no partial indexes, so there
+            # this index makes storing an outcome up to 10% slower.
             PartialIndex(
                 name="leasequeue_finished",
                 where={"finished_at__isnull": False},
@@ -336,9 +345,9 @@ class Job(models.Model):
     @property
     def after_group(self) -> str | None:
         """The group that must finish before this job starts, or None."""
-        if self.blocked not in GROUP_WAITS:
+        if self.blocked not in AWAITING_GROUP_STATES:
             return None
-        rows = self._get_table().filter(same_job_filter(self))
+        rows = self._get_write_queryset().filter(same_job_filter(self))
         return rows.values_list("group_wait__group", flat=True).first()
 
     @alters_data
@@ -348,7 +357,7 @@ class Job(models.Model):
         Returns False if the job had already finished or its row is locked or gone, otherwise
         True. Refreshes the instance if the row still exists.
         """
-        result = self._as_queryset().cancel()
+        result = self._get_single_job_queryset().cancel()
         self._refresh_if_exists()
         return self.pk in result.cancelled | result.requested
 
@@ -359,12 +368,12 @@ class Job(models.Model):
 
     @alters_data
     def retry(self) -> None:
-        """Run the finished job again in a new round. See `JobQuerySet.retry`.
+        """Run the finished job again, with its attempts reset. See `JobQuerySet.retry`.
 
         Raises RetryRefused, with the reason, if the job can't be retried. Refreshes the
         instance, unless a worker has already run and removed the job.
         """
-        self._as_queryset().retry().check(self.pk)
+        self._get_single_job_queryset().retry().check(self.pk)
         self._refresh_if_exists()
 
     @alters_data
@@ -383,19 +392,19 @@ class Job(models.Model):
         row does not exist. Inside a transaction it raises WaitInTransaction unless the job has
         already finished, because a job can't run before its dispatch is committed.
         """
-        rows = self._get_table()
+        rows = self._get_write_queryset()
         wait = get_job_poller(self, rows, timeout)
         if not wait.wait():
-            raise timeout_error(self, rows, wait.timeout)
+            raise build_timeout_error(self, rows, wait.timeout)
         return get_result_or_raise(self)
 
     @alters_data
     async def await_result(self, timeout: Duration | None = None) -> Any:
         """Async version of wait(). Cancelling the wait does not cancel the job."""
-        rows = self._get_table()
+        rows = self._get_write_queryset()
         wait = get_job_poller(self, rows, timeout)
         if not await wait.wait_async():
-            raise await sync_to_async(timeout_error)(self, rows, wait.timeout)
+            raise await sync_to_async(build_timeout_error)(self, rows, wait.timeout)
         return get_result_or_raise(self)
 
     def why(self) -> list[Cause]:
@@ -403,7 +412,11 @@ class Job(models.Model):
 
         Reads the current row, not this instance.
         """
-        return type(self).objects.using(self._get_table().db)._why(get_identity(self))
+        return (
+            type(self)
+            .objects.using(self._get_write_queryset().db)
+            ._explain_job(get_job_lookup_kwargs(self))
+        )
 
     async def awhy(self) -> list[Cause]:
         """See why()."""
@@ -416,7 +429,7 @@ class Job(models.Model):
         at most two queries and takes no lock. See docs/troubleshooting.md.
         """
         return history.load_timeline(
-            self._get_table().filter(same_job_filter(self)), self.pk
+            self._get_write_queryset().filter(same_job_filter(self)), self.pk
         )
 
     async def atimeline(self) -> list[Event]:
@@ -438,18 +451,22 @@ class Job(models.Model):
         if from_queryset is None:
             from_queryset = type(self)._base_manager.all()
         queryset = from_queryset.filter(same_job_filter(self))
-        super().refresh_from_db(using or self._get_table().db, fields, queryset)
+        super().refresh_from_db(
+            using or self._get_write_queryset().db, fields, queryset
+        )
 
     def _refresh_if_exists(self) -> None:
         with suppress(self.DoesNotExist):
             self.refresh_from_db()
 
-    def _as_queryset(self) -> JobQuerySet:
+    def _get_single_job_queryset(self) -> JobQuerySet:
         return (
-            type(self).objects.using(self._get_table().db).filter(same_job_filter(self))
+            type(self)
+            .objects.using(self._get_write_queryset().db)
+            .filter(same_job_filter(self))
         )
 
-    def _get_table(self) -> models.QuerySet["Job"]:
+    def _get_write_queryset(self) -> models.QuerySet["Job"]:
         """Return a queryset of all jobs on the write database, because a replica may lag."""
         alias = router.db_for_write(type(self), instance=self)
         return models.QuerySet(type(self), using=alias)
@@ -473,7 +490,7 @@ class GroupWait(models.Model):
         verbose_name=_("job"),
     )
     # The group that must finish first, or "" if the job waits for its Dependency rows instead.
-    group = ExactCharField(_("group"), max_length=MAX_GROUP_LENGTH)
+    group = ExactCharField(_("group"), max_length=MAX_GROUP_LABEL_LENGTH)
 
     class Meta:
         verbose_name = _("wait for a group")
@@ -506,9 +523,9 @@ class Expiry(models.Model):
 
 
 class Dependency(models.Model):
-    """A job or group that another job (the follower) waits for.
+    """A job or group that must finish before `job` can start.
 
-    The row is created and deleted together with the follower.
+    The row is created and deleted together with `job`.
     """
 
     # Ids increase in the order in which the dependencies were listed in `after`.
@@ -523,8 +540,8 @@ class Dependency(models.Model):
         db_index=False,
         verbose_name=_("job"),
     )
-    # Exactly one of `predecessor` and `group` is set. The row is kept when the
-    # predecessor is deleted, so that the deletion can be detected.
+    # Exactly one of `predecessor` (the job to wait for) and `group` is set. This row is
+    # kept when the predecessor is deleted, so that the deletion can be detected.
     predecessor = models.ForeignKey(
         Job,
         models.DO_NOTHING,
@@ -534,12 +551,12 @@ class Dependency(models.Model):
         db_index=False,
         verbose_name=_("predecessor"),
     )
-    group = ExactCharField(_("group"), max_length=MAX_GROUP_LENGTH, null=True)
+    group = ExactCharField(_("group"), max_length=MAX_GROUP_LABEL_LENGTH, null=True)
     # Whether the dependent job runs even if the predecessor failed or was cancelled.
     even_if_failed = models.BooleanField(_("even if failed"), default=False)
-    # For a group: the number of members that the follower has seen, and their highest
-    # id. If fewer rows exist up to that id, members were deleted. NULL in rows written
-    # by older releases.
+    # For a dependency on a group: how many of its jobs have been seen so far, and their
+    # highest id. If the group now has fewer jobs up to that id, some were deleted. NULL
+    # in rows written by older versions of this package.
     member_count = models.PositiveIntegerField(null=True)
     last_member_id = models.BigIntegerField(null=True)
 
@@ -558,21 +575,23 @@ class Dependency(models.Model):
 
 
 class Slots(models.Model):
-    """The jobs that hold the slots of one concurrency key.
+    """The running jobs that count against the limit of one concurrency key. Each takes one slot.
 
-    The row is created by the first claim of a job with the key. A claim locks the row
-    and records the new holders in the transaction that starts them. Slots are never
-    released explicitly, so they can't leak: a slot is free as soon as its job's row
-    shows that the claim has ended or the lease has expired.
+    The row is created when a job with the key is first claimed. A worker locks the row
+    and adds jobs to it in the transaction that claims them. Slots are never released
+    explicitly, so they can't leak: a slot is free as soon as the job's own row shows
+    that the run has ended or the lease has expired.
     """
 
     key = ExactCharField(
         _("concurrency key"), max_length=MAX_KEY_LENGTH, primary_key=True
     )
-    # A list of [job id, claim number] for the latest slot holders, whose runs may have ended.
+    # A [job id, claim number] pair for each job that recently took a slot. Some of
+    # these jobs may no longer be running.
     holders = JSONTextField(_("holders"), default=list)
     used_at = UTCDateTimeField(_("used at"))
-    # When slots.wake_stranded_jobs() last woke a job with this key. Each claim resets it to NULL.
+    # When recover_missed_wakeups() last unblocked a job that was waiting although this key
+    # had a free slot. Claiming a job with the key resets it to NULL.
     called_at = UTCDateTimeField(_("called at"), null=True)
 
     class Meta:
@@ -601,7 +620,8 @@ class Step(models.Model):
         db_index=False,
         verbose_name=_("job"),
     )
-    # The job's round when the step ran. A new round doesn't reuse the steps of earlier rounds.
+    # The value of `Job.round` when the step ran. After a manual retry or rerun, which
+    # increments that value, the step runs again.
     round = models.PositiveIntegerField(_("round"))
     name = ExactCharField(_("name"), max_length=MAX_STEP_NAME_LENGTH)
     result = JSONTextField(_("result"), null=True)

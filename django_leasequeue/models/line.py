@@ -11,9 +11,9 @@ from django_leasequeue.validation import MAX_QUEUE_NAME_LENGTH
 
 
 class WaitingLine(models.Model):
-    """The waiting line of one rate limit or concurrency key.
+    """A line of jobs that wait for one rate limit or concurrency key.
 
-    The row is created by the first claim that needs it.
+    The row is created when a worker first needs it to claim a job.
     """
 
     # A hash of `key` and `per`. See concurrency.Limit.
@@ -21,19 +21,21 @@ class WaitingLine(models.Model):
     key = ExactCharField(max_length=MAX_KEY_LENGTH)
     # The length of the rate limit's window in seconds, or NULL for a concurrency key.
     per = models.FloatField(null=True)
-    # The job starts within the rate limit's current window. See concurrency/window.py.
+    # The start times of the jobs in the rate limit's current time window. See
+    # concurrency/window.py.
     starts = JSONTextField(default=list)
-    # The ids of the waiting lines whose limits apply to every job in this line.
+    # The ids of the waiting lines for the limits that all jobs in this line have in common.
     shared = JSONTextField(default=list)
-    # When a claim should next wake jobs in this line. NULL if and only if the line is empty.
+    # When a worker should next try to unblock the jobs in this line. NULL if and only
+    # if the line is empty.
     wake_at = UTCDateTimeField(null=True)
-    # When a job in this line last started or was woken.
+    # When a job in this line last started or was unblocked.
     used_at = UTCDateTimeField()
     # After this time, the row may be deleted if the line is empty.
     kept_until = UTCDateTimeField()
 
     class Meta:
-        # The raw SQL of claims refers to this table name.
+        # The raw SQL for claiming jobs refers to this table name.
         db_table = "leasequeue_waitingline"
         default_permissions = ()
         indexes = [
@@ -51,8 +53,8 @@ class WaitingJob(models.Model):
     """
 
     id = models.BigAutoField(primary_key=True)
-    # These are plain ids instead of foreign keys, because only a claim that has locked
-    # the line may delete an entry.
+    # These are plain ids instead of foreign keys, to avoid cascading deletes. An entry
+    # may only be deleted by a worker that has locked its WaitingLine.
     line = models.BigIntegerField()
     job = models.BigIntegerField()
     # The entry's sort key: the job's queue, its negated priority, and its `run_at` in
@@ -60,10 +62,12 @@ class WaitingJob(models.Model):
     queue = ExactCharField(max_length=MAX_QUEUE_NAME_LENGTH)
     rank = models.SmallIntegerField()
     due = models.BigIntegerField()
-    # The limit that the job specified for this line's rate or concurrency key.
+    # The job's own value for the limit: the starts per time window, or the number of
+    # concurrent jobs.
     limit = models.PositiveIntegerField()
-    # The id of the line that will wake the job. If it differs from `line`, this entry
-    # only reserves the job's position.
+    # A job with several limits has an entry in several lines. This is the id of the
+    # line that will unblock the job. If it differs from `line`, this entry only
+    # reserves the job's position.
     awaits = models.BigIntegerField()
 
     class Meta:

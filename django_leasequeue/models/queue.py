@@ -32,7 +32,7 @@ class QueueQuerySet(BaseQuerySet["Queue"]):
         ValueError for an invalid queue name, and TypeError for a value that is not a
         str.
         """
-        rows = self._get_table()
+        rows = self._get_write_queryset()
         with db.add_migration_hint(rows):
             return queues.pause(rows, name, by, reason)
 
@@ -43,12 +43,13 @@ class QueueQuerySet(BaseQuerySet["Queue"]):
         `by` (who resumed the queue) is stored for display. Returns False and changes
         nothing if the queue wasn't paused. Raises ValueError for an invalid queue name.
         """
-        rows = self._get_table()
+        rows = self._get_write_queryset()
         with db.add_migration_hint(rows):
             return queues.resume(rows, name, by, Job._meta.db_table)
 
 
-if TYPE_CHECKING:  # See the comment on managers.JobManager.
+# Type checkers can't infer the class that from_queryset() creates, so declare it for them.
+if TYPE_CHECKING:
 
     class QueueManager(QueueQuerySet, models.Manager["Queue"]):  # type: ignore[misc]
         """The type of `Queue.objects`, for type checkers."""
@@ -77,7 +78,7 @@ class Queue(models.Model):
     objects: ClassVar[QueueManager] = QueueManager()
 
     class Meta:
-        # The raw SQL of claims refers to this table name.
+        # The raw SQL for claiming jobs refers to this table name.
         db_table = db.QUEUE_TABLE
         verbose_name = _("queue")
         verbose_name_plural = _("queues")

@@ -17,20 +17,22 @@ from django_leasequeue.managers import Dispatch, _load_deferred_fields
 from django_leasequeue.managers.base import BaseQuerySet, alters_data, queryset_only
 from django_leasequeue.models.job import Job
 from django_leasequeue.private_api.querysets import (
-    get_combinator,
+    get_set_operation,
     is_filtered,
     is_sliced,
 )
 from django_leasequeue.schedules import editing, firing
-from django_leasequeue.schedules.cron import CRON, EVERY, Ticks
-from django_leasequeue.schedules.cron import make_ticks as _make_ticks
+from django_leasequeue.schedules.cron import CRON, EVERY, ScheduleTimes
+from django_leasequeue.schedules.cron import (
+    build_schedule_times as _build_schedule_times,
+)
 from django_leasequeue.schedules.editing import ADMIN, CODE
-from django_leasequeue.schedules.warnings import schedule_warnings
+from django_leasequeue.schedules.warnings import get_schedule_warnings
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import TaskLike
 from django_leasequeue.tasks.options import MAX_TASK_NAME_LENGTH
 from django_leasequeue.tasks.recurrence import (
-    DEFAULT_CAP,
+    DEFAULT_CATCH_UP_LIMIT,
     MAX_EXPRESSION_LENGTH,
     MAX_SCHEDULE_NAME_LENGTH,
     MISSED_ALL,
@@ -40,15 +42,15 @@ from django_leasequeue.tasks.recurrence import (
     OVERLAP_SKIP,
     Recurrence,
 )
-from django_leasequeue.validation import check_text
+from django_leasequeue.validation import check_storable_string
 
 logger = PackageLogger("django_leasequeue.jobs")
 
-# A schedule counts as removed from the code if no worker has confirmed its declaration
-# for this long. Workers confirm once a minute, so this allows for one missed
-# confirmation and some delay.
-DECLARATION_TIMEOUT = timedelta(seconds=150)
-_PUT_OPTIONS = [
+# Workers confirm once a minute that their code still defines a schedule. After this
+# long without a confirmation, the schedule counts as removed from the code. The value
+# allows for one missed confirmation and some delay.
+CODE_CONFIRMATION_TIMEOUT = timedelta(seconds=150)
+_ALLOWED_PUT_OPTIONS = [
     name
     for name in Recurrence.__dataclass_fields__
     if name not in ("kind", "text", "tz", "name")
@@ -56,7 +58,9 @@ _PUT_OPTIONS = [
 
 
 class ScheduleQuerySet(BaseQuerySet["Schedule"]):
-    """The queryset of schedules. put() stores one; the other methods act on the queryset."""
+    """The queryset of schedules. put() creates or updates one; other methods act on the
+    selection.
+    """
 
     @alters_data
     def put(
@@ -79,12 +83,12 @@ class ScheduleQuerySet(BaseQuerySet["Schedule"]):
         for an invalid task, argument or option. In that case nothing is stored. A cron line that
         is probably a mistake, such as "*/90 * * * *", is stored and logged as a warning.
         """
-        schedule = self._put(name, task, when, args, kwargs, **options)
+        schedule = self._put_without_warnings(name, task, when, args, kwargs, **options)
         for warning in schedule.warnings():
             logger.warning("Schedule %r: %s", name, warning)
         return schedule
 
-    def _put(
+    def _put_without_warnings(
         self,
         name: str,
         task: TaskLike,
@@ -94,8 +98,8 @@ class ScheduleQuerySet(BaseQuerySet["Schedule"]):
         **options: Any,
     ) -> "Schedule":
         """Implement put() without logging warnings, for callers that display them themselves."""
-        rows = self._get_table()
-        check_text("name of a schedule", name, MAX_SCHEDULE_NAME_LENGTH)
+        rows = self._get_write_queryset()
+        check_storable_string("name of a schedule", name, MAX_SCHEDULE_NAME_LENGTH)
         if not isinstance(when, Recurrence):
             raise TypeError(f"when must be cron(...) or every(...), not {when!r}.")
         if when.name not in (None, name):
@@ -103,9 +107,10 @@ class ScheduleQuerySet(BaseQuerySet["Schedule"]):
                 f"The schedule {name!r} can't also have name={when.name!r}. Remove that argument."
             )
         for option in options:
-            if option not in _PUT_OPTIONS:
+            if option not in _ALLOWED_PUT_OPTIONS:
                 raise TypeError(
-                    f"put() has no option {option!r}. Valid choices are {', '.join(_PUT_OPTIONS)}."
+                    f"put() has no option {option!r}. "
+                    f"Valid choices are {', '.join(_ALLOWED_PUT_OPTIONS)}."
                 )
         if args is not None:
             options["args"] = args
@@ -113,10 +118,12 @@ class ScheduleQuerySet(BaseQuerySet["Schedule"]):
             options["kwargs"] = kwargs
         columns = replace(when, **options).columns(registry.get_task_name(task))
         firing.validate_schedule(Schedule(name=name, **columns), rows.db)
-        if name in _get_local_declarations():
+        if name in _get_schedules_declared_in_code():
             raise _declared_in_code_error(name)
         with db.add_migration_hint(rows):
-            return editing.put(rows, name, columns, _reject_if_declared_in_code)
+            return editing.upsert_schedule(
+                rows, name, columns, _reject_if_declared_in_code
+            )
 
     @alters_data
     async def aput(
@@ -144,14 +151,16 @@ class ScheduleQuerySet(BaseQuerySet["Schedule"]):
         nothing if one of the schedules is declared in code.
         """
         for name in names:
-            check_text("name of a schedule", name, MAX_SCHEDULE_NAME_LENGTH)
-        if not (names or is_filtered(self) or is_sliced(self) or get_combinator(self)):
+            check_storable_string("name of a schedule", name, MAX_SCHEDULE_NAME_LENGTH)
+        if not (
+            names or is_filtered(self) or is_sliced(self) or get_set_operation(self)
+        ):
             raise TypeError(
                 "Specify which schedules to remove: remove(name) or filter(...).remove()."
             )
         rows, ids = (
             self.filter(name__in=names) if names else self
-        )._get_table_and_ids()
+        )._get_write_queryset_and_ids()
         return editing.remove(rows, ids, _reject_if_declared_in_code)
 
     @alters_data
@@ -163,10 +172,10 @@ class ScheduleQuerySet(BaseQuerySet["Schedule"]):
     def pause(self, *, by: str = "") -> int:
         """Pause these schedules, and return how many were not already paused.
 
-        `by` records who paused them. Ticks during the pause do not count as missed, so no jobs
-        are created for them later.
+        `by` records who paused them. Scheduled times that pass during the pause are
+        skipped, and no jobs are created for them later.
         """
-        rows, ids = self._get_table_and_ids()
+        rows, ids = self._get_write_queryset_and_ids()
         return editing.pause(rows, ids, by)
 
     @queryset_only
@@ -180,7 +189,7 @@ class ScheduleQuerySet(BaseQuerySet["Schedule"]):
 
         Commits in batches of at most 500, unless the caller has a transaction open.
         """
-        rows, ids = self._get_table_and_ids()
+        rows, ids = self._get_write_queryset_and_ids()
         return editing.resume(rows, ids)
 
     @queryset_only
@@ -206,9 +215,9 @@ class ScheduleQuerySet(BaseQuerySet["Schedule"]):
         is "allow". Raises the same errors as a dispatch, in which case nothing is
         stored.
         """
-        rows, ids = self._get_table_and_ids()
+        rows, ids = self._get_write_queryset_and_ids()
         jobs: models.QuerySet[Job] = models.QuerySet(Job, using=rows.db)
-        for task in db.with_ids(rows, ids).values_list("task", flat=True):
+        for task in db.filter_by_ids(rows, ids).values_list("task", flat=True):
             registry.resolve(task)
         results = firing.run_now(rows, ids, jobs, by, args, kwargs)
         return [Dispatch(*pair) for pair in results]
@@ -226,7 +235,8 @@ class ScheduleQuerySet(BaseQuerySet["Schedule"]):
         return await sync_to_async(_load_deferred_fields)(results)
 
 
-if TYPE_CHECKING:  # See the comment on managers.JobManager.
+# Type checkers can't infer the class that from_queryset() creates, so declare it for them.
+if TYPE_CHECKING:
 
     class ScheduleManager(ScheduleQuerySet, models.Manager["Schedule"]):  # type: ignore[misc]
         """The type of `Schedule.objects`, for type checkers."""
@@ -237,9 +247,9 @@ else:
 class Schedule(models.Model):
     """A rule that dispatches a task at recurring times, called ticks.
 
-    A schedule is declared on a task and stored by workers, created with put(), or
-    created in the admin. All ticks up to `last_tick` have been processed, and each
-    created at most one job.
+    A schedule is defined with @task(schedule=...), with put(), or in the admin. All
+    scheduled times up to `last_tick` have been processed, and each created at most one
+    job.
     """
 
     id = models.BigAutoField(primary_key=True)
@@ -269,7 +279,7 @@ class Schedule(models.Model):
         ],
         default=MISSED_LATEST,
     )
-    cap = models.PositiveIntegerField(_("cap"), default=DEFAULT_CAP)
+    cap = models.PositiveIntegerField(_("cap"), default=DEFAULT_CATCH_UP_LIMIT)
     overlap = ExactCharField(
         _("overlap"),
         max_length=8,
@@ -287,17 +297,16 @@ class Schedule(models.Model):
 
     # Where the schedule is defined: "code", "admin", or "runtime" for put().
     origin = ExactCharField(_("origin"), max_length=8, default=ADMIN)
-    # These fields are for schedules declared in code. `digest` is a hash of the
-    # declaration. `former` lists the digests of earlier declarations, oldest first, and
-    # the task's previous names (see schedules/renames.py). `seen_at` is when a worker
-    # last confirmed that its code declares the schedule (see
-    # recently_declared_names()).
+    # These fields are for schedules defined with @task(schedule=...). `digest` is a
+    # hash of the definition. `former` lists the hashes of earlier definitions, oldest
+    # first, and the task's previous names (see schedules/renames.py). `seen_at` is when
+    # a worker last confirmed that its code still defines the schedule.
     digest = ExactCharField(_("digest"), max_length=64, default="", blank=True)
     former = JSONTextField(_("former digests"), default=list, blank=True)
     seen_at = UTCDateTimeField(_("seen at"), null=True)
-    # The module that declares the schedule, or NULL until a worker has stored it. Only
-    # workers that import tasks from this module, and so belong to the same project, may
-    # decide that the schedule was removed from the code.
+    # The module that defines the schedule, or NULL until a worker has stored it.
+    # Several projects may share the table, so only a worker that imports tasks from
+    # this module may decide that the schedule was removed from the code.
     module = ExactCharField(_("module"), max_length=255, null=True)
     # False if the schedule was removed from the code or disabled in the admin.
     enabled = models.BooleanField(_("enabled"), default=True)
@@ -305,17 +314,17 @@ class Schedule(models.Model):
     paused_by = ExactCharField(_("paused by"), max_length=255, blank=True, default="")
 
     created_at = UTCDateTimeField(_("created at"))
-    # Only ticks after this time create jobs. Changing the schedule's times or resuming
-    # it updates this field.
+    # Jobs are only created for scheduled times later than this. It is reset when the
+    # schedule is resumed or its times change.
     since = UTCDateTimeField(_("since"))
     last_tick = UTCDateTimeField(_("last tick"), null=True)
     # When a worker must next process the schedule. NULL if it is paused, disabled or has ended.
     next_tick = UTCDateTimeField(_("next tick"), null=True)
-    # The number of jobs that ticks have created, and the id of the latest job, which
+    # The number of jobs created at scheduled times, and the id of the latest job, which
     # may be from a manual run.
     fired = models.PositiveIntegerField(_("jobs made"), default=0)
     last_job = models.BigIntegerField(_("last job"), null=True)
-    # The last tick that didn't create a job, and the reason.
+    # The last scheduled time at which no job was created, and the reason.
     skipped_tick = UTCDateTimeField(_("skipped tick"), null=True)
     skipped_why = ExactCharField(_("why"), max_length=500, blank=True, default="")
     # The error that currently prevents the schedule from creating jobs, or "" if there is none.
@@ -348,12 +357,12 @@ class Schedule(models.Model):
         return self.name
 
     @property
-    def ticks(self) -> Ticks:
+    def ticks(self) -> ScheduleTimes:
         """All times that the schedule matches, even while paused or before `since`.
 
         Raises ValueError if the expression is invalid.
         """
-        return _make_ticks(
+        return _build_schedule_times(
             self.kind,
             self.expression,
             self.tz,
@@ -371,7 +380,7 @@ class Schedule(models.Model):
 
     def warnings(self) -> list[str]:
         """Return warnings about parts of the definition that are valid but probably mistakes."""
-        return schedule_warnings(self.kind, self.expression, self.options)
+        return get_schedule_warnings(self.kind, self.expression, self.options)
 
     @property
     def state(self) -> str:
@@ -385,21 +394,21 @@ class Schedule(models.Model):
         return "ended" if self.next_tick is None else "active"
 
 
-# --- Tracking which schedules are declared in the code of live workers
+# --- Tracking which schedules are defined in the code that live workers run
 
 
 class Declaration(models.Model):
-    """The set of schedules that one version of the code declares, if there are many.
+    """The list of schedules that one version of the project's code defines.
 
-    Workers running that version update this single row instead of every schedule's
-    `seen_at`.
+    It is only used if there are many schedules. To confirm that they still exist,
+    workers update `seen_at` on this single row instead of on every Schedule.
     """
 
     id = models.BigAutoField(primary_key=True)
     # A hash of `fingerprints`.
     digest = ExactCharField(max_length=64, unique=True)
     seen_at = UTCDateTimeField()
-    # The fingerprint() of each schedule, separated by spaces.
+    # The schedule_fingerprint() of each schedule, separated by spaces.
     fingerprints = models.TextField()
 
     class Meta:
@@ -409,17 +418,20 @@ class Declaration(models.Model):
         return self.digest
 
 
-def fingerprint(name: str, digest: str) -> str:
+def schedule_fingerprint(name: str, digest: str) -> str:
     """Return a short hash that identifies one version of a schedule's definition."""
     return hashlib.sha256(f"{digest} {name}".encode()).hexdigest()[:16]
 
 
-def recently_declared_names(schedules: Sequence[Schedule]) -> set[str]:
-    """Return the names of the schedules whose stored definition a worker recently confirmed."""
+def get_names_confirmed_in_code(schedules: Sequence[Schedule]) -> set[str]:
+    """Return the names of those schedules that a worker recently confirmed to be in its code.
+
+    A schedule only counts if the worker's definition matches the stored one.
+    """
     if not schedules:
         return set()
     alias = str(schedules[0]._state.db)
-    since = db.database_now(alias) - DECLARATION_TIMEOUT
+    since = db.database_now(alias) - CODE_CONFIRMATION_TIMEOUT
     # `seen_at` is NULL in rows that weren't created by a worker, such as those from a fixture.
     names = {
         schedule.name
@@ -434,12 +446,12 @@ def recently_declared_names(schedules: Sequence[Schedule]) -> set[str]:
         names.update(
             schedule.name
             for schedule in schedules
-            if fingerprint(schedule.name, schedule.digest) in live_fingerprints
+            if schedule_fingerprint(schedule.name, schedule.digest) in live_fingerprints
         )
     return names
 
 
-def _get_local_declarations() -> Mapping[str, Any]:
+def _get_schedules_declared_in_code() -> Mapping[str, Any]:
     registry.autodiscover()  # A web process may not have imported all task modules yet.
     return registry.get_declared_schedules()
 
@@ -452,8 +464,8 @@ def _reject_if_declared_in_code(schedules: list[Schedule]) -> None:
         if schedule.origin == CODE and schedule.enabled
     ]
     if code_schedules:
-        local_names = _get_local_declarations()
-        names = recently_declared_names(code_schedules) | {
+        local_names = _get_schedules_declared_in_code()
+        names = get_names_confirmed_in_code(code_schedules) | {
             schedule.name for schedule in code_schedules if schedule.name in local_names
         }
         if names:

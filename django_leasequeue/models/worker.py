@@ -12,18 +12,18 @@ from django_leasequeue.fields import ExactCharField, JSONTextField, UTCDateTimeF
 
 
 class Duty(models.Model):
-    """Periodic maintenance work that one worker at a time performs under a lease.
+    """A periodic maintenance task, which one worker at a time performs under a lease.
 
-    The row is created by the first worker that checks for the duty. The lease only
-    avoids duplicate work. Correctness doesn't depend on it, so a lease that expires
-    early is harmless.
+    The row is created by the first worker that checks whether the task is due. The
+    lease only avoids duplicate work. Correctness doesn't depend on it, so a lease that
+    expires early is harmless.
     """
 
     name = ExactCharField(_("name"), max_length=50, primary_key=True)
-    # The name of the worker that is currently performing the duty, or "".
+    # The name of the worker that is currently performing this maintenance task, or "".
     holder = models.CharField(_("holder"), max_length=255, default="", blank=True)
-    # When the lease expires. Another worker may then take over, assuming that the
-    # holder died or hangs.
+    # When the worker's lease on this maintenance task expires. Another worker may then
+    # assume that it died or hangs, and take over.
     held_until = UTCDateTimeField(_("held until"))
     due_at = UTCDateTimeField(_("due at"))
 
@@ -64,13 +64,16 @@ class Tally(models.Model):
 
 
 class RunCount(models.Model):
-    """Outcomes, wait times and run times by queue and task: see monitoring/run_counts.py."""
+    """Statistics of job runs by queue and task: outcomes, wait times and run times.
+
+    See monitoring/run_counts.py.
+    """
 
     key = ExactCharField(max_length=36, primary_key=True, default=uuid4)
-    # One worker's counts are inserted as "draft" and then marked as "report".
-    # Aggregated rows are "total", "hour" or "day".
+    # A row with one worker's counts is inserted as "draft" and then changed to
+    # "report". Rows that sum up those reports are "total", "hour" or "day".
     kind = ExactCharField(max_length=8, default="report")
-    # When the report was stored or, for an aggregated row, the start of its period.
+    # When a worker stored the row or, for a row that sums up a period, the start of that period.
     start = UTCDateTimeField()
     # A list of [queue, task, statistics]. See RunStats.as_dict().
     counts = JSONTextField(default=list)
@@ -86,7 +89,7 @@ class RunCount(models.Model):
 # heartbeat intervals.
 HEARTBEAT_TIMEOUT_SECONDS = 60.0
 # When a worker recovers from a stall, its next heartbeat moves `last_seen_at` past `stalled_at`.
-_IS_STALLED = models.Q(
+_STALLED_CONDITION = models.Q(
     stalled_at__isnull=False, stalled_at__gte=models.F("last_seen_at")
 )
 
@@ -97,7 +100,8 @@ class WorkerQuerySet(models.QuerySet["Worker"]):
     def live(self) -> Self:
         """Return the workers that were seen in the last minute and have not stalled."""
         return self.filter(
-            ~_IS_STALLED, last_seen_at__gt=db.DatabaseNow(-HEARTBEAT_TIMEOUT_SECONDS)
+            ~_STALLED_CONDITION,
+            last_seen_at__gt=db.DatabaseNow(-HEARTBEAT_TIMEOUT_SECONDS),
         )
 
     def silent(self) -> Self:
@@ -107,27 +111,29 @@ class WorkerQuerySet(models.QuerySet["Worker"]):
         day.
         """
         return self.filter(
-            ~_IS_STALLED, last_seen_at__lte=db.DatabaseNow(-HEARTBEAT_TIMEOUT_SECONDS)
+            ~_STALLED_CONDITION,
+            last_seen_at__lte=db.DatabaseNow(-HEARTBEAT_TIMEOUT_SECONDS),
         )
 
     def stalled(self) -> Self:
-        """Return the workers that stopped claiming or storing outcomes, and did not recover.
+        """Return the workers that stopped claiming jobs or storing outcomes, and haven't recovered.
 
         Their rows are kept for a day, even after a supervisor has replaced them.
         """
-        return self.filter(_IS_STALLED)
+        return self.filter(_STALLED_CONDITION)
 
 
-def worker_state(
-    last_seen_at: datetime, stalled_at: datetime | None, unseen: float
+def get_worker_state(
+    last_seen_at: datetime, stalled_at: datetime | None, seconds_since_heartbeat: float
 ) -> str:
-    """Return "live", "silent" or "stalled". `unseen` is the seconds since the last heartbeat."""
+    """Return "live", "silent" (no recent heartbeat) or "stalled"."""
     if stalled_at is not None and stalled_at >= last_seen_at:
         return "stalled"
-    return "live" if unseen < HEARTBEAT_TIMEOUT_SECONDS else "silent"
+    return "live" if seconds_since_heartbeat < HEARTBEAT_TIMEOUT_SECONDS else "silent"
 
 
-if TYPE_CHECKING:  # See the comment on managers.JobManager.
+# Type checkers can't infer the class that from_queryset() creates, so declare it for them.
+if TYPE_CHECKING:
 
     class WorkerManager(WorkerQuerySet, models.Manager["Worker"]):  # type: ignore[misc]
         """The type of `Worker.objects`, for type checkers."""

@@ -16,22 +16,23 @@ from django.db.models import Case, F, OuterRef, Q, QuerySet, Subquery, When
 
 from django_leasequeue import db
 from django_leasequeue.claim_order import CLAIM_ORDER, LANE_ORDER
-from django_leasequeue.fields import NOW
+from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs.queues import worker_serves_queue
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 from django_leasequeue.models.job import GroupWait
-from django_leasequeue.models.worker import HEARTBEAT_TIMEOUT_SECONDS, worker_state
-from django_leasequeue.monitoring.trends import AsDict, Failures, read_failures
+from django_leasequeue.models.worker import HEARTBEAT_TIMEOUT_SECONDS, get_worker_state
+from django_leasequeue.monitoring.trends import AsDictMixin, Failures, read_failures
 from django_leasequeue.schedules import firing
-from django_leasequeue.states import GROUP_WAITS, Blocked, Status
+from django_leasequeue.states import AWAITING_GROUP_STATES, Blocked, Status
 from django_leasequeue.validation import as_name_tuple
 
 if TYPE_CHECKING:
-    from django_leasequeue.schedules.firing import TimedSchedule
+    from django_leasequeue.schedules.firing import ScheduleWithReadTime
 
 # The maximum number of queues whose jobs are counted.
 MAX_QUEUES = 100
-# The cap on each job count per queue. Counts that exceed it are flagged in `QueueFigures.more`.
+# Counting a queue's jobs stops at this number. `QueueFigures.more` lists the counts
+# that exceeded it.
 MOST_COUNTED = 10_000
 # The maximum number of workers to list, most recently seen first. Live workers are
 # always listed, even beyond this limit.
@@ -40,14 +41,16 @@ MAX_WORKERS = 1000
 MOST_RUNNING = 1000
 # The maximum number of schedules to read.
 MAX_SCHEDULES = 1000
-# A schedule is reported as late if its due tick hasn't been processed after this many seconds.
-LATE_AFTER_SECONDS = 60.0
-# A stall is reported for this many seconds, so that a probe that runs every five minutes sees it.
-STALL_REPORT_SECONDS = 600.0
+# A schedule is reported as late if no worker has processed it this many seconds after
+# its scheduled time.
+SCHEDULE_LATE_AFTER_SECONDS = 60.0
+# A stalled worker is reported for this many seconds, so that a health probe that runs
+# every five minutes notices it.
+RECENT_STALL_SECONDS = 600.0
 
 
 @dataclass(frozen=True, slots=True)
-class QueueFigures(AsDict):
+class QueueFigures(AsDictMixin):
     """The current state of one queue. A count of MOST_COUNTED + 1 means "more than that".
 
     - `ready`: jobs that are due and only wait for a worker; None if the queue is
@@ -78,7 +81,7 @@ class QueueFigures(AsDict):
 
 
 @dataclass(frozen=True, slots=True)
-class WorkerFigures(AsDict):
+class WorkerFigures(AsDictMixin):
     """The state of one worker process. `unseen` is the seconds since its last heartbeat.
 
     `stalled_at` is when it was last detected as stalled, and `since_stall` is the
@@ -101,7 +104,7 @@ class WorkerFigures(AsDict):
     @property
     def state(self) -> str:
         """The worker's state: "live", "silent" (not seen for a minute) or "stalled"."""
-        return worker_state(self.last_seen_at, self.stalled_at, self.unseen)
+        return get_worker_state(self.last_seen_at, self.stalled_at, self.unseen)
 
     @property
     def is_live(self) -> bool:
@@ -111,7 +114,7 @@ class WorkerFigures(AsDict):
     @property
     def stalled_recently(self) -> bool:
         """Whether the worker stalled in the last ten minutes, even if it has recovered."""
-        return self.since_stall is not None and self.since_stall < STALL_REPORT_SECONDS
+        return self.since_stall is not None and self.since_stall < RECENT_STALL_SECONDS
 
     def takes(self, queue: str) -> bool:
         """Return whether the worker serves this queue."""
@@ -119,24 +122,25 @@ class WorkerFigures(AsDict):
 
     def as_dict(self) -> dict[str, Any]:
         """Return a JSON-serializable dict."""
-        return {**AsDict.as_dict(self), "live": self.is_live, "state": self.state}
+        return {**AsDictMixin.as_dict(self), "live": self.is_live, "state": self.state}
 
 
 @dataclass(frozen=True, slots=True)
-class Figures(AsDict):
+class Figures(AsDictMixin):
     """A snapshot of the queues, workers and failures in a database.
 
     - `window`: the number of seconds that `failures` covers.
-    - `more_queues`, `more_workers`: how many entries `queues` and `workers` omit. Only silent
-      workers are omitted.
+    - `more_queues`, `more_workers`: how many entries `queues` and `workers` omit. Only
+      silent workers (those without a recent heartbeat) are omitted.
     - `more_failures`: whether `failures` skipped some tasks.
-    - `oldest_ready`: how many seconds the oldest ready job has waited in each queue that has
-      one, including omitted queues.
-    - `need_workers`: those queues, plus queues where a job with a rate or several keys may be
-      able to start.
-    - `stranded`: the number of running jobs held by each worker that is silent or lets its
-      leases expire.
-    - `held_back`: omitted queues that are paused or have blocked jobs, up to MAX_QUEUES of each.
+    - `oldest_ready`: how many seconds the oldest ready job has waited in each queue
+      that has one, including omitted queues.
+    - `need_workers`: the queues with ready jobs, plus those where a job with a rate
+      limit or several concurrency keys may be able to start.
+    - `stranded`: the number of running jobs held by each worker that is silent or lets
+      its leases expire.
+    - `held_back`: omitted queues that are paused or have blocked jobs, up to MAX_QUEUES
+      of each.
     - `takes_writes`: False if the database is read-only, so that no job can be claimed.
     """
 
@@ -166,8 +170,8 @@ class Figures(AsDict):
 
     def as_dict(self) -> dict[str, Any]:
         """Return a JSON-serializable dict."""
-        values = AsDict.as_dict(self)
-        # Each entry of `queues` has its own `oldest_ready`.
+        values = AsDictMixin.as_dict(self)
+        # `oldest_ready` is redundant in the output, because each entry of `queues` has its own.
         del values["oldest_ready"]
         # These fields are only used by the health check.
         del values["need_workers"], values["held_back"]
@@ -180,18 +184,20 @@ def figures(
     only: Collection[str] = (),
     most: int | None = None,
 ) -> Figures:
-    """Read a database's figures in about fifteen queries, regardless of table size.
+    """Return the current statistics of queues, workers and failures.
 
-    `only`: the queues to include; () means all. `most`: how many queues to list, by default
-    MAX_QUEUES.
+    Runs about fifteen queries, regardless of table size. `only`: the queues to include;
+    () means all. `most`: how many queues to list, by default MAX_QUEUES.
     """
     only = as_name_tuple(only)
     worker_list, more_workers = read_workers(using, MAX_WORKERS)
     live = [worker for worker in worker_list if worker.is_live]
     snapshot = read_queues(using, live, only, most)
     silent = {worker.name for worker in worker_list if worker.state == "silent"}
-    silent.update(job.worker for job in snapshot.running if job.lease_past)
-    stranded = Counter(job.worker for job in snapshot.running if job.worker in silent)
+    silent.update(job.worker for job in snapshot.running_jobs if job.lease_past)
+    stranded = Counter(
+        job.worker for job in snapshot.running_jobs if job.worker in silent
+    )
     failed, more_failures = read_failures(using, window, only)
     return Figures(
         database=using,
@@ -203,35 +209,38 @@ def figures(
         window=window,
         more_workers=more_workers,
         more_failures=more_failures,
-        oldest_ready=snapshot.oldest_ready,
-        need_workers=snapshot.need_workers,
+        oldest_ready=snapshot.longest_wait_by_queue,
+        need_workers=snapshot.queues_needing_workers,
         stranded=dict(stranded),
-        held_back=snapshot.held_back,
+        held_back=snapshot.omitted_paused_or_blocked,
     )
 
 
 # --- Queues
 
-# The index that holds unblocked pending jobs, keyed by whether the jobs have `limits`.
-_CLAIM_INDEXES = {False: "leasequeue_claim", True: "leasequeue_limited"}
+# The names of the indexes of unblocked pending jobs: for jobs without `limits` (False),
+# and with them (True).
+_PENDING_JOB_INDEX_NAMES = {False: "leasequeue_claim", True: "leasequeue_limited"}
 
 
 class QueuesSnapshot(NamedTuple):
-    """The result of read_queues(). `omitted_count` is the number of queues not in `queues`.
+    """The state of the queues, as returned by read_queues().
 
-    `oldest_ready`, `need_workers` and `held_back` are as in Figures. `running` has a
-    row with `queue`, `worker` and `lease_past` for each running job.
+    `omitted_count` is the number of queues that aren't listed in `queues`.
+    `omitted_paused_or_blocked` has the details of those that are paused or have blocked
+    jobs. `running_jobs` has a row with `queue`, `worker` and `lease_past` for each
+    running job.
     """
 
     queues: list[QueueFigures]
     omitted_count: int
-    oldest_ready: dict[str, float]
-    need_workers: tuple[str, ...]
-    running: list[Any]
-    held_back: list[QueueFigures]
+    longest_wait_by_queue: dict[str, float]
+    queues_needing_workers: tuple[str, ...]
+    running_jobs: list[Any]
+    omitted_paused_or_blocked: list[QueueFigures]
 
 
-def count_workers(workers: list[WorkerFigures], queue: str) -> int:
+def count_workers_for_queue(workers: list[WorkerFigures], queue: str) -> int:
     """Return how many of these workers serve the queue."""
     return sum(worker.takes(queue) for worker in workers)
 
@@ -248,24 +257,27 @@ def read_queues(
     Otherwise the first `limit` queues are listed, by default MAX_QUEUES.
     """
     rows = Job.objects.using(using).order_by()
-    lanes, line_due_in = db.get_lanes_and_line_delay(rows, sorted(set(only)) or None)
+    lanes, line_due_in = db.get_lanes_and_wake_delay(rows, sorted(set(only)) or None)
     need_workers = {lane.queue for lane in lanes if lane.due_in_seconds <= 0}
     queue_rows: list[Any] = list(
-        Queue.objects.using(using).annotate(now=NOW).order_by()
+        Queue.objects.using(using).annotate(now=DATABASE_NOW).order_by()
     )
     paused = {row.name: row for row in queue_rows if row.is_paused}
-    running_jobs, (blocked, in_lines) = _read_running_jobs(rows), _count_blocked(rows)
+    running_jobs, (blocked, in_lines) = (
+        _read_running_jobs(rows),
+        _count_blocked_jobs(rows),
+    )
     running = Counter(job.queue for job in running_jobs)
     if line_due_in is not None and line_due_in <= 0:
-        # Jobs in a waiting line only become ready when a worker wakes them, so their
-        # queues need a worker too.
+        # A job that waits for a rate or concurrency limit doesn't count as ready until
+        # a worker unblocks it, so its queue also needs a worker.
         need_workers |= in_lines - paused.keys()
     names = {lane.queue for lane in lanes}.union(paused, running, blocked)
     names = names.intersection(only) if only else names
     selected = sorted(names) if only else sorted(names)[: limit or MAX_QUEUES]
     due = [lane for lane in lanes if lane.due_in_seconds <= 0]
     oldest: dict[str, float] = {}
-    for lane, waited in _longest_waits(rows, due):
+    for lane, waited in _iter_longest_wait_times(rows, due):
         oldest[lane.queue] = max(oldest.get(lane.queue, 0.0), waited)
     for row in queue_rows:
         if row.name in oldest and row.resumed_at is not None:
@@ -278,12 +290,11 @@ def read_queues(
         *sorted(omitted & {*paused})[:MAX_QUEUES],
     }
     listed = held_back.union(selected)
-    ready = _count_ready(rows, [lane for lane in due if lane.queue in listed])
-    waiting = _count_waiting(rows, listed, limited=False)
-    # Lanes (queue and priority) aren't read for paused queues, so assume that those may
-    # have jobs with `limits`.
+    ready = _count_ready_jobs(rows, [lane for lane in due if lane.queue in listed])
+    waiting = _count_unblocked_pending_jobs(rows, listed, limited=False)
+    # `lanes` doesn't cover paused queues, so assume that any of them may have jobs with `limits`.
     with_limits = {lane.queue for lane in lanes if lane.limited}.union(paused)
-    waiting += _count_waiting(rows, listed & with_limits, limited=True)
+    waiting += _count_unblocked_pending_jobs(rows, listed & with_limits, limited=True)
     queue_figures = [
         QueueFigures(
             name=name,
@@ -293,13 +304,13 @@ def read_queues(
             blocked=blocked[name],
             running=running[name],
             oldest_ready=oldest.get(name),
-            workers=count_workers(live_workers, name),
+            workers=count_workers_for_queue(live_workers, name),
             more=tuple(
                 count_name
                 for count_name, count in (
                     ("ready", ready[name]),
                     ("waiting", waiting[name]),
-                    # The cap on these two counts applies to all queues combined.
+                    # For `blocked` and `running`, the cap applies to the total over all queues.
                     ("blocked", blocked.total()),
                     ("running", running.total()),
                 )
@@ -313,10 +324,10 @@ def read_queues(
     return QueuesSnapshot(
         queues=queue_figures[: len(selected)],
         omitted_count=len(omitted),
-        oldest_ready=oldest,
-        need_workers=tuple(sorted(need_workers)),
-        running=running_jobs,
-        held_back=queue_figures[len(selected) :],
+        longest_wait_by_queue=oldest,
+        queues_needing_workers=tuple(sorted(need_workers)),
+        running_jobs=running_jobs,
+        omitted_paused_or_blocked=queue_figures[len(selected) :],
     )
 
 
@@ -336,8 +347,12 @@ def _read_running_jobs(rows: QuerySet[Job]) -> list[Any]:
     return list(columns[: MOST_COUNTED + 1])
 
 
-def _count_blocked(rows: QuerySet[Job]) -> tuple[Counter[str], set[str]]:
-    """Return the number of blocked jobs per queue, and the queues with jobs in waiting lines."""
+def _count_blocked_jobs(rows: QuerySet[Job]) -> tuple[Counter[str], set[str]]:
+    """Return the number of blocked jobs per queue, and the queues that have WaitingLine jobs.
+
+    Those are the jobs that wait for a rate limit or for one of several concurrency
+    keys.
+    """
     order = ("concurrency_key", "queue", *CLAIM_ORDER)
     # The redundant condition on `concurrency_key` makes SQLite use an index range scan.
     for_slots = rows.filter(blocked=Blocked.AWAITS_SLOT, concurrency_key__gt="")
@@ -347,7 +362,7 @@ def _count_blocked(rows: QuerySet[Job]) -> tuple[Counter[str], set[str]]:
         for_slots.values_list("queue", flat=True)[: MOST_COUNTED + 1]
     )
     limited = rows.filter(
-        status=Status.PENDING, limits__isnull=False, blocked=Blocked.AWAITS_TURN
+        status=Status.PENDING, limits__isnull=False, blocked=Blocked.AWAITS_TURN_IN_LINE
     ).order_by("blocked")
     limited = db.force_index(limited, "leasequeue_claim")
     in_lines = list(limited.values_list("queue", flat=True)[: MOST_COUNTED + 1])
@@ -355,7 +370,7 @@ def _count_blocked(rows: QuerySet[Job]) -> tuple[Counter[str], set[str]]:
     # Use a subquery instead of a join, for which SQLite would scan the jobs and look up
     # each one's GroupWait.
     waiting = rows.filter(
-        pk=OuterRef("job_id"), blocked__in=[*GROUP_WAITS, Blocked.AWAITS_JOBS]
+        pk=OuterRef("job_id"), blocked__in=[*AWAITING_GROUP_STATES, Blocked.AWAITS_JOBS]
     )
     waits: QuerySet[GroupWait] = QuerySet(GroupWait, using=rows.db)
     for_groups = waits.annotate(queue=Subquery(waiting.values("queue")))
@@ -369,17 +384,19 @@ def _count_blocked(rows: QuerySet[Job]) -> tuple[Counter[str], set[str]]:
     return counts, set(in_lines)
 
 
-def _queue_filter(name: str, solo: bool, limited: bool) -> dict[str, Any]:
-    """Return the filter arguments that select one queue's jobs in a claim index."""
-    where = {"suspect": int(solo), "queue": name}
-    return {"blocked": Blocked.NO_BUT_LIMITED, **where} if limited else where
+def _build_queue_filter(name: str, suspect: bool, limited: bool) -> dict[str, Any]:
+    """Return the filter arguments for one queue's pending jobs, in a form that matches
+    their index.
+    """
+    where = {"suspect": int(suspect), "queue": name}
+    return {"blocked": Blocked.NOT_BLOCKED_WITH_LIMITS, **where} if limited else where
 
 
-def _due_job_filters(lanes: list[db.Lane]) -> list[dict[str, Any]]:
+def _build_due_job_filters(lanes: list[db.Lane]) -> list[dict[str, Any]]:
     """Return the filter arguments for the due jobs of each lane (queue and priority)."""
     return [
         {
-            **_queue_filter(lane.queue, lane.solo, lane.limited),
+            **_build_queue_filter(lane.queue, lane.solo, lane.limited),
             "priority": lane.priority,
             "run_at__lte": db.DatabaseNow(),
         }
@@ -387,36 +404,42 @@ def _due_job_filters(lanes: list[db.Lane]) -> list[dict[str, Any]]:
     ]
 
 
-def _count_ready(rows: QuerySet[Job], lanes: list[db.Lane]) -> Counter[str]:
+def _count_ready_jobs(rows: QuerySet[Job], lanes: list[db.Lane]) -> Counter[str]:
     by_queue: Counter[str] = Counter()
-    for limited, index in _CLAIM_INDEXES.items():
+    for limited, index in _PENDING_JOB_INDEX_NAMES.items():
         matching_lanes = [lane for lane in lanes if lane.limited == limited]
-        counts = db.bounded_counts(
-            rows, index, _due_job_filters(matching_lanes), MOST_COUNTED + 1
+        counts = db.count_up_to_limit(
+            rows, index, _build_due_job_filters(matching_lanes), MOST_COUNTED + 1
         )
         for lane, count in zip(matching_lanes, counts, strict=True):
             by_queue[lane.queue] += count
     return by_queue
 
 
-def _count_waiting(rows: QuerySet[Job], names: set[str], limited: bool) -> Counter[str]:
+def _count_unblocked_pending_jobs(
+    rows: QuerySet[Job], names: set[str], limited: bool
+) -> Counter[str]:
     filters = [
-        _queue_filter(name, solo, limited) for name in names for solo in (False, True)
+        _build_queue_filter(name, solo, limited)
+        for name in names
+        for solo in (False, True)
     ]
-    counts = db.bounded_counts(rows, _CLAIM_INDEXES[limited], filters, MOST_COUNTED + 1)
+    counts = db.count_up_to_limit(
+        rows, _PENDING_JOB_INDEX_NAMES[limited], filters, MOST_COUNTED + 1
+    )
     by_queue: Counter[str] = Counter()
     for where, count in zip(filters, counts, strict=True):
         by_queue[where["queue"]] += count
     return by_queue
 
 
-def _longest_waits(
+def _iter_longest_wait_times(
     rows: QuerySet[Job], lanes: list[db.Lane]
 ) -> Iterator[tuple[db.Lane, float]]:
-    """Yield (lane, seconds) with the longest wait for a worker in each lane (queue and priority).
+    """Yield how long the oldest ready job has waited in each lane (a queue and priority).
 
-    Several of each lane's first jobs are read, because the very first one may have been
-    blocked until recently.
+    Each item is (lane, seconds). Several jobs are read per lane, because the first one
+    may have been blocked until recently, and time spent blocked doesn't count.
     """
     if not lanes:
         return
@@ -424,18 +447,18 @@ def _longest_waits(
     unblocked = When(unblocked_at__gt=F("run_at"), then=F("unblocked_at"))
     ready_since = Case(unblocked, default=F("run_at"))
     jobs_per_lane = max(2, MOST_COUNTED // max(10, len(lanes)))
-    for limited, index in _CLAIM_INDEXES.items():
+    for limited, index in _PENDING_JOB_INDEX_NAMES.items():
         matching_lanes = [lane for lane in lanes if lane.limited == limited]
-        times = db.earliest_times(
+        times = db.get_earliest_times(
             rows,
             index,
-            _due_job_filters(matching_lanes),
+            _build_due_job_filters(matching_lanes),
             jobs_per_lane,
             LANE_ORDER,
             ready_since,
         )
         for lane, since in zip(matching_lanes, times, strict=True):
-            # `since` is None if workers have emptied the lane in the meantime.
+            # `since` is None if workers have claimed all these jobs in the meantime.
             yield lane, (now - (since or now)).total_seconds()
 
 
@@ -443,30 +466,34 @@ def _longest_waits(
 
 
 def workers(using: str) -> list[WorkerFigures]:
-    """Return the workers sorted by name, including those silent for up to a day."""
+    """Return the workers sorted by name, including those that stopped responding in the
+    last day.
+    """
     return read_workers(using)[0]
 
 
 def read_workers(
     using: str, limit: int | None = None
 ) -> tuple[list[WorkerFigures], int]:
-    """Return up to `limit` workers, and the number of silent workers that were omitted.
+    """Return up to `limit` workers, and the number of workers that were omitted.
 
-    Live workers are never omitted, and `limit=None` returns all workers. This runs one
-    query unless the limit is reached.
+    Only workers without a recent heartbeat are omitted, and `limit=None` returns all
+    workers. This runs one query unless the limit is reached.
     """
-    rows = Worker.objects.using(using).annotate(now=NOW).order_by("-last_seen_at")
-    worker_list = _load_worker_figures(rows[:limit])
+    rows = (
+        Worker.objects.using(using).annotate(now=DATABASE_NOW).order_by("-last_seen_at")
+    )
+    worker_list = _load_worker_states(rows[:limit])
     if limit is None or len(worker_list) < limit:
         return worker_list, 0
     is_recent = Q(last_seen_at__gt=db.DatabaseNow(-HEARTBEAT_TIMEOUT_SECONDS))
-    is_recent |= Q(stalled_at__gt=db.DatabaseNow(-STALL_REPORT_SECONDS))
+    is_recent |= Q(stalled_at__gt=db.DatabaseNow(-RECENT_STALL_SECONDS))
     if all(worker.unseen < HEARTBEAT_TIMEOUT_SECONDS for worker in worker_list):
-        worker_list = _load_worker_figures(rows.filter(is_recent))
+        worker_list = _load_worker_states(rows.filter(is_recent))
     return worker_list, max(0, rows.count() - len(worker_list))
 
 
-def _load_worker_figures(rows: QuerySet[Worker]) -> list[WorkerFigures]:
+def _load_worker_states(rows: QuerySet[Worker]) -> list[WorkerFigures]:
     computed = ("unseen", "since_stall")
     names = [
         worker_field.name
@@ -487,7 +514,7 @@ def _load_worker_figures(rows: QuerySet[Worker]) -> list[WorkerFigures]:
 
 
 @dataclass(frozen=True, slots=True)
-class RunningJob(AsDict):
+class RunningJob(AsDictMixin):
     """A running job. `since` is when it was claimed, and `seconds` is how long ago that was.
 
     `lease_past` is whether its lease has expired, so that another worker may claim it.
@@ -509,7 +536,7 @@ def running(using: str) -> tuple[list[RunningJob], bool]:
     """
     rows = Job.objects.using(using)
     queryset = rows.filter(status=Status.RUNNING, processing_until__isnull=False)
-    queryset = queryset.annotate(now=NOW).order_by("processing_until", "id")
+    queryset = queryset.annotate(now=DATABASE_NOW).order_by("processing_until", "id")
     columns = ("id", "task", "queue", "worker", "last_attempted_at")
     queryset = db.force_index(queryset, "leasequeue_lease")
     records = list(
@@ -528,12 +555,12 @@ def running(using: str) -> tuple[list[RunningJob], bool]:
 
 
 @dataclass(frozen=True, slots=True)
-class ScheduleFigures(AsDict):
+class ScheduleFigures(AsDictMixin):
     """The state of one schedule. For `state`, see Schedule.state.
 
-    `late` is the number of seconds by which its next tick is overdue. `next_tick` is
-    when a worker will next check the schedule, which is its next firing time unless it
-    was just changed; None if no ticks remain.
+    `next_tick` is when a worker will next process the schedule, or None if it won't run
+    again. That is normally its next scheduled time, unless the schedule was just
+    changed. `late` is the number of seconds by which `next_tick` is overdue.
     """
 
     pk: int
@@ -553,23 +580,26 @@ class ScheduleFigures(AsDict):
     @property
     def is_bad(self) -> bool:
         """Whether the schedule is broken or late."""
-        return self.state == "broken" or self.late > LATE_AFTER_SECONDS
+        return self.state == "broken" or self.late > SCHEDULE_LATE_AFTER_SECONDS
 
 
 def read_schedules(using: str) -> tuple[list[ScheduleFigures], int]:
     """Return up to MAX_SCHEDULES schedules, and the number of omitted ones.
 
-    Broken and late schedules come first, then the others by their next tick, then those
-    without one. This runs one query unless the limit is exceeded.
+    Broken and late schedules come first. The others are sorted by their next scheduled
+    time, with those that have none last. This runs one query unless the limit is
+    exceeded.
     """
     rows: QuerySet[Schedule] = QuerySet(Schedule, using=using)
-    queryset = firing.with_read_time(rows.defer("args", "kwargs", "options", "former"))
+    queryset = firing.annotate_read_time(
+        rows.defer("args", "kwargs", "options", "former")
+    )
     # Don't order the query, because that would make the database sort the whole table.
     records = list(queryset.order_by()[: MAX_SCHEDULES + 1])
     omitted_count = 0
     if len(records) > MAX_SCHEDULES:
-        # A broken schedule's `next_tick` stays at the tick that failed, so this order
-        # puts it near the top.
+        # Ordering by `next_tick` also puts broken schedules near the top, because
+        # theirs stays at the time that failed.
         ticking = queryset.filter(next_tick__isnull=False).order_by("next_tick")
         ticking = db.force_index(ticking, "leasequeue_next_tick")
         first = {row.pk: row for row in ticking[:MAX_SCHEDULES]}
@@ -577,11 +607,11 @@ def read_schedules(using: str) -> tuple[list[ScheduleFigures], int]:
         records = [*first.values(), *others][:MAX_SCHEDULES]
         omitted_count = max(0, rows.count() - MAX_SCHEDULES)
     return sorted(
-        map(_schedule_figures, records), key=_schedule_sort_key
+        map(_build_schedule_state, records), key=_schedule_sort_key
     ), omitted_count
 
 
-def _schedule_figures(row: TimedSchedule) -> ScheduleFigures:
+def _build_schedule_state(row: ScheduleWithReadTime) -> ScheduleFigures:
     tick = row.next_tick
     late = 0.0 if tick is None else max(0.0, (row.read_at - tick).total_seconds())
     names = [

@@ -13,7 +13,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_leasequeue import db
-from django_leasequeue.clock import seconds
+from django_leasequeue.clock import to_seconds
 from django_leasequeue.models import Schedule
 from django_leasequeue.monitoring.current import (
     Figures,
@@ -26,16 +26,16 @@ from django_leasequeue.monitoring.current import (
 from django_leasequeue.monitoring.stuck import find_stuck_jobs
 from django_leasequeue.monitoring.trends import (
     MAX_FAILURE_COUNT,
-    AsDict,
+    AsDictMixin,
     History,
     LastFailure,
-    count_failed,
-    read_history,
+    count_failed_jobs,
+    read_chart_history,
     read_last_failures,
 )
 from django_leasequeue.schedules import firing
 from django_leasequeue.time_formats import format_duration
-from django_leasequeue.validation import as_name_tuple, check_flag, check_queue_name
+from django_leasequeue.validation import as_name_tuple, check_boolean, check_queue_name
 
 # The maximum number of problems of one kind that are reported individually.
 MAX_PROBLEMS_PER_KIND = 100
@@ -45,17 +45,21 @@ PAUSED_JOBS_THRESHOLD, BLOCKED_JOBS_THRESHOLD = 100, 1000
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """The limits within which a queue is healthy; a limit of None is not checked.
+    """The thresholds of the health check. A threshold of None is not checked.
 
-    - `max_age`: seconds for which a ready job may have waited, or a job may have stayed blocked
-      although nothing holds it back.
-    - `max_late`: seconds for which the tick of a schedule may be overdue; ignored with
-      `queues`.
-    - `max_failures`: jobs that may have failed permanently in the last `window` seconds.
-    - `max_silent`: workers that may have disappeared without a clean shutdown in the last day.
+    - `max_age`: how many seconds a ready job may wait for a worker. It also limits how
+      long a job may stay blocked without a reason.
+    - `max_late`: how many seconds a schedule may be overdue. Ignored if `queues` is
+      set.
+    - `max_failures`: how many jobs may have failed permanently in the last `window`
+      seconds.
+    - `max_silent`: how many workers may have disappeared without a clean shutdown in
+      the last day.
     - `queues`: check only these queues; () means all.
-    - `host`: a host that must have a live worker. Stalls are then only warnings.
-    - `need_workers`: whether each queue with ready jobs must have a live worker that takes it.
+    - `host`: a host that must have a live worker. Stalled workers are then only
+      warnings.
+    - `need_workers`: whether each queue with ready jobs must have a live worker that
+      serves it.
     """
 
     max_age: float | None = 300.0
@@ -75,20 +79,20 @@ class Limits:
                 object.__setattr__(self, name, value)
             if isinstance(value, bool) or not isinstance(value, int | float | None):
                 raise TypeError(f"{name} must be a number or None, not {value!r}.")
-            # This form also rejects NaN, a limit that could never be exceeded.
+            # `not value >= 0` also rejects NaN, a limit that could never be exceeded.
             if value is not None and not value >= 0:
                 raise ValueError(f"{name} must be at least 0, not {value}.")
-        object.__setattr__(self, "window", seconds(self.window, label="window"))
+        object.__setattr__(self, "window", to_seconds(self.window, label="window"))
         object.__setattr__(
             self,
             "queues",
             tuple(map(check_queue_name, as_name_tuple(self.queues or ()))),
         )
-        check_flag("need_workers", self.need_workers)
+        check_boolean("need_workers", self.need_workers)
 
 
 @dataclass(frozen=True, slots=True)
-class Problem(AsDict):
+class Problem(AsDictMixin):
     """A problem found by a health check.
 
     `kind`: "age", "stuck", "schedule", "failures", "silent", "stalled", "host", "workers" or
@@ -103,10 +107,11 @@ class Problem(AsDict):
 
 
 @dataclass(frozen=True, slots=True)
-class Health(AsDict):
-    """The problems that were found, with the figures that were checked.
+class Health(AsDictMixin):
+    """The result of a health check: the problems found, and the statistics that were checked.
 
-    `warnings`: conditions that may be intentional or temporary. They don't fail the check.
+    `warnings`: conditions that may be intentional or temporary. They don't fail the
+    check.
     """
 
     figures: Figures
@@ -133,35 +138,36 @@ class Health(AsDict):
 
 
 def health(using: str, limits: Limits) -> Health:
-    """Read the figures from the database and check them against the limits."""
+    """Read the current statistics from the database and check them against the limits."""
     return evaluate_health(figures(using, limits.window, limits.queues), limits)
 
 
 def evaluate_health(snapshot: Figures, limits: Limits) -> Health:
-    """Check the figures against the limits, and return the resulting Health.
+    """Check a snapshot of the statistics against the limits, and return the result.
 
     This runs additional queries for stuck jobs, late schedules and, if `max_failures`
     is set, failed jobs.
     """
     checks = [
-        _check_read_only,
-        _check_ready_age,
+        _check_database_writable,
+        _check_queue_wait_times,
         _check_stuck_jobs,
-        _check_unserved_queues,
+        _check_queues_without_workers,
         _check_late_schedules,
-        _check_failures,
-        _check_silent_workers,
-        _check_host,
+        _check_failure_count,
+        _check_unresponsive_workers,
+        _check_host_has_live_worker,
     ]
     warning_checks = [
-        _check_stranded_jobs,
+        _check_jobs_of_dead_workers,
         _check_no_live_worker,
         _check_paused_queues,
         _check_blocked_jobs,
     ]
-    # With `host` set, stalls are only warnings: a liveness probe must not restart a
-    # worker that has already replaced its stalled child, or react to another host's
-    # stall. _check_host() still fails while all of the host's workers are stalled.
+    # With `host` set, the check serves as that host's liveness probe, so stalled
+    # workers are only warnings. Otherwise the probe would restart a worker that has
+    # already recovered, or react to a stall on another host. The check still fails if
+    # the host has no live worker.
     (checks if limits.host is None else warning_checks).append(_check_stalled_workers)
     return Health(
         snapshot,
@@ -188,14 +194,14 @@ def _truncate_problems(problems: Iterator[Problem]) -> list[Problem]:
     return (
         [
             *problem_list[:MAX_PROBLEMS_PER_KIND],
-            _summarize_omitted(problem_list[0].kind, omitted_count),
+            _summarize_omitted_problems(problem_list[0].kind, omitted_count),
         ]
         if omitted_count
         else problem_list
     )
 
 
-def _summarize_omitted(kind: str, omitted_count: int) -> Problem:
+def _summarize_omitted_problems(kind: str, omitted_count: int) -> Problem:
     """Return a Problem that reports the number of omitted problems of one kind."""
     sentence = ngettext(
         "There is %(count)d more problem like the last one.",
@@ -217,7 +223,7 @@ def _make_problem(
     return Problem(kind, sentence % {**data, **display_values}, data)
 
 
-def _check_read_only(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
+def _check_database_writable(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
     if not snapshot.takes_writes:
         sentence = _(
             "The database %(database)r is read-only, so no job can be claimed."
@@ -225,7 +231,9 @@ def _check_read_only(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
         yield _make_problem("read_only", sentence, {"database": snapshot.database})
 
 
-def _get_ready_ages(snapshot: Figures, limits: Limits) -> list[tuple[str, float]]:
+def _get_longest_wait_per_queue(
+    snapshot: Figures, limits: Limits
+) -> list[tuple[str, float]]:
     """Return (queue, wait of its oldest ready job in seconds) for each checked queue."""
     return [
         (name, age)
@@ -234,9 +242,9 @@ def _get_ready_ages(snapshot: Figures, limits: Limits) -> list[tuple[str, float]
     ]
 
 
-def _check_ready_age(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
+def _check_queue_wait_times(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
     max_age = limits.max_age
-    for queue, age in _get_ready_ages(snapshot, limits):
+    for queue, age in _get_longest_wait_per_queue(snapshot, limits):
         if max_age is not None and age > max_age:
             sentence = _(
                 "Queue %(queue)r: the oldest ready job has waited for %(age)s; the limit is "
@@ -253,15 +261,15 @@ def _check_ready_age(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
 
 
 def _check_stuck_jobs(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
-    """Yield a problem for each queue with due jobs that workers skip without a reason."""
+    """Yield a problem for each queue with jobs that stay blocked or unrecovered for no reason."""
     max_age = limits.max_age
     if max_age is None:
         return
     for queue, ids in find_stuck_jobs(
         snapshot.database, max_age, limits.queues
     ).items():
-        # Workers with such a backlog also unblock jobs late, and _check_ready_age()
-        # already reports the queue.
+        # Skip a queue with a long backlog. Its workers are also slow to unblock jobs,
+        # and the backlog is already reported as a problem.
         if snapshot.oldest_ready.get(queue, 0.0) > max_age:
             continue
         sentence = _(
@@ -272,7 +280,9 @@ def _check_stuck_jobs(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
         yield _make_problem("stuck", sentence, data, limit=format_duration(max_age))
 
 
-def _check_unserved_queues(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
+def _check_queues_without_workers(
+    snapshot: Figures, limits: Limits
+) -> Iterator[Problem]:
     if not limits.need_workers:
         return
     live = [worker for worker in snapshot.workers if worker.is_live]
@@ -295,7 +305,7 @@ def _check_late_schedules(snapshot: Figures, limits: Limits) -> Iterator[Problem
     overdue = rows.filter(next_tick__lt=db.DatabaseNow(-max_late)).order_by("next_tick")
     columns = ("name", "problem", "next_tick", "read_at")
     first = list(
-        firing.with_read_time(overdue).values_list(*columns)[:MAX_PROBLEMS_PER_KIND]
+        firing.annotate_read_time(overdue).values_list(*columns)[:MAX_PROBLEMS_PER_KIND]
     )
     for name, problem, tick, now in first:
         late = (now - tick).total_seconds()
@@ -313,15 +323,17 @@ def _check_late_schedules(snapshot: Figures, limits: Limits) -> Iterator[Problem
         len(first) == MAX_PROBLEMS_PER_KIND
         and (omitted_count := overdue.count() - MAX_PROBLEMS_PER_KIND) > 0
     ):
-        yield _summarize_omitted("schedule", omitted_count)
+        yield _summarize_omitted_problems("schedule", omitted_count)
 
 
-def _check_failures(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
+def _check_failure_count(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
     """Yield a problem if more than `max_failures` jobs failed within the window."""
     if limits.max_failures is None:
         return
     max_count = max(MAX_FAILURE_COUNT, limits.max_failures) + 1
-    count = count_failed(snapshot.database, limits.window, limits.queues, max_count)
+    count = count_failed_jobs(
+        snapshot.database, limits.window, limits.queues, max_count
+    )
     if count <= limits.max_failures:
         return
     sentence = ngettext(
@@ -337,7 +349,7 @@ def _check_failures(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
     yield _make_problem("failures", sentence, data, span=format_duration(limits.window))
 
 
-def _check_silent_workers(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
+def _check_unresponsive_workers(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
     silent = [worker.name for worker in snapshot.workers if worker.state == "silent"]
     count = len(silent) + snapshot.more_workers
     if limits.max_silent is None or count <= limits.max_silent:
@@ -366,7 +378,7 @@ def _check_stalled_workers(snapshot: Figures, limits: Limits) -> Iterator[Proble
             )
 
 
-def _check_host(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
+def _check_host_has_live_worker(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
     if limits.host is None:
         return
     if not any(
@@ -379,7 +391,7 @@ def _check_host(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
 # --- Warnings
 
 
-def _check_stranded_jobs(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
+def _check_jobs_of_dead_workers(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
     for worker, count in sorted(snapshot.stranded.items()):
         sentence = ngettext(
             "Worker %(worker)r seems dead and still holds %(count)d job. Another worker can "
@@ -393,7 +405,8 @@ def _check_stranded_jobs(snapshot: Figures, limits: Limits) -> Iterator[Problem]
 
 def _check_no_live_worker(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
     any_live = any(worker.is_live for worker in snapshot.workers)
-    # If there are ready jobs, _check_unserved_queues() reports a problem instead of this warning.
+    # If there are ready jobs, _check_queues_without_workers() reports a problem
+    # instead of this warning.
     if limits.need_workers and not any_live and not snapshot.need_workers:
         sentence = _("No worker is running. Start one with manage.py runjobs.")
         yield _make_problem("no_worker", sentence, {})
@@ -433,11 +446,11 @@ def _format_count(count: int, is_capped: bool) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Overview(AsDict):
-    """The figures, health, running jobs, latest failures and schedules.
+class Overview(AsDictMixin):
+    """Everything that the dashboard shows: statistics, health, jobs, failures and schedules.
 
-    `more_running`: whether more jobs are running than are listed. `more_schedules`: how many
-    entries `schedules` omits.
+    `more_running`: whether more jobs are running than are listed. `more_schedules`: how
+    many entries `schedules` omits.
     """
 
     figures: Figures
@@ -451,7 +464,7 @@ class Overview(AsDict):
 
     def as_dict(self) -> dict[str, Any]:
         """Return a JSON-serializable dict."""
-        values = AsDict.as_dict(self)
+        values = AsDictMixin.as_dict(self)
         figures, health_values = values.pop("figures"), values.pop("health")
         del health_values["status"]
         return {**figures, **health_values, **values}
@@ -469,6 +482,6 @@ def overview(using: str, window: float = 3600.0) -> Overview:
         more_running=is_capped,
         last_failures=read_last_failures(using, snapshot.failures),
         schedules=schedule_list,
-        history=read_history(using),
+        history=read_chart_history(using),
         more_schedules=more_schedules,
     )

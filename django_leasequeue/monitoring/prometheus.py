@@ -44,65 +44,72 @@ def render_metrics(using: str) -> bytes:
 
 class _QueueCollector(Collector):
     def __init__(self, using: str) -> None:
-        self._using = using
+        self._database_alias = using
 
     def collect(self) -> Iterator[Metric]:
-        totals = run_counts.read_totals(self._using)
-        workers, omitted_count = current.read_workers(self._using, current.MAX_WORKERS)
-        live_workers = [worker for worker in workers if worker.is_live]
-        yield from _queue_metrics(
-            self._using, live_workers, {queue for queue, _ in totals}
+        totals = run_counts.read_total_run_stats(self._database_alias)
+        workers, omitted_count = current.read_workers(
+            self._database_alias, current.MAX_WORKERS
         )
-        yield from _run_metrics(totals)
-        yield from _schedule_metrics(self._using)
-        yield _gauge(
+        live_workers = [worker for worker in workers if worker.is_live]
+        yield from _collect_queue_metrics(
+            self._database_alias, live_workers, {queue for queue, _ in totals}
+        )
+        yield from _collect_run_metrics(totals)
+        yield from _collect_schedule_metrics(self._database_alias)
+        yield _build_gauge(
             "live_workers",
             "Worker processes seen in the last minute.",
             len(live_workers),
         )
         silent = sum(worker.state == "silent" for worker in workers) + omitted_count
-        yield _gauge(
+        yield _build_gauge(
             "silent_workers", "Worker processes that vanished in the last day.", silent
         )
-        yield _gauge(
+        yield _build_gauge(
             "stalled_workers",
             "Worker processes that were stalled in the last ten minutes.",
             sum(worker.stalled_recently for worker in workers),
         )
-        yield _gauge(
+        yield _build_gauge(
             "database_writable",
             "1 if the database is writable.",
-            db.accepts_writes(self._using),
+            db.accepts_writes(self._database_alias),
         )
 
 
-def _queue_metrics(
+def _collect_queue_metrics(
     using: str, live_workers: list[current.WorkerFigures], known_queues: set[str]
 ) -> Iterator[Metric]:
-    """Yield the per-queue gauges. Empty queues in `get_known_queues` are reported with zeros."""
+    """Yield the per-queue gauges. Queues in `get_known_queues` that have no jobs are
+    reported as zero.
+    """
     snapshot = current.read_queues(using, live_workers)
     values = {queue.name: queue.as_dict() for queue in snapshot.queues}
-    # If some queues were omitted, a queue that isn't listed may still have jobs.
+    # Only add zeros if the snapshot lists all queues. Otherwise a missing queue may
+    # still have jobs.
     if not snapshot.omitted_count:
-        for queue in known_queues - {run_counts.OTHER_LABEL} - values.keys():
-            values[queue] = {"workers": current.count_workers(live_workers, queue)}
+        for queue in known_queues - {run_counts.OVERFLOW_LABEL} - values.keys():
+            values[queue] = {
+                "workers": current.count_workers_for_queue(live_workers, queue)
+            }
     for field, (name, help_text) in _QUEUE_GAUGES.items():
         family = GaugeMetricFamily(f"leasequeue_{name}", help_text, labels=["queue"])
         for queue in sorted(values):
             family.add_metric([queue], values[queue].get(field) or 0)
         yield family
-    yield _gauge(
+    yield _build_gauge(
         "omitted_queues",
         "Queues that have jobs but are omitted from the per-queue gauges.",
         snapshot.omitted_count,
     )
     capped = sum(bool(queue.more) for queue in snapshot.queues)
-    yield _gauge(
+    yield _build_gauge(
         "capped_queues", "Queues that may have more jobs than were counted.", capped
     )
 
 
-def _run_metrics(totals: run_counts.StatsByQueueAndTask) -> Iterator[Metric]:
+def _collect_run_metrics(totals: run_counts.StatsByQueueAndTask) -> Iterator[Metric]:
     labels = ["queue", "task"]
     bounds = [*(str(float(bound)) for bound in run_counts.BUCKET_BOUNDS), "+Inf"]
     outcomes = CounterMetricFamily(
@@ -117,24 +124,28 @@ def _run_metrics(totals: run_counts.StatsByQueueAndTask) -> Iterator[Metric]:
     for pair, stats in sorted(totals.items()):
         # Export zero counts too, or PromQL's increase() would miss a task's first failure.
         for name in OUTCOME_NAMES.values():
-            outcomes.add_metric([*pair, name], stats.outcomes[name])
-        for family, histogram in ((wait, stats.wait), (run, stats.run)):
-            buckets = list(zip(bounds, accumulate(histogram.counts), strict=True))
-            family.add_metric(pair, buckets, histogram.sum)
+            outcomes.add_metric([*pair, name], stats.outcome_counts[name])
+        for family, histogram in ((wait, stats.wait_times), (run, stats.run_times)):
+            buckets = list(
+                zip(bounds, accumulate(histogram.bucket_counts), strict=True)
+            )
+            family.add_metric(pair, buckets, histogram.total_seconds)
     yield from (outcomes, wait, run)
 
 
-def _schedule_metrics(using: str) -> Iterator[Metric]:
+def _collect_schedule_metrics(using: str) -> Iterator[Metric]:
     # There is no label for the schedule's name, because a project may have one schedule
     # per customer.
     schedules, _ = current.read_schedules(using)
-    late = sum(schedule.late > current.LATE_AFTER_SECONDS for schedule in schedules)
+    late = sum(
+        schedule.late > current.SCHEDULE_LATE_AFTER_SECONDS for schedule in schedules
+    )
     broken = sum(schedule.state == "broken" for schedule in schedules)
-    yield _gauge(
+    yield _build_gauge(
         "late_schedules", "Schedules that are more than a minute overdue.", late
     )
-    yield _gauge("broken_schedules", "Schedules that can't create jobs.", broken)
+    yield _build_gauge("broken_schedules", "Schedules that can't create jobs.", broken)
 
 
-def _gauge(name: str, help_text: str, value: float) -> Metric:
+def _build_gauge(name: str, help_text: str, value: float) -> Metric:
     return GaugeMetricFamily(f"leasequeue_{name}", help_text, value)

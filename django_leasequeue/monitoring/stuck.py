@@ -1,10 +1,10 @@
-"""Find stuck jobs: due jobs that claims skip although nothing holds them back.
+"""Find stuck jobs: jobs that are due and have no reason to wait, but that no worker claims.
 
-Claims skip a job that is marked as blocked, and another process has to unblock it. If
-that never happens, the job never becomes ready and no other check reports it. This
-module therefore ignores the workers' bookkeeping, and uses the jobs, concurrency slots
-and rate windows to decide whether each job has a reason to wait. A reason counts if it
-applied at any time after the cutoff, which gives workers time to react.
+Workers skip a job that is marked as blocked until another process unblocks it. If that
+never happens, the job never runs, and no other check reports it. This module therefore
+doesn't trust the mark. It reads the other jobs and the state of the concurrency and
+rate limits, to decide whether each job really has a reason to wait. To give workers
+time to react, a job is only stuck if it has had no such reason since a cutoff time.
 """
 
 from collections import defaultdict
@@ -16,17 +16,17 @@ from django.db.models import Model, OuterRef, Q, QuerySet, Subquery
 
 from django_leasequeue import db
 from django_leasequeue.claim_order import CLAIM_ORDER
-from django_leasequeue.concurrency import Limit, get_limits, lines, slots
-from django_leasequeue.concurrency.window import RateWindow, to_micros
+from django_leasequeue.concurrency import Limit, get_job_limits, lines, slots
+from django_leasequeue.concurrency.window import RateWindow, datetime_to_micros
 from django_leasequeue.models import Job, Queue, Worker
-from django_leasequeue.states import GROUP_WAITS, Blocked, Status
+from django_leasequeue.states import AWAITING_GROUP_STATES, Blocked, Status
 from django_leasequeue.workflows import dependencies
-from django_leasequeue.workflows.dependencies import UNFINISHED
+from django_leasequeue.workflows.dependencies import UNFINISHED_STATUSES
 
 # The number of rows per query when sampling an index, and the maximum number of queries per index.
 PAGE_SIZE, MAX_PAGES = 250, 4
 # The number of oldest rows, and of newest rows, that are sampled from the job table.
-TABLE_END_SAMPLE_SIZE = 2000
+OLDEST_AND_NEWEST_SAMPLE_SIZE = 2000
 
 
 def find_stuck_jobs(
@@ -34,19 +34,20 @@ def find_stuck_jobs(
 ) -> dict[str, list[int]]:
     """Return the ids of jobs that have been stuck for over `seconds`, by queue.
 
-    `queues`: the queues to check; () means all. Reads a bounded sample of the blocked jobs, and
-    takes no lock. Of the jobs that wait for the same limit, only the first can be stuck.
+    `queues`: the queues to check; () means all. Reads a bounded sample of the blocked
+    jobs, and takes no lock. If several jobs wait for the same limit, only the first one
+    can count as stuck.
     """
     rows: QuerySet[Job] = QuerySet(Job, using=using).order_by()
     now = db.database_now(using)
     cutoff = now - timedelta(seconds=min(seconds, now.timestamp()))
-    stuck = _find_unrecovered_jobs(rows, cutoff)
+    stuck = _find_abandoned_running_jobs(rows, cutoff)
     if ids := _sample_blocked_jobs(rows):
-        overdue = _filter_blocked_since(rows, ids, cutoff)
-        candidates = _find_needlessly_blocked(rows, list(overdue), cutoff, now)
-        # Check the jobs again, because one may have started while its reasons to wait
-        # were being read.
-        stuck += _filter_blocked_since(rows, candidates, cutoff) if candidates else ()
+        overdue = _get_jobs_blocked_since(rows, ids, cutoff)
+        candidates = _find_needlessly_blocked_ids(rows, list(overdue), cutoff, now)
+        # Read the candidates again, because one of them may have started during the
+        # previous queries.
+        stuck += _get_jobs_blocked_since(rows, candidates, cutoff) if candidates else ()
     if not stuck:
         return {}
     was_paused = Q(paused_at__isnull=False) | Q(resumed_at__gt=cutoff)
@@ -60,7 +61,7 @@ def find_stuck_jobs(
     return dict(by_queue)
 
 
-def _find_unrecovered_jobs(rows: QuerySet[Job], cutoff: datetime) -> list[Any]:
+def _find_abandoned_running_jobs(rows: QuerySet[Job], cutoff: datetime) -> list[Any]:
     """Return the running jobs whose lease expired before the cutoff and whose worker is gone."""
     expired = rows.filter(status=Status.RUNNING, processing_until__lte=cutoff)
     columns = expired.order_by("processing_until", "id").values_list(
@@ -70,8 +71,8 @@ def _find_unrecovered_jobs(rows: QuerySet[Job], cutoff: datetime) -> list[Any]:
     jobs = list(columns[:PAGE_SIZE])
     if not jobs:
         return []
-    # Ignore the jobs of live workers, which can't renew a lease while the task has
-    # locked the job's row.
+    # Ignore the jobs of live workers. Their lease may only have expired because the
+    # task has locked the job's row, which prevents renewals.
     live = set(Worker.objects.using(rows.db).live().values_list("name", flat=True))
     return [job for job in jobs if job.worker not in live]
 
@@ -82,27 +83,31 @@ def _find_unrecovered_jobs(rows: QuerySet[Job], cutoff: datetime) -> list[Any]:
 def _sample_blocked_jobs(rows: QuerySet[Job]) -> set[int]:
     """Return the ids of a sample of the blocked jobs.
 
-    The sample has the first jobs that wait for each concurrency key, waiting line and
-    group, and the blocked jobs among the oldest and newest rows.
+    The sample has the first jobs that wait for each concurrency key, rate limit and
+    group. It also has the blocked jobs among the table's oldest and newest rows.
     """
     for_slots = rows.filter(blocked=Blocked.AWAITS_SLOT)
     for_slots = for_slots.order_by("concurrency_key", "queue", *CLAIM_ORDER)
-    for_slots = db.force_index(for_slots, slots.AWAITS_SLOT_INDEX)
+    for_slots = db.force_index(for_slots, slots.AWAITS_SLOT_INDEX_NAME)
     ids = _sample_ids_per_key(for_slots, "concurrency_key", "pk", "")
-    places = slots.line_entries_queryset(rows).order_by("line", *lines.ENTRY_ORDERING)
-    places = db.force_index(places, lines.ENTRY_INDEX)
-    ids |= _sample_ids_per_key(places, "line", "job", -1)
-    waits = dependencies.get_group_waits(rows).order_by("group", "job_id")
-    ids |= _sample_ids_per_key(
-        waits, "group", "job_id", dependencies.FOLLOWER_WAIT_LABEL, "gte"
+    places = slots.waiting_jobs_queryset(rows).order_by(
+        "line", *lines.WAITING_JOB_ORDERING
     )
-    # No index finds a blocked job whose WaitingJob or GroupWait row is missing. But
-    # such a job starts among the newest rows and, as other jobs are pruned, ends up
-    # among the oldest.
+    places = db.force_index(places, lines.WAITING_JOB_INDEX_NAME)
+    ids |= _sample_ids_per_key(places, "line", "job", -1)
+    waits = dependencies.get_group_wait_queryset(rows).order_by("group", "job_id")
+    ids |= _sample_ids_per_key(
+        waits, "group", "job_id", dependencies.PLACEHOLDER_GROUP_LABEL, "gte"
+    )
+    # Also sample both ends of the job table, because no index finds a blocked job whose
+    # WaitingJob or GroupWait row is missing. Such a job is at first among the newest
+    # rows. Once the jobs before it are pruned, it is among the oldest.
     for order in ("pk", "-pk"):
         end = rows.filter(pk__gt=0).order_by(order).values_list("pk", "blocked")
         ids.update(
-            pk for pk, blocked in end[:TABLE_END_SAMPLE_SIZE] if blocked != Blocked.NO
+            pk
+            for pk, blocked in end[:OLDEST_AND_NEWEST_SAMPLE_SIZE]
+            if blocked != Blocked.NO
         )
     return ids
 
@@ -130,22 +135,24 @@ def _sample_ids_per_key(
     return ids
 
 
-def _due_condition(at: datetime) -> Q:
+def _pending_and_due_condition(at: datetime) -> Q:
     """Return a Q object for pending jobs that were due at the given time and haven't expired."""
     has_expired = Q(started_at__isnull=True, expires_at__lte=db.DatabaseNow())
     return Q(status=Status.PENDING, run_at__lte=at) & ~has_expired
 
 
-def _filter_blocked_since(
+def _get_jobs_blocked_since(
     rows: QuerySet[Job], ids: Iterable[int], cutoff: datetime
 ) -> Any:
     """Return the given jobs that have been due but blocked ever since the cutoff."""
     is_ready = Q(blocked=Blocked.NO) | Q(
-        blocked=Blocked.NO_BUT_LIMITED, limits__isnull=False
+        blocked=Blocked.NOT_BLOCKED_WITH_LIMITS, limits__isnull=False
     )
     is_recent = Q(created_at__gt=cutoff) | Q(unblocked_at__gt=cutoff)
-    condition = _due_condition(cutoff) & ~is_ready & ~is_recent
-    jobs = db.with_ids(rows, ids).filter(db.without_index(condition, using=rows.db))
+    condition = _pending_and_due_condition(cutoff) & ~is_ready & ~is_recent
+    jobs = db.filter_by_ids(rows, ids).filter(
+        db.prevent_index_use(condition, using=rows.db)
+    )
     return jobs.values_list(
         *("pk", "queue", "blocked", "concurrency_key", "concurrency_limit", "limits"),
         named=True,
@@ -155,51 +162,57 @@ def _filter_blocked_since(
 # --- Checking whether blocked jobs have a reason to wait
 
 
-def _find_needlessly_blocked(
+def _find_needlessly_blocked_ids(
     rows: QuerySet[Job], jobs: list[Any], cutoff: datetime, now: datetime
 ) -> set[int]:
     """Return the ids of the blocked jobs that have had no reason to wait since the cutoff."""
     followers = {
-        job.pk for job in jobs if job.blocked in (Blocked.AWAITS_JOBS, *GROUP_WAITS)
+        job.pk
+        for job in jobs
+        if job.blocked in (Blocked.AWAITS_JOBS, *AWAITING_GROUP_STATES)
     }
     justified_ids = (
-        _find_awaiting_dependencies(rows, followers, cutoff) if followers else set()
+        _find_ids_awaiting_dependencies(rows, followers, cutoff) if followers else set()
     )
     limited = [
-        job for job in jobs if job.blocked in (Blocked.AWAITS_SLOT, Blocked.AWAITS_TURN)
+        job
+        for job in jobs
+        if job.blocked in (Blocked.AWAITS_SLOT, Blocked.AWAITS_TURN_IN_LINE)
     ]
-    limits = {job.pk: get_limits(job) for job in limited}
+    limits = {job.pk: get_job_limits(job) for job in limited}
     used_up = _find_exhausted_limits(rows, set().union(*limits.values()), cutoff)
     justified_ids.update(
         pk for pk, job_limits in limits.items() if used_up.intersection(job_limits)
     )
     free = [job for job in limited if job.pk not in justified_ids]
     if ids := [job.pk for job in free if job.blocked == Blocked.AWAITS_SLOT]:
-        justified_ids |= _find_queued_for_slot(rows, ids)
-    if ids := [job.pk for job in free if job.blocked == Blocked.AWAITS_TURN]:
-        justified_ids |= _find_waiting_in_line(rows, ids, cutoff, now)
+        justified_ids |= _find_ids_behind_other_waiters(rows, ids)
+    if ids := [job.pk for job in free if job.blocked == Blocked.AWAITS_TURN_IN_LINE]:
+        justified_ids |= _find_ids_awaiting_their_turn(rows, ids, cutoff, now)
     return {job.pk for job in jobs} - justified_ids
 
 
-def _find_awaiting_dependencies(
+def _find_ids_awaiting_dependencies(
     rows: QuerySet[Job], ids: set[int], cutoff: datetime
 ) -> set[int]:
-    """Return the ids of the jobs that wait for a job or group still unfinished at the cutoff."""
-    table = dependencies.get_dependencies(rows)
-    was_open = Q(predecessor__status__in=UNFINISHED) | Q(
+    """Return the ids of the jobs that depend on a job or group that was unfinished at
+    the cutoff.
+    """
+    table = dependencies.get_dependency_queryset(rows)
+    was_open = Q(predecessor__status__in=UNFINISHED_STATUSES) | Q(
         predecessor__finished_at__gt=cutoff
     )
-    open_dependencies = table.filter(db.without_index(was_open, using=rows.db))
+    open_dependencies = table.filter(db.prevent_index_use(was_open, using=rows.db))
     # Search from the newest dependency, because newer jobs usually finish last.
-    newest_open = db.first_match(open_dependencies, "pk", "-job_id", "-id")
-    pairs = db.with_ids(rows, ids).values_list("pk", newest_open)
+    newest_open = db.first_match_subquery(open_dependencies, "pk", "-job_id", "-id")
+    pairs = db.filter_by_ids(rows, ids).values_list("pk", newest_open)
     justified_ids = {pk for pk, dependency in pairs if dependency is not None}
 
-    was_open = Q(status__in=UNFINISHED) | Q(finished_at__gt=cutoff)
-    open_members = rows.filter(db.without_index(was_open, using=rows.db))
+    was_open = Q(status__in=UNFINISHED_STATUSES) | Q(finished_at__gt=cutoff)
+    open_members = rows.filter(db.prevent_index_use(was_open, using=rows.db))
     open_members = db.force_index(open_members, "leasequeue_group")
-    newest_open = db.first_match(open_members, "group", "-group", "-id")
-    for waits in (table, dependencies.get_group_waits(rows)):
+    newest_open = db.first_match_subquery(open_members, "group", "-group", "-id")
+    for waits in (table, dependencies.get_group_wait_queryset(rows)):
         for_groups = waits.filter(job_id__in=ids - justified_ids).exclude(group=None)
         group_waits = list(for_groups.values_list("pk", "job_id", "group"))
         # Select one row per group, so that each group is only searched once.
@@ -216,13 +229,15 @@ def _find_awaiting_dependencies(
 def _find_exhausted_limits(
     rows: QuerySet[Job], limits: set[Limit], cutoff: datetime
 ) -> set[Limit]:
-    """Return the limits that may have been exhausted at some point since the cutoff."""
+    """Return the concurrency and rate limits that may have been reached since the cutoff."""
     rates = {limit for limit in limits if limit.per is not None}
     keys = limits - rates
     used_up = set()
     if rates:
-        stored = db.with_ids(slots.lines_queryset(rows), {rate.line for rate in rates})
-        at = to_micros(cutoff)
+        stored = db.filter_by_ids(
+            slots.waiting_lines_queryset(rows), {rate.waiting_line_id for rate in rates}
+        )
+        at = datetime_to_micros(cutoff)
         windows = {
             pk: RateWindow(starts, per, at)
             for pk, starts, per in stored.values_list("pk", "starts", "per")
@@ -231,18 +246,18 @@ def _find_exhausted_limits(
         for rate in rates:
             # Job starts after the cutoff also count towards exhausting the rate limit.
             if (
-                rate.line in windows
-                and windows[rate.line].next_start_at(rate.limit) > at
+                rate.waiting_line_id in windows
+                and windows[rate.waiting_line_id].get_next_start_time(rate.limit) > at
             ):
                 used_up.add(rate)
     if keys:
         taken = slots.slots_queryset(rows).filter(key__in={key.key for key in keys})
         holders, active = {}, set()
         for name, pairs, used_at in taken.values_list("key", "holders", "used_at"):
-            holders[name] = {pk for pk, _ in slots.parse_holders(pairs)}
+            holders[name] = {pk for pk, _ in slots.parse_slot_holders(pairs)}
             if used_at > cutoff:
                 active.add(name)
-        running = _find_running_since(rows, set().union(*holders.values()), cutoff)
+        running = _find_ids_running_since(rows, set().union(*holders.values()), cutoff)
         for key in keys:
             in_use = len(running.intersection(holders.get(key.key, ())))
             if key.key in active or in_use >= key.limit:
@@ -250,13 +265,13 @@ def _find_exhausted_limits(
     return used_up
 
 
-def _find_running_since(
+def _find_ids_running_since(
     rows: QuerySet[Job], ids: set[int], cutoff: datetime
 ) -> set[int]:
     """Return the ids of the given jobs that were running at some point since the cutoff."""
     columns = ("pk", "status", "finished_at", "run_started_at", "run_seconds")
     running = set()
-    for pk, status, ended, started, seconds in db.with_ids(rows, ids).values_list(
+    for pk, status, ended, started, seconds in db.filter_by_ids(rows, ids).values_list(
         *columns
     ):
         if ended is None and started is not None:
@@ -266,8 +281,11 @@ def _find_running_since(
     return running
 
 
-def _find_queued_for_slot(rows: QuerySet[Job], ids: list[int]) -> set[int]:
-    """Return the ids of the jobs that aren't first in their queue to wait for their key."""
+def _find_ids_behind_other_waiters(rows: QuerySet[Job], ids: list[int]) -> set[int]:
+    """Return the ids of the jobs that wait behind another job for the same concurrency key.
+
+    Only jobs in the same queue are compared.
+    """
     waiting = rows.filter(
         blocked=Blocked.AWAITS_SLOT,
         concurrency_key=OuterRef("concurrency_key"),
@@ -276,26 +294,29 @@ def _find_queued_for_slot(rows: QuerySet[Job], ids: list[int]) -> set[int]:
     # Order by all columns of the index, or MySQL would do a filesort.
     waiting = waiting.order_by("blocked", "concurrency_key", "queue", *CLAIM_ORDER)
     first = Subquery(waiting.values("pk")[:1])
-    pairs = db.with_ids(rows, ids).values_list("pk", first)
+    pairs = db.filter_by_ids(rows, ids).values_list("pk", first)
     return {pk for pk, first_pk in pairs if first_pk not in (pk, None)}
 
 
-def _find_waiting_in_line(
+def _find_ids_awaiting_their_turn(
     rows: QuerySet[Job], ids: list[int], cutoff: datetime, now: datetime
 ) -> set[int]:
-    """Return the ids of the jobs that have a reason to remain in a waiting line.
+    """Return the ids of the jobs that are still waiting normally for a rate or concurrency limit.
 
-    Such a job is either behind another job, or its line is about to be processed.
+    Such jobs wait in order, in a WaitingLine. A job is waiting normally if another job
+    is ahead of it, or if workers are due to check its line soon.
     """
-    places = slots.line_entries_queryset(rows)
+    places = slots.waiting_jobs_queryset(rows)
     same_line = places.filter(line=OuterRef("line"), queue=OuterRef("queue"))
-    same_line = same_line.order_by("line", *lines.ENTRY_ORDERING)
-    still_waits = _due_condition(now) & Q(
-        blocked__in=[Blocked.NO_BUT_LIMITED, Blocked.AWAITS_TURN]
+    same_line = same_line.order_by("line", *lines.WAITING_JOB_ORDERING)
+    still_waits = _pending_and_due_condition(now) & Q(
+        blocked__in=[Blocked.NOT_BLOCKED_WITH_LIMITS, Blocked.AWAITS_TURN_IN_LINE]
     )
-    job = rows.filter(db.without_index(still_waits, using=rows.db), pk=OuterRef("job"))
+    job = rows.filter(
+        db.prevent_index_use(still_waits, using=rows.db), pk=OuterRef("job")
+    )
     valid = same_line.filter(queue=Subquery(job.values("queue")[:1]))
-    line = slots.lines_queryset(rows).filter(pk=OuterRef("line"))
+    line = slots.waiting_lines_queryset(rows).filter(pk=OuterRef("line"))
     entries = places.filter(job__in=ids).values_list(
         "job",
         Subquery(same_line.values("job")[:1]),
@@ -305,8 +326,8 @@ def _find_waiting_in_line(
     next_poll = now + timedelta(microseconds=lines.MAX_POLL_INTERVAL)
     justified_ids = set()
     for pk, first, first_valid, wake_at in entries:
-        # Jobs that no longer wait keep their entries until the line is next polled, so
-        # allow for that delay.
+        # The entry ahead of this job may belong to a job that no longer waits. Workers
+        # only remove it when they next poll the line, so allow for that delay.
         expected_by = now if first == pk else next_poll
         if wake_at and (first_valid != pk or cutoff < wake_at <= expected_by):
             justified_ids.add(pk)

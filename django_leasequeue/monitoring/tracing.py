@@ -37,7 +37,7 @@ def suppress_instrumentation() -> AbstractContextManager[None]:
     return _use_context(context.set_value("suppress_instrumentation", True))
 
 
-def flush(seconds: float) -> None:
+def flush_spans(seconds: float) -> None:
     """Make the SDK export its buffered spans, with a timeout of `seconds`."""
     force_flush = getattr(trace.get_tracer_provider(), "force_flush", None)
     if force_flush is not None:
@@ -51,15 +51,19 @@ def flush(seconds: float) -> None:
         thread.join(seconds)
 
 
-def dispatch(batch: list[PreparedJob], store: Callable[[], list[Any]]) -> list[Any]:
+def trace_dispatch(
+    batch: list[PreparedJob], store: Callable[[], list[Any]]
+) -> list[Any]:
     """Call `store()` inside a producer span, and attach the span's context to each job."""
-    queue = _get_common_value(batch, "queue")
-    attributes = _span_attributes("send", queue, _get_common_value(batch, "task"))
+    queue = _get_shared_column_value(batch, "queue")
+    attributes = _build_span_attributes(
+        "send", queue, _get_shared_column_value(batch, "task")
+    )
     if len(batch) > 1:
         attributes["messaging.batch.message_count"] = len(batch)
-    with _send_span(f"send {queue}" if queue else "send", attributes) as span:
+    with _producer_span(f"send {queue}" if queue else "send", attributes) as span:
         headers: dict[str, str] = {}
-        with _log_errors():
+        with _log_and_suppress_errors():
             propagate.inject(headers)
         if headers:
             stored = {"headers": headers, "sent_at": time.time_ns() / 1e9}
@@ -83,49 +87,50 @@ def dispatch(batch: list[PreparedJob], store: Callable[[], list[Any]]) -> list[A
 
 
 @contextmanager
-def _send_span(name: str, attributes: dict[str, Any]) -> Iterator[trace.Span]:
+def _producer_span(name: str, attributes: dict[str, Any]) -> Iterator[trace.Span]:
     """Run the block in a new producer span.
 
     Exceptions aren't recorded on the span, because their messages may contain job
     arguments.
     """
     span: trace.Span = trace.INVALID_SPAN
-    with _log_errors():
+    with _log_and_suppress_errors():
         span = _tracer.start_span(name, kind=SpanKind.PRODUCER, attributes=attributes)
     try:
         with _use_context(trace.set_span_in_context(span)):
             yield span
     finally:
         if in_worker_thread():
-            # A worker is firing a schedule. End the span in the background, so that its
-            # transaction doesn't wait for the exporter.
+            # This is a worker dispatching a scheduled job. End the span in the
+            # background, so that the worker's transaction doesn't wait for the span
+            # exporter.
             output.end_span(_end_span, span, time.time_ns())
         else:
             _end_span(span, None)
 
 
 def _end_span(span: trace.Span, at: int | None) -> None:
-    with _log_errors():
+    with _log_and_suppress_errors():
         span.end(at)
 
 
-def start_run(job: ClaimedJob) -> "RunSpan | None":
+def start_run_span(job: ClaimedJob) -> "RunSpan | None":
     """Start the span for a run and make it current. Return None if that fails."""
-    with _log_errors():
+    with _log_and_suppress_errors():
         return RunSpan(job)
     return None  # type: ignore[unreachable]
 
 
 class RunSpan:
-    """The OpenTelemetry span of one run.
+    """The OpenTelemetry span of one run of a job.
 
-    The span's duration is that of the run, but it is only ended after the outcome has
-    been stored or refused, because that determines its status.
+    The span's duration is that of the run. Its status depends on whether the run's
+    outcome could be stored, so it is only ended once that is known.
     """
 
     def __init__(self, job: ClaimedJob) -> None:
         self._job, self._start_ns = job, time.time_ns()
-        parent, sent_at = _read_context(job)
+        parent, sent_at = _read_trace_context(job)
         sender = trace.get_current_span(parent).get_span_context()
         if max(self._start_ns / 1e9 - sent_at, 0) >= conf.trace_link_after:
             parent = trace.set_span_in_context(trace.INVALID_SPAN, parent)
@@ -134,7 +139,7 @@ class RunSpan:
             parent,
             SpanKind.CONSUMER,
             {
-                **_span_attributes("process", job.queue, job.task),
+                **_build_span_attributes("process", job.queue, job.task),
                 "messaging.message.id": str(job.id),
                 "messaging.client.id": job.worker,
                 "leasequeue.attempt": job.attempts + 1,
@@ -145,24 +150,24 @@ class RunSpan:
         )
         if job.recoveries:
             self._span.add_event("recovered", {"leasequeue.recoveries": job.recoveries})
-        self._context = trace.set_span_in_context(self._span, parent)
-        self._token = context.attach(self._context)
+        self._span_context = trace.set_span_in_context(self._span, parent)
+        self._context_token = context.attach(self._span_context)
 
-    def leave(self) -> None:
+    def detach_context(self) -> None:
         """Restore the previous current span. Call this in the run's thread or coroutine."""
-        context.detach(self._token)
+        context.detach(self._context_token)
 
-    def current(self) -> AbstractContextManager[None]:
+    def use_as_current(self) -> AbstractContextManager[None]:
         """Return a context manager that makes this span current, for running callbacks."""
-        return _use_context(self._context)
+        return _use_context(self._span_context)
 
     def end(self, outcome: Outcome) -> None:
         """End the span after the run's outcome was stored. This never blocks."""
         events: dict[str, dict[str, Any]] = {}
         error_type = None
         if isinstance(outcome, Failed | RetryLater):
-            # Use the stored error instead of the exception, because hidden arguments
-            # are redacted in it.
+            # Use the error as stored in the job instead of the exception, because
+            # sensitive arguments have been redacted from it.
             error_type = outcome.error.get("exception_class", "_OTHER")
             events["exception"] = {
                 "exception.type": error_type,
@@ -172,18 +177,20 @@ class RunSpan:
         if isinstance(outcome, RetryLater | Snoozed):
             name = "retry" if isinstance(outcome, RetryLater) else "snooze"
             events[name] = {"leasequeue.delay_seconds": outcome.delay.total_seconds()}
-        output.end_span(self._end, OUTCOME_NAMES[type(outcome)], error_type, events)
+        output.end_span(
+            self._end_with_outcome, OUTCOME_NAMES[type(outcome)], error_type, events
+        )
 
-    def lose(self, reason: str) -> None:
+    def end_with_lost_lease(self, reason: str) -> None:
         """End the span of a run that lost its lease. This never blocks."""
         events = {"lease_lost": {"leasequeue.reason": reason}}
-        output.end_span(self._end, "lost", "lease_lost", events)
+        output.end_span(self._end_with_outcome, "lost", "lease_lost", events)
 
-    def _end(
+    def _end_with_outcome(
         self, outcome: str, error_type: str | None, events: dict[str, dict[str, Any]]
     ) -> None:
         at = self._start_ns + int((self._job.run_seconds or 0) * 1e9)
-        with _log_errors():
+        with _log_and_suppress_errors():
             self._span.set_attribute("leasequeue.outcome", outcome)
             if error_type is not None:
                 self._span.set_attribute("error.type", error_type)
@@ -193,7 +200,7 @@ class RunSpan:
             self._span.end(at)
 
 
-def _read_context(job: ClaimedJob) -> tuple[Context, float]:
+def _read_trace_context(job: ClaimedJob) -> tuple[Context, float]:
     """Return the trace context and timestamp of the job's dispatch.
 
     Return an empty context and 0.0 if the job has no valid trace context.
@@ -205,7 +212,7 @@ def _read_context(job: ClaimedJob) -> tuple[Context, float]:
         return Context(), 0.0
 
 
-def _span_attributes(
+def _build_span_attributes(
     operation: str, queue: str | None, task: str | None
 ) -> dict[str, Any]:
     attributes = {
@@ -218,7 +225,7 @@ def _span_attributes(
     return {name: value for name, value in attributes.items() if value is not None}
 
 
-def _get_common_value(batch: list[PreparedJob], column: str) -> str | None:
+def _get_shared_column_value(batch: list[PreparedJob], column: str) -> str | None:
     """Return the value that all the jobs share in a column, or None if they differ."""
     values = {job.values[column] for job in batch}
     return values.pop() if len(values) == 1 else None
@@ -234,7 +241,7 @@ def _use_context(current: Context) -> Iterator[None]:
 
 
 @contextmanager
-def _log_errors() -> Iterator[None]:
+def _log_and_suppress_errors() -> Iterator[None]:
     """Log and suppress exceptions from the project's sampler, propagator or span processor."""
     try:
         yield

@@ -2,8 +2,8 @@
 
 Counting finished jobs on every chart request would scan a day's jobs: for a million
 jobs, that takes 0.5 s on PostgreSQL and 4 s on MySQL. Instead, a worker counts each
-minute once after it ends (record_tallies()), and the charts read the stored counts
-(read_history()).
+minute once after it ends (record_minute_counts()), and the charts read the stored counts
+(read_chart_history()).
 """
 
 from collections import Counter, defaultdict
@@ -15,26 +15,27 @@ from typing import Any, cast
 from django.db.models import Case, Count, QuerySet, When
 
 from django_leasequeue import db
-from django_leasequeue.fields import NOW
-from django_leasequeue.jobs.causes import last_error
+from django_leasequeue.fields import DATABASE_NOW
+from django_leasequeue.jobs.causes import get_last_error
 from django_leasequeue.models import Job, Tally
 from django_leasequeue.states import FINAL, Status
 
 # --- Failures
 
-# The cap on the failure count of each (queue, task) pair, and the maximum number of
-# pairs to check.
+# Failures are counted per (queue, task) pair. These are the highest count per pair, and
+# the maximum number of pairs.
 MAX_FAILURE_COUNT = 1000
-MAX_FAILURE_PAIRS = 1000
+MAX_FAILING_TASKS = 1000
 # A limit that is high enough to include all (queue, task) pairs.
-_NO_PAIR_LIMIT = 2**31 - 1
-# The number of (queue, task) pairs per query in count_failed(), which can stop between queries.
-_PAIRS_PER_QUERY = 200
+_UNLIMITED_QUEUE_TASK_PAIRS = 2**31 - 1
+# count_failed_jobs() queries this many (queue, task) pairs at a time, so that it can
+# stop once it reaches its limit.
+_QUEUE_TASK_PAIRS_PER_QUERY = 200
 # The maximum number of (queue, task) pairs whose latest failure is reported.
 MAX_LAST_FAILURES = 20
 
 
-class AsDict:
+class AsDictMixin:
     """A mixin that adds as_dict() to the monitoring dataclasses."""
 
     __slots__ = ()
@@ -51,13 +52,13 @@ class AsDict:
 def _to_json_value(value: Any) -> Any:
     if isinstance(value, list):
         return [_to_json_value(item) for item in value]
-    if isinstance(value, AsDict):
+    if isinstance(value, AsDictMixin):
         return value.as_dict()
     return value.isoformat() if isinstance(value, datetime) else value
 
 
 @dataclass(frozen=True, slots=True)
-class Failures(AsDict):
+class Failures(AsDictMixin):
     """The number of permanently failed jobs of one task in one queue.
 
     `count` is capped at 1,000, and `more` is whether there are more.
@@ -81,35 +82,37 @@ def failures(using: str, window: float) -> list[Failures]:
 def read_failures(
     using: str, window: float, only: Collection[str] = ()
 ) -> tuple[list[Failures], bool]:
-    """Return the result of failures(), and whether any (queue, task) pairs were skipped.
+    """Return the recent failure counts by queue and task, and whether any tasks were skipped.
 
-    `only` restricts the result to the given queues, with all their tasks. Otherwise the
-    first MAX_FAILURE_PAIRS pairs are checked.
+    `only` restricts the result to the given queues, with all their tasks. Otherwise
+    only the first MAX_FAILING_TASKS (queue, task) pairs are checked.
     """
-    return _count_failures_by_pair(using, _finished_within(window), only)
+    return _count_failures_by_queue_and_task(
+        using, _finished_within_filter(window), only
+    )
 
 
-def failures_between(
+def read_failures_between(
     using: str, since: datetime, until: datetime, only: Collection[str] = ()
 ) -> tuple[list[Failures], bool]:
     """Like read_failures(), but for the period from `since` to `until` (exclusive)."""
     time_filter = {"finished_at__gte": since, "finished_at__lt": until}
-    return _count_failures_by_pair(using, time_filter, only)
+    return _count_failures_by_queue_and_task(using, time_filter, only)
 
 
-def _finished_within(window: float) -> dict[str, Any]:
+def _finished_within_filter(window: float) -> dict[str, Any]:
     return {"finished_at__gt": db.DatabaseNow(-window)}
 
 
-def _count_failures_by_pair(
+def _count_failures_by_queue_and_task(
     using: str, time_filter: dict[str, Any], only: Collection[str]
 ) -> tuple[list[Failures], bool]:
-    pairs = _get_failed_pairs(
-        using, only, _NO_PAIR_LIMIT if only else MAX_FAILURE_PAIRS + 1
+    pairs = _get_failed_queue_task_pairs(
+        using, only, _UNLIMITED_QUEUE_TASK_PAIRS if only else MAX_FAILING_TASKS + 1
     )
-    more = not only and len(pairs) > MAX_FAILURE_PAIRS
+    more = not only and len(pairs) > MAX_FAILING_TASKS
     if more:
-        pairs = pairs[:MAX_FAILURE_PAIRS]
+        pairs = pairs[:MAX_FAILING_TASKS]
     counts = _query_failure_counts(using, pairs, time_filter, MAX_FAILURE_COUNT + 1)
     results = [
         Failures(*pair, min(count, MAX_FAILURE_COUNT), count > MAX_FAILURE_COUNT)
@@ -119,27 +122,32 @@ def _count_failures_by_pair(
     return sorted(results, key=lambda item: (-item.count, item.queue, item.task)), more
 
 
-def count_failed(using: str, window: float, only: Collection[str], limit: int) -> int:
+def count_failed_jobs(
+    using: str, window: float, only: Collection[str], limit: int
+) -> int:
     """Return the total number of jobs that failed in the last `window` seconds.
 
     `only` restricts the count to the given queues; () means all. Counting stops at
     `limit`, so a result of `limit` or more is a lower bound.
     """
-    pairs, total = _get_failed_pairs(using, only, _NO_PAIR_LIMIT), 0
-    for start in range(0, len(pairs), _PAIRS_PER_QUERY):
-        batch = pairs[start : start + _PAIRS_PER_QUERY]
+    pairs, total = (
+        _get_failed_queue_task_pairs(using, only, _UNLIMITED_QUEUE_TASK_PAIRS),
+        0,
+    )
+    for start in range(0, len(pairs), _QUEUE_TASK_PAIRS_PER_QUERY):
+        batch = pairs[start : start + _QUEUE_TASK_PAIRS_PER_QUERY]
         total += sum(
-            _query_failure_counts(using, batch, _finished_within(window), limit)
+            _query_failure_counts(using, batch, _finished_within_filter(window), limit)
         )
         if total >= limit:
             break
     return total
 
 
-def _get_failed_pairs(
+def _get_failed_queue_task_pairs(
     using: str, only: Collection[str], limit: int
 ) -> list[tuple[str, str]]:
-    pairs = db.finished_queue_task_pairs(
+    pairs = db.get_finished_queue_task_pairs(
         Job._meta.db_table, Status.FAILED, limit, using
     )
     return [pair for pair in pairs if not only or pair[0] in only]
@@ -153,11 +161,11 @@ def _query_failure_counts(
         for queue, task in pairs
     ]
     rows = Job.objects.using(using).order_by()
-    return db.bounded_counts(rows, "leasequeue_finished", filters, limit)
+    return db.count_up_to_limit(rows, "leasequeue_finished", filters, limit)
 
 
 @dataclass(frozen=True, slots=True)
-class LastFailure(AsDict):
+class LastFailure(AsDictMixin):
     """The most recently failed job of a queue and task. `ago` is the seconds since it failed.
 
     `exception_class` is "" if the error is unknown. The error message is omitted,
@@ -173,9 +181,10 @@ class LastFailure(AsDict):
 
 
 def read_last_failures(using: str, failure_counts: list[Failures]) -> list[LastFailure]:
-    """Return the latest failed job for each of the first MAX_LAST_FAILURES entries.
+    """Return the most recently failed job of each queue and task in `failure_counts`.
 
-    The result is sorted newest first. Runs two queries.
+    Only the first MAX_LAST_FAILURES entries are used. The result is sorted newest
+    first. Runs two queries.
     """
     rows = Job.objects.using(using).order_by()
     filters = [
@@ -183,16 +192,16 @@ def read_last_failures(using: str, failure_counts: list[Failures]) -> list[LastF
         for item in failure_counts[:MAX_LAST_FAILURES]
     ]
     order = ("-finished_at", "-pk")
-    newest = db.first_pks(rows, "leasequeue_finished", filters, 1, order)
+    newest = db.get_first_pks(rows, "leasequeue_finished", filters, 1, order)
     ids = [pk for keys in newest for pk in keys]
-    failed = rows.filter(pk__in=ids, status=Status.FAILED).annotate(now=NOW)
+    failed = rows.filter(pk__in=ids, status=Status.FAILED).annotate(now=DATABASE_NOW)
     records: Any = failed.values_list(
         "queue", "task", "pk", "finished_at", "now", "errors"
     )
     results = []
     for queue, task, pk, at, now, errors in records:
         ago = max(0.0, (now - at).total_seconds())
-        name = last_error(errors)["exception_class"]
+        name = get_last_error(errors)["exception_class"]
         results.append(LastFailure(queue, task, pk, at, ago, name))
     return sorted(results, key=lambda item: (item.ago, -item.job))
 
@@ -201,13 +210,13 @@ def read_last_failures(using: str, failure_counts: list[Failures]) -> list[LastF
 
 QUARTER_HOUR = timedelta(minutes=15)
 HOUR_CHART_BARS, DAY_CHART_BARS = 60, 96
-# Workers normally count a minute within this time. After that, the chart shows the
-# missing minutes as a gap.
-_MAX_TALLY_DELAY = timedelta(minutes=3)
+# Workers normally store the job counts for a minute within this time after it ends. If
+# they take longer, the chart shows the missing minutes as a gap.
+_MAX_COUNTING_DELAY = timedelta(minutes=3)
 
 
 @dataclass(frozen=True, slots=True)
-class Bar(AsDict):
+class Bar(AsDictMixin):
     """The job counts for one bar of a chart, whose period begins at `start`.
 
     `counted` is False if no worker has counted any minute of the period. `dispatched`
@@ -224,42 +233,45 @@ class Bar(AsDict):
 
     def as_dict(self) -> dict[str, Any]:
         """Return a JSON-serializable dict, which has counts only if `counted` is true."""
-        values = AsDict.as_dict(self)
+        values = AsDictMixin.as_dict(self)
         return values if values.pop("counted") else {"start": values["start"]}
 
 
 @dataclass(frozen=True, slots=True)
-class History(AsDict):
-    """The bars of a chart, oldest first. `until`: the end of the counted period, or None."""
+class History(AsDictMixin):
+    """The bars of the charts for the last hour and the last day, oldest first.
+
+    `until` is the end of the last minute that workers have counted, or None.
+    """
 
     until: datetime | None
     hour: list[Bar]
     day: list[Bar]
 
 
-def read_history(using: str) -> History:
+def read_chart_history(using: str) -> History:
     """Build the hour and day charts from at most about 1,500 Tally rows. Runs two queries."""
     now = db.database_now(using)
     rows: QuerySet[Tally] = QuerySet(Tally, using=using)
-    recent = rows.filter(minute__gte=now - _TALLY_RETENTION, minute__lt=now).order_by(
-        "minute"
-    )
+    recent = rows.filter(
+        minute__gte=now - _MINUTE_COUNTS_RETENTION, minute__lt=now
+    ).order_by("minute")
     records = list(
         recent.values_list("minute", "succeeded", "failed", "cancelled", "dispatched")
     )
     until = records[-1][0] + MINUTE if records else None
     end = floor_to_minute(now)
-    if until is not None and end - until <= _MAX_TALLY_DELAY:
+    if until is not None and end - until <= _MAX_COUNTING_DELAY:
         end = until
     last_quarter = end - (end - datetime.min.replace(tzinfo=end.tzinfo)) % QUARTER_HOUR
     if last_quarter == end:
         last_quarter -= QUARTER_HOUR
     return History(
         until=until,
-        hour=_build_bars(
+        hour=_build_chart_bars(
             records, end - HOUR_CHART_BARS * MINUTE, MINUTE, HOUR_CHART_BARS
         ),
-        day=_build_bars(
+        day=_build_chart_bars(
             records,
             last_quarter - (DAY_CHART_BARS - 1) * QUARTER_HOUR,
             QUARTER_HOUR,
@@ -268,7 +280,7 @@ def read_history(using: str) -> History:
     )
 
 
-def _build_bars(
+def _build_chart_bars(
     records: list[tuple[datetime, int, int, int, int | None]],
     start: datetime,
     step: timedelta,
@@ -287,24 +299,24 @@ def _build_bars(
     ]
 
 
-# --- Recording the per-minute counts (Tally rows), which workers do
+# --- Storing the job counts of each minute in Tally rows
 
 MINUTE = timedelta(minutes=1)
 # Wait this long after a minute ends before counting it, so that writes in progress can commit.
 _COMMIT_GRACE_PERIOD = timedelta(seconds=10)
-# Limits for one call of record_tallies(): the minutes to count (newest first), the
-# (queue, task) pairs per status, and the total number of index lookups.
-_MAX_TALLY_MINUTES, _MAX_TALLY_PAIRS, _MAX_INDEX_LOOKUPS = 60, 1000, 1000
+# These limit the work of one record_minute_counts() call: the number of recent minutes
+# to count, the (queue, task) pairs per status, and the total number of index lookups.
+_MAX_MINUTES_TO_COUNT, _MAX_TASKS_PER_STATUS, _MAX_INDEX_LOOKUPS = 60, 1000, 1000
 # The cap on the count of one queue and task in one minute.
 _MAX_COUNT_PER_MINUTE = 10_000_000
 # The maximum number of jobs to scan when counting dispatches. Beyond it, the count is left NULL.
 _MAX_DISPATCHES_SCANNED = 500_000
 # Tally rows are kept for a day, plus a margin because the day chart may start slightly earlier.
-_TALLY_RETENTION = timedelta(hours=25)
+_MINUTE_COUNTS_RETENTION = timedelta(hours=25)
 
 
-def record_tallies(jobs: QuerySet[Job], tallies: QuerySet[Tally]) -> int:
-    """Create a Tally for each completed minute that has none, and return how many there were.
+def record_minute_counts(jobs: QuerySet[Job], tallies: QuerySet[Tally]) -> int:
+    """Count the jobs of each past minute that has no Tally row, and return the number of minutes.
 
     Only the last hour is considered. If older minutes are missing, no worker was
     running, so hardly any jobs finished then. Concurrent calls are safe: they compute
@@ -317,13 +329,13 @@ def record_tallies(jobs: QuerySet[Job], tallies: QuerySet[Tally]) -> int:
     status_keys = [
         (status, queue, task)
         for status in sorted(FINAL)
-        for queue, task in db.finished_queue_task_pairs(
-            jobs.model._meta.db_table, status, _MAX_TALLY_PAIRS, jobs.db
+        for queue, task in db.get_finished_queue_task_pairs(
+            jobs.model._meta.db_table, status, _MAX_TASKS_PER_STATUS, jobs.db
         )
     ]
     minutes = minutes[-max(1, _MAX_INDEX_LOOKUPS // max(1, len(status_keys))) :]
-    counts = _count_minutes(jobs, status_keys, minutes)
-    arrivals = _count_dispatches(jobs, minutes)
+    counts = _count_finished_jobs_per_minute(jobs, status_keys, minutes)
+    arrivals = _count_dispatches_per_minute(jobs, minutes)
     tallies.bulk_create(
         [
             tallies.model(
@@ -337,7 +349,7 @@ def record_tallies(jobs: QuerySet[Job], tallies: QuerySet[Tally]) -> int:
         ],
         ignore_conflicts=True,
     )
-    tallies.filter(minute__lt=now - _TALLY_RETENTION).delete()
+    tallies.filter(minute__lt=now - _MINUTE_COUNTS_RETENTION).delete()
     return len(minutes)
 
 
@@ -349,9 +361,9 @@ def floor_to_minute(value: datetime) -> datetime:
 def _get_uncounted_minutes(tallies: QuerySet[Tally], now: datetime) -> list[datetime]:
     """Return the start times of the minutes that still need counting, oldest first."""
     end = floor_to_minute(now - _COMMIT_GRACE_PERIOD)
-    start = end - _MAX_TALLY_MINUTES * MINUTE
-    # Ignore rows in the future, written while the server's clock was ahead. They would
-    # stop the counting.
+    start = end - _MAX_MINUTES_TO_COUNT * MINUTE
+    # Ignore rows for future minutes, written while the server's clock was ahead.
+    # Otherwise nothing would be counted until that time is reached.
     counted = tallies.filter(minute__lt=end).order_by("-minute")
     last = counted.values_list("minute", flat=True).first()
     if last is not None:
@@ -359,7 +371,7 @@ def _get_uncounted_minutes(tallies: QuerySet[Tally], now: datetime) -> list[date
     return [start + n * MINUTE for n in range(max(0, (end - start) // MINUTE))]
 
 
-def _count_minutes(
+def _count_finished_jobs_per_minute(
     jobs: QuerySet[Job],
     status_keys: list[tuple[Status, str, str]],
     minutes: list[datetime],
@@ -375,7 +387,7 @@ def _count_minutes(
         }
         for minute, (status, queue, task) in lookups
     ]
-    numbers = db.bounded_counts(
+    numbers = db.count_up_to_limit(
         jobs.order_by(), "leasequeue_finished", filters, _MAX_COUNT_PER_MINUTE
     )
     counts: dict[datetime, Counter[Status]] = defaultdict(Counter)
@@ -384,7 +396,7 @@ def _count_minutes(
     return counts
 
 
-def _count_dispatches(
+def _count_dispatches_per_minute(
     jobs: QuerySet[Job], minutes: list[datetime]
 ) -> dict[datetime, int]:
     """Return how many jobs were dispatched in each of these consecutive minutes.
@@ -399,7 +411,7 @@ def _count_dispatches(
     newest = jobs.order_by("-pk").values_list("pk", "created_at").first()
     if newest is None or newest[1] < before:
         return dict.fromkeys(minutes, 0)
-    [(low, _)] = db.find_pk_boundaries(jobs, "created_at", [before])
+    [(low, _)] = db.find_pk_ranges_for_times(jobs, "created_at", [before])
     if newest[0] - low >= _MAX_DISPATCHES_SCANNED:
         return {}
     whens = [When(created_at__lt=at + MINUTE, then=n) for n, at in enumerate(minutes)]

@@ -11,7 +11,7 @@ from django.db import Error
 from django.db.utils import DatabaseErrorWrapper
 
 
-def overwrite_attributes(connection: Any, /, **values: Any) -> None:
+def set_existing_attributes(connection: Any, /, **values: Any) -> None:
     """Set attributes of a connection, and raise AttributeError if Django no longer has one.
 
     A plain assignment would silently create an attribute that nothing reads.
@@ -30,8 +30,8 @@ def get_execute_wrappers(connection: Any) -> list[Callable[..., Any]]:
     return connection.execute_wrappers
 
 
-def calls_execute_wrappers(frame: FrameType) -> bool:
-    """Return whether this is the frame from which Django calls the outermost execute wrapper."""
+def is_execute_wrapper_caller_frame(frame: FrameType) -> bool:
+    """Return whether this stack frame is Django's method that calls the execute wrappers."""
     return frame.f_code.co_name == "_execute_with_wrappers"
 
 
@@ -44,8 +44,8 @@ def get_isolation_level(connection: Any) -> Any:
 
 def set_isolation_level(connection: Any, level: Any) -> None:
     """Set Django's `isolation_level` attribute, without changing the session's actual level."""
-    # Don't use overwrite_attributes(): on PostgreSQL the attribute may be missing until
-    # the connection is opened.
+    # Assign without checking that the attribute exists. On PostgreSQL it may be missing
+    # until the connection is opened.
     connection.isolation_level = level
 
 
@@ -54,12 +54,12 @@ def has_had_errors(connection: Any) -> bool:
     return connection.errors_occurred
 
 
-def detach_driver(connection: Any) -> None:
+def detach_driver_connection(connection: Any) -> None:
     """Mark Django's connection as closed and error-free, but leave the driver connection open."""
-    overwrite_attributes(connection, connection=None, errors_occurred=False)
+    set_existing_attributes(connection, connection=None, errors_occurred=False)
 
 
-def extend_max_age(connection: Any, seconds: float) -> None:
+def extend_conn_max_age(connection: Any, seconds: float) -> None:
     """Delay by `seconds` the time at which close_old_connections() closes the connection."""
     connection.close_at += seconds
 
@@ -84,26 +84,26 @@ def copy_without_pool(connection: Any) -> Any:
     return other
 
 
-def get_driver_factory(connection: Any) -> Callable[..., Any]:
+def get_connection_factory(connection: Any) -> Callable[..., Any]:
     """Return get_new_connection(), which Django calls to open the driver connection."""
     return connection.get_new_connection
 
 
-def set_driver_factory(connection: Any, factory: Callable[[Any], Any]) -> None:
-    overwrite_attributes(connection, get_new_connection=factory)
+def set_connection_factory(connection: Any, factory: Callable[[Any], Any]) -> None:
+    set_existing_attributes(connection, get_new_connection=factory)
 
 
-def open_driver(connection: Any) -> Any:
+def open_driver_connection(connection: Any) -> Any:
     """Open and return a new driver connection, which Django neither initializes nor tracks."""
-    return get_driver_factory(connection)(connection.get_connection_params())
+    return get_connection_factory(connection)(connection.get_connection_params())
 
 
-def has_custom_connect(connection: Any) -> bool:
+def overrides_get_new_connection(connection: Any) -> bool:
     """Return whether a third-party backend overrides get_new_connection()."""
-    return not get_driver_factory(type(connection)).__module__.startswith("django.")
+    return not get_connection_factory(type(connection)).__module__.startswith("django.")
 
 
-def get_error_connection(error: Error) -> Any:
+def find_connection_for_error(error: Error) -> Any:
     """Return the connection that raised a database error, or None if it is unknown.
 
     The error has no reference to its connection, so the traceback is searched.

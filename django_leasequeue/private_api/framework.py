@@ -20,24 +20,25 @@ def get_loaded_user(request: Any) -> Any:
     """Return request.user if it is already loaded, or None if it would need a query."""
     user = getattr(request, "user", None)
     if isinstance(user, LazyObject) and user.__dict__["_wrapped"] is empty:
-        # Only `await request.auser()` sets this attribute.
+        # request.user is still lazy, but `await request.auser()` may have loaded and
+        # cached the user.
         return getattr(request, "_acached_user", None)
     return user
 
 
 def add_lazy_connections(handler: Any) -> None:
-    """Give each unused alias of a handler, such as `caches`, a lazily created connection."""
+    """Set a lazy connection for each alias of a handler, such as `caches`, that has none yet."""
     for alias in handler:
         if not hasattr(handler._connections, alias):
             set_lazy_connection(handler, alias)
 
 
 def set_lazy_connection(handler: Any, alias: str) -> None:
-    """Give this context its own connection for an alias, which is created on first use."""
+    """Give the current thread or task its own connection for an alias, created on first use."""
     handler[alias] = SimpleLazyObject(partial(handler.create_connection, alias))
 
 
-def get_context_executors() -> MutableMapping[Any, Executor]:
+def get_thread_sensitive_executors() -> MutableMapping[Any, Executor]:
     """Return asgiref's mutable mapping from each ThreadSensitiveContext to its executor.
 
     Within such a context, sync_to_async() submits its calls to that executor.

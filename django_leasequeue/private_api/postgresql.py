@@ -24,7 +24,8 @@ def get_owning_pool(connection: Any, driver: Any) -> Any:
 def get_pools_by_alias() -> dict[str, Any]:
     """Return Django's mutable dictionary of connection pools, keyed by database alias."""
     module = sys.modules.get("django.db.backends.postgresql.base")
-    # The backend may be unused, or another thread may be importing it.
+    # The class is missing if the PostgreSQL backend isn't used, or another thread is
+    # still importing it.
     backend = getattr(module, "DatabaseWrapper", None)
     return {} if backend is None else backend._connection_pools
 
@@ -54,8 +55,8 @@ def uses_psycopg3() -> bool:
     return is_psycopg3
 
 
-def get_message_lists(driver: Any) -> dict[str, list[Any] | deque[Any]]:
-    """Return the driver's mutable lists of handlers and undelivered messages, by name."""
+def get_notice_and_notify_lists(driver: Any) -> dict[str, list[Any] | deque[Any]]:
+    """Return psycopg's mutable lists of pending notices, notifications and their handlers."""
     if not hasattr(driver, "pgconn"):  # psycopg2
         return {"notices": driver.notices, "notifies": driver.notifies}
     lists = {

@@ -19,11 +19,13 @@ def with_table_hint(queryset: AnyQuerySet, hint: str) -> AnyQuerySet:
     hinted = queryset.all()
     query = hinted.query
     alias = query.get_initial_alias()
-    query.alias_map[alias] = _HintedTable(queryset.model._meta.db_table, alias, hint)
+    query.alias_map[alias] = _TableWithIndexHint(
+        queryset.model._meta.db_table, alias, hint
+    )
     return hinted
 
 
-class _HintedTable(BaseTable):
+class _TableWithIndexHint(BaseTable):
     """A table in a FROM clause, followed by a hint."""
 
     def __init__(self, table_name: str, alias: str, hint: str) -> None:
@@ -60,7 +62,7 @@ def has_distinct_fields(queryset: QuerySet[Model, object]) -> bool:
     return bool(queryset.query.distinct_fields)
 
 
-def get_combinator(queryset: QuerySet[Model, object]) -> str | None:
+def get_set_operation(queryset: QuerySet[Model, object]) -> str | None:
     """Return "union", "intersection" or "difference" for a combined queryset, or else None."""
     return queryset.query.combinator
 
@@ -70,7 +72,7 @@ def get_ordering(queryset: QuerySet[Model, object]) -> tuple[Any, ...]:
     return tuple(queryset.query.order_by)
 
 
-def get_explicit_alias(queryset: Any) -> str | None:
+def get_explicit_db_alias(queryset: Any) -> str | None:
     """Return the alias passed to using(), or None. Unlike QuerySet.db, this ignores routers."""
     return queryset._db
 
@@ -95,10 +97,11 @@ def compile_select(queryset: QuerySet[Model, object]) -> tuple[str, tuple[Any, .
 def get_select_columns(
     model: type[Model], using: str
 ) -> tuple[str, list[tuple[str, Any, Any]]]:
-    """Return the SQL for all columns of a model, and (attname, column, converters) for each.
+    """Return the SELECT list for a model, and (attname, column, converters) for each field.
 
-    Django reads a value by calling each `converter(value, column, connection)`. The result is
-    cached, because compiling takes longer than the database takes to find a row.
+    Django reads a value by calling each `converter(value, column, connection)`. The
+    result is cached, because compiling the SQL takes longer than the database takes to
+    find a row.
     """
     compiler = _get_compiler(QuerySet(model, using=using))
     compiler.as_sql()

@@ -6,14 +6,14 @@ from dataclasses import fields
 from django.core.exceptions import ImproperlyConfigured
 
 # The name of the private field that backs TaskResult.return_value.
-RETURN_VALUE = "_return_value"
+RETURN_VALUE_FIELD_NAME = "_return_value"
 
 
 def check_result_fields(result_class: type, expected: Set[str]) -> None:
-    """Raise ImproperlyConfigured unless the dataclass has exactly the `expected` fields.
+    """Raise ImproperlyConfigured unless Django's TaskResult has exactly the `expected` fields.
 
-    Otherwise a field that Django has added would stay unset, and setting a renamed one
-    would have no effect.
+    The backend sets the fields directly. Without this check, it would silently miss a
+    field that a new Django version has added or renamed.
     """
     if differing := {field.name for field in fields(result_class)} ^ expected:
         raise ImproperlyConfigured(

@@ -6,31 +6,33 @@ from typing import Any, NamedTuple
 
 from django.db import Error
 
-from django_leasequeue.private_api.connections import overwrite_attributes
+from django_leasequeue.private_api.connections import set_existing_attributes
 
 
 class AtomicDepth(NamedTuple):
-    """The numbers of open atomic blocks and of their savepoints."""
+    """How deeply atomic() is nested on a connection: the numbers of open blocks and savepoints."""
 
-    blocks: int
-    savepoints: int
+    atomic_block_count: int
+    savepoint_count: int
 
 
 def get_atomic_depth(connection: Any) -> AtomicDepth:
-    return AtomicDepth(len(_get_blocks(connection)), len(_get_savepoints(connection)))
+    return AtomicDepth(
+        len(_get_atomic_blocks(connection)), len(_get_savepoint_ids(connection))
+    )
 
 
 def roll_back_to_depth(connection: Any, depth: AtomicDepth) -> bool:
-    """Roll back the atomic blocks that were entered since `depth` and never left.
+    """Roll back the atomic blocks that were entered after `depth` was recorded, and never left.
 
-    Return whether there were any. If the outermost of them has no savepoint, the surrounding atomic
-    block is marked for rollback instead.
+    Return whether there were any. If the outermost of them has no savepoint, the
+    surrounding atomic block is marked for rollback instead.
     """
-    blocks, savepoints = _get_blocks(connection), _get_savepoints(connection)
-    if len(blocks) <= depth.blocks:
+    blocks, savepoints = _get_atomic_blocks(connection), _get_savepoint_ids(connection)
+    if len(blocks) <= depth.atomic_block_count:
         return False
-    abandoned = savepoints[depth.savepoints :]
-    del blocks[depth.blocks :], savepoints[depth.savepoints :]
+    abandoned = savepoints[depth.savepoint_count :]
+    del blocks[depth.atomic_block_count :], savepoints[depth.savepoint_count :]
     _set_in_atomic_block(connection, bool(blocks))
     if abandoned and abandoned[0] is not None:
         set_needs_rollback(connection, False)
@@ -45,22 +47,28 @@ def roll_back_to_depth(connection: Any, depth: AtomicDepth) -> bool:
 
 def clear_transaction_state(connection: Any) -> None:
     """Make the connection forget its atomic blocks and callbacks, without sending a statement."""
-    _get_blocks(connection).clear()
-    _get_savepoints(connection).clear()
-    get_commit_hooks(connection).clear()
+    _get_atomic_blocks(connection).clear()
+    _get_savepoint_ids(connection).clear()
+    get_on_commit_entries(connection).clear()
     _set_in_atomic_block(connection, False)
     set_needs_rollback(connection, False)
-    overwrite_attributes(connection, closed_in_transaction=False)
+    set_existing_attributes(connection, closed_in_transaction=False)
 
 
 def needs_rollback(connection: Any) -> bool:
-    """Like transaction.get_rollback(), which raises an error outside an atomic block."""
+    """Return whether the transaction is marked for rollback.
+
+    Unlike transaction.get_rollback(), this also works outside an atomic block.
+    """
     return connection.needs_rollback
 
 
 def set_needs_rollback(connection: Any, value: bool) -> None:
-    """Like transaction.set_rollback(), which raises an error outside an atomic block."""
-    overwrite_attributes(connection, needs_rollback=value)
+    """Set or clear the transaction's rollback flag.
+
+    Unlike transaction.set_rollback(), this also works outside an atomic block.
+    """
+    set_existing_attributes(connection, needs_rollback=value)
 
 
 def will_commit_on_exit(connection: Any) -> bool:
@@ -71,14 +79,14 @@ def will_commit_on_exit(connection: Any) -> bool:
     return connection.in_atomic_block and connection.commit_on_exit
 
 
-def is_test_case_block(connection: Any, index: int) -> bool:
+def is_test_case_atomic_block(connection: Any, index: int) -> bool:
     """Return whether a TestCase has opened the atomic block at `index`. The outermost is 0."""
-    blocks = _get_blocks(connection)
+    blocks = _get_atomic_blocks(connection)
     return bool(blocks) and blocks[index]._from_testcase
 
 
-def get_commit_hooks(connection: Any) -> list[Any]:
-    """Return the connection's mutable list with an entry for each pending on_commit() callback.
+def get_on_commit_entries(connection: Any) -> list[Any]:
+    """Return Django's mutable list of (savepoint ids, callback, robust) for on_commit() calls.
 
     Django replaces the list when it rolls back or commits, so don't keep a reference to
     it.
@@ -86,9 +94,9 @@ def get_commit_hooks(connection: Any) -> list[Any]:
     return connection.run_on_commit
 
 
-def get_commit_callbacks(connection: Any) -> list[object]:
-    """Return the pending on_commit() callbacks, in the order of get_commit_hooks()."""
-    return [callback for _, callback, _ in get_commit_hooks(connection)]
+def get_on_commit_callbacks(connection: Any) -> list[object]:
+    """Return the pending on_commit() callbacks, in the order in which they will run."""
+    return [callback for _, callback, _ in get_on_commit_entries(connection)]
 
 
 @contextmanager
@@ -105,13 +113,13 @@ def sqlite_begin_immediate(connection: Any) -> Iterator[None]:
         connection.transaction_mode = configured
 
 
-def _get_blocks(connection: Any) -> list[Any]:
+def _get_atomic_blocks(connection: Any) -> list[Any]:
     return connection.atomic_blocks
 
 
-def _get_savepoints(connection: Any) -> list[str | None]:
+def _get_savepoint_ids(connection: Any) -> list[str | None]:
     return connection.savepoint_ids
 
 
 def _set_in_atomic_block(connection: Any, value: bool) -> None:
-    overwrite_attributes(connection, in_atomic_block=value)
+    set_existing_attributes(connection, in_atomic_block=value)

@@ -1,7 +1,7 @@
-"""Compute the ticks (due times) of cron expressions and intervals, including across DST changes.
+"""Compute the scheduled times of cron expressions and intervals, including across DST changes.
 
-An "instant" is an aware datetime in UTC. A "wall time" is a naive datetime in a local
-time zone.
+In this module, an "instant" is an aware datetime in UTC, and a "wall time" is a naive
+datetime in a local time zone.
 """
 
 import contextlib
@@ -16,81 +16,92 @@ from cronsim import CronSim, CronSimError
 CRON, EVERY = "cron", "every"
 SECOND = timedelta(seconds=1)
 _MICROSECOND = timedelta(microseconds=1)
-# The step for scanning for UTC offset changes. Two changes that cancel each other out
-# are assumed to be further apart than this.
-_OFFSET_SCAN_STEP = timedelta(hours=12)
+# The step size when searching for a change of a zone's UTC offset. The search assumes
+# that a zone never changes its offset and changes it back within one step.
+_UTC_OFFSET_SEARCH_STEP = timedelta(hours=12)
 # The start date for validating a cron expression. Any date would do, but starting in a
 # leap year finds 29 February quickly.
-_VALIDATION_START = datetime(2000, 1, 1)  # noqa: DTZ001
+_CRON_VALIDATION_START_DATE = datetime(2000, 1, 1)  # noqa: DTZ001
 
 
-class Ticks(Protocol):
-    """A strictly ascending sequence of times at which a schedule is due."""
+class ScheduleTimes(Protocol):
+    """A rule that yields a schedule's due times, in strictly ascending order."""
 
     def after(self, instant: datetime) -> Iterator[datetime]:
-        """Yield all ticks later than `instant`, as aware datetimes in UTC."""
+        """Yield all scheduled times later than `instant`, as aware datetimes in UTC."""
         ...
 
 
-def make_ticks(
+def build_schedule_times(
     kind: str,
     text: str,
     zone: str,
     anchor: datetime,
     starts: datetime | None = None,
     ends: datetime | None = None,
-) -> Ticks:
-    """Return the ticks of a schedule. Raise ValueError for an invalid expression.
+) -> ScheduleTimes:
+    """Return the rule that yields a schedule's due times. Raise ValueError if `text` is invalid.
 
     An interval is counted from `starts` if that is given, and otherwise from `anchor`.
-    Ticks are limited to the range from `starts` (inclusive) to `ends` (exclusive).
+    The times are limited to the range from `starts` (inclusive) to `ends` (exclusive).
     """
     if kind == CRON:
-        return _BoundedTicks(CronTicks(text, zone), starts, ends)
+        return _BoundedScheduleTimes(CronTimes(text, zone), starts, ends)
     if kind == EVERY:
-        return _BoundedTicks(IntervalTicks(text, starts or anchor), starts, ends)
+        return _BoundedScheduleTimes(
+            IntervalTimes(text, starts or anchor), starts, ends
+        )
     raise ValueError(f"A schedule's kind must be 'cron' or 'every', not {kind!r}.")
 
 
-class CronTicks:
-    """The ticks of a cron expression, evaluated in a time zone.
+class CronTimes:
+    """The times that match a cron expression in a time zone.
 
-    The cronsim library parses the fields and finds the matching wall times. This class
-    handles DST changes, following the rules of Debian's cron; see docs/schedules.md.
+    The cronsim library parses the expression and finds the matching local times. This
+    class handles DST changes, following the rules of Debian's cron; see
+    docs/schedules.md.
     """
 
     def __init__(self, text: str, zone: str) -> None:
-        self.text, self.zone = text, find_zone(zone)
-        self._validate()
+        self.text, self.zone = text, get_time_zone(zone)
+        self._validate_expression()
         minute, hour = text.split()[-5:-3]
         self._has_wildcard_time = minute.startswith("*") or hour.startswith("*")
 
     def after(self, instant: datetime) -> Iterator[datetime]:
-        """Yield all ticks later than `instant`, as aware datetimes in UTC."""
+        """Yield all scheduled times later than `instant`, as aware datetimes in UTC."""
         # OverflowError means that the local time has passed datetime.max.
         with contextlib.suppress(OverflowError):
             yield from (
-                self._wildcard_ticks(instant)
+                self._iter_wildcard_matches(instant)
                 if self._has_wildcard_time
-                else self._fixed_time_ticks(instant)
+                else self._iter_fixed_time_matches(instant)
             )
 
-    def _fixed_time_ticks(self, last: datetime) -> Iterator[datetime]:
-        """Yield ticks for fixed times of day: each exactly once a day, even if DST skips it."""
-        for wall_time in self._matching_wall_times(to_wall_time(last, self.zone)):
+    def _iter_fixed_time_matches(self, last: datetime) -> Iterator[datetime]:
+        """Yield the due times of an expression with a fixed hour and minute.
+
+        Each time of day occurs exactly once per matching day, even if a DST change
+        skips or repeats it.
+        """
+        for wall_time in self._iter_matching_local_times(to_wall_time(last, self.zone)):
             instant = wall_time_to_utc(wall_time, self.zone)
             if instant > last:
                 yield instant
                 last = instant
 
-    def _wildcard_ticks(self, last: datetime) -> Iterator[datetime]:
-        """Yield ticks when the minute or hour is `*`: every time the local clock matches."""
+    def _iter_wildcard_matches(self, last: datetime) -> Iterator[datetime]:
+        """Yield the due times of an expression whose minute or hour starts with `*`.
+
+        Such an expression is due whenever the local clock matches it, even in an hour
+        that a DST change repeats.
+        """
         offset = utc_offset(last, self.zone)
         wall_time = last.replace(tzinfo=None) + offset
         while True:
-            for match in self._matching_wall_times(wall_time):
+            for match in self._iter_matching_local_times(wall_time):
                 instant = (match - offset).replace(tzinfo=UTC)
-                change = find_offset_change(last, instant, self.zone)
+                change = find_utc_offset_change(last, instant, self.zone)
                 if change is not None:
                     break
                 yield instant
@@ -101,12 +112,15 @@ class CronTicks:
             last, offset = change, utc_offset(change, self.zone)
             wall_time = change.replace(tzinfo=None) + offset - SECOND
 
-    def _matching_wall_times(self, wall_time: datetime) -> Iterator[datetime]:
+    def _iter_matching_local_times(self, wall_time: datetime) -> Iterator[datetime]:
         return CronSim(self.text, wall_time)
 
-    def _validate(self) -> None:
+    def _validate_expression(self) -> None:
         try:
-            if next(iter(CronSim(self.text, _VALIDATION_START)), None) is not None:
+            if (
+                next(iter(CronSim(self.text, _CRON_VALIDATION_START_DATE)), None)
+                is not None
+            ):
                 return
             problem = "it matches no day in fifty years"
         except CronSimError as error:
@@ -121,8 +135,11 @@ class CronTicks:
         )
 
 
-class IntervalTicks:
-    """Ticks at a fixed interval, counted from an anchor so that delays don't accumulate."""
+class IntervalTimes:
+    """Scheduled times at a fixed interval.
+
+    They are all counted from one start time, `anchor`, so that delays don't accumulate.
+    """
 
     def __init__(self, text: str, anchor: datetime) -> None:
         if not (text.isascii() and text.isdigit() and 1 <= int(text) <= 3_155_760_000):
@@ -130,43 +147,43 @@ class IntervalTicks:
                 "An interval must be a whole number of seconds, from 1 second to a century, "
                 f"not {text!r}."
             )
-        self._step, self._anchor = timedelta(seconds=int(text)), anchor
+        self._interval, self._start_time = timedelta(seconds=int(text)), anchor
 
     def after(self, instant: datetime) -> Iterator[datetime]:
-        """Yield all ticks later than `instant`, as aware datetimes in UTC."""
-        number = max((instant - self._anchor) // self._step + 1, 0)
+        """Yield all scheduled times later than `instant`, as aware datetimes in UTC."""
+        number = max((instant - self._start_time) // self._interval + 1, 0)
         try:
             while True:
-                yield self._anchor + number * self._step
+                yield self._start_time + number * self._interval
                 number += 1
-        except OverflowError:  # Past datetime.max.
+        except OverflowError:  # The time is past datetime.max.
             return
 
 
-class _BoundedTicks:
-    """Restricts ticks to the range from `starts` (inclusive) to `ends` (exclusive)."""
+class _BoundedScheduleTimes:
+    """Restricts a schedule's times to the range from `starts` (inclusive) to `ends` (exclusive)."""
 
     def __init__(
-        self, ticks: Ticks, starts: datetime | None, ends: datetime | None
+        self, ticks: ScheduleTimes, starts: datetime | None, ends: datetime | None
     ) -> None:
-        self._ticks, self._starts, self._ends = ticks, starts, ends
+        self._unbounded_times, self._starts_at, self._ends_at = ticks, starts, ends
 
     def after(self, instant: datetime) -> Iterator[datetime]:
-        ticks = self._ticks.after(instant)
-        if self._starts is not None and self._starts > instant:
-            starts = self._starts
-            ticks = self._ticks.after(starts - _MICROSECOND)
+        ticks = self._unbounded_times.after(instant)
+        if self._starts_at is not None and self._starts_at > instant:
+            starts = self._starts_at
+            ticks = self._unbounded_times.after(starts - _MICROSECOND)
             ticks = dropwhile(lambda tick: tick < starts, ticks)
-        if self._ends is None:
+        if self._ends_at is None:
             return ticks
-        ends = self._ends
+        ends = self._ends_at
         return takewhile(lambda tick: tick < ends, ticks)
 
 
 # Time zones and UTC offset changes
 
 
-def find_zone(name: str) -> ZoneInfo:
+def get_time_zone(name: str) -> ZoneInfo:
     """Return the time zone with this IANA name, or raise ValueError."""
     try:
         return ZoneInfo(name)
@@ -191,24 +208,32 @@ def to_wall_time(instant: datetime, zone: ZoneInfo) -> datetime:
 
 
 def wall_time_to_utc(wall_time: datetime, zone: ZoneInfo) -> datetime:
-    """Return the first instant at which the zone's clock reaches or skips past this wall time."""
+    """Convert a naive local time to UTC, handling DST changes.
+
+    A time that occurs twice maps to its first occurrence. A time that the clock skips
+    maps to the moment of the clock change.
+    """
     instant = wall_time.replace(tzinfo=zone, fold=0).astimezone(UTC)
     if to_wall_time(instant, zone) == wall_time:
         return instant
-    # This wall time falls in a DST gap. Interpreted with the offset after the gap, it
-    # lies before the change; with the offset before the gap, it lies after. Search
-    # between the two.
+    # A DST change skipped this local time, so find the moment of the change. It lies
+    # between the two possible conversions to UTC: with the new offset (fold=1) and with
+    # the old one (fold=0).
     early = wall_time.replace(tzinfo=zone, fold=1).astimezone(UTC)
-    return find_offset_change(early, instant, zone) or instant
+    return find_utc_offset_change(early, instant, zone) or instant
 
 
-def find_offset_change(
+def find_utc_offset_change(
     start: datetime, end: datetime, zone: ZoneInfo
 ) -> datetime | None:
     """Return the first UTC offset change after `start` and up to `end`, or None."""
     before = utc_offset(start, zone)
     while start < end:
-        after = end if end - start <= _OFFSET_SCAN_STEP else start + _OFFSET_SCAN_STEP
+        after = (
+            end
+            if end - start <= _UTC_OFFSET_SEARCH_STEP
+            else start + _UTC_OFFSET_SEARCH_STEP
+        )
         if utc_offset(after, zone) != before:
             return _bisect_offset_change(start, after, zone)
         start = after
@@ -228,11 +253,11 @@ def _bisect_offset_change(start: datetime, end: datetime, zone: ZoneInfo) -> dat
     return end.replace(microsecond=0)
 
 
-def offset_changes_on_day(instant: datetime, zone: ZoneInfo) -> bool:
+def is_dst_change_day(instant: datetime, zone: ZoneInfo) -> bool:
     """Return whether the UTC offset changes on the local day that contains this instant."""
     day = to_wall_time(instant, zone).replace(hour=0, minute=0, second=0, microsecond=0)
     start, end = (
         wall_time_to_utc(day, zone),
         wall_time_to_utc(day + timedelta(days=1), zone),
     )
-    return find_offset_change(start - SECOND, end - SECOND, zone) is not None
+    return find_utc_offset_change(start - SECOND, end - SECOND, zone) is not None

@@ -1,4 +1,4 @@
-"""List the stored schedules, and preview the next firings of a schedule."""
+"""List the stored schedules, and preview the upcoming run times of a schedule."""
 
 from collections.abc import Iterator
 from datetime import datetime
@@ -9,7 +9,7 @@ from django.db.models import QuerySet
 
 from django_leasequeue.models import Schedule
 from django_leasequeue.schedules import cron, firing
-from django_leasequeue.schedules.cron import Ticks
+from django_leasequeue.schedules.cron import ScheduleTimes
 
 
 class Line(NamedTuple):
@@ -28,7 +28,7 @@ class Line(NamedTuple):
     next_firing: datetime | None
     last_tick: datetime | None
     last_job: int | None
-    # The last tick that created no job, and the reason.
+    # The most recent scheduled time for which no job was created, and the reason.
     skipped_tick: datetime | None
     skipped_why: str
     problem: str
@@ -37,8 +37,8 @@ class Line(NamedTuple):
 def lines(using: str) -> Iterator[Line]:
     """Yield a summary of each schedule, ordered by name."""
     rows: QuerySet[Schedule] = QuerySet(Schedule, using=using)
-    for row in firing.with_read_time(rows.order_by("name")):
-        upcoming = firing.next_tick(row, row.read_at)
+    for row in firing.annotate_read_time(rows.order_by("name")):
+        upcoming = firing.get_next_run_time(row, row.read_at)
         yield Line(
             name=row.name,
             task=row.task,
@@ -55,8 +55,10 @@ def lines(using: str) -> Iterator[Line]:
 
 
 class Firing(NamedTuple):
-    """An upcoming tick: its time in UTC and in the schedule's zone, and whether DST
-    changes that day.
+    """An upcoming run of a schedule, as yielded by preview().
+
+    `at` is its time in UTC, and `local` the same time in the schedule's zone.
+    `clock_changes` is True if a DST change falls on that day.
     """
 
     at: datetime
@@ -64,13 +66,15 @@ class Firing(NamedTuple):
     clock_changes: bool
 
 
-def preview(ticks: Ticks, zone: str, after: datetime, count: int) -> Iterator[Firing]:
-    """Yield the next `count` firings. Raises ValueError for an unknown time zone."""
-    zone_info = cron.find_zone(zone)
+def preview(
+    ticks: ScheduleTimes, zone: str, after: datetime, count: int
+) -> Iterator[Firing]:
+    """Yield a schedule's next `count` run times. Raise ValueError for an unknown time zone."""
+    zone_info = cron.get_time_zone(zone)
     for tick in islice(ticks.after(after), count):
         try:
             local = tick.astimezone(zone_info)
-            changes = cron.offset_changes_on_day(tick, zone_info)
-        except OverflowError:  # Past datetime.max.
+            changes = cron.is_dst_change_day(tick, zone_info)
+        except OverflowError:  # The time is past datetime.max.
             return
         yield Firing(tick, local, changes)

@@ -1,8 +1,8 @@
-"""Keep a declared schedule's row when its task is renamed, or when that rename is rolled back.
+"""Keep a schedule's row when its task is renamed in code, or when that rename is rolled back.
 
-Old and new code share the same row, so each tick creates only one job. New code finds
-the row through the task's aliases. Old code doesn't know the new name, so the row
-records its former task names.
+During a deployment, old and new code share the same row, so that each scheduled time
+creates only one job. New code finds the row through the task's aliases. Old code
+doesn't know the new name, so the row records its former task names.
 """
 
 from __future__ import annotations
@@ -15,23 +15,30 @@ from django.db.models import QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.schedules import editing, firing
-from django_leasequeue.schedules.firing import FORMER_TASK_PREFIX, get_former_task_names
+from django_leasequeue.schedules.firing import (
+    FORMER_TASK_NAME_PREFIX,
+    get_former_task_names,
+)
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Schedule
 
-# The columns that a worker bases its decision on. They are compared again after
-# locking, to detect concurrent changes.
-COMPARED_COLUMNS = ("name", "task", "origin", "enabled", "digest", "seen_at")
-compared_values = attrgetter(*COMPARED_COLUMNS)
+# Workers read these columns without a lock to decide how to update a schedule. They
+# compare them again after locking the row, to detect concurrent changes.
+CHANGE_DETECTION_COLUMNS = ("name", "task", "origin", "enabled", "digest", "seen_at")
+get_change_detection_values = attrgetter(*CHANGE_DETECTION_COLUMNS)
 
 
 def get_compatible_task_name(
     task: TaskOptions, known_by_workers: Collection[Collection[str]]
 ) -> str:
-    """Return the task's name, or an alias while a live worker knows the task only by that alias."""
+    """Return a name for the task that workers with older code can also run.
+
+    This is an alias if some live worker knows the task only by that alias, and
+    otherwise the task's current name.
+    """
     for alias in task.aliases:
         if any(
             alias in task_names and task.name not in task_names
@@ -41,7 +48,7 @@ def get_compatible_task_name(
     return task.name
 
 
-def is_for_task(schedule: Schedule, task: TaskOptions) -> bool:
+def schedule_runs_task(schedule: Schedule, task: TaskOptions) -> bool:
     """Return whether a schedule runs this task under its current, a former or a newer name."""
     if schedule.task in (task.name, *task.aliases):
         return True
@@ -50,7 +57,7 @@ def is_for_task(schedule: Schedule, task: TaskOptions) -> bool:
     )
 
 
-def rename(
+def rename_schedule(
     rows: QuerySet[Schedule], schedules: Sequence[Schedule], name: str, task: str
 ) -> bool:
     """Merge these rows into one schedule with the given name and task, preserving its state.
@@ -59,10 +66,10 @@ def rename(
     names. Returns False without changing anything if a row is locked or has changed
     since it was read.
     """
-    expected = {row.pk: compared_values(row) for row in schedules}
+    expected = {row.pk: get_change_detection_values(row) for row in schedules}
     with editing.write_transaction(rows):
-        locked = db.lock_available(db.with_ids(rows, expected).order_by("pk"))
-        if {row.pk: compared_values(row) for row in locked} != expected:
+        locked = db.lock_available_rows(db.filter_by_ids(rows, expected).order_by("pk"))
+        if {row.pk: get_change_detection_values(row) for row in locked} != expected:
             return False
         now = db.database_now(rows.db)
         current = [row for row in locked if row.enabled] or locked
@@ -70,25 +77,29 @@ def rename(
         former = list(kept.former)
         for row in current:
             if row.task != task and row.task not in get_former_task_names(kept):
-                former.append(FORMER_TASK_PREFIX + row.task)
+                former.append(FORMER_TASK_NAME_PREFIX + row.task)
         columns = {"name": name, "task": task, "former": former, "seen_at": now}
         for duplicate in duplicates:
-            columns |= _merge_state(kept, duplicate)
-        # Another worker may have reported the task as unknown.
+            columns |= _merge_schedule_state(kept, duplicate)
+        # Clear the error, since a worker may have reported the old task name as unknown.
         columns |= {"problem": "", "problem_at": None}
-        columns["next_tick"] = firing.next_tick(kept, now)
+        columns["next_tick"] = firing.get_next_run_time(kept, now)
         if others := expected.keys() - {kept.pk}:
-            db.delete_rows(db.with_ids(rows, others))
+            db.delete_rows(db.filter_by_ids(rows, others))
         db.bulk_update_by_id(rows, {kept.pk: columns})
     return True
 
 
-def _merge_state(kept: Schedule, duplicate: Schedule) -> dict[str, Any]:
-    """Copy a duplicate's pause and later last tick to `kept`, and return the changed columns."""
+def _merge_schedule_state(kept: Schedule, duplicate: Schedule) -> dict[str, Any]:
+    """Merge the runtime state of a duplicate schedule into `kept`, and return the changed columns.
+
+    `kept` becomes paused if the duplicate is, and takes over its last run if that is
+    more recent.
+    """
     names = []
     if duplicate.paused_at and not kept.paused_at:
         names += ["paused_at", "paused_by"]
-    if duplicate.last_tick and duplicate.last_tick > firing.get_handled_until(kept):
+    if duplicate.last_tick and duplicate.last_tick > firing.get_last_handled_time(kept):
         names += ["last_tick", "last_job"]
     for name in names:
         setattr(kept, name, getattr(duplicate, name))

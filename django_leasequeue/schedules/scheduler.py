@@ -16,45 +16,48 @@ from django_leasequeue import clock, db, signals, storable_text
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.models import Job, Schedule
-from django_leasequeue.models.schedule import DECLARATION_TIMEOUT
+from django_leasequeue.models.schedule import CODE_CONFIRMATION_TIMEOUT
 from django_leasequeue.private_api.framework import has_receivers
 from django_leasequeue.schedules import firing
 from django_leasequeue.schedules.declarations import (
-    DECLARE_INTERVAL_SECONDS,
+    SCHEDULE_SYNC_INTERVAL_SECONDS,
     Declared,
-    Declarer,
+    ScheduleSynchronizer,
 )
 from django_leasequeue.tasks.errors import safe_str
 from django_leasequeue.worker.database import DatabaseRetry
 from django_leasequeue.worker.liveness import UserCodeBlock
 from django_leasequeue.worker.log import logger
-from django_leasequeue.worker.run.connection_threads import share_backend_clients
+from django_leasequeue.worker.run.connection_threads import (
+    share_cache_and_backend_clients,
+)
 from django_leasequeue.worker.statement_timeout import StatementTimeout
 from django_leasequeue.worker.threads import BackgroundThread
 
 # The polling intervals when there are active schedules, and when there are none.
 _POLL_SECONDS, _IDLE_POLL_SECONDS = 5.0, 30.0
-# How long to wait before retrying a schedule. The delay for a row locked by another
-# worker grows from the minimum to the maximum. The third value applies to schedules
-# that have a problem.
+# How long to wait before retrying a schedule. If another worker has locked its row, the
+# delay grows from the minimum to the maximum. _BROKEN_RETRY_SECONDS applies after the
+# schedule has raised an error.
 _MIN_LOCK_BACKOFF_SECONDS, _MAX_LOCK_BACKOFF_SECONDS, _BROKEN_RETRY_SECONDS = (
     0.05,
     1.0,
     30.0,
 )
-# How many schedules to read per query, when they can share a transaction and when each
-# needs its own.
+# How many schedules to read per query. The smaller limit applies when each schedule
+# needs its own transaction.
 _BATCH_SIZE, _UNBATCHED_READ_LIMIT = 100, 20
 # The delay between polls while more work is waiting.
 _MIN_POLL_SECONDS = 0.001
 # The maximum number of schedule names in one log message.
-_MAX_LOGGED_NAMES = 20
-# If a tick still has no job after this long, assume that no worker knows its task.
+_MAX_LOGGED_SCHEDULE_NAMES = 20
+# How long a schedule may be overdue before its task is reported as unknown. Until then,
+# a worker with newer code may still run it.
 _UNKNOWN_TASK_GRACE_PERIOD = timedelta(minutes=1)
 
 
 class _PolledSchedule(NamedTuple):
-    """The columns of a schedule that a poll reads."""
+    """The columns that the scheduler reads to decide whether a schedule is due."""
 
     pk: int
     name: str
@@ -65,99 +68,106 @@ class _PolledSchedule(NamedTuple):
 
     @property
     def seconds_until_due(self) -> float:
-        """Seconds from the poll until the next tick; zero or negative if it is due."""
+        """Seconds from reading the row until the next run; zero or negative if the
+        schedule is due.
+        """
         return (self.next_tick - self.read_at).total_seconds()
 
 
 class Scheduler(BackgroundThread):
     """A background thread that creates the jobs of schedules, from `start()` until `close()`.
 
-    Every worker runs one and there is no leader: the first to reach a tick creates its
-    job; see firing.py. The thread sleeps until the next tick, but wakes up periodically
-    to notice changes made by other processes. Running jobs never delay a tick.
+    Every worker runs one and there is no leader: the first to lock a due schedule
+    creates its job; see firing.py. The thread sleeps until the next schedule is due,
+    but wakes up periodically to notice changes made by other processes. Running jobs
+    never delay it.
     """
 
     def __init__(self, database: str) -> None:
         super().__init__("leasequeue-ticker")
         self._database = database
-        self._outage = DatabaseRetry("check schedules", database)
+        self._database_retry = DatabaseRetry("check schedules", database)
         self._statement_timeout = StatementTimeout(database)
         self._started_at = clock.now()
-        self._declarer = Declarer(database)
-        self._next_declare_at = 0.0
-        # Maps the id of each schedule that has a problem to the clock.now() time of its
-        # next retry.
-        self._broken_until: dict[int, float] = {}
+        self._schedule_synchronizer = ScheduleSynchronizer(database)
+        self._next_sync_at = 0.0
+        # When to retry each schedule that raised an error, as a clock.now() value by schedule id.
+        self._failed_schedule_retry_times: dict[int, float] = {}
         # Maps the id of each schedule locked by another worker to its current backoff delay.
-        self._lock_backoff: dict[int, float] = {}
-        # Locked schedules that polls skip while there is a backlog. They are skipped
-        # until _skip_locked_until, and beyond that for as long as polls find only more
-        # locked schedules.
-        self._skipped_locked_ids: set[int] = set()
+        self._lock_backoff_by_schedule: dict[int, float] = {}
+        # The ids of schedules that another worker has locked. While many schedules are
+        # due, polls leave these out in order to reach the others. The set is cleared
+        # after _skip_locked_until, once a poll has found an unlocked schedule.
+        self._locked_schedule_ids: set[int] = set()
         self._skip_locked_until = 0.0
         # The names of schedules whose problems have been logged.
-        self._logged_problems: set[str] = set()
-        self._rows: QuerySet[Schedule] = QuerySet(Schedule, using=database)
-        self._jobs: QuerySet[Job] = QuerySet(Job, using=database)
+        self._warned_schedule_names: set[str] = set()
+        self._schedule_rows: QuerySet[Schedule] = QuerySet(Schedule, using=database)
+        self._job_rows: QuerySet[Job] = QuerySet(Job, using=database)
 
-    def work(self) -> None:
-        share_backend_clients()
+    def run_until_stopped(self) -> None:
+        share_cache_and_backend_clients()
         try:
             pause = random.uniform(0, 0.5)  # Stagger workers that start together.
-            while not self._stop.wait(pause):
-                with self._outage:
+            while not self._stop_event.wait(pause):
+                with self._database_retry:
                     pause = self.run_once()
-                pause = self._outage.retry_delay or pause
+                pause = self._database_retry.retry_delay or pause
         finally:
             connections.close_all()
 
     def run_once(self) -> float:
-        """Sync declarations and fire due schedules. Return the seconds until the next call.
+        """Sync the schedules declared in code, and create the jobs that are due.
 
-        Errors that prevent all progress, such as a database outage, propagate.
+        Return the seconds to wait before the next call. Errors that prevent all
+        progress, such as a database outage, propagate.
         """
         now = clock.now()
-        if now >= self._next_declare_at:
-            lasting = now - self._started_at > DECLARATION_TIMEOUT.total_seconds()
+        if now >= self._next_sync_at:
+            lasting = now - self._started_at > CODE_CONFIRMATION_TIMEOUT.total_seconds()
             with self._statement_timeout:
-                changes = self._declarer.step(lasting=lasting)
+                changes = self._schedule_synchronizer.step(lasting=lasting)
             if changes is not None:
-                self._next_declare_at = now + (
+                self._next_sync_at = now + (
                     _MAX_LOCK_BACKOFF_SECONDS
                     if changes.busy
-                    else DECLARE_INTERVAL_SECONDS
+                    else SCHEDULE_SYNC_INTERVAL_SECONDS
                 )
-                self._log_declared(changes)
+                self._log_schedule_changes(changes)
                 if changes.changed:
-                    self._broken_until.clear()  # The change may have fixed them.
-        self._broken_until = {
-            pk: until for pk, until in self._broken_until.items() if until > now
+                    self._failed_schedule_retry_times.clear()  # Retry failed schedules now.
+        self._failed_schedule_retry_times = {
+            pk: until
+            for pk, until in self._failed_schedule_retry_times.items()
+            if until > now
         }
-        pause = self._poll()
-        if now >= self._next_declare_at:
-            return _MIN_POLL_SECONDS  # The declarer has more steps to run.
+        pause = self._poll_schedules()
+        if now >= self._next_sync_at:
+            return _MIN_POLL_SECONDS  # The sync has more steps to run.
         if pause is None:
             connections[self._database].close()  # Avoid a long-idle connection.
             return random.uniform(0.8, 1) * _IDLE_POLL_SECONDS
         return pause
 
-    def _poll(self) -> float | None:
-        """Fire the due schedules. Return the seconds to sleep, or None if no schedule is active."""
-        # Don't batch if there are receivers, since a receiver's writes must commit or
-        # roll back with its own tick only.
+    def _poll_schedules(self) -> float | None:
+        """Create the due jobs. Return the seconds to sleep, or None if no schedule is active."""
+        # If `before_schedule` has receivers, give each schedule its own transaction. A
+        # receiver's writes must not be rolled back because another schedule failed.
         in_batch = not has_receivers(signals.before_schedule, Schedule)
         limit = _BATCH_SIZE if in_batch else _UNBATCHED_READ_LIMIT
         schedules = self._read_schedules(limit)
         due = [schedule for schedule in schedules if schedule.seconds_until_due <= 0]
         busy = (
-            self._fire_batch(due) if in_batch and len(due) > 1 else self._fire_each(due)
+            self._create_jobs_in_batch(due)
+            if in_batch and len(due) > 1
+            else self._create_jobs_individually(due)
         )
-        was_busy, self._lock_backoff = self._lock_backoff, {}
+        was_busy, self._lock_backoff_by_schedule = self._lock_backoff_by_schedule, {}
         if len(due) >= limit:
             # More schedules are due, so the next poll skips the locked ones to reach them.
-            self._skipped_locked_ids.update(busy)
+            self._locked_schedule_ids.update(busy)
             if len(busy) < len(due) and clock.now() > self._skip_locked_until:
-                self._skipped_locked_ids.clear()
+                self._locked_schedule_ids.clear()
                 self._skip_locked_until = clock.now() + _MAX_LOCK_BACKOFF_SECONDS
             return _MIN_POLL_SECONDS
         pauses = [
@@ -165,37 +175,37 @@ class Scheduler(BackgroundThread):
             for schedule in schedules
             if schedule.seconds_until_due > 0
         ]
-        if self._skipped_locked_ids:
-            self._skipped_locked_ids.clear()
+        if self._locked_schedule_ids:
+            self._locked_schedule_ids.clear()
             pauses.append(_MAX_LOCK_BACKOFF_SECONDS / 2)
-        if self._broken_until:
-            pauses.append(min(self._broken_until.values()) - clock.now())
+        if self._failed_schedule_retry_times:
+            pauses.append(min(self._failed_schedule_retry_times.values()) - clock.now())
         for schedule in due:
             if schedule.pk in busy:
                 wait = min(
                     2 * was_busy.get(schedule.pk, _MIN_LOCK_BACKOFF_SECONDS / 2),
                     _MAX_LOCK_BACKOFF_SECONDS,
                 )
-                self._lock_backoff[schedule.pk] = wait
+                self._lock_backoff_by_schedule[schedule.pk] = wait
                 pauses.append(random.uniform(wait / 2, wait))
-            elif schedule.pk not in self._broken_until:
-                pauses.append(0.0)  # Its next tick may now be the earliest.
+            elif schedule.pk not in self._failed_schedule_retry_times:
+                pauses.append(0.0)  # Poll again to read its new due time.
         if not pauses:
             return None
         return max(_MIN_POLL_SECONDS, min(*pauses, _POLL_SECONDS))
 
     def _read_schedules(self, limit: int) -> list[_PolledSchedule]:
-        """Return the schedules with the earliest ticks, preceded in a backlog by the latest due.
+        """Return up to `limit` active schedules, earliest due time first.
 
-        This way a tick that has just become due doesn't wait for the backlog, and the
-        oldest ticks aren't starved.
+        If there is a backlog, the `limit` schedules that became due most recently are
+        put in front. They then run on time, while the oldest ones still make progress.
         """
-        active = self._rows.filter(next_tick__isnull=False)
+        active = self._schedule_rows.filter(next_tick__isnull=False)
         active = db.exclude_ids(
-            active, [*self._broken_until, *self._skipped_locked_ids]
+            active, [*self._failed_schedule_retry_times, *self._locked_schedule_ids]
         )
         active = db.force_index(active, "leasequeue_next_tick")
-        rows = firing.with_read_time(active).values_list(*_PolledSchedule._fields)
+        rows = firing.annotate_read_time(active).values_list(*_PolledSchedule._fields)
         with self._statement_timeout:
             schedules = [
                 _PolledSchedule(*row) for row in rows.order_by("next_tick")[:limit]
@@ -206,48 +216,52 @@ class Scheduler(BackgroundThread):
             schedules[:0] = [_PolledSchedule(*row) for row in latest[:limit]]
         return list({schedule.pk: schedule for schedule in schedules}.values())
 
-    def _fire_batch(self, due: list[_PolledSchedule]) -> set[int]:
-        """Fire these schedules in one transaction, and return the ids of those that were locked."""
+    def _create_jobs_in_batch(self, due: list[_PolledSchedule]) -> set[int]:
+        """Create the due jobs in one transaction. Return the ids of schedules locked by others."""
         unhandled = {schedule.pk: schedule for schedule in due}
         try:
             with self._statement_timeout:
                 batch = copy_context().run(
-                    firing.make_due_jobs_in_batch,
-                    self._rows,
-                    self._jobs,
+                    firing.create_due_jobs_in_batch,
+                    self._schedule_rows,
+                    self._job_rows,
                     list(unhandled),
                 )
         except BaseException:
-            # Fall back to firing them one by one, so that a bad schedule affects only
-            # itself and an outage is raised.
+            # Retry the schedules one by one. A faulty schedule then affects only
+            # itself, and a database outage is still raised.
             logger.debug("A batch of schedules failed.", exc_info=True)
-            return self._fire_each(due)
-        for pk, fired in batch.fired.items():
+            return self._create_jobs_individually(due)
+        for pk, fired in batch.results_by_schedule.items():
             del unhandled[pk]
-            self._log_fired(fired)
-        for pk, error in batch.errors.items():
+            self._log_created_jobs(fired)
+        for pk, error in batch.errors_by_schedule.items():
             self._handle_broken_schedule(unhandled.pop(pk), error)
         unbatched = [
             unhandled.pop(schedule.pk)
             for schedule in due
-            if schedule.pk in batch.unbatched
+            if schedule.pk in batch.ids_to_handle_individually
         ]
-        return self._fire_each(unbatched) | set(unhandled)
+        return self._create_jobs_individually(unbatched) | set(unhandled)
 
-    def _fire_each(self, due: list[_PolledSchedule]) -> set[int]:
-        """Fire each schedule in its own transaction, and return the ids of those that
-        were locked.
+    def _create_jobs_individually(self, due: list[_PolledSchedule]) -> set[int]:
+        """Create the due jobs, using one transaction per schedule.
+
+        Return the ids of the schedules that another worker had locked.
         """
         busy = set()
         for schedule in due:
-            if self._stop.is_set():
+            if self._stop_event.is_set():
                 break
             try:
                 with self._statement_timeout, UserCodeBlock():
                     # Run in a copy of the context, since receivers may change context
                     # variables such as the active language.
                     fired = copy_context().run(
-                        firing.make_due_jobs, self._rows, self._jobs, schedule.pk
+                        firing.create_due_jobs,
+                        self._schedule_rows,
+                        self._job_rows,
+                        schedule.pk,
                     )
             except BaseException as error:  # Receivers may even raise SystemExit.
                 if isinstance(error, Error) and self._statement_timeout.is_outage(
@@ -259,31 +273,33 @@ class Scheduler(BackgroundThread):
             if fired is None:
                 busy.add(schedule.pk)
             else:
-                self._log_fired(fired)
+                self._log_created_jobs(fired)
         return busy
 
     def _handle_broken_schedule(
         self, schedule: _PolledSchedule, error: BaseException
     ) -> None:
-        """Record why a schedule failed to fire, and skip the schedule for a while."""
+        """Report why a schedule couldn't create its job, and skip the schedule for a while."""
         if not isinstance(error, UnknownTask):
-            text = storable_text.clean_text(safe_str(error), 900)
-            self._report_problem(schedule, f"{type(error).__name__}: {text}")
+            text = storable_text.make_storable_text(safe_str(error), 900)
+            self._report_schedule_error(schedule, f"{type(error).__name__}: {text}")
         # Don't report an unknown task immediately, since a worker with newer code may know it.
         elif -schedule.seconds_until_due > _UNKNOWN_TASK_GRACE_PERIOD.total_seconds():
-            self._report_problem(
+            self._report_schedule_error(
                 schedule, f"No worker that looked at it knows the task {schedule.task}."
             )
-        self._broken_until[schedule.pk] = clock.now() + _BROKEN_RETRY_SECONDS
+        self._failed_schedule_retry_times[schedule.pk] = (
+            clock.now() + _BROKEN_RETRY_SECONDS
+        )
 
-    def _report_problem(self, schedule: _PolledSchedule, problem: str) -> None:
-        """Store a schedule's problem in its row, and log it once."""
+    def _report_schedule_error(self, schedule: _PolledSchedule, problem: str) -> None:
+        """Store a schedule's error message in its row, and log it once."""
         name = schedule.name
         if problem != schedule.problem:
             with self._statement_timeout:
-                firing.record_problem(self._rows, schedule.pk, problem)
-        if name not in self._logged_problems:
-            self._logged_problems.add(name)
+                firing.store_schedule_error(self._schedule_rows, schedule.pk, problem)
+        if name not in self._warned_schedule_names:
+            self._warned_schedule_names.add(name)
             logger.warning(
                 "Schedule %s can't create jobs: %s",
                 name,
@@ -291,8 +307,8 @@ class Scheduler(BackgroundThread):
                 extra={"schedule": name, "problem": problem},
             )
 
-    def _log_fired(self, fired: firing.TickResult) -> None:
-        self._logged_problems.discard(fired.schedule.name)
+    def _log_created_jobs(self, fired: firing.ScheduleRunResult) -> None:
+        self._warned_schedule_names.discard(fired.schedule.name)
         for job in fired.jobs:
             logger.info(
                 "Schedule %s created job %s.",
@@ -308,10 +324,10 @@ class Scheduler(BackgroundThread):
                 extra={"schedule": fired.schedule.name},
             )
 
-    def _log_declared(self, changes: Declared) -> None:
+    def _log_schedule_changes(self, changes: Declared) -> None:
         for name in changes.clashing:
-            if name not in self._logged_problems:
-                self._logged_problems.add(name)
+            if name not in self._warned_schedule_names:
+                self._warned_schedule_names.add(name)
                 logger.warning(
                     "The code declares a schedule %s, but a schedule of that name was created in "
                     "the admin or by put() and takes precedence.",
@@ -320,7 +336,7 @@ class Scheduler(BackgroundThread):
                 )
         for action, names in changes._asdict().items():
             if names and action not in ("clashing", "busy"):
-                listed = ", ".join(sorted(names)[:_MAX_LOGGED_NAMES])
-                if len(names) > _MAX_LOGGED_NAMES:
-                    listed += f" and {len(names) - _MAX_LOGGED_NAMES:,} more"
+                listed = ", ".join(sorted(names)[:_MAX_LOGGED_SCHEDULE_NAMES])
+                if len(names) > _MAX_LOGGED_SCHEDULE_NAMES:
+                    listed += f" and {len(names) - _MAX_LOGGED_SCHEDULE_NAMES:,} more"
                 logger.info("Schedules %s: %s.", action, listed)

@@ -9,36 +9,43 @@ from typing import Any
 
 from django.utils.translation import gettext as _
 
-from django_leasequeue.dedup import DEDUP_FLAGS
+from django_leasequeue.dedup import DEDUP_BOOLEAN_OPTIONS
 from django_leasequeue.schedules.cron import CRON
 
 # The valid values of each cron field: second, minute, hour, day of month, month, day of week.
-_FIELD_RANGES = (range(60), range(60), range(24), range(1, 32), range(1, 13), range(7))
-_STEP_RE = re.compile(r"(?P<start>[^-/]+)(?:-(?P<end>[^/]+))?/(?P<step>[0-9]+)")
+_CRON_FIELD_RANGES = (
+    range(60),
+    range(60),
+    range(24),
+    range(1, 32),
+    range(1, 13),
+    range(7),
+)
+_CRON_STEP_RE = re.compile(r"(?P<start>[^-/]+)(?:-(?P<end>[^/]+))?/(?P<step>[0-9]+)")
 _MONTHS = "JAN FEB MAR APR MAY JUN JUL AUG SEP OCT NOV DEC"
 _WEEKDAYS = "SUN MON TUE WED THU FRI SAT"
-_NUMBERS_BY_NAME = {name: number for number, name in enumerate(_MONTHS.split(), 1)} | {
-    name: number for number, name in enumerate(_WEEKDAYS.split())
-}
+_MONTH_AND_WEEKDAY_NUMBERS = {
+    name: number for number, name in enumerate(_MONTHS.split(), 1)
+} | {name: number for number, name in enumerate(_WEEKDAYS.split())}
 # The days of the month on which a weekday's first, second, third and fourth occurrences fall.
-_NTH_WEEK_DAY_RANGES = ("1-7", "8-14", "15-21", "22-28")
+_WEEK_OF_MONTH_DAY_RANGES = ("1-7", "8-14", "15-21", "22-28")
 
 
-def schedule_warnings(kind: str, expression: str, options: Any = None) -> list[str]:
-    """Return warnings about a schedule's column values, which may be invalid."""
-    messages = list(_cron_warnings(expression)) if kind == CRON else []
+def get_schedule_warnings(kind: str, expression: str, options: Any = None) -> list[str]:
+    """Return warnings about likely mistakes in a schedule. The arguments needn't be valid."""
+    messages = list(_iter_cron_warnings(expression)) if kind == CRON else []
     dedup = options.get("dedup") if isinstance(options, dict) else None
     if isinstance(dedup, dict):
         text = _("The dedup option %(name)s is %(value)s, which counts as true.")
         messages += [
             text % {"name": name, "value": repr(dedup[name])}
-            for name in DEDUP_FLAGS
+            for name in DEDUP_BOOLEAN_OPTIONS
             if dedup.get(name) and dedup[name] != 1
         ]
     return messages
 
 
-def _cron_warnings(expression: str) -> Iterator[str]:
+def _iter_cron_warnings(expression: str) -> Iterator[str]:
     fields = expression.upper().split()
     if len(fields) == 5:
         fields.insert(0, "0")
@@ -46,7 +53,9 @@ def _cron_warnings(expression: str) -> Iterator[str]:
         return
     for index, field in enumerate(fields):
         for term in field.split(","):
-            if text := _step_warning(term, _FIELD_RANGES[index], is_weekday=index == 5):
+            if text := _get_cron_step_warning(
+                term, _CRON_FIELD_RANGES[index], is_weekday=index == 5
+            ):
                 yield text % {"term": term}
     second, minute, hour, day, _month, weekday = fields
     for smaller, larger in ((second, minute), (minute, hour)):
@@ -56,18 +65,18 @@ def _cron_warnings(expression: str) -> Iterator[str]:
                 "a row. To fire once, write 0 instead of *."
             )
             yield text % {"term": larger}
-    if day in _NTH_WEEK_DAY_RANGES and re.fullmatch("[0-7]|[A-Z]{3}", weekday):
+    if day in _WEEK_OF_MONTH_DAY_RANGES and re.fullmatch("[0-7]|[A-Z]{3}", weekday):
         text = _(
             "This fires on each of the days %(days)s and also on every %(weekday)s. For one "
             "day a month, write * as the day of month and %(nth)s as the day of week."
         )
-        nth = f"{weekday}#{_NTH_WEEK_DAY_RANGES.index(day) + 1}"
+        nth = f"{weekday}#{_WEEK_OF_MONTH_DAY_RANGES.index(day) + 1}"
         yield text % {"days": day, "weekday": weekday, "nth": nth}
 
 
-def _step_warning(term: str, values: range, *, is_weekday: bool) -> str | None:
+def _get_cron_step_warning(term: str, values: range, *, is_weekday: bool) -> str | None:
     """Return a warning template if a cron step doesn't produce the interval that it suggests."""
-    match = _STEP_RE.fullmatch(term)
+    match = _CRON_STEP_RE.fullmatch(term)
     if match is None or (step := int(match["step"])) <= 1:
         return None
     start, end = match["start"], match["end"]
@@ -75,10 +84,11 @@ def _step_warning(term: str, values: range, *, is_weekday: bool) -> str | None:
         return _(
             "The step in %(term)s does not skip weeks or months. For an interval, use every()."
         )
-    first = values[0] if start == "*" else _parse_field_value(start)
-    last = values[-1] if end is None else _parse_field_value(end)
+    first = values[0] if start == "*" else _parse_cron_value(start)
+    last = values[-1] if end is None else _parse_cron_value(end)
     is_cycle = end is None or last - first + 1 >= len(values)
-    # A small remainder at the end of a cycle, as with */7, is often intended.
+    # A step that doesn't divide its range evenly, such as */7, is often intended. Warn
+    # only if it is large.
     max_step = min(last - first, len(values) // 2) if is_cycle else last - first
     # A step of the full range is fine: */60 really does fire once every 60 minutes.
     if step <= max_step or step == len(values):
@@ -89,5 +99,5 @@ def _step_warning(term: str, values: range, *, is_weekday: bool) -> str | None:
     )
 
 
-def _parse_field_value(text: str) -> int:
-    return int(text) if text.isdecimal() else _NUMBERS_BY_NAME.get(text, 0)
+def _parse_cron_value(text: str) -> int:
+    return int(text) if text.isdecimal() else _MONTH_AND_WEEKDAY_NUMBERS.get(text, 0)

@@ -21,21 +21,25 @@ from asgiref.sync import markcoroutinefunction
 from django.apps import apps
 
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.job_spec import DEFAULT_OPTION_VALUES, OPTIONS, JobSpec
-from django_leasequeue.tasks.keywords import TaskKeywords, UsingKeywords
+from django_leasequeue.tasks.job_spec import (
+    DEFAULT_OPTION_VALUES,
+    DISPATCH_OPTION_NAMES,
+    JobSpec,
+)
+from django_leasequeue.tasks.keywords import TaskKeywords, TaskUsingKeywords
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.user_code import get_definition_site
 
 if TYPE_CHECKING:
     from django_leasequeue.managers import Dispatch, JobQuerySet
 
-_TASK_OPTIONS = TaskOptions.__dataclass_fields__.keys() - {
+_VALID_TASK_OPTIONS = TaskOptions.__dataclass_fields__.keys() - {
     "name",
     "func",
     "module",
     "definition_site",
-    "adapter",
-    "inherits_timeout",
+    "framework_adapter",
+    "uses_default_timeout",
 }
 # These options are mutually exclusive: a dispatch may set only one of them.
 _START_TIME_OPTIONS = frozenset({"delay", "run_at"})
@@ -56,7 +60,7 @@ _OTHER_LIBRARY_OPTION_NAMES = {
     "countdown": "delay",
     "depends_on": "after",
     "eta": "run_at",
-    "max_retries": "max_attempts",  # One higher, as it counts the first run.
+    "max_retries": "max_attempts",  # Unlike retries, this counts the first run.
     "rate_limit": "rate",
     "retries": "max_attempts",
     "time_limit": "timeout",
@@ -99,7 +103,8 @@ class Task(Generic[P, R]):
         module = registry.get_task_module(self.options)
         return _registered, (type(self), module, self.name)
 
-    if not TYPE_CHECKING:  # Otherwise type checkers would accept any attribute.
+    # Hide __getattr__() from type checkers, which would accept any attribute.
+    if not TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> Any:
             options = self.__dict__.get("options")
@@ -122,7 +127,7 @@ class Task(Generic[P, R]):
         """The registered name, which is stored in each job's row."""
         return self.options.name
 
-    def using(self, **options: Unpack[UsingKeywords]) -> "BoundTask[P]":
+    def using(self, **options: Unpack[TaskUsingKeywords]) -> "BoundTask[P]":
         """Return the task with options for its dispatches; see `Job.objects.dispatch`.
 
         The additional option `database` is the alias of the database that stores the
@@ -142,7 +147,8 @@ class Task(Generic[P, R]):
 
     def spec(self, *args: P.args, **kwargs: P.kwargs) -> JobSpec:
         """Return a JobSpec with these arguments, for `dispatch_many`."""
-        # This is faster than JobSpec(), which fills in the defaults one by one.
+        # Build the tuple directly. Calling JobSpec() is slower, as it fills in defaults
+        # one by one.
         return tuple.__new__(JobSpec, (self, args, kwargs) + DEFAULT_OPTION_VALUES)  # noqa: RUF005
 
 
@@ -165,7 +171,7 @@ def _registered(
 
 
 class ContextTask(Task[P, R], Generic[C, P, R]):
-    """A task whose first parameter is the run's context.
+    """A task defined with `takes_context=True`, whose first parameter is the JobContext.
 
     A direct call must pass the context. A dispatch omits it, since the worker supplies
     it.
@@ -180,18 +186,22 @@ class ContextTask(Task[P, R], Generic[C, P, R]):
 class BoundTask(Generic[P]):
     """A task together with dispatch options, as returned by Task.using()."""
 
-    def __init__(self, task: Task[P, Any], /, **options: Unpack[UsingKeywords]) -> None:
+    def __init__(
+        self, task: Task[P, Any], /, **options: Unpack[TaskUsingKeywords]
+    ) -> None:
         dispatch_options: dict[str, Any] = {**options}
-        self._database: str | None = dispatch_options.pop("database", None)
+        self._database_alias: str | None = dispatch_options.pop("database", None)
         self._task, self._options = task, dispatch_options
         _reject_unknown_options(
-            f"{task.name} has no dispatch option", dispatch_options, OPTIONS
+            f"{task.name} has no dispatch option",
+            dispatch_options,
+            DISPATCH_OPTION_NAMES,
         )
 
     def __repr__(self) -> str:
         return f"{self._task.name}.using(...)"
 
-    def using(self, **options: Unpack[UsingKeywords]) -> "BoundTask[P]":
+    def using(self, **options: Unpack[TaskUsingKeywords]) -> "BoundTask[P]":
         """Return a copy with these options added, replacing earlier options of the same name.
 
         `delay` also replaces an earlier `run_at`, and vice versa.
@@ -202,25 +212,25 @@ class BoundTask(Generic[P]):
             else frozenset[str]()
         )
         earlier = {key: self._options[key] for key in self._options.keys() - replaced}
-        database = options.get("database") or self._database
+        database = options.get("database") or self._database_alias
         merged: Any = {**earlier, **options, "database": database}
         return BoundTask(self._task, **merged)
 
     def dispatch(self, *args: P.args, **kwargs: P.kwargs) -> "Dispatch":
         """Store a job with these arguments; see `Job.objects.dispatch`."""
-        return _get_job_queryset(self._database).dispatch(
+        return _get_job_queryset(self._database_alias).dispatch(
             self._task, args, kwargs, **self._options
         )
 
     async def adispatch(self, *args: P.args, **kwargs: P.kwargs) -> "Dispatch":
         """Asynchronous version of dispatch()."""
-        return await _get_job_queryset(self._database).adispatch(
+        return await _get_job_queryset(self._database_alias).adispatch(
             self._task, args, kwargs, **self._options
         )
 
     def spec(self, *args: P.args, **kwargs: P.kwargs) -> JobSpec:
         """Return a JobSpec with these arguments and options, for `dispatch_many`."""
-        if self._database is not None:
+        if self._database_alias is not None:
             raise TypeError(
                 "A spec has no database: pass it to Job.objects.using(alias)."
             )
@@ -279,7 +289,7 @@ def task(
         raise TypeError(
             f"@task takes its options by name, such as @task(queue='mail'), not {function!r}."
         )
-    _reject_unknown_options("@task has no option", options, _TASK_OPTIONS)
+    _reject_unknown_options("@task has no option", options, _VALID_TASK_OPTIONS)
 
     def decorate(func: Callable[..., Any]) -> Task[..., Any]:
         if name is None and not hasattr(func, "__qualname__"):

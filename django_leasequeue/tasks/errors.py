@@ -7,14 +7,14 @@ from datetime import UTC, datetime
 from types import CodeType, FunctionType, TracebackType
 from typing import Any
 
-from django_leasequeue.storable_text import clean_text
+from django_leasequeue.storable_text import make_storable_text
 
-# Size limits, as (characters, bytes of ASCII JSON). They leave room for a message that
-# quotes its SQL and for a traceback of a hundred frames, while ten error entries in one
-# statement stay below half a megabyte.
-MESSAGE_SIZE_LIMITS = 2_000, 8_000
+# The maximum sizes of a stored error's message and traceback, each as (characters,
+# bytes when encoded as JSON). They fit a message that quotes SQL and a traceback of a
+# hundred frames, yet keep a statement with ten errors below half a megabyte.
+ERROR_MESSAGE_SIZE_LIMITS = 2_000, 8_000
 TRACEBACK_SIZE_LIMITS = 16_000, 32_000
-MAX_NAME_LENGTH = 255
+MAX_CLASS_OR_WORKER_NAME_LENGTH = 255
 
 
 def describe_error(
@@ -31,17 +31,23 @@ def describe_error(
     `at` is when the error occurred and `started_at` is when the run was claimed; both
     are aware datetimes. `redact` removes sensitive values from a string.
 
-    This never raises because of the exception, and keeps no reference to it. The keys
-    are exception_class ("module.Class"), message, traceback, attempt, at (ISO format,
-    UTC), worker and, if given, started_at.
+    The keys are exception_class ("module.Class"), message, traceback, attempt, at (ISO
+    format, UTC), worker and, if given, started_at. This is safe even if the exception's
+    own methods raise, and the entry keeps no reference to the exception.
     """
     entry = {
-        "exception_class": clean_text(class_name(type(exc)), MAX_NAME_LENGTH),
-        "message": clean_text(redact(safe_str(exc)), *MESSAGE_SIZE_LIMITS),
-        "traceback": clean_text(format_traceback(exc, redact), *TRACEBACK_SIZE_LIMITS),
+        "exception_class": make_storable_text(
+            get_class_path(type(exc)), MAX_CLASS_OR_WORKER_NAME_LENGTH
+        ),
+        "message": make_storable_text(
+            redact(safe_str(exc)), *ERROR_MESSAGE_SIZE_LIMITS
+        ),
+        "traceback": make_storable_text(
+            format_traceback(exc, redact), *TRACEBACK_SIZE_LIMITS
+        ),
         "attempt": attempt,
         "at": at.astimezone(UTC).isoformat(),
-        "worker": clean_text(worker, MAX_NAME_LENGTH),
+        "worker": make_storable_text(worker, MAX_CLASS_OR_WORKER_NAME_LENGTH),
     }
     if started_at is not None:
         entry["started_at"] = started_at.astimezone(UTC).isoformat()
@@ -62,9 +68,9 @@ MAX_LATEST_CAUSES, MAX_EARLIEST_CAUSES = 5, 3
 # How many frames to keep from each end of a long traceback. The outer frames show the
 # entry point, and the inner frames show where the exception was raised.
 MAX_OUTER_FRAMES, MAX_INNER_FRAMES = 15, 25
-MAX_GROUP_MEMBERS, MAX_GROUP_DEPTH = 5, 2
+MAX_EXCEPTION_GROUP_MEMBERS, MAX_EXCEPTION_GROUP_DEPTH = 5, 2
 MAX_TRACEBACK_MESSAGE_LENGTH = 1_000
-MAX_NOTES = 10
+MAX_EXCEPTION_NOTES = 10
 CAUSE_SEPARATOR = (
     "\nThe above exception was the direct cause of the following exception:\n\n"
 )
@@ -73,7 +79,7 @@ _CONTEXT_SEPARATOR = (
 )
 
 
-def class_name(cls: type) -> str:
+def get_class_path(cls: type) -> str:
     """Return the dotted path of a class, as "module.Class"."""
     try:
         return f"{cls.__module__}.{cls.__qualname__}"
@@ -86,7 +92,7 @@ def safe_str(value: object) -> str:
     try:
         return str.__str__(str(value))
     except BaseException as error:  # __str__() may even raise SystemExit.
-        return f"(no text: its __str__ raised {class_name(type(error))})"
+        return f"(no text: its __str__ raised {get_class_path(type(error))})"
 
 
 def format_traceback(exc: BaseException, redact: Callable[[str], str] = str) -> str:
@@ -95,12 +101,12 @@ def format_traceback(exc: BaseException, redact: Callable[[str], str] = str) -> 
     `redact` removes sensitive values from exception messages and notes.
     """
     try:
-        return "".join(_format_chain(exc, MAX_GROUP_DEPTH, redact))
+        return "".join(_format_exception_chain(exc, MAX_EXCEPTION_GROUP_DEPTH, redact))
     except BaseException as error:  # Any attribute access may raise, even SystemExit.
-        return f"(no traceback: reading it raised {class_name(type(error))})"
+        return f"(no traceback: reading it raised {get_class_path(type(error))})"
 
 
-def _format_chain(
+def _format_exception_chain(
     exc: BaseException, depth: int, redact: Callable[[str], str]
 ) -> Iterator[str]:
     chain = get_exception_chain(exc)
@@ -140,21 +146,21 @@ def _format_exception(
     if exc.__traceback__ is not None:
         yield "Traceback (most recent call last):\n"
         yield from _format_frames(exc.__traceback__)
-    message = clean_text(redact(safe_str(exc)), MAX_TRACEBACK_MESSAGE_LENGTH)
-    name = class_name(type(exc))
+    message = make_storable_text(redact(safe_str(exc)), MAX_TRACEBACK_MESSAGE_LENGTH)
+    name = get_class_path(type(exc))
     yield f"{name}: {message}\n" if message else f"{name}\n"
-    for note in get_notes(exc):
-        yield f"{clean_text(redact(note), MAX_TRACEBACK_MESSAGE_LENGTH)}\n"
+    for note in get_exception_notes(exc):
+        yield f"{make_storable_text(redact(note), MAX_TRACEBACK_MESSAGE_LENGTH)}\n"
     if isinstance(exc, BaseExceptionGroup):
-        yield from _format_group_members(exc, depth, redact)
+        yield from _format_exception_group(exc, depth, redact)
 
 
-def get_notes(exc: BaseException) -> list[str]:
-    """Return up to MAX_NOTES of the exception's notes, as strings."""
+def get_exception_notes(exc: BaseException) -> list[str]:
+    """Return up to MAX_EXCEPTION_NOTES of the exception's notes, as strings."""
     notes = getattr(exc, "__notes__", ())
     if not isinstance(notes, list | tuple):
         return []
-    return [safe_str(note) for note in list(notes)[:MAX_NOTES]]
+    return [safe_str(note) for note in list(notes)[:MAX_EXCEPTION_NOTES]]
 
 
 def iter_traceback(tb: TracebackType | None) -> Iterator[TracebackType]:
@@ -175,16 +181,16 @@ def _format_frames(tb: TracebackType) -> Iterator[str]:
             yield f"  … ({omitted:,} frames cut) …\n"
             yield from traceback.format_tb(entries[-MAX_INNER_FRAMES])
     except Exception as error:  # A module's loader may raise when reading source.
-        yield f"  (the frames can't be shown: {class_name(type(error))})\n"
+        yield f"  (the frames can't be shown: {get_class_path(type(error))})\n"
 
 
-def _format_group_members(
+def _format_exception_group(
     group: BaseExceptionGroup, depth: int, redact: Callable[[str], str]
 ) -> Iterator[str]:
     members = group.exceptions
-    shown = members[:MAX_GROUP_MEMBERS] if depth else ()
+    shown = members[:MAX_EXCEPTION_GROUP_MEMBERS] if depth else ()
     for number, member in enumerate(shown, 1):
-        text = "".join(_format_chain(member, depth - 1, redact))
+        text = "".join(_format_exception_chain(member, depth - 1, redact))
         yield f"  ---- {number} of {len(members)} ----\n"
         yield "".join(f"  {line}" for line in text.splitlines(keepends=True))
     if len(members) > len(shown):
@@ -198,15 +204,16 @@ def _format_group_members(
 # and a function name, but no variables.
 
 
-def _template_generator() -> Iterator[None]:
-    yield  # A generator has a frame before it starts, and that frame has no caller.
+def _dummy_frame_generator() -> Iterator[None]:
+    # Only this generator's frame is needed. It exists without running, and has no caller.
+    yield
 
 
-# The code object for synthetic frames. Its line table (in CPython's internal format)
-# has no line or column information, so a traceback shows the line number that it was
-# constructed with.
-_SYNTHETIC_FRAME_CODE = _template_generator.__code__.replace(
-    co_linetable=b"\xff" * len(_template_generator.__code__.co_code)
+# The code object for artificial traceback frames. Its line table (in CPython's internal
+# format) is blank, so that Python displays the line number that is passed to
+# TracebackType().
+_SYNTHETIC_FRAME_CODE = _dummy_frame_generator.__code__.replace(
+    co_linetable=b"\xff" * len(_dummy_frame_generator.__code__.co_code)
 )
 
 
@@ -242,7 +249,7 @@ def build_traceback_entry_for_name(
 ) -> TracebackType:
     """Build a traceback entry for a function when only its dotted name is known."""
     module, _, function = name.rpartition(".")
-    code = _template_generator.__code__.replace(
+    code = _dummy_frame_generator.__code__.replace(
         co_filename=f"<{name}>",
         co_name=function,
         co_qualname=function,

@@ -10,10 +10,10 @@ from django_leasequeue import db
 from django_leasequeue.clock import (
     INHERIT,
     Duration,
-    Expires,
-    Timeout,
+    ExpiresOption,
+    TimeoutOption,
     check_time_limit,
-    delay_seconds,
+    delay_to_seconds,
 )
 from django_leasequeue.concurrency import (
     Concurrencies,
@@ -21,22 +21,26 @@ from django_leasequeue.concurrency import (
     Limit,
     Rate,
     Rates,
-    as_concurrencies,
-    as_rates,
-    limit_columns,
-    queue_concurrency,
+    build_queue_concurrency_limit,
+    limits_to_column_values,
+    normalize_concurrency_option,
+    normalize_rate_option,
 )
 from django_leasequeue.conf import conf
 from django_leasequeue.dedup import Dedup, as_dedup
 from django_leasequeue.fields import UTCDateTimeField
-from django_leasequeue.origins import current_origin
+from django_leasequeue.origins import get_dispatch_origin
 from django_leasequeue.tasks import registry, serialization
 from django_leasequeue.tasks.options import (
-    HasOptions,
+    HasTaskOptions,
     TaskOptions,
     check_priority,
 )
-from django_leasequeue.validation import check_integer, check_queue_name, check_text
+from django_leasequeue.validation import (
+    check_integer,
+    check_queue_name,
+    check_storable_string,
+)
 
 if TYPE_CHECKING:
     from django.db.models import QuerySet
@@ -47,17 +51,19 @@ if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
 #: A task created by this package's or Django's @task, or the registered name of a task.
-TaskLike: TypeAlias = "HasOptions | DjangoTask[..., Any] | str"
+TaskLike: TypeAlias = "HasTaskOptions | DjangoTask[..., Any] | str"
 PredecessorLike: TypeAlias = (
     "int | Job | Dispatch | TaskResult[..., Any] | JobSpec | Group"
 )
 #: The accepted values of the `after` option: the jobs that must finish first.
-After: TypeAlias = "PredecessorLike | Sequence[PredecessorLike] | QuerySet[Job] | None"
-# (queue, dedup id)
+AfterOption: TypeAlias = (
+    "PredecessorLike | Sequence[PredecessorLike] | QuerySet[Job] | None"
+)
+# A job's (queue, dedup id). Only one job at a time can have a given pair.
 DedupKey: TypeAlias = tuple[str, str]
-MAX_GROUP_LENGTH = 255
+MAX_GROUP_LABEL_LENGTH = 255
 NO_DELAY = timedelta(0)
-_NO_LIMITS = limit_columns([])
+_UNLIMITED_JOB_COLUMNS = limits_to_column_values([])
 # The range of integers that a JSON column stores unchanged on every database. MySQL
 # converts larger ones to floats or rejects them.
 _JSON_INTEGER_RANGE = range(-(2**63), 2**64)
@@ -70,12 +76,14 @@ class Group:
     label: str
 
     def __post_init__(self) -> None:
-        check_text("The label of a Group", self.label, MAX_GROUP_LENGTH)
+        check_storable_string(
+            "The label of a Group", self.label, MAX_GROUP_LABEL_LENGTH
+        )
 
 
 @dataclass(frozen=True)
-class StoredOption:
-    """An annotation for JobSpec options that are stored in the Job field of the same name.
+class ColumnOption:
+    """Marks a JobSpec option whose value is stored in the Job field of the same name.
 
     `clean` takes a value other than None and returns the value to store, or raises
     TypeError or ValueError. It must copy mutable values, since the caller may modify
@@ -86,7 +94,7 @@ class StoredOption:
 
 
 def _clean_group(group: str) -> str:
-    return check_text("group", group, MAX_GROUP_LENGTH)
+    return check_storable_string("group", group, MAX_GROUP_LABEL_LENGTH)
 
 
 def _clean_max_attempts(max_attempts: int) -> int:
@@ -113,35 +121,35 @@ class JobSpec(NamedTuple):
     # The remaining fields are the dispatch options. dispatch(), using() and the
     # django.tasks backend derive their options from them. Add new fields at the end,
     # since callers may pass them by position.
-    queue: Annotated[str | None, StoredOption(check_queue_name)] = None
-    priority: Annotated[int | None, StoredOption(check_priority)] = None
+    queue: Annotated[str | None, ColumnOption(check_queue_name)] = None
+    priority: Annotated[int | None, ColumnOption(check_priority)] = None
     delay: Duration | None = None
     run_at: datetime | None = None
-    group: Annotated[str | None, StoredOption(_clean_group)] = None
-    max_attempts: Annotated[int | None, StoredOption(_clean_max_attempts)] = None
-    meta: Annotated[Mapping[str, Any] | None, StoredOption(_clean_meta)] = None
+    group: Annotated[str | None, ColumnOption(_clean_group)] = None
+    max_attempts: Annotated[int | None, ColumnOption(_clean_max_attempts)] = None
+    meta: Annotated[Mapping[str, Any] | None, ColumnOption(_clean_meta)] = None
     dedup: str | Dedup | None = None
     after_group: str | None = None
     concurrency: Concurrencies | None = None
-    timeout: Timeout = INHERIT
-    expires: Expires = INHERIT
-    after: After = None
+    timeout: TimeoutOption = INHERIT
+    expires: ExpiresOption = INHERIT
+    after: AfterOption = None
     even_if_failed: bool | None = None
     rate: Rates | None = None
 
 
 # The names of the dispatch options.
-OPTIONS = frozenset(JobSpec._fields) - {"task", "args", "kwargs"}
-_STORED_OPTIONS = {
+DISPATCH_OPTION_NAMES = frozenset(JobSpec._fields) - {"task", "args", "kwargs"}
+_COLUMN_OPTIONS_BY_NAME = {
     name: mark
     for name, annotation in JobSpec.__annotations__.items()
     for mark in get_args(annotation)
-    if isinstance(mark, StoredOption)
+    if isinstance(mark, ColumnOption)
 }
 # The default values of all options, that is, of the JobSpec fields after task, args and kwargs.
 DEFAULT_OPTION_VALUES = JobSpec("")[3:]
 # Dispatch options that callers might pass as task arguments by mistake.
-_USING_OPTIONS = OPTIONS | {"database"}
+_USING_METHOD_OPTIONS = DISPATCH_OPTION_NAMES | {"database"}
 
 
 class BatchIndex(NamedTuple):
@@ -151,21 +159,26 @@ class BatchIndex(NamedTuple):
 
 
 class Dependencies(NamedTuple):
-    """The validated `after` option: job ids, group labels and batch indexes, in the given order."""
+    """The jobs that a new job must wait for, parsed from its `after` option.
+
+    `predecessors` lists job ids, group labels and indexes into the same batch, in the
+    order given.
+    """
 
     predecessors: list[int | str | BatchIndex]
     even_if_failed: bool
-    # The Job instances (or their identities) that the ids came from; see jobs/identity.py.
-    instances: Sequence[Any] = ()
+    # The Job instances that the caller passed, or their identifying fields. They are
+    # used to detect that a job was deleted and its id reused; see jobs/identity.py.
+    job_instances: Sequence[Any] = ()
 
 
 @dataclass(slots=True)
 class PreparedJob:
     """A validated JobSpec, ready to be inserted."""
 
-    # Values by column name. An option is absent if it wasn't passed and the task has no
-    # default for it. "limits" is a JSON string or None; strings are immutable, so the
-    # jobs of a Series can share it.
+    # The job's column values. An option is omitted if neither the dispatch nor the task
+    # sets it. "limits" is kept as a JSON string (or None), so that several jobs can
+    # safely share the value.
     values: dict[str, Any]
     # The serialized "args" and "kwargs", as they are written to the row.
     arguments_json: dict[str, str]
@@ -181,19 +194,20 @@ class PreparedJob:
     after_group: str | None = None
     # The spec's `after` option, not yet validated. A list is copied, since the caller
     # may modify it later.
-    after: After = None
-    # The jobs that must succeed before this job starts. Set by workflows/after.py.
-    follows: Dependencies | None = None
+    after: AfterOption = None
+    # The jobs that this job must wait for: the validated form of `after`, set by
+    # workflows/after.py.
+    dependencies: Dependencies | None = None
     # Whether this job cancels older pending jobs with the same concurrency key.
     supersedes: bool = False
-    # The code that dispatched the job, as returned by current_origin(), if known.
+    # The code that dispatched the job, as returned by get_dispatch_origin(), if known.
     dispatched_by: str | None = None
     # The value for Job.timeout: None if the dispatch didn't set it, or 0 for no limit.
     timeout: float | None = None
     # When the job expires. A timedelta is relative to the database's current time.
     expires: datetime | timedelta | None = None
     # The error message to raise if the database is SQLite and can't run this job safely.
-    sqlite_error: str | None = None
+    sqlite_timeout_error: str | None = None
     # The value for Job.trace_context. Set by monitoring/tracing.py.
     trace_context: dict[str, Any] | None = None
 
@@ -210,13 +224,13 @@ class PreparedJob:
         return None if text is None else json.loads(text)
 
     @property
-    def is_single_insert(self) -> bool:
+    def needs_only_insert(self) -> bool:
         """Whether storing the job takes only an INSERT.
 
-        Dependencies, an expiry time and superseding other jobs each require additional
-        writes.
+        Additional writes are needed if the job has dependencies or an expiry time, or
+        cancels older jobs.
         """
-        waits = self.after_group is not None or self.follows is not None
+        waits = self.after_group is not None or self.dependencies is not None
         return not waits and self.expires is None and not self.supersedes
 
     @property
@@ -226,8 +240,10 @@ class PreparedJob:
         return self.dedup
 
     @property
-    def key(self) -> DedupKey | None:
-        """The (queue, dedup id) pair, which only one job can hold, or None without a dedup id."""
+    def dedup_key(self) -> DedupKey | None:
+        """The job's (queue, dedup id), which identifies duplicates, or None if it has
+        no dedup id.
+        """
         return None if self.dedup is None else (self.values["queue"], self.dedup.id)
 
 
@@ -246,10 +262,10 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
     max_bytes = conf.max_argument_bytes
     args_text, kwargs_text = dump_arguments(spec, task, max_bytes)
     # Deserialize the arguments to get copies that match what a worker will receive.
-    args, kwargs = serialization.load_each([args_text, kwargs_text])
+    args, kwargs = serialization.load_many([args_text, kwargs_text])
     stored = {
         name: option.clean(value)
-        for name, option in _STORED_OPTIONS.items()
+        for name, option in _COLUMN_OPTIONS_BY_NAME.items()
         if (value := getattr(spec, name)) is not None
     }
     queue = stored.get("queue", task.queue)
@@ -259,10 +275,12 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
     if spec.dedup is not None:
         dedup = as_dedup(spec.dedup)
     elif task.dedup is not None:
-        dedup = task.dedup_for(args, kwargs)
+        dedup = task.get_dedup_for_args(args, kwargs)
         # Reload the arguments, since the task's dedup callable may have mutated them.
-        args, kwargs = serialization.load_each([args_text, kwargs_text])
-    limits, supersedes = _resolve_limits(spec, task, queue, args, kwargs)
+        args, kwargs = serialization.load_many([args_text, kwargs_text])
+    limits, supersedes = _get_concurrency_and_rate_columns(
+        spec, task, queue, args, kwargs
+    )
     values = {
         "task": task.name,
         "queue": queue,
@@ -283,7 +301,7 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         timeout = check_time_limit("timeout", spec.timeout) or 0.0
     expires = task.expires if spec.expires is INHERIT else spec.expires
     if isinstance(spec.expires, (int, float)):
-        delay_seconds(spec.expires, label="expires")
+        delay_to_seconds(spec.expires, label="expires")
     return PreparedJob(
         values,
         {"args": args_text, "kwargs": kwargs_text},
@@ -294,10 +312,10 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
         after_group=_clean_after_group(spec),
         after=list(spec.after) if isinstance(spec.after, list) else spec.after,
         supersedes=supersedes,
-        dispatched_by=current_origin(),
+        dispatched_by=get_dispatch_origin(),
         timeout=timeout,
         expires=None if expires is None else clean_expires(expires, run_at or delay),
-        sqlite_error=get_sqlite_timeout_error(task, queue, timeout)
+        sqlite_timeout_error=get_sqlite_timeout_error(task, queue, timeout)
         if task.atomic
         else None,
     )
@@ -305,7 +323,8 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
 
 def dump_arguments(spec: JobSpec, task: TaskOptions, max_bytes: int) -> tuple[str, str]:
     """Validate a spec's arguments and return its args and kwargs as JSON strings."""
-    if type(spec.args) is tuple and type(spec.kwargs) is dict:  # The usual case.
+    # Fast path for the usual types.
+    if type(spec.args) is tuple and type(spec.kwargs) is dict:
         args, kwargs = [*spec.args], spec.kwargs
     else:
         args, kwargs = _as_list(spec.args), _as_dict("kwargs", spec.kwargs)
@@ -314,10 +333,13 @@ def dump_arguments(spec: JobSpec, task: TaskOptions, max_bytes: int) -> tuple[st
     except TypeError as error:
         _reject_misplaced_options(task, kwargs, error)
         raise
-    args_text = serialization.flat_json(args)
+    args_text = serialization.try_dump_flat(args)
     if args_text is None or len(args_text) > max_bytes:
         args_text = serialization.dump(
-            args, label="args", max_bytes=max_bytes, names=task.positional_names
+            args,
+            label="args",
+            max_bytes=max_bytes,
+            names=task.positional_parameter_names,
         )
     if not kwargs:
         return args_text, "{}"
@@ -332,7 +354,7 @@ def _reject_misplaced_options(
     has_var_keyword = any(
         parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()
     )
-    misplaced = kwargs.keys() & _USING_OPTIONS - parameters.keys()
+    misplaced = kwargs.keys() & _USING_METHOD_OPTIONS - parameters.keys()
     if misplaced and not has_var_keyword:
         names = " and ".join(map(repr, sorted(misplaced)))
         raise TypeError(
@@ -365,7 +387,9 @@ def _clean_after_group(spec: JobSpec) -> str | None:
             f"A job of group {spec.group!r} can't wait for that group: it would wait for "
             "itself."
         )
-    return check_text("after_group", spec.after_group, MAX_GROUP_LENGTH)
+    return check_storable_string(
+        "after_group", spec.after_group, MAX_GROUP_LABEL_LENGTH
+    )
 
 
 def _check_even_if_failed(spec: JobSpec) -> None:
@@ -379,40 +403,41 @@ def _check_even_if_failed(spec: JobSpec) -> None:
         )
 
 
-def _resolve_limits(
+def _get_concurrency_and_rate_columns(
     spec: JobSpec,
     task: TaskOptions,
     queue: str,
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
 ) -> tuple[dict[str, Any], bool]:
-    """Return the job's limit columns, and whether the job supersedes older jobs.
+    """Return the column values for the job's concurrency and rate limits, and a flag.
 
-    Concurrency keys come from the dispatch, falling back to the task and then to the
-    queue. Rates come from the dispatch, falling back to the task; the queue's rates
-    always apply in addition.
+    The flag is True if the job cancels older jobs that have its concurrency key
+    (`supersedes=True`). Concurrency keys come from the dispatch, falling back to the
+    task and then to the queue. Rates come from the dispatch, falling back to the task;
+    the queue's rates always apply in addition.
     """
     keys: Sequence[Concurrency] = ()
     if spec.concurrency is not None:
-        keys = as_concurrencies(spec.concurrency)
+        keys = normalize_concurrency_option(spec.concurrency)
     elif task.concurrency is not None:
-        keys = task.concurrency_keys_for(args, kwargs)
+        keys = task.get_concurrency_for_args(args, kwargs)
     if not keys and (limit := conf.concurrency(queue)) is not None:
-        keys = [queue_concurrency(queue, limit)]
+        keys = [build_queue_concurrency_limit(queue, limit)]
     rates: Sequence[Rate] = ()
     if spec.rate is not None:
-        rates = as_rates(spec.rate)
+        rates = normalize_rate_option(spec.rate)
     elif task.rate is not None:
-        rates = task.rates_for(args, kwargs)
+        rates = task.get_rates_for_args(args, kwargs)
     queue_rates = conf.rates(queue)
     if not (keys or rates or queue_rates):
-        return _NO_LIMITS, False
+        return _UNLIMITED_JOB_COLUMNS, False
     limits = [
         *map(Limit.from_option, keys),
         *map(Limit.from_option, rates),
         *queue_rates,
     ]
-    columns = limit_columns(limits)
+    columns = limits_to_column_values(limits)
     if columns["limits"] is not None:
         columns["limits"] = json.dumps(columns["limits"])
     return columns, bool(keys) and keys[0].supersedes
@@ -433,7 +458,7 @@ def clean_start_time(
             return NO_DELAY, UTCDateTimeField().to_python(run_at)
         except OverflowError:
             raise ValueError(f"run_at {run_at} does not exist in UTC.") from None
-    wait = 0 if delay is None else delay_seconds(delay, label="delay")
+    wait = 0 if delay is None else delay_to_seconds(delay, label="delay")
     return timedelta(seconds=wait), None
 
 
@@ -466,9 +491,10 @@ def clean_expires(
 def get_sqlite_timeout_error(
     task: TaskOptions, queue: str, job_timeout: float | None
 ) -> str | None:
-    """Return an error message if the dispatch lets an atomic task run longer than its lease.
+    """Return an error message if an atomic task's timeout would be too long on SQLite, or None.
 
-    SQLite can't renew a lease while an atomic task holds the write lock.
+    The timeout must be shorter than the job's lease, because SQLite can't renew a lease
+    while the task's transaction holds the write lock.
     """
     timeout = task.get_timeout(queue, job_timeout)
     if timeout == task.get_timeout(task.queue):

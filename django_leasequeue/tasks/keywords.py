@@ -11,18 +11,18 @@ from datetime import datetime
 from difflib import get_close_matches
 from typing import Any, Literal, TypedDict, TypeVar
 
-from django_leasequeue.clock import Duration, Expires, Timeout
+from django_leasequeue.clock import Duration, ExpiresOption, TimeoutOption
 from django_leasequeue.concurrency import Concurrencies, Rates
 from django_leasequeue.dedup import Dedup
 from django_leasequeue.hooks import Callback
-from django_leasequeue.tasks.job_spec import OPTIONS, After, JobSpec
+from django_leasequeue.tasks.job_spec import DISPATCH_OPTION_NAMES, AfterOption, JobSpec
 from django_leasequeue.tasks.recurrence import Recurrence
 
-Exceptions = type[BaseException] | Sequence[type[BaseException]]
+ExceptionClasses = type[BaseException] | Sequence[type[BaseException]]
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 
-class RunKeywords(TypedDict, total=False):
+class TaskExecutionKeywords(TypedDict, total=False):
     """Options that control how jobs are run, accepted by this package's @task and by Django's."""
 
     max_attempts: int | None
@@ -38,15 +38,15 @@ class RunKeywords(TypedDict, total=False):
     schedule: Recurrence | Sequence[Recurrence] | None
     retention: Any
     aliases: str | Sequence[str]
-    retry_on: Exceptions
-    discard_on: Exceptions
+    retry_on: ExceptionClasses
+    discard_on: ExceptionClasses
     on_success: Callback | None
     on_failure: Callback | None
     on_retry: Callback | None
     redact: str | Sequence[str] | Callable[[str, Any], Any] | None
 
 
-class TaskKeywords(RunKeywords, total=False):
+class TaskKeywords(TaskExecutionKeywords, total=False):
     """The keyword arguments of @task, except `takes_context`, which changes the return type."""
 
     name: str | None
@@ -54,17 +54,19 @@ class TaskKeywords(RunKeywords, total=False):
     priority: int
 
 
-class JobKeywords(TypedDict, total=False):
-    """Dispatch options that @task doesn't have. The django.tasks backend accepts them unchanged."""
+class PerJobKeywords(TypedDict, total=False):
+    """Options that can only be set per job, not on @task. Both dispatch() and
+    django.tasks take them.
+    """
 
     group: str | None
-    after: After
+    after: AfterOption
     even_if_failed: bool | None
     after_group: str | None
     meta: Mapping[str, Any] | None
 
 
-class DjangoKeywords(RunKeywords, JobKeywords, total=False):
+class DjangoTaskKeywords(TaskExecutionKeywords, PerJobKeywords, total=False):
     """The keyword arguments of @django.tasks.task with this backend, except `takes_context`."""
 
     queue_name: str
@@ -72,7 +74,7 @@ class DjangoKeywords(RunKeywords, JobKeywords, total=False):
     backend: str
 
 
-class DispatchKeywords(JobKeywords, total=False):
+class DispatchKeywords(PerJobKeywords, total=False):
     """The options accepted by `Job.objects.dispatch`."""
 
     queue: str | None
@@ -82,12 +84,12 @@ class DispatchKeywords(JobKeywords, total=False):
     max_attempts: int | None
     dedup: str | Dedup | None
     concurrency: Concurrencies | None
-    timeout: Timeout
-    expires: Expires
+    timeout: TimeoutOption
+    expires: ExpiresOption
     rate: Rates | None
 
 
-class UsingKeywords(DispatchKeywords, total=False):
+class TaskUsingKeywords(DispatchKeywords, total=False):
     """The options accepted by Task.using()."""
 
     database: str | None
@@ -103,7 +105,7 @@ def expand_options_signature(function: Function) -> Function:
     parameters += [
         inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default)
         for name, default in JobSpec._field_defaults.items()
-        if name in OPTIONS
+        if name in DISPATCH_OPTION_NAMES
     ]
     vars(function)["__signature__"] = signature.replace(parameters=parameters)
     return function
@@ -111,7 +113,7 @@ def expand_options_signature(function: Function) -> Function:
 
 def unexpected_option_error(function_name: str, names: Iterable[str]) -> TypeError:
     """Return the TypeError that Python would raise for the first unknown option in `names`."""
-    name = next(name for name in names if name not in OPTIONS)
+    name = next(name for name in names if name not in DISPATCH_OPTION_NAMES)
     message = f"{function_name}() got an unexpected keyword argument {name!r}"
     if matches := get_close_matches(name, JobSpec._fields, n=1):
         message += f". Did you mean {matches[0]!r}?"

@@ -14,15 +14,20 @@ from asgiref.sync import iscoroutinefunction
 
 from django_leasequeue import user_code
 from django_leasequeue.backoff import get_backoff_error
-from django_leasequeue.clock import INHERIT, Expires, Timeout, check_time_limit
+from django_leasequeue.clock import (
+    INHERIT,
+    ExpiresOption,
+    TimeoutOption,
+    check_time_limit,
+)
 from django_leasequeue.concurrency import (
     Concurrencies,
     Concurrency,
     Limit,
     Rate,
     Rates,
-    as_concurrencies,
-    as_rates,
+    normalize_concurrency_option,
+    normalize_rate_option,
     validate_key_format,
     with_formatted_key,
 )
@@ -32,13 +37,17 @@ from django_leasequeue.dedup import Dedup, as_dedup
 from django_leasequeue.hooks import CALLBACK_OPTIONS, Callback, check_callback
 from django_leasequeue.outcomes import Outcome
 from django_leasequeue.tasks.recurrence import Recurrence
-from django_leasequeue.tasks.redaction import Redact, Redaction, normalize_redact
+from django_leasequeue.tasks.redaction import (
+    Redaction,
+    RedactOption,
+    normalize_redact_option,
+)
 from django_leasequeue.user_code import DefinitionSite
 from django_leasequeue.validation import (
-    check_flag,
+    check_boolean,
     check_integer,
     check_queue_name,
-    check_text,
+    check_storable_string,
 )
 
 if TYPE_CHECKING:
@@ -61,7 +70,7 @@ class TaskAdapter(Protocol):
     database alias.
     """
 
-    def value_to_store(self, value: Any) -> Any:
+    def normalize_result(self, value: Any) -> Any:
         """Convert a task's return value for storage, or raise UnsupportedResult."""
         ...
 
@@ -96,24 +105,25 @@ class TaskOptions:
     max_recoveries: int | None = None
     backoff: Callable[[int], Any] | None = None
     # The task's timeout in seconds, or None for no limit. If the option is omitted,
-    # this is also None, but `inherits_timeout` is True; see get_timeout().
+    # this becomes None and `uses_default_timeout` is set; see get_timeout().
     timeout: float | None = field(default=cast(Any, INHERIT))
-    inherits_timeout: bool = field(default=False, init=False)
+    uses_default_timeout: bool = field(default=False, init=False)
     on_timeout: str = "retry"
     # A job must start within this many seconds of its dispatch. None means that it never expires.
     expires: float | None = None
     atomic: bool = False
     takes_context: bool = False
     dedup: str | Dedup | Callable[..., str | Dedup | None] | None = None
-    # Keys are format strings that are filled in with the task's arguments. A plain
-    # string implies a limit of 1.
+    # Limits on how many jobs with the same key run at once. Each key is a format string
+    # that is filled in with the task's arguments. A plain string implies a limit of 1.
     concurrency: Concurrencies | None = None
-    # One or more Rates. Their keys are format strings that are filled in with the
-    # task's arguments.
+    # Limits on how many jobs start in a period. Each key is a format string that is
+    # filled in with the task's arguments.
     rate: Rates | None = None
-    # One or more Recurrences, normalized to a tuple in which each has a name.
+    # The task's cron() and every() rules, normalized to a tuple of named Recurrence objects.
     schedule: Any = ()
-    # This has the format of the RETENTION setting. Statuses that it omits use the queue's rules.
+    # How long to keep finished jobs, in the format of the RETENTION setting. The
+    # queue's rules apply to any status that is omitted.
     retention: Any = field(default_factory=dict, hash=False)
     aliases: tuple[str, ...] = ()
     retry_on: tuple[type[BaseException], ...] = ()
@@ -123,7 +133,7 @@ class TaskOptions:
     on_retry: Callback | None = None
     # The values to hide when a job is displayed: parameter names, or a function that
     # takes a name and a value.
-    redact: Redact | None = None
+    redact: RedactOption | None = None
     # The module that has to be imported for the task to be registered.
     module: str = field(default="")
     # The module and line at which the task was defined.
@@ -132,33 +142,38 @@ class TaskOptions:
     )
     # Hooks for a task defined with another framework, such as django.tasks. None for
     # tasks defined with this package's @task.
-    adapter: TaskAdapter | None = field(default=None, repr=False, compare=False)
+    framework_adapter: TaskAdapter | None = field(
+        default=None, repr=False, compare=False
+    )
 
     def __post_init__(self) -> None:
         for option in ("retry_on", "discard_on", "aliases"):
             # Accept a single value or a sequence, and store a tuple, as isinstance() requires.
             value: Any = getattr(self, option)
             is_single = isinstance(value, str | type)
-            self._set(option, (value,) if is_single else tuple(value))
+            self._set_option(option, (value,) if is_single else tuple(value))
         for name in (self.name, *self.aliases):
-            check_text("task name", name, MAX_TASK_NAME_LENGTH)
-        check_flag("atomic", self.atomic)
-        check_flag("takes_context", self.takes_context)
+            check_storable_string("task name", name, MAX_TASK_NAME_LENGTH)
+        check_boolean("atomic", self.atomic)
+        check_boolean("takes_context", self.takes_context)
         check_queue_name(self.queue)
         check_priority(self.priority)
         self._check_run_options()
         retention = read_retention(f"The retention of {self.name!r}", self.retention)
-        self._set("retention", retention)
-        self._set("schedule", normalize_schedules(self.name, self.schedule, self.bind))
+        self._set_option("retention", retention)
+        self._set_option(
+            "schedule", normalize_schedules(self.name, self.schedule, self.bind)
+        )
         self._check_dedup_and_limits()
         if self.redact is not None:
             # Read the signature only when it's needed, since some built-in functions have none.
-            self._set(
-                "redact", normalize_redact(self.name, self.redact, self.signature)
+            self._set_option(
+                "redact",
+                normalize_redact_option(self.name, self.redact, self.signature),
             )
-        self._check_outcome_options()
+        self._check_callbacks_and_exceptions()
 
-    def _set(self, option: str, value: Any) -> None:
+    def _set_option(self, option: str, value: Any) -> None:
         # The dataclass is frozen, so a plain assignment would raise.
         object.__setattr__(self, option, value)
 
@@ -170,22 +185,22 @@ class TaskOptions:
             check_integer("max_recoveries", self.max_recoveries, minimum=0)
         if self.backoff is not None and (problem := get_backoff_error(self.backoff)):
             raise TypeError(f"The backoff of {self.name!r} {problem}.")
-        if cast(Timeout, self.timeout) is INHERIT:
-            self._set("inherits_timeout", True)
-            self._set("timeout", None)
-        self._set("timeout", check_time_limit("timeout", self.timeout))
-        if isinstance(cast(Expires, self.expires), datetime):
+        if cast(TimeoutOption, self.timeout) is INHERIT:
+            self._set_option("uses_default_timeout", True)
+            self._set_option("timeout", None)
+        self._set_option("timeout", check_time_limit("timeout", self.timeout))
+        if isinstance(cast(ExpiresOption, self.expires), datetime):
             raise TypeError(
                 f"expires of {self.name!r} counts from each dispatch, so it must be seconds or "
                 "a timedelta. Give a datetime to a single dispatch: using(expires=...)."
             )
-        self._set("expires", check_time_limit("expires", self.expires))
+        self._set_option("expires", check_time_limit("expires", self.expires))
         if self.on_timeout not in ON_TIMEOUT_CHOICES:
             raise ValueError(
                 f"on_timeout must be 'retry' or 'fail', not {self.on_timeout!r}."
             )
         if self.takes_context:
-            _ = self.signature  # Raises if the context has no parameter.
+            _ = self.signature  # Raises if there is no context parameter.
 
     def _check_dedup_and_limits(self) -> None:
         """Validate the dedup, concurrency and rate options."""
@@ -197,17 +212,15 @@ class TaskOptions:
                 f"Concurrency('key', limit=3), not {self.concurrency!r}."
             )
         keys = self.concurrency_keys
-        self._set("concurrency", keys[0] if len(keys) == 1 else keys or None)
-        self._set("rate", self.rates or None)
+        self._set_option("concurrency", keys[0] if len(keys) == 1 else keys or None)
+        self._set_option("rate", self.rates or None)
         for key in keys:
             validate_key_format(self.name, key, self.signature)
         for rate in self.rates:
             validate_key_format(self.name, rate, self.signature)
 
-    def _check_outcome_options(self) -> None:
-        """Validate the callbacks, `retry_on` and `discard_on`, and that an atomic task
-        isn't async.
-        """
+    def _check_callbacks_and_exceptions(self) -> None:
+        """Validate the callbacks, `retry_on` and `discard_on`. Also reject an async atomic task."""
         for option in CALLBACK_OPTIONS:
             check_callback(option, getattr(self, option))
         if self.atomic and self.is_async:
@@ -228,7 +241,9 @@ class TaskOptions:
 
     @cached_property
     def redaction(self) -> Redaction | None:
-        """The Redaction for this task's arguments and results, or None if nothing is hidden."""
+        """The object that hides this task's sensitive arguments and results, or None if
+        there are none.
+        """
         if self.redact is None:
             return None
         return Redaction(self.redact, self.signature)
@@ -241,7 +256,7 @@ class TaskOptions:
 
     @cached_property
     def signature(self) -> inspect.Signature:
-        """The function's signature without the context parameter, which a dispatch must match."""
+        """The signature that a job's arguments must match: the function's, without the context."""
         signature = user_code.get_signature(self.func)
         if not self.takes_context:
             return signature
@@ -253,9 +268,9 @@ class TaskOptions:
         return signature.replace(parameters=parameters[1:])
 
     @cached_property
-    def positional_names(self) -> list[str]:
+    def positional_parameter_names(self) -> list[str]:
         """The names of the parameters that can be given by position, in order."""
-        return user_code.get_positional_names(self.signature)
+        return user_code.get_positional_parameter_names(self.signature)
 
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raise a TypeError that names the task if the arguments don't match its signature."""
@@ -275,29 +290,31 @@ class TaskOptions:
         """
         if job_timeout is not None:
             return job_timeout or None
-        return conf.timeout(queue) if self.inherits_timeout else self.timeout
+        return conf.timeout(queue) if self.uses_default_timeout else self.timeout
 
     @property
-    def has_keys_from_arguments(self) -> bool:
+    def has_argument_dependent_options(self) -> bool:
         """Whether a job's dedup id, concurrency keys or rates may depend on its arguments."""
         return (self.dedup, self.concurrency, self.rate) != (None, None, None)
 
-    def dedup_for(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Dedup | None:
+    def get_dedup_for_args(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Dedup | None:
         """Return the Dedup that the task's `dedup` option gives for these arguments, or None."""
         dedup = self.dedup(*args, **kwargs) if callable(self.dedup) else self.dedup
         return as_dedup(dedup)
 
     @cached_property
     def concurrency_keys(self) -> tuple[Concurrency, ...]:
-        """The task's concurrency limits, with their keys still unformatted."""
-        return as_concurrencies(self.concurrency)
+        """The task's concurrency limits, before the arguments are substituted into their keys."""
+        return normalize_concurrency_option(self.concurrency)
 
     @cached_property
     def rates(self) -> tuple[Rate, ...]:
-        """The task's rate limits, with their keys still unformatted."""
-        return as_rates(self.rate)
+        """The task's rate limits, before the arguments are substituted into their keys."""
+        return normalize_rate_option(self.rate)
 
-    def concurrency_keys_for(
+    def get_concurrency_for_args(
         self, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> list[Concurrency]:
         """Return the task's concurrency limits, with their keys formatted from these arguments."""
@@ -306,23 +323,27 @@ class TaskOptions:
             for key in self.concurrency_keys
         ]
 
-    def rates_for(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Rate]:
+    def get_rates_for_args(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> list[Rate]:
         """Return the task's rate limits, with their keys formatted from these arguments."""
         return [
             with_formatted_key(rate, self.name, self.signature, args, kwargs)
             for rate in self.rates
         ]
 
-    def limits_for(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Limit]:
+    def get_limits_for_args(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> list[Limit]:
         """Return the task's concurrency and rate limits for these arguments, as Limit objects."""
         keys, rates = (
-            self.concurrency_keys_for(args, kwargs),
-            self.rates_for(args, kwargs),
+            self.get_concurrency_for_args(args, kwargs),
+            self.get_rates_for_args(args, kwargs),
         )
         return [*map(Limit.from_option, keys), *map(Limit.from_option, rates)]
 
 
-class HasOptions(Protocol):
+class HasTaskOptions(Protocol):
     """The protocol for tasks: any object with an `options` attribute can be dispatched."""
 
     @property

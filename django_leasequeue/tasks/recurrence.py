@@ -1,6 +1,6 @@
-"""Recurrence rules for periodic tasks, cron() and every(), and the handling of missed ticks.
+"""Recurrence rules for periodic tasks, cron() and every(), and the handling of missed runs.
 
-A tick is a time at which a schedule is due.
+A "tick" is a time at which a schedule is due.
 """
 
 import json
@@ -19,26 +19,35 @@ from django_leasequeue.concurrency import (
     Concurrency,
     Rate,
     Rates,
-    as_concurrencies,
-    as_rates,
-    from_json,
+    limit_option_from_json,
+    normalize_concurrency_option,
+    normalize_rate_option,
 )
 from django_leasequeue.dedup import Dedup, as_dedup
-from django_leasequeue.schedules.cron import CRON, EVERY, Ticks, make_ticks
+from django_leasequeue.schedules.cron import (
+    CRON,
+    EVERY,
+    ScheduleTimes,
+    build_schedule_times,
+)
 from django_leasequeue.tasks import serialization
-from django_leasequeue.validation import MAX_INTEGER, check_integer, check_text
+from django_leasequeue.validation import (
+    MAX_INTEGER,
+    check_integer,
+    check_storable_string,
+)
 
 MAX_SCHEDULE_NAME_LENGTH = 255
 MAX_EXPRESSION_LENGTH = 255
 OVERLAP_SKIP, OVERLAP_ALLOW = "skip", "allow"
 OVERLAP_CHOICES = (OVERLAP_SKIP, OVERLAP_ALLOW)
 MISSED_LATEST, MISSED_ALL, MISSED_NONE = "latest", "all", "none"
-MISSED_CHOICES = (MISSED_LATEST, MISSED_ALL, MISSED_NONE)
+MISSED_RUN_POLICIES = (MISSED_LATEST, MISSED_ALL, MISSED_NONE)
 # The default and the maximum for `cap`, which limits how many jobs `missed="all"` creates.
-DEFAULT_CAP, MAX_CAP = 100, 1000
-# A tick counts as missed once it is this late. Workers are normally late by
+DEFAULT_CATCH_UP_LIMIT, MAX_CATCH_UP_LIMIT = 100, 1000
+# A scheduled run counts as missed once it is this late. Workers are normally late by
 # milliseconds, or by seconds during a restart.
-MISSED_TICK_THRESHOLD = timedelta(minutes=1)
+MISSED_RUN_THRESHOLD = timedelta(minutes=1)
 _EPOCH = datetime(2000, 1, 1, tzinfo=UTC)
 
 
@@ -67,7 +76,7 @@ class Recurrence:
     concurrency: Concurrencies | None = None
     rate: Rates | None = None
     missed: str = MISSED_LATEST
-    cap: int = DEFAULT_CAP
+    cap: int = DEFAULT_CATCH_UP_LIMIT
     overlap: str = OVERLAP_SKIP
     starts: datetime | None = None
     ends: datetime | None = None
@@ -75,11 +84,13 @@ class Recurrence:
 
     def __post_init__(self) -> None:
         if self.name is not None:
-            check_text("name of a schedule", self.name, MAX_SCHEDULE_NAME_LENGTH)
-        check_text("expression", self.text, MAX_EXPRESSION_LENGTH)
-        _check_choice("missed", self.missed, MISSED_CHOICES)
+            check_storable_string(
+                "name of a schedule", self.name, MAX_SCHEDULE_NAME_LENGTH
+            )
+        check_storable_string("expression", self.text, MAX_EXPRESSION_LENGTH)
+        _check_choice("missed", self.missed, MISSED_RUN_POLICIES)
         _check_choice("overlap", self.overlap, OVERLAP_CHOICES)
-        _check_positive_int("cap", self.cap, MAX_CAP)
+        _check_positive_int("cap", self.cap, MAX_CATCH_UP_LIMIT)
         if self.limit is not None:
             _check_positive_int("limit", self.limit, MAX_INTEGER)
         if not isinstance(self.args, list | tuple):
@@ -95,8 +106,9 @@ class Recurrence:
             _check_aware_datetime(name, getattr(self, name))
         if self.starts and self.ends and self.starts >= self.ends:
             raise ValueError("starts must be before ends.")
-        # Reject values that aren't JSON-serializable, such as callables. To compute
-        # arguments for each tick, use a receiver of the before_schedule signal.
+        # Reject values that aren't JSON-serializable, such as callables. Users who need
+        # different arguments for each run can set them in a receiver of the
+        # before_schedule signal.
         for name in ("args", "kwargs", "meta"):
             value = getattr(self, name)
             value = list(value) if name == "args" else value or {}
@@ -104,11 +116,19 @@ class Recurrence:
         self._clean_time_limits()
         _dedup_as_json(self.dedup)
         if self.concurrency is not None:
-            keys = as_concurrencies(from_json(Concurrency, self.concurrency))
+            keys = normalize_concurrency_option(
+                limit_option_from_json(Concurrency, self.concurrency)
+            )
             object.__setattr__(self, "concurrency", keys)
         if self.rate is not None:
-            object.__setattr__(self, "rate", as_rates(from_json(Rate, self.rate)))
-        make_ticks(self.kind, self.text, self.zone, _EPOCH, self.starts, self.ends)
+            object.__setattr__(
+                self,
+                "rate",
+                normalize_rate_option(limit_option_from_json(Rate, self.rate)),
+            )
+        build_schedule_times(
+            self.kind, self.text, self.zone, _EPOCH, self.starts, self.ends
+        )
 
     @property
     def zone(self) -> str:
@@ -173,17 +193,17 @@ def cron(text: str, tz: str | None = None, **options: Any) -> Recurrence:
       `LW` and `MON#2` are supported. With six fields, the seconds come first.
     - `tz`: an IANA time zone name, by default the project's TIME_ZONE.
     - `name`: the schedule's name, by default the task's.
-    - `args`, `kwargs`: JSON values, the same for each tick. To vary them, use
+    - `args`, `kwargs`: JSON values, the same for each run. To vary them, use
       signals.before_schedule.
     - `queue`, `priority`, `max_attempts`, `group`, `meta`, `dedup`, `concurrency`, `rate`: see
       `Job.objects.dispatch`.
-    - `timeout`, `expires`: as for a task; `expires` counts from the tick.
-    - `missed`: how to handle ticks that passed while no worker ran. "latest" (default) runs the
-      last one, "all" runs the last `cap` (default 100), and "none" skips any that is over a
-      minute late.
+    - `timeout`, `expires`: as for a task; `expires` counts from the scheduled time.
+    - `missed`: how to handle runs that were due while no worker was running. "latest" (default)
+      runs the last one, "all" runs the last `cap` (default 100), and "none" skips any that is
+      over a minute late.
     - `overlap`: "skip" (default) creates no job while the previous one is unfinished; "allow"
       creates it anyway.
-    - `starts`, `ends`: aware datetimes that bound the ticks; `ends` is exclusive.
+    - `starts`, `ends`: aware datetimes that bound the scheduled times; `ends` is exclusive.
     - `limit`: the maximum total number of jobs.
 
     Raises TypeError or ValueError for invalid values.
@@ -205,9 +225,9 @@ def every(
     """Run a task at an interval: `every(minutes=10)`. Accepts the options of `cron`, except `tz`.
 
     Intervals are counted from `starts`, or by default from when the schedule was first
-    stored. The nth tick is n intervals after that time, even if earlier runs were late.
-    The interval must be a whole number of seconds, and at least one second. Pass it by
-    keyword; a positional argument raises TypeError.
+    stored. A late run doesn't shift the following ones. The interval must be a whole
+    number of seconds, and at least one second. Pass it by keyword; a positional
+    argument raises TypeError.
     """
     if positional:
         raise TypeError(
@@ -274,44 +294,47 @@ def _check_aware_datetime(name: str, value: Any) -> None:
         raise ValueError(f"{name} {value} does not exist in UTC.") from None
 
 
-# Choosing which past ticks to run
+# Choosing which overdue occurrences of a schedule to run
 
 
-class DueTicks(NamedTuple):
-    """The ticks to run, oldest first, and the latest past tick, whether or not it is run."""
+class DueOccurrences(NamedTuple):
+    """The past scheduled times for which to create jobs, oldest first.
+
+    `latest_time` is the most recent scheduled time, even if it is skipped.
+    """
 
     ticks: list[datetime]
-    latest_tick: datetime | None
-    # True if the latest tick is skipped because it is too late.
+    latest_time: datetime | None
+    # True if the most recent scheduled time is skipped because it passed too long ago.
     missed: bool
 
 
-def get_due_ticks(
-    ticks: Ticks, since: datetime, now: datetime, missed_policy: str, cap: int
-) -> DueTicks:
-    """Return the ticks between `since` (exclusive) and `now` that should be run.
+def get_due_occurrences(
+    ticks: ScheduleTimes, since: datetime, now: datetime, missed_policy: str, cap: int
+) -> DueOccurrences:
+    """Return the scheduled times after `since` and up to `now` for which to create jobs.
 
-    `missed_policy` is the schedule's `missed` option. "latest" runs the most recent
-    tick, "all" runs the most recent `cap` ticks, and "none" runs the most recent tick
-    unless it is over a minute late.
+    `missed_policy` is the schedule's `missed` option. "latest" selects the most recent
+    time, "all" the most recent `cap` times, and "none" the most recent time unless it
+    passed over a minute ago.
     """
-    latest = _get_latest_ticks(
+    latest = _get_latest_scheduled_times(
         ticks, since, now, cap if missed_policy == MISSED_ALL else 1
     )
     if not latest:
-        return DueTicks([], None, False)
-    if missed_policy == MISSED_NONE and now - latest[-1] > MISSED_TICK_THRESHOLD:
-        return DueTicks([], latest[-1], True)
-    return DueTicks(latest, latest[-1], False)
+        return DueOccurrences([], None, False)
+    if missed_policy == MISSED_NONE and now - latest[-1] > MISSED_RUN_THRESHOLD:
+        return DueOccurrences([], latest[-1], True)
+    return DueOccurrences(latest, latest[-1], False)
 
 
-def _get_latest_ticks(
-    ticks: Ticks, since: datetime, now: datetime, count: int
+def _get_latest_scheduled_times(
+    ticks: ScheduleTimes, since: datetime, now: datetime, count: int
 ) -> list[datetime]:
-    """Return the last `count` ticks after `since` and up to `now`.
+    """Return the last `count` scheduled times after `since` and up to `now`.
 
-    The search window grows backwards from `now`, so catching up after a year of missed
-    ticks costs no more than after an hour.
+    The search window grows backwards from `now`, so catching up after a year of
+    downtime costs no more than after an hour.
     """
     window = timedelta(minutes=1)
     while True:

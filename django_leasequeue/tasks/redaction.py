@@ -11,24 +11,25 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 from django_leasequeue import user_code
-from django_leasequeue.fields import read_json
+from django_leasequeue.fields import decode_json_column
 
 # The placeholder that is displayed instead of a hidden value.
-HIDDEN = "[hidden]"
-# The name by which `redact` refers to the task's result. As a keyword, it can't clash
-# with a parameter name.
-RESULT_NAME = "return"
-# Shorter values aren't removed from error messages, because they would match by coincidence.
+REDACTED_PLACEHOLDER = "[hidden]"
+# The name to list in the `redact` option to hide the task's result. Since "return" is a
+# Python keyword, no parameter can have this name.
+REDACT_RESULT_KEY = "return"
+# The minimum length of a sensitive value that is removed from error messages. Shorter
+# values would match unrelated text.
 MIN_SECRET_LENGTH = 4
 
 # The `redact` option: parameter names, or a function that takes a name and a value and
 # returns the value to display.
-Redact = tuple[str, ...] | Callable[[str, Any], Any]
+RedactOption = tuple[str, ...] | Callable[[str, Any], Any]
 
 
-def normalize_redact(
+def normalize_redact_option(
     task: str, value: Any, signature: inspect.Signature
-) -> Redact | None:
+) -> RedactOption | None:
     """Validate and normalize the `redact` option. Return None if nothing is hidden.
 
     Raises TypeError for a value of the wrong type, and ValueError for a name that isn't
@@ -38,7 +39,7 @@ def normalize_redact(
         return None
     if callable(value):
         _check_redact_function(task, value)
-        function: Redact = value
+        function: RedactOption = value
         return function
     names = (value,) if isinstance(value, str) else value
     if not isinstance(names, Iterable) or isinstance(names, Mapping | bytes):
@@ -46,11 +47,11 @@ def normalize_redact(
     names = tuple(names)
     if not all(isinstance(name, str) for name in names):
         raise TypeError(_invalid_redact_message(task, value))
-    valid_names = {*signature.parameters, RESULT_NAME}
+    valid_names = {*signature.parameters, REDACT_RESULT_KEY}
     kinds = {parameter.kind for parameter in signature.parameters.values()}
     for name in names:
-        # Catch "a,b" explicitly. If the task takes **kwargs, it would pass as a valid
-        # name and hide nothing.
+        # Reject comma-separated names such as "a,b". For a task that takes **kwargs,
+        # the string would otherwise be accepted as one name and hide nothing.
         if "," in name:
             suggestion = [part.strip() for part in name.split(",")]
             raise ValueError(
@@ -87,14 +88,14 @@ class Redaction:
     """Applies a task's `redact` option to job data. If `redact` is None, everything is hidden."""
 
     def __init__(
-        self, redact: Redact | None, signature: inspect.Signature | None = None
+        self, redact: RedactOption | None, signature: inspect.Signature | None = None
     ) -> None:
-        self._redact = redact
+        self._redact_option = redact
         parameters = list(signature.parameters.values()) if signature else []
-        self._positional_names = (
-            user_code.get_positional_names(signature) if signature else []
+        self._positional_parameter_names = (
+            user_code.get_positional_parameter_names(signature) if signature else []
         )
-        self._names_by_kind = {
+        self._parameter_names_by_kind = {
             parameter.kind: parameter.name for parameter in parameters
         }
 
@@ -106,24 +107,38 @@ class Redaction:
 
     def redact_result(self, value: Any) -> Any:
         """Return the redacted result of a job or a step."""
-        return None if value is None else self._redact_value(RESULT_NAME, value)
+        return None if value is None else self._redact_value(REDACT_RESULT_KEY, value)
 
     def redact_result_json(self, result_json: str, is_complete: bool) -> str:
-        """Redact a result's JSON, which may have been truncated.
+        """Redact a result that is given as a JSON string, which may have been truncated.
 
-        A `redact` function needs the complete value, so a truncated result is hidden
-        entirely. A list of names works either way.
+        If `redact` is a function, it needs the complete value, so a truncated result is
+        hidden entirely.
         """
-        if isinstance(self._redact, tuple):
-            return HIDDEN if RESULT_NAME in self._redact else result_json
-        redacted = self.redact_result(read_json(result_json)) if is_complete else HIDDEN
-        return HIDDEN if redacted == HIDDEN else json.dumps(redacted)
+        if isinstance(self._redact_option, tuple):
+            return (
+                REDACTED_PLACEHOLDER
+                if REDACT_RESULT_KEY in self._redact_option
+                else result_json
+            )
+        redacted = (
+            self.redact_result(decode_json_column(result_json))
+            if is_complete
+            else REDACTED_PLACEHOLDER
+        )
+        return (
+            REDACTED_PLACEHOLDER
+            if redacted == REDACTED_PLACEHOLDER
+            else json.dumps(redacted)
+        )
 
     def get_message_redactor(self, args: Any, kwargs: Any) -> Callable[[str], str]:
-        """Return a function that removes the hidden values among these arguments from a string."""
+        """Return a function that removes this job's sensitive argument values from an
+        error message.
+        """
         secrets: set[str] = set()
         for name, value in (
-            *self._name_positional_args(args),
+            *self._iter_named_positional_args(args),
             *self._keyword_items(kwargs),
         ):
             redacted = self._redact_value(name, value)
@@ -136,7 +151,7 @@ class Redaction:
 
         def redact_message(text: str) -> str:
             for secret in longest_first:
-                text = text.replace(secret, HIDDEN)
+                text = text.replace(secret, REDACTED_PLACEHOLDER)
             return text
 
         return redact_message
@@ -146,26 +161,29 @@ class Redaction:
             return None
         if column in ("args", "next_args"):
             if not isinstance(value, list):
-                return HIDDEN
+                return REDACTED_PLACEHOLDER
             return [
-                self._redact_value(*item) for item in self._name_positional_args(value)
+                self._redact_value(*item)
+                for item in self._iter_named_positional_args(value)
             ]
         if column in ("kwargs", "next_kwargs"):
             if not isinstance(value, dict):
-                return HIDDEN
+                return REDACTED_PLACEHOLDER
             return {
                 name: self._redact_value(name, item) for name, item in value.items()
             }
         return self.redact_result(value) if column == "result" else value
 
-    def _name_positional_args(self, args: Any) -> Iterator[tuple[str, Any]]:
-        var_positional_name = self._names_by_kind.get(
+    def _iter_named_positional_args(self, args: Any) -> Iterator[tuple[str, Any]]:
+        var_positional_name = self._parameter_names_by_kind.get(
             inspect.Parameter.VAR_POSITIONAL, ""
         )
         for index, value in enumerate(args if isinstance(args, list) else ()):
-            has_parameter = index < len(self._positional_names)
+            has_parameter = index < len(self._positional_parameter_names)
             yield (
-                self._positional_names[index] if has_parameter else var_positional_name,
+                self._positional_parameter_names[index]
+                if has_parameter
+                else var_positional_name,
                 value,
             )
 
@@ -174,30 +192,34 @@ class Redaction:
         return kwargs.items() if isinstance(kwargs, dict) else ()
 
     def _redact_value(self, name: str, value: Any) -> Any:
-        if self._redact is None or not name:  # "" means no matching parameter.
-            return HIDDEN
-        if isinstance(self._redact, tuple):
-            return HIDDEN if self._is_hidden_name(name) else value
+        if (
+            self._redact_option is None or not name
+        ):  # An unmatched argument has no name.
+            return REDACTED_PLACEHOLDER
+        if isinstance(self._redact_option, tuple):
+            return REDACTED_PLACEHOLDER if self._is_sensitive_parameter(name) else value
         try:
-            redacted = self._redact(name, value)
+            redacted = self._redact_option(name, value)
             json.dumps(redacted)
         except Exception:
-            return HIDDEN
+            return REDACTED_PLACEHOLDER
         return redacted
 
-    def _is_hidden_name(self, name: str) -> bool:
-        assert isinstance(self._redact, tuple)
-        if name in self._redact:
+    def _is_sensitive_parameter(self, name: str) -> bool:
+        assert isinstance(self._redact_option, tuple)
+        if name in self._redact_option:
             return True
         # An argument collected by a **kwargs parameter is hidden if that parameter is
         # listed in `redact`.
-        var_keyword_name = self._names_by_kind.get(inspect.Parameter.VAR_KEYWORD)
-        is_extra_keyword = name not in (
-            *self._names_by_kind.values(),
-            *self._positional_names,
-            RESULT_NAME,
+        var_keyword_name = self._parameter_names_by_kind.get(
+            inspect.Parameter.VAR_KEYWORD
         )
-        return is_extra_keyword and var_keyword_name in self._redact
+        is_extra_keyword = name not in (
+            *self._parameter_names_by_kind.values(),
+            *self._positional_parameter_names,
+            REDACT_RESULT_KEY,
+        )
+        return is_extra_keyword and var_keyword_name in self._redact_option
 
 
 # Hides everything. Used when a task's `redact` option can't be determined.
@@ -231,8 +253,9 @@ def get_arguments_by_name(
 
 
 def _iter_string_forms(value: Any) -> Iterator[str]:
-    """Yield the forms, raw and escaped, in which parts of a value may appear in an
-    error message.
+    """Yield the strings by which an error message could reveal this value.
+
+    These are the value's strings and numbers, each both raw and escaped.
     """
     if isinstance(value, dict | list):
         for item in value:

@@ -24,14 +24,14 @@ from django_leasequeue.exceptions import UndiscoverableTask, UnknownTask
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.recurrence import Recurrence
 from django_leasequeue.tasks.redaction import REDACT_ALL, Redaction
-from django_leasequeue.user_code import exit_as_import_error
+from django_leasequeue.user_code import convert_exit_to_import_error
 
 # Callbacks that are called with each discovered task module and may register more tasks from it.
-module_hooks: list[Callable[[ModuleType], None]] = []
+task_module_import_hooks: list[Callable[[ModuleType], None]] = []
 # Task modules that were imported during django.setup(), by a models module or an
 # AppConfig.ready(). Every process imports these, including workers.
 modules_imported_during_setup: set[str] = set()
-_tasks: dict[str, TaskOptions] = {}
+_tasks_by_name: dict[str, TaskOptions] = {}
 
 
 def register(options: TaskOptions) -> None:
@@ -42,18 +42,18 @@ def register(options: TaskOptions) -> None:
     replaces its options.
     """
     for name in (options.name, *options.aliases):
-        existing = _tasks.get(name)
+        existing = _tasks_by_name.get(name)
         if existing is not None and _are_different_functions(existing, options):
             raise ValueError(
                 f"Two tasks have the name {name!r}: {_describe_conflict(existing, options)}. "
                 + (
                     "Give one of them another name=."
-                    if options.adapter is None
+                    if options.framework_adapter is None
                     else "Rename one of them."
                 )
             )
     schedule_names = {schedule.name for schedule in options.schedule}
-    for other_task in _tasks.values() if schedule_names else ():
+    for other_task in _tasks_by_name.values() if schedule_names else ():
         for schedule in other_task.schedule:
             if schedule.name in schedule_names and _are_different_functions(
                 other_task, options
@@ -63,13 +63,17 @@ def register(options: TaskOptions) -> None:
                     f"{_describe_conflict(other_task, options)}. Give one of them another name=."
                 )
     for name in (options.name, *options.aliases):
-        _tasks[name] = options
+        _tasks_by_name[name] = options
     if user_code.is_django_setup_running():
         modules_imported_during_setup.add(get_task_module(options))
 
 
 def _are_different_functions(existing: TaskOptions, options: TaskOptions) -> bool:
-    """Return True for two distinct functions, and False for one whose module was reloaded."""
+    """Return whether two registrations are for different functions.
+
+    A function that is defined again because its module was reloaded counts as the same
+    function.
+    """
     if existing.func is options.func:
         return False
     if _get_function_path(existing) != _get_function_path(options):
@@ -79,8 +83,8 @@ def _are_different_functions(existing: TaskOptions, options: TaskOptions) -> boo
     if old_site.module and new_site.module and old_site.module != new_site.module:
         return True
     return (
-        old_site.import_marker is not None
-        and old_site.import_marker is new_site.import_marker
+        old_site.import_identity is not None
+        and old_site.import_identity is new_site.import_identity
     )
 
 
@@ -120,7 +124,7 @@ def resolve(task: Any) -> TaskOptions:
     Raises UnknownTask for an unregistered name, and TypeError for any other object.
     """
     options = (
-        _get_or_discover(task)
+        _get_task_with_autodiscovery(task)
         if isinstance(task, str)
         else getattr(task, "options", None)
     )
@@ -138,15 +142,17 @@ def resolve(task: Any) -> TaskOptions:
 
 
 def get_task_name(task: Any) -> str:
-    """Return a task's name, for a row that stores only the name and not the task's options.
+    """Return a task's registered name, for callers that store only the name.
 
-    Raises the same errors as resolve(), and TypeError for a django.tasks task whose
-    options were changed with using(), since the changes would be lost.
+    Raises the same errors as resolve(). Also raises TypeError for a django.tasks task
+    whose options were changed with using(), since those changes would be lost.
     """
     options = resolve(task)
-    registered = _tasks.get(options.name, options)
+    registered = _tasks_by_name.get(options.name, options)
     for name in ("queue", "priority", "max_attempts", "dedup"):
-        if options.adapter and getattr(options, name) != getattr(registered, name):
+        if options.framework_adapter and getattr(options, name) != getattr(
+            registered, name
+        ):
             raise TypeError(
                 f"using() has changed the {name} of {options.name!r}. Pass the task itself, and "
                 f"{name}= as a keyword argument."
@@ -154,7 +160,7 @@ def get_task_name(task: Any) -> str:
     return options.name
 
 
-def _get_or_discover(name: str) -> TaskOptions:
+def _get_task_with_autodiscovery(name: str) -> TaskOptions:
     try:
         return get(name)
     except UnknownTask:
@@ -163,14 +169,14 @@ def _get_or_discover(name: str) -> TaskOptions:
     try:
         return get(name)
     except UnknownTask:
-        raise UnknownTask(name, _get_closest_name(name)) from None
+        raise UnknownTask(name, _get_similar_task_name(name)) from None
 
 
-def _get_closest_name(name: str) -> str | None:
+def _get_similar_task_name(name: str) -> str | None:
     """Return the registered task name most similar to `name`, or None."""
     # Match on the function name first, since many tasks have similar module paths.
     by_function_name: dict[str, list[str]] = {}
-    for task_name in names():
+    for task_name in get_task_names():
         by_function_name.setdefault(task_name.rpartition(".")[2], []).append(task_name)
     for function_name in get_close_matches(
         name.rpartition(".")[2], by_function_name, n=1
@@ -184,52 +190,52 @@ def _get_closest_name(name: str) -> str | None:
 def get(name: str) -> TaskOptions:
     """Return the task with this name or alias, or raise UnknownTask."""
     try:
-        return _tasks[name]
+        return _tasks_by_name[name]
     except KeyError:
         raise UnknownTask(name) from None
 
 
 def find(name: str) -> TaskOptions | None:
     """Return the task with this name, or None if this process can't import it."""
-    if name not in _tasks:
+    if name not in _tasks_by_name:
         # Importing user code may raise any exception.
         with contextlib.suppress(Exception):
             autodiscover()
-    return _tasks.get(name)
+    return _tasks_by_name.get(name)
 
 
-def names() -> list[str]:
+def get_task_names() -> list[str]:
     """Return the sorted names of all registered tasks, excluding aliases."""
-    return sorted({options.name for options in _tasks.values()})
+    return sorted({options.name for options in _tasks_by_name.values()})
 
 
-def all_names() -> list[str]:
+def get_names_and_aliases() -> list[str]:
     """Return the sorted names of all registered tasks, including aliases."""
-    return sorted(_tasks)
+    return sorted(_tasks_by_name)
 
 
 def get_declared_schedules() -> dict[str, tuple[TaskOptions, Recurrence]]:
     """Return {schedule name: (task, recurrence)} for all schedules declared with @task."""
     return {
         recurrence.name: (options, recurrence)
-        for options in map(get, names())
+        for options in map(get, get_task_names())
         for recurrence in options.schedule
     }
 
 
-def load() -> list[str]:
+def load_tasks() -> list[str]:
     """Import all task modules for a worker, and return the task names.
 
     Raises ImproperlyConfigured if there are no tasks. Import errors propagate.
     """
     autodiscover()
-    if not _tasks:
+    if not _tasks_by_name:
         raise ImproperlyConfigured(
             "No tasks were found. Workers look for functions with @task in the 'tasks' module "
             "of each app in INSTALLED_APPS, and in the modules that LEASEQUEUE['TASK_MODULES'] "
             "lists."
         )
-    return names()
+    return get_task_names()
 
 
 def get_retention(name: str, queue: str) -> RetentionRules:
@@ -237,23 +243,26 @@ def get_retention(name: str, queue: str) -> RetentionRules:
 
     If the task is no longer registered, the queue's rules apply.
     """
-    task = _tasks.get(name)
+    task = _tasks_by_name.get(name)
     return conf.retention(queue) | (task.retention if task else {})
 
 
 def get_redaction(name: str) -> Redaction | None:
-    """Return the Redaction for a task's jobs, or None if nothing is hidden.
+    """Return the object that hides a task's sensitive values, or None if nothing is hidden.
 
     Nothing is hidden for a task that is no longer registered. If the task modules can't
     be imported, the task's `redact` option is unknown, so everything is hidden.
     """
-    task = _find_or_redact_all(name)
+    task = _find_task_for_display(name)
     return task.redaction if isinstance(task, TaskOptions) else task
 
 
 def get_registered_redaction(name: str) -> Redaction | None:
-    """Like get_redaction(), but without autodiscovery, for workers that have imported all tasks."""
-    task = _tasks.get(name)
+    """Return the object that hides a task's sensitive values, or None, without importing modules.
+
+    This is meant for workers, which have already imported all tasks.
+    """
+    task = _tasks_by_name.get(name)
     return task.redaction if task else None
 
 
@@ -261,41 +270,47 @@ def get_redacted_task_names() -> list[str]:
     """Return the sorted names and aliases of all tasks that have a `redact` option."""
     with contextlib.suppress(Exception):
         autodiscover()
-    return sorted(name for name, task in _tasks.items() if task.redact is not None)
+    return sorted(
+        name for name, task in _tasks_by_name.items() if task.redact is not None
+    )
 
 
 def get_signature(name: str) -> inspect.Signature | None:
     """Return a task's signature, or None if the task can't be found."""
-    task = _find_or_redact_all(name)
+    task = _find_task_for_display(name)
     return task.signature if isinstance(task, TaskOptions) else None
 
 
-def _find_or_redact_all(name: str) -> TaskOptions | Redaction | None:
-    """Return the task or None, running autodiscovery if needed; REDACT_ALL if that fails."""
-    if name not in _tasks:
+def _find_task_for_display(name: str) -> TaskOptions | Redaction | None:
+    """Return the task with this name, importing the task modules if needed, or None if unknown.
+
+    If an import fails and the task isn't registered, return REDACT_ALL: its sensitive
+    arguments can't be identified.
+    """
+    if name not in _tasks_by_name:
         # The task's module may not have been imported yet, as is common in a web process.
         try:
             autodiscover()
         except Exception:
-            return _tasks.get(name, REDACT_ALL)
-    return _tasks.get(name)
+            return _tasks_by_name.get(name, REDACT_ALL)
+    return _tasks_by_name.get(name)
 
 
 # Discovering task modules
 
 
 def autodiscover() -> None:
-    """Import all modules that may define tasks; see task_modules().
+    """Import all modules that may define tasks; see get_task_module_names().
 
     Apps without a `tasks` module are skipped. Errors raised by an import propagate.
     """
-    for name in app_modules():
+    for name in get_app_task_module_names():
         import_tasks(name)
     for name in conf.task_modules:
         import_tasks(name)
 
 
-def app_modules() -> list[str]:
+def get_app_task_module_names() -> list[str]:
     """Return the names of the `tasks` modules and packages that exist in installed apps.
 
     django_leasequeue.tasks is excluded, since it defines no tasks.
@@ -307,7 +322,7 @@ def app_modules() -> list[str]:
     ]
 
 
-def task_modules() -> list[str]:
+def get_task_module_names() -> list[str]:
     """Return the names of the modules and packages that workers search for tasks."""
     return [
         *(f"{app.name}.tasks" for app in apps.get_app_configs()),
@@ -321,13 +336,13 @@ def import_tasks(name: str) -> None:
     path = getattr(modules[0], "__path__", ())
     for module_info in pkgutil.walk_packages(path, f"{name}."):
         modules.append(_import_module(module_info.name))
-    for hook in module_hooks:
+    for hook in task_module_import_hooks:
         for module in modules:
             hook(module)
 
 
 def _import_module(name: str) -> ModuleType:
-    with exit_as_import_error(name):
+    with convert_exit_to_import_error(name):
         return importlib.import_module(name)
 
 
@@ -352,15 +367,24 @@ def is_discoverable(module: str) -> bool:
 
 
 # The cache for _get_module_prefixes(): (app configs, TASK_MODULES, resulting prefixes).
-_prefix_cache: tuple[dict[str, Any], tuple[str, ...], tuple[str, ...]] | None = None
+_module_prefix_cache: tuple[dict[str, Any], tuple[str, ...], tuple[str, ...]] | None = (
+    None
+)
 
 
 def _get_module_prefixes() -> tuple[str, ...]:
-    """Return task_modules() with a dot appended to each, cached until apps or settings change."""
-    global _prefix_cache
+    """Return the names of the task modules, each with a trailing dot.
+
+    The result is cached until the apps or settings change.
+    """
+    global _module_prefix_cache
     # Django replaces app_configs with a new dict when INSTALLED_APPS changes, as it can in tests.
-    installed, configured, cached = apps.app_configs, conf.task_modules, _prefix_cache
+    installed, configured, cached = (
+        apps.app_configs,
+        conf.task_modules,
+        _module_prefix_cache,
+    )
     if cached is None or cached[0] is not installed or cached[1] != configured:
-        prefixes = tuple(f"{module}." for module in task_modules())
-        cached = _prefix_cache = (installed, configured, prefixes)
+        prefixes = tuple(f"{module}." for module in get_task_module_names())
+        cached = _module_prefix_cache = (installed, configured, prefixes)
     return cached[2]

@@ -31,18 +31,18 @@ from django.utils.safestring import SafeString
 
 from django_leasequeue.storable_text import find_unstorable_character
 
-# Size limits for the fast path in flat_json(). Larger values are validated before they
-# are encoded, since a value that is small in memory may refer to one long string
-# thousands of times.
-MAX_FLAT_ITEMS = 100
-MAX_FLAT_STRING_LENGTH = 10_000
-# This is the nesting limit of MySQL's JSON functions. It also keeps the recursive
-# encoder and parser well within Python's limit of about 1,000 frames.
-MAX_DEPTH = 100
-# By default Python won't parse longer integers, so a worker could fail even if this
-# process has raised its own limit.
-MAX_DIGITS = sys.int_info.default_max_str_digits
-_INTEGER_BOUND = 10**MAX_DIGITS
+# Size limits for the fast path in try_dump_flat(). Larger values are validated before
+# they are encoded, because a list that repeats one long string is small in memory but
+# huge as JSON.
+MAX_FAST_PATH_ITEMS = 100
+MAX_FAST_PATH_STRING_LENGTH = 10_000
+# The maximum nesting depth, which is the limit of MySQL's JSON functions. It also keeps
+# the recursive encoder and parser well within Python's limit of about 1,000 frames.
+MAX_NESTING_DEPTH = 100
+# The maximum number of digits in an integer. By default Python refuses to parse more,
+# so a worker could fail even if this process has raised its own limit.
+MAX_INTEGER_DIGITS = sys.int_info.default_max_str_digits
+_INTEGER_MAGNITUDE_LIMIT = 10**MAX_INTEGER_DIGITS
 
 
 def dump(
@@ -64,16 +64,17 @@ def dump(
 
     Raises TypeError for an unsupported type. Raises ValueError for a value that some
     database or worker would reject: NaN, infinities, NUL, lone surrogates, integers
-    with more than MAX_DIGITS digits, nesting deeper than MAX_DEPTH, or JSON longer than
-    `max_bytes`.
+    with more than MAX_INTEGER_DIGITS digits, nesting deeper than MAX_NESTING_DEPTH, or
+    JSON longer than `max_bytes`.
     """
-    text = flat_json(value)
+    text = try_dump_flat(value)
     if text is None:
-        _validate(value, label, max_bytes, names, integers, convert)
+        _validate_json_value(value, label, max_bytes, names, integers, convert)
         try:
-            text = _encode(value)
+            text = _encode_json(value)
         except ValueError as error:
-            # This process has lowered its integer digit limit below the default.
+            # An integer has more digits than this process allows; see
+            # sys.set_int_max_str_digits().
             raise ValueError(f"{label}: {error}") from None
     if len(text) > max_bytes:
         raise _too_large_error(label, max_bytes)
@@ -85,17 +86,17 @@ def load(text: str) -> Any:
     try:
         try:
             # raw_decode() is twice as fast as decode(), but doesn't skip surrounding whitespace.
-            value, end = _decoder.raw_decode(text)
+            value, end = _json_decoder.raw_decode(text)
             if end == len(text):
                 return value
         except ValueError:
             pass
-        return _decoder.decode(text)
+        return _json_decoder.decode(text)
     except RecursionError:
         raise ValueError("The JSON text is nested too deeply.") from None
 
 
-def load_each(texts: Sequence[str]) -> list[Any]:
+def load_many(texts: Sequence[str]) -> list[Any]:
     """Deserialize several strings from dump() in one call, which is much faster than one by one."""
     return load(f"[{','.join(texts)}]")
 
@@ -108,14 +109,14 @@ def try_dump_result(value: Any, max_bytes: int) -> tuple[str | None, str | None]
         return None, str(error)
 
 
-def _reject_constant(name: str) -> None:
+def _reject_nan_and_infinity(name: str) -> None:
     raise ValueError(f"The text holds {name}, which is not valid in JSON.")
 
 
-_encode = json.JSONEncoder(
+_encode_json = json.JSONEncoder(
     ensure_ascii=True, check_circular=False, allow_nan=False, separators=(",", ":")
 ).encode
-_decoder = json.JSONDecoder(parse_constant=_reject_constant)
+_json_decoder = json.JSONDecoder(parse_constant=_reject_nan_and_infinity)
 
 
 # Full validation of arbitrary values
@@ -126,15 +127,15 @@ class _JsonPath(NamedTuple):
 
     parent: "_JsonPath | None"
     key: str | int | None
-    container_id: int  # id() of the value, if it is a container
+    container_id: int  # The value's id(), to detect cycles.
     depth: int
 
 
 # A value awaiting validation: (value, path of its container, key in that container).
-_PendingValue = tuple[Any, _JsonPath | None, str | int | None]
+_ValueToValidate = tuple[Any, _JsonPath | None, str | int | None]
 
 
-def _validate(
+def _validate_json_value(
     root: Any,
     label: str,
     max_bytes: int,
@@ -143,12 +144,12 @@ def _validate(
     convert: bool,
 ) -> None:
     """Raise TypeError or ValueError, with the path of the value, for anything dump() rejects."""
-    # Iterate instead of recursing, so that nesting of any depth gets a clear error
-    # message. `size` is a lower bound on the length of the JSON. It rejects a value
-    # that would expand enormously, such as one list referenced a thousand times on each
-    # of forty levels, before it is encoded.
+    # Use a loop rather than recursion, so that very deep nesting gets a clear error
+    # message. `size` is a lower bound on the length of the JSON so far. It stops a
+    # value that repeats the same lists many times from being expanded into an enormous
+    # string.
     size = 0
-    stack: list[_PendingValue] = [(root, None, None)]
+    stack: list[_ValueToValidate] = [(root, None, None)]
     while stack:
         value, parent, key = stack.pop()
         value_type = _get_json_type(type(value)) if convert else type(value)
@@ -157,7 +158,7 @@ def _validate(
                 path_node = _JsonPath(
                     parent, key, id(value), parent.depth + 1 if parent else 1
                 )
-                if path_node.depth > MAX_DEPTH:
+                if path_node.depth > MAX_NESTING_DEPTH:
                     raise ValueError(_too_deep_message(path_node))
                 size += 2 if value_type is list else _check_keys(value, convert)
                 stack += _iter_children(value, path_node)
@@ -190,7 +191,8 @@ def _get_json_type(value_type: type) -> type:
 def _check_scalar(value: Any, value_type: type, integers: range | None) -> int:
     """Validate a scalar and return a lower bound on the length of its JSON.
 
-    Error messages omit their subject; the caller prepends the path of the value.
+    An error message is an incomplete sentence, to which the caller prepends the value's
+    location.
     """
     if value_type is str or value_type is SafeString:
         bad_char = find_unstorable_character(value)
@@ -198,8 +200,8 @@ def _check_scalar(value: Any, value_type: type, integers: range | None) -> int:
             raise ValueError(f"holds {bad_char}, which some databases can't store.")
         return len(value) + 2
     if value_type is int:
-        if not -_INTEGER_BOUND < value < _INTEGER_BOUND:
-            raise ValueError(f"is a number of more than {MAX_DIGITS:,} digits.")
+        if not -_INTEGER_MAGNITUDE_LIMIT < value < _INTEGER_MAGNITUDE_LIMIT:
+            raise ValueError(f"is a number of more than {MAX_INTEGER_DIGITS:,} digits.")
         if integers is not None and value not in integers:
             raise ValueError(
                 "is an integer that some databases can't store in JSON: pass it as a string."
@@ -209,7 +211,7 @@ def _check_scalar(value: Any, value_type: type, integers: range | None) -> int:
             raise ValueError(f"is {value}, which is not valid in JSON.")
     elif value is not None and value_type is not bool:
         raise TypeError(
-            f"is {describe_type(value_type)}: {suggestion_for(value_type)}."
+            f"is {describe_type(value_type)}: {get_conversion_hint(value_type)}."
         )
     return 1
 
@@ -234,7 +236,7 @@ def _check_keys(container: dict[str, Any], convert: bool) -> int:
 
 def _iter_children(
     container: list[Any] | dict[Any, Any], path_node: _JsonPath
-) -> Iterator[_PendingValue]:
+) -> Iterator[_ValueToValidate]:
     # Yield in reverse order because the caller uses a stack, so that the first invalid
     # value is the one reported.
     if isinstance(container, dict):
@@ -251,7 +253,7 @@ def _too_deep_message(path_node: _JsonPath) -> str:
         if ancestor.container_id == path_node.container_id:
             return "contains a circular reference."
         ancestor = ancestor.parent
-    return f"is nested deeper than {MAX_DEPTH} levels."
+    return f"is nested deeper than {MAX_NESTING_DEPTH} levels."
 
 
 def _too_large_error(label: str, max_bytes: int) -> ValueError:
@@ -288,25 +290,25 @@ def _truncate_middle(text: str) -> str:
 # longer than the rest of a dispatch.
 
 
-class _NeedsValidationError(Exception):
+class _FastPathUnsupportedError(Exception):
     """The fast path can't encode this value, so it needs full validation."""
 
 
-def flat_json(value: Any) -> str | None:
+def try_dump_flat(value: Any) -> str | None:
     """Return ASCII JSON for a simple scalar or a small, flat list or dict; otherwise None.
 
     None doesn't mean that the value is invalid, only that it needs full validation.
     """
     value_type = type(value)
     try:
-        if value_type is list and len(value) <= MAX_FLAT_ITEMS:
+        if value_type is list and len(value) <= MAX_FAST_PATH_ITEMS:
             return (
                 f"[{','.join([_SCALAR_ENCODERS[type(item)](item) for item in value])}]"
             )
-        if value_type is dict and len(value) <= MAX_FLAT_ITEMS:
+        if value_type is dict and len(value) <= MAX_FAST_PATH_ITEMS:
             return _encode_flat_dict(value)
         return _SCALAR_ENCODERS[value_type](value)
-    except (KeyError, _NeedsValidationError):
+    except (KeyError, _FastPathUnsupportedError):
         return None
 
 
@@ -320,19 +322,19 @@ def _encode_flat_dict(value: dict[str, Any]) -> str:
 
 def _encode_key(key: Any) -> str:
     if type(key) is not str:
-        raise _NeedsValidationError
+        raise _FastPathUnsupportedError
     return _encode_str(key)
 
 
 def _encode_str(value: str) -> str:
-    if len(value) > MAX_FLAT_STRING_LENGTH or find_unstorable_character(value):
-        raise _NeedsValidationError
+    if len(value) > MAX_FAST_PATH_STRING_LENGTH or find_unstorable_character(value):
+        raise _FastPathUnsupportedError
     return _quoted(value)
 
 
 def _encode_int(value: int) -> str:
     if not -(2**63) <= value < 2**63:
-        raise _NeedsValidationError
+        raise _FastPathUnsupportedError
     return str(value)
 
 
@@ -348,14 +350,14 @@ _SCALAR_ENCODERS: dict[type, Callable[[Any], str]] = {
 # Hints for error messages about unsupported types
 
 
-def suggestion_for(value_type: type) -> str:
+def get_conversion_hint(value_type: type) -> str:
     """Return a hint, such as "use str(value)", on what to pass instead of this type."""
-    for classes, hint in _HINTS:
+    for classes, hint in _CONVERSION_HINTS:
         if issubclass(value_type, classes):
             return hint
     if is_dataclass(value_type):
         return "use dataclasses.asdict(value)"
-    return _DEFAULT_HINT
+    return _DEFAULT_CONVERSION_HINT
 
 
 def describe_type(value_type: type) -> str:
@@ -368,7 +370,7 @@ def describe_type(value_type: type) -> str:
 # Hints on what to pass instead of a type that JSON doesn't support. The first matching
 # class wins. Only the type is inspected, because reading the value could have side
 # effects, such as the query of a lazy request.user.
-_HINTS = (
+_CONVERSION_HINTS = (
     (Enum, "use its .value"),
     (Promise, "use str(value)"),
     (LazyObject, "use the id of the underlying object, and fetch it in the task"),
@@ -391,4 +393,6 @@ _HINTS = (
     (dict, "use dict(value); JSON would not preserve its type"),
 )
 
-_DEFAULT_HINT = "use only None, bool, int, float, str, list, and dict with str keys"
+_DEFAULT_CONVERSION_HINT = (
+    "use only None, bool, int, float, str, list, and dict with str keys"
+)

@@ -1,4 +1,8 @@
-"""Prepare the specs of dispatch_many(), validating options once for consecutive similar specs."""
+"""Prepare the jobs of dispatch_many().
+
+For speed, consecutive specs with the same task and options are validated once, as a
+JobSeries.
+"""
 
 from collections.abc import Iterable
 from datetime import datetime, timedelta
@@ -9,7 +13,7 @@ from typing import NamedTuple
 from django_leasequeue.clock import Inherit
 from django_leasequeue.conf import conf
 from django_leasequeue.dedup import Dedup
-from django_leasequeue.origins import current_origin
+from django_leasequeue.origins import get_dispatch_origin
 from django_leasequeue.tasks import registry, serialization
 from django_leasequeue.tasks.job_spec import (
     DEFAULT_OPTION_VALUES,
@@ -21,7 +25,8 @@ from django_leasequeue.tasks.job_spec import (
 )
 from django_leasequeue.tasks.options import TaskOptions
 
-# The jobs of a series share values of these types only. Any other type counts as mutable.
+# Jobs may share an option or column value only if it has one of these types. Any other
+# type is assumed to be mutable.
 _IMMUTABLE_TYPES = (
     NoneType,
     int,
@@ -33,10 +38,10 @@ _IMMUTABLE_TYPES = (
     Dedup,
     Group,
 )
-_get_fields = attrgetter(*PreparedJob.__dataclass_fields__)
+_get_prepared_job_fields = attrgetter(*PreparedJob.__dataclass_fields__)
 
 
-class Series(NamedTuple):
+class JobSeries(NamedTuple):
     """Consecutive jobs in a batch that differ only in their arguments."""
 
     first: PreparedJob
@@ -45,7 +50,7 @@ class Series(NamedTuple):
     kwargs: list[str]
 
     @classmethod
-    def from_job(cls, first: PreparedJob) -> "Series":
+    def from_job(cls, first: PreparedJob) -> "JobSeries":
         """Return a series of one job."""
         return cls(
             first, [first.arguments_json["args"]], [first.arguments_json["kwargs"]]
@@ -53,28 +58,34 @@ class Series(NamedTuple):
 
     def jobs(self) -> list[PreparedJob]:
         """Return a PreparedJob for every job in the series."""
-        return [self.first, *map(self.job_with, self.args[1:], self.kwargs[1:])]
+        return [
+            self.first,
+            *map(self.copy_job_with_arguments, self.args[1:], self.kwargs[1:]),
+        ]
 
-    def job_with(self, args_text: str, kwargs_text: str) -> PreparedJob:
+    def copy_job_with_arguments(self, args_text: str, kwargs_text: str) -> PreparedJob:
         """Return a copy of the first job with different arguments."""
-        args, kwargs = serialization.load_each([args_text, kwargs_text])
-        job = PreparedJob(*_get_fields(self.first))  # 5x faster than replace().
+        args, kwargs = serialization.load_many([args_text, kwargs_text])
+        job = PreparedJob(
+            *_get_prepared_job_fields(self.first)
+        )  # Faster than replace().
         job.values = job.values | {"args": args, "kwargs": kwargs}
         job.arguments_json = {"args": args_text, "kwargs": kwargs_text}
         job.size = len(args_text) + len(kwargs_text)
         return job
 
 
-def prepare_batch(specs: Iterable[JobSpec]) -> tuple[list[JobSpec], list[Series]]:
-    """Validate specs as prepare_job() does. Return the specs as a list, and their jobs as Series.
+def prepare_batch(specs: Iterable[JobSpec]) -> tuple[list[JobSpec], list[JobSeries]]:
+    """Validate the specs of dispatch_many(). Return them as a list, and their prepared jobs.
 
-    The options are validated once per series. Each spec is validated before the next is
-    requested, since a generator may modify and reuse its lists and dicts.
+    Consecutive jobs that differ only in their arguments form a JobSeries, whose options
+    are validated once. Each spec is validated before the next is requested, since a
+    generator may modify and reuse its lists and dicts.
     """
     spec_list: list[JobSpec] = []
-    batch: list[Series] = []
+    batch: list[JobSeries] = []
     max_bytes = conf.max_argument_bytes
-    # The task of the last series, or None if no further spec may join that series.
+    # The previous spec's task, or None if the next spec can't reuse that spec's prepared job.
     task: TaskOptions | None = None
     options = DEFAULT_OPTION_VALUES
     for spec in specs:
@@ -83,8 +94,9 @@ def prepare_batch(specs: Iterable[JobSpec]) -> tuple[list[JobSpec], list[Series]
                 task is not None
                 and type(spec) is JobSpec
                 and spec.task is spec_list[-1].task
-                # Options are compared by identity: True equals 1, but is not a valid priority.
-                # The defaults equal only themselves, and == is faster.
+                # Compare options by identity, because equal values aren't always
+                # equally valid: True == 1, but True is no valid priority. If all
+                # options have their defaults, == is safe and faster.
                 and (
                     spec[3:] == options
                     if options is DEFAULT_OPTION_VALUES
@@ -93,17 +105,19 @@ def prepare_batch(specs: Iterable[JobSpec]) -> tuple[list[JobSpec], list[Series]
             ):
                 series = batch[-1]
                 args, kwargs = dump_arguments(spec, task, max_bytes)
-                if (origin := current_origin()) == series.first.dispatched_by:
+                if (origin := get_dispatch_origin()) == series.first.dispatched_by:
                     series.args.append(args)
                     series.kwargs.append(kwargs)
                 else:
-                    batch.append(Series.from_job(series.job_with(args, kwargs)))
+                    batch.append(
+                        JobSeries.from_job(series.copy_job_with_arguments(args, kwargs))
+                    )
                     batch[-1].first.dispatched_by = origin
             else:
                 prepared = prepare_job(spec)
-                batch.append(Series.from_job(prepared))
+                batch.append(JobSeries.from_job(prepared))
                 task = registry.resolve(spec.task)
-                if not _can_share(spec, task, prepared):
+                if not _can_reuse_prepared_job(spec, task, prepared):
                     task = None
                 options = (
                     DEFAULT_OPTION_VALUES
@@ -119,14 +133,17 @@ def prepare_batch(specs: Iterable[JobSpec]) -> tuple[list[JobSpec], list[Series]
     return spec_list, batch
 
 
-def _can_share(spec: JobSpec, task: TaskOptions, prepared: PreparedJob) -> bool:
+def _can_reuse_prepared_job(
+    spec: JobSpec, task: TaskOptions, prepared: PreparedJob
+) -> bool:
     """Return whether specs with the same task and options may reuse this prepared job.
 
     A mutable option may have changed by the next spec, and a mutable column value must not be
     shared between Job instances.
     """
-    if task.has_keys_from_arguments:
+    if task.has_argument_dependent_options:
         return False
-    columns = prepared.values | {"args": None, "kwargs": None}  # These aren't shared.
+    # Arguments are never shared.
+    columns = prepared.values | {"args": None, "kwargs": None}
     values = (*spec[3:], *columns.values())
     return all(isinstance(value, _IMMUTABLE_TYPES) for value in values)

@@ -17,7 +17,7 @@ from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.testing.faults import simulate_crash
 from django_leasequeue.testing.run_jobs import InlineWorker
-from django_leasequeue.validation import as_name_tuple, check_flag, check_integer
+from django_leasequeue.validation import as_name_tuple, check_boolean, check_integer
 
 
 class CapturedJobs(list[Job]):
@@ -34,7 +34,7 @@ def capture_jobs(
     end and captures their jobs too. Pass `on_commit=False` to skip them. `using` is the
     database alias.
     """
-    check_flag("on_commit", on_commit)
+    check_boolean("on_commit", on_commit)
     alias = using or router.db_for_write(Job)
     jobs, captured = Job.objects.using(alias), CapturedJobs()
     before = set(jobs.values_list("pk", flat=True))
@@ -64,7 +64,7 @@ def assert_dispatched(
       unknown column raises TypeError.
     """
     options = registry.resolve(task)
-    _check_columns(columns)
+    _validate_column_names(columns)
     if isinstance(args, str):
         raise TypeError(f"args must be a list or tuple, such as [{args!r}], not str.")
     if times is not None:
@@ -90,13 +90,13 @@ def assert_dispatched(
         count_text = "" if times is None else f" {times} times but {len(matches)}"
         raise AssertionError(
             f"{options.name} was not dispatched{count_text}"
-            f"{_describe_criteria(args, kwargs, columns)}. Its jobs "
+            f"{_describe_expected_job(args, kwargs, columns)}. Its jobs "
             "are:\n" + ("\n".join(map(_describe_job, task_jobs)) or "none")
         )
     return matches[-1] if matches else None
 
 
-def _check_columns(columns: Mapping[str, Any]) -> None:
+def _validate_column_names(columns: Mapping[str, Any]) -> None:
     for name in columns:
         if not hasattr(Job, name):
             column_names = sorted(field.name for field in Job._meta.concrete_fields)
@@ -124,7 +124,7 @@ def _bind_arguments(
     }
 
 
-def _describe_criteria(args: Any, kwargs: Any, columns: Mapping[str, Any]) -> str:
+def _describe_expected_job(args: Any, kwargs: Any, columns: Mapping[str, Any]) -> str:
     expected = {"args": args, "kwargs": kwargs, **columns}
     parts = [
         f"{name}={value!r}" for name, value in expected.items() if value is not None
@@ -155,21 +155,23 @@ def assert_idempotent(
 ) -> Any:
     """Assert that running the task's job a second time changes nothing. Return the job.
 
-    Simulates a worker that dies just before it stores the first run's outcome, so the job runs
-    again as it would in production. After the second run, every row of every model must be as
-    it was after the first, and no further mail may have been sent. Recorded steps are not
-    repeated, and what the first run of an atomic task did is undone. `ignore`: what may differ,
-    as "shop.Order" or "shop.Order.updated_at". Other jobs stay as they are.
+    This simulates a worker that dies just before it stores the first run's outcome, so
+    the job runs again as it would in production. The second run must not change any row
+    of any model, or send any mail. Recorded steps are not repeated, and the first run
+    of an atomic task is rolled back. Other jobs are not run.
+
+    `ignore` lists the models and fields that may change, such as "shop.Order" or
+    "shop.Order.updated_at".
     """
     alias = using or router.db_for_write(Job)
     ignored = frozenset(as_name_tuple(ignore))
     pk = Job.objects.using(alias).dispatch(task, args, kwargs).job.pk
     options = registry.resolve(task)
     worker = InlineWorker(alias, QueueSelection())
-    before = _take_snapshot(ignored)
+    before = _take_database_snapshot(ignored)
     with simulate_crash(after="run", task=task):
         worker.run(worker.claim(pk))
-    after_first_run = _take_snapshot(ignored)
+    after_first_run = _take_database_snapshot(ignored)
     worker.run(worker.claim(pk))
     job = Job.objects.using(alias).get(pk=pk)
     if worker.runs[-1].word != "succeeded":
@@ -181,7 +183,7 @@ def assert_idempotent(
     expected_state, actual_state = (
         (before, after_first_run)
         if options.atomic
-        else (after_first_run, _take_snapshot(ignored))
+        else (after_first_run, _take_database_snapshot(ignored))
     )
     differences = _describe_differences(expected_state, actual_state)
     if differences:
@@ -192,7 +194,7 @@ def assert_idempotent(
     return job
 
 
-def _take_snapshot(ignored: frozenset[str]) -> DatabaseSnapshot:
+def _take_database_snapshot(ignored: frozenset[str]) -> DatabaseSnapshot:
     """Return a snapshot of the project's tables and the mail outbox."""
     state: DatabaseSnapshot = {}
     tables = {

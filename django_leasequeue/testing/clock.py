@@ -8,12 +8,13 @@ from typing import Any
 
 from django.db import connections, router
 
-from django_leasequeue.clock import Duration, seconds
+from django_leasequeue.clock import Duration, to_seconds
 from django_leasequeue.models import Job
 
 # Matches the SQL for the current time that `db.DatabaseNow` generates on each backend.
 _NOW_SQL_PATTERN = re.compile(r"STATEMENT_TIMESTAMP\(\)|UTC_TIMESTAMP\(6\)|'now'")
-# The active Clock of each connection. Connections are per thread, so clocks are too.
+# The active Clock of each database connection. Each thread has its own connections, and
+# therefore its own clocks.
 _active_clocks: dict[Any, "Clock"] = {}
 
 
@@ -27,17 +28,17 @@ class Clock:
 
     def move(self, by: Duration) -> None:
         """Advance the clock by a number of seconds or a timedelta."""
-        self.ahead += timedelta(seconds=seconds(by, label="by"))
+        self.ahead += timedelta(seconds=to_seconds(by, label="by"))
 
     def __call__(
         self, execute: Any, sql: Any, params: Any, many: bool, context: Any
     ) -> Any:
         """Execute a statement with the current time shifted. See connection.execute_wrapper()."""
         if self.ahead:
-            sql = _NOW_SQL_PATTERN.sub(self._add_offset, str(sql))
+            sql = _NOW_SQL_PATTERN.sub(self._add_offset_to_now_sql, str(sql))
         return execute(sql, params, many, context)
 
-    def _add_offset(self, now: re.Match[str]) -> str:
+    def _add_offset_to_now_sql(self, now: re.Match[str]) -> str:
         micros = self.ahead // timedelta(microseconds=1)
         if now[0].startswith("STATEMENT"):
             return f"({now[0]} + interval '{micros} microseconds')"

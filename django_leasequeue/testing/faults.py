@@ -7,8 +7,9 @@ from typing import Any
 from django_leasequeue.tasks import registry
 from django_leasequeue.validation import check_integer
 
-# The points of a run at which a fault can be injected, in addition to step names.
-START, RUN = "start", "run"
+# A fault can be injected at these points of a run, or after a named step: "start" is
+# before the task is called, and "run" is after it has returned.
+BEFORE_TASK, AFTER_TASK = "start", "run"
 _active_faults: list["Fault"] = []
 
 
@@ -28,8 +29,9 @@ class Fault:
         self.task = None if task is None else registry.resolve(task).name
         #: The number of runs into which the fault has been injected.
         self.happened = 0
-        # The points that runs of the task have reached, as an ordered set.
-        self._reached_points: dict[str, None] = {}
+        # The fault injection points ("start", "run" or a step name) that runs have
+        # reached. The dict is used as an ordered set.
+        self._reached_injection_points: dict[str, None] = {}
 
     def __str__(self) -> str:
         return f"{self.kind} after {self.after!r}"
@@ -38,20 +40,20 @@ class Fault:
         """Return whether the fault is injected at this point of a run, and count it if so."""
         if self.task is not None and self.task != task:
             return False
-        self._reached_points[point] = None
+        self._reached_injection_points[point] = None
         if point != self.after or self.happened >= self.times:
             return False
         self.happened += 1
         return True
 
     @property
-    def reached_points_message(self) -> str:
-        """A description of the points that runs have reached, for the error message."""
-        points = ", ".join(map(repr, self._reached_points))
+    def injection_points_summary(self) -> str:
+        """A sentence that lists the injection points reached, for when the fault never happened."""
+        points = ", ".join(map(repr, self._reached_injection_points))
         return f"The runs reached {points}" if points else "There was no matching run"
 
 
-def simulate_crash(*, after: str = RUN, task: Any = None, times: int = 1) -> Any:
+def simulate_crash(*, after: str = AFTER_TASK, task: Any = None, times: int = 1) -> Any:
     """Simulate a worker crash during run_jobs() within the block.
 
     - `after`: when to crash. "start" is after the claim, before the task is called. "run" is
@@ -66,7 +68,9 @@ def simulate_crash(*, after: str = RUN, task: Any = None, times: int = 1) -> Any
     return _activate_fault(Fault("a crash", after, task, times))
 
 
-def simulate_lost_lease(*, after: str = START, task: Any = None, times: int = 1) -> Any:
+def simulate_lost_lease(
+    *, after: str = BEFORE_TASK, task: Any = None, times: int = 1
+) -> Any:
     """Simulate a lost lease during run_jobs() within the block.
 
     The run continues, but `context.lease_lost` is True, `context.check()` raises JobRunAborted,
@@ -87,7 +91,7 @@ def _activate_fault(fault: Fault) -> Iterator[Fault]:
         raise AssertionError(
             f"Expected {fault} {fault.times} time(s), but it happened {fault.happened} time(s): "
             "run_jobs() did not reach that point often enough in the block. "
-            f"{fault.reached_points_message}."
+            f"{fault.injection_points_summary}."
         )
 
 

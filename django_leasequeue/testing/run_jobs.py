@@ -1,4 +1,4 @@
-"""Run jobs in a test's own thread, with the same claim, run and settle steps as a worker.
+"""Run jobs in a test's own thread: claim each, call its task and store its outcome.
 
 In a TestCase all of this happens inside the test's transaction. The helpers at the end
 of this module therefore run the on_commit() callbacks of tasks, and repair the
@@ -22,7 +22,7 @@ from django.db.models import QuerySet
 from django.test import TestCase
 from django.utils import timezone, translation
 
-from django_leasequeue.clock import Duration, now, seconds
+from django_leasequeue.clock import Duration, now, to_seconds
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobFailed, UnknownTask
 from django_leasequeue.jobs import expiry
@@ -30,15 +30,15 @@ from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.lease_guard import row_with_claim_token
 from django_leasequeue.jobs.queues import (
     QueueSelection,
+    find_unknown_queues,
     unknown_queue_message,
-    unknown_queues,
 )
 from django_leasequeue.jobs.settle import SettleResult
 from django_leasequeue.jobs.wait import get_result_or_raise
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.outcomes import Outcome
 from django_leasequeue.private_api.transactions import (
-    get_commit_hooks,
+    get_on_commit_entries,
     needs_rollback,
     set_needs_rollback,
 )
@@ -48,12 +48,14 @@ from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing import faults
 from django_leasequeue.testing.clock import Clock, moving_clock
-from django_leasequeue.validation import check_flag
+from django_leasequeue.validation import check_boolean
 from django_leasequeue.worker.child.runs import Run
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.run import atomic, callbacks, runner
 from django_leasequeue.worker.run.callbacks import run_callbacks
-from django_leasequeue.worker.run.connection_threads import share_backend_clients
+from django_leasequeue.worker.run.connection_threads import (
+    share_cache_and_backend_clients,
+)
 from django_leasequeue.worker.run.steps import BaseStepStore
 
 P = ParamSpec("P")
@@ -90,30 +92,36 @@ def run_jobs(
 ) -> list[Ran]:
     """Run all jobs that are due, and any that they dispatch; return the runs, in order.
 
-    Each job is claimed, run in this thread and settled with the same SQL that a worker uses, in
-    the current transaction if there is one, as in a TestCase. Arguments and results go through
-    JSON. Each run has the language and the time zone of the settings, and what it sets in its
-    context is gone at its end.
+    Each job runs in this thread. It is claimed and its outcome is stored with the same
+    SQL that a worker uses, in the current transaction if there is one, as in a
+    TestCase. Arguments and results go through JSON. Each run starts with the default
+    language and time zone, and any context variables that it sets are discarded
+    afterwards.
 
-    - `through`: advance the clock by this much (seconds or a timedelta), running retries and
-      delayed jobs as they become due; see also moving_clock().
-    - `schedules`: whether schedules create jobs, both those declared in code and those in the
-      table; their ticks count from the first call.
-    - `queues`, `exclude`: as for runjobs, or lists; ValueError if none of them is known.
-    - `raises`: whether to raise JobFailed, with the task's traceback, for the first job that
-      has failed permanently, once all have run.
+    - `through`: advance the clock by this much (seconds or a timedelta), running
+      retries and delayed jobs as they become due; see also moving_clock().
+    - `schedules`: whether schedules create jobs, both those declared in code and those
+      in the table. Their scheduled times are counted from the first call.
+    - `queues`, `exclude`: as for runjobs, or lists. Raises ValueError if none of
+      `queues` is known.
+    - `raises`: whether to raise JobFailed, with the task's traceback, for the first job
+      that has failed permanently, once all have run.
     - `limit`: fail after this many runs.
     - `using`: the database alias.
     """
-    check_flag("schedules", schedules)
-    check_flag("raises", raises)
+    check_boolean("schedules", schedules)
+    check_boolean("raises", raises)
     alias = using or router.db_for_write(Job)
     registry.autodiscover()
-    selection = QueueSelection.parse(_join_names(queues), _join_names(exclude))
-    _check_queues(selection, alias)
+    selection = QueueSelection.parse(
+        _join_queue_names(queues), _join_queue_names(exclude)
+    )
+    _check_queues_exist(selection, alias)
     worker = InlineWorker(alias, selection)
     with moving_clock(using=alias) as clock:
-        max_offset = clock.ahead + timedelta(seconds=seconds(through, label="through"))
+        max_offset = clock.ahead + timedelta(
+            seconds=to_seconds(through, label="through")
+        )
         worker.scheduler = InlineScheduler(alias) if schedules else None
         while (job := worker.claim_next(clock, max_offset)) is not None:
             if len(worker.runs) >= limit:
@@ -129,14 +137,14 @@ def run_jobs(
     return worker.runs
 
 
-def _join_names(names: str | Iterable[str]) -> str:
+def _join_queue_names(names: str | Iterable[str]) -> str:
     return names if isinstance(names, str) else ",".join(names)
 
 
-def _check_queues(selection: QueueSelection, using: str) -> None:
-    if selection.accepts_all:
+def _check_queues_exist(selection: QueueSelection, using: str) -> None:
+    if selection.has_wildcard:
         return
-    unknown = unknown_queues(selection.named_queues, Job.objects.using(using))
+    unknown = find_unknown_queues(selection.named_queues, Job.objects.using(using))
     if len(unknown) == len(selection.named_queues):
         raise ValueError(" ".join(map(unknown_queue_message, unknown)))
 
@@ -147,7 +155,7 @@ class InlineWorker:
     def __init__(self, using: str, selection: QueueSelection) -> None:
         self.runs: list[Ran] = []
         self.scheduler: InlineScheduler | None = None
-        self._using, self._selection = using, selection
+        self._using, self._queue_selection = using, selection
         self._jobs = Job.objects.using(using)
 
     def claim_next(self, clock: Clock, max_offset: timedelta) -> ClaimedJob | None:
@@ -159,21 +167,21 @@ class InlineWorker:
             next_tick_delay = (
                 None
                 if self.scheduler is None
-                else call_isolated(self.scheduler.create_due_jobs)
+                else call_in_isolated_context(self.scheduler.create_due_jobs)
             )
             delays = [] if next_tick_delay is None else [next_tick_delay]
             moved = False
             for solo in (False, True):
                 claim = self._jobs.claim(
-                    self._selection, 1, uuid4(), WORKER_NAME, alone=solo
+                    self._queue_selection, 1, uuid4(), WORKER_NAME, alone=solo
                 )
                 if claim.jobs:
                     return claim.jobs[0]
-                while claim.more_expired and expiry.sweep_expired_jobs(
+                while claim.may_have_more_expired_jobs and expiry.sweep_expired_jobs(
                     self._jobs.all()
                 ):
                     pass
-                moved |= claim.moved_lines
+                moved |= claim.advanced_waiting_lines
                 if claim.seconds_until_due is not None:
                     delays.append(claim.seconds_until_due)
             if moved or self._jobs.start_after_groups().started:
@@ -206,85 +214,88 @@ class InlineWorker:
         context.database, context.step_store = self._using, InlineStepStore(self._using)
         context.on_progress = partial(self._store_progress, job)
         run = Run(job, task, context, started_at=now())
-        label = call_isolated(self._run, run)
-        if run.stored is not None:
-            call_isolated(self._run_callbacks, run, run.stored)
+        label = call_in_isolated_context(self._run_and_simulate_commit, run)
+        if run.stored_outcome is not None:
+            call_in_isolated_context(self._run_callbacks, run, run.stored_outcome)
         row = self._jobs.filter(pk=job.id).first()
         self.runs.append(Ran(job.id, job.task, label, row))
 
     def _store_progress(self, job: ClaimedJob, text: str) -> None:
         self._jobs.progress(job, text)
 
-    def _run(self, run: Run) -> str:
+    def _run_and_simulate_commit(self, run: Run) -> str:
         with simulate_commit():
-            return self._run_and_settle(run)
+            return self._run_and_store_outcome(run)
 
     def _run_callbacks(self, run: Run, stored: Outcome) -> None:
         with simulate_commit(), repair_broken_transactions():
             run_callbacks(run.job, run.task, stored, self._using)
 
-    def _run_and_settle(self, run: Run) -> str:
+    def _run_and_store_outcome(self, run: Run) -> str:
         job, context = run.job, run.context
         assert isinstance(context, _FaultInjectingContext)
         settled: SettleResult | None = None
-        context.inject_fault(faults.START, raise_on_crash=False)
+        context.inject_fault(faults.BEFORE_TASK, raise_on_crash=False)
         outcome: Outcome | None = None
         if not context.has_crashed:
-            begin = partial(self._send_started, run)
-            job.began_at = run.started_at
+            begin = partial(self._send_job_started, run)
+            job.run_began_at = run.started_at
             if run.task is not None and run.task.atomic:
-                # Skip the job's database, on which the task has its own atomic block.
+                # The job's database needs no savepoint here, since an atomic task runs
+                # in its own atomic block.
                 with repair_broken_transactions(skip_alias=self._using):
-                    outcome, settled = atomic.run_and_settle(
+                    outcome, settled = atomic.run_atomic_task(
                         job,
                         context,
                         using=self._using,
-                        settle=self._make_atomic_settle(context),
+                        settle=self._build_atomic_outcome_writer(context),
                         begin=begin,
                     )
             else:
                 with repair_broken_transactions():
-                    outcome = runner.run(job, context, begin)
-                context.inject_fault(faults.RUN, raise_on_crash=False)
+                    outcome = runner.run_task(job, context, begin)
+                context.inject_fault(faults.AFTER_TASK, raise_on_crash=False)
         if context.has_crashed or outcome is None:
             self._jobs.release(
                 job.token, [job.id], death="as the test asked", alone=True
             )
             return CRASHED
-        job.end_run()
+        job.record_run_duration()
         if settled is None:
             settled = self._jobs.settle([(job, outcome)])[0]
         return callbacks.record_run_end(run, outcome, settled)
 
-    def _send_started(self, run: Run) -> None:
+    def _send_job_started(self, run: Run) -> None:
         with repair_broken_transactions():
             callbacks.send_job_started(run.job, run.task, self._using)
 
-    def _make_atomic_settle(
+    def _build_atomic_outcome_writer(
         self, context: "_FaultInjectingContext"
     ) -> Callable[[ClaimedJob, Outcome], SettleResult]:
         def settle(job: ClaimedJob, outcome: Outcome) -> SettleResult:
-            context.inject_fault(faults.RUN, raise_on_crash=True)
-            job.end_run()
+            context.inject_fault(faults.AFTER_TASK, raise_on_crash=True)
+            job.record_run_duration()
             return self._jobs.settle([(job, outcome)], with_writes=True)[0]
 
         return settle
 
 
-def call_isolated(call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+def call_in_isolated_context(
+    call: Callable[P, T], *args: P.args, **kwargs: P.kwargs
+) -> T:
     """Call a function in a copy of the test's context, with the default language and time zone.
 
     This matches a worker's thread. Context variables that the call sets are discarded
     afterwards.
     """
 
-    def call_with_defaults() -> T:
+    def call_with_default_locale() -> T:
         translation.deactivate()
         timezone.deactivate()
         return call(*args, **kwargs)
 
-    share_backend_clients()
-    return copy_context().run(call_with_defaults)
+    share_cache_and_backend_clients()
+    return copy_context().run(call_with_default_locale)
 
 
 class _FaultInjectingContext(JobContext):
@@ -347,12 +358,12 @@ class InlineStepStore(BaseStepStore):
 
     def __init__(self, database: str) -> None:
         self.database = database
-        self._pending_tasks: set[asyncio.Task[None]] = set()
+        self._pending_asyncio_tasks: set[asyncio.Task[None]] = set()
 
-    def _submit(self, call: Callable[[], Any]) -> Future[Any]:
+    def _submit_query(self, call: Callable[[], Any]) -> Future[Any]:
         future: Future[Any] = Future()
 
-        def answer() -> None:
+        def run_query() -> None:
             try:
                 future.set_result(call())
             except Exception as error:
@@ -361,12 +372,12 @@ class InlineStepStore(BaseStepStore):
         try:
             loop = asyncio.get_running_loop()
         except RuntimeError:
-            answer()
+            run_query()
             return future
         # sync_to_async() runs the query in the test's thread, which owns the connection.
-        task = loop.create_task(sync_to_async(answer)())
-        self._pending_tasks.add(task)
-        task.add_done_callback(self._pending_tasks.discard)
+        task = loop.create_task(sync_to_async(run_query)())
+        self._pending_asyncio_tasks.add(task)
+        task.add_done_callback(self._pending_asyncio_tasks.discard)
         return future
 
 
@@ -379,17 +390,22 @@ class InlineScheduler:
 
     def __init__(self, using: str) -> None:
         declare(using, lasting=False)
-        self._rows: QuerySet[Schedule] = QuerySet(Schedule, using=using)
+        self._schedules: QuerySet[Schedule] = QuerySet(Schedule, using=using)
         self._jobs: QuerySet[Job] = QuerySet(Job, using=using)
 
     def create_due_jobs(self) -> float | None:
-        """Create the jobs that are due; return the seconds until the next tick, or None if none."""
-        ticking = self._rows.filter(next_tick__isnull=False).order_by("next_tick", "pk")
-        while (first := firing.with_read_time(ticking).first()) and first.next_tick:
+        """Create the jobs of all due schedules; return the seconds until the next one is due.
+
+        Return None if no schedule will become due.
+        """
+        ticking = self._schedules.filter(next_tick__isnull=False).order_by(
+            "next_tick", "pk"
+        )
+        while (first := firing.annotate_read_time(ticking).first()) and first.next_tick:
             wait = (first.next_tick - first.read_at).total_seconds()
             if wait > 0:
                 return wait
-            firing.make_due_jobs(self._rows, self._jobs, first.pk)
+            firing.create_due_jobs(self._schedules, self._jobs, first.pk)
         return None
 
 
@@ -405,9 +421,9 @@ def simulate_commit() -> Iterator[None]:
     """
     with ExitStack() as earlier, ExitStack() as commits:
         for connection in _connections_in_atomic_block():
-            # Set earlier callbacks aside, since a job's deferred writes would reorder
-            # them. See jobs/deferred.py.
-            hooks = get_commit_hooks(connection)
+            # Hide the test's earlier on_commit() callbacks during the block. A job's
+            # deferred writes would otherwise reorder them (see jobs/deferred.py).
+            hooks = get_on_commit_entries(connection)
             earlier.callback(_restore_commit_hooks, connection, hooks.copy())
             hooks.clear()
             captured = TestCase.captureOnCommitCallbacks(
@@ -430,7 +446,7 @@ def repair_broken_transactions(skip_alias: str | None = None) -> Iterator[None]:
     leave alone.
     """
     savepoints = [
-        (conn, conn.savepoint(), len(get_commit_hooks(conn)))
+        (conn, conn.savepoint(), len(get_on_commit_entries(conn)))
         for conn in _connections_in_atomic_block()
         if conn.alias != skip_alias and not needs_rollback(conn)
     ]
@@ -445,11 +461,11 @@ def repair_broken_transactions(skip_alias: str | None = None) -> Iterator[None]:
                 pass
         set_needs_rollback(connection, False)
         connection.savepoint_rollback(savepoint_id)
-        del get_commit_hooks(connection)[hook_count:]
+        del get_on_commit_entries(connection)[hook_count:]
 
 
 def _restore_commit_hooks(connection: Any, hooks: list[Any]) -> None:
-    get_commit_hooks(connection)[:] = hooks
+    get_on_commit_entries(connection)[:] = hooks
 
 
 def _connections_in_atomic_block() -> list[Any]:

@@ -27,7 +27,7 @@ def run_job(job_id: int, *, using: str | None = None) -> str:
     # Imported here because this module may be imported before the models are loaded.
     from django_leasequeue.worker import in_process
 
-    return in_process.run(job_id, using)
+    return in_process.run_single_job(job_id, using)
 
 
 def run_immediately(job_id: int, using: str) -> str | None:

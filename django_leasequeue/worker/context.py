@@ -16,15 +16,18 @@ from django.db.models import QuerySet
 from django_leasequeue import storable_text
 from django_leasequeue.exceptions import JobCancelled, JobRunAborted, NoResult, Snooze
 from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.lease_guard import check_claim
+from django_leasequeue.jobs.lease_guard import check_claim_token
 from django_leasequeue.outcomes import Outcome
 from django_leasequeue.tasks import serialization
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.error_redaction import get_redactor
 from django_leasequeue.worker.run import transaction_renewal
-from django_leasequeue.worker.run.steps import Steps
+from django_leasequeue.worker.run.steps import StepRunner
 from django_leasequeue.worker.run.timeout import NO_TIME_LIMIT, RunTimeLimit
-from django_leasequeue.workflows.predecessors import Predecessor, predecessors
+from django_leasequeue.workflows.predecessors import (
+    Predecessor,
+    get_predecessor_results,
+)
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -40,8 +43,9 @@ else:
 P = ParamSpec("P")
 T = TypeVar("T")
 
-# Progress reports are kept small because each one rewrites the job's row. The
-# difference between the two limits leaves room for the numbers.
+# Progress reports are kept small because each one rewrites the job's row. The limit for
+# the text is lower than that for the whole report, to leave room for `done` and
+# `total`.
 _MAX_PROGRESS_BYTES = 4096
 _MAX_PROGRESS_TEXT_BYTES = 3500
 
@@ -56,17 +60,18 @@ class JobContext(DjangoContext):
     May be used from any thread. From Django 6.0 on it is a django.tasks.TaskContext.
     """
 
-    # Django's TaskContext is frozen and compared by its task_result, which most runs
-    # never create. Restore the default behavior.
+    # Django's TaskContext is frozen, and compares instances by their task_result. This
+    # class must be mutable and usually has no task_result, so restore the methods of
+    # `object`.
     __setattr__ = object.__setattr__
     __delattr__ = object.__delattr__
     __eq__ = object.__eq__
     __hash__ = object.__hash__
 
-    # The following attributes are internal to the worker. Most runs never change them,
-    # so their defaults are set on the class.
+    # Internal: the callback that receives the JSON string of each progress report.
     #
-    # Called with the JSON string of each progress report.
+    # This and the following attributes are for the worker only. Most runs never change
+    # them, so their defaults are set on the class.
     on_progress: Callable[[str], None] = staticmethod(_discard_progress)
     #: Internal: the store that reads and records the job's steps.
     step_store: Any = None
@@ -80,8 +85,8 @@ class JobContext(DjangoContext):
     told_why: str | None = None
     #: Internal: whether the task has ended without success.
     has_ended = False
-    #: Internal: whether an atomic task's transaction has written the job's success. The
-    #: run no longer needs its lease after that.
+    #: Internal: whether the transaction of an atomic task has marked the job as
+    #: succeeded. The run no longer needs its lease after that.
     is_settled = False
     #: Internal: the outcome of an atomic task, once its transaction has committed.
     committed_outcome: Outcome | None = None
@@ -121,12 +126,14 @@ class JobContext(DjangoContext):
         """
         result = self.__dict__.get("_made_result")
         if result is None:
-            if self.task is None or self.task.adapter is None:
+            if self.task is None or self.task.framework_adapter is None:
                 raise AttributeError(
                     "Only tasks of django.tasks have a task_result. Read this job with "
                     f"Job.objects.get(pk={self.job_id})."
                 )
-            result = self.task.adapter.get_task_result(self._job, self.database)
+            result = self.task.framework_adapter.get_task_result(
+                self._job, self.database
+            )
             result = self.__dict__.setdefault("_made_result", result)
         return result
 
@@ -160,15 +167,15 @@ class JobContext(DjangoContext):
     def idempotency_key(self) -> str:
         """A key of 32 hex digits for external services that deduplicate requests.
 
-        The key is the same for all attempts and recoveries of a round, as long as the
-        arguments don't change. No other job has the same key, even if the database
-        reuses this job's id.
+        The key stays the same when the job is retried automatically or recovered from a
+        lost worker (that is, within one round), as long as the arguments don't change.
+        No other job has the same key, even if the database reuses this job's id.
         """
         return self._job.idempotency_key
 
     @property
     def meta(self) -> dict[str, Any]:
-        """The `meta` that was passed to the dispatch."""
+        """The `meta` dictionary that was passed when the job was dispatched."""
         return serialization.load(self._job.meta)
 
     @property
@@ -195,10 +202,10 @@ class JobContext(DjangoContext):
         """The reason why the run has lost its lease, or None while it holds the lease."""
         if self.is_settled:
             return None
-        # Also check the lease against the clock. After a system suspend, or after
-        # another thread has held the GIL, the task's thread may run before the thread
-        # that receives the supervisor's messages.
-        is_held = self.told_why is not None or self._job.is_held
+        # Don't rely only on the supervisor to report a lost lease: also check whether
+        # the lease has expired. After a system suspend, or after another thread has
+        # held the GIL, the supervisor's message may not have been read yet.
+        is_held = self.told_why is not None or self._job.has_valid_lease
         if not is_held and not transaction_renewal.may_still_own_job(self._job, self):
             self.lose("it could not be renewed in time")
         return self.told_why
@@ -233,7 +240,7 @@ class JobContext(DjangoContext):
         report = {
             "done": _to_json_number(done),
             "total": _to_json_number(total),
-            "text": storable_text.clean_text(
+            "text": storable_text.make_storable_text(
                 text, _MAX_PROGRESS_TEXT_BYTES, _MAX_PROGRESS_TEXT_BYTES
             ),
         }
@@ -256,21 +263,21 @@ class JobContext(DjangoContext):
         using = self.database or router.db_for_write(model)
         rows: QuerySet[Job] = QuerySet(model, using=using)
         try:
-            jobs = predecessors(rows, self.job_id)
+            jobs = get_predecessor_results(rows, self.job_id)
         except (NoResult, Snooze):
-            self._check_claim(rows)
+            self._check_job_ownership(rows)
             raise
-        # Check after the reads, because a failover just before them can give the id to
-        # another job.
-        self._check_claim(rows)
+        # Verify that this run still owns the job after reading, not before. A database
+        # failover just before the read could have given the job's id to another job.
+        self._check_job_ownership(rows)
         return jobs
 
-    def _check_claim(self, rows: QuerySet[Job]) -> None:
+    def _check_job_ownership(self, rows: QuerySet[Job]) -> None:
         """Mark the lease as lost and raise JobRunAborted if this run no longer owns the job."""
         if self.is_settled:
             return
         try:
-            check_claim(rows, self._job)
+            check_claim_token(rows, self._job)
         except JobRunAborted as error:
             self.lose(error.why)
             raise error from None
@@ -300,7 +307,7 @@ class JobContext(DjangoContext):
         TypeError or ValueError if the result is not a small JSON value. Can also raise
         StepRefused and the exceptions of check().
         """
-        return self._steps.run(name, func, args, kwargs)
+        return self._step_runner.run(name, func, args, kwargs)
 
     async def astep(
         self,
@@ -311,18 +318,18 @@ class JobContext(DjangoContext):
         **kwargs: P.kwargs,
     ) -> T:
         """Async version of step(). It accepts async functions, and runs sync ones in a thread."""
-        return await self._steps.arun(name, func, args, kwargs)
+        return await self._step_runner.arun(name, func, args, kwargs)
 
     @property
-    def _steps(self) -> Steps:
+    def _step_runner(self) -> StepRunner:
         cached = self.__dict__.get("_made_steps")
         if cached is None:
-            steps = Steps(self, self._job, self.step_store)
+            steps = StepRunner(self, self._job, self.step_store)
             # setdefault() gives concurrent threads the same Steps object.
             cached = self.__dict__.setdefault("_made_steps", steps)
         return cached
 
-    def end(self) -> Steps | None:
+    def end(self) -> StepRunner | None:
         """Reject further steps, and return the run's Steps, or None if the task used none.
 
         The worker calls this once the task has ended without success. Tasks must not

@@ -30,11 +30,12 @@ from django_leasequeue.worker.statement_timeout import (
 # --- Retries during database outages
 
 _INITIAL_BACKOFF_SECONDS = 0.1
-# The maximum is long enough not to overload a server that is starting up, and short
-# enough for work to resume within seconds of its return.
+# The maximum delay between retries. It is long enough not to overload a database server
+# that is starting up, and short enough to resume within seconds once the server is
+# back.
 _MAX_BACKOFF_SECONDS = 5.0
 # The same outage is logged at most once in this interval.
-_LOG_INTERVAL_SECONDS = 60.0
+_OUTAGE_LOG_INTERVAL_SECONDS = 60.0
 
 
 class DatabaseRetry:
@@ -49,7 +50,7 @@ class DatabaseRetry:
     def __init__(self, action: str, database: str) -> None:
         self.action, self.database = action, database
         self._failure_count = 0
-        self._logged_at = 0.0
+        self._failure_logged_at = 0.0
         # Seconds to wait before retrying the last `with` block, or 0 if the block succeeded.
         self.retry_delay = 0.0
 
@@ -72,7 +73,8 @@ class DatabaseRetry:
             logger.debug("Failed to %s, will retry: %s", self.action, error)
         else:
             self._log_failure(error)
-        # A broken connection is only detected when it is next used, and reconnecting is cheap.
+        # Always close the connection. It may be broken, which would only show on its
+        # next use, and reconnecting is cheap.
         with contextlib.suppress(Exception):
             connection.close()
         pause = min(
@@ -86,20 +88,23 @@ class DatabaseRetry:
         # With DEBUG on, Django would otherwise accumulate the queries of this thread's
         # connections.
         reset_queries()
-        if self._logged_at:
+        if self._failure_logged_at:
             logger.warning(
                 "The database is available again, after %s to %s.",
                 plural(self._failure_count, "try", "tries"),
                 self.action,
                 extra={"database": self.database},
             )
-        self._failure_count, self._logged_at = 0, 0.0
+        self._failure_count, self._failure_logged_at = 0, 0.0
 
     def _log_failure(self, error: Exception) -> None:
         now = clock.now()
-        if self._logged_at and now - self._logged_at < _LOG_INTERVAL_SECONDS:
+        if (
+            self._failure_logged_at
+            and now - self._failure_logged_at < _OUTAGE_LOG_INTERVAL_SECONDS
+        ):
             return
-        self._logged_at = now
+        self._failure_logged_at = now
         logger.log(
             logging.WARNING,
             "Cannot %s, retrying until it succeeds: %s: %s",
@@ -111,7 +116,7 @@ class DatabaseRetry:
 
 
 class StallReportingRetry(DatabaseRetry):
-    """A DatabaseRetry that reports a stall if this process itself causes the failures.
+    """A DatabaseRetry that reports the process as stalled if it causes the failures itself.
 
     It is used for claiming jobs and storing outcomes. A database outage ends by itself.
     But a process must be replaced if it has run out of file descriptors or memory, or
@@ -120,35 +125,36 @@ class StallReportingRetry(DatabaseRetry):
 
     def __init__(self, action: str, database: str) -> None:
         super().__init__(action, database)
-        # How long every attempt has failed because of this process, and the time of the
-        # last failure.
-        self._failing_seconds = 0.0
-        self._failed_at: float | None = None
+        # How long all attempts have been failing for a reason within this process,
+        # rather than in the database, and the time of the latest such failure.
+        self._local_failure_seconds = 0.0
+        self._last_failure_at: float | None = None
 
     def record_failure(self, error: Exception) -> float:
         connection: Any = connections[self.database]
         if isinstance(error, Error | connection.Database.Error) and _can_open_file():
-            self._clear_stall()
+            self._reset_local_failures()
         else:
             now = clock.now()
-            if self._failed_at is not None:
-                # Cap the interval, because a longer gap means that the thread wasn't retrying.
-                self._failing_seconds += min(
-                    now - self._failed_at, _MAX_BACKOFF_SECONDS
+            if self._last_failure_at is not None:
+                # Add the time since the previous failure, up to the maximum backoff. A
+                # longer gap means that the thread was not retrying during that time.
+                self._local_failure_seconds += min(
+                    now - self._last_failure_at, _MAX_BACKOFF_SECONDS
                 )
-            self._failed_at = now
-            if conf.stall_timeout and self._failing_seconds >= conf.stall_timeout:
-                liveness.set_failing(True)
+            self._last_failure_at = now
+            if conf.stall_timeout and self._local_failure_seconds >= conf.stall_timeout:
+                liveness.set_queries_failing(True)
         return super().record_failure(error)
 
     def record_success(self) -> None:
-        self._clear_stall()
+        self._reset_local_failures()
         super().record_success()
 
-    def _clear_stall(self) -> None:
-        if self._failed_at is not None:
-            self._failing_seconds, self._failed_at = 0.0, None
-            liveness.set_failing(False)
+    def _reset_local_failures(self) -> None:
+        if self._last_failure_at is not None:
+            self._local_failure_seconds, self._last_failure_at = 0.0, None
+            liveness.set_queries_failing(False)
 
 
 def _can_open_file() -> bool:
@@ -162,14 +168,14 @@ def _can_open_file() -> bool:
 
 # --- Checks before a worker starts
 
-IN_TRANSACTION_MESSAGE = (
+IN_TRANSACTION_ERROR_MESSAGE = (
     "can't be called in a transaction: jobs run on other connections, which can't see "
     "uncommitted data. In a test, use run_jobs() of django_leasequeue.testing, which runs jobs "
     "in the test's transaction. Or use a TransactionTestCase, where runjobs needs --in-process."
 )
 
 
-def missing_migrations(database: str) -> list[str]:
+def get_unapplied_migrations(database: str) -> list[str]:
     """Return the names of this app's migrations that are not applied to the database.
 
     The list is empty if the database is unreachable, since the worker then waits for
@@ -228,27 +234,27 @@ class DatabaseReachability:
 
     def __init__(self, database: str) -> None:
         self._database = database
-        # A new sentinel object for each reported outage, or None if a claim has succeeded since.
-        self._outage: object | None = None
-        # The value of `_outage` at the last check_connection().
-        self._checked_outage: object | None = None
+        # None while the database is reachable. Each reported outage sets a new object,
+        # so that mark_reachable() can detect an outage that was reported during a
+        # claim.
+        self._outage_marker: object | None = None
+        # The value of `_outage_marker` at the last check_connection().
+        self._outage_marker_before_claim: object | None = None
 
     @property
     def is_unreachable(self) -> bool:
         """Whether the database is currently believed to be unreachable for tasks."""
-        return self._outage is not None
+        return self._outage_marker is not None
 
     def mark_unreachable(self) -> None:
         """Record that a run has failed because the database was unreachable."""
-        self._outage = object()
+        self._outage_marker = object()
         # Idle connections may point to a server that is down or no longer the primary.
         # Other aliases may use the same server, so discard theirs too.
         invalidate_idle_connections()
 
     def record_error(self, error: Exception) -> None:
-        """Mark the database as unreachable if an error of a worker statement indicates
-        an outage.
-        """
+        """Mark the database as unreachable if the error indicates an outage."""
         if db.is_caused_by_outage(error, self._database):
             self.mark_unreachable()
 
@@ -257,11 +263,11 @@ class DatabaseReachability:
 
         Call this before each claim.
         """
-        self._checked_outage = self._outage
-        if self._outage is not None:
+        self._outage_marker_before_claim = self._outage_marker
+        if self._outage_marker is not None:
             db.try_to_connect(self._database)
 
     def mark_reachable(self) -> None:
         """Record a successful claim. An outage reported since check_connection() is not cleared."""
-        if self._outage is self._checked_outage:
-            self._outage = None
+        if self._outage_marker is self._outage_marker_before_claim:
+            self._outage_marker = None

@@ -10,7 +10,7 @@ from typing import Any, TextIO
 from django.db.models import Count, Min, Q, QuerySet
 
 from django_leasequeue import clock
-from django_leasequeue.jobs.obstacles import PendingState, in_state
+from django_leasequeue.jobs.obstacles import PendingState, pending_state_condition
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.time_formats import format_local_time
@@ -27,7 +27,7 @@ from django_leasequeue.worker.log import (
 from django_leasequeue.worker.options import WorkerOptions
 
 # Interval between progress lines when the output is not a terminal.
-_LINE_INTERVAL_SECONDS = 5.0
+_PROGRESS_PRINT_INTERVAL_SECONDS = 5.0
 # Limit how often the bar is redrawn, so that it doesn't slow down thousands of short
 # jobs a second.
 _REDRAW_INTERVAL_SECONDS = 0.1
@@ -47,24 +47,24 @@ class ProgressDisplay:
         """Show the final counts. `remaining` is a sentence about the jobs still pending, or ""."""
 
 
-class ProgressLines(ProgressDisplay):
+class TextProgressDisplay(ProgressDisplay):
     """A display that prints a plain progress line periodically, and a summary at the end."""
 
     def __init__(self, total: int, stream: TextIO) -> None:
-        self._total, self._stream, self._printed_at = total, stream, clock.now()
+        self._total_jobs, self._stream, self._printed_at = total, stream, clock.now()
         self.print_message(f"Draining: {plural(total, 'job is', 'jobs are')} due.")
 
     def show(self, counts: Counter[str]) -> None:
-        if clock.now() - self._printed_at >= _LINE_INTERVAL_SECONDS:
+        if clock.now() - self._printed_at >= _PROGRESS_PRINT_INTERVAL_SECONDS:
             self._printed_at = clock.now()
-            self.print_message(f"So far: {format_counts(counts)}.")
+            self.print_message(f"So far: {format_outcome_counts(counts)}.")
 
     def print_message(self, text: str) -> None:
         print(text, file=self._stream, flush=True)
 
     def close(self, counts: Counter[str], remaining: str) -> None:
-        summary = f"Drained: {format_counts(counts) or 'nothing was due'}."
-        if self._total and not counts:
+        summary = f"Drained: {format_outcome_counts(counts) or 'nothing was due'}."
+        if self._total_jobs and not counts:
             # The worker was stopped before any run ended, or other workers took the jobs.
             summary = "This worker finished no jobs."
         self.print_message(f"{summary} {remaining}".rstrip())
@@ -78,8 +78,8 @@ class ProgressBar(ProgressDisplay):
         from rich import progress
         from rich.console import Console
 
-        self._total, self._stream, self._drawn_at = total, stream, clock.now()
-        self._bar = progress.Progress(
+        self._total_jobs, self._stream, self._drawn_at = total, stream, clock.now()
+        self._progress_bar = progress.Progress(
             progress.BarColumn(),
             progress.MofNCompleteColumn(),
             progress.TextColumn("runs"),
@@ -92,34 +92,37 @@ class ProgressBar(ProgressDisplay):
             redirect_stdout=False,
             redirect_stderr=False,
         )
-        self._task = self._bar.add_task("", total=total, counts="")
-        self._bar.start()
+        self._bar_task_id = self._progress_bar.add_task("", total=total, counts="")
+        self._progress_bar.start()
         # rich hides the cursor, which would stay hidden if the process exited abruptly.
-        self._bar.console.show_cursor(True)
+        self._progress_bar.console.show_cursor(True)
 
     def show(self, counts: Counter[str]) -> None:
         self._update_bar(counts)
         if clock.now() - self._drawn_at >= _REDRAW_INTERVAL_SECONDS:
             self._drawn_at = clock.now()
-            self._bar.refresh()
+            self._progress_bar.refresh()
 
     def print_message(self, text: str) -> None:
-        self._bar.console.print(text, markup=False)
+        self._progress_bar.console.print(text, markup=False)
 
     def close(self, counts: Counter[str], remaining: str) -> None:
-        self._total = counts.total()
+        self._total_jobs = counts.total()
         self._update_bar(counts)
-        self._bar.refresh()
-        self._bar.stop()
+        self._progress_bar.refresh()
+        self._progress_bar.stop()
         if remaining:
             self._stream.write(f"{remaining}\n")
 
     def _update_bar(self, counts: Counter[str]) -> None:
         # Retries and newly dispatched jobs can raise the count above the initial total.
         done = counts.total()
-        total = max(self._total, done)
-        self._bar.update(
-            self._task, completed=done, total=total, counts=format_counts(counts)
+        total = max(self._total_jobs, done)
+        self._progress_bar.update(
+            self._bar_task_id,
+            completed=done,
+            total=total,
+            counts=format_outcome_counts(counts),
         )
 
 
@@ -129,7 +132,7 @@ class DrainProgress:
     def __init__(self, display: ProgressDisplay | None = None) -> None:
         self.counts: Counter[str] = Counter()
         self._lock = threading.Lock()
-        self._display, self._shows_counts = (
+        self._display, self._has_display = (
             display or ProgressDisplay(),
             display is not None,
         )
@@ -138,16 +141,17 @@ class DrainProgress:
         """Add `number` runs with this outcome label to the counts."""
         with self._lock:
             self.counts[label] += number
-            if self._shows_counts:
+            if self._has_display:
                 output.write_to_console(self._display.show, self.counts.copy())
 
     def report_state_change(
         self, message: str, consequence: str = "", **extra: Any
     ) -> None:
-        """Log a change of the worker's state, and its consequence for a user who is waiting.
+        """Log a change of the worker's state, such as the start of a shutdown.
 
-        If `consequence` is given, the message is also shown on the terminal, even if
-        the log goes elsewhere.
+        `consequence` is a sentence that tells a user at the terminal what happens next.
+        If it is given, the message is also printed to the terminal, even if the log
+        goes elsewhere.
         """
         text = f"{message} {consequence}".strip()
         logger.info("%s", text, extra=extra)
@@ -166,7 +170,7 @@ class DrainProgress:
         )
 
     @property
-    def failed(self) -> int:
+    def failed_count(self) -> int:
         """The number of jobs that have failed permanently."""
         return self.counts[FAILED]
 
@@ -177,11 +181,13 @@ def create_progress_display(
     """Return a progress bar if the stream (default stderr) is a terminal, otherwise plain lines."""
     target = stream or sys.stderr
     return (
-        ProgressBar(total, target) if target.isatty() else ProgressLines(total, target)
+        ProgressBar(total, target)
+        if target.isatty()
+        else TextProgressDisplay(total, target)
     )
 
 
-def format_counts(counts: Counter[str]) -> str:
+def format_outcome_counts(counts: Counter[str]) -> str:
     """Format the counts as "3 succeeded, 1 failed", in the order of `log.OUTCOME_LABELS`."""
     return ", ".join(
         f"{counts[label]} {label}" for label in OUTCOME_LABELS if counts[label]
@@ -191,20 +197,22 @@ def format_counts(counts: Counter[str]) -> str:
 def count_due_jobs(options: WorkerOptions) -> int:
     """Return the number of due jobs in the unpaused queues that the worker serves."""
     jobs: QuerySet[Job] = Job.objects.using(options.database).filter(
-        in_state(PendingState.READY)
+        pending_state_condition(PendingState.READY)
     )
     return jobs.filter(
         _selected_queues_filter(options.selection) & ~_paused_queues_filter(options)
     ).count()
 
 
-def describe_remaining(options: WorkerOptions) -> str:
+def describe_pending_jobs(options: WorkerOptions) -> str:
     """Return a sentence that summarizes the pending jobs, or "" if there are none."""
     selected = _selected_queues_filter(options.selection)
     paused = selected & _paused_queues_filter(options)
     active = selected & ~paused
-    ready = in_state(PendingState.READY)
-    later = in_state(PendingState.SCHEDULED) | in_state(PendingState.RETRYING)
+    ready = pending_state_condition(PendingState.READY)
+    later = pending_state_condition(PendingState.SCHEDULED) | pending_state_condition(
+        PendingState.RETRYING
+    )
     pending: QuerySet[Job] = Job.objects.using(options.database).pending()
     counts = pending.aggregate(
         due=Count("pk", filter=active & ready),
@@ -243,6 +251,6 @@ def _paused_queues_filter(options: WorkerOptions) -> Q:
 
 def _selected_queues_filter(selection: QueueSelection) -> Q:
     excluded = Q(queue__in=sorted(selection.exclude))
-    if selection.accepts_all:
+    if selection.has_wildcard:
         return ~excluded
     return Q(queue__in=selection.named_queues) & ~excluded

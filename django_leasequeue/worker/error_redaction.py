@@ -8,23 +8,23 @@ from collections.abc import Callable
 from typing import Any
 
 from django_leasequeue.exceptions import UnknownTask
-from django_leasequeue.fields import read_json
+from django_leasequeue.fields import decode_json_column
 from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.storable_text import clean_text
+from django_leasequeue.storable_text import make_storable_text
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.errors import (
     CAUSE_SEPARATOR,
     MAX_EARLIEST_CAUSES,
-    MAX_GROUP_DEPTH,
-    MAX_GROUP_MEMBERS,
+    MAX_EXCEPTION_GROUP_DEPTH,
+    MAX_EXCEPTION_GROUP_MEMBERS,
     MAX_LATEST_CAUSES,
     MAX_TRACEBACK_MESSAGE_LENGTH,
     build_traceback_entry,
     build_traceback_entry_for_name,
-    class_name,
     format_traceback,
+    get_class_path,
     get_exception_chain,
-    get_notes,
+    get_exception_notes,
     iter_traceback,
     safe_str,
     set_traceback,
@@ -49,7 +49,9 @@ def get_redactor(job: ClaimedJob) -> Callable[[str], str]:
     redaction = registry.get_registered_redaction(job.task)
     if redaction is None:
         return str
-    return redaction.get_message_redactor(read_json(job.args), read_json(job.kwargs))
+    return redaction.get_message_redactor(
+        decode_json_column(job.args), decode_json_column(job.kwargs)
+    )
 
 
 def redact_error(job: ClaimedJob, error: BaseException) -> BaseException:
@@ -58,7 +60,7 @@ def redact_error(job: ClaimedJob, error: BaseException) -> BaseException:
         return error
     redact = get_redactor(job)
     try:
-        return _copy_error_chain(error, redact, MAX_GROUP_DEPTH)
+        return _copy_error_chain(error, redact, MAX_EXCEPTION_GROUP_DEPTH)
     # Copying runs user code such as __str__(), which may raise anything.
     except BaseException:
         return WithoutHidden(format_traceback(error, redact))
@@ -114,20 +116,20 @@ def _copy_single_error(
     error: BaseException, redact: Callable[[str], str], depth: int
 ) -> WithoutHidden:
     """Return a redacted copy of an error without its `__cause__` and `__context__`."""
-    module, _, name = class_name(type(error)).rpartition(".")
+    module, _, name = get_class_path(type(error)).rpartition(".")
     namespace = {"__module__": module, "__doc__": WithoutHidden.__doc__}
     bases: tuple[type, ...] = (WithoutHidden,)
     arguments: list[Any] = [
-        clean_text(redact(safe_str(error)), MAX_TRACEBACK_MESSAGE_LENGTH)
+        make_storable_text(redact(safe_str(error)), MAX_TRACEBACK_MESSAGE_LENGTH)
     ]
     if isinstance(error, BaseExceptionGroup) and depth:
-        members = error.exceptions[:MAX_GROUP_MEMBERS]
+        members = error.exceptions[:MAX_EXCEPTION_GROUP_MEMBERS]
         arguments.append(
             [_copy_error_chain(member, redact, depth - 1) for member in members]
         )
         bases = (WithoutHidden, ExceptionGroup)
     copy: WithoutHidden = type(name, bases, namespace)(*arguments)
-    for note in get_notes(error):
-        copy.add_note(clean_text(redact(note), MAX_TRACEBACK_MESSAGE_LENGTH))
+    for note in get_exception_notes(error):
+        copy.add_note(make_storable_text(redact(note), MAX_TRACEBACK_MESSAGE_LENGTH))
     set_traceback(copy, traceback_without_locals(error.__traceback__))
     return copy

@@ -25,11 +25,11 @@ from django.utils import translation
 from django_leasequeue import clock, db
 from django_leasequeue.conf import conf
 from django_leasequeue.exceptions import JobNotRunnable
-from django_leasequeue.jobs.claim import Claim
+from django_leasequeue.jobs.claim import ClaimResult
 from django_leasequeue.jobs.claimed_job import (
     ClaimedJob,
     group_by_lease_terms,
-    new_token,
+    new_claim_token,
 )
 from django_leasequeue.jobs.queues import shortest_lease
 from django_leasequeue.jobs.why import why_not_runnable
@@ -40,9 +40,9 @@ from django_leasequeue.worker.child import watchdog
 from django_leasequeue.worker.child.claimer import JobSource
 from django_leasequeue.worker.child.loop import WorkerLoop
 from django_leasequeue.worker.child.runs import HeldRuns
-from django_leasequeue.worker.database import IN_TRANSACTION_MESSAGE
+from django_leasequeue.worker.database import IN_TRANSACTION_ERROR_MESSAGE
 from django_leasequeue.worker.drain import DrainProgress
-from django_leasequeue.worker.liveness import active_watches
+from django_leasequeue.worker.liveness import get_active_watches
 from django_leasequeue.worker.log import RELEASED, logger
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.run import middleware
@@ -50,14 +50,17 @@ from django_leasequeue.worker.sleeping import Wakeup
 from django_leasequeue.worker.statement_timeout import StatementTimeout
 from django_leasequeue.worker.stopping import (
     EXIT_GRACE_SECONDS,
-    RELEASE_TIMEOUT_SECONDS,
+    JOB_RELEASE_TIMEOUT_SECONDS,
     StopLevel,
     StopState,
-    create_stop_handler,
+    create_stop_signal_handler,
     describe_graceful_stop,
     handle_stop_signals,
 )
-from django_leasequeue.worker.supervisor.heartbeat import Heartbeat, worker_name
+from django_leasequeue.worker.supervisor.heartbeat import (
+    Heartbeat,
+    generate_worker_name,
+)
 from django_leasequeue.worker.supervisor.lease_keeper import LeaseKeeper
 from django_leasequeue.worker.supervisor.lease_table import LeaseTable
 
@@ -72,11 +75,12 @@ _CLAIM_RETRY_DELAY_SECONDS = 0.05
 class InProcessWorker:
     """A single-process worker. Call `stop.request()` from another thread to stop it.
 
-    It acts as its own SupervisorLink, and renews its leases in a separate thread. If
-    `register` is true, it has a row in the Worker table.
+    There is no supervisor, so this object receives the job loop's reports itself and
+    renews the leases in a separate thread. If `register` is true, the worker has a row
+    in the Worker table.
     """
 
-    releases_jobs, is_supervised = True, False
+    are_jobs_released_on_exit, is_supervised = True, False
     # The object that claims jobs, or None to use the default Claimer.
     claimer: JobSource | None = None
 
@@ -85,36 +89,40 @@ class InProcessWorker:
     ) -> None:
         self._options = replace(options, suspects="between")
         self.max_held_jobs = options.max_held_jobs
-        self._progress = progress
-        self._wakeup = Wakeup()
-        self.stop = StopState(self._wakeup.wake)
-        self._running = HeldRuns()
-        self._leases = LeaseTable(shortest_lease(options.selection))
-        self.name = worker_name()
+        self._drain_progress = progress
+        self._loop_wakeup = Wakeup()
+        self.stop = StopState(self._loop_wakeup.wake)
+        self._held_runs = HeldRuns()
+        self._lease_table = LeaseTable(shortest_lease(options.selection))
+        self.name = generate_worker_name()
         self._heartbeat = Heartbeat(options) if register else None
-        # The runjobs command reads these attributes, which a Supervisor also has.
-        self.gave_up, self.database_answers = False, True
-        self._keeper = LeaseKeeper(
-            options.database, self._leases, self, self._heartbeat
+        # Status attributes for the runjobs command, which treats this worker like a Supervisor.
+        self.gave_up_draining, self.is_database_responsive = False, True
+        self._lease_keeper = LeaseKeeper(
+            options.database, self._lease_table, self, self._heartbeat
         )
 
     def run(self) -> int:
         """Run until stopped or drained; return the number of unfinished jobs and callbacks."""
         name = self.name
-        with handle_stop_signals(create_stop_handler(self.stop)) as reinstall_handlers:
-            tasks = registry.load()
+        with handle_stop_signals(
+            create_stop_signal_handler(self.stop)
+        ) as reinstall_handlers:
+            tasks = registry.load_tasks()
             middleware.load_middleware()
             reinstall_handlers()
             if self._heartbeat is not None:
                 self._heartbeat.register(name, os.getpid(), tasks)
-            self._keeper.start()
+            self._lease_keeper.start()
             logger.info("Worker %s is running jobs in this process.", name)
             try:
                 with self._watch_for_stalls():
-                    unfinished = self._run_loop()
+                    unfinished = self._run_job_loop()
             finally:
-                self._keeper.release_jobs(None, None)
-                self.database_answers = self._keeper.close(RELEASE_TIMEOUT_SECONDS)
+                self._lease_keeper.release_jobs(None, None)
+                self.is_database_responsive = self._lease_keeper.close(
+                    JOB_RELEASE_TIMEOUT_SECONDS
+                )
             logger.info("Worker %s has stopped: %s.", name, self.stop.reason or "done")
         return unfinished
 
@@ -126,10 +134,10 @@ class InProcessWorker:
         report = watchdog.StallLogger(self.name, on_change)
         # Ignore any threads that an earlier worker in this process has left behind.
         return watchdog.run_watchdog(
-            self._options.database, report, ignored=active_watches()
+            self._options.database, report, ignored=get_active_watches()
         )
 
-    def _run_loop(self) -> int:
+    def _run_job_loop(self) -> int:
         """Run the job loop; return the number of unfinished jobs and callbacks.
 
         The loop runs in a separate thread, so that the caller keeps its connections and
@@ -138,31 +146,36 @@ class InProcessWorker:
         """
         done: Future[int] = Future()
 
-        def run() -> None:
+        def run_loop_in_thread() -> None:
             try:
                 loop = WorkerLoop(
                     self._options,
                     self.name,
                     self,
-                    self._running,
+                    self._held_runs,
                     self.stop,
-                    self._wakeup,
+                    self._loop_wakeup,
                     self.claimer,
                 )
                 done.set_result(loop.run())
             except BaseException as error:
                 done.set_exception(error)
 
-        threading.Thread(target=run, name="leasequeue-loop", daemon=True).start()
+        threading.Thread(
+            target=run_loop_in_thread, name="leasequeue-loop", daemon=True
+        ).start()
         seconds, stop_is_shown = self._options.shutdown_timeout, False
         # Python runs signal handlers only in the main thread, between bytecodes, so
         # wait in short intervals.
         while not wait([done], _SIGNAL_POLL_SECONDS).done:
             if self.stop.is_requested and not stop_is_shown:
                 stop_is_shown = True
-                runs = self._running.unfinished()
-                running = sum(run.started_at is not None for run in runs)
-                self._progress.report_state_change(
+                runs = self._held_runs.get_unfinished_runs()
+                running = sum(
+                    run_loop_in_thread.started_at is not None
+                    for run_loop_in_thread in runs
+                )
+                self._drain_progress.report_state_change(
                     f"Worker {self.name} is stopping: {self.stop.reason}.",
                     describe_graceful_stop(self.stop, running, seconds),
                     running=running,
@@ -171,47 +184,53 @@ class InProcessWorker:
                 return 1
         return done.result()
 
-    def _ignore(self, *args: Any, **kwargs: Any) -> None:
+    def _ignore_event(self, *args: Any, **kwargs: Any) -> None:
         """Ignore a notification that only matters to a worker with a supervisor."""
 
-    # The SupervisorLink interface, called by the job loop.
+    # The job loop reports to its supervisor through the following methods (see SupervisorLink).
 
-    started = began = ended = retiring = solo_due = _ignore
+    report_job_started = report_timed_task_started = report_timed_task_ended = (
+        report_stopped_claiming
+    ) = report_isolated_jobs_due = _ignore_event
 
-    def announce(self, token: UUID) -> bool:
-        self._keeper.announce(token, None)
+    def register_claim_token(self, token: UUID) -> bool:
+        self._lease_keeper.register_claim_token(token, None)
         return True
 
-    def claimed(self, token: UUID, jobs: list[ClaimedJob]) -> None:
+    def report_claimed_jobs(self, token: UUID, jobs: list[ClaimedJob]) -> None:
         if jobs:
-            self._keeper.claimed(token, group_by_lease_terms(jobs))
+            self._lease_keeper.add_claimed_jobs(token, group_by_lease_terms(jobs))
         else:
-            self._leases.remove_token(token)
+            self._lease_table.remove_token(token)
 
-    def finished(self, token: UUID, ids: list[int], outcome_label: str) -> None:
-        self._leases.remove_jobs(token, ids)
-        self._progress.add(outcome_label, len(ids))
+    def report_jobs_finished(
+        self, token: UUID, ids: list[int], outcome_label: str
+    ) -> None:
+        self._lease_table.remove_jobs(token, ids)
+        self._drain_progress.add(outcome_label, len(ids))
 
-    def idle(self) -> None:
+    def report_idle(self) -> None:
         if self._options.drain:
             self.stop.request(StopLevel.GRACEFUL, "nothing is due")
 
-    # The KeeperEvents interface, called in the thread that renews the leases.
+    # The thread that renews the leases reports events through the following methods.
 
-    settled = released = _ignore
+    on_killed_run_stored = on_child_jobs_released = _ignore_event
 
-    def is_stopped(self, child: None) -> bool:
-        # If this process were suspended, the calling thread would not run either.
+    def is_child_suspended(self, child: None) -> bool:
+        # The jobs run in this process, which can't be suspended while it executes this method.
         return False
 
-    def renewed(self, child: None, token: UUID, ids: set[int], at: float) -> None:
-        self._running.renewed(token, ids, at)
+    def on_leases_renewed(
+        self, child: None, token: UUID, ids: set[int], at: float
+    ) -> None:
+        self._held_runs.record_lease_renewal(token, ids, at)
 
-    def lost(self, child: None, token: UUID, ids: set[int], why: str) -> None:
-        self._running.lose(token, ids, why)
+    def on_leases_lost(self, child: None, token: UUID, ids: set[int], why: str) -> None:
+        self._held_runs.notify_lease_lost(token, ids, why)
 
-    def cancelled(self, child: None, token: UUID, ids: set[int]) -> None:
-        self._running.cancel(token, ids)
+    def on_cancel_requested(self, child: None, token: UUID, ids: set[int]) -> None:
+        self._held_runs.notify_cancel_requested(token, ids)
 
 
 class OneJobWorker(InProcessWorker):
@@ -237,38 +256,38 @@ class OneJobWorker(InProcessWorker):
     @property
     def outcome_label(self) -> str:
         """The label of the run's outcome, one of `log.OUTCOME_LABELS`."""
-        return next(iter(self._progress.counts), RELEASED)
+        return next(iter(self._drain_progress.counts), RELEASED)
 
-    # The Claims interface, called by the job loop.
+    # The job loop calls claim() and close(), as it would on a Claimer.
 
     def claim(
         self, limit: int, solo: bool = False, free_capacity: int | None = None
-    ) -> Claim | None:
-        token = new_token()
-        self.announce(token)
+    ) -> ClaimResult | None:
+        token = new_claim_token()
+        self.register_claim_token(token)
         try:
             with StatementTimeout(self._options.database):
                 claim = self._claim_job(token)
         except Exception as error:
             self._claim_error = error
             if isinstance(error, Error):
-                # The claim may have succeeded despite the error. If the release fails
-                # too, the lease expires by itself.
+                # The database may have committed the claim despite the error, so
+                # release the job. If that fails as well, the lease expires by itself.
                 with (
                     contextlib.suppress(Exception),
                     StatementTimeout(self._options.database),
                 ):
                     Job.objects.using(self._options.database).release(token)
-            self.claimed(token, [])
+            self.report_claimed_jobs(token, [])
             self.stop.request(StopLevel.GRACEFUL, "the job could not be claimed")
             return None
-        self.claimed(token, claim.jobs)
+        self.report_claimed_jobs(token, claim.jobs)
         return claim
 
     def close(self) -> None:
         """Do nothing, since this worker holds no resources for further claims."""
 
-    def _claim_job(self, token: UUID) -> Claim:
+    def _claim_job(self, token: UUID) -> ClaimResult:
         pk, database = self._options.job, self._options.database
         assert pk is not None
         rows: QuerySet[Job] = QuerySet(Job, using=database)
@@ -276,7 +295,7 @@ class OneJobWorker(InProcessWorker):
         while True:
             job = Job.objects.using(database).claim_job(pk, token, self.name)
             if job is not None:
-                return Claim([job], None)
+                return ClaimResult([job], None)
             # Exception messages are in English, whatever the project's language is.
             with translation.override(None):
                 cause = why_not_runnable(rows, pk)
@@ -287,7 +306,7 @@ class OneJobWorker(InProcessWorker):
             time.sleep(_CLAIM_RETRY_DELAY_SECONDS)
 
 
-def run(job_id: int, using: str | None) -> str:
+def run_single_job(job_id: int, using: str | None) -> str:
     """Implement django_leasequeue.worker.run_job(), which documents the behavior."""
     if isinstance(job_id, bool) or not hasattr(job_id, "__index__"):
         type_name = type(job_id).__name__
@@ -295,7 +314,7 @@ def run(job_id: int, using: str | None) -> str:
     job_id = index(job_id)
     database = using or router.db_for_write(Job)
     if db.in_transaction(connections[database]):
-        raise RuntimeError(f"run_job() {IN_TRANSACTION_MESSAGE}")
+        raise RuntimeError(f"run_job() {IN_TRANSACTION_ERROR_MESSAGE}")
     options = WorkerOptions(
         queues="*",
         exclude="",

@@ -14,9 +14,9 @@ from textwrap import indent
 from typing import Any
 
 from django_leasequeue import loggers
-from django_leasequeue.jobs.causes import first_line
+from django_leasequeue.jobs.causes import truncate_to_first_line
 from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.loggers import LogLine, PackageLogger
+from django_leasequeue.loggers import LogCall, PackageLogger
 from django_leasequeue.outcomes import (
     Cancelled,
     Failed,
@@ -38,7 +38,7 @@ RETRIED = "to be retried"
 SNOOZED = "snoozed"
 CANCELLED = "cancelled"
 RELEASED = "given back"
-# The outcome was not stored because this worker no longer owned the job.
+# The label for a run whose outcome was not stored because this worker no longer owned the job.
 LOST = "lost"
 _LABEL_BY_OUTCOME_TYPE: dict[type[Outcome], str] = {
     Succeeded: SUCCEEDED,
@@ -54,18 +54,18 @@ OUTCOME_LABELS = (*_LABEL_BY_OUTCOME_TYPE.values(), LOST)
 class _WorkerLogger(PackageLogger):
     """The worker's logger, which neither waits for handlers nor raises their errors.
 
-    It also queues the records that are logged in job threads, so that a hung handler
-    can't block jobs.
+    Its records are passed to a separate log thread, even those that are logged in a
+    job's thread. A hung log handler therefore can't block jobs.
     """
 
-    def write(self, line: LogLine) -> None:
-        if (enqueue := loggers.enqueue) is not None:
+    def write(self, line: LogCall) -> None:
+        if (enqueue := loggers.enqueue_log_call) is not None:
             enqueue(line)
         else:
-            try_write(line.write)
+            write_log_safely(line.write)
 
 
-def try_write(write: Callable[[], None]) -> None:
+def write_log_safely(write: Callable[[], None]) -> None:
     """Call a logging function, and print its exception to stderr instead of raising it.
 
     The standard library's handlers don't raise, but others may, such as one that writes
@@ -74,7 +74,8 @@ def try_write(write: Callable[[], None]) -> None:
     try:
         write()
     except BaseException as error:
-        # repr() may run the code of a task's exception, which can raise anything, even SystemExit.
+        # Suppress everything, even SystemExit: repr() may run user code if the error is
+        # of a custom class.
         with contextlib.suppress(BaseException):
             print(f"A log record was lost: {error!r}", file=sys.stderr)
 
@@ -92,7 +93,9 @@ _OUTCOME_LOG_LEVELS: dict[type, int] = {
 # The loggers to which Django writes the exceptions of tasks and signal receivers.
 _DJANGO_LOGGER_NAMES = ("django.tasks", "django.dispatch")
 # The format for stderr, which is used if the project has no log handler or its handlers hang.
-FORMATTER = logging.Formatter("%(asctime)s %(levelname)s [%(process)d] %(message)s")
+STDERR_FORMATTER = logging.Formatter(
+    "%(asctime)s %(levelname)s [%(process)d] %(message)s"
+)
 logger = _WorkerLogger("django_leasequeue.worker")
 
 
@@ -178,7 +181,7 @@ def log_job_message(
     write(text, job.id, job.task, *args, exc_info=error, extra=extra, stacklevel=2)
 
 
-def configure(verbosity: int) -> Callable[[], None]:
+def configure_logging(verbosity: int) -> Callable[[], None]:
     """Log to stderr unless the project has configured logging; return an undo function.
 
     A `verbosity` of 0 shows warnings, 1 shows every state change, and 2 or more shows
@@ -196,7 +199,7 @@ def configure(verbosity: int) -> Callable[[], None]:
     if package.hasHandlers():
         return undo.close
     handler = logging.StreamHandler()
-    handler.setFormatter(FORMATTER)
+    handler.setFormatter(STDERR_FORMATTER)
     package.addHandler(handler)
     undo.callback(package.removeHandler, handler)
     undo.callback(package.setLevel, package.level)
@@ -239,7 +242,7 @@ def get_outcome_label(outcome: Outcome) -> str:
     return _LABEL_BY_OUTCOME_TYPE[type(outcome)]
 
 
-def log_start(job: ClaimedJob) -> None:
+def log_job_start(job: ClaimedJob) -> None:
     """Log that a job's task is about to be called."""
     if not logger.isEnabledFor(logging.INFO):
         return
@@ -279,7 +282,9 @@ def log_outcome(
         case Snoozed(delay):
             details = f", for {delay.total_seconds():.1f} s"
         case Cancelled(reason=str(reason)):
-            details = " by its own task" + (f": {first_line(reason)}" if reason else "")
+            details = " by its own task" + (
+                f": {truncate_to_first_line(reason)}" if reason else ""
+            )
         case Cancelled() if isinstance(original_outcome, Failed | RetryLater):
             details = (
                 f"; its run had failed: {_summarize_error(original_outcome.error)}"
@@ -314,7 +319,9 @@ def log_discarded_outcome(
     log_job_message(logger.warning, job, text, *args, outcome=LOST, holder=holder)
 
 
-def log_rejected_details(job: ClaimedJob, outcome: Outcome, error: Exception) -> None:
+def log_outcome_stored_without_details(
+    job: ClaimedJob, outcome: Outcome, error: Exception
+) -> None:
     """Log an outcome that was stored without its details, which the database rejected."""
     label = get_outcome_label(outcome)
     text = " %s, but the database rejected the details: %s. The outcome was stored without them."

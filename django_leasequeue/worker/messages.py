@@ -4,7 +4,7 @@ A process that runs jobs uses the SupervisorLink interface to report to the leas
 keeper, the thread that renews its leases. In a child, the implementation is
 PipeToSupervisor; with --in-process, the keeper runs in the same process. Messages are
 JSON objects, one per line, sent over one pipe in each direction. The jobs that a child
-has started are recorded in shared memory (StartedJobs), so the supervisor knows them
+has started are recorded in shared memory (StartedJobsTable), so the supervisor knows them
 however the child dies. A stalled child may be unable to use its pipe, so its watchdog
 reports through a WatchdogFile.
 
@@ -31,16 +31,16 @@ from uuid import UUID
 from django_leasequeue import clock
 from django_leasequeue.jobs.claimed_job import ClaimedJob, group_by_lease_terms
 from django_leasequeue.tasks.options import TaskOptions
-from django_leasequeue.worker.liveness import PauseWatch
+from django_leasequeue.worker.liveness import StallDetectionPause
 from django_leasequeue.worker.run.outcome_rules import retry_delay_after_timeout
 
 # --- Shared memory
 
-# One entry of StartedJobs: a claim token and a job id. An unused entry is all zeros.
-_ENTRY_STRUCT = struct.Struct("=16sq")
+# One entry of StartedJobsTable: a claim token and a job id. An unused entry is all zeros.
+_STARTED_JOB_STRUCT = struct.Struct("=16sq")
 
 
-class StartedJobs:
+class StartedJobsTable:
     """A shared memory table of the jobs that a child process has started.
 
     The table has one entry for each job that the child may hold. An entry is written
@@ -50,16 +50,17 @@ class StartedJobs:
     """
 
     def __init__(self, descriptor: int) -> None:
-        self._memory = mmap.mmap(descriptor, 0)
-        # Derive the capacity from the size: the supervisor chose it, and may run another release.
-        self.capacity = len(self._memory) // _ENTRY_STRUCT.size
+        self._shared_memory = mmap.mmap(descriptor, 0)
+        # Compute the capacity from the memory's size. The supervisor chose that size,
+        # and may be running a different release.
+        self.capacity = len(self._shared_memory) // _STARTED_JOB_STRUCT.size
 
     @classmethod
-    def create(cls, capacity: int) -> tuple["StartedJobs", int]:
+    def create(cls, capacity: int) -> tuple["StartedJobsTable", int]:
         """Create the shared memory; return it and a file descriptor for the child."""
         descriptor = _create_anonymous_file()
         try:
-            os.ftruncate(descriptor, capacity * _ENTRY_STRUCT.size)
+            os.ftruncate(descriptor, capacity * _STARTED_JOB_STRUCT.size)
             return cls(descriptor), descriptor
         except BaseException:
             os.close(descriptor)
@@ -67,20 +68,20 @@ class StartedJobs:
 
     def write(self, index: int, token: UUID, job_id: int) -> None:
         """Record in entry `index` that a job's task is about to be called."""
-        _ENTRY_STRUCT.pack_into(
-            self._memory, index * _ENTRY_STRUCT.size, token.bytes, job_id
+        _STARTED_JOB_STRUCT.pack_into(
+            self._shared_memory, index * _STARTED_JOB_STRUCT.size, token.bytes, job_id
         )
 
     def read(self) -> set[tuple[UUID, int]]:
         """Return the (token, job id) in each entry, including jobs that have finished."""
         return {
             (UUID(bytes=token), pk)
-            for token, pk in _ENTRY_STRUCT.iter_unpack(self._memory[:])
+            for token, pk in _STARTED_JOB_STRUCT.iter_unpack(self._shared_memory[:])
         }
 
     def close(self) -> None:
         """Unmap the memory in this process."""
-        self._memory.close()
+        self._shared_memory.close()
 
 
 # Identifies one run of a job: (claim token, job id).
@@ -88,7 +89,7 @@ JobKey = tuple[UUID, int]
 
 
 @dataclass(frozen=True, slots=True)
-class Stall:
+class StallReport:
     """A report about threads of a worker that have stopped making progress.
 
     `jobs` contains the jobs that those threads were working on, or is None if they are
@@ -101,20 +102,21 @@ class Stall:
 
 
 class WatchdogFile:
-    """An anonymous file that a child's watchdog uses to report to the supervisor without locks.
+    """An anonymous file through which a child's watchdog reports to the supervisor without locks.
 
-    The first two bytes are shared memory: a flag that is set while user code runs, and
-    a tick counter that is 0 while the watchdog is inactive. JSON lines follow: first a
-    stall report and then, on every tick, the jobs whose outcomes aren't stored yet.
-    When the child receives `stacks_signal()`, faulthandler appends a stack dump
-    instead.
+    The first two bytes are shared memory. One is a flag that is set while user code
+    runs. The other is a heartbeat counter, which is 0 while the watchdog is inactive.
+
+    JSON lines follow: first a stall report and then, after every check, the jobs whose
+    outcomes aren't stored yet. When the child receives `get_stack_dump_signal()`,
+    faulthandler appends a stack dump instead.
     """
 
     _HEADER_SIZE = 2
 
     def __init__(self, descriptor: int) -> None:
         self.descriptor = descriptor
-        self.memory = mmap.mmap(descriptor, self._HEADER_SIZE)
+        self.shared_header = mmap.mmap(descriptor, self._HEADER_SIZE)
 
     @classmethod
     def create(cls) -> "WatchdogFile":
@@ -129,25 +131,31 @@ class WatchdogFile:
 
     def close(self) -> None:
         """Close the file in this process."""
-        self.memory.close()
+        self.shared_header.close()
         os.close(self.descriptor)
 
     # Methods called by the child.
 
-    def tick(self, is_watching: bool) -> None:
-        """Advance the counter to show that Python code still runs, or zero it if not watching."""
-        self.memory[1] = self.ticks % 255 + 1 if is_watching else 0
+    def update_heartbeat(self, is_watching: bool) -> None:
+        """Increment the heartbeat counter to show that this process is responsive.
 
-    def write_stall(self, stall: Stall) -> None:
+        If `is_watching` is false, set it to 0, which means that the watchdog is
+        inactive.
+        """
+        self.shared_header[1] = self.heartbeat_count % 255 + 1 if is_watching else 0
+
+    def write_stall(self, stall: StallReport) -> None:
         """Append a stall report for the supervisor to read."""
         jobs = list(stall.jobs or ())
-        self._write({"threads": stall.threads, "stacks": stall.stacks, "jobs": jobs})
+        self._append_record(
+            {"threads": stall.threads, "stacks": stall.stacks, "jobs": jobs}
+        )
 
-    def write_unstored(self, jobs: set[JobKey]) -> None:
+    def write_jobs_with_unstored_outcomes(self, jobs: set[JobKey]) -> None:
         """Report the jobs whose outcomes would be lost if the child were killed now."""
-        self._write({"unstored": list(jobs)})
+        self._append_record({"unstored": list(jobs)})
 
-    def _write(self, record: dict[str, Any]) -> None:
+    def _append_record(self, record: dict[str, Any]) -> None:
         os.write(self.descriptor, json.dumps(record, default=str).encode() + b"\n")
 
     # Methods called by the supervisor.
@@ -155,12 +163,12 @@ class WatchdogFile:
     @property
     def is_running_user_code(self) -> bool:
         """Whether the child is running a task, middleware, a callback or a receiver."""
-        return bool(self.memory[0])
+        return bool(self.shared_header[0])
 
     @property
-    def ticks(self) -> int:
-        """A counter that changes on every watchdog tick, or 0 if the watchdog is inactive."""
-        return self.memory[1]
+    def heartbeat_count(self) -> int:
+        """A counter that the child's watchdog increments on every check, or 0 if it is inactive."""
+        return self.shared_header[1]
 
     def read_text(self) -> str:
         """Return everything that the child has appended."""
@@ -169,16 +177,16 @@ class WatchdogFile:
             errors="replace"
         )
 
-    def read_stall(self) -> Stall | None:
+    def read_stall(self) -> StallReport | None:
         """Return the stall that the child has reported, if any."""
         for record in self._read_records("stacks"):
-            return Stall(
+            return StallReport(
                 record["threads"], record["stacks"], _parse_job_keys(record["jobs"])
             )
         return None
 
-    def read_unstored(self) -> set[JobKey]:
-        """Return the jobs passed to the most recent write_unstored() call."""
+    def read_jobs_with_unstored_outcomes(self) -> set[JobKey]:
+        """Return the finished jobs whose outcomes the child last reported as not yet stored."""
         records = self._read_records("unstored")
         return _parse_job_keys(records[-1]["unstored"]) if records else set()
 
@@ -191,7 +199,7 @@ class WatchdogFile:
         return [record for record in records if key in record]
 
 
-def stacks_signal() -> int:
+def get_stack_dump_signal() -> int:
     """Return the signal that makes a child dump its thread stacks to its WatchdogFile."""
     # Prefer a real-time signal, since projects may use SIGUSR1 and SIGUSR2. macOS has none.
     return getattr(signal, "SIGRTMAX", None) or signal.SIGUSR2
@@ -213,57 +221,59 @@ def _create_anonymous_file() -> int:
 # A callback that updates the supervisor about a run that has a timeout. Its arguments
 # are the seconds by which to postpone killing the child, and the run's database
 # sessions as (alias, id).
-UpdateRun = Callable[[float, list[tuple[str, int]]], None]
+RunUpdateCallback = Callable[[float, list[tuple[str, int]]], None]
 
 
 class SupervisorLink(Protocol):
     """The interface through which a process reports its jobs so that their leases are renewed."""
 
-    def announce(self, token: UUID) -> bool:
-        """Register a token before claiming with it, so that a crash can't lose claimed jobs.
+    def register_claim_token(self, token: UUID) -> bool:
+        """Send the token of an upcoming claim, so that its jobs can be released after a crash.
 
-        Return whether the report was delivered. If it wasn't, the worker must not claim
+        Return whether the token was delivered. If it wasn't, the worker must not claim
         yet.
         """
         ...
 
-    def claimed(self, token: UUID, jobs: list[ClaimedJob]) -> None:
+    def report_claimed_jobs(self, token: UUID, jobs: list[ClaimedJob]) -> None:
         """Report the jobs claimed with a token. An empty list unregisters the token."""
 
-    def started(self, job: ClaimedJob, index: int) -> None:
+    def report_job_started(self, job: ClaimedJob, index: int) -> None:
         """Report that a job is about to run, so that a crash can be attributed to it.
 
         `index` is a number below `max_held_jobs`, reserved for the job until its
         outcome is stored.
         """
 
-    def began(
+    def report_timed_task_started(
         self, job: ClaimedJob, task: TaskOptions, deadline: float
-    ) -> UpdateRun | None:
+    ) -> RunUpdateCallback | None:
         """Report that a task with a timeout is about to be called.
 
-        See RunTimeLimit for `deadline`. Return a function that updates this report, or
-        None if there is no supervisor.
+        `deadline` is the time at which it times out. Return a function that sends
+        updates about the run, or None if there is no supervisor.
         """
 
-    def ended(self, job: ClaimedJob) -> None:
+    def report_timed_task_ended(self, job: ClaimedJob) -> None:
         """Report that a task with a timeout has ended, before its result is processed."""
 
-    def finished(self, token: UUID, ids: list[int], outcome_label: str) -> None:
-        """Report that this process no longer holds these jobs.
+    def report_jobs_finished(
+        self, token: UUID, ids: list[int], outcome_label: str
+    ) -> None:
+        """Report that this process is done with the jobs in `ids`.
 
         `outcome_label` is the label under which their runs are counted, such as
         "succeeded".
         """
 
-    def idle(self) -> None:
+    def report_idle(self) -> None:
         """Report that no job is running here and that the last claim found none due."""
 
-    def retiring(self, after_timeout: bool) -> None:
+    def report_stopped_claiming(self, after_timeout: bool) -> None:
         """Report that this process has stopped claiming and will exit when its jobs finish."""
 
-    def solo_due(self) -> None:
-        """Report that jobs that need a process of their own (solo jobs) are due."""
+    def report_isolated_jobs_due(self) -> None:
+        """Report that there are due jobs that must run in isolation, in a process of their own."""
 
     @property
     def max_held_jobs(self) -> int:
@@ -276,8 +286,8 @@ class SupervisorLink(Protocol):
         ...
 
     @property
-    def releases_jobs(self) -> bool:
-        """Whether the lease keeper releases the jobs still held when this process exits."""
+    def are_jobs_released_on_exit(self) -> bool:
+        """Whether the lease keeper will release this process's unfinished jobs when it exits."""
         ...
 
 
@@ -289,14 +299,14 @@ Message = dict[str, Any]
 _MAX_BUFFERED_MESSAGES = 10_000
 
 
-class Sender:
+class PipeSender:
     """The writing end of a message pipe. It blocks only as long as `send()` is asked to wait."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
         self._lock = threading.Lock()
-        self._backlog: deque[bytes] = deque(maxlen=_MAX_BUFFERED_MESSAGES)
-        # The remainder of a partly written message. Unlike the backlog, it is never dropped.
+        self._unsent_messages: deque[bytes] = deque(maxlen=_MAX_BUFFERED_MESSAGES)
+        # The unwritten rest of a message that didn't fit into the pipe. It is never dropped.
         self._partial_line = b""
         self._is_open = self._has_reader = True
         os.set_blocking(descriptor, False)
@@ -310,8 +320,8 @@ class Sender:
         """
         line = json.dumps(message, separators=(",", ":")).encode() + b"\n"
         with self._lock:
-            self._backlog.append(line)
-            if self._flush():
+            self._unsent_messages.append(line)
+            if self._write_unsent_messages():
                 return True
         deadline = clock.now() + wait
         while (
@@ -321,10 +331,10 @@ class Sender:
         ):
             # Wait without the lock and with stall detection paused, so that a stopped
             # reader doesn't make this process look stalled.
-            with PauseWatch():
+            with StallDetectionPause():
                 select.select([], [self._descriptor], [], remaining)
             with self._lock:
-                if self._flush():
+                if self._write_unsent_messages():
                     return True
         return False
 
@@ -335,25 +345,26 @@ class Sender:
                 self._is_open = False
                 os.close(self._descriptor)
 
-    def _flush(self) -> bool:
-        while self._is_open and (self._partial_line or self._backlog):
-            line = self._partial_line or self._backlog[0]
+    def _write_unsent_messages(self) -> bool:
+        while self._is_open and (self._partial_line or self._unsent_messages):
+            line = self._partial_line or self._unsent_messages[0]
             try:
                 written = os.write(self._descriptor, line)
             except BlockingIOError:
                 return False
             except OSError:
-                # The other process has exited. That is handled where its pipe is read.
+                # The reading process has exited, so drop the messages. Its exit is
+                # handled elsewhere.
                 self._has_reader, self._partial_line = False, b""
-                self._backlog.clear()
+                self._unsent_messages.clear()
             else:
                 if not self._partial_line:
-                    self._backlog.popleft()
+                    self._unsent_messages.popleft()
                 self._partial_line = line[written:]
         return self._is_open and self._has_reader
 
 
-class Receiver:
+class PipeReceiver:
     """The reading end of a pipe."""
 
     def __init__(self, descriptor: int) -> None:
@@ -386,25 +397,31 @@ _SEND_TIMEOUT_SECONDS = 1.0
 
 
 class PipeToSupervisor:
-    """The SupervisorLink of a child process, which uses a pipe and a StartedJobs table."""
+    """The SupervisorLink of a child process, which uses a pipe and a StartedJobsTable table."""
 
     is_supervised = True
 
-    def __init__(self, sender: Sender, started_jobs: StartedJobs, drain: bool) -> None:
-        self._sender, self._started_jobs, self._drain = sender, started_jobs, drain
+    def __init__(
+        self, sender: PipeSender, started_jobs: StartedJobsTable, drain: bool
+    ) -> None:
+        self._sender, self._started_jobs, self._is_draining = (
+            sender,
+            started_jobs,
+            drain,
+        )
         # Set to False when the supervisor exits, since it then can't release this child's jobs.
-        self.releases_jobs = True
+        self.are_jobs_released_on_exit = True
 
     @property
     def max_held_jobs(self) -> int:
         return self._started_jobs.capacity
 
-    def announce(self, token: UUID) -> bool:
+    def register_claim_token(self, token: UUID) -> bool:
         return self._sender.send(
             {"do": "announce", "token": token.hex}, _SEND_TIMEOUT_SECONDS
         )
 
-    def claimed(self, token: UUID, jobs: list[ClaimedJob]) -> None:
+    def report_claimed_jobs(self, token: UUID, jobs: list[ClaimedJob]) -> None:
         for term, ids in group_by_lease_terms(jobs).items():
             self._sender.send(
                 {"do": "claimed", "token": token.hex, "term": term, "ids": ids}
@@ -412,10 +429,12 @@ class PipeToSupervisor:
         if not jobs:
             self._sender.send({"do": "unused", "token": token.hex})
 
-    def started(self, job: ClaimedJob, index: int) -> None:
+    def report_job_started(self, job: ClaimedJob, index: int) -> None:
         self._started_jobs.write(index, job.token, job.id)
 
-    def began(self, job: ClaimedJob, task: TaskOptions, deadline: float) -> UpdateRun:
+    def report_timed_task_started(
+        self, job: ClaimedJob, task: TaskOptions, deadline: float
+    ) -> RunUpdateCallback:
         """Report that a task with a timeout is about to be called.
 
         The message includes the retry delay to use if this process is killed at the
@@ -433,43 +452,46 @@ class PipeToSupervisor:
         self._sender.send(message, _SEND_TIMEOUT_SECONDS)
 
         def update(postponed: float, sessions: list[tuple[str, int]]) -> None:
-            # Move the deadline too, because older supervisors ignore the "postponed" key.
+            # Add the delay to "deadline" as well, because older supervisors ignore the
+            # "postponed" key.
             changes = {"deadline": deadline + postponed, "postponed": postponed}
             self._sender.send({**message, **changes, "sessions": sessions})
 
         return update
 
-    def ended(self, job: ClaimedJob) -> None:
+    def report_timed_task_ended(self, job: ClaimedJob) -> None:
         self._sender.send({"do": "ended", "token": job.token.hex, "id": job.id})
 
-    def finished(self, token: UUID, ids: list[int], outcome_label: str) -> None:
+    def report_jobs_finished(
+        self, token: UUID, ids: list[int], outcome_label: str
+    ) -> None:
         self._sender.send(
             {"do": "finished", "token": token.hex, "ids": ids, "word": outcome_label}
         )
 
-    def idle(self) -> None:
+    def report_idle(self) -> None:
         """Report that this child is idle. The supervisor only needs to know when draining."""
-        if self._drain:
+        if self._is_draining:
             self._sender.send({"do": "idle"})
 
-    def retiring(self, after_timeout: bool) -> None:
+    def report_stopped_claiming(self, after_timeout: bool) -> None:
         """Report that this child has stopped claiming, so that a replacement can start."""
         message = {"do": "retiring", "after_timeout": after_timeout}
         self._sender.send(message, _SEND_TIMEOUT_SECONDS)
 
-    def solo_due(self) -> None:
+    def report_isolated_jobs_due(self) -> None:
         self._sender.send({"do": "suspects"})
 
-    def ready(self, name: str, tasks: list[str]) -> None:
+    def report_ready(self, name: str, tasks: list[str]) -> None:
         """Report this child's worker name and registered tasks, before its first claim."""
         self._sender.send({"do": "tasks", "names": tasks})
         # Wait for space, since the list of task names may have filled the pipe.
         self._sender.send({"do": "ready", "name": name}, _SEND_TIMEOUT_SECONDS)
 
-    def changed(self, path: str) -> None:
+    def report_source_file_changed(self, path: str) -> None:
         """Report that a source file of the project has changed."""
         self._sender.send({"do": "changed", "path": path[-1000:]})
 
-    def leaving(self) -> None:
+    def report_exiting(self) -> None:
         """Report that this child is exiting deliberately, even if some jobs are still running."""
         self._sender.send({"do": "leaving"}, _SEND_TIMEOUT_SECONDS)

@@ -7,15 +7,18 @@ models.
 import json
 from dataclasses import asdict, dataclass, fields
 
-from django_leasequeue.conf.settings import MAX_WORKER_SIZES
+from django_leasequeue.conf.settings import WORKER_SETTING_MAXIMUMS
 from django_leasequeue.jobs.queues import QueueSelection
 
-# How a process handles solo jobs, which were running when a worker was lost and must
-# now run alone. "leave" leaves them to another process, "only" runs nothing else, and
-# "between" runs one whenever no other job is running.
-SOLO_CHOICES = ("leave", "only", "between")
+# How a process treats suspect jobs. Such a job was running when a worker died, and must
+# next run with no other job in its process.
+#
+# - "leave": leave them to another process.
+# - "only": run only suspect jobs.
+# - "between": run one whenever no other job is running.
+SUSPECT_JOB_POLICIES = ("leave", "only", "between")
 # Maximum number of jobs per claim. A claim keeps their rows locked until it commits.
-MAX_CLAIM_SIZE = 1000
+MAX_JOBS_PER_CLAIM = 1000
 _OPTIONAL_LIMIT_FIELDS = ("stop_after", "max_jobs", "max_memory")
 
 
@@ -48,14 +51,16 @@ class WorkerOptions:
     shutdown_timeout: float
     # Whether to exit once no job is due.
     drain: bool = False
-    # Exit after starting this many jobs; None means no limit. A child gets its share of the total.
+    # Exit after starting this many jobs; None means no limit. The supervisor divides
+    # the total among its child processes.
     stop_after: int | None = None
     # A child process is replaced after this many jobs, or when it uses this many MiB of
     # memory. None means no limit. Each child is passed its own value of `max_jobs`.
     max_jobs: int | None = None
     max_memory: int | None = None
-    # How to handle solo jobs: see SOLO_CHOICES. Don't rename this field or the matching
-    # message in messages.py, since a supervisor may start a child of a newer release.
+    # How to treat jobs that are suspected of crashing a worker: see
+    # SUSPECT_JOB_POLICIES. Don't rename this field or the matching message in
+    # messages.py, since a supervisor may start a child of a newer release.
     suspects: str = "leave"
     # The id of a single job to run regardless of its queue, or None to serve the queues.
     job: int | None = None
@@ -68,7 +73,7 @@ class WorkerOptions:
             number = getattr(self, name)
             if number is not None and number < 1:
                 raise InvalidOption(name, f"must be at least 1, not {number}.")
-            maximum = MAX_WORKER_SIZES.get(name.upper())
+            maximum = WORKER_SETTING_MAXIMUMS.get(name.upper())
             if number is not None and maximum is not None and number > maximum:
                 raise InvalidOption(
                     name, f"must be at most {maximum:,}, not {number:,}."
@@ -78,8 +83,8 @@ class WorkerOptions:
                 "shutdown_timeout",
                 f"must be 0 or more seconds, not {self.shutdown_timeout:g}.",
             )
-        if self.suspects not in SOLO_CHOICES:
-            raise InvalidOption("suspects", f"must be one of {SOLO_CHOICES}.")
+        if self.suspects not in SUSPECT_JOB_POLICIES:
+            raise InvalidOption("suspects", f"must be one of {SUSPECT_JOB_POLICIES}.")
         for name in ("queues", "exclude"):
             text = getattr(self, name)
             try:
@@ -95,8 +100,8 @@ class WorkerOptions:
 
     @property
     def max_held_jobs(self) -> int:
-        """The maximum number of jobs that a process may have claimed but not yet stored."""
-        return self.threads + self.async_tasks + 4 * MAX_CLAIM_SIZE
+        """The maximum number of claimed jobs, without a stored outcome, that a process may hold."""
+        return self.threads + self.async_tasks + 4 * MAX_JOBS_PER_CLAIM
 
     def to_json(self) -> str:
         """Serialize the options, to pass them to a child in an environment variable."""

@@ -28,15 +28,15 @@ from django.core.cache import caches
 from django.db import connections
 
 from django_leasequeue import clock, loggers
-from django_leasequeue.loggers import LogLine
+from django_leasequeue.loggers import LogCall
 from django_leasequeue.private_api.framework import set_lazy_connection
 from django_leasequeue.worker.call_queue import MAX_QUEUED_CALLS, CallQueue
 from django_leasequeue.worker.log import (
-    FORMATTER,
+    STDERR_FORMATTER,
     escape_log_record,
     logger,
     plural,
-    try_write,
+    write_log_safely,
 )
 from django_leasequeue.worker.run import transaction_renewal
 
@@ -46,20 +46,20 @@ HANG_THRESHOLD_SECONDS = 10.0
 # Minimum time to wait for queued output at exit, even if the shutdown timeout is used up.
 _MIN_FLUSH_SECONDS = 1.0
 # How long to wait for the final messages on stderr, and for each other cleanup step before exit.
-_EXIT_MESSAGE_SECONDS, _EXIT_STEP_SECONDS = 0.5, 1.0
-# Before it starts, a job waits for queued output for up to the first value. It stops
-# waiting when a single handler call takes longer than the second.
+_EXIT_MESSAGE_TIMEOUT_SECONDS, _EXIT_CLEANUP_TIMEOUT_SECONDS = 0.5, 1.0
+# Before a job starts, it waits up to _MAX_START_DELAY_SECONDS for queued log records to
+# be written. It stops waiting once a single handler call has taken _SLOW_CALL_SECONDS.
 _MAX_START_DELAY_SECONDS, _SLOW_CALL_SECONDS = 0.5, 0.1
-# Waiting for the log thread costs two thread switches, as much as an empty job. So only
-# a limited number of jobs wait in each time window.
+# Limit how many jobs per time window wait for the log thread before they start. Each
+# wait costs two thread switches, which take as long as running an empty job.
 _MAX_WAITS_PER_WINDOW, _WINDOW_SECONDS = 50, 0.1
 # If more log records or spans than this are queued, every job waits for them before it starts.
-_MAX_BACKLOG = 200
+_OUTPUT_BACKLOG_THRESHOLD = 200
 # Minimum interval between two warnings about dropped output.
 _DROP_WARNING_INTERVAL_SECONDS = 60.0
 # Loggers of other packages that the worker's threads can trigger through a query, a
 # signal, a warning or the event loop.
-_FOREIGN_LOGGERS = (
+_THIRD_PARTY_LOGGER_NAMES = (
     "asyncio",
     "django.db.backends",
     "django.db.backends.base",
@@ -71,10 +71,10 @@ _FOREIGN_LOGGERS = (
 
 
 @dataclass(slots=True)
-class _PendingWarning:
+class _QueuedWarningRecord:
     """A queued record of level WARNING or above. `line` is None once it has been handled."""
 
-    line: LogLine | None
+    log_line: LogCall | None
     queued_at: float
 
 
@@ -82,98 +82,119 @@ class _OutputThreads:
     """The log, span and console threads, which all workers of this process share."""
 
     def __init__(self) -> None:
-        self._pending_warnings: deque[_PendingWarning] = deque(
+        self._pending_warnings: deque[_QueuedWarningRecord] = deque(
             maxlen=2 * MAX_QUEUED_CALLS
         )
-        # Context variables that the log thread sets, so that it doesn't share them with
-        # the caller.
-        self._context_overrides = Context()
-        self.lines = CallQueue("leasequeue-log", _close_connections)
-        self.lines.put(
-            _call_ignoring_errors, self._context_overrides.run, _set_context_overrides
+        # Context variables that the log thread overrides before it writes each record.
+        # The other variables are inherited from the code that logged.
+        self._context_var_overrides = Context()
+        self.log_queue = CallQueue("leasequeue-log", _close_connections)
+        self.log_queue.put(
+            _call_ignoring_errors,
+            self._context_var_overrides.run,
+            _set_log_thread_context_vars,
         )
-        self.spans = CallQueue("leasequeue-spans", _close_connections)
-        self.foreign_loggers = [logging.getLogger(name) for name in _FOREIGN_LOGGERS]
+        self.span_queue = CallQueue("leasequeue-spans", _close_connections)
+        self.third_party_loggers = [
+            logging.getLogger(name) for name in _THIRD_PARTY_LOGGER_NAMES
+        ]
         self._hung_queues: set[CallQueue] = set()
-        self._reported_drops = {self.lines: 0, self.spans: 0}
-        self._report_drops_at = self._window_ends_at = 0.0
-        self._wait_count = 0
-        self._was_flushed = True
-        self.console = CallQueue("leasequeue-console", self._monitor)
+        self._reported_drop_counts = {self.log_queue: 0, self.span_queue: 0}
+        self._next_drop_warning_at = self._wait_window_ends_at = 0.0
+        self._log_waits_in_window = 0
+        self._last_flush_completed = True
+        self.console_queue = CallQueue(
+            "leasequeue-console", self._monitor_output_threads
+        )
 
-    def put_line(self, line: LogLine) -> None:
+    def enqueue_log_line(self, line: LogCall) -> None:
         if line.level < logging.WARNING:
-            self.lines.put(self._write, line.write)
+            self.log_queue.put(self._write_log_record, line.write)
             return
-        warning = _PendingWarning(line, clock.now())
+        warning = _QueuedWarningRecord(line, clock.now())
         self._pending_warnings.append(warning)
-        self.lines.put(self._write, line.write, warning, important=True)
+        self.log_queue.put(self._write_log_record, line.write, warning, important=True)
 
-    def put_record(self, record: logging.LogRecord) -> None:
+    def enqueue_log_record(self, record: logging.LogRecord) -> None:
         def handle() -> None:
             logging.getLogger(record.name).handle(record)
 
-        self.lines.put(self._write, handle, important=record.levelno >= logging.WARNING)
+        self.log_queue.put(
+            self._write_log_record, handle, important=record.levelno >= logging.WARNING
+        )
 
-    def wait_for_backlog(self) -> None:
-        if self.lines and (len(self.lines) > _MAX_BACKLOG or self._may_wait()):
-            self.lines.wait(_MAX_START_DELAY_SECONDS, _SLOW_CALL_SECONDS)
-        if len(self.spans) > _MAX_BACKLOG:
-            self.spans.wait(_MAX_START_DELAY_SECONDS, _SLOW_CALL_SECONDS)
+    def wait_for_output_backlog(self) -> None:
+        if self.log_queue and (
+            len(self.log_queue) > _OUTPUT_BACKLOG_THRESHOLD
+            or self._job_may_wait_for_log()
+        ):
+            self.log_queue.wait(_MAX_START_DELAY_SECONDS, _SLOW_CALL_SECONDS)
+        if len(self.span_queue) > _OUTPUT_BACKLOG_THRESHOLD:
+            self.span_queue.wait(_MAX_START_DELAY_SECONDS, _SLOW_CALL_SECONDS)
 
-    def _may_wait(self) -> bool:
+    def _job_may_wait_for_log(self) -> bool:
         """Return whether another job may wait for the log in the current time window."""
         # No lock is needed: a miscount only adds or skips one wait.
-        if (now := clock.now()) >= self._window_ends_at:
-            self._window_ends_at, self._wait_count = now + _WINDOW_SECONDS, 0
-        self._wait_count += 1
-        return self._wait_count <= _MAX_WAITS_PER_WINDOW
+        if (now := clock.now()) >= self._wait_window_ends_at:
+            self._wait_window_ends_at, self._log_waits_in_window = (
+                now + _WINDOW_SECONDS,
+                0,
+            )
+        self._log_waits_in_window += 1
+        return self._log_waits_in_window <= _MAX_WAITS_PER_WINDOW
 
     def flush(self, seconds: float) -> bool:
-        # A worker flushes several times at exit. Don't grant the minimum again after a
-        # flush has timed out.
-        minimum = _MIN_FLUSH_SECONDS if self._was_flushed else 0
+        # Wait at least _MIN_FLUSH_SECONDS, unless the previous flush timed out. A
+        # worker flushes several times at exit, and the waits would add up.
+        minimum = _MIN_FLUSH_SECONDS if self._last_flush_completed else 0
         deadline = clock.now() + max(seconds, minimum)
-        self._report_drops()
+        self._warn_about_dropped_output()
         # Flush the log after the spans, since an exporter's errors are logged.
-        queues = self.spans, self.lines, self.console
+        queues = self.span_queue, self.log_queue, self.console_queue
         done = [
             queue.wait(deadline - clock.now(), HANG_THRESHOLD_SECONDS)
             for queue in queues
         ]
-        self._was_flushed = all(done)
-        return self._was_flushed
+        self._last_flush_completed = all(done)
+        return self._last_flush_completed
 
-    def finish(self) -> bool:
+    def flush_at_exit(self) -> bool:
         is_flushed = self.flush(0)
-        if self.lines.dropped_count or not is_flushed:
-            self.console.put(self._print_exit_messages, important=True)
-            self.console.wait(_EXIT_MESSAGE_SECONDS, HANG_THRESHOLD_SECONDS)
+        if self.log_queue.dropped_count or not is_flushed:
+            self.console_queue.put(self._print_exit_messages, important=True)
+            self.console_queue.wait(
+                _EXIT_MESSAGE_TIMEOUT_SECONDS, HANG_THRESHOLD_SECONDS
+            )
         return is_flushed
 
     def close(self) -> None:
-        for queue in (self.console, self.spans, self.lines):
+        for queue in (self.console_queue, self.span_queue, self.log_queue):
             queue.close()
 
-    def _write(
-        self, write: Callable[[], None], warning: _PendingWarning | None = None
+    def _write_log_record(
+        self, write: Callable[[], None], warning: _QueuedWarningRecord | None = None
     ) -> None:
-        for variable, value in self._context_overrides.items():
+        for variable, value in self._context_var_overrides.items():
             variable.set(value)
-        try_write(write)
+        write_log_safely(write)
         if warning is not None:
-            warning.line = None
+            warning.log_line = None
 
-    def _monitor(self) -> None:
+    def _monitor_output_threads(self) -> None:
         """Report hung threads and dropped output. Called in the console thread."""
-        if _active_output is not self:
-            # Output is no longer queued, so logging would call the hung handler in this thread.
+        if _active_output_threads is not self:
+            # Don't log if these threads are no longer in use. The record would not be
+            # queued, so this thread would call the hung handler itself.
             return
         for queue, culprit, consequence in (
-            (self.lines, "A log handler", "Warnings and errors are copied to stderr"),
-            (self.spans, "A span processor", "Spans are not exported"),
+            (
+                self.log_queue,
+                "A log handler",
+                "Warnings and errors are copied to stderr",
+            ),
+            (self.span_queue, "A span processor", "Spans are not exported"),
         ):
-            if queue.busy_seconds < HANG_THRESHOLD_SECONDS:
+            if queue.current_call_seconds < HANG_THRESHOLD_SECONDS:
                 self._hung_queues.discard(queue)
             elif queue not in self._hung_queues:
                 self._hung_queues.add(queue)
@@ -182,26 +203,28 @@ class _OutputThreads:
                 stack = queue.format_stack().replace("%", "%%")
                 text = f"%s has not returned for %g s. %s until it does.\n{stack}"
                 logger.warning(text, culprit, HANG_THRESHOLD_SECONDS, consequence)
-        if clock.now() >= self._report_drops_at:
-            self._report_drops()
-        is_hung = self.lines in self._hung_queues
+        if clock.now() >= self._next_drop_warning_at:
+            self._warn_about_dropped_output()
+        is_hung = self.log_queue in self._hung_queues
         self._copy_warnings_to_stderr(
             inf if is_hung else clock.now() - HANG_THRESHOLD_SECONDS
         )
 
-    def _report_drops(self) -> None:
-        for queue, noun in ((self.lines, "log line"), (self.spans, "span")):
-            if count := queue.dropped_count - self._reported_drops[queue]:
-                self._reported_drops[queue] += count
-                self._report_drops_at = clock.now() + _DROP_WARNING_INTERVAL_SECONDS
+    def _warn_about_dropped_output(self) -> None:
+        for queue, noun in ((self.log_queue, "log line"), (self.span_queue, "span")):
+            if count := queue.dropped_count - self._reported_drop_counts[queue]:
+                self._reported_drop_counts[queue] += count
+                self._next_drop_warning_at = (
+                    clock.now() + _DROP_WARNING_INTERVAL_SECONDS
+                )
                 text = "Dropped %s because too many were waiting to be written."
                 logger.warning(text, plural(count, noun), extra={"dropped": count})
 
     def _print_exit_messages(self) -> None:
         self._copy_warnings_to_stderr(inf)
         for queue, name in (
-            (self.lines, "log handler"),
-            (self.spans, "span processor"),
+            (self.log_queue, "log handler"),
+            (self.span_queue, "span processor"),
         ):
             if len(queue):
                 _print_to_stderr(
@@ -214,18 +237,19 @@ class _OutputThreads:
             self._pending_warnings
             and self._pending_warnings[0].queued_at <= queued_before
         ):
-            if (line := self._pending_warnings.popleft().line) is not None:
+            if (line := self._pending_warnings.popleft().log_line) is not None:
                 # An argument's __str__() may raise anything.
                 with contextlib.suppress(BaseException):
-                    record = line.plain_record()
+                    record = line.build_record_without_factory()
                     escape_log_record(record)
-                    _print_to_stderr(FORMATTER.format(record))
+                    _print_to_stderr(STDERR_FORMATTER.format(record))
 
 
-def _set_context_overrides() -> None:
-    # A connection that a log handler opens must not be mistaken for that of the job that logged.
+def _set_log_thread_context_vars() -> None:
+    # Clear the current run. Otherwise a connection that a log handler opens would be
+    # treated as the connection of the job that logged the record.
     transaction_renewal.set_current_run(None)
-    # The cache clients in a job's context aren't thread-safe.
+    # Give the log thread its own cache clients, since those of the job aren't thread-safe.
     for alias in caches:
         set_lazy_connection(caches, alias)
 
@@ -245,20 +269,20 @@ def _print_to_stderr(text: str) -> None:
 
 def _divert_to_log_thread(record: logging.LogRecord) -> bool:
     """A logging filter that moves records from the worker's threads to the log thread."""
-    if (output := _active_output) is None or not loggers.in_worker_thread():
+    if (output := _active_output_threads) is None or not loggers.in_worker_thread():
         return True
-    output.put_record(record)
+    output.enqueue_log_record(record)
     return False
 
 
 _lock = threading.Lock()
 # The number of open queued_output() blocks, and the output threads that they share.
-_open_block_count = 0
-_active_output: _OutputThreads | None = None
-# Output threads that were still busy when the last block ended. The next block reuses
-# them, so that a hung handler doesn't cost more threads and another wait for each
-# run_job() call.
-_unfinished_output: _OutputThreads | None = None
+_queued_output_user_count = 0
+_active_output_threads: _OutputThreads | None = None
+# Output threads that were still busy when the last queued_output() block ended. The
+# next block reuses them. Otherwise, while a handler hangs, each run_job() call would
+# start new threads and wait for them again.
+_leftover_output_threads: _OutputThreads | None = None
 
 
 @contextlib.contextmanager
@@ -268,43 +292,45 @@ def queued_output() -> Iterator[None]:
     The last block to exit waits only briefly for the output. Call flush() first to wait
     longer.
     """
-    global _open_block_count, _active_output, _unfinished_output
+    global _queued_output_user_count, _active_output_threads, _leftover_output_threads
     with _lock:
-        if _active_output is None:
-            _active_output, _unfinished_output = (
-                _unfinished_output or _OutputThreads(),
+        if _active_output_threads is None:
+            _active_output_threads, _leftover_output_threads = (
+                _leftover_output_threads or _OutputThreads(),
                 None,
             )
-            loggers.enqueue = _active_output.put_line
-            for foreign_logger in _active_output.foreign_loggers:
+            loggers.enqueue_log_call = _active_output_threads.enqueue_log_line
+            for foreign_logger in _active_output_threads.third_party_loggers:
                 # Insert the filter before the project's filters. Build a new list,
                 # since other threads may be logging.
                 foreign_logger.filters = [
                     _divert_to_log_thread,
                     *foreign_logger.filters,
                 ]
-        output = _active_output
-        _open_block_count += 1
+        output = _active_output_threads
+        _queued_output_user_count += 1
     try:
         yield
     finally:
         is_finished = False
         try:
-            # Only the last open block waits, since the queues may hold the output of other blocks.
-            is_finished = _open_block_count == 1 and finish()
+            # Wait for the output only if no other queued_output() block is open.
+            # Otherwise the queues may hold the output of a worker that is still
+            # running.
+            is_finished = _queued_output_user_count == 1 and flush_at_exit()
         finally:  # A signal may interrupt the wait.
-            _exit_block(output, is_finished)
+            _release_output_threads(output, is_finished)
 
 
-def _exit_block(output: _OutputThreads, is_finished: bool) -> None:
-    global _open_block_count, _active_output, _unfinished_output
+def _release_output_threads(output: _OutputThreads, is_finished: bool) -> None:
+    global _queued_output_user_count, _active_output_threads, _leftover_output_threads
     with _lock:
-        _open_block_count -= 1
-        if _open_block_count:
+        _queued_output_user_count -= 1
+        if _queued_output_user_count:
             return
-        _active_output = loggers.enqueue = None
-        _unfinished_output = None if is_finished else output
-        for foreign_logger in output.foreign_loggers:
+        _active_output_threads = loggers.enqueue_log_call = None
+        _leftover_output_threads = None if is_finished else output
+        for foreign_logger in output.third_party_loggers:
             foreign_logger.filters = [
                 log_filter
                 for log_filter in foreign_logger.filters
@@ -314,32 +340,36 @@ def _exit_block(output: _OutputThreads, is_finished: bool) -> None:
         output.close()
 
 
-def _after_fork() -> None:
+def _reset_after_fork() -> None:
     """Switch to direct output in a forked process, which doesn't inherit the threads."""
-    global _lock, _open_block_count, _active_output, _unfinished_output
-    _lock, _open_block_count = threading.Lock(), 0
-    _active_output = _unfinished_output = loggers.enqueue = None
+    global \
+        _lock, \
+        _queued_output_user_count, \
+        _active_output_threads, \
+        _leftover_output_threads
+    _lock, _queued_output_user_count = threading.Lock(), 0
+    _active_output_threads = _leftover_output_threads = loggers.enqueue_log_call = None
 
 
 if hasattr(os, "register_at_fork"):  # Not on Windows.
-    os.register_at_fork(after_in_child=_after_fork)
+    os.register_at_fork(after_in_child=_reset_after_fork)
 
 
 def end_span(end: Callable[..., None], *args: Any) -> None:
     """Call a function that ends a span, in the span thread if there is one."""
-    if (output := _active_output) is None:
+    if (output := _active_output_threads) is None:
         end(*args)
     else:
-        output.spans.put(_call_ignoring_errors, end, *args)
+        output.span_queue.put(_call_ignoring_errors, end, *args)
 
 
 def write_to_console(write: Callable[..., None], *args: Any) -> None:
     """Call a function that writes to the terminal, in the console thread if there is one."""
-    if (output := _active_output) is None:
+    if (output := _active_output_threads) is None:
         with contextlib.suppress(OSError):  # The terminal may be gone.
             write(*args)
     else:
-        output.console.put(_call_ignoring_errors, write, *args)
+        output.console_queue.put(_call_ignoring_errors, write, *args)
 
 
 def _call_ignoring_errors(function: Callable[..., None], *args: Any) -> None:
@@ -347,15 +377,15 @@ def _call_ignoring_errors(function: Callable[..., None], *args: Any) -> None:
         function(*args)
 
 
-def wait_for_backlog() -> None:
+def wait_for_output_backlog() -> None:
     """Wait briefly for the queued output before a job starts.
 
     This keeps fast jobs from filling the queue until log records are dropped. At up to
-    500 jobs a second, it also ensures that a job's first record is written before those
-    of its task and survives a crash.
+    500 jobs a second, it also ensures that the "job starts" record is written before
+    the task runs. That record then precedes the task's own, and survives a crash.
     """
-    if (output := _active_output) is not None:
-        output.wait_for_backlog()
+    if (output := _active_output_threads) is not None:
+        output.wait_for_output_backlog()
 
 
 def flush(seconds: float) -> bool:
@@ -364,16 +394,16 @@ def flush(seconds: float) -> bool:
     Wait for up to `seconds`, or briefly if no time is left. Don't wait for a hung
     thread.
     """
-    output = _active_output
+    output = _active_output_threads
     return output is None or output.flush(seconds)
 
 
-def finish() -> bool:
+def flush_at_exit() -> bool:
     """Wait briefly for the queued output at exit, and return whether all of it was written.
 
     If it was not, copy the remaining warnings and errors to stderr.
     """
-    if (output := _active_output) is None or output.finish():
+    if (output := _active_output_threads) is None or output.flush_at_exit():
         return True
     # logging's own atexit handler would wait forever for the lock of the hung log handler.
     for handler in (logging.shutdown, shut_down_logging):
@@ -393,4 +423,4 @@ def call_with_exit_timeout(function: Callable[[], None]) -> None:
     # The system may be out of threads, and Python 3.12 can't start one in an atexit handler.
     with contextlib.suppress(RuntimeError):
         thread.start()
-        thread.join(_EXIT_STEP_SECONDS)
+        thread.join(_EXIT_CLEANUP_TIMEOUT_SECONDS)

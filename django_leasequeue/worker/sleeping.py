@@ -5,11 +5,11 @@ import random
 import socket
 from queue import Empty, SimpleQueue
 
-from django_leasequeue.worker.liveness import PauseWatch
+from django_leasequeue.worker.liveness import StallDetectionPause
 
-# Backoff for when jobs are due but this worker claimed none, for example because
-# another worker is claiming them. This worker must poll again, since nothing wakes it
-# if the other claim fails.
+# Bounds of the delay before polling again when jobs are due but this worker claimed
+# none. Another worker may be claiming them, and no notification is sent if that claim
+# fails.
 _INITIAL_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS = 0.01, 0.2
 
 
@@ -21,22 +21,22 @@ class Wakeup:
     """
 
     def __init__(self) -> None:
-        self._wakeups: SimpleQueue[None] = SimpleQueue()
+        self._wakeup_signals: SimpleQueue[None] = SimpleQueue()
 
     def wake(self) -> None:
         """Interrupt the current sleep, or make the next one return immediately."""
-        self._wakeups.put(None)
+        self._wakeup_signals.put(None)
 
     def sleep(self, seconds: float) -> bool:
         """Sleep for up to `seconds`, and return whether `wake()` interrupted the sleep."""
         try:
-            with PauseWatch():
-                self._wakeups.get(timeout=max(seconds, 0))
+            with StallDetectionPause():
+                self._wakeup_signals.get(timeout=max(seconds, 0))
         except Empty:
             return False
         # Discard further wakeups: the caller's next poll covers all of them.
-        while not self._wakeups.empty():
-            self._wakeups.get()
+        while not self._wakeup_signals.empty():
+            self._wakeup_signals.get()
         return True
 
 

@@ -22,21 +22,27 @@ from django.db.backends.signals import connection_created
 from django_leasequeue import clock, db
 from django_leasequeue.jobs.queues import QueueSelection, shortest_lease
 
-# The timeout is the shortest lease divided by this number, which leaves time for a
-# second renewal. It is clamped to the bounds below.
-_LEASE_DIVISOR = 6
+# The statement timeout is the shortest lease divided by this number. If a lease renewal
+# times out, there is then time for a second try. The result is clamped to the bounds
+# below.
+_LEASE_TO_TIMEOUT_RATIO = 6
 _MIN_TIMEOUT_SECONDS, _MAX_TIMEOUT_SECONDS = 1.0, 30.0
-# The server aborts a statement after this multiple of the timeout, in case its worker has died.
+# The server-side statement timeout is this multiple of the client-side timeout. It only
+# takes effect if the worker has died.
 _SERVER_TIMEOUT_FACTOR = 2
-# The server closes an idle session after this multiple of the timeout.
+# The server closes an idle session after this multiple of the statement timeout.
 _IDLE_TIMEOUT_FACTOR = 4
-# TCP keepalives let the PostgreSQL driver detect a dead connection that only waits for
-# notifications.
-_KEEPALIVES = {"keepalives_idle": 10, "keepalives_interval": 5, "keepalives_count": 3}
+# TCP keepalives let the PostgreSQL driver detect a dead connection even if it sends no
+# queries, as when it waits for notifications.
+_TCP_KEEPALIVE_OPTIONS = {
+    "keepalives_idle": 10,
+    "keepalives_interval": 5,
+    "keepalives_count": 3,
+}
 # Interval at which the watchdog thread checks for overdue calls.
-_CHECK_INTERVAL_SECONDS = 0.5
+_WATCHDOG_INTERVAL_SECONDS = 0.5
 # The connection and deadline of each call in progress, keyed by the id of its StatementTimeout.
-_active_calls: dict[int, tuple[Any, float]] = {}
+_active_database_calls: dict[int, tuple[Any, float]] = {}
 _connection_timeouts: weakref.WeakKeyDictionary[Any, float] = (
     weakref.WeakKeyDictionary()
 )
@@ -53,29 +59,29 @@ class StatementTimeout:
 
     def __init__(self, database: str) -> None:
         self._database = database
-        self._seconds: float | None = None
-        self._used_at = clock.now()
+        self._timeout_seconds: float | None = None
+        self._last_used_at = clock.now()
 
     def __enter__(self) -> None:
         connection = connections[self._database]
         if connection.vendor == "sqlite" or connection.in_atomic_block:
             return
-        if self._seconds is None:
-            self._seconds = _get_timeout_seconds()
+        if self._timeout_seconds is None:
+            self._timeout_seconds = _get_timeout_seconds()
         if connection not in _connection_timeouts:
-            _configure_timeouts(connection, self._seconds)
-        elif clock.now() - self._used_at > self._seconds:
+            _configure_timeouts(connection, self._timeout_seconds)
+        elif clock.now() - self._last_used_at > self._timeout_seconds:
             # The server may have closed the idle session by now. See _set_session_timeouts().
             connection.close()
         _start_watchdog()
-        deadline = clock.now() + self._seconds
+        deadline = clock.now() + self._timeout_seconds
         with _lock:
-            _active_calls[id(self)] = connection, deadline
+            _active_database_calls[id(self)] = connection, deadline
 
     def __exit__(self, *_: object) -> None:
         with _lock:
-            _active_calls.pop(id(self), None)
-        self._used_at = clock.now()
+            _active_database_calls.pop(id(self), None)
+        self._last_used_at = clock.now()
 
     def is_outage(self, error: Error) -> bool:
         """Return whether the error is probably due to an outage rather than to the statement.
@@ -86,7 +92,7 @@ class StatementTimeout:
         if db.is_transient(error, connection):
             return True
         # A full disk, or a server that is read-only after a failover, rejects every write.
-        if db.is_unwritable(error, connection):
+        if db.is_read_only_or_full(error, connection):
             return True
         connection.close()
         try:
@@ -97,7 +103,7 @@ class StatementTimeout:
         return False
 
 
-def max_statement_seconds() -> float:
+def get_server_statement_timeout() -> float:
     """Return the seconds after which the server aborts a statement whose client has died."""
     return _SERVER_TIMEOUT_FACTOR * _get_timeout_seconds()
 
@@ -106,10 +112,12 @@ def _get_timeout_seconds() -> float:
     try:
         lease = shortest_lease(QueueSelection())
     except ImproperlyConfigured:
-        # The system checks report the invalid setting, and may themselves be calling
-        # this function.
+        # Use a default instead of raising. The system checks report the invalid
+        # setting, and they may be the caller of this function.
         return _MAX_TIMEOUT_SECONDS
-    return min(max(lease / _LEASE_DIVISOR, _MIN_TIMEOUT_SECONDS), _MAX_TIMEOUT_SECONDS)
+    return min(
+        max(lease / _LEASE_TO_TIMEOUT_RATIO, _MIN_TIMEOUT_SECONDS), _MAX_TIMEOUT_SECONDS
+    )
 
 
 def remove_statement_timeout(database: str) -> None:
@@ -136,7 +144,7 @@ def _configure_timeouts(connection: Any, seconds: float) -> None:
         # driver's own timeouts.
         limits |= {"read_timeout": int(seconds), "write_timeout": int(seconds)}
     else:
-        limits |= _KEEPALIVES
+        limits |= _TCP_KEEPALIVE_OPTIONS
     # Close first, because close() reads the settings to find out whether the connection is pooled.
     connection.close()
     connection.settings_dict = {**original_settings, "OPTIONS": {**limits, **options}}
@@ -156,8 +164,9 @@ def _set_session_timeouts(connection: Any, **_: Any) -> None:
                 sql, [int(_IDLE_TIMEOUT_FACTOR * seconds), max(int(seconds), 1)]
             )
     elif not connection.settings_dict.get("DISABLE_SERVER_SIDE_CURSORS"):
-        # Skip this behind a transaction pooler, which shares sessions between clients.
-        # Django's documentation requires DISABLE_SERVER_SIDE_CURSORS for such a setup.
+        # Set the timeouts only if the session is not shared with other clients through
+        # a transaction pooler such as PgBouncer. Django requires
+        # DISABLE_SERVER_SIDE_CURSORS for a pooler, so that setting reveals one.
         limits = {
             "lock_timeout": seconds,
             # The server doesn't notice by itself that the client of a running statement has died.
@@ -167,7 +176,7 @@ def _set_session_timeouts(connection: Any, **_: Any) -> None:
             # poll interval.
             "idle_session_timeout": _IDLE_TIMEOUT_FACTOR * seconds,
         }
-        if db.set_parameters_if_direct(
+        if db.set_session_parameters_unless_pooled(
             connection,
             {name: f"{int(value * 1000)}ms" for name, value in limits.items()},
         ):
@@ -188,13 +197,17 @@ def _start_watchdog() -> None:
 def _abort_overdue_calls() -> None:
     pause = threading.Event()
     while True:
-        pause.wait(_CHECK_INTERVAL_SECONDS)
+        pause.wait(_WATCHDOG_INTERVAL_SECONDS)
         now = clock.now()
         with _lock:
             overdue = [
-                key for key, (_, deadline) in _active_calls.items() if deadline <= now
+                key
+                for key, (_, deadline) in _active_database_calls.items()
+                if deadline <= now
             ]
-            overdue_connections = [_active_calls.pop(key)[0] for key in overdue]
+            overdue_connections = [
+                _active_database_calls.pop(key)[0] for key in overdue
+            ]
         for connection in overdue_connections:
             _shut_down_socket(connection)
 

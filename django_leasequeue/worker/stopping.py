@@ -89,10 +89,10 @@ class StopState:
         self.reason = ""
         # The `clock.now()` time of the first stop request.
         self.requested_at = 0.0
-        self._immediate_requested_at = 0.0
+        self._immediate_stop_requested_at = 0.0
         # The reason why this process is to be replaced, or "" if it is not.
-        self.retire_reason = ""
-        self._wake = wake
+        self.replacement_reason = ""
+        self._wake_callback = wake
 
     def request(self, level: StopLevel, reason: str) -> None:
         """Raise the stop level to `level`. A lower or equal level has no effect."""
@@ -102,13 +102,13 @@ class StopState:
             self.requested_at = clock.now()
         self.level, self.reason = level, reason
         if level is StopLevel.IMMEDIATE:
-            self._immediate_requested_at = clock.now()
-        self._wake()
+            self._immediate_stop_requested_at = clock.now()
+        self._wake_callback()
 
     def retire(self, reason: str) -> None:
         """Make the process stop claiming and exit once its jobs finish, however long they take."""
-        self.retire_reason = reason
-        self._wake()
+        self.replacement_reason = reason
+        self._wake_callback()
 
     def get_deadline(self, seconds: float) -> float:
         """Return the `clock.now()` time by which jobs must end, given a timeout of `seconds`."""
@@ -118,11 +118,12 @@ class StopState:
             case StopLevel.GRACEFUL:
                 return self.requested_at + seconds
             case StopLevel.IMMEDIATE:
-                return self._immediate_requested_at
+                return self._immediate_stop_requested_at
 
     def seconds_left(self, seconds: float) -> float:
-        """Return the remaining part of the shutdown timeout `seconds`, or all of it
-        before a stop.
+        """Return how much of the shutdown timeout `seconds` is left.
+
+        If no stop has been requested, that is all of it.
         """
         return min(self.get_deadline(seconds) - clock.now(), seconds)
 
@@ -132,7 +133,7 @@ class StopState:
         return self.level is not StopLevel.NONE
 
 
-def create_stop_handler(stop: StopState) -> Callable[[signal.Signals], None]:
+def create_stop_signal_handler(stop: StopState) -> Callable[[signal.Signals], None]:
     """Return a signal handler: the first signal stops gracefully, the second immediately."""
 
     def handle(number: signal.Signals) -> None:
@@ -145,10 +146,10 @@ def create_stop_handler(stop: StopState) -> Callable[[signal.Signals], None]:
 # Seconds that a process gets to exit after the shutdown timeout or an immediate stop.
 # After that it is killed, or an in-process worker abandons its loop thread.
 EXIT_GRACE_SECONDS = 2.0
-# Seconds for releasing jobs after the grace period. The worker then exits even if the
-# database is unreachable: Kubernetes allows 30 s in total, of which jobs get 25 s by
-# default.
-RELEASE_TIMEOUT_SECONDS = 2.0
+# Seconds that a stopping worker spends on releasing its unfinished jobs, after
+# EXIT_GRACE_SECONDS. It then exits even if the database is unreachable. Kubernetes
+# allows 30 s for the whole shutdown, of which running jobs get 25 s by default.
+JOB_RELEASE_TIMEOUT_SECONDS = 2.0
 
 
 def describe_graceful_stop(stop: StopState, running: int, seconds: float) -> str:

@@ -15,24 +15,25 @@ from django_leasequeue.worker.log import logger
 
 
 @contextmanager
-def untraced() -> Iterator[None]:
-    """Mark the `with` block as the worker's own code.
+def without_tracing() -> Iterator[None]:
+    """Mark the `with` block as the worker's own code, as opposed to user code.
 
-    Its queries create no tracing spans, and its log records are passed to the log
+    Its queries create no tracing spans, and its log records are written by the log
     thread.
     """
     no_spans: AbstractContextManager[None] = contextlib.nullcontext()
-    # With --reload, threads start even if the settings can't be loaded.
+    # Ignore errors from reading the settings: with --reload, threads start even if the
+    # settings can't be loaded.
     with contextlib.suppress(Exception):
         if conf.tracing:
-            no_spans = conf.tracer.suppressed()
-    with no_spans, loggers.worker_thread():
+            no_spans = conf.tracer.suppress_instrumentation()
+    with no_spans, loggers.mark_worker_thread():
         yield
 
 
-def call_untraced(target: Callable[..., None], *args: Any) -> None:
-    """Call `target` inside untraced(). This is the entry point of the worker's own threads."""
-    with untraced():
+def call_without_tracing(target: Callable[..., None], *args: Any) -> None:
+    """Call `target` inside without_tracing(). The worker's own threads start here."""
+    with without_tracing():
         target(*args)
 
 
@@ -43,13 +44,16 @@ class BackgroundThread:
     """
 
     def __init__(self, name: str) -> None:
-        self._stop = threading.Event()
+        self._stop_event = threading.Event()
         self._thread = threading.Thread(
-            target=call_untraced, args=(self.work,), name=name, daemon=True
+            target=call_without_tracing,
+            args=(self.run_until_stopped,),
+            name=name,
+            daemon=True,
         )
 
-    def work(self) -> None:
-        """Run until `_stop` is set, then close the thread's database connections."""
+    def run_until_stopped(self) -> None:
+        """Run until `_stop_event` is set, then close the thread's database connections."""
         raise NotImplementedError
 
     def start(self) -> None:
@@ -57,7 +61,7 @@ class BackgroundThread:
 
     def stop(self) -> None:
         """Ask the thread to exit after its current iteration."""
-        self._stop.set()
+        self._stop_event.set()
 
     def close(self, seconds: float | None = None) -> None:
         """Stop the thread and wait for it to exit, for up to `seconds` if given."""
@@ -75,18 +79,17 @@ def create_essential_thread(
 ) -> threading.Thread:
     """Return an unstarted daemon thread that exits the process if `target` raises.
 
-    A process that exits is noticed. A process that has lost the thread that stores
-    outcomes or renews leases would look healthy, while its outcomes are never stored or
-    its leases expire.
+    Exiting makes the failure visible. Otherwise the process would look healthy
+    although, for example, it no longer stores outcomes or renews leases.
     """
     return threading.Thread(
-        target=_call_or_exit, args=(target, *args), name=name, daemon=True
+        target=_call_and_exit_on_error, args=(target, *args), name=name, daemon=True
     )
 
 
-def _call_or_exit(target: Callable[..., None], *args: Any) -> None:
+def _call_and_exit_on_error(target: Callable[..., None], *args: Any) -> None:
     try:
-        call_untraced(target, *args)
+        call_without_tracing(target, *args)
     except BaseException:
         try:
             logger.critical(
@@ -101,14 +104,14 @@ def _call_or_exit(target: Callable[..., None], *args: Any) -> None:
 def exit_worker(status: int) -> NoReturn:
     """Exit the worker process without joining its threads, after briefly flushing its output."""
     try:
-        output.finish()
+        output.flush_at_exit()
         output.call_with_exit_timeout(_flush_streams)
         output.shut_down_logging()
     finally:
         os._exit(status)
 
 
-def exit_now(status: int) -> NoReturn:
+def exit_forked_process(status: int) -> NoReturn:
     """Exit a forked process immediately, flushing only stdout and stderr."""
     _flush_streams()
     os._exit(status)

@@ -1,7 +1,7 @@
 """Validation of the `after` dispatch option, and chain().
 
-A follower is a job dispatched with `after`. The jobs that it waits for are its
-predecessors.
+A job that is dispatched with `after` is a dependent job (a "follower" in the
+documentation). The jobs that it waits for are its predecessors.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from django.db.models import Model, QuerySet
 
 from django_leasequeue.private_api.querysets import (
     get_cached_results,
-    get_explicit_alias,
+    get_explicit_db_alias,
 )
 from django_leasequeue.tasks.job_spec import (
-    After,
+    AfterOption,
     BatchIndex,
     Dependencies,
     Group,
@@ -34,17 +34,22 @@ if TYPE_CHECKING:
 _JOB_ID_RANGE = range(1, 2**63)
 
 
-# A node of a batch's dependency graph: a job id, a group label, or a job of the batch.
-_Node = int | str | BatchIndex
+# A node in a batch's dependency graph: an existing job's id, a group label, or the
+# index of a new job in the batch.
+_DependencyGraphNode = int | str | BatchIndex
 
 
-class _ChainedAfter(list[Any]):
-    """The `after` list that chain() sets on a spec, so that an outer chain() can recognize it."""
+class _ChainPredecessorList(list[Any]):
+    """The value that chain() assigns to a spec's `after` option.
 
-    # The specs of the previous stage. They are also the first items of the list.
-    stage: Sequence[JobSpec] = ()
-    # The specs that this spec was copied from.
-    originals: Sequence[JobSpec] = ()
+    This list subclass lets chain() recognize the specs of another chain that is nested
+    in a stage.
+    """
+
+    # The specs in the chain's previous stage, which this spec waits for.
+    previous_stage: Sequence[JobSpec] = ()
+    # The specs of which this spec is a copy, one for each level of nested chains.
+    original_specs: Sequence[JobSpec] = ()
 
 
 def chain(*stages: JobSpec | Sequence[JobSpec]) -> list[JobSpec]:
@@ -55,13 +60,13 @@ def chain(*stages: JobSpec | Sequence[JobSpec]) -> list[JobSpec]:
     """
     specs: list[JobSpec] = []
     previous: list[JobSpec] = []
-    # Specs are immutable, so chain() copies them. This maps id(original) to the copy,
-    # so that an `after` that refers to an original can be redirected.
+    # Specs are immutable, so chain() copies them to set `after`. This maps id(original)
+    # to its copy, so that references to an original can be pointed to the copy.
     copies: dict[int, JobSpec] = {}
     for stage in stages:
         current: list[JobSpec] = []
-        # The id() of each spec in this stage, and of those that have a successor in a
-        # nested chain.
+        # Track by id() the specs in this stage, and those among them that aren't the
+        # end of a nested chain. The next stage needn't wait for the latter directly.
         in_stage: set[int] = set()
         continued: set[int] = set()
         for spec in _as_list(stage):
@@ -71,20 +76,27 @@ def chain(*stages: JobSpec | Sequence[JobSpec]) -> list[JobSpec]:
                     "one with task.spec(...)."
                 )
             inner = (
-                spec.after if isinstance(spec.after, _ChainedAfter) else _ChainedAfter()
+                spec.after
+                if isinstance(spec.after, _ChainPredecessorList)
+                else _ChainPredecessorList()
             )
             inner_stage = [
-                copies[id(item)] for item in inner.stage if id(item) in in_stage
+                copies[id(item)]
+                for item in inner.previous_stage
+                if id(item) in in_stage
             ]
             continued.update(map(id, inner_stage))
-            originals = [spec, *inner.originals]
+            originals = [spec, *inner.original_specs]
             copy = spec
             if previous:
                 explicit = [copies.get(id(item), item) for item in _as_list(spec.after)]
-                after = _ChainedAfter(
+                after = _ChainPredecessorList(
                     explicit if inner_stage else [*previous, *explicit]
                 )
-                after.stage, after.originals = inner_stage or previous, originals
+                after.previous_stage, after.original_specs = (
+                    inner_stage or previous,
+                    originals,
+                )
                 copy = spec._replace(after=after)
             copies.update(dict.fromkeys(map(id, originals), copy))
             in_stage.add(id(spec))
@@ -94,21 +106,21 @@ def chain(*stages: JobSpec | Sequence[JobSpec]) -> list[JobSpec]:
     return specs
 
 
-def prepare_followers(
+def resolve_batch_dependencies(
     specs: list[JobSpec], prepared: list[PreparedJob], using: str
 ) -> None:
-    """Validate each spec's `after` option and set `follows` on its prepared job.
+    """Validate each spec's `after` option, and set `dependencies` on its prepared job.
 
     `using` is the alias of the database that stores the jobs. Raises TypeError or
     ValueError.
     """
     # Keyed by id(), because two equal specs are still two jobs.
     earlier_specs: defaultdict[int, list[BatchIndex]] = defaultdict(list)
-    # Cache the results, since many specs may share one queryset.
-    evaluate_queryset = cache(partial(_read_from_primary, using=using))
+    # Evaluate each queryset only once, since many specs may pass the same one as `after`.
+    evaluate_queryset = cache(partial(_evaluate_on_primary_database, using=using))
     for index, (spec, job) in enumerate(zip(specs, prepared, strict=True)):
         try:
-            job.follows = _resolve_after(
+            job.dependencies = _resolve_after_option(
                 spec, job.after, earlier_specs, evaluate_queryset, using
             )
         except (TypeError, ValueError) as error:
@@ -116,27 +128,27 @@ def prepare_followers(
                 error.add_note(f"In spec {index} of dispatch_many; nothing was stored.")
             raise
         earlier_specs[id(spec)].append(BatchIndex(index))
-    _reject_self_superseding(prepared, _sort_topologically(specs, prepared))
+    _reject_self_cancelling_workflow(prepared, _sort_topologically(specs, prepared))
 
 
 def _sort_topologically(
     specs: list[JobSpec], prepared: list[PreparedJob]
-) -> list[_Node]:
+) -> list[_DependencyGraphNode]:
     """Return the batch's jobs and groups in topological order, dependencies first.
 
     Raises ValueError for a dependency cycle, which can only arise through groups.
     """
     if all(spec.group is None for spec in specs):
         return list(map(BatchIndex, range(len(specs))))
-    sorter: TopologicalSorter[_Node] = TopologicalSorter()
+    sorter: TopologicalSorter[_DependencyGraphNode] = TopologicalSorter()
     for index, (spec, job) in enumerate(zip(specs, prepared, strict=True)):
         sorter.add(BatchIndex(index))
         if spec.group is not None:
             sorter.add(spec.group, BatchIndex(index))
         if job.after_group is not None:
             sorter.add(BatchIndex(index), job.after_group)
-        if job.follows is not None:
-            sorter.add(BatchIndex(index), *job.follows.predecessors)
+        if job.dependencies is not None:
+            sorter.add(BatchIndex(index), *job.dependencies.predecessors)
     try:
         return list(sorter.static_order())
     except CycleError as error:
@@ -147,22 +159,29 @@ def _sort_topologically(
         ) from None
 
 
-def _reject_self_superseding(prepared: list[PreparedJob], order: list[_Node]) -> None:
-    """Raise ValueError if a workflow would cancel itself by superseding one of its own jobs.
+def _reject_self_cancelling_workflow(
+    prepared: list[PreparedJob], order: list[_DependencyGraphNode]
+) -> None:
+    """Raise ValueError if a workflow would cancel one of its own jobs through `supersedes=True`.
 
-    This happens if a job's direct and indirect predecessors, together with the job
-    itself, include both some job and a later one that supersedes it. One workflow in a
-    batch may still supersede another.
+    A job with that option cancels older jobs that have the same concurrency key. If
+    some job needs both the older and the newer one to succeed, it could never run.
+    Separate workflows in one batch may still cancel each other.
     """
-    superseding = _find_superseding_jobs(prepared)
+    superseding = _find_jobs_cancelling_earlier(prepared)
     contested = {prepared[index].values["concurrency_key"] for index in superseding}
     if not contested:
         return
-    # For each job or group, by concurrency key: the lowest index of a job with that key
-    # that it depends on, and the highest index of such a job that supersedes (or -1).
-    spans: defaultdict[_Node, dict[str, tuple[int, int]]] = defaultdict(dict)
+    # For each job or group, record per concurrency key the batch indexes of two jobs
+    # that it needs: the first with that key, and the last that has `supersedes=True`
+    # (or -1). If the first comes before the last, it would be cancelled.
+    spans: defaultdict[_DependencyGraphNode, dict[str, tuple[int, int]]] = defaultdict(
+        dict
+    )
 
-    def extend(node: _Node, new_spans: dict[str, tuple[int, int]]) -> None:
+    def extend(
+        node: _DependencyGraphNode, new_spans: dict[str, tuple[int, int]]
+    ) -> None:
         for key, (first, last) in new_spans.items():
             span = spans[node].get(key, (first, last))
             spans[node][key] = min(first, span[0]), max(last, span[1])
@@ -171,8 +190,8 @@ def _reject_self_superseding(prepared: list[PreparedJob], order: list[_Node]) ->
         job, index = prepared[job_node.position], job_node.position
         if (key := job.values["concurrency_key"]) in contested:
             extend(job_node, {key: (index, index if index in superseding else -1)})
-        if job.follows is not None and not job.follows.even_if_failed:
-            for predecessor in job.follows.predecessors:
+        if job.dependencies is not None and not job.dependencies.even_if_failed:
+            for predecessor in job.dependencies.predecessors:
                 extend(job_node, spans[predecessor])
         for key, (first, last) in spans[job_node].items():
             if first < last:
@@ -185,27 +204,29 @@ def _reject_self_superseding(prepared: list[PreparedJob], order: list[_Node]) ->
             extend(job.values["group"], spans[job_node])
 
 
-def _find_superseding_jobs(prepared: list[PreparedJob]) -> set[int]:
-    """Return the indexes of the jobs that supersede an earlier job in the batch."""
+def _find_jobs_cancelling_earlier(prepared: list[PreparedJob]) -> set[int]:
+    """Return the indexes of the jobs that cancel an earlier job in the batch via
+    `supersedes=True`.
+    """
     indexes, keys, dedup_ids = set(), set(), set()
     for index, job in enumerate(prepared):
-        is_duplicate = job.key is not None and job.key in dedup_ids
+        is_duplicate = job.dedup_key is not None and job.dedup_key in dedup_ids
         key = job.values["concurrency_key"]
         if job.supersedes and key in keys and not is_duplicate:
             indexes.add(index)
         keys.add(key)
-        dedup_ids.add(job.key)
+        dedup_ids.add(job.dedup_key)
     return indexes
 
 
-def _resolve_after(
+def _resolve_after_option(
     spec: JobSpec,
-    after: After,
+    after: AfterOption,
     earlier_specs: dict[int, list[BatchIndex]],
     evaluate_queryset: Callable[[QuerySet[Job, object]], list[object]],
     using: str,
 ) -> Dependencies | None:
-    """Resolve a spec's `after` option to Dependencies, or None if it names no jobs."""
+    """Convert a spec's `after` option to Dependencies, or return None if it names no jobs."""
     if spec.after is not None and spec.after_group is not None:
         raise ValueError(
             "Pass after or after_group, not both. after=[job, Group(label)] waits for a "
@@ -245,16 +266,19 @@ def _resolve_after(
     return Dependencies(predecessors, bool(spec.even_if_failed), instances)
 
 
-def _read_from_primary(jobs: QuerySet[Job, object], using: str) -> list[object]:
+def _evaluate_on_primary_database(
+    jobs: QuerySet[Job, object], using: str
+) -> list[object]:
     """Evaluate a queryset on the primary database, since a replica may be missing rows."""
     cached = get_cached_results(jobs)
     if cached and all(
         isinstance(row, Model) and row._state.db == using for row in cached
     ):
         return list(cached)
-    alias = get_explicit_alias(jobs)
+    alias = get_explicit_db_alias(jobs)
     if alias != using:
-        # If no router decides, the instance hint keeps the queryset on its explicit database.
+        # Pass the queryset's database as an instance hint, so that Django keeps using
+        # it if no router chooses a write database.
         hint = jobs.model()
         hint._state.db = alias
         alias = router.db_for_write(jobs.model, instance=hint)
@@ -264,15 +288,15 @@ def _read_from_primary(jobs: QuerySet[Job, object], using: str) -> list[object]:
 def _as_list(value: Any) -> list[Any]:
     if value is None:
         return []
-    # JobSpec and Dispatch are named tuples, but each represents a single job.
+    # Don't unpack tuple subclasses: JobSpec and Dispatch are named tuples that represent one job.
     is_many = isinstance(value, list) or type(value) is tuple
     return list(value) if is_many else [value]
 
 
 def _get_job_id(value: Any, using: str) -> int:
     """Return the job id for a Job, a TaskResult from enqueue() or an integer."""
-    if isinstance(value, Model) and _is_job(value):
-        _check_database(value, using)
+    if isinstance(value, Model) and _is_job_instance(value):
+        _check_same_database(value, using)
         value = value.pk
     elif type(value).__module__ == "django_leasequeue.backend.results":
         # Avoid isinstance(), because the backend can't be imported on Django 5.2.
@@ -288,14 +312,14 @@ def _get_job_id(value: Any, using: str) -> int:
     return value
 
 
-def _is_job(row: Model) -> TypeGuard[Job]:
+def _is_job_instance(row: Model) -> TypeGuard[Job]:
     model = row._meta.concrete_model
     return model is not None and model._meta.label == "leasequeue.Job"
 
 
-def _check_database(job: Job, using: str) -> None:
+def _check_same_database(job: Job, using: str) -> None:
     # Use the job's write database, since the instance may have been read from a replica.
-    write_alias = job._get_table().db
+    write_alias = job._get_write_queryset().db
     if using not in (write_alias, job._state.db):
         raise ValueError(
             f"after names job {job.pk} of database {write_alias!r}. Dispatch its follower there, "

@@ -1,13 +1,13 @@
-"""Store the dependencies between jobs, and keep retention from deleting needed predecessors.
+"""Store the dependencies between jobs, and prevent the deletion of jobs that others still need.
 
-A follower is a job that was dispatched with `after`; the jobs that it names are its
-predecessors. followers.py starts or cancels followers, and predecessors.py reads their
-predecessors' results.
+A dependent job (or "follower") is one that was dispatched with `after`; the jobs that
+it waits for are its predecessors. followers.py starts or cancels dependent jobs, and
+predecessors.py reads their predecessors' results.
 
-Retention must not delete a predecessor while the follower's dispatch is uncommitted, so
-the dispatch locks the predecessor's row. Code that deletes a row locks it first and
-checks for followers in a later statement, which sees every dispatch that held the lock
-earlier.
+The cleanup of old jobs must not delete a predecessor while the dependent job's dispatch
+is uncommitted, so the dispatch locks the predecessor's row. Code that deletes a job
+locks it first, and checks for dependent jobs in a later statement. That statement sees
+every dispatch that held the lock earlier.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from django.db.models.lookups import IsNull
 
 from django_leasequeue import db
 from django_leasequeue.exceptions import JobGone, UnknownTask
-from django_leasequeue.jobs.batching import BATCH_SIZE, RETRY_SECONDS, batches
-from django_leasequeue.jobs.identity import get_identity
+from django_leasequeue.jobs.batching import BATCH_SIZE, RETRY_SECONDS, sorted_id_batches
+from django_leasequeue.jobs.identity import get_job_lookup_kwargs
 from django_leasequeue.states import FINAL, Blocked, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import BatchIndex, PreparedJob
@@ -32,33 +32,35 @@ from django_leasequeue.workflows import removed_members
 if TYPE_CHECKING:
     from django_leasequeue.models import Dependency, GroupWait, Job
 
-# The group label in the GroupWait row of a waiting follower. No real group has an empty
-# label, and 0.1.0 workers never read rows that have it.
-FOLLOWER_WAIT_LABEL = ""
-# The pseudo-status of a predecessor whose row has been deleted.
-REMOVED = "removed"
-UNFINISHED = [Status.PENDING, Status.RUNNING]
-# The assumed maximum duration of a dispatch's transaction. An unfinished predecessor
-# with a longer retention period isn't locked, since the lock would block its worker.
+# A job that waits for other jobs (`after`) gets a GroupWait row with this placeholder
+# as its group. No real group has an empty label, and workers of release 0.1.0 ignore
+# such rows.
+PLACEHOLDER_GROUP_LABEL = ""
+# The status that is reported for an awaited job whose row has been deleted.
+REMOVED_STATUS = "removed"
+UNFINISHED_STATUSES = [Status.PENDING, Status.RUNNING]
+# The assumed maximum duration of a transaction that dispatches a job. If an unfinished
+# job will be retained for longer than this, a dispatch can depend on it without locking
+# it. A lock would block the worker that runs it.
 _MAX_TRANSACTION_SECONDS = 3600
 
 
-def get_dependencies(rows: QuerySet[Job]) -> QuerySet[Dependency]:
+def get_dependency_queryset(rows: QuerySet[Job]) -> QuerySet[Dependency]:
     """Return a queryset of all Dependency rows, on the same database as `rows`."""
-    model: type[Dependency] = db.get_sibling_model(rows.model, "Dependency")
+    model: type[Dependency] = db.get_model_from_same_app(rows.model, "Dependency")
     return model._base_manager.using(rows.db)
 
 
-def get_group_waits(rows: QuerySet[Job]) -> QuerySet[GroupWait]:
+def get_group_wait_queryset(rows: QuerySet[Job]) -> QuerySet[GroupWait]:
     """Return a queryset of all GroupWait rows, on the same database as `rows`."""
-    model: type[GroupWait] = db.get_sibling_model(rows.model, "GroupWait")
+    model: type[GroupWait] = db.get_model_from_same_app(rows.model, "GroupWait")
     return model._base_manager.using(rows.db)
 
 
 # Storing dependencies
 
 
-def store(
+def store_dependencies(
     rows: QuerySet[Job],
     batch: list[PreparedJob],
     jobs: list[Job],
@@ -66,20 +68,20 @@ def store(
 ) -> None:
     """Store the dependencies of a batch's new jobs, in the transaction that inserts them.
 
-    `jobs` has one entry per item of `batch`: the new job, or the existing job that
-    holds its dedup id. `inserted_indexes` identifies the jobs that were inserted.
-    Raises JobGone if a predecessor no longer exists or another job has reused its id.
+    `jobs` has one entry per item of `batch`: the new job, or the existing job that has
+    its dedup id. `inserted_indexes` identifies the jobs that were inserted. Raises
+    JobGone if an awaited job no longer exists or another job has reused its id.
     """
-    model, inserted, dependencies = get_dependencies(rows).model, set(), []
+    model, inserted, dependencies = get_dependency_queryset(rows).model, set(), []
     identities: list[dict[str, Any]] = []
     for index in inserted_indexes:
-        pk, follows = jobs[index].pk, batch[index].follows
+        pk, follows = jobs[index].pk, batch[index].dependencies
         inserted.add(pk)
         if follows is None:
             continue
         identities += (
-            item if isinstance(item, dict) else get_identity(item)
-            for item in follows.instances
+            item if isinstance(item, dict) else get_job_lookup_kwargs(item)
+            for item in follows.job_instances
         )
         predecessors = dict.fromkeys(
             jobs[item.position].pk if isinstance(item, BatchIndex) else item
@@ -87,7 +89,7 @@ def store(
         )
         for item in predecessors:
             if item == pk:
-                raise JobGone(pk)  # The caller passed an id that didn't exist yet.
+                raise JobGone(pk)  # The caller named a nonexistent id.
             target = {"group" if isinstance(item, str) else "predecessor_id": item}
             dependencies.append(
                 model(job_id=pk, even_if_failed=follows.even_if_failed, **target)
@@ -96,25 +98,28 @@ def store(
     ids = {pk for pk in predecessor_ids if pk is not None} - inserted
     groups = {item.group for item in dependencies if item.group is not None}
     members_by_group = _lock_predecessors(rows, ids, groups, inserted)
-    _check_identities(rows, identities)
+    _check_job_ids_not_reused(rows, identities)
     for dependency in dependencies:
         if dependency.group in members_by_group:
             dependency.member_count = len(members_by_group[dependency.group])
             dependency.last_member_id = members_by_group[dependency.group][-1]
-    get_dependencies(rows).bulk_create(dependencies, batch_size=BATCH_SIZE)
-    _store_waits(rows, {item.job_id for item in dependencies})
+    get_dependency_queryset(rows).bulk_create(dependencies, batch_size=BATCH_SIZE)
+    _mark_jobs_as_waiting(rows, {item.job_id for item in dependencies})
 
 
 def _lock_predecessors(
     rows: QuerySet[Job], ids: set[int], groups: set[str], inserted: set[int]
 ) -> dict[str, list[int]]:
-    """Lock the predecessors that retention could delete before this transaction commits.
+    """Lock the awaited jobs, so that the cleanup of old jobs can't delete them before the commit.
 
-    Returns the sorted member ids of each non-empty group.
+    Jobs that can't be deleted that soon aren't locked. Returns the sorted member ids of
+    each non-empty group.
     """
     columns = rows.order_by().values_list("pk", "status", "task", "queue", "group")
     predecessors = [
-        row for id_batch in batches(ids) for row in columns.filter(pk__in=id_batch)
+        row
+        for id_batch in sorted_id_batches(ids)
+        for row in columns.filter(pk__in=id_batch)
     ]
     predecessors += [row for group in groups for row in columns.filter(group=group)]
     has_long_retention = cache(_has_long_retention)
@@ -123,9 +128,11 @@ def _lock_predecessors(
         for pk, status, task, queue, _ in predecessors
         if status not in FINAL and has_long_retention(task, queue)
     }
-    for id_batch in batches(ids.union(pk for pk, *_ in predecessors) - protected):
+    for id_batch in sorted_id_batches(
+        ids.union(pk for pk, *_ in predecessors) - protected
+    ):
         with db.atomic_with_lock_timeout(rows.db, RETRY_SECONDS):
-            keys = db.with_ids(rows, id_batch).values_list("pk", flat=True)
+            keys = db.filter_by_ids(rows, id_batch).values_list("pk", flat=True)
             protected.update(db.lock_rows(keys))
     if missing := ids - protected:
         error = JobGone(min(missing))
@@ -141,22 +148,26 @@ def _lock_predecessors(
     return members_by_group
 
 
-def _check_identities(rows: QuerySet[Job], identities: list[dict[str, Any]]) -> None:
-    """Raise JobGone if another job has reused a predecessor's id; see jobs/identity.py."""
+def _check_job_ids_not_reused(
+    rows: QuerySet[Job], identities: list[dict[str, Any]]
+) -> None:
+    """Raise JobGone if an awaited job was deleted and its id reused; see jobs/identity.py."""
     expected = {
         (identity["pk"], identity["nonce"])
         for identity in identities
         if "nonce" in identity
     }
     actual: set[tuple[int, int | None]] = set()
-    for id_batch in batches({pk for pk, _ in expected}):
-        actual.update(db.with_ids(rows, id_batch).order_by().values_list("pk", "nonce"))
+    for id_batch in sorted_id_batches({pk for pk, _ in expected}):
+        actual.update(
+            db.filter_by_ids(rows, id_batch).order_by().values_list("pk", "nonce")
+        )
     if missing := expected - actual:
         raise JobGone(min(pk for pk, _ in missing))
 
 
 def _has_long_retention(task: str, queue: str) -> bool:
-    """Return whether retention keeps the task's jobs for longer than a transaction can last."""
+    """Return whether the task's finished jobs are kept for longer than a transaction can last."""
     try:
         registry.get(task)
     except UnknownTask:
@@ -168,66 +179,79 @@ def _has_long_retention(task: str, queue: str) -> bool:
     )
 
 
-def _store_waits(rows: QuerySet[Job], ids: set[int]) -> None:
-    model = get_group_waits(rows).model
-    new = [model(job_id=pk, group=FOLLOWER_WAIT_LABEL) for pk in sorted(ids)]
-    # Ignore conflicts, since a follower that was cancelled and retried may still have its row.
-    get_group_waits(rows).bulk_create(new, batch_size=BATCH_SIZE, ignore_conflicts=True)
-
-
-def is_follower(rows: QuerySet[Job]) -> IsNull:
-    """Return an expression that is true for jobs dispatched with `after`."""
-    return IsNull(db.first_match(get_dependencies(rows), "pk", "job_id", "id"), False)
-
-
-def is_predecessor(rows: QuerySet[Job]) -> IsNull:
-    """Return an expression that is true for jobs named in another job's `after`."""
-    return IsNull(
-        db.first_match(get_dependencies(rows), "pk", "predecessor_id", "job_id"), False
+def _mark_jobs_as_waiting(rows: QuerySet[Job], ids: set[int]) -> None:
+    model = get_group_wait_queryset(rows).model
+    new = [model(job_id=pk, group=PLACEHOLDER_GROUP_LABEL) for pk in sorted(ids)]
+    # Ignore conflicts, since a job that was cancelled and then retried may still have its row.
+    get_group_wait_queryset(rows).bulk_create(
+        new, batch_size=BATCH_SIZE, ignore_conflicts=True
     )
 
 
-def block_retried_followers(rows: QuerySet[Job], followers: set[int]) -> None:
-    """Make these followers wait for their predecessors again, as part of a manual retry."""
+def has_dependencies_condition(rows: QuerySet[Job]) -> IsNull:
+    """Return an SQL condition that matches jobs which depend on other jobs through `after`."""
+    return IsNull(
+        db.first_match_subquery(get_dependency_queryset(rows), "pk", "job_id", "id"),
+        False,
+    )
+
+
+def has_dependents_condition(rows: QuerySet[Job]) -> IsNull:
+    """Return an SQL condition that matches jobs named in another job's `after` option."""
+    return IsNull(
+        db.first_match_subquery(
+            get_dependency_queryset(rows), "pk", "predecessor_id", "job_id"
+        ),
+        False,
+    )
+
+
+def block_retried_dependent_jobs(rows: QuerySet[Job], followers: set[int]) -> None:
+    """Make these manually retried jobs wait again for the jobs that they depend on."""
     if followers:
-        db.with_ids(rows, followers).update(blocked=Blocked.AWAITS_JOBS)
-        _store_waits(rows, followers)
+        db.filter_by_ids(rows, followers).update(blocked=Blocked.AWAITS_JOBS)
+        _mark_jobs_as_waiting(rows, followers)
 
 
-# Protecting predecessors from retention
+# Protecting jobs from deletion while other jobs depend on them
 
 
-def has_unfinished_follower(rows: QuerySet[Job]) -> Q:
-    """Return a filter for jobs that have an unfinished follower."""
-    unfinished = db.without_index(Q(job__status__in=UNFINISHED), using=rows.db)
-    live = get_dependencies(rows).filter(unfinished)
+def has_unfinished_dependents_condition(rows: QuerySet[Job]) -> Q:
+    """Return an SQL condition that matches jobs on which a pending or running job depends."""
+    unfinished = db.prevent_index_use(
+        Q(job__status__in=UNFINISHED_STATUSES), using=rows.db
+    )
+    live = get_dependency_queryset(rows).filter(unfinished)
     # Avoid EXISTS, for which the query planner may scan all dependencies.
-    by_id = db.first_match(live, "pk", "predecessor_id", "job_id")
-    by_group = db.first_match(live, "group", "group", "job_id")
+    by_id = db.first_match_subquery(live, "pk", "predecessor_id", "job_id")
+    by_group = db.first_match_subquery(live, "group", "group", "job_id")
     return Q(IsNull(by_id, False)) | Q(IsNull(by_group, False))
 
 
-def get_needed_predecessors(rows: QuerySet[Job], ids: Iterable[int]) -> set[int]:
-    """Return the ids of the finished jobs among `ids` that an unfinished follower still needs."""
-    finished = db.with_ids(rows, ids, status__in=sorted(FINAL)).order_by()
+def get_ids_needed_by_dependents(rows: QuerySet[Job], ids: Iterable[int]) -> set[int]:
+    """Return the finished jobs among `ids` on which a pending or running job still depends."""
+    finished = db.filter_by_ids(rows, ids, status__in=sorted(FINAL)).order_by()
     return set(
-        finished.filter(has_unfinished_follower(rows)).values_list("pk", flat=True)
+        finished.filter(has_unfinished_dependents_condition(rows)).values_list(
+            "pk", flat=True
+        )
     )
 
 
-def prepare_removal(rows: QuerySet[Job], ids: list[int]) -> set[int]:
+def prepare_job_deletion(rows: QuerySet[Job], ids: list[int]) -> set[int]:
     """Prepare to delete these locked jobs, and return the ids of those that must be kept.
 
-    Jobs that will be deleted are first recorded as members of their groups, so that
-    followers of those groups can detect the removal.
+    A job must be kept while an unfinished job depends on it. The others are added to
+    their groups' recorded member counts, so that jobs which depend on a group can later
+    detect the deletion.
     """
-    kept = get_needed_predecessors(rows, ids)
-    to_delete = db.with_ids(rows, set(ids) - kept, group__isnull=False).order_by()
+    kept = get_ids_needed_by_dependents(rows, ids)
+    to_delete = db.filter_by_ids(rows, set(ids) - kept, group__isnull=False).order_by()
     newest = dict(to_delete.values_list("group").annotate(Max("pk")))
-    followed = get_dependencies(rows).filter(group__in=list(newest))
+    followed = get_dependency_queryset(rows).filter(group__in=list(newest))
     for group in set(followed.values_list("group", flat=True).distinct()):
-        group_dependencies = get_dependencies(rows).filter(group=group)
-        removed_members.record_members(
+        group_dependencies = get_dependency_queryset(rows).filter(group=group)
+        removed_members.record_group_sizes(
             rows, group_dependencies.exclude(last_member_id__gte=newest[group])
         )
     return kept
@@ -236,9 +260,11 @@ def prepare_removal(rows: QuerySet[Job], ids: list[int]) -> set[int]:
 # Reading dependencies
 
 
-def get_predecessor_refs(rows: QuerySet[Job], pk: int, limit: int) -> list[int | str]:
+def get_awaited_ids_and_groups(
+    rows: QuerySet[Job], pk: int, limit: int
+) -> list[int | str]:
     """Return up to `limit` of the job ids and group labels in this job's `after` option."""
-    job_dependencies = get_dependencies(rows).filter(job_id=pk).order_by("pk")
+    job_dependencies = get_dependency_queryset(rows).filter(job_id=pk).order_by("pk")
     return [
         job or group or ""
         for job, group in job_dependencies.values_list("predecessor_id", "group")[
@@ -247,20 +273,25 @@ def get_predecessor_refs(rows: QuerySet[Job], pk: int, limit: int) -> list[int |
     ]
 
 
-def cancelled_followers(
+def get_cancelled_dependent_ids(
     rows: QuerySet[Job], ids: Iterable[int], limit: int
 ) -> list[int]:
-    """Return up to `limit` cancelled jobs that follow these, directly or via cancelled jobs."""
-    is_cancelled = db.without_index(Q(job__status=Status.CANCELLED), using=rows.db)
+    """Return up to `limit` ids of cancelled jobs that depend on the jobs in `ids`.
+
+    Indirect dependencies count if the jobs in between were cancelled too.
+    """
+    is_cancelled = db.prevent_index_use(Q(job__status=Status.CANCELLED), using=rows.db)
     cancelled = (
-        get_dependencies(rows).filter(is_cancelled).values_list("job_id", flat=True)
+        get_dependency_queryset(rows)
+        .filter(is_cancelled)
+        .values_list("job_id", flat=True)
     )
     stage, follower_ids = set(ids), set[int]()
     seen = set(stage)
     while stage and len(follower_ids) < limit:
         following = set[int]()
-        for id_batch in batches(stage):
-            grouped = db.with_ids(rows, id_batch, group__isnull=False).order_by()
+        for id_batch in sorted_id_batches(stage):
+            grouped = db.filter_by_ids(rows, id_batch, group__isnull=False).order_by()
             groups = set(grouped.values_list("group", flat=True))
             following.update(cancelled.filter(predecessor_id__in=id_batch))
             following.update(cancelled.filter(group__in=groups))
@@ -270,11 +301,15 @@ def cancelled_followers(
     return sorted(follower_ids)[:limit]
 
 
-def get_follower_ids(
+def get_dependent_job_ids(
     rows: QuerySet[Job], pk: int | None, group: str | None, limit: int | None = None
 ) -> list[int]:
-    """Return the ids of up to `limit` jobs that follow this job or group."""
-    ids = get_dependencies(rows).order_by("job_id").values_list("job_id", flat=True)
+    """Return the ids of up to `limit` jobs that depend on the given job or group."""
+    ids = (
+        get_dependency_queryset(rows)
+        .order_by("job_id")
+        .values_list("job_id", flat=True)
+    )
     follower_ids = set() if pk is None else set(ids.filter(predecessor_id=pk)[:limit])
     if group is not None:
         follower_ids.update(ids.filter(group=group)[:limit])

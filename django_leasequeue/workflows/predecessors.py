@@ -7,22 +7,22 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.db.models import Expression, ExpressionWrapper, F, QuerySet, TextField
 
 from django_leasequeue.exceptions import JobGone, ResultNotStored, Snooze
-from django_leasequeue.fields import BrokenJSON, read_json
-from django_leasequeue.jobs.events import why_result_not_stored
+from django_leasequeue.fields import BrokenJSON, decode_json_column
+from django_leasequeue.jobs.events import get_result_not_stored_reason
 from django_leasequeue.jobs.wait import get_result_or_raise
 from django_leasequeue.states import Status
 from django_leasequeue.workflows.dependencies import (
-    REMOVED,
-    UNFINISHED,
-    get_dependencies,
+    REMOVED_STATUS,
+    UNFINISHED_STATUSES,
+    get_dependency_queryset,
 )
-from django_leasequeue.workflows.removed_members import count_removed
+from django_leasequeue.workflows.removed_members import count_deleted_group_members
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# How long a follower snoozes while one of its predecessors is running again.
-_SNOOZE_SECONDS = 5
+# How long to postpone a job if a job that it depends on was retried and hasn't finished again.
+_RETRIED_DEPENDENCY_WAIT_SECONDS = 5
 
 
 class Predecessor(NamedTuple):
@@ -38,10 +38,14 @@ class Predecessor(NamedTuple):
     result: Any
 
 
-def predecessors(rows: QuerySet[Job], pk: int) -> list[Predecessor]:
+def get_predecessor_results(rows: QuerySet[Job], pk: int) -> list[Predecessor]:
     """Return the predecessors of the job with this id; see JobContext.predecessors()."""
-    dependencies = get_dependencies(rows).filter(job_id=pk).order_by("pk")
-    columns = ("predecessor_id", "predecessor__status", _as_text("predecessor__result"))
+    dependencies = get_dependency_queryset(rows).filter(job_id=pk).order_by("pk")
+    columns = (
+        "predecessor_id",
+        "predecessor__status",
+        _select_as_text("predecessor__result"),
+    )
     count_columns = ("member_count", "last_member_id")
     results: list[Predecessor] = []
     seen = set()
@@ -55,8 +59,8 @@ def predecessors(rows: QuerySet[Job], pk: int) -> list[Predecessor]:
         for job, status, text in (
             [direct_predecessor] if group is None else _get_group_members(rows, group)
         ):
-            if status in UNFINISHED:
-                raise Snooze(_SNOOZE_SECONDS)
+            if status in UNFINISHED_STATUSES:
+                raise Snooze(_RETRIED_DEPENDENCY_WAIT_SECONDS)
             result = None
             if status == Status.SUCCEEDED:
                 result = _load_result(rows, job, text)
@@ -64,20 +68,22 @@ def predecessors(rows: QuerySet[Job], pk: int) -> list[Predecessor]:
                 _raise_for_unsuccessful_job(rows, job)
             if job not in seen:
                 seen.add(job)
-                results.append(Predecessor(job, status or REMOVED, result))
+                results.append(Predecessor(job, status or REMOVED_STATUS, result))
         # Count after reading the members, so that a concurrent deletion is noticed.
         if group is not None and (
-            removed_count := count_removed(rows, group, count, last_id)
+            removed_count := count_deleted_group_members(rows, group, count, last_id)
         ):
             if not even_if_failed:
                 raise JobGone(None, group=group)
-            results += [Predecessor(None, REMOVED, None)] * removed_count
+            results += [Predecessor(None, REMOVED_STATUS, None)] * removed_count
     return results
 
 
-def _as_text(column: str) -> Expression:
-    """Select a result column as text, to distinguish "null" (returned None) from NULL
-    (not stored).
+def _select_as_text(column: str) -> Expression:
+    """Select a JSON result column as text.
+
+    This distinguishes a task that returned None (the text "null") from a result that
+    wasn't stored (SQL NULL).
     """
     return ExpressionWrapper(F(column), TextField())
 
@@ -85,10 +91,10 @@ def _as_text(column: str) -> Expression:
 def _get_group_members(
     rows: QuerySet[Job], group: str
 ) -> QuerySet[Job, tuple[int, str, str | None]]:
-    # Exclude jobs that have never finished: they joined the group after the follower
-    # was unblocked.
-    members = rows.filter(group=group).exclude(status__in=UNFINISHED, round=1)
-    return members.order_by("pk").values_list("pk", "status", _as_text("result"))
+    # Exclude jobs that have never finished. They must have joined the group after the
+    # waiting job was unblocked.
+    members = rows.filter(group=group).exclude(status__in=UNFINISHED_STATUSES, round=1)
+    return members.order_by("pk").values_list("pk", "status", _select_as_text("result"))
 
 
 def _load_result(rows: QuerySet[Job], pk: int, text: str | None) -> Any:
@@ -97,19 +103,19 @@ def _load_result(rows: QuerySet[Job], pk: int, text: str | None) -> Any:
         row = rows.filter(pk=pk).values_list("events", "round").first()
         if row is None:
             raise JobGone(pk)
-        if reason := why_result_not_stored(*row):
+        if reason := get_result_not_stored_reason(*row):
             raise ResultNotStored(pk, reason)
         return None  # loaddata and save() store a result of None as NULL.
-    result = read_json(text)
+    result = decode_json_column(text)
     if isinstance(result, BrokenJSON):
         raise ResultNotStored(pk, "the stored value is not valid JSON.")
     return result
 
 
 def _raise_for_unsuccessful_job(rows: QuerySet[Job], pk: int) -> None:
-    """Raise the same exception that waiting for this unsuccessful job would raise."""
+    """Raise the exception that describes why this job has no result, such as JobFailed."""
     job = rows.filter(pk=pk).first()
     if job is None:
         raise JobGone(pk)
     get_result_or_raise(job)
-    raise Snooze(_SNOOZE_SECONDS)  # The job has just been retried.
+    raise Snooze(_RETRIED_DEPENDENCY_WAIT_SECONDS)  # The job has just been retried.

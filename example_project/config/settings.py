@@ -1,4 +1,4 @@
-"""Settings of the example shop: all that it needs is Django and django_leasequeue."""
+"""Settings for the example shop, which needs only Django and django_leasequeue."""
 
 import os
 from pathlib import Path
@@ -21,26 +21,27 @@ DATABASES = {
         "ENGINE": "django.db.backends.sqlite3",
         "NAME": os.environ.get("SHOP_DATABASE", BASE_DIR / "shop.sqlite3"),
         "OPTIONS": {
-            # Readers and the one writer don't hold each other up.
+            # In WAL mode, readers and the writer don't block each other.
             "init_command": "PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL",
-            # A transaction that will write takes its turn at the start. One that begins
-            # as a reader and writes later fails at once if another has written meanwhile.
+            # Take the write lock when a transaction begins. A transaction that reads
+            # first and writes later fails immediately if another one has written in
+            # between.
             "transaction_mode": "IMMEDIATE",
-            # Seconds to wait for that turn.
+            # Seconds to wait for the write lock.
             "timeout": 30,
         },
     }
 }
 
-# Each key has a default. Should the whole machine of a worker vanish, a stocktake waits a
-# minute before another worker takes it; any other job waits for five.
+# Every key is optional. If a worker's machine disappears, another worker takes over a
+# stocktake job after one minute, and any other job after the default five minutes.
 LEASEQUEUE = {
     "QUEUES": {
         "stocktake": {"LEASE": 60, "SAFETY_BUFFER": 6},
     },
 }
 
-# The demo has a screen of its own to fill: it keeps what its workers tell in a file.
+# The demo prints its own output, so it sends the workers' log to a file.
 if "SHOP_LOG" in os.environ:
     LOGGING = {
         "version": 1,
@@ -82,6 +83,6 @@ STATIC_URL = "static/"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 USE_TZ = True
 TIME_ZONE = "UTC"
-# A shop that is seen on this machine alone.
+# These settings are only safe because the example runs locally.
 DEBUG = True
 SECRET_KEY = "no secret, since the shop is an example"

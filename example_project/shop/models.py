@@ -1,4 +1,4 @@
-"""What the shop sells, and the work that is done about it."""
+"""The shop's products and orders, and the records that its tasks update."""
 
 from django.db import models
 
@@ -19,7 +19,7 @@ class Order(models.Model):
     email = models.EmailField()
     product = models.ForeignKey(Product, models.PROTECT)
     quantity = models.PositiveIntegerField()
-    # How often the stock was booked, and a receipt sent. Once each, if all is well.
+    # How many times the stock was booked and a receipt was sent. Both should end up as 1.
     bookings = models.PositiveIntegerField(default=0)
     receipts = models.PositiveIntegerField(default=0)
 
@@ -31,7 +31,7 @@ class Order(models.Model):
 
 
 class SalesReport(models.Model):
-    # Runs that began, those that failed included.
+    # The number of runs that started, including failed ones.
     tries = models.PositiveIntegerField(default=0)
     text = models.TextField(blank=True)
 
@@ -40,13 +40,14 @@ class SalesReport(models.Model):
 
 
 class Stocktake(models.Model):
-    """Shelf after shelf is counted; the row always says how far it has come."""
+    """A count of the shelves. The row stores the progress, so that a new run can resume."""
 
     shelves = models.PositiveIntegerField(default=12)
     counted = models.PositiveIntegerField(default=0)
-    # Counting waits here once so many are counted; null for no wait.
+    # Counting pauses after this many shelves, so that the demo can kill the worker.
+    # NULL never pauses.
     blocked_after = models.PositiveIntegerField(null=True, blank=True)
-    # Runs that began, and the process of the latest.
+    # The number of runs that started, and the process ID of the latest run.
     tries = models.PositiveIntegerField(default=0)
     pid = models.PositiveIntegerField(null=True, blank=True)
 

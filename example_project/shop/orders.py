@@ -1,4 +1,4 @@
-"""What customers and the payment provider ask of the shop."""
+"""Order placement and payment handling, which dispatch the shop's jobs."""
 
 from django.db import transaction
 from shop.models import Order
@@ -6,11 +6,11 @@ from shop.tasks import book_stock, send_receipt
 
 
 class CardDeclined(Exception):
-    """The card pays for nothing, so there is no order."""
+    """The card was declined, so the order is rolled back."""
 
 
 def place_order(email, product, quantity, *, card):
-    """Store an order together with its jobs. Raise CardDeclined; then neither is stored."""
+    """Store an order and its jobs in one transaction. On CardDeclined, neither is stored."""
     with transaction.atomic():
         order = Order.objects.create(email=email, product=product, quantity=quantity)
         book_stock.dispatch(order.pk)
@@ -21,5 +21,5 @@ def place_order(email, product, quantity, *, card):
 
 
 def payment_reported(order):
-    """Take note of a payment, which the provider may report any number of times."""
+    """Handle a payment notification, which the provider may send more than once."""
     return send_receipt.dispatch(order.pk)

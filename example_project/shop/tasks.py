@@ -1,4 +1,4 @@
-"""What the shop does in the background. Workers find this module by its name."""
+"""The shop's background tasks. Workers discover this module because it is named `tasks`."""
 
 import os
 import time
@@ -10,22 +10,24 @@ from django_leasequeue import Dedup, cron, task
 from django_leasequeue.backoff import Fixed
 
 
-# "removed" rather than "finished": a payment that is reported once more, long after the
-# receipt was sent, must not send another.
+# Keep the dedup id until the job is removed, not just until it finishes. Otherwise a
+# late duplicate payment notification would send a second receipt.
 @task(
     queue="mail",
     max_attempts=5,
     dedup=lambda order_id: Dedup(f"receipt:{order_id}", until="removed"),
 )
 def send_receipt(order_id):
-    """Send a receipt: one for each order, however often it is asked for."""
-    time.sleep(0.02)  # no mail leaves this shop, but a mail server would take its time
+    """Send the order's receipt. The dedup id ensures one job per order."""
+    time.sleep(0.02)  # Simulate the delay of a mail server.
     Order.objects.filter(pk=order_id).update(receipts=F("receipts") + 1)
 
 
 @task(atomic=True, timeout=60)
 def book_stock(order_id):
-    """Take what was sold out of the stock: committed together with the job's success."""
+    """Subtract the order from the stock, in the same transaction that marks the job as
+    succeeded.
+    """
     order = Order.objects.get(pk=order_id)
     Product.objects.filter(pk=order.product_id).update(
         stock=F("stock") - order.quantity
@@ -35,7 +37,7 @@ def book_stock(order_id):
 
 @task(priority=50, takes_context=True, max_attempts=3, backoff=Fixed(0.1))
 def build_report(context, report_id):
-    """Sum up the sales. The exchange rates that it needs arrive at the third attempt."""
+    """Total the sales. The first two attempts fail, to simulate missing exchange rates."""
     SalesReport.objects.filter(pk=report_id).update(tries=F("tries") + 1)
     if context.attempt < 3:
         raise ConnectionError("The exchange rates are not there yet.")
@@ -47,17 +49,17 @@ def build_report(context, report_id):
     return text
 
 
-# The clock of Paris: at six there, whether it is summer or winter.
+# Runs at 06:00 Paris time, with or without daylight saving time.
 @task(schedule=cron("0 6 1 * *", tz="Europe/Paris"))
 def report_month():
-    """Have last month's sales summed up, on the first day of each month."""
+    """Dispatch a sales report on the first day of each month."""
     report = SalesReport.objects.create()
     build_report.dispatch(report.pk)
 
 
 @task(queue="stocktake", takes_context=True)
 def take_stock(context, stocktake_id):
-    """Count shelf after shelf; after a crash, go on where the last run has stopped."""
+    """Count the shelves one by one. After a crash, resume where the previous run stopped."""
     stocktake = Stocktake.objects.get(pk=stocktake_id)
     stocktake.tries += 1
     stocktake.pid = os.getpid()

@@ -1,4 +1,4 @@
-"""The shop's own tests: jobs are run inside them, without a worker.
+"""Tests for the shop. They run jobs in the test process, without a worker.
 
 $ python example_project/manage.py test shop
 """
@@ -28,7 +28,7 @@ class ShopTests(TestCase):
     def order(self, card="valid"):
         return place_order("ann@example.com", self.tea, 2, card=card)
 
-    def test_an_order_is_booked_and_gets_its_receipt(self):
+    def test_order_books_stock_and_sends_receipt(self):
         with capture_jobs() as jobs:
             order = self.order()
         assert_dispatched(book_stock, [order.pk], jobs=jobs, times=1)
@@ -39,19 +39,19 @@ class ShopTests(TestCase):
         self.assertEqual((order.bookings, order.receipts), (1, 1))
         self.assertEqual(self.tea.stock, 8)
 
-    def test_an_order_that_is_not_paid_leaves_nothing(self):
+    def test_declined_card_rolls_back_order_and_jobs(self):
         with capture_jobs() as jobs, self.assertRaises(CardDeclined):
             self.order(card="expired")
         self.assertEqual(jobs, [])
         self.assertFalse(Order.objects.exists())
 
-    def test_a_payment_that_is_reported_twice_sends_one_receipt(self):
+    def test_duplicate_payment_report_sends_one_receipt(self):
         order = self.order()
         run_jobs()
         self.assertEqual(payment_reported(order).outcome, "skipped")
         self.assertEqual(run_jobs(), [])
 
-    def test_the_rates_come_at_the_third_attempt(self):
+    def test_report_succeeds_on_third_attempt(self):
         self.order()
         report = SalesReport.objects.create()
         job = build_report.dispatch(report.pk).job
@@ -59,13 +59,13 @@ class ShopTests(TestCase):
         job.refresh_from_db()
         self.assertEqual((job.attempts, job.result), (3, "1 orders, 9.00 in all"))
 
-    def test_stock_is_booked_once_though_the_worker_dies(self):
+    def test_book_stock_is_idempotent(self):
         order = self.order()
         assert_idempotent(book_stock, [order.pk])
         order.refresh_from_db()
         self.assertEqual(order.bookings, 1)
 
-    def test_a_stocktake_goes_on_where_it_was_after_a_crash(self):
+    def test_stocktake_resumes_after_crash(self):
         stocktake = Stocktake.objects.create(shelves=3)
         take_stock.dispatch(stocktake.pk)
         with simulate_crash():
@@ -73,7 +73,7 @@ class ShopTests(TestCase):
         stocktake.refresh_from_db()
         self.assertEqual((stocktake.counted, stocktake.tries), (3, 2))
 
-    def test_a_stocktake_stops_without_its_lease(self):
+    def test_stocktake_stops_when_lease_is_lost(self):
         stocktake = Stocktake.objects.create(shelves=3)
         take_stock.dispatch(stocktake.pk)
         with simulate_lost_lease():

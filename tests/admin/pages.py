@@ -30,7 +30,7 @@ def patch_monitoring_limits(monkeypatch, **limits):
 def limit_search_to_one_batch(monkeypatch, jobs=2):
     """Make a search time out after one batch of `jobs` jobs."""
     monkeypatch.setattr(search, "SEARCH_BATCH_SIZE", jobs)
-    monkeypatch.setattr(job_search, "TIME_BUDGET_SECONDS", 0)
+    monkeypatch.setattr(job_search, "SEARCH_TIME_LIMIT_SECONDS", 0)
 
 
 def create_step(job, **values):

@@ -145,8 +145,8 @@ def test_each_count_links_to_matching_jobs(admin_client):
             {},
             {"scheduled": True},
             {"blocked": 1, "concurrency_key": "k"},
-            {"blocked": Blocked.NO_BUT_LIMITED, "limits": []},
-            {"blocked": Blocked.AWAITS_TURN, "limits": []},
+            {"blocked": Blocked.NOT_BLOCKED_WITH_LIMITS, "limits": []},
+            {"blocked": Blocked.AWAITS_TURN_IN_LINE, "limits": []},
             {"leased": True},
             {"failed": True},
             {"failed": True, "task": "other"},
@@ -237,11 +237,11 @@ def test_failure_table(admin_client):
 def test_wait_and_run_times(admin_client):
     """The slowest task comes first, even if it hasn't run in the last hour."""
     slow, quick = run_counts.RunStats(), run_counts.RunStats()
-    slow.add("succeeded", 2, 200)
-    quick.add("succeeded", 20, 0.04)
-    run_counts.RunCountReport("default", {("default", "slow"): slow}).send()
+    slow.record_run("succeeded", 2, 200)
+    quick.record_run("succeeded", 20, 0.04)
+    run_counts.RunCountReport("default", {("default", "slow"): slow}).save()
     RunCount.objects.update(start=DatabaseNow(-9000))
-    run_counts.RunCountReport("default", {("default", "quick"): quick}).send()
+    run_counts.RunCountReport("default", {("default", "quick"): quick}).save()
     assert section_rows(page(admin_client, DASHBOARD), "times") == [
         "slow - / - - / - 1.8 s / 2.4 s 3 minutes / 5 minutes",
         "quick 20 s / 29 s 62 ms / 96 ms 20 s / 29 s 62 ms / 96 ms",

@@ -5,7 +5,7 @@ import re
 from django_leasequeue import every
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.outcomes import Cancelled
-from django_leasequeue.tasks.redaction import HIDDEN
+from django_leasequeue.tasks.redaction import REDACTED_PLACEHOLDER
 from tests.admin.actions import grant_permissions
 from tests.admin.pages import create_step, field_text, get_job_page, page
 from tests.support.factories import JobFactory
@@ -65,8 +65,8 @@ def test_redacted_names_are_hidden(admin_client):
         html = get_job_page(admin_client, create_payment_job())
     assert "4111-" not in html and "ab-c" not in html
     args, result, steps, meta = field_texts(html, "args", "result", "steps", "meta")
-    assert args == f"{{ card: {HIDDEN}, amount: 20, to: zo-e }}"
-    assert result == HIDDEN and f"charge {HIDDEN}" in steps
+    assert args == f"{{ card: {REDACTED_PLACEHOLDER}, amount: 20, to: zo-e }}"
+    assert result == REDACTED_PLACEHOLDER and f"charge {REDACTED_PLACEHOLDER}" in steps
     assert meta == "{ tenant: ac-me }"
 
 
@@ -90,16 +90,20 @@ def test_job_data_requires_view_job_arguments_permission(client, user):
         html = get_job_page(client, job)
         for secret in ("4111-", "zo-e", "ac-me", "ab-c", "as asked"):
             assert secret not in html
-        assert set(field_texts(html, "args", "kwargs", "result", "meta")) == {HIDDEN}
-        assert f"builtins.ValueError {HIDDEN}" in field_text(html, "errors")
-        assert f"ValueError: {HIDDEN}" in field_text(html, "why")
+        assert set(field_texts(html, "args", "kwargs", "result", "meta")) == {
+            REDACTED_PLACEHOLDER
+        }
+        assert f"builtins.ValueError {REDACTED_PLACEHOLDER}" in field_text(
+            html, "errors"
+        )
+        assert f"ValueError: {REDACTED_PLACEHOLDER}" in field_text(html, "why")
         assert field_text(html, "status") == "Failed"
-        assert f"charge {HIDDEN}" in field_text(html, "steps")
+        assert f"charge {REDACTED_PLACEHOLDER}" in field_text(html, "steps")
         grant_permissions(user, "view_job_arguments")
         html = get_job_page(client, job)
     for secret in ("4111-", "zo-e", "ac-me", "ab-c", "ValueError: as asked"):
         assert secret in html
-    assert HIDDEN not in html
+    assert REDACTED_PLACEHOLDER not in html
 
 
 def test_cancel_reason_is_hidden_without_permission(client, user):
@@ -110,7 +114,9 @@ def test_cancel_reason_is_hidden_without_permission(client, user):
     html = get_job_page(client, job)
     assert "zo-e" not in html
     for field in ("why", "timeline"):
-        assert re.search(rf"own task.*: {re.escape(HIDDEN)}", field_text(html, field))
+        assert re.search(
+            rf"own task.*: {re.escape(REDACTED_PLACEHOLDER)}", field_text(html, field)
+        )
     url = "/admin/leasequeue/job/?events__contains=zo-e"
     assert client.get(url).status_code == 400
     grant_permissions(user, "view_job_arguments")
@@ -125,7 +131,9 @@ def test_previous_arguments_are_hidden_without_permission(client, user):
         Job.objects.filter(pk=job.pk).change(args=["4222-2222"], priority=3)
         html = get_job_page(client, job)
         assert "4111-" not in html and "zo-e" not in html
-        assert f"priority 0, arguments {HIDDEN}" in field_text(html, "timeline")
+        assert f"priority 0, arguments {REDACTED_PLACEHOLDER}" in field_text(
+            html, "timeline"
+        )
         grant_permissions(user, "view_job_arguments")
         assert "arguments [&quot;4111-1111&quot;]" in field_text(
             get_job_page(client, job), "timeline"
@@ -135,7 +143,10 @@ def test_previous_arguments_are_hidden_without_permission(client, user):
 def test_malformed_values_are_hidden_without_permission(client, user):
     job = create_payment_job(errors="odd", progress="4111-1111")
     html = get_job_page(client, job)
-    assert field_texts(html, "errors", "progress") == [HIDDEN, HIDDEN]
+    assert field_texts(html, "errors", "progress") == [
+        REDACTED_PLACEHOLDER,
+        REDACTED_PLACEHOLDER,
+    ]
     assert "4111-" not in html
 
 

@@ -41,7 +41,7 @@ def test_group_page_shows_progress(client, user):
 
 
 def test_group_page_notes_truncated_followers(client, user, monkeypatch):
-    monkeypatch.setattr(groups, "MAX_SUMMARY_FOLLOWERS", 2)
+    monkeypatch.setattr(groups, "MAX_DEPENDENT_JOBS_IN_SUMMARY", 2)
     monkeypatch.setattr(job_page, "MAX_LINKED_JOBS", 1)
     for number in range(3):
         job = add.using(after=[Group(LABEL), Group("g")]).dispatch(1, 2).job

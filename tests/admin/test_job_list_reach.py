@@ -24,7 +24,7 @@ from tests.support.query_plans import capture_query_plans
 SMALL_LIMITS = {
     (job_range, "MAX_SCANNED_ROWS"): 100,
     (base, "MAX_LISTED_JOBS"): 100,
-    (job_range, "MAX_INDEX_ENTRIES"): 100,
+    (job_range, "MAX_INDEX_ENTRIES_READ"): 100,
 }
 
 
@@ -64,7 +64,7 @@ def test_index_read_limit_keeps_most_recently_finished_jobs(
     admin_client, small_scan_limit, monkeypatch
 ):
     """The list shows the scanned jobs plus the last finished ones per queue and task."""
-    monkeypatch.setattr(job_range, "MAX_INDEX_ENTRIES", 4)
+    monkeypatch.setattr(job_range, "MAX_INDEX_ENTRIES_READ", 4)
     ages = (timedelta(hours=hours) for hours in (9, 8, 7, 6))
     many = [JobFactory(failed=True, finished_at=DatabaseNow(-age)) for age in ages]
     one = JobFactory(failed=True, queue="mail")
@@ -91,7 +91,7 @@ def test_group_larger_than_list_limit(admin_client, monkeypatch):
     html = page(admin_client, JOBS + query)
     assert f"Searched 2 jobs, down to job {last.pk}." in html
     assert listed_ids(admin_client, query) == []
-    further = admin_client.get(JOBS + query).context["cl"].continue_url
+    further = admin_client.get(JOBS + query).context["cl"].continue_search_url
     assert listed_ids(admin_client, further) == [old.pk]
     assert "Searched" not in page(admin_client, JOBS + further)
 
@@ -113,7 +113,7 @@ def test_every_job_is_reachable_by_continuation_links(
         while url:
             changelist = admin_client.get(JOBS + url).context["cl"]
             seen.append([job.pk for job in changelist.result_list])
-            url = changelist.continue_url
+            url = changelist.continue_search_url
         assert seen == [expected[n : n + 2] for n in range(0, 7, step)]
 
 
@@ -231,7 +231,7 @@ def test_date_hierarchy(admin_client, settings):
     assert listed_ids(admin_client, expected) == [jobs[3]]
 
     def offered(query):
-        hierarchy = admin_client.get(JOBS + query).context["cl"].hierarchy
+        hierarchy = admin_client.get(JOBS + query).context["cl"].date_hierarchy_links
         back = hierarchy["back"]
         return [
             *([f"< {back['title']}"] if back else []),
@@ -276,14 +276,14 @@ def test_invalid_date_range_redirects(admin_client, period):
 
 
 def test_date_hierarchy_is_hidden_without_jobs(admin_client):
-    assert admin_client.get(JOBS).context["cl"].hierarchy == {"show": False}
+    assert admin_client.get(JOBS).context["cl"].date_hierarchy_links == {"show": False}
     assert listed_ids(admin_client, "?dispatched=2026") == []
 
 
 @pytest.mark.django_db
 def test_key_ranges():
-    """find_pk_boundaries() handles gaps in the ids and times before, between and after all jobs."""
-    assert db.find_pk_boundaries(
+    """find_pk_ranges_for_times() handles id gaps, and times before, between and after jobs."""
+    assert db.find_pk_ranges_for_times(
         Job.objects.all(), "created_at", [parse_utc("2026-01-01")]
     ) == [(0, 0)]
     start = parse_utc("2026-01-01")
@@ -293,7 +293,7 @@ def test_key_ranges():
     ]
     instants = [start + timedelta(minutes=30 * n - 30) for n in range(18)]
     for instant in instants:
-        [(low, high)] = db.find_pk_boundaries(
+        [(low, high)] = db.find_pk_ranges_for_times(
             Job.objects.all(), "created_at", [instant]
         )
         before = [

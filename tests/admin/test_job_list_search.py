@@ -44,7 +44,7 @@ def test_search_matches_arguments(admin_client):
 def test_search_stops_at_time_limit(admin_client, monkeypatch):
     """After a timeout, the list and "select all" actions warn that more jobs may match."""
     monkeypatch.setattr(search, "SEARCH_BATCH_SIZE", 2)
-    monkeypatch.setattr(job_search, "TIME_BUDGET_SECONDS", 3600)
+    monkeypatch.setattr(job_search, "SEARCH_TIME_LIMIT_SECONDS", 3600)
     far, _, _, _, near = (
         JobFactory(args=[word]) for word in ("needle", "a", "b", "c", "needle")
     )
@@ -167,7 +167,7 @@ def test_search_follows_list_order(admin_client, monkeypatch, order, first):
     while url:
         changelist = admin_client.get(JOBS + url).context["cl"]
         seen.append([job.pk for job in changelist.result_list])
-        url = changelist.continue_url
+        url = changelist.continue_search_url
     expected = jobs if first == 0 else jobs[::-1]
     assert seen == [expected[:2], expected[2:4], expected[4:]]
 

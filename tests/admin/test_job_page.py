@@ -315,7 +315,7 @@ def test_unknown_task_and_status(admin_client):
     """The page renders for a removed task and for a status from a newer release."""
     job = JobFactory(task="shop.gone")
     assert field_text(get_job_page(admin_client, job), "task_link") == "shop.gone"
-    assert display.status_badge("paused<b>") == (
+    assert display.render_status_badge("paused<b>") == (
         '<span class="leasequeue-status leasequeue-unknown">paused&lt;b&gt;</span>'
     )
     job.status, job.read_at = "paused", NOON
@@ -475,7 +475,9 @@ def test_related_jobs(admin_client):
     )
     JobFactory(group="g&h", failed=True)
     waiting = add.using(after_group="g&h").dispatch(1, 2).job
-    with mock.patch.object(slots, "get_holder_ids", return_value=[job.pk, after.pk]):
+    with mock.patch.object(
+        slots, "get_job_ids_holding_slots", return_value=[job.pk, after.pk]
+    ):
         html = get_job_page(admin_client, job)
     text = field_text(html, "neighbours")
     assert text == (

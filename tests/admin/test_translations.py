@@ -48,7 +48,7 @@ STATES = (
 @pytest.fixture(autouse=True)
 def no_declared_queues(monkeypatch):
     """Hide the queues declared by tasks, which depend on which tests were imported."""
-    monkeypatch.setattr("django_leasequeue.admin.queues.declared_queues", set)
+    monkeypatch.setattr("django_leasequeue.admin.queues.get_declared_queues", set)
 
 
 @pytest.fixture

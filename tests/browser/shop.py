@@ -118,8 +118,8 @@ def _create_statistics(rng):
     for task, typical_seconds in ((REPORT_TASK, 12), (STOCKTAKE_TASK, 0.08)):
         stats = counts["default", task] = run_counts.RunStats()
         for n in range(1, 20):
-            stats.add("succeeded", n / 10, typical_seconds * n / 10)
-    run_counts.RunCountReport("default", counts).send()
+            stats.record_run("succeeded", n / 10, typical_seconds * n / 10)
+    run_counts.RunCountReport("default", counts).save()
 
 
 def _create_schedule(task, rule, **values):

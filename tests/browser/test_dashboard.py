@@ -17,7 +17,7 @@ DASHBOARD = f"{JOBS}dashboard/"
 @pytest.fixture
 def dashboard_page(visitor, monkeypatch):
     """Open the dashboard with a short refresh interval and enough queues to scroll."""
-    monkeypatch.setattr(dashboard, "REFRESH_SECONDS", 0.05)
+    monkeypatch.setattr(dashboard, "REFRESH_INTERVAL_SECONDS", 0.05)
     before = floor_to_minute(database_now("default")) - MINUTE
     Tally.objects.create(minute=before, succeeded=5)
     for number in range(30):

@@ -5,7 +5,7 @@ from django.conf import settings
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import cancel as cancel_module
-from django_leasequeue.jobs.cancel import _cancel
+from django_leasequeue.jobs.cancel import _cancel_batch
 from django_leasequeue.models import Job
 from tests.support.callers import caller
 from tests.support.factories import JobFactory
@@ -30,7 +30,7 @@ def test_locked_row_does_not_block_other_rows():
         for _ in range(497)
     )
     held, gone, ended = JobFactory(), JobFactory(), JobFactory()
-    original = _cancel
+    original = _cancel_batch
 
     def changed_meanwhile(*arguments):
         Job.objects.filter(pk=gone.pk).delete()
@@ -39,7 +39,7 @@ def test_locked_row_does_not_block_other_rows():
         return original(*arguments)
 
     with locked([held]), pytest.MonkeyPatch.context() as patch:
-        patch.setattr(cancel_module, "_cancel", changed_meanwhile)
+        patch.setattr(cancel_module, "_cancel_batch", changed_meanwhile)
         result = cancel(*Job.objects.all())
     assert len(result.pop("cancelled")) == 497
     assert result == {"busy": {held.pk}, "gone": {gone.pk}, "unchanged": {ended.pk}}
@@ -50,7 +50,7 @@ def test_job_claimed_after_selection_gets_cancel_request():
     """A job that was pending when selected but is running now is asked to stop."""
     job = JobFactory()
     with (
-        paused(cancel_module, "_cancel") as pause,
+        paused(cancel_module, "_cancel_batch") as pause,
         in_thread(lambda: cancel(job)) as thread,
     ):
         pause.wait()

@@ -70,7 +70,7 @@ def test_job_being_claimed_runs_unchanged():
 def test_job_claimed_between_read_and_lock_is_unchanged():
     job = JobFactory()
     with (
-        paused(change_module, "_change") as pause,
+        paused(change_module, "_change_unlocked_jobs") as pause,
         in_thread(lambda: change(job, args=[3, 4])) as changer,
     ):
         pause.wait()
@@ -160,7 +160,7 @@ def test_dispatch_adds_job_if_holder_moves_before_replace():
     """A moved job no longer deduplicates in its old queue and keeps its arguments."""
     job = dispatch("default").job
     with (
-        paused(duplicates, "find_holders", after=True) as pause,
+        paused(duplicates, "find_jobs_by_dedup_key", after=True) as pause,
         in_thread(lambda: dispatch("default", replace=True)) as other,
     ):
         pause.wait()
@@ -186,7 +186,7 @@ def test_dispatch_adds_job_if_holder_moves_before_lock(many):
             return Job.objects.dispatch_many(specs)
 
     with (
-        paused(duplicates, "lock_holders") as pause,
+        paused(duplicates, "lock_existing_jobs") as pause,
         in_thread(in_transaction) as other,
     ):
         pause.wait()

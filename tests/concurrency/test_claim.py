@@ -82,7 +82,7 @@ def set_recovery_batch_size(count, monkeypatch):
 def pause_with_rows_locked(trait):
     """Pause the first claim or recovery that gets rows while it holds their locks."""
     if trait == "expired":
-        return paused(db, "lock_available", after=True)
+        return paused(db, "lock_available_rows", after=True)
     return pause_during_claim()
 
 
@@ -218,7 +218,7 @@ def test_claim_returns_nothing_if_another_worker_was_faster(trait, caplog):
     """
     expired = trait == "expired"
     JobFactory.create_batch(3, **({trait: True} if expired else {}))
-    step = (db, "change_with_row_fallback" if expired else "unwritable_job_ids")
+    step = (db, "update_in_bulk_or_one_by_one" if expired else "get_unwritable_job_ids")
     with paused(*step) as pause, in_thread(claim) as first:
         pause.wait()
         second = claim()
@@ -280,7 +280,7 @@ def test_every_job_finishes_once_at_any_isolation_level(level, caplog):
                 unsettled = [(job, Succeeded("1")) for job in held]
                 while unsettled:
                     settled = Job.objects.settle(unsettled)
-                    verdicts = [result.verdict.value for result in settled]
+                    verdicts = [result.write_status.value for result in settled]
                     assert set(verdicts) <= {"written", "busy"}
                     unsettled = [
                         pair
@@ -397,7 +397,10 @@ def test_lease_renewed_after_poll_is_not_recovered():
     Fails if recovery relies on its earlier, unlocked read.
     """
     job = JobFactory(expired=True)
-    with paused(db, "change_with_row_fallback") as pause, in_thread(claim) as worker:
+    with (
+        paused(db, "update_in_bulk_or_one_by_one") as pause,
+        in_thread(claim) as worker,
+    ):
         pause.wait()
         Job.objects.filter(pk=job.pk).update(processing_until=DatabaseNow(300))
         pause.resume()

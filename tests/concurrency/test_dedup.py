@@ -48,7 +48,7 @@ def in_background(function):
 
 
 def finish(job):
-    return Job.objects.settle([(job, Succeeded("3"))])[0].verdict
+    return Job.objects.settle([(job, Succeeded("3"))])[0].write_status
 
 
 # --- One dedup id, many callers
@@ -301,7 +301,7 @@ def test_slow_caller_does_not_block_other_jobs(work):
             assert Job.objects.renew(others[0].token).renewed == {j.id for j in others}
             # Settle them in one batch with the job that the caller may have locked.
             pairs = [(one, Succeeded("3")) for one in [running, *others, *more]]
-            return [one.verdict for one in Job.objects.settle(pairs)][1:]
+            return [one.write_status for one in Job.objects.settle(pairs)][1:]
 
         assert set(in_background(everybody_else)) == {SettleStatus.WRITTEN}
         slow.commit()
@@ -351,7 +351,7 @@ def test_dispatch_is_not_lost_if_holder_finishes_before_update(asked, inside):
     former = dispatch(Dedup("k", ttl=600, until="finished")).job
     Job.objects.update(dedup_until=DatabaseNow(-1))
     (job,) = claim()
-    with caller() as other, paused(duplicates, "check_task") as pause:
+    with caller() as other, paused(duplicates, "check_same_task") as pause:
         if inside:
             other.begin()
         future = other.start(dispatch, asked, 3, 4)
@@ -379,7 +379,7 @@ def test_dispatch_is_not_lost_if_holder_finishes_before_update(asked, inside):
 def test_holder_claimed_before_replace_keeps_its_arguments(asked):
     """If the holder starts after it was read as pending, its arguments aren't replaced."""
     former = dispatch("k").job
-    with caller() as other, paused(duplicates, "check_task") as pause:
+    with caller() as other, paused(duplicates, "check_same_task") as pause:
         future = other.start(dispatch, asked, 3, 4)
         pause.wait()
         (job,) = claim()
@@ -405,7 +405,10 @@ def test_concurrent_replaces_keep_arguments_and_key_consistent(many):
         return bound.dispatch(account, 0)
 
     job = replace(1).job
-    with caller() as other, paused(duplicates, "action_for", after=True) as pause:
+    with (
+        caller() as other,
+        paused(duplicates, "get_duplicate_action", after=True) as pause,
+    ):
         future = other.start(replace, 1)
         pause.wait()
         replace(2)
@@ -447,12 +450,12 @@ def test_holder_deleted_between_read_and_takeover():
 def test_locking_holder_by_primary_key_avoids_deadlock(broken, monkeypatch):
     """A DELETE locks the row, then its dedup index entry; the opposite order deadlocks."""
     if broken:
-        find_holders = duplicates.find_holders
+        find_holders = duplicates.find_jobs_by_dedup_key
 
         def through_the_index(rows, keys, locking):
             return find_holders(rows, keys, locking=True)
 
-        monkeypatch.setattr(duplicates, "find_holders", through_the_index)
+        monkeypatch.setattr(duplicates, "find_jobs_by_dedup_key", through_the_index)
     job = create_holder(succeeded=True, dedup_id="k")
     errors = []
     with caller() as pruner, caller() as other:

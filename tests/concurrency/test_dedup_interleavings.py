@@ -95,7 +95,7 @@ def test_every_interleaving_is_serializable(
 ):
     """A dispatch races with another call that uses the same dedup id or its job."""
     # Don't let a caller time out while the test holds the other one paused.
-    monkeypatch.setattr(duplicates, "COUNTER_LOCK_WAIT_SECONDS", 60)
+    monkeypatch.setattr(duplicates, "SKIP_COUNTER_LOCK_WAIT_SECONDS", 60)
     settings.LEASEQUEUE = {"RETENTION": 0}
 
     def prepare():
@@ -161,8 +161,8 @@ def prepare_calls(scene, inside):
 def settle(job):
     while True:
         (done,) = Job.objects.settle([(job, Succeeded("7"))])
-        if done.verdict is not SettleStatus.BUSY:
-            return done.verdict
+        if done.write_status is not SettleStatus.BUSY:
+            return done.write_status
 
 
 def cancel():

@@ -52,7 +52,7 @@ def running_holder():
 
 
 def finish(run):
-    return Job.objects.settle([(run, Succeeded("3"))])[0].verdict
+    return Job.objects.settle([(run, Succeeded("3"))])[0].write_status
 
 
 def rerun():
@@ -70,7 +70,7 @@ def test_removal_skips_holder_with_locked_index_entry(name):
         with paused(dedup_pass, "_needs_locking_read") as lost:
             done = view.start(rerun)
             lost.wait()
-            with paused(deletes, "lock_dedup_entries") as locked:
+            with paused(deletes, "lock_dedup_index_entries") as locked:
                 removed = worker.start(REMOVALS[name])
                 locked.wait()
                 lost.resume()

@@ -134,7 +134,7 @@ def test_dedup_under_heavy_contention(dispatch):
 
 
 def settle(job):
-    return Job.objects.settle([(job, Succeeded("3"))])[0].verdict
+    return Job.objects.settle([(job, Succeeded("3"))])[0].write_status
 
 
 def record_conflicts(deadlocks, lost):

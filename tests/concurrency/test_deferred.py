@@ -85,7 +85,10 @@ def test_superseded_by_is_newest_job_regardless_of_commit_order():
 def test_job_whose_concurrency_key_changes_is_not_superseded():
     """The superseding dispatch read the job without a lock, under its old key."""
     job = add.using(dedup="k", concurrency="doc").dispatch(1, 2).job
-    with caller() as other, paused(supersede, "_older_jobs", after=True) as pause:
+    with (
+        caller() as other,
+        paused(supersede, "_find_older_unfinished_jobs", after=True) as pause,
+    ):
         future = other.start(superseding_task.dispatch, 3, 4)
         pause.wait()
         add.using(dedup=Dedup("k", replace=True), concurrency="other").dispatch(5, 6)

@@ -42,7 +42,7 @@ def test_claim_with_earlier_clock_starts_only_replacement_job():
 def test_job_started_just_before_expiry_keeps_dedup_id():
     job = dispatch(expires=HOUR).job
     with (
-        paused(duplicates, "find_holders", after=True) as pause,
+        paused(duplicates, "find_jobs_by_dedup_key", after=True) as pause,
         in_thread(lambda: call_with_advanced_clock(dispatch)) as caller,
     ):
         pause.wait()
@@ -54,7 +54,7 @@ def test_job_started_just_before_expiry_keeps_dedup_id():
 def test_job_expiring_during_dispatch_is_not_revived():
     job = dispatch(expires=HOUR).job
     with (
-        paused(duplicates, "find_holders", after=True) as pause,
+        paused(duplicates, "find_jobs_by_dedup_key", after=True) as pause,
         in_thread(lambda: dispatch(Dedup("k", replace=True))) as caller,
     ):
         pause.wait()
@@ -68,7 +68,7 @@ def test_expired_job_released_during_dispatch_loses_dedup_id():
     [ahead] = claim()
     expire(ahead)
     with (
-        paused(duplicates, "find_holders", after=True) as pause,
+        paused(duplicates, "find_jobs_by_dedup_key", after=True) as pause,
         in_thread(dispatch) as caller,
     ):
         pause.wait()
@@ -115,7 +115,7 @@ def test_lost_connection_leaves_no_partial_changes(monkeypatch):
 
     expire(job := dispatch(expires=HOUR).job)
     with monkeypatch.context() as patch:
-        patch.setattr(expiry, "schedule_checks", lose_connection)
+        patch.setattr(expiry, "schedule_expiry_checks", lose_connection)
         for call in (sweep, lambda: dispatch(None, expires=HOUR)):
             with pytest.raises(DatabaseError):
                 call()

@@ -30,13 +30,13 @@ def dispatch_follower(after):
 
 
 def settle(claimed):
-    return Job.objects.settle([(claimed, Succeeded("7"))])[0].verdict
+    return Job.objects.settle([(claimed, Succeeded("7"))])[0].write_status
 
 
 def check_followers(*ended):
     """Check the followers of the jobs with these ids and return how many were unblocked."""
     state = groups.DependencyCheckState(
-        backlog=followers.FollowerBacklog(ended=set(ended))
+        backlog=followers.DependencyCheckBacklog(finished_job_ids=set(ended))
     )
     return Job.objects.start_after_groups(state).started
 
@@ -54,7 +54,7 @@ def run_paused_at(owner, name, work, after=False):
 
 def uncommitted_follower(after):
     return run_paused_at(
-        dependencies, "store", lambda: dispatch_follower(after), after=True
+        dependencies, "store_dependencies", lambda: dispatch_follower(after), after=True
     )
 
 
@@ -75,7 +75,7 @@ def test_late_check_does_not_start_cancelled_follower():
     job = dispatch_follower(first := JobFactory())
     settle(*claim())
     with run_paused_at(
-        followers, "_get_downstream_links", lambda: check_followers(first.pk)
+        followers, "_find_downstream_jobs", lambda: check_followers(first.pk)
     ) as late:
         job.cancel()
     assert (late.result(), row(job)["status"]) == (0, "cancelled")
@@ -86,7 +86,7 @@ def test_late_check_does_not_cancel_retried_follower():
     last = dispatch_follower(job)
     Job.objects.settle([(*claim(), Failed({"message": "as asked"}))])
     with run_paused_at(
-        followers, "_get_downstream_links", lambda: check_followers(first.pk)
+        followers, "_find_downstream_jobs", lambda: check_followers(first.pk)
     ):
         check_followers(first.pk)
         Job.objects.all().retry()
@@ -154,7 +154,7 @@ def test_locked_follower_is_started_by_next_check():
     job, _ = dispatch_follower(first), dispatch_follower(first)
     settle(*claim())
     state = groups.DependencyCheckState(
-        backlog=followers.FollowerBacklog(ended={first.pk})
+        backlog=followers.DependencyCheckBacklog(finished_job_ids={first.pk})
     )
     with locked([job]):
         assert Job.objects.start_after_groups(state).started == 1
@@ -172,7 +172,7 @@ def test_late_check_leaves_follower_of_retried_job_waiting(group, outcome):
     last = dispatch_follower(job)
     Job.objects.settle([(*claim(), outcome)])
     with run_paused_at(
-        followers, "_get_downstream_links", lambda: check_followers(first.pk)
+        followers, "_find_downstream_jobs", lambda: check_followers(first.pk)
     ):
         assert Job.objects.all().retry().retried == {first.pk}
     assert row(job)["blocked"] == row(last)["blocked"] == Blocked.AWAITS_JOBS
@@ -187,7 +187,7 @@ def test_predecessor_is_busy_while_follower_is_being_cancelled(group):
     job = dispatch_follower(group or first)
     Job.objects.settle([(*claim(), Failed({"message": "as asked"}))])
     with run_paused_at(
-        followers, "filter_current_failures", lambda: check_followers(first.pk)
+        followers, "exclude_outdated_failures", lambda: check_followers(first.pk)
     ):
         assert Job.objects.all().retry().busy == {first.pk}
     assert Job.objects.all().retry().retried == {first.pk, job.pk}
@@ -198,7 +198,7 @@ def test_uncommitted_retry_keeps_follower_waiting():
     job = dispatch_follower(first := JobFactory())
     Job.objects.settle([(*claim(), Failed({"message": "as asked"}))])
     with run_paused_at(
-        dependencies, "block_retried_followers", Job.objects.all().retry
+        dependencies, "block_retried_dependent_jobs", Job.objects.all().retry
     ):
         check_followers(first.pk)
     assert row(job)["blocked"] == Blocked.AWAITS_JOBS
@@ -225,7 +225,7 @@ def test_batch_keeps_running_holder_for_its_follower(settings):
     [claimed] = claim()
     specs = chain(add.using(dedup="k").spec(1, 2), add.spec(1, 2))
     with run_paused_at(
-        dependencies, "store", lambda: Job.objects.dispatch_many(specs)
+        dependencies, "store_dependencies", lambda: Job.objects.dispatch_many(specs)
     ) as batch:
         assert settle(claimed) is SettleStatus.BUSY
     assert settle(claimed) is SettleStatus.WRITTEN

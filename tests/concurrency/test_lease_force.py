@@ -29,7 +29,7 @@ def force_release(*jobs):
 
 def settle(*held, outcome=SUCCEEDED):
     settled = Job.objects.settle([(one, outcome) for one in held])
-    return [one.verdict.value for one in settled]
+    return [one.write_status.value for one in settled]
 
 
 @requires_row_locks

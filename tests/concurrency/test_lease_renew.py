@@ -6,7 +6,7 @@ import pytest
 from django.db import connection  # noqa: F401 - for the skips
 
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.jobs.lease import Renewal
+from django_leasequeue.jobs.lease import RenewalResult
 from django_leasequeue.jobs.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
@@ -38,7 +38,7 @@ def test_recovery_before_renewal():
     [late] = create_claimed_jobs()
     end_lease(late)
     [again] = claim()
-    assert Job.objects.renew(late.token) == Renewal(NO_IDS, NO_IDS, NO_IDS)
+    assert Job.objects.renew(late.token) == RenewalResult(NO_IDS, NO_IDS, NO_IDS)
     assert Job.objects.renew(again.token).renewed == {late.id}
 
 
@@ -81,7 +81,7 @@ def test_lease_expires_during_renewal(settings):
     job, renewal = expire_lease_during(
         lambda: create_claimed_jobs()[0], lambda job: Job.objects.renew(job.token)
     )
-    assert renewal == Renewal(NO_IDS, {job.id}, NO_IDS)
+    assert renewal == RenewalResult(NO_IDS, {job.id}, NO_IDS)
     assert ids(claim()) == [job.id]
 
 
@@ -97,7 +97,7 @@ def test_locked_row_does_not_block_other_renewals():
     before = row(busy)
     with locked([busy]):
         renewal = Job.objects.renew(busy.token)
-        assert renewal == Renewal({first.id, last.id}, NO_IDS, {busy.id})
+        assert renewal == RenewalResult({first.id, last.id}, NO_IDS, {busy.id})
         assert row(busy) == before
     assert Job.objects.renew(busy.token).renewed == {first.id, busy.id, last.id}
 
@@ -108,7 +108,7 @@ def test_locked_expired_lease_is_lost():
     [job] = create_claimed_jobs()
     end_lease(job)
     with locked([job]):
-        assert Job.objects.renew(job.token) == Renewal(NO_IDS, {job.id}, NO_IDS)
+        assert Job.objects.renew(job.token) == RenewalResult(NO_IDS, {job.id}, NO_IDS)
 
 
 def test_renewal_concurrent_with_settles():
@@ -128,9 +128,9 @@ def test_renewal_concurrent_with_settles():
             for job in jobs:
                 while True:
                     [settled] = Job.objects.settle([(job, Succeeded())])
-                    if settled.verdict is not SettleStatus.BUSY:
+                    if settled.write_status is not SettleStatus.BUSY:
                         break
-                assert settled.verdict is SettleStatus.WRITTEN
+                assert settled.write_status is SettleStatus.WRITTEN
         finally:
             stop.set()
 

@@ -8,7 +8,7 @@ from django.db import connection
 
 from django_leasequeue import Rate
 from django_leasequeue.concurrency import lines
-from django_leasequeue.concurrency.admission import Admission
+from django_leasequeue.concurrency.admission import LimitEnforcer
 from django_leasequeue.models import Job, WaitingLine
 from django_leasequeue.outcomes import Succeeded
 from tests.support.callers import caller
@@ -27,7 +27,7 @@ def dispatch(**options):
 
 def settle(job):
     done = [(job, Succeeded("3"))]
-    eventually(lambda: Job.objects.settle(done)[0].verdict.value == "written")
+    eventually(lambda: Job.objects.settle(done)[0].write_status.value == "written")
 
 
 def test_concurrent_workers_respect_every_limit():
@@ -68,7 +68,7 @@ def test_two_claims_cannot_both_use_last_allowed_start():
     _, last, _ = (dispatch(rate=rate) for _ in range(3))
     claim(1)
     with (
-        paused(lines.LockedLines, "save") as pause,
+        paused(lines.LockedWaitingLines, "save") as pause,
         in_thread(lambda: claim(1)) as other,
     ):
         pause.wait()
@@ -82,14 +82,17 @@ def test_two_claims_cannot_both_use_last_allowed_start():
 @requires_row_locks
 def test_slot_freed_while_job_joins_waiting_line(monkeypatch):
     # Disable the waiting line's periodic check, which would also find the free slot.
-    monkeypatch.setattr(lines, "MIN_POLL_INTERVAL", 3600 * lines.SECOND)
+    monkeypatch.setattr(lines, "MIN_POLL_INTERVAL", 3600 * lines.MICROS_PER_SECOND)
     dispatch(concurrency=["a", "b"])
     [holder] = claim()
     waiting = dispatch(concurrency=["b", "a"])
     # MariaDB also locks the index entry after the range it reads. This job keeps that
     # entry from being the holder's.
     dispatch(concurrency=["c", "d"], queue="zzz", delay=3600)
-    with paused(Admission, "admit", after=True) as pause, in_thread(claim) as other:
+    with (
+        paused(LimitEnforcer, "select_startable_jobs", after=True) as pause,
+        in_thread(claim) as other,
+    ):
         pause.wait()
         settle(holder)
         pause.resume()
@@ -107,7 +110,10 @@ def test_claim_releases_partially_locked_limits():
     with caller() as frozen:
         frozen.begin()
         frozen.do(lambda: list(WaitingLine.objects.select_for_update()))
-        with paused(Admission, "wake_if_freed") as pause, in_thread(claim) as other:
+        with (
+            paused(LimitEnforcer, "wake_jobs_if_slots_freed") as pause,
+            in_thread(claim) as other,
+        ):
             # The claim's first transaction has ended before it moves on to other jobs.
             pause.wait()
             assert not Job.objects.running().exists()
@@ -119,7 +125,7 @@ def test_failed_claim_does_not_count_against_rate(monkeypatch):
     rate = Rate("k", 1, per=3600)
     first, _ = dispatch(rate=rate), dispatch(rate=rate)
     with monkeypatch.context() as patch:
-        patch.setattr(Admission, "_store_holders", lambda self: 1 / 0)
+        patch.setattr(LimitEnforcer, "_save_slot_holders", lambda self: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             claim()
     assert ids(claim()) == [first]

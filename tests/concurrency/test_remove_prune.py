@@ -116,7 +116,7 @@ def test_holder_pruned_during_dispatch():
     """If the holder is pruned after the dispatch reads it, the dispatch adds a new job."""
     create_old_job(**TASK_AND_QUEUE, dedup_id="a", dedup_hold="finished")
     with (
-        paused(duplicates, "find_holders", after=True) as pause,
+        paused(duplicates, "find_jobs_by_dedup_key", after=True) as pause,
         in_thread(lambda: bound_task().dispatch(1, 2)) as dispatcher,
     ):
         pause.wait()
@@ -211,7 +211,7 @@ def test_prune_does_not_block_workers():
             [settled] = session.do(
                 lambda: Job.objects.settle([(first, Succeeded("3"))])
             )
-            assert settled.verdict.value == "written"
+            assert settled.write_status.value == "written"
             assert session.do(lambda: Job.objects.renew(first.token)) == (set(),) * 3
             assert session.do(lambda: bound_task().dispatch(1, 2).outcome) == "added"
         pause.resume()
@@ -230,7 +230,7 @@ def test_jobs_finishing_during_prune(monkeypatch, settings):
         try:
             while jobs := claim(4):
                 settled = Job.objects.settle([(job, Succeeded("3")) for job in jobs])
-                assert {one.verdict.value for one in settled} <= {"written"}
+                assert {one.write_status.value for one in settled} <= {"written"}
         finally:
             done.set()
 
@@ -319,7 +319,10 @@ def test_dedup_contention_with_zero_retention(settings):
         while not dispatched.is_set() or Job.objects.exists():
             for job in claim(2):
                 ran[job.id] += 1
-                assert settle_with_retry(job, Succeeded("3")).verdict.value == "written"
+                assert (
+                    settle_with_retry(job, Succeeded("3")).write_status.value
+                    == "written"
+                )
             prune()
 
     with in_thread(lambda: run_together([work] * 3)) as workers:

@@ -7,7 +7,7 @@ from django_leasequeue import db, dedup
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import dedup_takeover
 from django_leasequeue.jobs import retry as retry_module
-from django_leasequeue.jobs.retry import _retry
+from django_leasequeue.jobs.retry import _retry_batch
 from django_leasequeue.models import Job
 from tests.support.callers import caller
 from tests.support.factories import JobFactory
@@ -95,14 +95,14 @@ def test_locked_row_is_skipped():
     finished = create_job_with_released_dedup_id()
     before = row(held), row(finished)
     with locked([held, finished]):
-        original = _retry
+        original = _retry_batch
 
         def removed_meanwhile(selection, ids, *more):
             Job.objects.filter(pk=gone.pk).delete()
             return original(selection, ids, *more)
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(retry_module, "_retry", removed_meanwhile)
+            patch.setattr(retry_module, "_retry_batch", removed_meanwhile)
             assert retry(held, gone, free, finished) == {
                 "retried": {free.pk},
                 "busy": {held.pk, finished.pk},
@@ -160,7 +160,7 @@ def test_either_retry_or_dispatch_gets_dedup_id():
 def test_dispatch_is_skipped_if_holder_is_retried_meanwhile():
     """The dispatch was about to take over the dedup id, but the retried job holds it again."""
     job = JobFactory(failed=True, **DEDUP_JOB_FIELDS, dedup_id="k")
-    with paused(db, "lock_if_unchanged") as pause, in_thread(dispatch) as other:
+    with paused(db, "lock_rows_still_matching") as pause, in_thread(dispatch) as other:
         pause.wait()
         assert retry(job) == {"retried": {job.pk}}
         pause.resume()
@@ -171,7 +171,7 @@ def test_dispatch_takes_dedup_id_before_retry_locks_job():
     """The job had its dedup id when selected but has lost it by the time it is locked."""
     job = JobFactory(failed=True, **DEDUP_JOB_FIELDS, dedup_id="k")
     with (
-        paused(retry_module, "_retry") as pause,
+        paused(retry_module, "_retry_batch") as pause,
         in_thread(lambda: retry(job)) as other,
     ):
         pause.wait()
@@ -283,7 +283,7 @@ def test_job_retried_during_prune_is_kept():
 def test_job_pruned_during_retry_is_reported_gone():
     job = create_old_job(dedup_id="k")
     with (
-        paused(retry_module, "_retry") as pause,
+        paused(retry_module, "_retry_batch") as pause,
         in_thread(lambda: retry(job)) as retrier,
     ):
         pause.wait()

@@ -29,7 +29,7 @@ def test_job_claimed_after_selection_is_unchanged():
     """A job that another caller made due and a worker claimed meanwhile isn't changed."""
     job = JobFactory(scheduled=True)
     with (
-        paused(retry, "_run_now") as pause,
+        paused(retry, "_make_batch_due_now") as pause,
         in_thread(lambda: run_now(job)) as thread,
     ):
         pause.wait()

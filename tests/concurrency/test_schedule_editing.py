@@ -23,7 +23,7 @@ HAS_ROW_LOCKS = connection.vendor != "sqlite"
 
 def fire_batch(*schedules):
     rows, jobs = QuerySet(Schedule, using="default"), QuerySet(Job, using="default")
-    return firing.make_due_jobs_in_batch(
+    return firing.create_due_jobs_in_batch(
         rows, jobs, [schedule.pk for schedule in schedules]
     )
 
@@ -120,7 +120,7 @@ def test_locked_job_does_not_block_other_schedules_in_batch():
     [(job, _)] = Schedule.objects.filter(pk=held.pk).run_now()
     with locked([job]):
         result = fire_batch(held, free)
-    assert result.unbatched == [held.pk]
+    assert result.ids_to_handle_individually == [held.pk]
     assert len(result.fired[free.pk].jobs) == 1
 
 

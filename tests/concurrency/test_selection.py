@@ -5,7 +5,7 @@ from django.core.management import CommandError, call_command
 from django.db import connection
 
 from django_leasequeue.jobs import batching
-from django_leasequeue.jobs.selection import Selection
+from django_leasequeue.jobs.selection import JobSelection
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from tests.support.callers import caller
@@ -17,7 +17,10 @@ from tests.tasks import add
 
 def run_with_rival(action, rival):
     """Call `rival()` once `action()` has read its queryset; return the action's result."""
-    with paused(Selection, "__init__", after=True) as pause, in_thread(action) as other:
+    with (
+        paused(JobSelection, "__init__", after=True) as pause,
+        in_thread(action) as other,
+    ):
         pause.wait()
         rival()
         before = row(Job.objects.get())
@@ -98,7 +101,7 @@ def test_jobs_command_rechecks_filters_after_prompt(monkeypatch):
 def test_changed_job_that_still_matches_is_selected():
     job = JobFactory()
     with (
-        paused(Selection, "__init__", after=True) as pause,
+        paused(JobSelection, "__init__", after=True) as pause,
         in_thread(Job.objects.pending().cancel) as other,
     ):
         pause.wait()

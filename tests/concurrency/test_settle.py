@@ -56,7 +56,10 @@ def test_recovery_before_settle():
     with in_thread(claim) as other:
         [again] = other.result()
     settled = settle(late, Failed({"message": "late"}))
-    assert (settled.verdict, settled.holder) == (SettleStatus.LOST, again.worker)
+    assert (settled.write_status, settled.current_worker) == (
+        SettleStatus.LOST,
+        again.worker,
+    )
     assert settle(again) == SettleResult(SettleStatus.WRITTEN)
     after = row(late)
     assert (after["status"], after["attempts"]) == (Status.SUCCEEDED, 1)
@@ -84,7 +87,7 @@ def test_lease_expires_during_settle(settings):
     job, settled = expire_lease_during(
         create_claimed_job, lambda job: settle(job, late)
     )
-    assert settled.verdict is SettleStatus.LOST
+    assert settled.write_status is SettleStatus.LOST
     assert "lease expired" in settled.why
     [again] = claim()
     assert (again.id, again.recoveries) == (job.id, 1)
@@ -99,17 +102,17 @@ def test_settle_races_with_recovery_at_lease_expiry(settings):
         end_lease(job, 0.001 * turn)
         settled, again = run_together([lambda job=job: settle_with_retry(job), claim])
         after = row(job)
-        if settled.verdict is SettleStatus.WRITTEN:
+        if settled.write_status is SettleStatus.WRITTEN:
             assert again == []
             assert (after["status"], after["claims"]) == (Status.SUCCEEDED, 1)
         else:
-            assert settled.verdict is SettleStatus.LOST
+            assert settled.write_status is SettleStatus.LOST
             again = again or claim()
             assert ids(again) == [job.id]
             after = row(job)
             assert after["status"] == Status.RUNNING
             assert (after["attempts"], after["result"]) == (0, None)
-        seen.add(settled.verdict)
+        seen.add(settled.write_status)
         Job.objects.all().delete()
     assert seen  # Which call wins depends on timing.
 
@@ -125,7 +128,7 @@ def test_concurrent_settle_and_release():
             ]
         )
         after = row(job)
-        if settled.verdict is SettleStatus.WRITTEN:
+        if settled.write_status is SettleStatus.WRITTEN:
             assert not released
             assert (after["status"], after["recoveries"]) == (Status.SUCCEEDED, 0)
         else:
@@ -161,7 +164,7 @@ def test_concurrent_settles_of_stale_and_current_run():
             lambda: settle_with_retry(again, Succeeded("1")),
         ]
     )
-    assert [settled.verdict for settled in verdicts] == [
+    assert [settled.write_status for settled in verdicts] == [
         SettleStatus.LOST,
         SettleStatus.WRITTEN,
     ]
@@ -181,7 +184,7 @@ def test_locked_row_is_busy_not_lost():
         results = Job.objects.settle(
             [(job, Succeeded()) for job in (first, busy, last)]
         )
-        assert [settled.verdict for settled in results] == [
+        assert [settled.write_status for settled in results] == [
             *(SettleStatus.WRITTEN, SettleStatus.BUSY, SettleStatus.WRITTEN),
         ]
         assert row(busy)["status"] == Status.RUNNING
@@ -196,7 +199,7 @@ def test_locked_expired_lease_is_lost():
     job = create_claimed_job()
     end_lease(job)
     with locked([job]):
-        assert settle(job).verdict is SettleStatus.LOST
+        assert settle(job).write_status is SettleStatus.LOST
 
 
 @requires_row_locks
@@ -260,6 +263,6 @@ def test_settle_with_wrong_token_writes_nothing():
     stranger = create_claimed_job()
     before = row(job)
     stranger.id, stranger.token = job.id, uuid.uuid4()
-    assert settle(stranger).verdict is SettleStatus.LOST
+    assert settle(stranger).write_status is SettleStatus.LOST
     assert row(job) == before
     assert connection.in_atomic_block is False

@@ -11,7 +11,7 @@ from django.db import connection
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
-from django_leasequeue.worker.supervisor.heartbeat import worker_name
+from django_leasequeue.worker.supervisor.heartbeat import generate_worker_name
 from tests import tasks
 from tests.support.helpers import DEADLINE, eventually, run_together
 from tests.support.tasks import worker_tasks
@@ -101,7 +101,7 @@ def test_concurrent_claims_never_share_a_job():
     Job.objects.dispatch_many(specs)
 
     def claim_all():
-        claimed_ids, name = [], worker_name()
+        claimed_ids, name = [], generate_worker_name()
         while True:
             claim = Job.objects.claim(QueueSelection(), 7, uuid.uuid4(), name)
             if not claim.jobs and (

@@ -12,7 +12,7 @@ import sys
 import pytest
 from django.conf import settings
 
-from benchmarks.peers.system import load
+from benchmarks.peers.system import load_system
 from tests.support.processes import ROOT
 
 
@@ -62,7 +62,7 @@ def test_sessions_benchmark():
 def test_limits_benchmark_with_killed_workers():
     """No key exceeds its concurrency limit and no slot leaks, whichever worker is killed."""
     result = run_benchmark("limits", "--db", settings.DATABASE, "--seconds", "5")
-    assert "Wrong: 0." in result.stdout, result.stdout
+    assert "Problems: 0." in result.stdout, result.stdout
 
 
 @pytest.mark.skipif(
@@ -108,8 +108,8 @@ def test_peers_benchmark():
     assert head in result.stdout
     assert "\n| raw_orm | - | - | " in result.stdout
     assert re.search(r"\n\| leasequeue \| [\d,]+ \(default\) \| \d", result.stdout)
-    if load("celery").missing():
-        assert "celery is left out: pip install celery redis" in result.stderr
+    if load_system("celery").missing_install_commands():
+        assert "celery is skipped: pip install celery redis" in result.stderr
 
 
 @pytest.mark.skipif(

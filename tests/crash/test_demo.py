@@ -123,7 +123,7 @@ from shop.management.commands import demo
 figures.SKIPPED = 241
 figures.ORDERS = 61
 try:
-    demo.Command().count(1.0)
+    demo.Command().print_summary(1.0)
 except CommandError as error:
     sys.exit(str(error))
 """
@@ -172,8 +172,8 @@ def test_signal_ends_demo_with_matching_exit_code(shop_environment, signal_numbe
     script = f"""
 import signal, sys
 sys.path.insert(0, "example_project")
-from shop.demo.processes import ended_by_signals
-with ended_by_signals():
+from shop.demo.processes import exit_on_signals
+with exit_on_signals():
     signal.raise_signal({int(signal_number)})
 """
     result = run(

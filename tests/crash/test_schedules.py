@@ -4,7 +4,7 @@ import signal
 import subprocess
 import sys
 
-from benchmarks.ticking.schedulers import Schedulers, verdict
+from benchmarks.ticking.schedulers import SchedulerProcesses, check_ticks
 from django_leasequeue import every
 from django_leasequeue.models import Job, Schedule
 from tests.support.helpers import DEADLINE, eventually, worker_environment
@@ -24,14 +24,14 @@ def test_each_tick_creates_one_job_although_workers_are_killed():
     # one is killed.
     rule = every(seconds=1, missed="all", overlap="allow", args=[1, 2])
     create_schedule(rule, ago=20 * SECOND)
-    schedulers = Schedulers(3, worker_environment())
+    schedulers = SchedulerProcesses(3, worker_environment())
     try:
         schedulers.wait_until_ticking()
-        schedulers.run(2, kill_every=0.3, replaced=False)
+        schedulers.run(2, kill_every=0.3, replace_killed=False)
         eventually(lambda: Schedule.objects.get().fired > 22)
     finally:
         schedulers.close()
-    wrong, _ = verdict(
+    wrong, _ = check_ticks(
         Schedule.objects.get(), Job.objects.values_list("tick", "created_at")
     )
     assert wrong == [] and schedulers.killed
@@ -44,7 +44,7 @@ import tests.tasks
 from django_leasequeue import db
 from django_leasequeue.schedules.scheduler import Scheduler
 db.bulk_update_by_id = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
-Scheduler("default")._poll()
+Scheduler("default")._poll_schedules()
 """
 
 

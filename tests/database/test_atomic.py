@@ -70,7 +70,7 @@ def create_claimed_job(**fields):
 def run(function, *, job=None, settle=settle, context=None, **options):
     job = job or create_claimed_job()
     with registered_task(function, atomic=True, **options):
-        return atomic.run_and_settle(
+        return atomic.run_atomic_task(
             job, context or make_context(job), using="default", settle=settle
         )
 
@@ -84,7 +84,7 @@ def test_success_is_committed_with_task_writes():
 
     result = run(create_effect, settle=check_and_settle)
     assert result.outcome == Succeeded("null")
-    assert result.settled.verdict is SettleStatus.WRITTEN
+    assert result.store_result.write_status is SettleStatus.WRITTEN
     assert inside == [["done"]]
     assert effect_names() == ["done"]
     job = Job.objects.get()
@@ -103,7 +103,7 @@ def test_writes_and_status_are_invisible_before_commit(second_connection):
 
     # An uncommitted write must not block readers. SQLite guarantees that only in WAL mode.
     result = run(create_effect, settle=check_and_settle)
-    assert result.settled.verdict is SettleStatus.WRITTEN
+    assert result.store_result.write_status is SettleStatus.WRITTEN
 
 
 def test_lost_lease_rolls_back_task_writes():
@@ -111,8 +111,8 @@ def test_lost_lease_rolls_back_task_writes():
     Job.objects.update(claims=2, worker="another worker", processing_token=uuid.uuid4())
 
     result = run(create_effect, job=job)
-    assert result.settled.verdict is SettleStatus.LOST
-    assert result.settled.holder == "another worker"
+    assert result.store_result.write_status is SettleStatus.LOST
+    assert result.store_result.current_worker == "another worker"
     assert effect_names() == []
     assert Job.objects.get().status == Status.RUNNING
 
@@ -130,9 +130,12 @@ def test_lease_expires_during_task():
 
     result = run(slow)
     if HAS_ROW_LOCKS:
-        assert (result.settled.verdict, effect_names()) == (SettleStatus.LOST, [])
+        assert (result.store_result.write_status, effect_names()) == (
+            SettleStatus.LOST,
+            [],
+        )
     else:
-        assert (result.settled.verdict, effect_names()) == (
+        assert (result.store_result.write_status, effect_names()) == (
             SettleStatus.WRITTEN,
             ["done"],
         )
@@ -158,9 +161,9 @@ def test_unsuccessful_run_is_rolled_back_and_settled_afterwards(error, kind):
     job = create_claimed_job(max_attempts=2 if kind is RetryLater else 1)
     result = run(task, job=job, settle=refuse)
     assert isinstance(result.outcome, kind)
-    assert result.settled is None
+    assert result.store_result is None
     assert effect_names() == []
-    assert settle(job, result.outcome).verdict is SettleStatus.WRITTEN
+    assert settle(job, result.outcome).write_status is SettleStatus.WRITTEN
 
 
 def refuse(job, outcome):
@@ -186,7 +189,7 @@ def test_unknown_task_starts_no_transaction():
     job = create_claimed_job(task="gone.away")
     result = run(create_effect, job=job, settle=refuse)
     assert isinstance(result.outcome, RetryLater)
-    assert result.settled is None
+    assert result.store_result is None
 
 
 def test_task_without_writes_stores_result():
@@ -220,7 +223,7 @@ def test_lease_renewal_during_task_does_not_block_settle(second_connection):
     finally:
         connection.close()
     assert result.outcome == Succeeded("7")
-    assert result.settled.verdict is SettleStatus.WRITTEN
+    assert result.store_result.write_status is SettleStatus.WRITTEN
 
 
 @pytest.mark.skipif(HAS_ROW_LOCKS, reason="there is one lock for all only on SQLite")
@@ -259,8 +262,8 @@ def test_settle_waits_for_locked_job_row(monkeypatch):
 
     def recording_settle(job, outcome):
         settled = settle(job, outcome)
-        seen.append(settled.verdict)
-        if settled.verdict is SettleStatus.BUSY and len(seen) == 2:
+        seen.append(settled.write_status)
+        if settled.write_status is SettleStatus.BUSY and len(seen) == 2:
             holder.rollback()
         return settled
 
@@ -271,7 +274,7 @@ def test_settle_waits_for_locked_job_row(monkeypatch):
             cursor.execute("SELECT id FROM leasequeue_job FOR UPDATE")
         result = run(create_effect, job=job, settle=recording_settle)
     assert seen == [SettleStatus.BUSY, SettleStatus.BUSY, SettleStatus.WRITTEN]
-    assert result.settled.verdict is SettleStatus.WRITTEN
+    assert result.store_result.write_status is SettleStatus.WRITTEN
     assert effect_names() == ["done"]
 
 
@@ -284,7 +287,7 @@ def test_deadlock_in_settle_does_not_count_as_attempt():
     assert isinstance(result.outcome, RetryLater)
     assert result.outcome.counted is False
     assert result.outcome.delay <= timedelta(seconds=2)
-    assert result.settled is None
+    assert result.store_result is None
     assert effect_names() == []
 
 
@@ -301,9 +304,9 @@ def test_repeated_deadlocks_eventually_count_as_failed_attempt():
 def assert_attempt_not_counted(job, result):
     assert isinstance(result.outcome, RetryLater)
     assert result.outcome.counted is False
-    assert result.settled is None
+    assert result.store_result is None
     assert effect_names() == []
-    assert settle(job, result.outcome).verdict is SettleStatus.WRITTEN
+    assert settle(job, result.outcome).write_status is SettleStatus.WRITTEN
     assert Job.objects.get().status == Status.PENDING
 
 
@@ -354,9 +357,9 @@ def test_rejected_commit_is_failed_attempt(monkeypatch):
     result = run(create_effect, job=job)
     assert isinstance(result.outcome, Failed)
     assert result.outcome.error["message"] == "a deferred constraint"
-    assert result.settled is None
+    assert result.store_result is None
     assert effect_names() == []
-    assert settle(job, result.outcome).verdict is SettleStatus.WRITTEN
+    assert settle(job, result.outcome).write_status is SettleStatus.WRITTEN
 
 
 @pytest.mark.skipif(not HAS_ROW_LOCKS, reason="SQLite has no connection to lose")
@@ -399,12 +402,12 @@ def test_on_commit_callback_error_does_not_fail_job(error, caplog):
         transaction.on_commit(fail)
 
     result = run(task)
-    assert result.settled.verdict is SettleStatus.WRITTEN
+    assert result.store_result.write_status is SettleStatus.WRITTEN
     assert called == ["first"]
     assert effect_names() == ["done"]
     assert Job.objects.get().status == Status.SUCCEEDED
     assert "one of its on_commit() callbacks raised" in caplog.text
-    assert run(create_effect).settled.verdict is SettleStatus.WRITTEN
+    assert run(create_effect).store_result.write_status is SettleStatus.WRITTEN
 
 
 def test_on_commit_callbacks_are_not_called_after_rollback():
@@ -477,14 +480,14 @@ def test_swallowed_sql_error_fails_job_only_on_postgresql():
     assert aborted is (connection.vendor == "postgresql")
     assert effect_names() == ([] if aborted else ["done"])
     if aborted:
-        assert settle(job, result.outcome).verdict is SettleStatus.WRITTEN
+        assert settle(job, result.outcome).write_status is SettleStatus.WRITTEN
 
 
 def test_runs_inside_caller_transaction():
     job = create_claimed_job()
     with transaction.atomic():
         result = run(create_effect, job=job)
-        assert result.settled.verdict is SettleStatus.WRITTEN
+        assert result.store_result.write_status is SettleStatus.WRITTEN
         transaction.set_rollback(True)
     assert effect_names() == []
     assert Job.objects.get().status == Status.RUNNING
@@ -507,12 +510,12 @@ KILL_BEFORE_COMMIT_SCRIPT = """
 
     def settle_then_die(job, outcome):
         (settled,) = Job.objects.settle([(job, outcome)])
-        print(settled.verdict.value, Effect.objects.count(), flush=True)
+        print(settled.write_status.value, Effect.objects.count(), flush=True)
         os.kill(os.getpid(), signal.SIGKILL)
 
     job = claim()
     with registered_task(task, atomic=True):
-        atomic.run_and_settle(
+        atomic.run_atomic_task(
             job, make_context(job), using="default", settle=settle_then_die
         )
 """
@@ -536,7 +539,9 @@ def test_kill_between_settle_and_commit_stores_nothing():
     Job.objects.update(processing_until=DatabaseNow(-timedelta(seconds=1)))
     again = claim()
     assert (again.id, again.recoveries) == (job.id, 1)
-    assert run(create_effect, job=again).settled.verdict is SettleStatus.WRITTEN
+    assert (
+        run(create_effect, job=again).store_result.write_status is SettleStatus.WRITTEN
+    )
     assert effect_names() == ["done"]
 
 
@@ -545,10 +550,10 @@ def test_internal_worker_error_is_failed_attempt(monkeypatch, caplog):
         raise RuntimeError("a fault of ours")
 
     job = create_claimed_job()
-    monkeypatch.setattr(atomic, "prepare_call", broken)
+    monkeypatch.setattr(atomic, "prepare_task_call", broken)
     result = run(create_effect, job=job, settle=refuse)
     assert isinstance(result.outcome, Failed)
-    assert result.settled is None
+    assert result.store_result is None
     assert "could not be run" in caplog.text
 
 
@@ -565,5 +570,5 @@ def test_locked_database_at_begin_does_not_count_as_attempt():
 def test_runs_in_separate_thread():
     job = create_claimed_job()
     with in_thread(lambda: run(create_effect, job=job)) as result:
-        assert result.result().settled.verdict is SettleStatus.WRITTEN
+        assert result.result().store_result.write_status is SettleStatus.WRITTEN
     assert effect_names() == ["done"]

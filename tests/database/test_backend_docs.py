@@ -11,7 +11,11 @@ pytest.importorskip("django.tasks", reason="came with Django 6.0")
 
 from django.tasks import task_backends
 
-from django_leasequeue.backend.task import BACKEND_OPTIONS, JOB_OPTIONS, TASK_OPTIONS
+from django_leasequeue.backend.task import (
+    OPTIONS_WITH_BACKEND_DEFAULTS,
+    PER_JOB_OPTIONS,
+    TASK_LEVEL_OPTIONS,
+)
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
 from tests.support import documents
@@ -23,7 +27,7 @@ DOC_TEXT = (ROOT / "docs/backend.md").read_text()
 
 def test_examples_run(settings):
     module = ModuleType("tests.tasks.backend_docs")
-    with mock.patch.dict(registry._tasks), mock.patch.dict(sys.modules):
+    with mock.patch.dict(registry._tasks_by_name), mock.patch.dict(sys.modules):
         sys.modules[module.__name__] = module
         for code in documents.blocks("python", DOC_TEXT):
             if "Django 6.1" in code and django.VERSION < (6, 1):
@@ -49,6 +53,11 @@ def test_examples_run(settings):
 def test_all_options_are_documented():
     options = DOC_TEXT.partition("## Options")[2].partition("\n## ")[0]
     assert {
-        name for name in (*TASK_OPTIONS, *JOB_OPTIONS) if f"`{name}`" not in options
+        name
+        for name in (*TASK_LEVEL_OPTIONS, *PER_JOB_OPTIONS)
+        if f"`{name}`" not in options
     } == set()
-    assert {"max_attempts", *TASK_OPTIONS} - {"schedule", "aliases"} == BACKEND_OPTIONS
+    assert {"max_attempts", *TASK_LEVEL_OPTIONS} - {
+        "schedule",
+        "aliases",
+    } == OPTIONS_WITH_BACKEND_DEFAULTS

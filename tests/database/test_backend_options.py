@@ -39,7 +39,7 @@ requires_decorator_options = pytest.mark.skipif(
 def backend_settings(settings):
     settings.LEASEQUEUE = tasks.SETTINGS
     settings.TASKS = {"default": {"BACKEND": LEASEQUEUE_BACKEND, "QUEUES": []}}
-    with mock.patch.dict(registry._tasks):
+    with mock.patch.dict(registry._tasks_by_name):
         yield
 
 
@@ -296,7 +296,7 @@ def test_tasks_of_other_backends_are_registered(settings, module):
     assert Job.objects.get().task == TASK_NAME
     assert task_backends["queue"].get_result(result.id) == result
     # Without a LeaseQueueBackend no worker could run the task, so it isn't registered.
-    registry._tasks.pop(TASK_NAME)
+    registry._tasks_by_name.pop(TASK_NAME)
     settings.TASKS = {"default": {"BACKEND": immediate}}
     registry.import_tasks(module.__name__)
     with pytest.raises(UnknownTask):

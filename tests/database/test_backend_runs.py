@@ -307,7 +307,7 @@ def test_django_tasks_logging(caplog):
 
 def test_atomic_task(sent_signals, settings, monkeypatch):
     """An atomic task's writes commit with its success, and signals are sent as usual."""
-    monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
+    monkeypatch.setattr(registry, "_tasks_by_name", dict(registry._tasks_by_name))
     options = {"atomic": True, "timeout": 60}
     settings.TASKS = {
         "default": {"BACKEND": dotted_path(LeaseQueueBackend), "OPTIONS": options}

@@ -180,7 +180,7 @@ def test_no_callback_for_snooze_or_cancel(working):
         jobs = claim()
         Job.objects.filter(pk=job.pk).update(cancel_requested_at=DatabaseNow())
         with connected_receivers(settled := SettledRecorder()):
-            working.executor.start(jobs)
+            working.executor.start_jobs(jobs)
             assert working.wait_for_outcome(job) == "cancelled"
             assert wait_for_callbacks(working) == []
     assert settled.calls == [(Job, job.pk, Cancelled())]
@@ -193,7 +193,7 @@ def test_no_callback_for_run_rolled_back_by_deadlock(working, monkeypatch):
     def undone(attempt):
         raise deadlock_error()
 
-    monkeypatch.setattr(atomic._AtomicAttempt, "_call_and_settle", undone)
+    monkeypatch.setattr(atomic._AtomicTaskRun, "_call_task_and_store_success", undone)
     with (
         temporary_task(
             echo, name="toy.atomic", atomic=True, timeout=60, **ALL_CALLBACKS
@@ -229,10 +229,10 @@ def test_worker_with_lost_lease_calls_no_callbacks(working, function, given):
         expire_leases(Job.objects.all())
         [taken] = claim()
         with connected_receivers(settled := SettledRecorder()):
-            working.executor.start(stale)
+            working.executor.start_jobs(stale)
             assert working.wait_for_outcome(job) == "lost"
             assert wait_for_callbacks(working) == settled.calls == []
-            working.executor.start([taken])
+            working.executor.start_jobs([taken])
             [(_, ended, _)] = wait_for_callbacks(working)
     assert len(settled.calls) == 1
     assert ended.job_id == job.pk
@@ -386,7 +386,7 @@ def test_slow_callback_does_not_delay_outcomes(working, blocking_callback):
         ] * 2
         assert row(second)["status"] == Status.SUCCEEDED
         assert len(working.running) == 2
-        assert working.executor.claim_limit() >= 1
+        assert working.executor.get_max_jobs_to_claim() >= 1
         before = len(working.wakeups)
         blocking_callback.proceed.set()
         wait_for_callbacks(working)
@@ -394,17 +394,17 @@ def test_slow_callback_does_not_delay_outcomes(working, blocking_callback):
 
 
 def test_too_many_slow_callbacks_pause_claims(working, blocking_callback, monkeypatch):
-    monkeypatch.setattr(callbacks, "_MAX_UNFINISHED_RUNS", 2)
+    monkeypatch.setattr(callbacks, "_MAX_RUNS_WITH_PENDING_CALLBACKS", 2)
     with temporary_task(echo, on_success=blocking_callback) as task:
         for n in range(2):
             task.dispatch(n)
         working.start_all()
-        eventually(lambda: working.executor.claim_limit() == 0)
+        eventually(lambda: working.executor.get_max_jobs_to_claim() == 0)
         before = len(working.wakeups)
         blocking_callback.proceed.set()
         wait_for_callbacks(working)
         eventually(lambda: len(working.wakeups) > before)
-        assert working.executor.claim_limit() >= 1
+        assert working.executor.get_max_jobs_to_claim() >= 1
 
 
 def test_each_thread_runs_one_callback_at_a_time(blocking_callback):
@@ -426,7 +426,7 @@ def test_shutdown_logs_skipped_and_unfinished_callbacks(
     blocking_callback, caplog, monkeypatch
 ):
     monkeypatch.setattr(
-        "django_leasequeue.worker.child.executor._CALLBACK_WAIT_SECONDS", 0.01
+        "django_leasequeue.worker.child.executor._SHUTDOWN_CALLBACK_WAIT_SECONDS", 0.01
     )
     working = ExecutorHarness()
     with temporary_task(echo, on_success=blocking_callback) as task:
@@ -437,7 +437,7 @@ def test_shutdown_logs_skipped_and_unfinished_callbacks(
         ] * 2
         assert blocking_callback.entered.acquire(timeout=60)
         working.stop.request(StopLevel.GRACEFUL, "the test says so")
-        assert working.executor.abandon(release=True) == 0
+        assert working.executor.abandon_running_jobs(release=True) == 0
         assert working.executor.close(60, 0) == 1
     messages = [r.getMessage() for r in caplog.records if "callbacks" in r.getMessage()]
     assert messages == [
@@ -446,7 +446,7 @@ def test_shutdown_logs_skipped_and_unfinished_callbacks(
     ]
     # The late callback still finishes once it's unblocked.
     blocking_callback.proceed.set()
-    for thread in working.executor._callbacks.threads:
+    for thread in working.executor._callback_threads.threads:
         thread.join(60)
         assert not thread.is_alive()
     assert not blocking_callback.entered.acquire(blocking=False)
@@ -490,7 +490,7 @@ def test_callbacks_are_skipped_and_logged_without_thread(
             assert wait_for_callbacks(working) == []
             text = f"so callbacks are not called (job {job.pk})."
             assert text in caplog.text
-        assert working.executor.claim_limit() >= 1
+        assert working.executor.get_max_jobs_to_claim() >= 1
         limit_threads(1)
         task.dispatch("now")
         working.start_all()

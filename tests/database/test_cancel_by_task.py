@@ -13,7 +13,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled
 from django_leasequeue.signals import job_settled
 from django_leasequeue.states import Status
-from django_leasequeue.tasks.redaction import HIDDEN
+from django_leasequeue.tasks.redaction import REDACTED_PLACEHOLDER
 from tests.support.job_rows import capture_statements, claim, row, temporary_task
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -165,7 +165,9 @@ def test_redacted_argument_is_hidden_in_reason(caplog):
 
 def test_truncated_event_line_does_not_leak_reason():
     line = json.dumps({"kind": "cancelled", "reason": "secret"})
-    hidden = events.redact_events(f'secret"}}\n{line}\n', HIDDEN)
-    assert events.parse_events(hidden) == [{"kind": "cancelled", "reason": HIDDEN}]
+    hidden = events.redact_events(f'secret"}}\n{line}\n', REDACTED_PLACEHOLDER)
+    assert events.parse_events(hidden) == [
+        {"kind": "cancelled", "reason": REDACTED_PLACEHOLDER}
+    ]
     assert "secret" not in hidden
-    assert events.redact_events(None, HIDDEN) is None
+    assert events.redact_events(None, REDACTED_PLACEHOLDER) is None

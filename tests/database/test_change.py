@@ -127,7 +127,7 @@ def test_change_result_groups_jobs_by_outcome(monkeypatch):
     rest = [JobFactory(**{kind: True}) for kind in ("leased", "failed", "succeeded")]
     gone = JobFactory()
     gone_id = gone.pk
-    every = Job.objects.all()._get_selection()
+    every = Job.objects.all()._select_jobs()
     gone.delete()
     before = table()
     result = change.change(every, change.ChangeRequest(priority=5))
@@ -452,7 +452,9 @@ def test_redacted_arguments_are_not_stored_in_event():
 @pytest.mark.parametrize("was", [None, 7, {}, {"x": [1]}, {"priority": {}}])
 def test_malformed_event_appears_in_timeline(was):
     job = JobFactory()
-    stored_event = events.event_update("changed", dt.datetime.now(dt.UTC), was=was)
+    stored_event = events.build_event_update(
+        "changed", dt.datetime.now(dt.UTC), was=was
+    )
     queryset_for(job).update(**stored_event)
     assert any(item.kind == "changed" for item in job.timeline())
 

@@ -88,7 +88,7 @@ def test_raised_limit_applies_after_older_jobs_expire(clock, kind):
 
 
 def test_raised_limit_behind_more_jobs_than_one_claim_reads(clock, monkeypatch):
-    monkeypatch.setattr(lines, "FRONT_SIZE", 2)
+    monkeypatch.setattr(lines, "MAX_WOKEN_JOBS", 2)
     old, new = raise_limit("rate", waiting=3)
     old.cancel()
     clock.move(31)

@@ -225,7 +225,7 @@ def test_claimed_job_has_all_data_for_run(settings):
     assert (claimed.attempts, claimed.max_attempts, claimed.recoveries) == (2, 5, 1)
     assert (claimed.errors, claimed.round) == ([{"message": "before"}], 3)
     assert (claimed.worker, claimed.fence) == (WORKER, (job.pk, 1))
-    assert (claimed.lease, claimed.buffer) == (60, 6)
+    assert (claimed.lease, claimed.safety_buffer) == (60, 6)
 
 
 def test_database_time_estimate_is_never_ahead():
@@ -243,7 +243,7 @@ def test_database_time_estimate_is_never_ahead():
     JobFactory()
     with connection.execute_wrapper(slowly):
         [claimed] = claim()
-    estimate = claimed.database_time()
+    estimate = claimed.estimate_database_time()
     # SQLite reports its time in whole milliseconds.
     now = database_now("default") + timedelta(milliseconds=1)
     assert claimed.claimed_at <= estimate < now
@@ -419,11 +419,14 @@ def test_suspect_jobs_are_claimed_separately():
     lost, due = JobFactory.create_batch(2, expired=True), JobFactory()
     urgent = JobFactory(suspect=1, recoveries=1, priority=9)
     first = claim_all()
-    assert (ids(first.jobs), first.solo_due) == ([due.pk], True)
+    assert (ids(first.jobs), first.has_due_isolated_jobs) == ([due.pk], True)
     assert claim_all().jobs == []
     alone = claim_all(alone=True)
     assert ids(alone.jobs) == [urgent.pk, *ids(lost)]
-    assert (alone.solo_due, claim_all(alone=True).solo_due) == (True, False)
+    assert (
+        alone.has_due_isolated_jobs,
+        claim_all(alone=True).has_due_isolated_jobs,
+    ) == (True, False)
 
 
 @pytest.mark.parametrize(
@@ -622,7 +625,7 @@ def test_tokens_work_with_char32_uuid_columns_on_mariadb():
         [claimed] = claim()
         assert Job.objects.renew(claimed.token).renewed == {job.pk}
         [settled] = Job.objects.settle([(claimed, Succeeded("3"))])
-        assert settled.verdict.value == "written"
+        assert settled.write_status.value == "written"
         assert Job.objects.get().last_token == claimed.token
     finally:
         retype("UUID")

@@ -4,7 +4,11 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from django_leasequeue.claim_order import CLAIM_ORDER, claim_sort_key, earlier_in_lane
+from django_leasequeue.claim_order import (
+    CLAIM_ORDER,
+    claim_sort_key,
+    due_earlier_condition,
+)
 from django_leasequeue.models import Job
 from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, ids
@@ -25,7 +29,7 @@ def test_sql_orm_and_python_sort_jobs_alike():
     assert keys == sorted(keys)
     lane = Job.objects.filter(priority=0).order_by(*CLAIM_ORDER)
     for position, job in enumerate(expected[1:], 1):
-        earlier = lane.filter(earlier_in_lane(job.run_at, job.pk))
+        earlier = lane.filter(due_earlier_condition(job.run_at, job.pk))
         assert list(earlier) == expected[1:position]
     # One job per claim, so that the statement's ORDER BY decides.
     assert [ids(claim(1)) for _ in expected] == [[job.pk] for job in expected]

@@ -27,12 +27,12 @@ class RecordingLeases:
         self.calls = []
         self.is_responsive = True
 
-    def announce(self, token):
-        self.calls.append(("announce", token))
+    def register_claim_token(self, token):
+        self.calls.append(("register_claim_token", token))
         return self.is_responsive
 
-    def claimed(self, token, jobs):
-        self.calls.append(("claimed", token, [job.id for job in jobs]))
+    def report_claimed_jobs(self, token, jobs):
+        self.calls.append(("report_claimed_jobs", token, [job.id for job in jobs]))
 
 
 @pytest.fixture
@@ -66,13 +66,13 @@ def test_token_is_announced_before_claim_and_jobs_after(claimer, leases, monkeyp
     real = JOB_QUERYSET_CLASS.claim
 
     def claim(self, selection, limit, token, worker, **given):
-        assert leases.calls == [("announce", token)]
+        assert leases.calls == [("register_claim_token", token)]
         return real(self, selection, limit, token, worker, **given)
 
     monkeypatch.setattr(JOB_QUERYSET_CLASS, "claim", claim)
     assert [claimed.id for claimed in claimer.claim(4).jobs] == [job.id]
     (_, token), second_call = leases.calls
-    assert second_call == ("claimed", token, [job.id])
+    assert second_call == ("report_claimed_jobs", token, [job.id])
     assert row(job)["processing_token"] == token
 
 
@@ -91,7 +91,7 @@ def test_idle_claimer_reuses_token_and_drops_it_on_close(claimer, leases):
         assert claimer.claim(4).jobs == []
     [(_, token)] = leases.calls
     claimer.close()
-    assert leases.calls[1:] == [("claimed", token, [])]
+    assert leases.calls[1:] == [("report_claimed_jobs", token, [])]
 
 
 def test_each_successful_claim_has_its_own_token(claimer, leases):
@@ -99,7 +99,9 @@ def test_each_successful_claim_has_its_own_token(claimer, leases):
         JobFactory(queue="default")
         claimer.claim(1)
         claimer.claim(1)
-    tokens = [token for kind, token, *_ in leases.calls if kind == "claimed"]
+    tokens = [
+        token for kind, token, *_ in leases.calls if kind == "report_claimed_jobs"
+    ]
     assert len(set(tokens)) == 3
     assert set(Job.objects.values_list("processing_token", flat=True)) == set(tokens)
 
@@ -114,7 +116,7 @@ def test_drain_announces_every_claim(leases, fake_wakeup):
     )
     for _ in range(3):
         claimer.claim(4)
-    assert [kind for kind, *_ in leases.calls] == ["announce"] * 3
+    assert [kind for kind, *_ in leases.calls] == ["register_claim_token"] * 3
 
 
 @pytest.mark.parametrize(("lease", "every"), [(300, 5), (120, 2), (6, 1)])
@@ -149,8 +151,11 @@ def test_drain_checks_expired_leases_before_finding_nothing(leases, fake_wakeup)
     claimer._next_expiry_check_at = inf  # no periodic check is due
     due, lost = JobFactory(queue="default"), JobFactory(expired=True)
     result = claimer.claim(4)
-    assert ([job.id for job in result.jobs], result.solo_due) == ([due.id], False)
-    assert claimer.claim(4).solo_due
+    assert ([job.id for job in result.jobs], result.has_due_isolated_jobs) == (
+        [due.id],
+        False,
+    )
+    assert claimer.claim(4).has_due_isolated_jobs
     assert [job.id for job in claimer.claim(1, solo=True).jobs] == [lost.id]
 
 
@@ -175,15 +180,15 @@ def test_jobs_of_claim_with_lost_response_are_not_orphaned(
     [claimed] = claimer.claim(4).jobs
     assert claimed.id == job.id
     assert row(job)["processing_token"] == claimed.token
-    assert ("announce", claimed.token) in leases.calls
-    assert leases.calls[-1] == ("claimed", claimed.token, [job.id])
+    assert ("register_claim_token", claimed.token) in leases.calls
+    assert leases.calls[-1] == ("report_claimed_jobs", claimed.token, [job.id])
     assert (row(job)["attempts"], row(job)["recoveries"]) == (0, 0)
 
 
 @pytest.mark.django_db(transaction=True)
 def test_outage_uses_single_token(claimer, leases, monkeypatch):
     """A new token for each try would leave the lease keeper that many tokens to renew."""
-    monkeypatch.setattr(claimer_module, "max_statement_seconds", lambda: 0.0)
+    monkeypatch.setattr(claimer_module, "get_server_statement_timeout", lambda: 0.0)
     real, broken = JOB_QUERYSET_CLASS.claim, [True]
 
     def claim(self, *args, **kwargs):
@@ -198,7 +203,7 @@ def test_outage_uses_single_token(claimer, leases, monkeypatch):
     JobFactory(queue="default")
     assert claimer.claim(4).jobs == []  # confirms that the token has no jobs
     assert len(claimer.claim(4).jobs) == 1
-    assert leases.calls[1] == ("claimed", token, [])
+    assert leases.calls[1] == ("report_claimed_jobs", token, [])
 
 
 @pytest.mark.django_db(transaction=True)

@@ -34,11 +34,11 @@ class TokenTracker:
     def __init__(self):
         self.tokens = set()
 
-    def announce(self, token):
+    def register_claim_token(self, token):
         self.tokens.add(token)
         return True
 
-    def claimed(self, token, jobs):
+    def report_claimed_jobs(self, token, jobs):
         if not jobs:
             self.tokens.discard(token)
 
@@ -122,7 +122,7 @@ def test_token_is_kept_until_statement_timeout(
     claimer.claim(4)
     [token] = leases.tokens
     claimer.claim(4)
-    bound = statement_timeout.max_statement_seconds()
+    bound = statement_timeout.get_server_statement_timeout()
     assert 0 < claimer.claim(4).seconds_until_due <= bound
     assert token in leases.tokens
     now[0] += bound

@@ -36,7 +36,7 @@ def run_after_example(monkeypatch):
 
     That function returns the example's namespace and a list of the calls it makes.
     """
-    monkeypatch.setattr(registry, "_tasks", {})
+    monkeypatch.setattr(registry, "_tasks_by_name", {})
 
     def run(title):
         called = []

@@ -47,7 +47,7 @@ def create_keyed_jobs(count, key="k", limit=1, **fields):
 
 def settle(job, outcome=None):
     [settled] = Job.objects.settle([(job, outcome or Succeeded("3"))])
-    assert settled.verdict.value == "written"
+    assert settled.write_status.value == "written"
 
 
 def finish_without_unblocking(job):
@@ -272,7 +272,7 @@ def test_expired_lease_frees_slot_only_once():
         expire_leases(Job.objects.all())
         for job in late:
             [settled] = Job.objects.settle([(job, Succeeded("1"))])
-            assert settled.verdict.value == "lost"
+            assert settled.write_status.value == "lost"
         assert Job.objects.release(late[0].token) == set()
         claim(0)  # recovers the expired jobs
     assert {row(job)["status"] for job in jobs} == {"pending"}
@@ -512,12 +512,15 @@ def test_claim_without_keys_takes_two_statements():
 @pytest.mark.skipif(connection.vendor == "mysql", reason="always looks at keys")
 def test_keyed_job_is_never_claimed_without_slot_check(monkeypatch):
     """This simulates a keyed job that arrives just after the query that found none."""
-    get_lanes = db.get_lanes
+    get_lanes = db.get_pending_lanes
     monkeypatch.setattr(
         db,
-        "get_lanes_and_line_delay",
+        "get_lanes_and_wake_delay",
         lambda *fields: (
-            [lane._replace(may_have_keys=False) for lane in get_lanes(*fields)],
+            [
+                lane._replace(may_have_concurrency_keys=False)
+                for lane in get_lanes(*fields)
+            ],
             None,
         ),
     )
@@ -529,9 +532,11 @@ def test_keyed_job_is_never_claimed_without_slot_check(monkeypatch):
 def test_claim_result_reports_keyed_jobs():
     JobFactory()
     one = Job.objects.claim(QueueSelection(), 5, uuid.uuid4(), WORKER)
-    assert not one.has_keyed_jobs
+    assert not one.saw_concurrency_keys
     create_keyed_job()
-    assert Job.objects.claim(QueueSelection(), 5, uuid.uuid4(), WORKER).has_keyed_jobs
+    assert Job.objects.claim(
+        QueueSelection(), 5, uuid.uuid4(), WORKER
+    ).saw_concurrency_keys
 
 
 # --- Corrupt rows
@@ -544,7 +549,7 @@ def test_malformed_holders_take_no_slot(noted):
     job = create_keyed_job()
     Slots.objects.create(key="k", holders=noted or [], used_at=DatabaseNow())
     assert ids(claim()) == [job.pk]
-    assert slots.get_holder_ids(Job.objects.all(), "k") == [job.pk]
+    assert slots.get_job_ids_holding_slots(Job.objects.all(), "k") == [job.pk]
 
 
 # --- supersedes

@@ -20,7 +20,7 @@ DEFINITIONS, _, OVERRIDE = TASKS.rpartition("\n\n")
 
 @pytest.fixture
 def tasks(monkeypatch):
-    monkeypatch.setattr(registry, "_tasks", {})
+    monkeypatch.setattr(registry, "_tasks_by_name", {})
     exec(DEFINITIONS, namespace := {"__name__": "tests.tasks"})
     return namespace
 
@@ -61,7 +61,7 @@ def test_queue_concurrency_setting(settings, tasks):
     [code] = [part for part in DOC_TEXT.split("`") if part.startswith("LEASEQUEUE = ")]
     exec(code, namespace := {})
     settings.LEASEQUEUE = namespace["LEASEQUEUE"]
-    assert conf.problems() == []
+    assert conf.get_errors() == []
     from tests.tasks import add
 
     mail = add.using(queue="mail")

@@ -11,8 +11,8 @@ from django_leasequeue.exceptions import TransactionLeftOpen
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.worker.run import connection_threads, runner
 from django_leasequeue.worker.run.connection_threads import (
-    ConnectionThreads,
-    CoroutineConnections,
+    AsyncTaskConnections,
+    DatabaseThreadPool,
 )
 from tests.models import Effect
 from tests.support.helpers import DEADLINE, eventually
@@ -25,7 +25,7 @@ async def arun(function, threads):
     """Run a function as a job's task in the current event loop."""
     job = make_claimed_job()
     with registered_task(function):
-        return await runner.arun(job, make_context(job), threads)
+        return await runner.arun_task(job, make_context(job), threads)
 
 
 def raw_connection():
@@ -35,7 +35,7 @@ def raw_connection():
 
 @pytest.fixture
 def threads():
-    pool = ConnectionThreads()
+    pool = DatabaseThreadPool()
     yield pool
     pool.close()
 
@@ -104,7 +104,7 @@ def test_concurrent_jobs_get_separate_threads(threads):
 
         with registered_task(task):
             jobs = [make_claimed_job() for _ in range(3)]
-            runs = (runner.arun(job, make_context(job), threads) for job in jobs)
+            runs = (runner.arun_task(job, make_context(job), threads) for job in jobs)
             assert await asyncio.gather(*runs) == [Succeeded("null")] * 3
         return seen
 
@@ -114,7 +114,7 @@ def test_concurrent_jobs_get_separate_threads(threads):
 
 
 def test_job_without_database_access_takes_no_thread(threads, monkeypatch):
-    monkeypatch.setattr(ConnectionThreads, "acquire", None)
+    monkeypatch.setattr(DatabaseThreadPool, "acquire", None)
     assert asyncio.run(arun(noop, threads)) == Succeeded("null")
 
 
@@ -133,7 +133,7 @@ def test_open_transaction_does_not_leak_to_next_job(threads):
 
 
 def test_idle_thread_is_shut_down(threads, monkeypatch):
-    monkeypatch.setattr(connection_threads, "IDLE_SECONDS", 0)
+    monkeypatch.setattr(connection_threads, "CONNECTION_IDLE_SECONDS", 0)
 
     async def work():
         seen = []
@@ -182,7 +182,7 @@ def test_connection_of_cancelled_run_is_not_reused(threads):
 def test_busy_thread_is_not_given_to_another_run(threads, monkeypatch):
     """A sync call that timed out in the coroutine keeps running, and its run waits for it."""
     entered, proceed = threading.Event(), threading.Event()
-    leave = CoroutineConnections.__aexit__
+    leave = AsyncTaskConnections.__aexit__
 
     def block():
         entered.set()
@@ -200,7 +200,7 @@ def test_busy_thread_is_not_given_to_another_run(threads, monkeypatch):
             is_leaving.set()
             await leave(*args)
 
-        monkeypatch.setattr(CoroutineConnections, "__aexit__", left)
+        monkeypatch.setattr(AsyncTaskConnections, "__aexit__", left)
         running = asyncio.create_task(arun(give_up, threads))
         await is_leaving.wait()
         free_meanwhile = list(threads._idle_threads)

@@ -350,7 +350,7 @@ CONNECTION_ERRORS = (OperationalError, InterfaceError, DatabaseError)
 def test_connection_lost_while_idle_does_not_fail_job(monkeypatch):
     if connection.vendor == "sqlite":
         pytest.skip("no server")
-    monkeypatch.setattr(sessions, "IDLE_SECONDS", -1)
+    monkeypatch.setattr(sessions, "CONNECTION_IDLE_SECONDS", -1)
     assert run(write, "a") == Succeeded("null")
     end(int(run(lambda: get_connection_id(connection)).result))
     assert run(write, "b") == Succeeded("null")
@@ -358,7 +358,7 @@ def test_connection_lost_while_idle_does_not_fail_job(monkeypatch):
 
 
 def test_health_check_is_disabled_after_job(monkeypatch):
-    monkeypatch.setattr(sessions, "IDLE_SECONDS", -1)
+    monkeypatch.setattr(sessions, "CONNECTION_IDLE_SECONDS", -1)
     write("a")
     run(lambda: 1)
     assert connection.health_check_enabled is False

@@ -20,7 +20,7 @@ def dispatch(*args, dedup="k", **options):
 
 
 def settle(job, outcome):
-    return Job.objects.settle([(job, outcome)])[0].verdict.value
+    return Job.objects.settle([(job, outcome)])[0].write_status.value
 
 
 def expire_window(job):

@@ -21,7 +21,7 @@ BLOCKS = documents.blocks("python", documents.DEDUP_PAGE)
 @pytest.fixture
 def module(monkeypatch):
     """Return a module for the examples to run in, which workers can discover."""
-    monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
+    monkeypatch.setattr(registry, "_tasks_by_name", dict(registry._tasks_by_name))
     module = ModuleType("tests.tasks.dedup")
     monkeypatch.setitem(sys.modules, module.__name__, module)
     return module

@@ -64,7 +64,7 @@ TRICKY_IDS = [
 @pytest.mark.parametrize("dedup", TRICKY_IDS, ids=range(len(TRICKY_IDS)))
 def test_lost_insert_race_is_recognized_for_any_id(dedup):
     """Databases include the id, possibly truncated, in the IntegrityError message."""
-    real = duplicates.find_holders
+    real = duplicates.find_jobs_by_dedup_key
     lookups = []
 
     def late(*args, **options):
@@ -72,7 +72,7 @@ def test_lost_insert_race_is_recognized_for_any_id(dedup):
         return {} if len(lookups) == 1 else real(*args, **options)
 
     winner = dispatch(dedup).job
-    with mock.patch.object(duplicates, "find_holders", late):
+    with mock.patch.object(duplicates, "find_jobs_by_dedup_key", late):
         result = dispatch(dedup)
     assert len(lookups) == 2
     assert (result.job.pk, result.outcome) == (winner.pk, "skipped")

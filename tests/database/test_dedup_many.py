@@ -219,7 +219,7 @@ def test_specs_superseding_only_own_keys_stay_in_one_batch():
     specs = [superseding_spec(n, n, dedup=f"id {n}", key=f"key {n}") for n in range(4)]
     dispatch_many(specs[:2])
     with mock.patch.object(
-        duplicates, "find_holders", wraps=duplicates.find_holders
+        duplicates, "find_jobs_by_dedup_key", wraps=duplicates.find_jobs_by_dedup_key
     ) as find:
         dispatch_many(specs)
     assert find.call_count == 1

@@ -27,7 +27,7 @@ def dispatch(*args, **flags):
 
 
 def settle(job, outcome):
-    return Job.objects.settle([(job, outcome)])[0].verdict.value
+    return Job.objects.settle([(job, outcome)])[0].write_status.value
 
 
 def expire_lease(job):

@@ -80,13 +80,13 @@ def miss_first_lookup():
     """Make the next holder lookup find nothing, as if a rival committed just after it."""
     lookups = []
 
-    find_holders = duplicates.find_holders
+    find_holders = duplicates.find_jobs_by_dedup_key
 
     def find_nothing_at_first(*args, **options):
         lookups.append(args)
         return {} if len(lookups) == 1 else find_holders(*args, **options)
 
-    with mock.patch.object(duplicates, "find_holders", find_nothing_at_first):
+    with mock.patch.object(duplicates, "find_jobs_by_dedup_key", find_nothing_at_first):
         yield lookups
 
 

@@ -48,7 +48,7 @@ def model_with_job_fk(on_delete, **options):
 def settle():
     [job] = claim()
     [settled] = Job.objects.settle([(job, Succeeded("3"))])
-    return settled.verdict.value
+    return settled.write_status.value
 
 
 @pytest.mark.parametrize("constraint", [True, False])

@@ -181,7 +181,7 @@ def test_returned_jobs_match_rows():
                 assert getattr(result.job, name) == value, name
 
 
-# --- Series: specs that differ only in their arguments
+# --- JobSeries: specs that differ only in their arguments
 
 
 @pytest.mark.parametrize(

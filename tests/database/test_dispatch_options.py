@@ -6,7 +6,7 @@ import pytest
 
 from django_leasequeue import Dedup, Rate
 from django_leasequeue.models.job import Dependency, GroupWait, Job
-from django_leasequeue.tasks.job_spec import OPTIONS
+from django_leasequeue.tasks.job_spec import DISPATCH_OPTION_NAMES
 from tests.support.factories import JobFactory
 from tests.support.job_rows import row
 from tests.tasks import add
@@ -66,7 +66,7 @@ def read_stored(job):
 
 
 def test_every_option_has_an_example():
-    assert EXAMPLES.keys() == OPTIONS
+    assert EXAMPLES.keys() == DISPATCH_OPTION_NAMES
 
 
 @pytest.mark.parametrize("option", EXAMPLES)

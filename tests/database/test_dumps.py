@@ -52,7 +52,7 @@ def create_rows():
     Tally.objects.create(minute=now)
     Queue.objects.pause("mail", by="ann")
     make_worker()
-    run_counts.RunCountReport("default", {("q", "t"): run_counts.RunStats()}).send()
+    run_counts.RunCountReport("default", {("q", "t"): run_counts.RunStats()}).save()
     create_schedule()
 
 

@@ -41,7 +41,7 @@ def categories(error, of=connection):
         "passing": db.is_transient,
         "wait": is_lock_timeout,
         "lost": db.is_connection_lost,
-        "unwritable": db.is_unwritable,
+        "unwritable": db.is_read_only_or_full,
     }
     return {word for word, holds in predicates.items() if holds(error, of)}
 

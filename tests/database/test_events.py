@@ -97,7 +97,7 @@ def test_release_records_event():
     """Each released job records the reason, the worker and when the run started."""
     jobs = JobFactory.create_batch(2)
     claimed = claim()
-    Job.objects.release(claimed[0].token, why=events.WORKER_STOPS)
+    Job.objects.release(claimed[0].token, why=events.WORKER_SHUTDOWN)
     since = row(jobs[0])["last_attempted_at"].isoformat()
     expected = {"worker": claimed[0].worker, "started_at": since, "why": "worker_stops"}
     assert [get_events(job) for job in jobs] == [[{"kind": "released", **expected}]] * 2
@@ -109,7 +109,7 @@ def test_release_records_start_time_per_priority():
     A claim is split by priority, and a different time would look like a separate claim.
     """
     jobs = [JobFactory(priority=priority) for priority in (0, 1)]
-    Job.objects.release(claim()[0].token, why=events.WORKER_STOPS)
+    Job.objects.release(claim()[0].token, why=events.WORKER_SHUTDOWN)
     for job in jobs:
         [event] = get_events(job)
         assert event["started_at"] == row(job)["last_attempted_at"].isoformat()
@@ -160,7 +160,7 @@ def test_only_newest_events_are_kept():
     """The events column has a maximum length, and a truncated oldest event is skipped."""
     job = JobFactory(scheduled=True)
     for number in range(60):
-        event_fields = events.event_update(
+        event_fields = events.build_event_update(
             "made_due", NOON, by=f"é {number:02}" + "x" * 60
         )
         queryset_for(job).update(**event_fields)
@@ -183,6 +183,7 @@ def test_expression_count_is_independent_of_job_count():
     progress.
     """
     few, many = (
-        expressions.text_by_pk({pk: str(pk) for pk in range(n)}) for n in (2, 200)
+        expressions.build_per_row_text_expression({pk: str(pk) for pk in range(n)})
+        for n in (2, 200)
     )
     assert len(list(many.flatten())) == len(list(few.flatten()))

@@ -1,4 +1,4 @@
-"""Tests that each operation makes only the transitions in states.TRANSITIONS."""
+"""Tests that each operation makes only the transitions in states.STATUS_TRANSITIONS."""
 
 import contextlib
 import datetime as dt
@@ -19,7 +19,7 @@ from django_leasequeue.outcomes import (
     Snoozed,
     Succeeded,
 )
-from django_leasequeue.states import TRANSITIONS, Status
+from django_leasequeue.states import STATUS_TRANSITIONS, Status
 from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, ids, table
 
@@ -75,7 +75,7 @@ def as_claimed_job(job):
         token=TOKEN,
         claimed_at=job.created_at,
         lease=300.0,
-        buffer=30.0,
+        safety_buffer=30.0,
     )
 
 
@@ -173,14 +173,14 @@ class JobVariants:
 
 def test_every_operation_and_status_is_covered():
     """A newly added operation or status must be added to these tests too."""
-    assert set(OPERATIONS) == set(TRANSITIONS)
+    assert set(OPERATIONS) == set(STATUS_TRANSITIONS)
     assert {status for status, _ in JOB_VARIANTS.values()} == {*Status}
 
 
 @for_each_operation
 def test_operation_makes_only_allowed_transitions(verb, number):
     """A row is unchanged unless it has a source status, and ends in a target status."""
-    starts, ends = TRANSITIONS[verb]
+    starts, ends = STATUS_TRANSITIONS[verb]
     for kind, (before, after) in JobVariants().use(verb, number).items():
         if before["status"] not in starts:
             assert after == before, kind

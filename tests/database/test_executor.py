@@ -64,12 +64,12 @@ def test_finished_job_wakes_loop_once_if_it_frees_capacity(announcement):
     working.start_all()
     announcement.wait()
     for number in range(1, 4):
-        assert working.executor.claim_limit() >= 1
+        assert working.executor.get_max_jobs_to_claim() >= 1
         job = tasks.add.dispatch(1, number).job
         working.start_all()
         assert working.wait_for_outcome(job) == "succeeded"
         eventually(lambda number=number: len(working.wakeups) == number)
-    assert working.executor.abandon(release=True) == 1
+    assert working.executor.abandon_running_jobs(release=True) == 1
     # The last job wakes the loop too, since a drain or a shutdown waits for all jobs to end.
     eventually(lambda: len(working.wakeups) == 4)
     assert len(working.running) == 0
@@ -126,7 +126,7 @@ def test_run_that_locks_own_job_past_lease_keeps_it(working, announcement, endin
     announcement.release()
     announcement.wait()
     eventually(Job.objects.expired().filter(pk=job.pk).exists)
-    [run] = working.running.unfinished()
+    [run] = working.running.get_unfinished_runs()
     run.job.renewed_at = clock.now() - run.job.lease
     working.running.log_expired_leases()
     assert not run.context.lease_lost
@@ -150,7 +150,7 @@ def test_run_whose_statement_outlasts_lease_keeps_job(working, announcement):
     announcement.release()
     announcement.wait()
     eventually(Job.objects.expired().exists)
-    [run] = working.running.unfinished()
+    [run] = working.running.get_unfinished_runs()
     run.job.renewed_at = clock.now() - run.job.lease
     announcement.release()
     assert working.wait_for_outcome(job) == "succeeded"
@@ -162,7 +162,7 @@ def test_run_detects_lost_lease_after_process_pause(working, announcement):
     job = worker_tasks.lock_own_job.dispatch(announcement.path, "commits").job
     working.start_all()
     announcement.wait()
-    [run] = working.running.unfinished()
+    [run] = working.running.get_unfinished_runs()
     run.job.renewed_at = clock.now() - run.job.lease
     Job.objects.update(processing_token=uuid.uuid4(), claims=2)
     is_known = run.context.lease_lost
@@ -178,7 +178,7 @@ def test_run_notified_of_lost_lease_does_not_renew(working, announcement):
     job = worker_tasks.lock_own_job.dispatch(announcement.path, "commits").job
     working.start_all()
     announcement.wait()
-    [run] = working.running.unfinished()
+    [run] = working.running.get_unfinished_runs()
     run.context.lose("it could not be renewed in time")
     run.job.renewed_at = clock.now() - run.job.lease
     expire_leases(Job.objects.all())
@@ -206,21 +206,23 @@ def test_fast_jobs_are_prefetched_and_slow_jobs_are_not(
 ):
     # Make the jobs count as fast, however slow this machine is.
     monkeypatch.setattr(claimer, "PREFETCH_SECONDS", 1e4)
-    assert working.executor.claim_limit() == working.executor.free_capacity == 1
+    assert (
+        working.executor.get_max_jobs_to_claim() == working.executor.free_capacity == 1
+    )
     for _ in range(10):
         job = tasks.add.dispatch(1, 1).job
         working.start_all()
         assert working.wait_for_outcome(job) == "succeeded"
-    eventually(lambda: working.executor.claim_limit() > 100)
+    eventually(lambda: working.executor.get_max_jobs_to_claim() > 100)
     # While the only thread runs a slow job, no prefetched job could start soon.
     monkeypatch.setattr(executor, "PREFETCH_SECONDS", 0)
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     working.start_all()
     announcement.wait()
-    assert working.executor.claim_limit() == 0
+    assert working.executor.get_max_jobs_to_claim() == 0
     announcement.release()
     assert working.wait_for_outcome(job) == "succeeded"
-    eventually(lambda: working.executor.claim_limit() > 100)
+    eventually(lambda: working.executor.get_max_jobs_to_claim() > 100)
 
 
 def test_job_keeps_shared_memory_entry_until_outcome_is_stored(working):
@@ -237,26 +239,29 @@ def test_job_keeps_shared_memory_entry_until_outcome_is_stored(working):
     for job in jobs:
         assert working.wait_for_outcome(job) == "succeeded"
     eventually(
-        lambda: len(working.executor._free_entries) == working.executor._max_held_jobs
+        lambda: (
+            len(working.executor._free_job_table_indexes)
+            == working.executor._max_held_jobs
+        )
     )
 
 
 def test_no_claims_while_too_many_outcomes_are_unstored(request):
     """The supervisor sets the limit on how many jobs a child may hold."""
-    working = ExecutorHarness(max_held_jobs=options.MAX_CLAIM_SIZE + 1)
+    working = ExecutorHarness(max_held_jobs=options.MAX_JOBS_PER_CLAIM + 1)
     request.addfinalizer(lambda: working.executor.close(60, 0))
     with paused(JobQuerySet, "settle") as pause:
         jobs = [tasks.add.dispatch(1, number).job for number in range(2)]
         working.start_all()
         pause.wait()
         eventually(lambda: working.executor.free_capacity == 1)
-        assert working.executor.claim_limit() == 0
+        assert working.executor.get_max_jobs_to_claim() == 0
         woken = len(working.wakeups)
         pause.resume()
     for job in jobs:
         assert working.wait_for_outcome(job) == "succeeded"
     eventually(lambda: len(working.wakeups) > woken)
-    assert working.executor.claim_limit() >= 1
+    assert working.executor.get_max_jobs_to_claim() >= 1
 
 
 @pytest.mark.parametrize("given", [{"stop_after": 9}, {"suspects": "only"}])
@@ -267,7 +272,7 @@ def test_no_prefetch_with_stop_after_or_suspect_jobs(given):
         working.start_all()
         assert working.wait_for_outcome(job) == "succeeded"
     eventually(lambda: working.executor.free_capacity == 1)
-    assert working.executor.claim_limit() == 1
+    assert working.executor.get_max_jobs_to_claim() == 1
     working.executor.close(60, 0)
 
 
@@ -292,10 +297,10 @@ def test_prefetched_job_is_released_if_it_does_not_start_soon(
 ):
     job, free_thread = waiting_job
     monkeypatch.setattr(executor, "PREFETCH_GRACE_SECONDS", 3600)
-    working.executor.release_unstarted()
+    working.executor.release_unstarted_jobs()
     assert row(job)["status"] == Status.RUNNING
     monkeypatch.setattr(executor, "PREFETCH_GRACE_SECONDS", -claimer.PREFETCH_SECONDS)
-    working.executor.release_unstarted()
+    working.executor.release_unstarted_jobs()
     assert working.wait_for_outcome(job) == "given back"
     after = row(job)
     assert (after["status"], after["attempts"]) == (Status.PENDING, 0)
@@ -309,7 +314,7 @@ def test_job_cancelled_while_waiting_for_thread_does_not_run(
 ):
     job, free_thread = waiting_job
     Job.objects.filter(pk=job.id).cancel()
-    working.running.cancel(job.token, [job.id])
+    working.running.notify_cancel_requested(job.token, [job.id])
     free_thread()
     assert working.wait_for_outcome(job) == "cancelled"
     assert row(job)["status"] == Status.CANCELLED
@@ -337,10 +342,10 @@ def test_async_tasks_option_limits_concurrent_coroutines(limit, announcement):
     for _ in range(limit):
         announcement.wait()
     assert working.executor.free_capacity == -2
-    begun = [run for run in working.running.unfinished() if run.started_at]
+    begun = [run for run in working.running.get_unfinished_runs() if run.started_at]
     assert len(begun) == limit
     working.stop.request(StopLevel.GRACEFUL, "the test is done")
-    assert working.executor.abandon(release=True) == limit + 2
+    assert working.executor.abandon_running_jobs(release=True) == limit + 2
     for job in jobs:
         assert working.wait_for_outcome(job) == "given back"
     working.executor.close(60, limit)
@@ -396,8 +401,8 @@ def test_internal_worker_error_still_produces_outcome(
     def broken(*_):
         raise SystemError("in the worker")
 
-    monkeypatch.setattr(runner, "run", broken)
-    monkeypatch.setattr(runner, "arun", broken)
+    monkeypatch.setattr(runner, "run_task", broken)
+    monkeypatch.setattr(runner, "arun_task", broken)
     job = task.dispatch(1, 1).job
     working.start_all()
     assert working.wait_for_outcome(job) == "failed"
@@ -446,8 +451,8 @@ def test_abandoned_run_stores_no_outcome(announcement):
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     working.start_all()
     announcement.wait()
-    [run] = working.running.unfinished()
-    assert working.executor.abandon(release=True) == 1
+    [run] = working.running.get_unfinished_runs()
+    assert working.executor.abandon_running_jobs(release=True) == 1
     with pytest.raises(JobRunAborted, match="the worker stopped"):
         run.context.check()
     assert working.wait_for_outcome(job) == "given back"
@@ -461,11 +466,11 @@ def test_abandoned_run_stores_no_outcome(announcement):
 def test_abandoned_atomic_run_reports_no_outcome(monkeypatch):
     working = ExecutorHarness()
 
-    def run_and_settle(*args, **kwargs):
-        assert working.executor.abandon(release=False) == 1
-        return atomic.AtomicResult(Succeeded(), SettleResult(SettleStatus.WRITTEN))
+    def run_atomic_task(*args, **kwargs):
+        assert working.executor.abandon_running_jobs(release=False) == 1
+        return atomic.AtomicRunResult(Succeeded(), SettleResult(SettleStatus.WRITTEN))
 
-    monkeypatch.setattr(atomic, "run_and_settle", run_and_settle)
+    monkeypatch.setattr(atomic, "run_atomic_task", run_atomic_task)
     worker_tasks.write_then_wait.dispatch("", "")
     working.start_all()
     eventually(lambda: working.executor.free_capacity == 1)
@@ -480,7 +485,7 @@ def test_abandon_can_leave_release_to_supervisor(announcement):
     working.start_all()
     announcement.wait()
     announcement.wait()
-    assert working.executor.abandon(release=False) == 2
+    assert working.executor.abandon_running_jobs(release=False) == 2
     working.executor.close(60, 2)
     assert working.outcomes == {}
     assert Job.objects.running().count() == 2

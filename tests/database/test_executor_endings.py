@@ -17,7 +17,7 @@ from django_leasequeue.testing import run_jobs
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcessWorker
 from django_leasequeue.worker.run import atomic
-from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun, TimedRun
+from django_leasequeue.worker.supervisor.killed_runs import RunWithTimeout, TimedOutRun
 from tests.support.executor import ExecutorHarness
 from tests.support.factories import JobFactory
 from tests.support.helpers import DEADLINE, eventually, paused
@@ -47,7 +47,7 @@ def working():
 
 
 @pytest.mark.parametrize("retention", [3600, 0])
-@pytest.mark.parametrize("held_in", ["_record_commit", "callback"])
+@pytest.mark.parametrize("held_in", ["_on_commit", "callback"])
 def test_no_lost_lease_is_reported_after_commit(
     working, retention, held_in, settings, caplog
 ):
@@ -66,15 +66,15 @@ def test_no_lost_lease_is_reported_after_commit(
             book, name="tests.book", atomic=True, takes_context=True
         ) as task,
         paused(
-            Project if held_in == "callback" else atomic._AtomicAttempt, held_in
+            Project if held_in == "callback" else atomic._AtomicTaskRun, held_in
         ) as pause,
     ):
         task.dispatch()
         [job] = working.start_all()
         pause.wait()
         # Report the loss both ways: from the supervisor, and by the clock once renewals stop.
-        working.running.lose(job.token, [job.id], "it is succeeded")
-        working.running.cancel(job.token, [job.id])
+        working.running.notify_lease_lost(job.token, [job.id], "it is succeeded")
+        working.running.notify_cancel_requested(job.token, [job.id])
         job.renewed_at -= 10 * job.lease
         working.running.log_expired_leases()
         pause.resume()
@@ -95,12 +95,12 @@ def test_stop_during_on_commit_reports_success():
         task.dispatch()
         [job] = working.start_all()
         assert reached.wait(DEADLINE)
-        assert working.executor.abandon(release=True) == 0
+        assert working.executor.abandon_running_jobs(release=True) == 0
         assert working.wait_for_outcome(job) == "succeeded"
         eventually(lambda: called and not working.running)
         assert working.executor.close(60, 0) == 1
         go.set()
-        for thread in working.executor._threads.threads:
+        for thread in working.executor._thread_pool.threads:
             thread.join(DEADLINE)
 
 
@@ -112,7 +112,7 @@ def run_atomic(function):
         task.dispatch()
         [job] = claim()
         context = make_context(job)
-        return atomic.run_and_settle(
+        return atomic.run_atomic_task(
             job, context, using="default", settle=settle
         ), context
 
@@ -128,7 +128,7 @@ def test_error_in_earlier_on_commit_callback_is_not_failed_commit(retention, set
         connection.run_on_commit.insert(0, (set(), interrupted, False))
 
     ended, context = run_atomic(book)
-    assert ended.settled is not None
+    assert ended.store_result is not None
     assert ended.outcome is context.committed_outcome
 
 
@@ -140,7 +140,7 @@ def test_lease_can_be_lost_again_after_failed_commit():
     ended, context = run_atomic(lambda: setattr(connection, "_commit", refuse))
     assert connection._commit is not refuse
     context.lose("as the test asked")
-    assert (ended.settled, context.lease_lost) == (None, True)
+    assert (ended.store_result, context.lease_lost) == (None, True)
 
 
 # --- A cancel that overrides the run's outcome
@@ -190,7 +190,7 @@ def test_cancel_is_reported_consistently(
         task.using(max_attempts=attempts).dispatch()
         [job] = claim()
         Job.objects.update(**CANCEL_REQUESTS[asked])
-        working.executor.start([job])
+        working.executor.start_jobs([job])
         # A drain's exit code depends on this outcome.
         assert working.wait_for_outcome(job) == "cancelled"
         eventually(lambda: not working.running)
@@ -199,8 +199,8 @@ def test_cancel_is_reported_consistently(
         [],
         [Cancelled()],
     )
-    [counted] = working.executor.counter._counts.values()
-    assert counted.outcomes == {"cancelled": 1}
+    [counted] = working.executor.run_counter._stats_by_queue_and_task.values()
+    assert counted.outcome_counts == {"cancelled": 1}
     assert logged_warnings(caplog) == []
     assert ("its run had failed" in caplog.text) is not isinstance(error, Snooze)
 
@@ -223,8 +223,8 @@ def test_run_jobs_does_not_raise_for_cancelled_timed_out_run(asked):
 @pytest.mark.parametrize("asked, wait", [("cancel", None), ("supersede", 1.0)])
 def test_killed_run_is_reported_as_cancelled(asked, wait, caplog):
     job = JobFactory(leased=True, **CANCEL_REQUESTS[asked])
-    run = TimedRun(job.processing_token, job.pk, 1.0, 0.0, wait)
-    _, killed = TimedOutRun(run, 2.0).settle("default")
+    run = RunWithTimeout(job.processing_token, job.pk, 1.0, 0.0, wait)
+    _, killed = TimedOutRun(run, 2.0).store_timeout_outcome("default")
     assert (killed.outcome, row(job)["status"]) == (Cancelled(), "cancelled")
     assert logged_warnings(caplog) == []
 
@@ -234,9 +234,9 @@ def test_release_that_cancels_is_not_logged_as_rerun(asked, caplog):
     JobFactory.create_batch(2)
     kept, ended = jobs = claim()
     Job.objects.filter(pk=ended.id).update(**CANCEL_REQUESTS[asked])
-    keeper = InProcessWorker(options(), DrainProgress(), register=False)._keeper
-    keeper.announce(kept.token, None)
-    keeper.claimed(kept.token, group_by_lease_terms(jobs))
+    keeper = InProcessWorker(options(), DrainProgress(), register=False)._lease_keeper
+    keeper.register_claim_token(kept.token, None)
+    keeper.add_claimed_jobs(kept.token, group_by_lease_terms(jobs))
     keeper.release_jobs(None, None)
     keeper.start()
     assert keeper.close(DEADLINE)

@@ -115,7 +115,7 @@ def test_expired_job_is_not_claimed(clock, key):
     clock.move(HOUR)
     [claimed] = claim(1, expired=False)
     assert claimed.id == good.pk
-    assert 0 < claimed.start_by - claimed.renewed_at < HOUR + 1
+    assert 0 < claimed.start_deadline - claimed.renewed_at < HOUR + 1
     Job.objects.release(claimed.token)
     assert Job.objects.claim_job(late.pk, uuid4(), "w") is None
 
@@ -182,7 +182,7 @@ def test_worker_does_not_spin_on_expired_jobs(monkeypatch):
 def test_run_job_rejects_expired_job():
     expire(job := dispatch())
     with pytest.raises(JobNotRunnable, match="It expired at"):
-        in_process.run(job.pk, None)
+        in_process.run_single_job(job.pk, None)
 
 
 # --- What counts as having started
@@ -194,7 +194,7 @@ def test_job_that_has_run_does_not_expire(clock):
         Job.objects.settle([(claim()[0], outcome)])
         clock.move(HOUR)
     assert dispatch(dedup="k") == job
-    assert [item.start_by for item in claim()] == [None]
+    assert [item.start_deadline for item in claim()] == [None]
 
 
 @transactional
@@ -202,10 +202,10 @@ def test_prefetched_job_does_not_start_after_expiry():
     dispatch(run_at=FAR_FUTURE.replace(year=2000))
     [job] = claim()
     expire(job)
-    job.start_by -= HOUR + 1
+    job.start_deadline -= HOUR + 1
     working = ExecutorHarness()
     try:
-        working.executor.start([job])
+        working.executor.start_jobs([job])
         assert working.wait_for_outcome(job) == "given back"
     finally:
         working.executor.close(60, 0)
@@ -220,7 +220,7 @@ def test_only_unstarted_jobs_of_lost_child_expire(clock, death):
     expire(ran, ahead)
     claim()  # checks expiry while the jobs are claimed
     terms = dict.fromkeys([ran.id, ahead.id], mock.Mock(expires_at=0))
-    held = mock.Mock(token=ran.token, terms=terms)
+    held = mock.Mock(token=ran.token, leases_by_job_id=terms)
     OrphanedJobs(None, [held], death, started_jobs={(ran.token, ran.id)}).release_jobs(
         "default"
     )

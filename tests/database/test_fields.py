@@ -368,7 +368,7 @@ def test_job_lifecycle_times(zone, settings):
     assert Job.objects.renew(claimed.token).renewed == {due.pk}
     assert not Job.objects.expired()
     [settled] = Job.objects.settle([(claimed, RetryLater(dt.timedelta(hours=2), {}))])
-    assert settled.verdict.value == "written"
+    assert settled.write_status.value == "written"
     assert Job.objects.due().count() == 0
     wait = Job.objects.claim(QueueSelection(), 1, uuid.uuid4(), "w").seconds_until_due
     assert 3000 < wait <= 3600

@@ -66,7 +66,7 @@ def settle_and_unblock(claimed, outcome=SUCCEEDED):
     """
     Job.objects.settle([(claimed, outcome)])
     seen = groups.DependencyCheckState(
-        backlog=followers.FollowerBacklog(ended={claimed.id})
+        backlog=followers.DependencyCheckBacklog(finished_job_ids={claimed.id})
     )
     return Job.objects.start_after_groups(seen).started
 
@@ -206,27 +206,31 @@ def test_cancelling_chain_takes_few_statements_per_link():
 
 def test_worker_resumes_check_that_ran_out_of_time(monkeypatch):
     monkeypatch.setattr(followers, "BATCH_SIZE", 2)
-    monkeypatch.setattr(groups, "MAX_ON_COMMIT_SECONDS", 0)
-    for name in "_FOLLOWER_BUDGET_SECONDS", "_CHECK_SECONDS", "_CHECK_DURATION_FACTOR":
+    monkeypatch.setattr(groups, "MAX_CHECK_SECONDS_AFTER_COMMIT", 0)
+    for name in (
+        "_MAX_DEPENDENT_CHECK_SECONDS",
+        "_CHECK_SECONDS",
+        "_CHECK_DURATION_FACTOR",
+    ):
         monkeypatch.setattr(dependency_checker, name, 0)
     others, (first, *_, last) = dispatch_chain(5), dispatch_chain(9)
     first.cancel()
     checker = dependency_checker.DependencyChecker("default")
-    checker.check()
+    checker.unblock_ready_jobs()
     assert state(last) == "blocked"
     for _ in range(5):
-        checker.check()
+        checker.unblock_ready_jobs()
     assert (state(last), state(others[-1])) == ("cancelled", "blocked")
 
 
 def test_long_sweep_does_not_delay_chain(monkeypatch):
     monkeypatch.setattr(followers, "BATCH_SIZE", 2)
-    monkeypatch.setattr(dependency_checker, "_FOLLOWER_BUDGET_SECONDS", 0)
+    monkeypatch.setattr(dependency_checker, "_MAX_DEPENDENT_CHECK_SECONDS", 0)
     _, (first, _) = dispatch_chain(6), dispatch_chain(2)
     Job.objects.settle([(claim()[-1], SUCCEEDED)])
     checker = dependency_checker.DependencyChecker("default")
-    checker.note_outcomes([first.pk])
-    assert checker.check() == 1
+    checker.record_finished_jobs([first.pk])
+    assert checker.unblock_ready_jobs() == 1
 
 
 def test_check_after_outcome_reads_no_other_followers(monkeypatch):

@@ -126,7 +126,7 @@ def test_fork_in_job_started_receiver_does_not_run_task():
         connected_receiver(job_started, fork),
         exit_if_forked(),
     ):
-        outcome = runner.run(
+        outcome = runner.run_task(
             job, make_context(job), partial(callbacks.send_job_started, job)
         )
     assert (outcome, exit_codes) == (Succeeded('"x"'), [0])
@@ -174,7 +174,7 @@ def test_fork_in_on_commit_of_atomic_task():
         return Job.objects.settle([(job, outcome)], with_writes=True)[0]
 
     with registered_task(task, atomic=True), exit_if_forked():
-        ended = atomic.run_and_settle(
+        ended = atomic.run_atomic_task(
             job, make_context(job), using="default", settle=settle
         )
     assert (ended.outcome, exit_codes) == (Succeeded("null"), [0])

@@ -164,7 +164,7 @@ def test_waiting_job_can_belong_to_another_group():
 
 def test_many_groups_are_checked_in_batches(monkeypatch):
     monkeypatch.setattr(groups, "BATCH_SIZE", 2)
-    monkeypatch.setattr(groups, "MAX_GROUPS", 2)
+    monkeypatch.setattr(groups, "MAX_GROUPS_PER_CHECK", 2)
     others = [JobFactory(group=f"g{number}") for number in range(5)]
     jobs = Job.objects.dispatch_many(
         JobSpec(add, [1, 2], dedup=f"k{copy}-{number}", after_group=f"g{number}")

@@ -94,8 +94,8 @@ def test_stale_token_changes_nothing(stale_job, verb):
     assert not Step.objects.exists()
     match result:
         case [settled]:
-            assert settled.verdict is SettleStatus.LOST
-            assert settled.holder == before["worker"]
+            assert settled.write_status is SettleStatus.LOST
+            assert settled.current_worker == before["worker"]
         case set() | bool():
             assert not result
         case _:

@@ -12,7 +12,10 @@ from django_leasequeue.tasks import registry
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcessWorker
 from django_leasequeue.worker.stopping import StopLevel
-from django_leasequeue.worker.supervisor.heartbeat import HEARTBEAT_SECONDS, Heartbeat
+from django_leasequeue.worker.supervisor.heartbeat import (
+    HEARTBEAT_INTERVAL_SECONDS,
+    Heartbeat,
+)
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
 from tests import tasks
 from tests.support.helpers import eventually, in_thread, worker_environment
@@ -36,7 +39,7 @@ def heartbeat_for(*names):
 def test_worker_row_describes_worker():
     heartbeat = Heartbeat(options(queues="mail,*", exclude="slow,bulk"))
     heartbeat.register("host:1:a", 77, ["tests.tasks.add"])
-    heartbeat.beat()
+    heartbeat.write_heartbeat_if_due()
     worker = Worker.objects.get()
     assert (worker.name, worker.host) == ("host:1:a", socket.gethostname())
     assert worker.pid == 77
@@ -48,39 +51,39 @@ def test_worker_row_describes_worker():
 
 def test_heartbeat_writes_at_most_once_per_interval(time, django_assert_num_queries):
     heartbeat = heartbeat_for("a")
-    heartbeat.beat()
+    heartbeat.write_heartbeat_if_due()
     with django_assert_num_queries(0):
-        heartbeat.beat()
-    time[0] += HEARTBEAT_SECONDS
+        heartbeat.write_heartbeat_if_due()
+    time[0] += HEARTBEAT_INTERVAL_SECONDS
     with django_assert_num_queries(1):
-        heartbeat.beat()
+        heartbeat.write_heartbeat_if_due()
     worker = Worker.objects.get()
     assert worker.last_seen_at >= worker.started_at
 
 
 def test_deleted_worker_row_is_recreated(time):
     heartbeat = heartbeat_for("a")
-    heartbeat.beat()
+    heartbeat.write_heartbeat_if_due()
     Worker.objects.all().delete()
-    time[0] += HEARTBEAT_SECONDS
-    heartbeat.beat()
+    time[0] += HEARTBEAT_INTERVAL_SECONDS
+    heartbeat.write_heartbeat_if_due()
     assert Worker.objects.get().name == "a"
 
 
 def test_rows_of_vanished_workers_are_deleted_after_one_day():
     for name, seconds in (("old", 90_000), ("lately", 80_000)):
-        heartbeat_for(name).beat()
+        heartbeat_for(name).write_heartbeat_if_due()
         old = Worker.objects.filter(name=name)
         old.update(last_seen_at=DatabaseNow(-seconds))
-    heartbeat_for("new").beat()
+    heartbeat_for("new").write_heartbeat_if_due()
     assert set(Worker.objects.values_list("name", flat=True)) == {"lately", "new"}
 
 
 def test_row_is_deleted_when_worker_leaves():
     heartbeat = heartbeat_for("a", "b")
-    heartbeat.beat()
+    heartbeat.write_heartbeat_if_due()
     heartbeat.unregister("a")
-    heartbeat.beat()
+    heartbeat.write_heartbeat_if_due()
     assert Worker.objects.get().name == "b"
     heartbeat.close()
     assert not Worker.objects.exists()
@@ -88,9 +91,9 @@ def test_row_is_deleted_when_worker_leaves():
 
 def test_new_worker_gets_row_immediately(time):
     heartbeat = heartbeat_for("a")
-    heartbeat.beat()
+    heartbeat.write_heartbeat_if_due()
     heartbeat.register("b", 2, [])
-    heartbeat.beat()
+    heartbeat.write_heartbeat_if_due()
     assert set(Worker.objects.values_list("name", flat=True)) == {"a", "b"}
 
 

@@ -226,9 +226,9 @@ def test_renewed_lease():
 @pytest.mark.parametrize(
     ("why", "words"),
     [
-        (events.WORKER_STOPS, f"Released by {WORKER}, which was stopped."),
+        (events.WORKER_SHUTDOWN, f"Released by {WORKER}, which was stopped."),
         (
-            events.NEIGHBOUR_TIMEOUT,
+            events.OTHER_JOB_TIMED_OUT,
             f"Released: {WORKER} was killed because another of",
         ),
         (
@@ -363,7 +363,9 @@ def test_as_json():
 
 
 def test_only_newest_steps_are_listed(monkeypatch):
-    monkeypatch.setattr(sys.modules["django_leasequeue.history"], "MAX_STEPS", 2)
+    monkeypatch.setattr(
+        sys.modules["django_leasequeue.history"], "MAX_TIMELINE_STEPS", 2
+    )
     job = JobFactory(succeeded=True)
     for name in ("eins", "zwei", "drei"):
         create_step(job, name=name, worker="w")

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 @pytest.fixture
 def module(monkeypatch, settings):
     """Yield a module for the examples to run in, which workers can discover."""
-    monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
+    monkeypatch.setattr(registry, "_tasks_by_name", dict(registry._tasks_by_name))
     module = ModuleType("tests.tasks.hooks")
     monkeypatch.setitem(sys.modules, module.__name__, module)
     address = "admin@example.com"

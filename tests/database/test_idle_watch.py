@@ -48,7 +48,7 @@ def unchanged_mark(marks, looks=2):
     """Return a mark that is stable over `looks` reads, since others may use the server."""
 
     def one():
-        seen = {marks.read() for _ in range(looks)}
+        seen = {marks.read_change_marker() for _ in range(looks)}
         return seen if len(seen) == 1 else None
 
     [mark] = eventually(one)
@@ -62,44 +62,44 @@ def dispatch_elsewhere():
 
 @needs_mark
 def test_mark_changes_after_other_session_writes(second_connection):
-    marks = db.ChangeDetector("default")
+    marks = db.DatabaseWriteDetector("default")
     previous = unchanged_mark(marks)
     with second_connection.cursor() as cursor:
         cursor.execute("INSERT INTO tests_effect (name, pid) VALUES ('a', 1)")
-    assert marks.read() != previous
+    assert marks.read_change_marker() != previous
 
 
 @needs_mark
 def test_reading_mark_does_not_change_it():
     """The mark is stable even though MySQL's statement counter includes the read."""
-    unchanged_mark(db.ChangeDetector("default"), looks=10)
+    unchanged_mark(db.DatabaseWriteDetector("default"), looks=10)
 
 
 @needs_mark
 def test_marks_of_two_connections_differ():
-    marks = db.ChangeDetector("default")
-    previous = marks.read()
+    marks = db.DatabaseWriteDetector("default")
+    previous = marks.read_change_marker()
     connection.close()
-    assert marks.read() != previous
+    assert marks.read_change_marker() != previous
 
 
 def wait_until_unchanged(marks):
     """Wait until the detector considers the file unchanged and stops querying it."""
 
     def still():
-        marks.read()
-        return marks.is_unchanged()
+        marks.read_change_marker()
+        return marks.is_database_file_unchanged()
 
     eventually(still)
 
 
 @pytest.fixture
 def file_detector(monkeypatch):
-    """Return a ChangeDetector for a SQLite file that wasn't written to recently."""
+    """Return a DatabaseWriteDetector for a SQLite file that wasn't written to recently."""
     if connection.vendor != "sqlite":
         pytest.skip("a server has no file to look at")
     monkeypatch.setattr(notify, "_COMMIT_DELAY_SECONDS", 0.1)
-    marks = db.ChangeDetector("default")
+    marks = db.DatabaseWriteDetector("default")
     wait_until_unchanged(marks)
     return marks
 
@@ -107,27 +107,27 @@ def file_detector(monkeypatch):
 def test_unchanged_file_is_not_queried(file_detector, second_connection):
     with second_connection.cursor() as cursor:
         cursor.execute("SELECT COUNT(*) FROM tests_effect")
-    assert file_detector.is_unchanged()
+    assert file_detector.is_database_file_unchanged()
     with second_connection.cursor() as cursor:
         cursor.execute("INSERT INTO tests_effect (name, pid) VALUES ('a', 1)")
-    assert not file_detector.is_unchanged()
+    assert not file_detector.is_database_file_unchanged()
     wait_until_unchanged(file_detector)
 
 
 def test_file_is_queried_until_write_is_committed(file_detector, monkeypatch):
     """The file's mtime may be that of the write, and not change again at the commit."""
-    previous = file_detector.read()
+    previous = file_detector.read_change_marker()
     monkeypatch.setattr(notify, "_COMMIT_DELAY_SECONDS", VERY_LONG_SECONDS)
-    log = Path(file_detector._file)
+    log = Path(file_detector._watched_file_path)
     os.utime(log)
     for _ in range(3):
-        assert not file_detector.is_unchanged()
-        assert file_detector.read() == previous
+        assert not file_detector.is_database_file_unchanged()
+        assert file_detector.read_change_marker() == previous
     seen = log.stat().st_mtime_ns
     dispatch_elsewhere()
     os.utime(log, ns=(seen, seen))
-    assert not file_detector.is_unchanged()
-    assert file_detector.read() != previous
+    assert not file_detector.is_database_file_unchanged()
+    assert file_detector.read_change_marker() != previous
     wait_until_unchanged(file_detector)
 
 
@@ -168,29 +168,31 @@ def test_polls_caused_by_unrelated_statements_are_rate_limited(watcher, monkeypa
         pytest.skip("its mark changes by writes alone")
     now = clock.now()
     monkeypatch.setattr(clock, "now", lambda: now)
-    watcher.note_jobs_found()
-    assert all(watcher._consume_poll_budget() for _ in range(int(idle._MAX_POLL_BURST)))
-    watcher._budget_updated_at = now
-    assert not watcher._consume_poll_budget()
-    watcher._budget_updated_at -= 1 / idle._POLLS_PER_SECOND
-    assert watcher._consume_poll_budget()
-    assert not watcher._consume_poll_budget()
-    watcher.note_jobs_found()
-    assert watcher._consume_poll_budget()
+    watcher.record_jobs_found()
+    assert all(
+        watcher._acquire_poll_rate_token() for _ in range(int(idle._MAX_POLL_BURST))
+    )
+    watcher._poll_rate_tokens_updated_at = now
+    assert not watcher._acquire_poll_rate_token()
+    watcher._poll_rate_tokens_updated_at -= 1 / idle._POLLS_PER_SECOND
+    assert watcher._acquire_poll_rate_token()
+    assert not watcher._acquire_poll_rate_token()
+    watcher.record_jobs_found()
+    assert watcher._acquire_poll_rate_token()
 
 
 @needs_mark
 @pytest.mark.parametrize("mark", [None, 7])
 def test_falls_back_to_polling_without_reliable_mark(watcher, monkeypatch, mark):
     """The driver may provide no mark, or a proxy may return a constant one."""
-    monkeypatch.setattr(watcher._detector, "read", lambda: mark)
+    monkeypatch.setattr(watcher._change_detector, "read_change_marker", lambda: mark)
     if connection.vendor == "sqlite" and mark == 7:
         pytest.skip("there is no proxy before a file")
-    watcher._job_found_at = clock.now() - VERY_LONG_SECONDS
-    assert watcher.interval == idle.FALLBACK_POLL_SECONDS
+    watcher._last_job_found_at = clock.now() - VERY_LONG_SECONDS
+    assert watcher.poll_interval == idle.FALLBACK_POLL_SECONDS
     watcher.sleep(0)
     watcher.sleep(0.001)
-    assert watcher.interval == conf.poll_interval
+    assert watcher.poll_interval == conf.poll_interval
 
 
 @needs_mark
@@ -202,7 +204,7 @@ def test_database_error_ends_sleep(watcher, monkeypatch):
 
     db_error = ConnectionError("as the test asked")
     catch_up(watcher)
-    monkeypatch.setattr(watcher._detector, "read", lost)
+    monkeypatch.setattr(watcher._change_detector, "read_change_marker", lost)
     watcher.sleep(VERY_LONG_SECONDS)
 
 
@@ -212,7 +214,7 @@ def test_database_error_ends_sleep(watcher, monkeypatch):
 @pytest.mark.parametrize(
     ("changes", "settings_", "expected"),
     [
-        ({}, {}, "ChangeDetectingSleep" if HAS_MARK else "NotifySleep"),
+        ({}, {}, "ChangeDetectingSleep" if HAS_MARK else "NotificationSleep"),
         ({"drain": True}, {}, "IdleSleep"),
         ({}, {"NOTIFY": False}, "ChangeDetectingSleep" if HAS_MARK else "IdleSleep"),
     ],
@@ -229,7 +231,7 @@ def test_plain_sleep_is_used_inside_caller_transaction():
     """A transaction can neither see other sessions' changes nor notify them of its own."""
     sleeper = idle.create_idle_sleep(options(), Wakeup())
     assert type(sleeper).__name__ == "IdleSleep"
-    assert sleeper.interval == conf.poll_interval
+    assert sleeper.poll_interval == conf.poll_interval
 
 
 def test_listen_is_disabled_behind_pooler_and_with_psycopg2(monkeypatch):
@@ -247,14 +249,14 @@ def test_busy_server_does_not_skew_calibration():
     """Other statements between the first reads must not be attributed to those reads."""
     if connection.vendor != "mysql":
         pytest.skip("no other database counts statements")
-    marks = db.ChangeDetector("default")
-    ask = marks._read_server_counter
+    marks = db.DatabaseWriteDetector("default")
+    ask = marks._read_raw_statement_count
 
     def beside_others(driver):
         with connection.cursor() as cursor:
             cursor.execute("SELECT 1")
         return ask(driver)
 
-    marks._read_server_counter = beside_others
-    marks.read()
-    assert marks._increment_per_stat == (0 if connection.mysql_is_mariadb else 1)
+    marks._read_raw_statement_count = beside_others
+    marks.read_change_marker()
+    assert marks._statements_per_stat_call == (0 if connection.mysql_is_mariadb else 1)

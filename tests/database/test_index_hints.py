@@ -14,7 +14,7 @@ def select(jobs):
 
 
 def lock(jobs):
-    return len(db.lock_available(jobs))
+    return len(db.lock_available_rows(jobs))
 
 
 def count(jobs):

@@ -12,7 +12,7 @@ from django_leasequeue.worker.child.runs import KilledRun
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcessWorker
 from django_leasequeue.worker.stopping import StopLevel
-from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun, TimedRun
+from django_leasequeue.worker.supervisor.killed_runs import RunWithTimeout, TimedOutRun
 from tests.support.executor import ExecutorHarness
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually
@@ -46,10 +46,10 @@ def working():
 
 def run_callbacks_for(working, killed):
     """Make the executor call the killed run's callbacks, and wait until they finish."""
-    working.running.add_killed(round_trip(killed))
+    working.running.add_killed_run(round_trip(killed))
     # Until its callbacks finish, the run counts as running, so a drain or a shutdown waits.
     assert len(working.running) == 1
-    working.executor.queue_killed_callbacks()
+    working.executor.queue_callbacks_for_killed_runs()
     eventually(lambda: not len(working.running))
 
 
@@ -70,8 +70,8 @@ def test_logged_failure_has_task_frame_in_traceback(caplog):
     """The supervisor logs a traceback although no exception was raised in its process."""
     with temporary_task(lambda: None, name="toy.slow"):
         job = JobFactory(task="toy.slow", leased=True)
-        run = TimedRun(job.processing_token, job.pk, 1.0, 0.0, None)
-        TimedOutRun(run, 2.0).settle("default")
+        run = RunWithTimeout(job.processing_token, job.pk, 1.0, 0.0, None)
+        TimedOutRun(run, 2.0).store_timeout_outcome("default")
     [record] = [one for one in caplog.records if one.exc_info]
     kind, _, start = record.exc_info
     assert (kind, record.job_id) == (JobTimeout, job.pk)
@@ -86,8 +86,8 @@ def test_callback_gets_no_arguments_of_later_round(working, more):
             task="toy.slow", args=[1], meta={"by": 3}, leased=True, max_attempts=3
         )
         Job.objects.filter(pk=job.pk).update(rerun=True, **more)
-        run = TimedRun(job.processing_token, job.pk, 1.0, 0.0, 5.0)
-        _, killed = TimedOutRun(run, 2.0).settle("default")
+        run = RunWithTimeout(job.processing_token, job.pk, 1.0, 0.0, 5.0)
+        _, killed = TimedOutRun(run, 2.0).store_timeout_outcome("default")
         run_callbacks_for(working, killed)
     [ended] = called
     assert (ended.args, ended.kwargs, ended.meta) == (None, None, {"by": 3})
@@ -97,7 +97,9 @@ def test_callback_gets_no_arguments_of_later_round(working, more):
 def test_stopping_worker_calls_callbacks_of_known_killed_runs():
     called = []
     worker = InProcessWorker(options(), DrainProgress())
-    worker._running.add_killed(KilledRun(JobFactory(task="toy").pk, 1, Failed(ERROR)))
+    worker._held_runs.add_killed_run(
+        KilledRun(JobFactory(task="toy").pk, 1, Failed(ERROR))
+    )
     worker.stop.request(StopLevel.GRACEFUL, "the test says so")
     with temporary_task(lambda: None, name="toy", on_failure=called.append):
         assert worker.run() == 0
@@ -128,11 +130,11 @@ def test_killed_run_reported_during_close_is_handled_or_logged(caplog):
 
     def call(ended):
         called.append(ended.job_id)
-        working.running.add_killed(late)
+        working.running.add_killed_run(late)
 
     with temporary_task(lambda: None, name="toy", on_failure=call):
         job = JobFactory(task="toy")
-        working.running.add_killed(KilledRun(job.pk, 1, Failed(ERROR)))
+        working.running.add_killed_run(KilledRun(job.pk, 1, Failed(ERROR)))
         working.executor.close(60, 0)
     assert called == [job.pk]
     [text] = [r.getMessage() for r in caplog.records if "callbacks" in r.getMessage()]

@@ -1,4 +1,4 @@
-"""Tests that db.get_lanes() finds the same lanes as a scan of all pending jobs.
+"""Tests that db.get_pending_lanes() finds the same lanes as a scan of all pending jobs.
 
 A lane is a combination of queue and priority that has pending jobs.
 """
@@ -53,7 +53,7 @@ TRICKY_QUEUE_NAMES = [
 
 
 def lanes(queues=None):
-    return db.get_lanes(Job.objects.using("default"), queues)
+    return db.get_pending_lanes(Job.objects.using("default"), queues)
 
 
 def lane_keys(queues=None):
@@ -158,7 +158,9 @@ def test_all_lanes_are_measured_from_one_instant(queues):
     run_at = db.database_now("default")
     JobFactory(run_at=run_at)
     JobFactory(
-        run_at=run_at, blocked=Blocked.NO_BUT_LIMITED, limits=[{"key": "k", "limit": 1}]
+        run_at=run_at,
+        blocked=Blocked.NOT_BLOCKED_WITH_LIMITS,
+        limits=[{"key": "k", "limit": 1}],
     )
 
     def fetch_late(execute, *arguments):

@@ -46,7 +46,7 @@ def test_former_worker_can_no_longer_write():
         renewal = Job.objects.renew(claimed.token)
         assert claimed.id not in renewal.renewed | renewal.busy
         [settled] = Job.objects.settle([(claimed, Succeeded("3"))])
-        assert settled.verdict.value == "lost"
+        assert settled.write_status.value == "lost"
         assert not Job.objects.progress(claimed, '{"done":1}')
         assert row(job) == before
 
@@ -83,7 +83,7 @@ def test_non_running_jobs_are_reported_and_unchanged(monkeypatch):
     gone = JobFactory()
     gone_id = gone.pk
     chosen = [*ids(running), waiting.pk, failed.pk, gone_id]
-    selection = Job.objects.filter(pk__in=chosen)._get_selection()
+    selection = Job.objects.filter(pk__in=chosen)._select_jobs()
     gone.delete()
     before = table()
     result = lease.force_release(selection)

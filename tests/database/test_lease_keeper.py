@@ -12,7 +12,7 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.worker.supervisor import lease_table
-from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun, TimedRun
+from django_leasequeue.worker.supervisor.killed_runs import RunWithTimeout, TimedOutRun
 from django_leasequeue.worker.supervisor.lease_keeper import LeaseKeeper
 from django_leasequeue.worker.supervisor.lease_table import HeldClaim, LeaseTable
 from django_leasequeue.worker.supervisor.orphaned_jobs import OrphanedJobs
@@ -30,22 +30,22 @@ class RecordedEvents:
     def __init__(self):
         self.entries, self.stopped = [], set()
 
-    def is_stopped(self, child):
+    def is_child_suspended(self, child):
         return child in self.stopped
 
-    def renewed(self, child, token, ids, at):
+    def on_leases_renewed(self, child, token, ids, at):
         self.entries.append(("renewed", child, token, ids))
 
-    def lost(self, child, token, ids, why):
+    def on_leases_lost(self, child, token, ids, why):
         self.entries.append(("lost", child, token, ids, why))
 
-    def cancelled(self, child, token, ids):
+    def on_cancel_requested(self, child, token, ids):
         self.entries.append(("cancelled", child, token, ids))
 
-    def settled(self, child, killed):
+    def on_killed_run_stored(self, child, killed):
         self.entries.append(("settled", child, killed.job_id))
 
-    def released(self, child, ids):
+    def on_child_jobs_released(self, child, ids):
         self.entries.append(("given back", child, ids))
 
     def of_kind(self, kind):
@@ -62,14 +62,14 @@ class KeeperHarness:
 
     def hold(self, *jobs, child="child", lease=300, buffer=30):
         token = jobs[0].processing_token
-        self.keeper.announce(token, child)
+        self.keeper.register_claim_token(token, child)
         term = lease, buffer, clock.now()
         self.leases.add_jobs(token, {term: [job.id for job in jobs]})
 
 
 @pytest.fixture
 def harness(monkeypatch):
-    monkeypatch.setattr(lease_table, "_RENEWALS_PER_LEASE", 1000)
+    monkeypatch.setattr(lease_table, "_RENEWALS_PER_LEASE_PERIOD", 1000)
     kept = KeeperHarness()
     yield kept
     kept.keeper.close(60)
@@ -110,7 +110,7 @@ def test_keeper_renews_repeatedly_and_notifies_child(harness):
 
 def test_announced_token_without_known_jobs_is_renewed(harness):
     job = JobFactory(leased=True)
-    harness.keeper.announce(job.processing_token, "child")
+    harness.keeper.register_claim_token(job.processing_token, "child")
     eventually(lambda: harness.events.of_kind("renewed"))
 
 
@@ -245,7 +245,7 @@ def test_killed_run_is_reported_as_soon_as_it_is_settled(harness, unreleasable_t
     unreleasable_tokens.add(stuck.processing_token)
     for job in (late, stuck):
         harness.hold(job)
-    run = TimedRun(late.processing_token, late.id, 1.0, 0.0, None)
+    run = RunWithTimeout(late.processing_token, late.id, 1.0, 0.0, None)
     harness.keeper.release_jobs("child", None, [TimedOutRun(run, 6.0)])
     reported = [("settled", "child", late.id)]
     assert eventually(lambda: harness.events.of_kind("settled")) == reported
@@ -298,7 +298,7 @@ def test_claim_committed_after_child_death_is_released(harness, monkeypatch):
     """The keeper checks the token twice, since the claim may commit after the child died."""
     job = JobFactory()
     token = JobFactory.build(leased=True).processing_token
-    harness.keeper.announce(token, "child")
+    harness.keeper.register_claim_token(token, "child")
     with paused(type(Job.objects.all()), "release", after=True) as first:
         harness.keeper.release_jobs("child", "killed by SIGKILL")
         first.wait()
@@ -350,9 +350,11 @@ def test_unconfirmed_claim_is_checked_for_limited_time(monkeypatch):
 def test_lease_counts_from_before_renewal_was_sent(monkeypatch):
     """The database may have renewed the lease at that moment, however late it responds."""
     now, reported = [1000.0], []
-    events = SimpleNamespace(renewed=lambda child, token, ids, at: reported.append(at))
+    events = SimpleNamespace(
+        on_leases_renewed=lambda child, token, ids, at: reported.append(at)
+    )
     job, leases = JobFactory(leased=True), LeaseTable(300)
-    leases.announce(job.processing_token, "child")
+    leases.register_claim_token(job.processing_token, "child")
     leases.add_jobs(job.processing_token, {(300, 30, 1000.0): [job.id]})
     jobs = type(Job.objects.all())
     renew_all = jobs.renew_all
@@ -365,7 +367,7 @@ def test_lease_counts_from_before_renewal_was_sent(monkeypatch):
     monkeypatch.setattr(jobs, "renew_all", slow)
     monkeypatch.setattr(clock, "now", lambda: now[0])
     holding = HeldClaim(job.processing_token, "child", 0.0)
-    LeaseKeeper("default", leases, events)._renew([holding])
+    LeaseKeeper("default", leases, events)._renew_leases([holding])
     assert reported == [1000.0]
 
 

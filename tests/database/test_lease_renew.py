@@ -8,7 +8,7 @@ from django.db import DatabaseError, connection
 from django_leasequeue import db
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import lease
-from django_leasequeue.jobs.lease import Renewal
+from django_leasequeue.jobs.lease import RenewalResult
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from tests.support.factories import JobFactory
@@ -38,7 +38,7 @@ def test_renew_extends_lease():
     token = uuid.uuid4()
     job = create_leased_job(token, processing_until=DatabaseNow(100))
     before = row(job)
-    assert Job.objects.renew(token) == Renewal({job.pk}, set(), set())
+    assert Job.objects.renew(token) == RenewalResult({job.pk}, set(), set())
     after = row(job)
     assert 280 < lease_seconds_left(job) <= 300
     assert after.pop("processing_until") > before.pop("processing_until")
@@ -77,7 +77,7 @@ def test_expired_or_nearly_expired_lease_is_not_renewed(seconds_left):
     token = uuid.uuid4()
     job = create_leased_job(token, processing_until=DatabaseNow(seconds_left))
     before = row(job)
-    assert Job.objects.renew(token) == Renewal(set(), {job.pk}, set())
+    assert Job.objects.renew(token) == RenewalResult(set(), {job.pk}, set())
     assert row(job) == before
 
 
@@ -86,14 +86,14 @@ def test_renew_uses_safety_buffer_of_each_queue(settings):
     token = uuid.uuid4()
     bold = create_leased_job(token, queue="bold", processing_until=DatabaseNow(29))
     usual = create_leased_job(token, queue="x", processing_until=DatabaseNow(29))
-    assert Job.objects.renew(token) == Renewal({bold.pk}, {usual.pk}, set())
+    assert Job.objects.renew(token) == RenewalResult({bold.pk}, {usual.pk}, set())
 
 
 def test_renew_token_without_jobs():
     """A token without jobs isn't an error, as its last job may have just finished."""
     JobFactory(leased=True)
     before = table()
-    assert Job.objects.renew(uuid.uuid4()) == Renewal(set(), set(), set())
+    assert Job.objects.renew(uuid.uuid4()) == RenewalResult(set(), set(), set())
     assert table() == before
 
 
@@ -101,23 +101,23 @@ def test_lost_lease_does_not_prevent_renewing_others():
     token = uuid.uuid4()
     late = create_leased_job(token, processing_until=DatabaseNow(1))
     lasting = create_leased_job(token)
-    assert Job.objects.renew(token) == Renewal({lasting.pk}, {late.pk}, set())
+    assert Job.objects.renew(token) == RenewalResult({lasting.pk}, {late.pk}, set())
 
 
 def test_job_finished_or_deleted_during_renewal(monkeypatch):
     """A job that ends before its row is locked is reported as neither renewed nor lost."""
     JobFactory.create_batch(3)
     settled, removed, kept = claim()
-    original = db.lock_available
+    original = db.lock_available_rows
 
     def take(rows):
-        monkeypatch.setattr(db, "lock_available", original)
+        monkeypatch.setattr(db, "lock_available_rows", original)
         Job.objects.settle([(settled, Succeeded())])
         Job.objects.filter(pk=removed.id).delete()
         return original(rows)
 
-    monkeypatch.setattr(db, "lock_available", take)
-    assert Job.objects.renew(kept.token) == Renewal({kept.id}, set(), set())
+    monkeypatch.setattr(db, "lock_available_rows", take)
+    assert Job.objects.renew(kept.token) == RenewalResult({kept.id}, set(), set())
     assert set(table()) == {settled.id, kept.id}
 
 
@@ -125,18 +125,18 @@ def test_lease_expires_while_waiting_for_row_lock(monkeypatch):
     """The UPDATE rechecks the expiry, since each statement sees the time it started at."""
     JobFactory.create_batch(2)
     late, kept = claim()
-    original = db.lock_available
+    original = db.lock_available_rows
 
     def take(rows):
-        monkeypatch.setattr(db, "lock_available", original)
+        monkeypatch.setattr(db, "lock_available_rows", original)
         taken = original(rows)
         Job.objects.filter(pk=late.id).update(processing_until=DatabaseNow(-1))
         return taken
 
-    monkeypatch.setattr(db, "lock_available", take)
+    monkeypatch.setattr(db, "lock_available_rows", take)
     renewal = Job.objects.renew(kept.token)
     # The first attempt was rolled back, including the expiry that the patch wrote.
-    assert renewal == Renewal({late.id, kept.id}, set(), set())
+    assert renewal == RenewalResult({late.id, kept.id}, set(), set())
     assert min(lease_seconds_left(row_of) for row_of in Job.objects.all()) > 200
 
 
@@ -145,7 +145,7 @@ def test_renew_does_not_recreate_deleted_job():
     JobFactory()
     [held] = claim()
     Job.objects.all().delete()
-    assert Job.objects.renew(held.token) == Renewal(set(), set(), set())
+    assert Job.objects.renew(held.token) == RenewalResult(set(), set(), set())
     assert table() == {}
 
 

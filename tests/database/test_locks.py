@@ -9,7 +9,7 @@ from django.db import OperationalError, connection, connections, transaction
 
 from django_leasequeue import db
 from django_leasequeue.db import deletes
-from django_leasequeue.db.transactions import read_committed
+from django_leasequeue.db.transactions import read_committed_transaction
 from django_leasequeue.models import Job
 from tests.admin.pages import create_step
 from tests.models import Effect
@@ -59,7 +59,7 @@ CONDITIONS = [
 
 @pytest.mark.parametrize("condition", CONDITIONS, ids=range(len(CONDITIONS)))
 def test_with_ids_matches_same_rows_as_filter(condition):
-    """with_ids() writes the condition differently in SQL, but it matches the same rows."""
+    """filter_by_ids() writes the condition differently in SQL, but it matches the same rows."""
     jobs = [
         JobFactory(),
         JobFactory(dedup_id="a' OR 1 = 1 -- %s"),
@@ -69,10 +69,12 @@ def test_with_ids_matches_same_rows_as_filter(condition):
     ]
     ids = [job.pk for job in jobs[:-1]]
     expected = set(rows().filter(pk__in=ids, **condition))
-    assert set(db.with_ids(rows(), ids, **condition)) == expected
-    assert db.with_ids(rows(), ids, **condition).update(priority=9) == len(expected)
+    assert set(db.filter_by_ids(rows(), ids, **condition)) == expected
+    assert db.filter_by_ids(rows(), ids, **condition).update(priority=9) == len(
+        expected
+    )
     assert set(rows().filter(priority=9)) == expected
-    assert not db.with_ids(rows(), [], **condition)
+    assert not db.filter_by_ids(rows(), [], **condition)
 
 
 # --- Locks
@@ -93,10 +95,14 @@ def test_write_by_id_does_not_wait_for_unrelated_row_lock(
     )
     ids = [job.pk for job in jobs]
     writes = {
-        "update": lambda: db.with_ids(rows(), ids).update(priority=9),
-        "update where": lambda: db.with_ids(rows(), ids, blocked=0).update(priority=9),
+        "update": lambda: db.filter_by_ids(rows(), ids).update(priority=9),
+        "update where": lambda: db.filter_by_ids(rows(), ids, blocked=0).update(
+            priority=9
+        ),
         "delete": lambda: db.delete_rows(rows().filter(pk__in=ids)),
-        "delete where": lambda: db.delete_rows(db.with_ids(rows(), ids, blocked=0)),
+        "delete where": lambda: db.delete_rows(
+            db.filter_by_ids(rows(), ids, blocked=0)
+        ),
         "delete steps": lambda: db.delete_related_rows(rows(), ids),
         "delete with signals": lambda: deletes._delete_with_collector(
             rows().filter(pk__in=ids)
@@ -125,7 +131,7 @@ def test_lock_available_skips_locked_rows(row_locks, second_connection):
     jobs = JobFactory.create_batch(3)
     lock_job_row(jobs[1], second_connection)
     with transaction.atomic():
-        assert db.lock_available(rows().order_by("pk")) == [jobs[0], jobs[2]]
+        assert db.lock_available_rows(rows().order_by("pk")) == [jobs[0], jobs[2]]
     second_connection.rollback()
 
 
@@ -245,10 +251,13 @@ def test_read_committed_only_affects_its_own_transaction(row_locks):
             seen.append(db.reads_see_latest_commits(connections["default"]))
 
     with isolation("repeatable read"):
-        with read_committed("default"):
+        with read_committed_transaction("default"):
             transaction.on_commit(note)
         note()
-        with contextlib.suppress(ZeroDivisionError), read_committed("default"):
+        with (
+            contextlib.suppress(ZeroDivisionError),
+            read_committed_transaction("default"),
+        ):
             raise ZeroDivisionError
         note()
     assert seen == [False, False, False]
@@ -274,6 +283,6 @@ def test_count_skipped_does_not_wait_for_missing_row():
     """A locked row is retried until the timeout, but a deleted row is not."""
     rows = Job.objects.all()
     with capture_statements() as sent:
-        counted = db.count_skipped(rows, 10**9, 3600)
+        counted = db.record_skipped_duplicate(rows, 10**9, 3600)
     assert not counted
     assert len(sent) <= 6

@@ -151,7 +151,7 @@ def run_atomic(function, **fields):
         return Job.objects.settle([(job, outcome)], with_writes=True)[0]
 
     with registered_task(function, atomic=True, timeout=60):
-        ended = atomic.run_and_settle(
+        ended = atomic.run_atomic_task(
             job, make_context(job), using="default", settle=settle
         )
     return ended.outcome

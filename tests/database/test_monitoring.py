@@ -104,7 +104,7 @@ def test_old_ready_job_is_a_problem():
 
 
 @pytest.mark.parametrize(
-    "limits", [{}, {"limits": [], "blocked": Blocked.NO_BUT_LIMITED}]
+    "limits", [{}, {"limits": [], "blocked": Blocked.NOT_BLOCKED_WITH_LIMITS}]
 )
 def test_oldest_ready_excludes_time_spent_blocked(limits):
     JobFactory(run_at=DatabaseNow(-9000), unblocked_at=DatabaseNow(-100), **limits)
@@ -138,7 +138,7 @@ def test_time_waiting_for_predecessor_is_not_an_age_problem(option):
     Job.objects.dispatch(add, args=[1, 2], **follows)
     Job.objects.update(run_at=DatabaseNow(-9000))
     Job.objects.settle([(job, Succeeded(None)) for job in claim()])
-    DependencyChecker("default").check()
+    DependencyChecker("default").unblock_ready_jobs()
     assert (get_queue_stats("default").ready, problem_kinds()) == (1, [])
 
 
@@ -163,7 +163,7 @@ def test_warnings_do_not_fail_health_check(monkeypatch):
     JobFactory(leased=True, worker="live")
     assert warnings_by_kind() == {}
     JobFactory(queue="held")
-    JobFactory(blocked=Blocked.AWAITS_TURN, limits=[])
+    JobFactory(blocked=Blocked.AWAITS_TURN_IN_LINE, limits=[])
     JobFactory(leased=True, worker="killed")
     assert warnings_by_kind() == {
         "stranded": {"worker": "killed", "count": 1},
@@ -229,7 +229,7 @@ def test_health_check_sees_past_statistics_caps(monkeypatch):
         MAX_QUEUES=1,
         MOST_COUNTED=2,
         MAX_FAILURE_COUNT=2,
-        MAX_FAILURE_PAIRS=1,
+        MAX_FAILING_TASKS=1,
         MAX_WORKERS=2,
     )
     make_worker(name="a", queues=["a"])

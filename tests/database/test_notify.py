@@ -14,7 +14,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.operations import ForgetWorkers, NotifyWorkers
 from django_leasequeue.outcomes import RetryLater, Succeeded
 from django_leasequeue.worker.child import idle
-from django_leasequeue.worker.child.idle import NotifySleep, NotifyState
+from django_leasequeue.worker.child.idle import NotificationSleep, SubscriptionState
 from django_leasequeue.worker.sleeping import Wakeup
 from django_leasequeue.worker.statement_timeout import StatementTimeout
 from tests.support.helpers import DEADLINE, eventually, in_thread, new_connection
@@ -240,16 +240,19 @@ def test_connection_pooler_is_detected_on_connect(listening_session):
 def listener():
     """Yield a Listener, with its Wakeup attached as `listener.wakeup`."""
     wakeup = Wakeup()
-    instance = NotifySleep("default", wakeup)
+    instance = NotificationSleep("default", wakeup)
     instance.wakeup = wakeup
     yield instance
     instance.close()
-    assert not instance._thread.is_alive()
+    assert not instance._listener_thread.is_alive()
 
 
 def sleep_until_waiting(listener):
     """Call sleep() as the worker does, until only a notification can end the next sleep."""
-    while listener._state is not NotifyState.WAITING or listener._extra_poll_times:
+    while (
+        listener._subscription_state is not SubscriptionState.WAITING
+        or listener._extra_poll_times
+    ):
         listener.sleep(FOREVER_SECONDS)
     while listener.wakeup.sleep(0):
         pass
@@ -293,14 +296,14 @@ def test_listener_polls_again_for_missed_notification(listener):
 
 def test_listener_backs_off_after_too_many_notifications(listener):
     sleep_until_waiting(listener)
-    with mock.patch.object(idle, "_MIN_SUSPEND_SECONDS", FOREVER_SECONDS):
-        listener._suspend_seconds = FOREVER_SECONDS
+    with mock.patch.object(idle, "_MIN_NOTIFICATION_PAUSE_SECONDS", FOREVER_SECONDS):
+        listener._notification_pause_seconds = FOREVER_SECONDS
         for _ in range(idle._MAX_PENDING_NOTIFICATIONS):
             add.dispatch(1, 2)
-        eventually(lambda: listener._state is NotifyState.SUSPENDED)
+        eventually(lambda: listener._subscription_state is SubscriptionState.SUSPENDED)
         assert listener_pids() == set()
         # While it backs off, the worker still finds jobs by polling at a short interval.
-        assert listener.interval <= 0.2
+        assert listener.poll_interval <= 0.2
 
 
 def test_listener_backs_off_after_wakeups_without_jobs(listener):
@@ -334,9 +337,9 @@ def test_listener_reconnects_after_connection_loss(listener, caplog):
 def test_listener_logs_and_polls_behind_pooler(listener, caplog):
     with mock.patch("psycopg.ConnectionInfo.backend_pid", 1):
         listener.sleep(0)
-        listener._thread.join(DEADLINE)
+        listener._listener_thread.join(DEADLINE)
     assert "Workers poll for jobs" in caplog.text
-    assert listener.interval == 0.2
+    assert listener.poll_interval == 0.2
 
 
 def test_statement_timeout_connection_bypasses_pool():

@@ -14,7 +14,7 @@ from django_leasequeue.db import DatabaseNow, database_now
 from django_leasequeue.exceptions import JobNotRunnable
 from django_leasequeue.jobs.obstacles import Obstacle, get_obstacles
 from django_leasequeue.models import Job, Queue
-from django_leasequeue.worker.drain import describe_remaining
+from django_leasequeue.worker.drain import describe_pending_jobs
 from django_leasequeue.worker.options import WorkerOptions
 from tests.support.factories import JobFactory, make_worker
 from tests.support.job_rows import claim
@@ -85,27 +85,33 @@ CASES = {
     ),
     "slot": Case(
         lambda: behind_running_job(concurrency=Concurrency("key")),
-        *(Obstacle.SLOT, "blocked", "blocked", "for a slot", BLOCKED),
+        *(Obstacle.NO_FREE_SLOT, "blocked", "blocked", "for a slot", BLOCKED),
     ),
     "rate": Case(
         lambda: behind_running_job(rate=ONE_AN_HOUR),
-        *(Obstacle.LIMIT, "rate_limited", "blocked", "for a limit", BLOCKED),
+        *(Obstacle.AWAITS_LIMIT, "rate_limited", "blocked", "for a limit", BLOCKED),
     ),
     "several keys": Case(
         lambda: behind_running_job(concurrency=[Concurrency("a"), Concurrency("b")]),
-        *(Obstacle.LIMIT, "blocked", "blocked", "for a limit", BLOCKED),
+        *(Obstacle.AWAITS_LIMIT, "blocked", "blocked", "for a limit", BLOCKED),
     ),
     "group": Case(
         after_group,
-        *(Obstacle.GROUP, "awaits_group", "blocked", "for a group", BLOCKED),
+        *(Obstacle.AWAITS_GROUP, "awaits_group", "blocked", "for a group", BLOCKED),
     ),
     "group and rate": Case(
         lambda: after_group(rate=ONE_AN_HOUR),
-        *(Obstacle.GROUP, "awaits_group", "blocked", "for a group", BLOCKED),
+        *(Obstacle.AWAITS_GROUP, "awaits_group", "blocked", "for a group", BLOCKED),
     ),
     "predecessor": Case(
         lambda: dispatch(after=JobFactory(leased=True)),
-        *(Obstacle.PREDECESSORS, "awaits_jobs", "blocked", "for other jobs", BLOCKED),
+        *(
+            Obstacle.AWAITS_PREDECESSORS,
+            "awaits_jobs",
+            "blocked",
+            "for other jobs",
+            BLOCKED,
+        ),
     ),
     "unknown": Case(
         lambda: JobFactory(blocked=99),
@@ -138,7 +144,7 @@ def test_all_callers_agree(case, admin_client):
     if case.obstacle is not Obstacle.UNKNOWN:  # The filter lists the known values.
         assert list_jobs("--state", case.state) == {job.pk: case.state}
     assert case.in_admin in admin_client.get("/admin/leasequeue/job/").text
-    assert f"1 job: {case.in_drain}" in describe_remaining(WORKER_OPTIONS)
+    assert f"1 job: {case.in_drain}" in describe_pending_jobs(WORKER_OPTIONS)
 
     if case.is_runnable:
         assert run_job(job.pk) == "succeeded"

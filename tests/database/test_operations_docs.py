@@ -89,7 +89,7 @@ def test_restored_backup_snippet_cancels_jobs_and_pauses_schedules():
 
 
 def test_redact_example(settings):
-    with mock.patch.dict(registry._tasks):
+    with mock.patch.dict(registry._tasks_by_name):
         module = ModuleType("shop.tasks")
         exec(REDACT, vars(module))
         rules = [
@@ -148,7 +148,7 @@ def test_timeline_example(capsys):
     assert "Dispatched." in capsys.readouterr().out
     documented = documented_names(TROUBLESHOOTING_PAGE, "What happened to my job?")
     assert sorted(documented) == sorted(kind.value for kind in history.Kind)
-    assert f"the newest {history.MAX_STEPS} are listed" in TROUBLESHOOTING_PAGE
+    assert f"the newest {history.MAX_TIMELINE_STEPS} are listed" in TROUBLESHOOTING_PAGE
 
 
 @pytest.mark.django_db(databases=["default", "other"])

@@ -79,9 +79,11 @@ def test_nested_dispatched_by_blocks():
         with dispatched_by(""):
             seen.append(origin_of(add.dispatch(1, 2).job))
         seen.append(origin_of(add.dispatch(1, 2).job))
-    assert len(seen[0]) == origins.MAX_ORIGIN_LENGTH and "characters cut" in seen[0]
+    assert (
+        len(seen[0]) == origins.MAX_DISPATCHED_BY_LENGTH and "characters cut" in seen[0]
+    )
     assert seen[1:] == [None, "outer"]
-    assert origins.current_origin() is None
+    assert origins.get_dispatch_origin() is None
 
 
 def test_duplicate_dispatch_keeps_original_origin():
@@ -122,13 +124,13 @@ def test_job_dispatched_by_task_records_parent_job(kind):
         assert [result.job.status for result in run_jobs()] == ["succeeded"] * 2
     child = Job.objects.exclude(pk=job.pk).get()
     assert child.dispatched_by == f"job {job.pk}"
-    assert origins.parse_job_origin(child.dispatched_by) == job.pk
-    assert origins.current_origin() is None
+    assert origins.parse_dispatching_job_id(child.dispatched_by) == job.pk
+    assert origins.get_dispatch_origin() is None
 
 
 @pytest.mark.parametrize("text", [None, "", "job", "job x", "job ²", "ann: 7"])
 def test_origin_without_job_id_is_not_parsed_as_job(text):
-    assert origins.parse_job_origin(text) is None
+    assert origins.parse_dispatching_job_id(text) is None
 
 
 # --- Schedules
@@ -168,7 +170,7 @@ def test_middleware_records_request():
     assert (
         origin_of(DispatchedByMiddleware(sync_view)(request)) == "ann: POST /orders/7/"
     )
-    assert origins.current_origin() is None
+    assert origins.get_dispatch_origin() is None
 
 
 def test_middleware_records_async_request():

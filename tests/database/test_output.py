@@ -129,7 +129,7 @@ def dispatch_mixed_jobs():
         lambda block: mock.patch.object(logger.logger, "filters", [block]),
         # Sentry patches callHandlers() like this.
         lambda block: mock.patch.object(logging.Logger, "callHandlers", block),
-        lambda block: mock.patch.object(drain.ProgressLines, "show", block),
+        lambda block: mock.patch.object(drain.TextProgressDisplay, "show", block),
     ],
     ids=["handler", "factory", "filter", "tracker", "progress"],
 )
@@ -283,7 +283,7 @@ def test_handler_shares_context_variables_but_not_connections():
 def test_hung_handler_is_reported_and_only_overflow_is_dropped(
     blocker, capsys, caplog, monkeypatch
 ):
-    monkeypatch.setattr(call_queue, "PERIODIC_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(call_queue, "PERIODIC_CALLBACK_SECONDS", 0.01)
     monkeypatch.setattr(call_queue, "MAX_QUEUED_CALLS", 5)
     printed = []
 
@@ -317,7 +317,7 @@ def test_hung_handler_is_reported_and_only_overflow_is_dropped(
 
 def test_fast_jobs_do_not_overflow_slow_handler(caplog, monkeypatch):
     monkeypatch.setattr(output, "_MAX_WAITS_PER_WINDOW", 0)
-    monkeypatch.setattr(output, "_MAX_BACKLOG", 5)
+    monkeypatch.setattr(output, "_OUTPUT_BACKLOG_THRESHOLD", 5)
     monkeypatch.setattr(output, "_MAX_START_DELAY_SECONDS", DEADLINE)
     monkeypatch.setattr(output, "_SLOW_CALL_SECONDS", DEADLINE)
     monkeypatch.setattr(call_queue, "MAX_QUEUED_CALLS", 10)
@@ -325,7 +325,7 @@ def test_fast_jobs_do_not_overflow_slow_handler(caplog, monkeypatch):
     with handler(lambda record: lag(0.001)), output.queued_output():
         for number in range(50):
             logger.info("Job %s starts", number)
-            output.wait_for_backlog()
+            output.wait_for_output_backlog()
         assert output.flush(DEADLINE)
     assert caplog.messages == [f"Job {number} starts" for number in range(50)]
 
@@ -368,7 +368,7 @@ def test_only_last_deferred_block_abandons_pending_records(
 ):
     """For example, two requests call run_job() while an error email is being sent for one."""
     monkeypatch.setattr(output, "_MIN_FLUSH_SECONDS", 0.01)
-    monkeypatch.setattr(output, "_EXIT_MESSAGE_SECONDS", DEADLINE)
+    monkeypatch.setattr(output, "_EXIT_MESSAGE_TIMEOUT_SECONDS", DEADLINE)
     with handler(blocker), output.queued_output():
         try:
             with output.queued_output():

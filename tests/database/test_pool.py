@@ -42,7 +42,7 @@ def require_psycopg_pool():
 @pytest.fixture
 def pooled(monkeypatch):
     """Configure a pool of one connection, and close the pool after the test."""
-    monkeypatch.setattr(connections_module, "_hooks_installed", False)
+    monkeypatch.setattr(connections_module, "_connection_hooks_installed", False)
     db_settings = connections["default"].settings_dict
     db_settings = {
         **db_settings,
@@ -111,7 +111,7 @@ def run_as_task(task):
 
 
 def interrupted_task(job_connections):
-    job_connections.discard_on_exit()
+    job_connections.close_connections_on_exit()
     return backend_pid()
 
 
@@ -202,7 +202,7 @@ def test_connection_closed_in_raw_transaction_is_replaced(pooled):
 
 def test_terminated_pooled_connection_does_not_fail_task(pooled, monkeypatch):
     """A server restart terminates all pooled connections in this way."""
-    monkeypatch.setattr(sessions, "IDLE_SECONDS", 0)
+    monkeypatch.setattr(sessions, "CONNECTION_IDLE_SECONDS", 0)
     cut = run_as_task(lambda _: backend_pid())
     with connection.cursor() as cursor:
         cursor.execute("SELECT PG_TERMINATE_BACKEND(%s, 60000)", [cut])

@@ -11,7 +11,7 @@ from django_leasequeue.jobs import events
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.testing import run_jobs, simulate_crash
-from django_leasequeue.workflows.predecessors import predecessors
+from django_leasequeue.workflows.predecessors import get_predecessor_results
 from tests.support.job_rows import claim, row, temporary_task
 from tests.tasks import add
 
@@ -79,14 +79,14 @@ def test_result_not_stored_reason_is_from_current_round():
         Job.objects.filter(pk=job.pk).retry()
         Job.objects.settle([(claim()[0], outcome)])
         try:
-            return predecessors(Job.objects.all(), follower.pk)[0].result
+            return get_predecessor_results(Job.objects.all(), follower.pk)[0].result
         except ResultNotStored as error:
             return error.job_id, error.reason
 
     assert read_after(Succeeded(None, "too large.")) == (job.pk, "too large.")
     assert read_after(Succeeded("null")) is None
     Job.objects.get(pk=job.pk).save()  # like loaddata, this stores None as NULL
-    assert predecessors(Job.objects.all(), follower.pk)[0].result is None
+    assert get_predecessor_results(Job.objects.all(), follower.pk)[0].result is None
 
 
 def test_corrupt_stored_result_raises():
@@ -95,7 +95,7 @@ def test_corrupt_stored_result_raises():
     run_jobs()
     Job.objects.filter(pk=job.pk).update(result=Value("{", output_field=TextField()))
     with pytest.raises(ResultNotStored, match="not valid JSON"):
-        predecessors(Job.objects.all(), follower.pk)
+        get_predecessor_results(Job.objects.all(), follower.pk)
 
 
 @pytest.mark.parametrize("is_async", [False, True])

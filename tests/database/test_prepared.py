@@ -29,7 +29,7 @@ def poll_repeatedly(times, queues=None, block=StatementTimeout):
     def poll():
         with block("default"):
             for _ in range(times):
-                lanes = db.get_lanes(Job.objects.using("default"), queues)
+                lanes = db.get_pending_lanes(Job.objects.using("default"), queues)
             with connections["default"].cursor() as cursor:
                 cursor.execute("SELECT statement FROM pg_prepared_statements")
                 return lanes, [sql for (sql,) in cursor.fetchall()]
@@ -51,7 +51,7 @@ def test_poll_of_named_queues_uses_generic_plan():
     def poll():
         with StatementTimeout("default"), connection.cursor() as cursor:
             for _ in range(10):
-                db.get_lanes(Job.objects.all(), ["a"])
+                db.get_pending_lanes(Job.objects.all(), ["a"])
             cursor.execute("SELECT SUM(generic_plans) FROM pg_prepared_statements")
             return cursor.fetchone()[0]
 
@@ -62,14 +62,14 @@ def test_poll_of_named_queues_uses_generic_plan():
 def test_slow_plan_from_small_table_is_discarded(monkeypatch):
     """Otherwise the query would keep scanning the whole table until the next ANALYZE."""
     monkeypatch.setattr(prepared, "_SLOW_STATEMENT_SECONDS", 0)
-    monkeypatch.setattr(prepared, "_DISCARD_INTERVAL_SECONDS", 0)
+    monkeypatch.setattr(prepared, "_DISCARD_PLANS_INTERVAL_SECONDS", 0)
     JobFactory()
 
     def poll():
         with StatementTimeout("default"), connections["default"].cursor() as cursor:
 
             def way():
-                db.get_lanes(Job.objects.using("default"))
+                db.get_pending_lanes(Job.objects.using("default"))
                 cursor.execute("SELECT name FROM pg_prepared_statements")
                 ((name,),) = cursor.fetchall()
                 cursor.execute(f"EXPLAIN EXECUTE {name}")
@@ -77,7 +77,7 @@ def test_slow_plan_from_small_table_is_discarded(monkeypatch):
 
             cursor.execute(f"VACUUM ANALYZE {Job._meta.db_table}")
             for _ in range(2):
-                db.get_lanes(Job.objects.using("default"))
+                db.get_pending_lanes(Job.objects.using("default"))
             small = way()
             Job.objects.dispatch_many(add.spec(1, 2) for _ in range(1000))
             return small, way()
@@ -112,7 +112,7 @@ def test_plans_are_not_discarded_repeatedly_on_slow_network(monkeypatch):
     def poll():
         with StatementTimeout("default"):
             for _ in range(5):
-                db.get_lanes(Job.objects.using("default"))
+                db.get_pending_lanes(Job.objects.using("default"))
 
     with mock.patch("psycopg.Connection.execute") as sent, in_thread(poll):
         pass
@@ -125,9 +125,9 @@ def test_poll_works_after_column_type_change(alter_queue_column):
     def poll():
         with StatementTimeout("default"):
             for _ in range(5):
-                [_] = db.get_lanes(Job.objects.using("default"))
+                [_] = db.get_pending_lanes(Job.objects.using("default"))
             alter_queue_column()
-            [_] = db.get_lanes(Job.objects.using("default"))
+            [_] = db.get_pending_lanes(Job.objects.using("default"))
 
     with in_thread(poll) as thread:
         thread.result()
@@ -161,7 +161,7 @@ def test_poll_works_after_reconnect():
     def poll():
         for _ in range(2):
             with StatementTimeout("default"):
-                [_] = db.get_lanes(Job.objects.using("default"))
+                [_] = db.get_pending_lanes(Job.objects.using("default"))
             connections["default"].close()
 
     with in_thread(poll) as thread:
@@ -188,7 +188,7 @@ def test_prepare_threshold_does_not_change_project_cursor():
         connection.cursor() as cursor,
     ):
         for _ in range(5):
-            db.get_lanes(Job.objects.all())
+            db.get_pending_lanes(Job.objects.all())
         cursor.execute("SELECT statement FROM pg_prepared_statements")
         assert [sql for (sql,) in cursor.fetchall() if "lanes" in sql] == []
 

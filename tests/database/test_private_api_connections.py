@@ -47,7 +47,9 @@ def test_first_execute_wrapper_is_the_outermost(fresh):
 
     def make_wrapper(name):
         def wrapper(execute, *arguments):
-            calls.append((name, private.calls_execute_wrappers(sys._getframe(1))))
+            calls.append(
+                (name, private.is_execute_wrapper_caller_frame(sys._getframe(1)))
+            )
             return execute(*arguments)
 
         return wrapper
@@ -61,11 +63,11 @@ def test_first_execute_wrapper_is_the_outermost(fresh):
 
 
 def test_connect_calls_the_hooks_of_the_instance(fresh):
-    assert not private.has_custom_connect(fresh)
-    driver = private.open_driver(fresh)
+    assert not private.overrides_get_new_connection(fresh)
+    driver = private.open_driver_connection(fresh)
     assert fresh.connection is None
     factory = mock.Mock(return_value=driver)
-    private.set_driver_factory(fresh, factory)
+    private.set_connection_factory(fresh, factory)
     fresh.init_connection_state = mock.Mock(wraps=fresh.init_connection_state)
 
     fresh.ensure_connection()
@@ -93,12 +95,12 @@ def test_error_leads_to_its_connection(fresh):
     assert not private.has_had_errors(fresh)
     with pytest.raises(ProgrammingError) as raised, fresh.wrap_database_errors:
         raise fresh.Database.ProgrammingError
-    assert private.get_error_connection(raised.value) is fresh
-    assert private.get_error_connection(Error()) is None
+    assert private.find_connection_for_error(raised.value) is fresh
+    assert private.find_connection_for_error(Error()) is None
     assert private.has_had_errors(fresh) and fresh.is_usable()
 
     with closing(fresh.connection) as driver:
-        private.detach_driver(fresh)
+        private.detach_driver_connection(fresh)
         assert not private.has_had_errors(fresh)
         fresh.ensure_connection()
         assert fresh.connection is not driver
@@ -109,10 +111,10 @@ def test_extended_max_age_keeps_the_connection_open(fresh):
     fresh.ensure_connection()
     # The package replaces close() on the instance, too.
     with mock.patch.object(fresh, "close", wraps=fresh.close) as close:
-        private.extend_max_age(fresh, 3600)
+        private.extend_conn_max_age(fresh, 3600)
         fresh.close_if_unusable_or_obsolete()
         close.assert_not_called()
-        private.extend_max_age(fresh, -3601)
+        private.extend_conn_max_age(fresh, -3601)
         fresh.close_if_unusable_or_obsolete()
         close.assert_called_once_with()
     assert fresh.connection is None
@@ -269,7 +271,7 @@ def test_message_lists_hold_handlers_and_notifications(fresh):
     driver.add_notice_handler(received.append)
     driver.add_notify_handler(received.append)
 
-    lists = postgresql.get_message_lists(driver)
+    lists = postgresql.get_notice_and_notify_lists(driver)
     assert [len(items) for items in lists.values()] == [1, 1, 1]
     for items in lists.values():
         items.clear()

@@ -38,7 +38,10 @@ from django.utils.text import Truncator, capfirst
 import django_leasequeue
 from django_leasequeue.management.commands import runjobs
 from django_leasequeue.private_api import framework
-from django_leasequeue.private_api.task_results import RETURN_VALUE, check_result_fields
+from django_leasequeue.private_api.task_results import (
+    RETURN_VALUE_FIELD_NAME,
+    check_result_fields,
+)
 from tests import urls
 
 with_django_tasks = pytest.mark.skipif(
@@ -90,7 +93,7 @@ def test_lazy_connections_leave_used_aliases_alone():
 def test_sync_to_async_uses_the_executor_of_its_context():
     async def get_thread(executor):
         async with ThreadSensitiveContext() as context:
-            framework.get_context_executors()[context] = executor
+            framework.get_thread_sensitive_executors()[context] = executor
             return await sync_to_async(threading.current_thread)()
 
     with ThreadPoolExecutor(1, "chosen") as executor:
@@ -163,7 +166,7 @@ def test_task_result_has_the_fields_that_the_backend_sets():
 
     result = object.__new__(TaskResult)
     object.__setattr__(result, "status", "SUCCESSFUL")
-    object.__setattr__(result, RETURN_VALUE, 7)
+    object.__setattr__(result, RETURN_VALUE_FIELD_NAME, 7)
     assert result.return_value == 7
     assert results._REFRESHED_FIELDS == TASK_REFRESH_ATTRS
 
@@ -183,7 +186,7 @@ def test_task_is_named_and_serialized_as_by_django(monkeypatch):
 
     from django_leasequeue.backend.task import LeaseTask
 
-    monkeypatch.setattr("django_leasequeue.tasks.registry._tasks", {})
+    monkeypatch.setattr("django_leasequeue.tasks.registry._tasks_by_name", {})
     assert task(find_commands).module_path == "django.core.management.find_commands"
     assert task(find_commands).get_backend() is task_backends["default"]
     assert normalize_json({"key": (b"text", 1)}) == {"key": ["text", 1]}

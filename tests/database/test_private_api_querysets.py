@@ -14,7 +14,7 @@ from django.db.models.signals import pre_delete
 from django_leasequeue import db
 from django_leasequeue.models import Dependency, Job, Queue
 from django_leasequeue.private_api import querysets
-from django_leasequeue.worker.database import missing_migrations
+from django_leasequeue.worker.database import get_unapplied_migrations
 from tests.tasks import add
 
 
@@ -51,15 +51,15 @@ def test_queryset_reports_how_it_was_built():
 
     assert not querysets.has_distinct_fields(queues.distinct())
     assert querysets.has_distinct_fields(queues.distinct("name"))
-    assert querysets.get_combinator(queues | queues) is None
-    assert querysets.get_combinator(queues.union(queues)) == "union"
+    assert querysets.get_set_operation(queues | queues) is None
+    assert querysets.get_set_operation(queues.union(queues)) == "union"
     assert querysets.get_ordering(queues.order_by("name").order_by("-pk")) == ("-pk",)
 
 
 def test_queryset_reports_its_alias_and_results():
     queue, queues = Queue.objects.create(name="mail"), Queue.objects.all()
-    assert querysets.get_explicit_alias(queues) is None
-    assert querysets.get_explicit_alias(queues.using("other").all()) == "other"
+    assert querysets.get_explicit_db_alias(queues) is None
+    assert querysets.get_explicit_db_alias(queues.using("other").all()) == "other"
     assert querysets.get_cached_results(queues) is None
     list(queues)
     assert querysets.get_cached_results(queues) == [queue]
@@ -173,4 +173,4 @@ def test_unapplied_migrations_are_found():
     applied = MigrationRecorder(connection).migration_qs.filter(app="leasequeue")
     newest = applied.latest("name")
     newest.delete()
-    assert missing_migrations("default") == [newest.name]
+    assert get_unapplied_migrations("default") == [newest.name]

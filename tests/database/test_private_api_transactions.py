@@ -30,8 +30,8 @@ def test_abandoned_atomic_blocks_are_rolled_back():
         transaction.atomic().__enter__()
         Queue.objects.create(name=name)
     assert transactions.get_atomic_depth(connection) == (
-        depth.blocks + 2,
-        depth.savepoints + 2,
+        depth.atomic_block_count + 2,
+        depth.savepoint_count + 2,
     )
 
     assert transactions.roll_back_to_depth(connection, depth)
@@ -109,10 +109,10 @@ def test_only_a_block_that_began_in_autocommit_mode_commits(fresh):
 
 
 def test_blocks_of_a_test_case_are_recognized(fresh):
-    assert not transactions.is_test_case_block(fresh, 0)
+    assert not transactions.is_test_case_atomic_block(fresh, 0)
     with transaction.atomic():
-        assert transactions.is_test_case_block(connection, 0)
-        assert not transactions.is_test_case_block(connection, -1)
+        assert transactions.is_test_case_atomic_block(connection, 0)
+        assert not transactions.is_test_case_atomic_block(connection, -1)
 
 
 def test_commit_hooks_decide_which_callbacks_run(fresh):
@@ -121,8 +121,8 @@ def test_commit_hooks_decide_which_callbacks_run(fresh):
     with transaction.atomic("fresh"):
         for callback in callbacks:
             transaction.on_commit(callback, using="fresh")
-        assert transactions.get_commit_callbacks(fresh) == callbacks
-        hooks = transactions.get_commit_hooks(fresh)
+        assert transactions.get_on_commit_callbacks(fresh) == callbacks
+        hooks = transactions.get_on_commit_entries(fresh)
         hooks[:] = [hooks[2], hooks[0]]
     assert calls == ["c", "a"]
 

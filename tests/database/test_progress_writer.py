@@ -105,11 +105,11 @@ def test_expired_but_unclaimed_lease_is_not_reported_as_lost(run, writer, monkey
         writer.put(run, text)
         eventually(lambda text=text: text in attempted)
     assert not run.context.lease_lost
-    assert run.job.unstored_progress == "2"
+    assert run.job.unsaved_progress == "2"
 
 
 def test_progress_of_closed_run_is_not_written(run, writer):
-    run.closed = True
+    run.is_outcome_decided = True
     writer.put(run, "1")
     writer.close(60)
     assert row(run.job)["progress"] is None

@@ -42,9 +42,9 @@ def text():
     create_schedule()
     Schedule.objects.update(next_tick=DatabaseNow(-600))
     stats = run_counts.RunStats()
-    stats.add("succeeded", 3, 0.25)
-    stats.add("retried", 3, 2)
-    run_counts.RunCountReport("default", {("empty", 'a"b'): stats}).send()
+    stats.record_run("succeeded", 3, 0.25)
+    stats.record_run("retried", 3, 2)
+    run_counts.RunCountReport("default", {("empty", 'a"b'): stats}).save()
     return scrape().content.decode()
 
 

@@ -10,7 +10,7 @@ from django_leasequeue import clock
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import remove
 from django_leasequeue.models import Duty, Job, Tally
-from django_leasequeue.worker.child.pruner import DutyLease, Pruner
+from django_leasequeue.worker.child.pruner import MaintenanceLease, Pruner
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcessWorker
 from django_leasequeue.worker.stopping import StopLevel
@@ -25,7 +25,7 @@ DAY = 24 * 3600
 
 
 def prune_lease(holder, lease=60.0):
-    return DutyLease("prune", holder, "default", lease)
+    return MaintenanceLease("prune", holder, "default", lease)
 
 
 def create_old_jobs(count=1):
@@ -130,8 +130,8 @@ def test_pruner_waits_while_another_worker_holds_duty(pruner):
     create_old_jobs()
     polls = threading.Semaphore(0)
     instance = pruner()
-    real = instance._lease.acquire
-    instance._lease.acquire = lambda: (real(), polls.release())[0]
+    real = instance._maintenance_lease.acquire
+    instance._maintenance_lease.acquire = lambda: (real(), polls.release())[0]
     for _ in range(3):
         assert polls.acquire(timeout=60)
     assert Job.objects.count() == 1
@@ -162,13 +162,13 @@ def test_pruner_stops_between_batches(pruner, monkeypatch):
     monkeypatch.setattr(remove, "PRUNE_BATCH_SIZE", 2)
     create_old_jobs(7)
     instance = Pruner("default", "host:1")
-    real = instance._pause_and_renew
+    real = instance._pause_and_renew_lease
 
     def stopping():
         instance.stop()
         return real()
 
-    monkeypatch.setattr(instance, "_pause_and_renew", stopping)
+    monkeypatch.setattr(instance, "_pause_and_renew_lease", stopping)
     instance._prune_if_due()
     assert Job.objects.count() == 5
     assert prune_lease("another").acquire()
@@ -177,11 +177,11 @@ def test_pruner_stops_between_batches(pruner, monkeypatch):
 def test_pruner_stops_after_losing_duty(monkeypatch):
     monkeypatch.setattr(remove, "PRUNE_BATCH_SIZE", 2)
     monkeypatch.setattr(
-        "django_leasequeue.worker.child.pruner._RENEW_INTERVAL_SECONDS", 0
+        "django_leasequeue.worker.child.pruner._LEASE_RENEWAL_INTERVAL_SECONDS", 0
     )
     create_old_jobs(9)
     instance = Pruner("default", "host:1")
-    real, steps = instance._lease.renew, []
+    real, steps = instance._maintenance_lease.renew, []
 
     def keep():
         steps.append(Job.objects.count())
@@ -190,7 +190,7 @@ def test_pruner_stops_after_losing_duty(monkeypatch):
             assert prune_lease("another").acquire()
         return real()
 
-    monkeypatch.setattr(instance._lease, "renew", keep)
+    monkeypatch.setattr(instance._maintenance_lease, "renew", keep)
     instance._prune_if_due()
     assert steps == [7, 5]
     assert Duty.objects.get(name="prune").holder == "another"
@@ -200,9 +200,11 @@ def test_long_prune_is_followed_by_long_pause(monkeypatch):
     now = [1000.0]
     monkeypatch.setattr(clock, "now", lambda: now[0])
     instance = Pruner("default", "host:1")
-    monkeypatch.setattr(instance, "_prune", lambda: now.__setitem__(0, now[0] + 30))
+    monkeypatch.setattr(
+        instance, "_prune_old_jobs", lambda: now.__setitem__(0, now[0] + 30)
+    )
     pauses = []
-    monkeypatch.setattr(instance._lease, "release", pauses.append)
+    monkeypatch.setattr(instance._maintenance_lease, "release", pauses.append)
     instance._prune_if_due()
     assert pauses == [600]
 
@@ -235,7 +237,7 @@ def test_prune_errors_do_not_stop_worker(monkeypatch):
     def fail(*args, **options):
         raise OperationalError("as the test asked")
 
-    monkeypatch.setattr(DutyLease, "acquire", fail)
+    monkeypatch.setattr(MaintenanceLease, "acquire", fail)
     worker = InProcessWorker(options(), DrainProgress())
     with in_thread(worker.run):
         job = add.dispatch(1, 2).job

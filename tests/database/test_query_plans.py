@@ -194,7 +194,7 @@ def test_claim_on_empty_queue():
 def test_listing_lanes_reads_few_rows_per_lane():
     """Listing the (queue, priority) lanes doesn't depend on how many jobs wait in each."""
     with capture_query_plans("other") as seen:
-        lanes = db.get_lanes(Job.objects.using("other"))
+        lanes = db.get_pending_lanes(Job.objects.using("other"))
     [statement] = seen
     assert len(lanes) == LANE_COUNT
     assert statement.indexes - PROBED_INDEXES == {"leasequeue_claim"}, statement
@@ -205,8 +205,8 @@ def test_listing_lanes_reads_few_rows_per_lane():
 def test_listing_lanes_only_reads_selected_queues(queues):
     """The cost doesn't depend on the number of queues that the worker doesn't select."""
     with capture_query_plans("other") as seen:
-        all_lanes = db.get_lanes(Job.objects.using("other"))
-        lanes = db.get_lanes(Job.objects.using("other"), queues)
+        all_lanes = db.get_pending_lanes(Job.objects.using("other"))
+        lanes = db.get_pending_lanes(Job.objects.using("other"), queues)
     all_queues_statement, statement = seen
     assert {lane.queue for lane in lanes} == set(queues) - {"empty"}
     assert statement.indexes - PROBED_INDEXES == {"leasequeue_claim"}, statement
@@ -273,7 +273,7 @@ def test_next_jobs_for_concurrency_key_are_read_in_index_order(counts):
     )
     jobs = Job.objects.using("other")
     with capture_query_plans("other") as seen:
-        slots.wake_waiting(jobs.all(), {**counts, "idle": 1})
+        slots.wake_waiting_jobs(jobs.all(), {**counts, "idle": 1})
     assert jobs.filter(blocked=0, concurrency_key="full").pending().count() == sum(
         counts.values()
     )
@@ -359,7 +359,7 @@ def test_settle(using):
     outcomes = [Succeeded("null")] * (LIMIT - 1) + [Failed(error)]
     with capture_query_plans(using) as seen:
         done = Job.objects.using(using).settle(list(zip(jobs, outcomes, strict=True)))
-    assert {settled.verdict.value for settled in done} == {"written"}
+    assert {settled.write_status.value for settled in done} == {"written"}
     assert_written_by_key(seen)
     assert_cheap(seen, using)
 
@@ -371,7 +371,9 @@ def test_settle_job_with_lost_lease(using):
     Job.objects.using(using).filter(pk=jobs[0].id).update(processing_token=uuid.uuid4())
     with capture_query_plans(using) as seen:
         done = Job.objects.using(using).settle([(job, Succeeded("1")) for job in jobs])
-    assert [settled.verdict.value for settled in done] == ["lost"] + ["written"] * 4
+    assert [settled.write_status.value for settled in done] == ["lost"] + [
+        "written"
+    ] * 4
     assert_written_by_key(seen)
     assert_cheap(seen, using)
 
@@ -466,7 +468,7 @@ def test_stale_job_checks_read_a_sample(monkeypatch):
     with capture_query_plans("other") as seen:
         assert tables.find_unknown_tasks("other") == [("gone.task", 1, gone.pk, "")]
         [misfit] = tables.find_argument_mismatches("other")
-    assert (misfit.example_id, misfit.number) == (bad_args_job.pk, 1)
+    assert (misfit.example_job_id, misfit.job_count) == (bad_args_job.pk, 1)
     # SQLite reports reading from the start of a partial index as a scan.
     head = {"leasequeue_awaits_slot"}
     assert_cheap(
@@ -555,15 +557,15 @@ def test_checking_followers_is_cheap():
     jobs.dispatch(add, [1, 2], after=[first, Group("a")])
     jobs.group("a").update(status="succeeded", finished_at=db.DatabaseNow())
     group_state = DependencyCheckState()
-    group_state.backlog.ended.add(first.pk)
+    group_state.backlog.finished_job_ids.add(first.pk)
     with capture_query_plans("other") as seen:
         assert jobs.start_after_groups(group_state).started == 1
-        assert dependencies.get_needed_predecessors(jobs, [first.pk]) == {first.pk}
+        assert dependencies.get_ids_needed_by_dependents(jobs, [first.pk]) == {first.pk}
     assert_cheap(seen)
     jobs.filter(dependencies__group="a").cancel()
     late = JobFactory(using="other", group="a", succeeded=True)
     with capture_query_plans("other") as seen, db.write_transaction(jobs):
-        assert dependencies.prepare_removal(jobs, [late.pk]) == set()
+        assert dependencies.prepare_job_deletion(jobs, [late.pk]) == set()
     assert_cheap(seen)
 
 
@@ -635,7 +637,7 @@ def test_queue_statistics_read_bounded_rows(monkeypatch):
 def test_overview(monkeypatch):
     """The dashboard's additional queries read little more than the rows it displays."""
     monkeypatch.setattr(current, "MOST_COUNTED", 50)
-    monkeypatch.setattr(stuck, "TABLE_END_SAMPLE_SIZE", 50)
+    monkeypatch.setattr(stuck, "OLDEST_AND_NEWEST_SAMPLE_SIZE", 50)
     with capture_query_plans("other") as figures_statements:
         figures("other")
     with capture_query_plans("other") as seen:
@@ -649,7 +651,7 @@ def test_overview(monkeypatch):
 def test_stuck_jobs(monkeypatch):
     """The check reads a few rows for each job of its sample, however many are blocked."""
     monkeypatch.setattr(stuck, "PAGE_SIZE", 20)
-    monkeypatch.setattr(stuck, "TABLE_END_SAMPLE_SIZE", 20)
+    monkeypatch.setattr(stuck, "OLDEST_AND_NEWEST_SAMPLE_SIZE", 20)
     first = JobFactory(using="other", group="g")
     for options in ({"after": first}, {"after_group": "g"}):
         add.using(database="other", **options).dispatch(1, 2)

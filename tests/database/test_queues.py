@@ -7,7 +7,7 @@ from django.contrib.auth.models import User
 from django.core.management import call_command
 from django.db import IntegrityError, transaction
 
-from django_leasequeue.jobs.claim import Claim
+from django_leasequeue.jobs.claim import ClaimResult
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.states import Status
@@ -183,14 +183,14 @@ def test_due_in_ignores_paused_queues():
     JobFactory(queue="mail", suspect=1)
     JobFactory(queue="mail", scheduled=True, priority=1)
     Queue.objects.pause("mail")
-    assert claim_once() == Claim([], None)
-    assert claim_once(alone=True) == Claim([], None)
+    assert claim_once() == ClaimResult([], None)
+    assert claim_once(alone=True) == ClaimResult([], None)
     JobFactory(queue="post", scheduled=True)
     result = claim_once()
     assert result.jobs == []
     assert 3000 < result.seconds_until_due <= 3600
     Queue.objects.resume("mail")
-    assert claim_once().solo_due
+    assert claim_once().has_due_isolated_jobs
 
 
 def test_dispatch_to_paused_queue_waits_for_resume():

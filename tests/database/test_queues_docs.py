@@ -33,9 +33,11 @@ def test_queue_selection_table():
     for row, ranks in expected.items():
         option, value = shlex.split(row.strip("`").partition("`")[0])
         selection = QueueSelection.parse(**{option.removeprefix("--"): value})
-        actual = [selection.rank(queue) for queue in ("urgent", "mail", "slow")]
+        actual = [
+            selection.get_queue_position(queue) for queue in ("urgent", "mail", "slow")
+        ]
         assert actual == ranks, row
-    assert QueueSelection.parse(exclude="video").rank("video") is None
+    assert QueueSelection.parse(exclude="video").get_queue_position("video") is None
 
 
 def test_pause_example():

@@ -54,7 +54,7 @@ def jobs_with_ids(pks):
 
 def settle(job, outcome=None):
     [settled] = Job.objects.settle([(job, outcome or Succeeded("3"))])
-    assert settled.verdict.value == "written"
+    assert settled.write_status.value == "written"
 
 
 # --- Rate limiting
@@ -82,7 +82,7 @@ def test_waiting_jobs_add_no_queries_and_set_due_in():
     assert len([sql for sql in sent if "leasequeue" in sql]) == 1
     assert HOUR / 2 < result.seconds_until_due <= HOUR + 0.001
     states = jobs_with_ids(waiting).values_list("blocked", "attempts", "claims")
-    assert set(states) == {(Blocked.AWAITS_TURN, 0, 0)}
+    assert set(states) == {(Blocked.AWAITS_TURN_IN_LINE, 0, 0)}
 
 
 def test_waiting_jobs_start_in_priority_order(clock):
@@ -143,7 +143,7 @@ def test_every_run_counts_against_rate(clock, way):
     job_ids = dispatch()
     [job] = claim()
     WAYS_TO_REQUEUE[way](job)
-    assert jobs_with_ids(job_ids).get().blocked == Blocked.NO_BUT_LIMITED
+    assert jobs_with_ids(job_ids).get().blocked == Blocked.NOT_BLOCKED_WITH_LIMITS
     assert claim_ids() == []
     clock.move(HOUR)
     assert claim_ids() == job_ids
@@ -322,7 +322,9 @@ def test_rate_applies_to_jobs_waiting_for_group():
     [job] = claim()
     settle(job)
     Job.objects.start_after_groups()
-    assert {job.blocked for job in jobs_with_ids(job_ids)} == {Blocked.NO_BUT_LIMITED}
+    assert {job.blocked for job in jobs_with_ids(job_ids)} == {
+        Blocked.NOT_BLOCKED_WITH_LIMITS
+    }
     assert claim_ids() == job_ids[:1]
 
 
@@ -331,7 +333,9 @@ def test_rate_applies_to_followers():
     [job] = claim()
     settle(job)
     Job.objects.start_after_groups()
-    assert {job.blocked for job in jobs_with_ids(job_ids)} == {Blocked.NO_BUT_LIMITED}
+    assert {job.blocked for job in jobs_with_ids(job_ids)} == {
+        Blocked.NOT_BLOCKED_WITH_LIMITS
+    }
     assert [result.job_id for result in run_jobs()] == job_ids[:1]
     assert [result.job_id for result in run_jobs(through=HOUR + 1)] == job_ids[1:]
 

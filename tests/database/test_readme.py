@@ -20,7 +20,7 @@ README_AND_TASKS_PAGE = documents.README + documents.TASKS_PAGE
 @pytest.fixture
 def tasks(monkeypatch):
     """Return the module that the docs call shop.tasks, with all the sample tasks in it."""
-    monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
+    monkeypatch.setattr(registry, "_tasks_by_name", dict(registry._tasks_by_name))
     # Workers accept tasks from a module with this name, as they would from shop.tasks
     # in a real project.
     module = ModuleType("tests.tasks.readme")
@@ -107,7 +107,7 @@ def test_sample_task_outcomes(sample_globals):
 def test_settings_example(settings):
     example = documents.README.partition("`LEASEQUEUE = ")[2].partition("`")[0]
     settings.LEASEQUEUE = eval(example)
-    assert conf.problems() == []
+    assert conf.get_errors() == []
     assert conf.threads == 8
     assert (conf.lease("video"), conf.lease("mail")) == (3600, 300)
 

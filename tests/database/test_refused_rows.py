@@ -59,7 +59,7 @@ def trigger(django_db_setup, django_db_blocker):
 def clear_rejected_ids():
     """Clear the cache of rejected job ids, since SQLite reuses ids after a rollback."""
     yield
-    refused_rows._skipped_until.clear()
+    refused_rows._jobs_skipped_until.clear()
 
 
 def execute_sql(sql):
@@ -134,7 +134,7 @@ def test_renew_and_release_skip_rejected_row():
 
 def test_prune_skips_rejected_row(settings):
     settings.LEASEQUEUE = {"RETENTION": 0}
-    registry.names()
+    registry.get_task_names()
     bad = JobFactory(succeeded=True, group=REJECTED_GROUP)
     JobFactory.create_batch(3, succeeded=True)
     assert Job.objects.prune() == {"succeeded": 3}

@@ -7,7 +7,7 @@ from asgiref.sync import async_to_sync
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import batching
 from django_leasequeue.jobs import remove as remove_module
-from django_leasequeue.jobs.selection import Selection
+from django_leasequeue.jobs.selection import JobSelection
 from django_leasequeue.models import GroupWait, Job, Step
 from tests.admin.pages import create_step
 from tests.support.factories import JobFactory
@@ -61,8 +61,8 @@ def test_remove_works_in_batches_and_reports_missing_jobs(monkeypatch):
     monkeypatch.setattr(batching, "BATCH_SIZE", 2)
     jobs = JobFactory.create_batch(5, failed=True)
     gone_id = jobs[0].pk
-    selection = Selection(
-        Job.objects.all()._get_table_ignoring_filter(), Job.objects.all()
+    selection = JobSelection(
+        Job.objects.all()._get_unfiltered_queryset(), Job.objects.all()
     )
     jobs[0].delete()
     result = remove_module.remove(selection)

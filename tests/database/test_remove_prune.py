@@ -322,7 +322,7 @@ def test_retention_docs_example(settings):
     [code] = documents.blocks("python", text)
     exec(code, namespace := {})
     settings.LEASEQUEUE = namespace["LEASEQUEUE"]
-    assert conf.problems() == []
+    assert conf.get_errors() == []
     assert conf.retention("audit") == dict.fromkeys(FINAL, RetentionRule())
     assert conf.retention("mail") == {
         "succeeded": RetentionRule(3600),
@@ -349,8 +349,8 @@ def test_job_failed_by_lost_workers_is_kept_like_any_failure(settings):
         (held,) = claim()
         Job.objects.release(held.token, death="killed by SIGKILL", alone=True)
     (held,) = claim()
-    outcome = runner.run(held, make_context(held))
-    assert Job.objects.settle([(held, outcome)])[0].verdict is SettleStatus.WRITTEN
+    outcome = runner.run_task(held, make_context(held))
+    assert Job.objects.settle([(held, outcome)])[0].write_status is SettleStatus.WRITTEN
     Job.objects.prune()
     kept = table()[job.pk]
     assert kept["status"] == Status.FAILED

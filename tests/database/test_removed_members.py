@@ -116,12 +116,15 @@ def test_member_removed_between_count_and_status_queries(collect):
     dispatch_member(100)
     unwanted = dispatch_member(20)
     job, _ = collect.dispatch()
-    check = partial(followers.get_predecessor_states, Job.objects.all(), {job.pk: 0})
-    with paused(followers, "_count_by_status") as pause, in_thread(check) as other:
+    check = partial(followers.get_awaited_job_states, Job.objects.all(), {job.pk: 0})
+    with (
+        paused(followers, "_count_group_jobs_by_status") as pause,
+        in_thread(check) as other,
+    ):
         pause.wait()
         Job.objects.filter(pk=unwanted.pk).remove()
         pause.resume()
-        assert not other.result()[job.pk].must_cancel
+        assert not other.result()[job.pk].must_cancel_dependent_job
 
 
 def test_pending_member_deleted_while_followers_wait(collect):

@@ -6,7 +6,7 @@ from asgiref.sync import async_to_sync
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import batching, retry
-from django_leasequeue.jobs.selection import Selection
+from django_leasequeue.jobs.selection import JobSelection
 from django_leasequeue.models import Job
 from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, ids, row, table
@@ -50,7 +50,7 @@ def test_run_now_reports_and_skips_jobs_that_are_not_delayed(monkeypatch):
     gone = JobFactory()
     gone_id = gone.pk
     selected = Job.objects.filter(pk__in=ids([due, *delayed, *not_pending, gone]))
-    selection = Selection(selected._get_table_ignoring_filter(), selected)
+    selection = JobSelection(selected._get_unfiltered_queryset(), selected)
     gone.delete()
     before = table()
     result = retry.run_now(selection)

@@ -53,13 +53,13 @@ def retry_by_command(jobs):
 def eager_worker(monkeypatch):
     """Retry in batches of two, and check all followers after each batch commits."""
     monkeypatch.setattr(batching, "BATCH_SIZE", 2)
-    wait_again = dependencies.block_retried_followers
+    wait_again = dependencies.block_retried_dependent_jobs
 
     def then_check(*args):
         wait_again(*args)
         transaction.on_commit(Job.objects.start_after_groups)
 
-    monkeypatch.setattr(dependencies, "block_retried_followers", then_check)
+    monkeypatch.setattr(dependencies, "block_retried_dependent_jobs", then_check)
 
 
 @pytest.mark.parametrize("end", ["succeeded", "cancelled"])
@@ -143,7 +143,7 @@ def test_command_lists_followers_that_stay_cancelled(stopped_chain):
 
 
 def test_list_of_cancelled_followers_is_limited(stopped_chain, monkeypatch):
-    monkeypatch.setattr(followers, "MAX_LEFT_CANCELLED", 1)
+    monkeypatch.setattr(followers, "MAX_REPORTED_CANCELLED_JOBS", 1)
     a, b, _ = stopped_chain
     assert run_jobs_command("retry", a.pk, "--yes").endswith(f"(the first 1): {b.pk}")
 

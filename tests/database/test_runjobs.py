@@ -202,7 +202,7 @@ def test_draining_only_unknown_queues_is_an_error(capsys, settings):
 def test_worker_without_tasks_is_an_error(monkeypatch, skip_checks):
     monkeypatch.setattr(registry, "autodiscover", lambda: None)
     with (
-        mock.patch.dict(registry._tasks, clear=True),
+        mock.patch.dict(registry._tasks_by_name, clear=True),
         mock.patch.object(runjobs.Command, "check"),
         pytest.raises(CommandError, match="No tasks were found"),
     ):
@@ -293,7 +293,7 @@ def test_migration_check_tolerates_unreachable_database(monkeypatch, caplog):
         raise OperationalError("connection refused")
 
     monkeypatch.setattr(database, "MigrationExecutor", refuse)
-    assert database.missing_migrations("default") == []
+    assert database.get_unapplied_migrations("default") == []
     assert "Waiting for the database" in caplog.text
 
 
@@ -502,7 +502,7 @@ def test_drain_summary_omits_waiting_jobs_on_database_error(
     def refuse(options):
         raise OperationalError("gone away")
 
-    monkeypatch.setattr(runjobs, "describe_remaining", refuse)
+    monkeypatch.setattr(runjobs, "describe_pending_jobs", refuse)
     tasks.add.using(delay=3600).dispatch(1, 1)
     assert drain_in_process().splitlines()[-1] == "Drained: nothing was due."
 
@@ -615,9 +615,9 @@ def test_in_process_handles_sigterm_ignored_by_task_module(monkeypatch):
         return []
 
     worker = InProcessWorker(options(), DrainProgress())
-    monkeypatch.setattr(registry, "load", load)
+    monkeypatch.setattr(registry, "load_tasks", load)
     monkeypatch.setattr(
-        worker, "_run_loop", lambda: signal.raise_signal(signal.SIGTERM)
+        worker, "_run_job_loop", lambda: signal.raise_signal(signal.SIGTERM)
     )
     worker.run()
     assert worker.stop.reason == "SIGTERM"
@@ -625,7 +625,7 @@ def test_in_process_handles_sigterm_ignored_by_task_module(monkeypatch):
 
 def test_in_process_task_is_notified_of_lost_lease(announcement, monkeypatch):
     # Keep the long lease, so that it can't expire on a busy machine, but renew it frequently.
-    monkeypatch.setattr(lease_table, "_RENEWALS_PER_LEASE", 1000)
+    monkeypatch.setattr(lease_table, "_RENEWALS_PER_LEASE_PERIOD", 1000)
     job = worker_tasks.wait_until_lease_lost.dispatch(announcement.path).job
     progress = DrainProgress()
     worker = InProcessWorker(options(), progress)

@@ -26,9 +26,9 @@ def run_next_job(function, **options):
     job = claim()
     assert job, "there is nothing to claim"
     with registered_task(function, **options):
-        outcome = runner.run(job, make_context(job))
+        outcome = runner.run_task(job, make_context(job))
     (settled,) = Job.objects.settle([(job, outcome)])
-    assert settled.verdict is SettleStatus.WRITTEN
+    assert settled.write_status is SettleStatus.WRITTEN
     return Job.objects.get(pk=job.id)
 
 
@@ -159,10 +159,10 @@ def test_invalid_stored_arguments_count_as_failed_attempt(column, text, message)
         Job.objects.update(run_at=DatabaseNow())
         job = claim()
         with registered_task(lambda a: a):
-            outcome = runner.run(job, make_context(job))
+            outcome = runner.run_task(job, make_context(job))
         assert message in outcome.error["message"]
         (settled,) = Job.objects.settle([(job, outcome)])
-        assert settled.verdict is SettleStatus.WRITTEN
+        assert settled.write_status is SettleStatus.WRITTEN
         assert status() == expected
 
 
@@ -250,7 +250,7 @@ def test_worker_deaths_stop_at_max_recoveries(limit):
     for _ in range(losses):
         job = claim()
         with registered_task(lambda: None, max_recoveries=limit):
-            runner.run(job, make_context(job))  # the outcome is never stored
+            runner.run_task(job, make_context(job))  # the outcome is never stored
         calls.append(job.recoveries)
         lose_worker()
     assert calls == list(range(losses))

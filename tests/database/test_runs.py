@@ -24,14 +24,14 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 def send_report(task="t", seconds=0.1):
     stats = run_counts.RunStats()
-    stats.add("succeeded", 2, seconds)
-    run_counts.RunCountReport("default", {("q", task): stats}).send()
+    stats.record_run("succeeded", 2, seconds)
+    run_counts.RunCountReport("default", {("q", task): stats}).save()
 
 
 def outcome_counts():
     return {
-        task: dict(stats.outcomes)
-        for (_, task), stats in run_counts.read_totals("default").items()
+        task: dict(stats.outcome_counts)
+        for (_, task), stats in run_counts.read_total_run_stats("default").items()
     }
 
 
@@ -41,7 +41,7 @@ def test_settle_stores_each_jobs_own_run_times(outcome):
     *jobs, unstarted = claim()
     times = [(0, 0.05), (3.5, 7200.25)]
     for job, (delay, seconds) in zip(jobs, times, strict=True):
-        job.began_at, job.run_seconds = job.received_at + delay, seconds
+        job.run_began_at, job.run_seconds = job.claim_received_at + delay, seconds
     Job.objects.settle([(job, outcome) for job in [*jobs, unstarted]])
     for job, (delay, seconds) in zip(jobs, times, strict=True):
         stored = Job.objects.get(pk=job.id)
@@ -68,7 +68,7 @@ def test_wait_time_starts_when_job_is_due_and_unblocked(unblocked, left_out):
     tasks.add.using(run_at=due).dispatch(1, 2)
     Job.objects.update(unblocked_at=unblocked and due + timedelta(seconds=unblocked))
     [job] = claim()
-    job.began_at = job.received_at + 5
+    job.run_began_at = job.claim_received_at + 5
     since_due = (job.claimed_at - due).total_seconds() + 5
     assert job.wait_seconds == pytest.approx(since_due - left_out)
 
@@ -86,7 +86,7 @@ def test_wait_time_with_run_at_written_by_raw_sql(due, waited):
     tasks.add.dispatch(1, 2)
     [job] = claim()
     job.due_at, job.claimed_at = due, datetime(2020, 1, 1, 0, 1, tzinfo=UTC)
-    job.began_at = job.received_at = 0.0
+    job.run_began_at = job.claim_received_at = 0.0
     assert job.wait_seconds == waited
 
 
@@ -114,7 +114,7 @@ def test_retried_report_is_counted_once(send, arrives, summed):
     tasks.add.dispatch(1, 2)
     [job] = claim()
     job.run_seconds, counter = 1, RunCounter("default")
-    counter.count([Run(job, None, None)])
+    counter.record_runs([Run(job, None, None)])
     original = getattr(QuerySet, send)
 
     def fail(*args, **kwargs):
@@ -123,11 +123,11 @@ def test_retried_report_is_counted_once(send, arrives, summed):
         raise OperationalError
 
     with mock.patch.object(QuerySet, send, fail), pytest.raises(OperationalError):
-        counter.report()
+        counter.flush_stats()
     if summed:
-        run_counts.merge_reports("default")
-    counter.report()
-    assert outcome_counts() == {run_counts.OTHER_LABEL: {"lost": 1}}
+        run_counts.merge_worker_reports("default")
+    counter.flush_stats()
+    assert outcome_counts() == {run_counts.OVERFLOW_LABEL: {"lost": 1}}
 
 
 def test_draft_report_of_killed_worker_is_ignored_and_expires():
@@ -136,7 +136,7 @@ def test_draft_report_of_killed_worker_is_ignored_and_expires():
         new = RunCount.objects.filter(kind="report")
         new.update(kind="draft", start=db.DatabaseNow(-hours * 3600))
     send_report()
-    run_counts.merge_reports("default")
+    run_counts.merge_worker_reports("default")
     assert outcome_counts() == {"t": {"succeeded": 1}}
     assert run_counts.read_task_stats("default")[1].keys() == {"t"}
     assert RunCount.objects.filter(kind="draft").count() == 1
@@ -147,13 +147,16 @@ def test_old_runs_leave_time_windows_but_stay_in_totals():
         send_report()
         new = RunCount.objects.filter(start__gt=db.DatabaseNow(-3600))
         new.update(start=db.DatabaseNow(-hours * 3600))
-    before = run_counts.read_totals("default"), run_counts.read_task_stats("default")
-    run_counts.merge_reports("default")
+    before = (
+        run_counts.read_total_run_stats("default"),
+        run_counts.read_task_stats("default"),
+    )
+    run_counts.merge_worker_reports("default")
     assert (
-        run_counts.read_totals("default"),
+        run_counts.read_total_run_stats("default"),
         run_counts.read_task_stats("default"),
     ) == before
-    assert [window["t"].run.count for window in before[1]] == [1, 2]
+    assert [window["t"].run_times.count for window in before[1]] == [1, 2]
     assert outcome_counts() == {"t": {"succeeded": 3}}
     assert RunCount.objects.count() == 4
 
@@ -162,26 +165,26 @@ def test_number_of_metric_labels_is_limited(monkeypatch):
     monkeypatch.setattr(run_counts, "MAX_QUEUE_TASK_PAIRS", 1)
     for task in "abca":
         send_report(task)
-        assert outcome_counts().keys() <= {"a", run_counts.OTHER_LABEL}
-        run_counts.merge_reports("default")
+        assert outcome_counts().keys() <= {"a", run_counts.OVERFLOW_LABEL}
+        run_counts.merge_worker_reports("default")
     assert outcome_counts() == {
         "a": {"succeeded": 2},
-        run_counts.OTHER_LABEL: {"succeeded": 2},
+        run_counts.OVERFLOW_LABEL: {"succeeded": 2},
     }
 
 
 def test_concurrent_sum_reports_counts_run_once():
     send_report()
-    run_counts.merge_reports("default")
+    run_counts.merge_worker_reports("default")
     send_report()
     with caller() as first, caller() as second:
         # The first worker pauses after adding the report to the total, but before
         # deleting the report.
-        with paused(run_counts, "_add_to_periods") as pause:
-            sums = [first.start(run_counts.merge_reports, "default")]
+        with paused(run_counts, "_add_reports_to_period_rows") as pause:
+            sums = [first.start(run_counts.merge_worker_reports, "default")]
             pause.wait()
             assert outcome_counts() == {"t": {"succeeded": 2}}
-            sums.append(second.start(run_counts.merge_reports, "default"))
+            sums.append(second.start(run_counts.merge_worker_reports, "default"))
             if connection.vendor == "sqlite":
                 second.wait_until_sent("BEGIN")
             else:
@@ -189,7 +192,7 @@ def test_concurrent_sum_reports_counts_run_once():
         for future in sums:
             future.result(DEADLINE)
     assert outcome_counts() == {"t": {"succeeded": 2}}
-    assert run_counts.read_task_stats("default")[0]["t"].run.count == 2
+    assert run_counts.read_task_stats("default")[0]["t"].run_times.count == 2
 
 
 def test_large_sum_of_wait_times_is_order_independent():
@@ -197,9 +200,9 @@ def test_large_sum_of_wait_times_is_order_independent():
         summed = run_counts.RunStats()
         for wait in waits:
             stats = run_counts.RunStats()
-            stats.add("succeeded", wait, 0)
+            stats.record_run("succeeded", wait, 0)
             summed.merge(stats.as_dict())
-        return summed.wait.sum
+        return summed.wait_times.total_seconds
 
     waits = [1e12, *[0.1] * 10]
     assert total(waits) == total(reversed(waits))
@@ -207,7 +210,11 @@ def test_large_sum_of_wait_times_is_order_independent():
 
 def test_quantiles():
     stats = run_counts.RunStats()
-    assert stats.run.quantile(0.5) is None
+    assert stats.run_times.quantile(0.5) is None
     for seconds in (6, 10, 20, 1e6):
-        stats.add("failed", None, seconds)
-    assert [stats.run.quantile(part) for part in (0.25, 0.75, 1)] == [7.5, 30, 21600]
+        stats.record_run("failed", None, seconds)
+    assert [stats.run_times.quantile(part) for part in (0.25, 0.75, 1)] == [
+        7.5,
+        30,
+        21600,
+    ]

@@ -167,7 +167,7 @@ def set_declared(ticker, monkeypatch):
 
     The batch size is lowered to 2, so three schedules already take several steps.
     """
-    monkeypatch.setattr(declarations, "SCHEDULES_PER_STEP", 2)
+    monkeypatch.setattr(declarations, "SCHEDULE_SYNC_BATCH_SIZE", 2)
 
     def become(names, hours=1):
         task, rule = registry.get("tests.tasks.add"), every(hours=hours, args=[1, 2])
@@ -179,8 +179,8 @@ def set_declared(ticker, monkeypatch):
 
 
 def declare_all(declarer=None):
-    """Run a Declarer to completion and return the changed names by type of change."""
-    declarer = declarer or declarations.Declarer("default")
+    """Run a ScheduleSynchronizer to completion and return the names by type of change."""
+    declarer = declarer or declarations.ScheduleSynchronizer("default")
     while (done := declarer.step(lasting=True)) is None:
         pass
     return {
@@ -203,7 +203,7 @@ def test_due_tick_fires_before_all_declarations_are_stored(ticker, set_declared)
 
 
 def test_many_schedules_are_confirmed_by_one_declaration_row(set_declared):
-    declarer = declarations.Declarer("default")
+    declarer = declarations.ScheduleSynchronizer("default")
     make_worker(versions={"protocol": 1})
     (
         declare_all(declarer),
@@ -217,13 +217,13 @@ def test_many_schedules_are_confirmed_by_one_declaration_row(set_declared):
     [read] = [sql for sql in sent if "leasequeue_schedule" in sql]
     assert "leasequeue_declaration" in write and "COUNT" in read
     assert not Schedule.objects.filter(seen_at__gt=DatabaseNow(-150)).exists()
-    assert all(map(declarations.is_declared, Schedule.objects.all()))
+    assert all(map(declarations.is_declared_in_code, Schedule.objects.all()))
     Schedule.objects.filter(name="c").delete()
     assert declare_all(declarer) == {"added": "c"}
 
 
 def test_each_row_is_confirmed_while_an_older_release_runs(set_declared):
-    declarer = declarations.Declarer("default")
+    declarer = declarations.ScheduleSynchronizer("default")
     declare_all(declarer), make_stale(Schedule), declare_all(declarer)
     make_worker()
     declare_all(declarer)
@@ -231,7 +231,7 @@ def test_each_row_is_confirmed_while_an_older_release_runs(set_declared):
 
 
 def test_old_code_reverts_many_schedules_only_after_new_code_stops(set_declared):
-    old = declarations.Declarer("default")
+    old = declarations.ScheduleSynchronizer("default")
     declare_all(old), declare_all(old)
     set_declared("abcf", hours=2)
     make_stale(Schedule)

@@ -33,7 +33,7 @@ def deploy(monkeypatch):
             pass
 
         function.__module__ = "tests.tasks"
-        monkeypatch.setattr(registry, "_tasks", {})
+        monkeypatch.setattr(registry, "_tasks_by_name", {})
         if aliases is None:
             aliases = [OLD] if name == NEW else []
         task(name=name, aliases=aliases, schedule=schedule)(function)
@@ -62,7 +62,7 @@ def stored_names_and_tasks():
 @pytest.mark.parametrize("many", [False, True])
 def test_a_deploy_and_its_rollback_keep_the_row(deploy, clock, monkeypatch, many):
     if many:
-        monkeypatch.setattr(declarations, "SCHEDULES_PER_STEP", 1)
+        monkeypatch.setattr(declarations, "SCHEDULE_SYNC_BATCH_SIZE", 1)
     rules = [HOURLY, every(hours=1, overlap="allow", name="zone")]
     deploy(OLD, rules)
     ids = set(Schedule.objects.values_list("pk", flat=True))
@@ -179,14 +179,14 @@ def test_a_schedule_may_keep_the_former_name(deploy):
 def test_a_row_that_changes_before_it_is_locked_is_retried(deploy, clock, monkeypatch):
     deploy(OLD)
     clock.move(INTERVAL)
-    rename = renames.rename
+    rename = renames.rename_schedule
 
     def rename_after_a_rival(rows, *args):
         rows.update(digest="of other code")
         return rename(rows, *args)
 
     with monkeypatch.context() as patch:
-        patch.setattr(renames, "rename", rename_after_a_rival)
+        patch.setattr(renames, "rename_schedule", rename_after_a_rival)
         assert deploy(NEW) == {"busy": [NEW]}
     assert Schedule.objects.get().state == "active"
     assert deploy(NEW) == {"changed": [NEW]}
@@ -196,5 +196,5 @@ def test_late_problem_report_is_ignored_after_schedule_fired():
     schedule = create_schedule(ago=1.5 * INTERVAL)
     assert fire_schedule(schedule).jobs
     rows = QuerySet(Schedule, using="default")
-    assert not firing.record_problem(rows, schedule.pk, "An old worker failed.")
+    assert not firing.store_schedule_error(rows, schedule.pk, "An old worker failed.")
     assert Schedule.objects.get().state == "active"

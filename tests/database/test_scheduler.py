@@ -92,7 +92,7 @@ def test_broken_schedule_does_not_affect_others_and_recovers(
     create_schedule(name="good", ago=INTERVAL + HALF_INTERVAL)
     with caplog.at_level(logging.WARNING, "django_leasequeue.worker"):
         default_scheduler.run_once()
-        default_scheduler._broken_until.clear()
+        default_scheduler._failed_schedule_retry_times.clear()
         default_scheduler.run_once()
     assert Job.objects.filter(schedule="good").count() == 1
     [record] = caplog.records
@@ -102,7 +102,7 @@ def test_broken_schedule_does_not_affect_others_and_recovers(
     Schedule.objects.filter(name="bad").update(
         args=[1, 2], expression="3600", task="tests.tasks.add"
     )
-    default_scheduler._broken_until.clear()
+    default_scheduler._failed_schedule_retry_times.clear()
     default_scheduler.run_once()
     assert Job.objects.get(schedule="bad").tick == nth_tick(bad, 2)
     healed = Schedule.objects.get(name="bad")
@@ -140,13 +140,13 @@ def test_no_worker_waits_for_a_locked_schedule(default_scheduler, monkeypatch):
     Schedule.objects.update(seen_at=DatabaseNow(-60))
     rules["b"] = every(hours=2, args=[1, 2], name="b")
     create_schedule(name="due", ago=INTERVAL + HALF_INTERVAL)
-    default_scheduler._next_declare_at = 0.0
+    default_scheduler._next_sync_at = 0.0
     with locked_schedule("a"), locked_schedule("b"):
         default_scheduler.run_once()
     assert Job.objects.get().schedule == "due"
     assert Schedule.objects.get(name="b").expression == "3600"
     # The update of the locked schedule is retried within two seconds.
-    default_scheduler._next_declare_at -= 2
+    default_scheduler._next_sync_at -= 2
     default_scheduler.run_once()
     assert Schedule.objects.get(name="b").expression == "7200"
 
@@ -193,7 +193,7 @@ def test_each_schedule_gets_its_own_statement_timeout(default_scheduler, monkeyp
 
     def note(**_):
         seen.append(
-            statement_timeout._active_calls.get(
+            statement_timeout._active_database_calls.get(
                 id(default_scheduler._statement_timeout)
             )
         )
@@ -213,7 +213,7 @@ def test_receiver_holding_the_gil_is_not_treated_as_a_stall(
 ):
     """The supervisor reads the user-code flag when a child stops executing Python code."""
     flag, seen = bytearray(1), []
-    monkeypatch.setattr(liveness, "_user_code_flag", flag)
+    monkeypatch.setattr(liveness, "_user_code_running_flag", flag)
     create_schedule(ago=INTERVAL + HALF_INTERVAL)
 
     def note(**_):
@@ -253,7 +253,7 @@ def test_outage_does_not_mark_a_schedule_as_broken(default_scheduler, monkeypatc
     def lost(*_):
         raise error
 
-    monkeypatch.setattr(firing, "make_due_jobs", lost)
+    monkeypatch.setattr(firing, "create_due_jobs", lost)
     monkeypatch.setattr(
         default_scheduler._statement_timeout, "is_outage", lambda error: True
     )

@@ -30,7 +30,7 @@ TASKS, PUT, REMOVE, HOOK, ACTIONS = documents.blocks("python", TEXT)
 @pytest.fixture
 def module(monkeypatch):
     """Execute the page's task definitions in a module that workers would discover."""
-    monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
+    monkeypatch.setattr(registry, "_tasks_by_name", dict(registry._tasks_by_name))
     module = ModuleType("tests.tasks.schedules")
     monkeypatch.setitem(sys.modules, module.__name__, module)
     exec(TASKS, vars(module))

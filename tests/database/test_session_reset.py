@@ -22,7 +22,7 @@ from django_leasequeue.db import session_reset
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.worker.child.runs import CoroutinePool
 from django_leasequeue.worker.run import runner
-from django_leasequeue.worker.run.connection_threads import ConnectionThreads
+from django_leasequeue.worker.run.connection_threads import DatabaseThreadPool
 from tests.database.test_atomic import run as run_atomic
 from tests.database.test_sessions import (
     execute,
@@ -227,9 +227,9 @@ def test_state_of_an_async_task():
         await sync_to_async(read_and_change)()
 
     async def run_two():
-        threads = ConnectionThreads()
+        threads = DatabaseThreadPool()
         for job in (make_claimed_job(), make_claimed_job()):
-            assert await runner.arun(job, make_context(job), threads) == Succeeded(
+            assert await runner.arun_task(job, make_context(job), threads) == Succeeded(
                 "null"
             )
         threads.close()
@@ -552,7 +552,7 @@ def test_unsupported_change_user_is_tried_only_once(monkeypatch):
         calls.append(1)
         raise connection.Database.OperationalError(1047, "Unknown command")
 
-    monkeypatch.setattr(session_reset, "_accepts_change_user", {})
+    monkeypatch.setattr(session_reset, "_supports_change_user_by_alias", {})
     connection.ensure_connection()
     monkeypatch.setattr(type(connection.connection), "change_user", refuse)
     assert_does_not_leak(lambda: execute(SET_TENANT), reused=False)

@@ -9,7 +9,7 @@ import pytest
 from django.db import connection, connections, transaction
 from django.db.backends.signals import connection_created
 
-from django_leasequeue.db.session_reset import SessionReset
+from django_leasequeue.db.session_reset import SessionResetter
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.signals import job_started
 from django_leasequeue.worker.child.runs import ThreadPool
@@ -17,7 +17,7 @@ from django_leasequeue.worker.run import callbacks, sessions
 from django_leasequeue.worker.run import connections as connections_module
 from django_leasequeue.worker.run.connections import (
     enable_connection_reuse,
-    wait_for_next_item,
+    wait_for_queue_item,
 )
 from tests import tasks
 from tests.database.test_atomic import create_claimed_job
@@ -172,7 +172,7 @@ def test_a_connection_without_autocommit_is_not_reused():
 def new_process(monkeypatch):
     """Reset connection tracking, as if this process had not run a job yet."""
     connection_created.disconnect(connections_module._on_connection_created)
-    monkeypatch.setattr(connections_module, "_hooks_installed", False)
+    monkeypatch.setattr(connections_module, "_connection_hooks_installed", False)
     monkeypatch.setattr(os, "register_at_fork", lambda **_: None)
 
 
@@ -182,7 +182,7 @@ def test_connection_opened_before_the_first_job_is_tracked(new_process):
     def work():
         queue = SimpleQueue()
         queue.put("job")
-        wait_for_next_item(queue)
+        wait_for_queue_item(queue)
         connection.ensure_connection()
         return run(lambda: execute("BEGIN"))
 
@@ -210,7 +210,7 @@ def test_a_job_that_uses_no_connection_sends_nothing():
         run(write)
         kept = sessions.get_driver_connection(connections["default"])
         with (
-            mock.patch.object(SessionReset, "reset") as reset,
+            mock.patch.object(SessionResetter, "reset") as reset,
             mock.patch.object(connections["default"], "connect") as connect,
         ):
             assert run(lambda: 0) == Succeeded("0")
@@ -331,7 +331,7 @@ def test_execute_wrappers_of_connection_created_receivers_do_not_pile_up():
 
 
 def test_connection_past_max_age_is_not_reused(monkeypatch):
-    monkeypatch.setattr(sessions, "_MAX_AGE_SECONDS", 0)
+    monkeypatch.setattr(sessions, "_MAX_CONNECTION_AGE_SECONDS", 0)
     first, second = get_driver_connections(write, write)
     assert first is not second
 
@@ -371,7 +371,7 @@ def test_connection_closed_by_server_before_first_use_is_replaced(monkeypatch):
         def task():
             end(*connection_id)
             # Simulate that the connection has been idle since the previous job.
-            monkeypatch.setattr(sessions, "IDLE_SECONDS", -1)
+            monkeypatch.setattr(sessions, "CONNECTION_IDLE_SECONDS", -1)
             write()
 
         return run(look), run(task)
@@ -383,11 +383,11 @@ def test_health_check_runs_only_after_idle_time(monkeypatch):
     checks = []
     wrapper = type(connections["default"])
     monkeypatch.setattr(wrapper, "is_usable", lambda _: checks.append(1) or True)
-    monkeypatch.setattr(sessions, "IDLE_SECONDS", 1000)
+    monkeypatch.setattr(sessions, "CONNECTION_IDLE_SECONDS", 1000)
     first, second = get_driver_connections(write, write)
     assert first is second
     assert checks == []
-    monkeypatch.setattr(sessions, "IDLE_SECONDS", -1)
+    monkeypatch.setattr(sessions, "CONNECTION_IDLE_SECONDS", -1)
     get_driver_connections(write, write)
     assert checks == [1]
 
@@ -417,7 +417,7 @@ def test_idle_thread_closes_its_connections():
         queue = IdleQueue(
             lambda: sessions.get_driver_connection(connections["default"]) is not None
         )
-        return wait_for_next_item(queue), queue.waits
+        return wait_for_queue_item(queue), queue.waits
 
     assert in_worker(work) == ("job", [(True, True), (False, False)])
 
@@ -430,13 +430,13 @@ def test_idle_thread_keeps_persistent_connections(monkeypatch):
         queue = IdleQueue(
             lambda: sessions.get_driver_connection(connections["default"]) is not None
         )
-        return wait_for_next_item(queue), queue.waits
+        return wait_for_queue_item(queue), queue.waits
 
     assert in_worker(work) == ("job", [(False, True)])
 
 
 def test_thread_pool_closes_idle_connections(monkeypatch):
-    monkeypatch.setattr(sessions, "IDLE_SECONDS", 0)
+    monkeypatch.setattr(sessions, "CONNECTION_IDLE_SECONDS", 0)
     seen = []
 
     def work(_):

@@ -84,10 +84,10 @@ def test_unstored_progress_is_saved_with_the_outcome(outcome):
     JobFactory.create_batch(4, progress=0)
     jobs = claim()
     for number, job in enumerate(jobs[:3], 1):
-        job.unstored_progress = str(min(number, 2))
+        job.unsaved_progress = str(min(number, 2))
     Job.objects.filter(pk=jobs[2].id).update(rerun=True)
     settled = Job.objects.settle([(job, outcome) for job in jobs])
-    assert {result.verdict for result in settled} == {SettleStatus.WRITTEN}
+    assert {result.write_status for result in settled} == {SettleStatus.WRITTEN}
     assert [row(job)["progress"] for job in jobs] == [1, 2, None, 0]
 
 
@@ -258,7 +258,7 @@ def test_different_results_are_written_in_one_update():
         done = Job.objects.settle(
             [(job, Succeeded(text)) for job, text in zip(jobs, texts, strict=True)]
         )
-    assert {settled.verdict for settled in done} == {SettleStatus.WRITTEN}
+    assert {settled.write_status for settled in done} == {SettleStatus.WRITTEN}
     changes = [sql for sql in sent if sql.startswith("UPDATE") and "result" in sql]
     assert len(changes) == 1
     for job, text in zip(jobs, texts, strict=True):
@@ -268,7 +268,7 @@ def test_different_results_are_written_in_one_update():
 
 def test_results_too_large_for_one_json_parameter(monkeypatch):
     """PostgreSQL would reject the results if they were sent as a single JSON object."""
-    monkeypatch.setattr(settles, "MAX_RESULTS_LENGTH", 5)
+    monkeypatch.setattr(settles, "MAX_TOTAL_RESULT_LENGTH", 5)
     texts = ['"one"', '"two"', '"three"']
     JobFactory.create_batch(len(texts))
     jobs = claim()
@@ -392,7 +392,7 @@ def test_lost_job_does_not_affect_the_rest_of_the_batch():
     first, stolen, last = claim()
     Job.objects.filter(pk=stolen.id).update(processing_token=uuid.uuid4(), claims=2)
     results = Job.objects.settle([(job, Succeeded()) for job in (first, stolen, last)])
-    assert [settled.verdict for settled in results] == [
+    assert [settled.write_status for settled in results] == [
         *(SettleStatus.WRITTEN, SettleStatus.LOST, SettleStatus.WRITTEN),
     ]
     assert row(stolen)["status"] == Status.RUNNING
@@ -410,12 +410,12 @@ def test_each_job_in_a_batch_is_matched_with_its_own_token():
     again = {job.id: job for job in claim()}
     other = again.pop(max(again))
     results = Job.objects.settle([(late, Succeeded("1")), (other, Succeeded("2"))])
-    assert [settled.verdict for settled in results] == [
+    assert [settled.write_status for settled in results] == [
         SettleStatus.LOST,
         SettleStatus.WRITTEN,
     ]
     assert row(late)["status"] == Status.RUNNING
-    assert settle(again[late.id], Succeeded("3")).verdict is SettleStatus.WRITTEN
+    assert settle(again[late.id], Succeeded("3")).write_status is SettleStatus.WRITTEN
     assert row(late)["result"] == 3
 
 
@@ -425,7 +425,7 @@ def test_jobs_of_several_claims_and_queues(settings):
     usual, bold = create_and_claim(queue="x"), create_and_claim(queue="bold")
     Job.objects.update(processing_until=DatabaseNow(29))
     results = Job.objects.settle([(usual, Succeeded()), (bold, Succeeded())])
-    assert [settled.verdict for settled in results] == [
+    assert [settled.write_status for settled in results] == [
         SettleStatus.LOST,
         SettleStatus.WRITTEN,
     ]
@@ -446,7 +446,10 @@ def test_lease_expired_or_within_safety_buffer(outcome, seconds_left):
     Job.objects.filter(pk=job.id).update(processing_until=DatabaseNow(seconds_left))
     before = row(job)
     settled = settle(job, outcome)
-    assert (settled.verdict, settled.holder) == (SettleStatus.LOST, job.worker)
+    assert (settled.write_status, settled.current_worker) == (
+        SettleStatus.LOST,
+        job.worker,
+    )
     assert "lease expired" in settled.why
     assert row(job) == before
 
@@ -460,10 +463,13 @@ def test_job_claimed_by_another_worker(outcome):
     Job.objects.filter(pk=job.id).update(worker="host:2")
     before = row(job)
     settled = settle(job, outcome)
-    assert (settled.verdict, settled.holder) == (SettleStatus.LOST, "host:2")
+    assert (settled.write_status, settled.current_worker) == (
+        SettleStatus.LOST,
+        "host:2",
+    )
     assert "another worker has claimed it" in settled.why
     assert row(job) == before
-    assert settle(again, outcome).verdict is SettleStatus.WRITTEN
+    assert settle(again, outcome).write_status is SettleStatus.WRITTEN
 
 
 @pytest.mark.parametrize("status", ["succeeded", "failed", "cancelled"])
@@ -479,7 +485,7 @@ def test_job_finished_by_another_worker(status):
         worker="host:2",
     )
     before = row(job)
-    assert settle(job, Failed(ERROR)).verdict is SettleStatus.LOST
+    assert settle(job, Failed(ERROR)).write_status is SettleStatus.LOST
     assert row(job) == before
 
 
@@ -489,7 +495,7 @@ def test_job_released_before_settle():
     Job.objects.release(job.token)
     before = row(job)
     settled = settle(job, Succeeded())
-    assert settled.verdict is SettleStatus.LOST
+    assert settled.write_status is SettleStatus.LOST
     assert "released and is now pending" in settled.why
     assert row(job) == before
 
@@ -510,7 +516,7 @@ def test_lease_ends_between_lock_and_update(monkeypatch):
     outcome = Released()
     JobFactory.create_batch(2)
     late, kept = claim()
-    real = db.lock_available
+    real = db.lock_available_rows
     passes = []
 
     def take(rows):
@@ -520,10 +526,10 @@ def test_lease_ends_between_lock_and_update(monkeypatch):
             Job.objects.filter(pk=late.id).update(processing_until=DatabaseNow(1))
         return taken
 
-    monkeypatch.setattr(db, "lock_available", take)
+    monkeypatch.setattr(db, "lock_available_rows", take)
     results = Job.objects.settle([(late, outcome), (kept, outcome)])
     # The rollback of the first pass also undid the test's change to the lease.
-    assert [settled.verdict for settled in results] == [SettleStatus.WRITTEN] * 2
+    assert [settled.write_status for settled in results] == [SettleStatus.WRITTEN] * 2
     assert len(passes) == 2
 
 
@@ -545,7 +551,7 @@ def test_lease_of_a_success_ends_between_lock_and_update():
     with connection.execute_wrapper(wrapper):
         results = Job.objects.settle([(late, Succeeded()), (kept, Succeeded())])
     # The rollback of the first pass also undid the test's change to the lease.
-    assert [settled.verdict for settled in results] == [SettleStatus.WRITTEN] * 2
+    assert [settled.write_status for settled in results] == [SettleStatus.WRITTEN] * 2
     assert len(locks) == 2
 
 
@@ -591,7 +597,7 @@ def test_repeated_settle_is_recognized_after_another_claim(outcome):
     before = row(job)
     assert settle(job, outcome) == SettleResult(SettleStatus.WRITTEN)
     assert row(job) == before
-    assert settle(again, Succeeded()).verdict is SettleStatus.WRITTEN
+    assert settle(again, Succeeded()).write_status is SettleStatus.WRITTEN
 
 
 @pytest.mark.django_db(transaction=True)
@@ -601,7 +607,7 @@ def test_settle_is_retried_after_lock_error(error):
     job = create_and_claim()
     Effect.objects.create(name="counted")
     with failing_statements(error(), times=2, match="finished_at") as refused:
-        assert settle(job, Succeeded()).verdict is SettleStatus.WRITTEN
+        assert settle(job, Succeeded()).write_status is SettleStatus.WRITTEN
     assert len(refused) == 2
     after = row(job)
     assert (after["status"], after["attempts"]) == (Status.SUCCEEDED, 1)
@@ -620,7 +626,7 @@ def test_persistent_error_is_raised(monkeypatch):
         settle(job, Succeeded())
     assert len(refused) > 1
     assert row(job) == before
-    assert settle(job, Succeeded()).verdict is SettleStatus.WRITTEN
+    assert settle(job, Succeeded()).write_status is SettleStatus.WRITTEN
 
 
 @pytest.mark.django_db(transaction=True)
@@ -647,7 +653,7 @@ def test_each_outcome_is_written_atomically():
     valid_states = [set(), {pairs[0][0].id}, {job.id for job, _ in pairs}]
     assert all(written in valid_states for written in states)
     assert len(states) >= 4
-    assert [settled.verdict for settled in results] == [SettleStatus.WRITTEN] * 3
+    assert [settled.write_status for settled in results] == [SettleStatus.WRITTEN] * 3
     assert [row(job)["attempts"] for job, _ in pairs] == [1, 1, 0]
 
 
@@ -656,7 +662,7 @@ def test_inside_a_transaction():
     job = create_and_claim()
     before = row(job)
     with pytest.raises(ZeroDivisionError), db.write_transaction(Job.objects.all()):
-        assert settle(job, Succeeded()).verdict is SettleStatus.WRITTEN
+        assert settle(job, Succeeded()).write_status is SettleStatus.WRITTEN
         raise ZeroDivisionError
     assert row(job) == before
 
@@ -666,9 +672,9 @@ def test_other_database():
     """`using(alias)` settles the job on that database."""
     JobFactory(using="other")
     [job] = claim(using="other")
-    assert settle(job, Succeeded()).verdict is SettleStatus.LOST
+    assert settle(job, Succeeded()).write_status is SettleStatus.LOST
     [settled] = Job.objects.using("other").settle([(job, Succeeded())])
-    assert settled.verdict is SettleStatus.WRITTEN
+    assert settled.write_status is SettleStatus.WRITTEN
     assert row(job, using="other")["status"] == Status.SUCCEEDED
 
 
@@ -679,7 +685,7 @@ def test_large_batch_reports_which_successes_were_written(lost):
     Job.objects.release(jobs[0].token, [job.id for job in jobs[:lost]])
     results = Job.objects.settle([(job, Succeeded()) for job in jobs])
     expected = [SettleStatus.LOST] * lost + [SettleStatus.WRITTEN] * (60 - lost)
-    assert [result.verdict for result in results] == expected
+    assert [result.write_status for result in results] == expected
     assert Job.objects.filter(status=Status.SUCCEEDED, attempts=1).count() == 60 - lost
 
 
@@ -689,10 +695,10 @@ def test_largest_batch_fits_in_one_statement():
     Job.objects.dispatch_many(add.spec(number, 0) for number in range(count))
     jobs = claim(count)
     for number, job in enumerate(jobs):
-        job.began_at, job.run_seconds = job.received_at, number
-        job.unstored_progress = json.dumps({"done": job.id})
+        job.run_began_at, job.run_seconds = job.claim_received_at, number
+        job.unsaved_progress = json.dumps({"done": job.id})
     results = Job.objects.settle([(job, Succeeded(str(job.id))) for job in jobs])
-    assert [result.verdict for result in results] == [SettleStatus.WRITTEN] * count
+    assert [result.write_status for result in results] == [SettleStatus.WRITTEN] * count
     stored = Job.objects.values_list("id", "result", "run_seconds", "progress")
     assert list(stored.order_by("id")) == [
         (job.id, job.id, number, {"done": job.id}) for number, job in enumerate(jobs)

@@ -91,7 +91,7 @@ def test_worker_that_lost_its_lease_deletes_nothing():
     Job.objects.filter(pk=stolen.id).update(processing_token=uuid.uuid4())
     before = table()
     verdicts = settle((late, Succeeded("3")), (stolen, Succeeded("3")))
-    assert [settled.verdict for settled in verdicts] == [SettleStatus.LOST] * 2
+    assert [settled.write_status for settled in verdicts] == [SettleStatus.LOST] * 2
     assert table() == before
 
 
@@ -197,7 +197,7 @@ def test_repeated_settle_after_lost_response(monkeypatch):
     manually_deleted = create_and_claim()
     Job.objects.filter(pk=manually_deleted.id).delete()
     [settled] = settle((manually_deleted, Succeeded("3")))
-    assert settled.verdict is SettleStatus.LOST
+    assert settled.write_status is SettleStatus.LOST
     job.renewed_at -= 280
     [settled] = settle((job, Succeeded("3")))
-    assert settled.verdict is SettleStatus.LOST
+    assert settled.write_status is SettleStatus.LOST

@@ -69,7 +69,7 @@ def create_lost_and_new_runs(neighbours=1):
 
 
 def verdicts(pairs):
-    return [result.verdict for result in Job.objects.settle(pairs)]
+    return [result.write_status for result in Job.objects.settle(pairs)]
 
 
 @each_outcome
@@ -81,7 +81,7 @@ def test_token_of_another_job_does_not_validate_lost_outcome(
     lost, new, [other] = create_lost_and_new_runs()
     before = row(new)
     refused, written = Job.objects.settle([(lost, outcome), (other, outcome)])
-    assert (refused.verdict, written.verdict) == (
+    assert (refused.write_status, written.write_status) == (
         SettleStatus.LOST,
         SettleStatus.WRITTEN,
     )
@@ -101,9 +101,7 @@ def test_successes_of_interleaved_claims_are_written_by_one_update():
     for priority in 1, 1, 2, 1, 3, 3, 2:
         JobFactory(priority=priority)
     jobs = [*claim(2), *claim(2), *claim(3)]
-    with mock.patch.object(
-        settle, "_settle_other_outcomes", side_effect=AssertionError
-    ):
+    with mock.patch.object(settle, "_store_other_outcomes", side_effect=AssertionError):
         results = verdicts([(job, Succeeded(str(job.id))) for job in jobs])
     assert results == [SettleStatus.WRITTEN] * 7
     assert all(row(job)["result"] == job.id for job in jobs)
@@ -130,12 +128,12 @@ def test_both_runs_are_settled_in_one_batch(outcome, new_outcome, order):
 def test_lost_run_cannot_touch_steps_progress_or_lease_of_new_job():
     lost, new, _ = create_lost_and_new_runs()
     jobs = Job.objects.all()
-    assert steps.step_names(jobs, new) == set()
+    assert steps.get_step_names(jobs, new) == set()
     jobs.record_step(new, "charge", '"ch_new"', 0.1, first=True)
     before = row(new)
     for call in (
-        lambda: steps.step_names(jobs, lost),
-        lambda: steps.step_result(jobs, lost, "charge"),
+        lambda: steps.get_step_names(jobs, lost),
+        lambda: steps.get_step_result(jobs, lost, "charge"),
         lambda: jobs.record_step(lost, "charge", '"ch_lost"', 0.1, first=True),
     ):
         with pytest.raises(JobRunAborted, match="another job has its id"):
@@ -144,8 +142,8 @@ def test_lost_run_cannot_touch_steps_progress_or_lease_of_new_job():
     assert jobs.release(lost.token, [lost.id]) == set()
     assert row(new) == before
     assert not jobs.renew_own(lost)
-    assert steps.step_names(jobs, new) == {"charge"}
-    assert steps.step_result(jobs, new, "charge") == "ch_new"
+    assert steps.get_step_names(jobs, new) == {"charge"}
+    assert steps.get_step_result(jobs, new, "charge") == "ch_new"
 
 
 @pytest.mark.parametrize("state", ["succeeded", "failed", "scheduled", None])
@@ -155,7 +153,7 @@ def test_a_run_does_not_read_the_predecessors_of_the_new_job(state, monkeypatch)
     Job.objects.settle([(claim()[0], Succeeded("3"))])
     Job.objects.start_after_groups()
     [lost] = claim()
-    context, read = make_context(lost), context_module.predecessors
+    context, read = make_context(lost), context_module.get_predecessor_results
     assert context.results() == [3]
 
     def fail_over_and_read(rows, pk):
@@ -164,7 +162,7 @@ def test_a_run_does_not_read_the_predecessors_of_the_new_job(state, monkeypatch)
             new.dependencies.create(predecessor=JobFactory(**{state: True}))
         return read(rows, pk)
 
-    monkeypatch.setattr(context_module, "predecessors", fail_over_and_read)
+    monkeypatch.setattr(context_module, "get_predecessor_results", fail_over_and_read)
     with pytest.raises(JobRunAborted, match="another job has its id"):
         context.results()
     assert context.lease_lost
@@ -174,7 +172,7 @@ def test_a_run_does_not_read_the_predecessors_of_the_new_job(state, monkeypatch)
 def test_callbacks_of_a_killed_run_do_not_get_the_new_job(nonce):
     JobFactory(nonce=nonce)
     [job] = claim()
-    killed = KilledRun(job.id, 1, Failed(ERROR), job.identity)
+    killed = KilledRun(job.id, 1, Failed(ERROR), job.id_with_nonce)
     killed = KilledRun.from_message(killed.to_message())
     assert load_killed_run(killed, "default").job.id == job.id
     later = row(job)["created_at"] + timedelta(milliseconds=1)
@@ -211,8 +209,8 @@ def test_one_process_distinguishes_both_runs():
         eventually(lambda: len(seen) == 2)
         Job.objects.filter(pk=new.id).cancel()
         for token, ids in Job.objects.cancel_requested([lost.token, new.token]).items():
-            working.running.cancel(token, ids)
-        working.running.lose(lost.token, [lost.id], "as the test asked")
+            working.running.notify_cancel_requested(token, ids)
+        working.running.notify_lease_lost(lost.token, [lost.id], "as the test asked")
         flags = {
             label: (run_context.lease_lost, run_context.cancel_requested)
             for label, run_context in seen.items()

@@ -1,4 +1,4 @@
-"""Tests for the Settler thread, which writes the outcomes of runs to the database in batches."""
+"""Tests for the OutcomeWriter thread, which stores the outcomes of runs in batches."""
 
 import logging
 from datetime import timedelta
@@ -20,7 +20,7 @@ from django_leasequeue.states import Status
 from django_leasequeue.worker import database
 from django_leasequeue.worker.child import settler
 from django_leasequeue.worker.child.runs import Run
-from django_leasequeue.worker.child.settler import Settler
+from django_leasequeue.worker.child.settler import OutcomeWriter
 from django_leasequeue.worker.statement_timeout import StatementTimeout
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, failing_statements, paused
@@ -48,18 +48,18 @@ ERROR = {
 
 
 class SettlerHarness:
-    """A Settler wrapper that records the reported outcome label of each job."""
+    """An OutcomeWriter wrapper that records the reported outcome label of each job."""
 
     def __init__(self):
         self.labels = {}
         self.has_backlog = False
-        self.settler = Settler("default", self.settled, lambda: self.has_backlog)
+        self.settler = OutcomeWriter("default", self.settled, lambda: self.has_backlog)
 
     def settled(self, done):
         self.labels |= {run.job.id: label for run, label in done}
 
     def put(self, run, outcome):
-        self.settler.put(run, outcome)
+        self.settler.queue_outcome(run, outcome)
 
     def wait_for_label(self, run):
         return eventually(lambda: self.labels.get(run.job.id))

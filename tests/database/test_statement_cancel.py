@@ -10,13 +10,16 @@ from asgiref.sync import sync_to_async
 from django.db import Error, connection, connections, transaction
 
 from django_leasequeue import clock
-from django_leasequeue.db.statement_cancel import cancel_session_statement, session_id
+from django_leasequeue.db.statement_cancel import (
+    cancel_session_statement,
+    get_server_session_id,
+)
 from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.jobs.settle import SettleStatus
 from django_leasequeue.outcomes import Failed
 from django_leasequeue.worker.run import atomic, statement_cancel
 from django_leasequeue.worker.run.statement_cancel import StatementCanceller
-from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun, TimedRun
+from django_leasequeue.worker.supervisor.killed_runs import RunWithTimeout, TimedOutRun
 from tests.models import Effect
 from tests.support.factories import JobFactory
 from tests.support.helpers import DEADLINE, eventually, in_thread, paused
@@ -62,7 +65,9 @@ def run_atomic(task, limit):
     job = make_claimed_job()
     with registered_task(task, atomic=True, timeout=1):
         context = limit.context(job)
-        return atomic.run_and_settle(job, context, using="default", settle=None).outcome
+        return atomic.run_atomic_task(
+            job, context, using="default", settle=None
+        ).outcome
 
 
 def run_in_transaction(task, limit):
@@ -178,7 +183,7 @@ def is_sleeping():
 
 def test_the_interrupt_waits_until_the_thread_has_left_the_driver(limit, monkeypatch):
     """An exception between sending a statement and reading its result breaks the connection."""
-    monkeypatch.setattr(statement_cancel, "_MAX_RETURN_WAIT_SECONDS", DEADLINE)
+    monkeypatch.setattr(statement_cancel, "_MAX_STATEMENT_WAIT_SECONDS", DEADLINE)
     steps = []
 
     def driver(execute, *args):
@@ -236,11 +241,16 @@ def test_delayed_cancel_does_not_hit_later_statements(limit, then):
             for wrapper in connection.execute_wrappers
             if wrapper not in wrappers
         ]
-        assert limit._statements._execute not in added
+        assert limit._statement_canceller._execute_wrapper not in added
 
     with paused(statement_cancel, "cancel_statement") as cancel, in_thread(run_job):
         cancel.wait()
-        eventually(lambda: limit._statements._idle_connections or passed.is_set())
+        eventually(
+            lambda: (
+                limit._statement_canceller._connections_awaiting_cancel
+                or passed.is_set()
+            )
+        )
         # The deadline thread keeps running in the meantime.
         limit.wait_for_checks()
         assert not passed.is_set()
@@ -263,8 +273,8 @@ def test_refuse_statements_also_applies_to_new_connections():
     canceller = StatementCanceller(lambda: None)
     Effect.objects.count()
     connections["other"].close()
-    with canceller.track():
-        canceller.refuse_statements()
+    with canceller.track_connections():
+        canceller.reject_new_statements()
         for alias in ("default", "other"):
             with pytest.raises(JobTimeout):
                 Effect.objects.using(alias).count()
@@ -281,7 +291,7 @@ def running_in_thread(slow):
 
     def send():
         connection.ensure_connection()
-        session.set_result(session_id(connection))
+        session.set_result(get_server_session_id(connection))
         try:
             slow.run()
         except Error:
@@ -297,12 +307,16 @@ def test_the_supervisor_cancels_the_statement_of_a_killed_run(slow_statement):
     job = JobFactory(leased=True)
     with running_in_thread(slow_statement) as (session, thread):
         sessions = (("default", session),)
-        timed = TimedRun(job.processing_token, job.id, 1, clock.now(), 0, 0, sessions)
+        timed = RunWithTimeout(
+            job.processing_token, job.id, 1, clock.now(), 0, 0, sessions
+        )
         late = TimedOutRun(timed, 6.0)
         with paused(connections["default"].__class__, "copy") as connecting:
-            assert late.settle("default")[0] is SettleStatus.BUSY
+            assert late.store_timeout_outcome("default")[0] is SettleStatus.BUSY
             connecting.wait()
-        eventually(lambda: late.settle("default")[0] is SettleStatus.WRITTEN)
+        eventually(
+            lambda: late.store_timeout_outcome("default")[0] is SettleStatus.WRITTEN
+        )
         assert thread.result() == "cancelled"
 
 

@@ -88,7 +88,7 @@ def test_session_is_not_configured_inside_caller_transaction():
         assert connections["default"] not in statement_timeout._connection_timeouts
 
 
-def test_session_is_not_configured_behind_pooler(monkeypatch):
+def test_w120_session_is_not_configured_behind_pooler(monkeypatch):
     """Session settings would leak to the pooler's other clients.
 
     A pooler is detected by DISABLE_SERVER_SIDE_CURSORS or by its backend process id.
@@ -138,7 +138,7 @@ def test_worker_operations_need_no_session_state(settings):
 
 def test_failed_watchdog_start_is_retried_by_next_call(monkeypatch):
     """A temporary failure to start threads doesn't leave later calls without a timeout."""
-    calls, started = dict(statement_timeout._active_calls), []
+    calls, started = dict(statement_timeout._active_database_calls), []
     monkeypatch.setattr(statement_timeout, "_watchdog_started", False)
 
     def start(thread):
@@ -151,4 +151,4 @@ def test_failed_watchdog_start_is_retried_by_next_call(monkeypatch):
         with expected, StatementTimeout("default"):
             pass
     assert started == ["leasequeue-watchdog"] * 2
-    assert statement_timeout._active_calls == calls
+    assert statement_timeout._active_database_calls == calls

@@ -23,7 +23,7 @@ BLOCKS = documents.blocks("python", (ROOT / "docs/steps.md").read_text())
 @pytest.fixture
 def module(monkeypatch):
     """Execute the page's examples in a module that workers would discover."""
-    monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
+    monkeypatch.setattr(registry, "_tasks_by_name", dict(registry._tasks_by_name))
     module = ModuleType("tests.tasks.steps")
     monkeypatch.setitem(sys.modules, module.__name__, module)
     for code in BLOCKS:

@@ -180,19 +180,19 @@ def test_check_respects_paused_queues_and_its_options(clock):
 def test_a_job_that_is_unblocked_during_the_check(clock, monkeypatch):
     JobFactory(blocked=1)
     clock.move(HOUR)
-    without_reason = stuck._find_needlessly_blocked
+    without_reason = stuck._find_needlessly_blocked_ids
 
     def unblock_first(*args):
         Job.objects.update(blocked=0)
         return without_reason(*args)
 
-    monkeypatch.setattr(stuck, "_find_needlessly_blocked", unblock_first)
+    monkeypatch.setattr(stuck, "_find_needlessly_blocked_ids", unblock_first)
     assert reported_stuck_ids() == []
 
 
 def test_long_waits_neither_hide_a_stuck_job_nor_add_queries(clock, monkeypatch):
     monkeypatch.setattr(stuck, "PAGE_SIZE", 2)
-    monkeypatch.setattr(stuck, "TABLE_END_SAMPLE_SIZE", 1)
+    monkeypatch.setattr(stuck, "OLDEST_AND_NEWEST_SAMPLE_SIZE", 1)
     dispatch(concurrency="a", group="a")
     first, waiting = dispatch(concurrency="k"), dispatch(concurrency="k")
     claim()

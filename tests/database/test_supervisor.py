@@ -23,7 +23,7 @@ from django_leasequeue.worker import stopping
 from django_leasequeue.worker.child.runs import KilledRun
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcessWorker
-from django_leasequeue.worker.messages import Stall
+from django_leasequeue.worker.messages import StallReport
 from django_leasequeue.worker.stopping import StopLevel
 from django_leasequeue.worker.supervisor import child_pool, lease_table, supervisor
 from django_leasequeue.worker.supervisor.child_process import ChildProcess
@@ -59,7 +59,7 @@ def short_leases(monkeypatch, settings):
     """
     settings.LEASEQUEUE = {**SETTINGS, "LEASE": LEASE, "SAFETY_BUFFER": 0.5}
     monkeypatch.setattr(os, "environ", worker_environment(settings.LEASEQUEUE))
-    monkeypatch.setattr(lease_table, "_RENEWALS_PER_LEASE", 10)
+    monkeypatch.setattr(lease_table, "_RENEWALS_PER_LEASE_PERIOD", 10)
 
 
 def wait_past_first_lease(job):
@@ -165,7 +165,11 @@ def test_replacement_child_starts_even_if_release_fails(
             patched.setattr(queryset_class, "release", refuse)
             os.kill(pid, signal.SIGKILL)
             eventually(
-                lambda: any(c.name for _, c in worker._pool.children() if c.pid != pid)
+                lambda: any(
+                    c.worker_name
+                    for _, c in worker._child_pool.get_running_children()
+                    if c.pid != pid
+                )
             )
             assert row(job)["recoveries"] == 0
         # The release finally succeeds, and the new child runs the job.
@@ -178,12 +182,12 @@ def test_replacement_child_starts_even_if_release_fails(
 
 def test_child_that_does_not_exit_is_killed(child_environment, monkeypatch):
     """The supervisor kills the child even if the child's own exit deadline is still far off."""
-    monkeypatch.setattr(supervisor, "RELEASE_TIMEOUT_SECONDS", 0.1)
+    monkeypatch.setattr(supervisor, "JOB_RELEASE_TIMEOUT_SECONDS", 0.1)
     job = worker_tasks.start_non_daemon_thread.dispatch().job
     worker = Supervisor(options(shutdown_timeout=0), DrainProgress())
     with in_thread(worker.run):
         eventually(lambda: row(job)["status"] == Status.SUCCEEDED)
-        [(_, child)] = worker._pool.children()
+        [(_, child)] = worker._child_pool.get_running_children()
         worker.stop.request(StopLevel.GRACEFUL, "the test is done")
         eventually(lambda: child.is_exiting)
     assert child._process.wait(60) == -signal.SIGKILL
@@ -191,29 +195,34 @@ def test_child_that_does_not_exit_is_killed(child_environment, monkeypatch):
 
 def test_exiting_child_gets_shutdown_timeout_to_flush_its_log():
     worker = Supervisor(options(shutdown_timeout=600), DrainProgress())
-    worker._wakeup.close()  # The supervisor is never run.
+    worker._wakeup_pipe.close()  # The supervisor is never run.
     child, before = SimpleNamespace(), clock.now()
-    worker._handle_message(None, child, {"do": "leaving"})
-    assert child.kill_at > before + 600
+    worker._handle_child_message(None, child, {"do": "leaving"})
+    assert child.exit_deadline > before + 600
 
 
 def test_child_that_stalls_before_it_is_ready_is_replaced():
     worker = Supervisor(options(), DrainProgress())
-    worker._wakeup.close()  # The supervisor is never run.
+    worker._wakeup_pipe.close()  # The supervisor is never run.
     place = child_pool.ChildSlot(1, None)
-    child = place.child = Mock(kill_at=None, started_at=clock.now())
-    child.name = None
-    worker._replace_stalled(place, child, Stall("MainThread", "", set()))
-    assert (place.child, place.retired) == (None, [child])
+    child = place.child = Mock(exit_deadline=None, started_at=clock.now())
+    child.worker_name = None
+    worker._replace_stalled_child(place, child, StallReport("MainThread", "", set()))
+    assert (place.child, place.retiring_children) == (None, [child])
 
 
 def test_killed_run_is_reported_only_to_a_child_that_is_not_stopping():
     """A child that was asked to stop may no longer read its messages."""
     worker, notified = Supervisor(options(), DrainProgress()), []
-    worker._wakeup.close()  # The supervisor is never run.
+    worker._wakeup_pipe.close()  # The supervisor is never run.
 
     def child(name, **given):
-        given = {"name": name, "is_exiting": False, "stop_requested": False, **given}
+        given = {
+            "worker_name": name,
+            "is_exiting": False,
+            "stop_requested": False,
+            **given,
+        }
         return None, SimpleNamespace(send=lambda _: notified.append(name), **given)
 
     children = [
@@ -221,13 +230,13 @@ def test_killed_run_is_reported_only_to_a_child_that_is_not_stopping():
         child("let go", stop_requested=True),
         child("l", is_exiting=True),
     ]
-    worker._pool.children = lambda: children
-    worker._unsent_killed_runs.append(KilledRun(1, 1, Cancelled()))
-    worker._send_killed_runs()
+    worker._child_pool.get_running_children = lambda: children
+    worker._killed_runs_awaiting_callbacks.append(KilledRun(1, 1, Cancelled()))
+    worker._send_killed_runs_to_child()
     assert notified == []
     children.append(child("stays"))
     for _ in range(2):
-        worker._send_killed_runs()
+        worker._send_killed_runs_to_child()
     assert notified == ["stays"]
 
 
@@ -251,10 +260,10 @@ def test_shutdown_fits_in_kubernetes_grace_period(
     """By default Kubernetes kills 30 seconds after SIGTERM, even if the database is unreachable."""
     with override_settings(LEASEQUEUE={}):
         until_killed = conf.shutdown_timeout + stopping.EXIT_GRACE_SECONDS
-    assert until_killed + stopping.RELEASE_TIMEOUT_SECONDS < 30
+    assert until_killed + stopping.JOB_RELEASE_TIMEOUT_SECONDS < 30
     worker, waits = Supervisor(options(), DrainProgress()), []
-    worker._wakeup.close()  # The supervisor is never run.
-    monkeypatch.setattr(worker._keeper, "close", waits.append)
+    worker._wakeup_pipe.close()  # The supervisor is never run.
+    monkeypatch.setattr(worker._lease_keeper, "close", waits.append)
     worker._exit_deadline = clock.now() + 0.5
     worker._shut_down()
     assert waits[0] <= 0.5
@@ -283,7 +292,7 @@ def test_a_drain_gives_up_if_no_child_can_be_started(monkeypatch):
     monkeypatch.setattr(child_pool, "_MIN_RESTART_DELAY_SECONDS", 0)
     worker = Supervisor(options(drain=True), DrainProgress())
     worker.run()
-    assert worker.gave_up
+    assert worker.gave_up_draining
 
 
 def open_files():
@@ -345,7 +354,11 @@ def test_children_exit_when_the_supervisor_crashes(child_environment, monkeypatc
     children = []
 
     def broken():
-        children.extend(child for _, child in worker._pool.children() if child.name)
+        children.extend(
+            child
+            for _, child in worker._child_pool.get_running_children()
+            if child.worker_name
+        )
         if children:
             raise SystemError("in the supervisor")
 

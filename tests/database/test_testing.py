@@ -522,7 +522,7 @@ def register_task(function, **options):
 
 @pytest.fixture(autouse=True)
 def isolated_registry(monkeypatch):
-    monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
+    monkeypatch.setattr(registry, "_tasks_by_name", dict(registry._tasks_by_name))
 
 
 def test_assert_idempotent_reports_failing_task():

@@ -18,7 +18,7 @@ TEXT = (ROOT / "docs/testing.md").read_text()
 @pytest.fixture
 def module(monkeypatch, settings):
     """Execute the page's examples in a module that workers would discover."""
-    monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
+    monkeypatch.setattr(registry, "_tasks_by_name", dict(registry._tasks_by_name))
     if django.VERSION >= (6, 1):
         backend = "django.core.mail.backends.locmem.EmailBackend"
         settings.MAILERS = {"default": {"BACKEND": backend}}

@@ -7,7 +7,7 @@ import pytest
 from django.db import connection, transaction
 
 from django_leasequeue import clock
-from django_leasequeue.jobs.error_list import worker_lost_entry
+from django_leasequeue.jobs.error_list import build_worker_lost_entry
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled, Failed, RetryLater, Succeeded
 from django_leasequeue.states import Status
@@ -18,7 +18,7 @@ from django_leasequeue.worker.run import atomic, runner
 from django_leasequeue.worker.run.timeout import DeadlineThread, RunTimeLimit
 from django_leasequeue.worker.stopping import StopLevel
 from django_leasequeue.worker.supervisor import killed_runs
-from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun, TimedRun
+from django_leasequeue.worker.supervisor.killed_runs import RunWithTimeout, TimedOutRun
 from django_leasequeue.worker.supervisor.lease_table import HeldClaim, JobLease
 from django_leasequeue.worker.supervisor.orphaned_jobs import OrphanedJobs
 from tests.models import Effect
@@ -71,10 +71,10 @@ def test_atomic_task_that_times_out_is_rolled_back(deadlines):
     JobFactory(task=TASK_NAME, args=[])
     job = claim()
     with registered_task(write_then_loop, atomic=True, timeout=SHORT_TIMEOUT):
-        ended = atomic.run_and_settle(
+        ended = atomic.run_atomic_task(
             job, context_with_timeout(job, deadlines), using="default", settle=None
         )
-    assert ended.settled is None
+    assert ended.store_result is None
     assert ended.outcome.error["exception_class"] == TIMED_OUT
     assert not Effect.objects.exists()
     assert row(job)["status"] == Status.RUNNING
@@ -92,7 +92,7 @@ def test_atomic_task_that_returns_too_late_is_rolled_back():
     with registered_task(
         write_too_late, atomic=True, timeout=SHORT_TIMEOUT, takes_context=True
     ):
-        ended = atomic.run_and_settle(
+        ended = atomic.run_atomic_task(
             job, context_with_timeout(job, None), using="default", settle=None
         )
     assert isinstance(ended.outcome, Failed)
@@ -129,13 +129,13 @@ def test_next_job_gets_working_connections_after_a_timeout(
         for _ in range(20):
             job = make_claimed_job(task="tests.counts")
             connection.ensure_connection()
-            outcome = runner.run(job, context_with_timeout(job, deadlines))
+            outcome = runner.run_task(job, context_with_timeout(job, deadlines))
             assert outcome.error["exception_class"] == TIMED_OUT
             assert connection.connection is None
             assert not connection.in_atomic_block
     job = make_claimed_job()
     with registered_task(write):
-        assert runner.run(job, make_context(job)) == Succeeded("null")
+        assert runner.run_task(job, make_context(job)) == Succeeded("null")
     assert [effect.name for effect in Effect.objects.all()] == ["good"]
     assert "also left a transaction open" not in caplog.text
 
@@ -152,7 +152,7 @@ def test_timeout_leaves_enclosing_transaction_intact(deadlines):
     with transaction.atomic():
         Effect.objects.create(name="outside")
         with registered_task(nest, timeout=SHORT_TIMEOUT):
-            runner.run(job, context_with_timeout(job, deadlines))
+            runner.run_task(job, context_with_timeout(job, deadlines))
         assert [effect.name for effect in Effect.objects.all()] == ["outside"]
 
 
@@ -183,17 +183,17 @@ def test_in_process_worker_discards_late_result(announcement, settings):
 
 def timed_out_run(job, wait=None):
     """Return a timed-out run of the job whose process was killed."""
-    run = TimedRun(job.processing_token, job.id, 30.0, clock.now() - 5.2, wait)
+    run = RunWithTimeout(job.processing_token, job.id, 30.0, clock.now() - 5.2, wait)
     return TimedOutRun(run, 35.2)
 
 
 def settle_timed_out(job, wait=None):
-    return timed_out_run(job, wait).settle("default")[0].value
+    return timed_out_run(job, wait).store_timeout_outcome("default")[0].value
 
 
 def test_killed_run_fails_the_job_and_counts_an_attempt():
     job = JobFactory(leased=True, claims=3, worker="host:1")
-    verdict, killed = timed_out_run(job).settle("default")
+    verdict, killed = timed_out_run(job).store_timeout_outcome("default")
     assert verdict.value == "written"
     assert isinstance(killed.outcome, Failed)
     values = row(job)
@@ -211,10 +211,10 @@ def test_killed_run_fails_the_job_and_counts_an_attempt():
 
 def test_killed_run_is_retried_after_its_delay():
     before = [
-        worker_lost_entry("before", attempt=1, worker="w", at=JobFactory().run_at)
+        build_worker_lost_entry("before", attempt=1, worker="w", at=JobFactory().run_at)
     ]
     job = JobFactory(leased=True, attempts=1, max_attempts=3, errors=before)
-    _, killed = timed_out_run(job, wait=60.0).settle("default")
+    _, killed = timed_out_run(job, wait=60.0).store_timeout_outcome("default")
     assert isinstance(killed.outcome, RetryLater)
     job.refresh_from_db()
     assert (job.status, job.attempts) == (Status.PENDING, 2)
@@ -262,8 +262,8 @@ def test_outcome_committed_late_by_the_killed_process_is_kept(monkeypatch, outco
         return found
 
     monkeypatch.setattr(killed_runs, "load_claimed_job", commit_late)
-    run = TimedRun(job.token, job.id, 30.0, clock.now() - 5.2, 60.0)
-    verdict, _ = TimedOutRun(run, 35.2).settle("default")
+    run = RunWithTimeout(job.token, job.id, 30.0, clock.now() - 5.2, 60.0)
+    verdict, _ = TimedOutRun(run, 35.2).store_timeout_outcome("default")
     assert verdict.value == "lost"
     assert row(job)["errors"] == []
 
@@ -277,7 +277,7 @@ def test_expired_lease_is_left_to_the_next_claim():
 
 def test_cancel_request_takes_precedence_over_retry():
     job = JobFactory(leased=True, cancel_requested_at=JobFactory().run_at)
-    verdict, killed = timed_out_run(job, wait=1.0).settle("default")
+    verdict, killed = timed_out_run(job, wait=1.0).store_timeout_outcome("default")
     assert (verdict.value, killed.outcome) == ("written", Cancelled())
     assert row(job)["status"] == Status.CANCELLED
 
@@ -297,9 +297,9 @@ def test_other_jobs_of_killed_child_are_released_uncounted():
     late, other_job = JobFactory(leased=True), JobFactory(leased=True, recoveries=1)
     release = orphaned_jobs(late, other_job, late=[late])
     release.release_jobs("default")
-    assert release.is_complete
-    assert release.ids == {other_job.id}
-    [killed] = release.take_killed()
+    assert release.are_all_released
+    assert release.released_job_ids == {other_job.id}
+    [killed] = release.pop_new_killed_runs()
     assert (killed.job_id, type(killed.outcome)) == (late.id, Failed)
     assert "in the same process" in release.release_reason
     values = row(other_job)
@@ -311,11 +311,11 @@ def test_several_runs_may_time_out_together():
     jobs = [JobFactory(leased=True) for _ in range(2)]
     release = orphaned_jobs(*jobs, late=jobs)
     release.release_jobs("default")
-    assert release.ids == set()
-    killed = release.take_killed()
+    assert release.released_job_ids == set()
+    killed = release.pop_new_killed_runs()
     assert {run.job_id for run in killed} == {job.id for job in jobs}
-    assert release.take_killed() == []
-    assert release.is_complete
+    assert release.pop_new_killed_runs() == []
+    assert release.are_all_released
 
 
 def test_locked_timed_out_job_is_not_released_with_the_others():
@@ -325,10 +325,10 @@ def test_locked_timed_out_job_is_not_released_with_the_others():
     release = orphaned_jobs(late, other_job, late=[late])
     with locked([late]) as unlock:
         release.release_jobs("default")
-        assert not release.is_complete
+        assert not release.are_all_released
         assert row(late)["status"] == Status.RUNNING
         unlock()
         release.release_jobs("default")
-    assert release.is_complete
+    assert release.are_all_released
     assert row(late)["status"] == Status.FAILED
     assert row(other_job)["status"] == Status.PENDING

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.django_db
 
 
 def return_time_limit(context):
-    return context.limit._seconds
+    return context.limit._timeout_seconds
 
 
 @pytest.mark.parametrize(
@@ -57,7 +57,7 @@ def test_invalid_timeout_values(settings, value, id):
     with pytest.raises((TypeError, ValueError), match="timeout must be"):
         add.using(timeout=value).dispatch(1, 2)
     settings.LEASEQUEUE = {"TIMEOUT": value, "QUEUES": {"q": {"TIMEOUT": value}}}
-    assert [problem.id for problem in conf.problems()] == [id, id]
+    assert [problem.id for problem in conf.get_errors()] == [id, id]
 
 
 @pytest.mark.parametrize(

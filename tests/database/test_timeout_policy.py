@@ -17,12 +17,12 @@ from django_leasequeue import clock
 from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.states import Status
 from django_leasequeue.worker.child import timeout_policy
-from django_leasequeue.worker.child.timeout_policy import MAX_POSTPONE_SECONDS
+from django_leasequeue.worker.child.timeout_policy import MAX_KILL_DELAY_SECONDS
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.run import timeout
 from django_leasequeue.worker.run.timeout import TIMEOUT_GRACE_SECONDS
 from django_leasequeue.worker.supervisor.child_pool import (
-    MAX_RETIRED_AFTER_TIMEOUTS,
+    MAX_RETIRING_CHILDREN_AFTER_TIMEOUTS,
     ChildSlot,
 )
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
@@ -51,7 +51,7 @@ class FakeSupervisedChild(ExecutorHarness):
         self._stack, self.postponed, self.finish = stack, {}, threading.Event()
         self.ready, self.blocker = SimpleQueue(), SimpleQueue()
 
-    def began(self, job, task, deadline):
+    def report_timed_task_started(self, job, task, deadline):
         def update(postponed, sessions):
             self.postponed[job.id] = postponed
 
@@ -72,11 +72,13 @@ class FakeSupervisedChild(ExecutorHarness):
         job = JobFactory(task=name, args=[])
         self.start_all()
         self.ready.get(timeout=DEADLINE)
-        return next(run for run in self.running.unfinished() if run.job.id == job.id)
+        return next(
+            run for run in self.running.get_unfinished_runs() if run.job.id == job.id
+        )
 
     def time_out(self, run, seconds_ago=0.0):
         run.context.limit.deadline = clock.now() - seconds_ago
-        self.executor.time_limits.deadlines.add(run.context.limit, 0.0)
+        self.executor.timeout_policy.deadline_thread.add(run.context.limit, 0.0)
 
     def postponement(self, run, overdue):
         """Return the seconds by which the kill is postponed when the run is `overdue`
@@ -87,11 +89,11 @@ class FakeSupervisedChild(ExecutorHarness):
             self.time_out(run)
             eventually(lambda: limit.was_interrupted)
         self.time_out(run, overdue)
-        eventually(lambda: limit._postpone_at > overdue)
+        eventually(lambda: limit._next_kill_delay_update_seconds > overdue)
         # The deadline thread handles timers in order, so the postponement is reported
         # before this timer fires.
         done = threading.Event()
-        self.executor.time_limits.deadlines.add(FakeTimer(done.set), 0.0)
+        self.executor.timeout_policy.deadline_thread.add(FakeTimer(done.set), 0.0)
         assert done.wait(DEADLINE)
         return self.postponed.get(run.job.id, 0.0)
 
@@ -112,10 +114,10 @@ class FakeSupervisedChild(ExecutorHarness):
 
 @pytest.fixture
 def child(monkeypatch):
-    monkeypatch.setattr(timeout, "_POLL_INTERVAL", 0.005)
+    monkeypatch.setattr(timeout, "_OVERDUE_POLL_SECONDS", 0.005)
     # Only the test moves a run from one stage to the next, however slow the machine is.
     monkeypatch.setattr(timeout, "TIMEOUT_GRACE_SECONDS", 3600.0)
-    monkeypatch.setattr(timeout_policy, "_POSTPONE_INTERVAL_SECONDS", 0.001)
+    monkeypatch.setattr(timeout_policy, "_KILL_DELAY_UPDATE_SECONDS", 0.001)
     with contextlib.ExitStack() as stack:
         executor = FakeSupervisedChild(stack, threads=2, async_tasks=2)
         yield executor
@@ -140,7 +142,8 @@ def test_interrupt_retires_the_process_and_releases_unstarted_jobs(child):
         "given back",
     )
     assert (
-        child.stop.retire_reason == f"job {timed.job.id} was interrupted at its timeout"
+        child.stop.replacement_reason
+        == f"job {timed.job.id} was interrupted at its timeout"
     )
     assert not child.stop.is_requested
     assert (row(waiting)["status"], row(waiting)["attempts"]) == (Status.PENDING, 0)
@@ -153,7 +156,7 @@ def test_a_cancelled_coroutine_does_not_retire_the_process(child, monkeypatch):
     timed = child.start(child.wait_in_loop, timeout=3600)
     child.time_out(timed)
     assert child.wait_for_outcome(timed.job) == "failed"
-    assert not child.stop.retire_reason
+    assert not child.stop.replacement_reason
 
 
 def test_without_a_supervisor_the_process_warns_and_continues(child, caplog):
@@ -162,27 +165,32 @@ def test_without_a_supervisor_the_process_warns_and_continues(child, caplog):
     child.time_out(timed)
     assert child.wait_for_outcome(timed.job) == "failed"
     eventually(lambda: "no supervisor to replace this process" in caplog.text)
-    assert not child.stop.retire_reason
+    assert not child.stop.replacement_reason
     child.start(child.run_python)
 
 
 @pytest.mark.parametrize(
-    ("after_timeout", "max_retired"), [(True, MAX_RETIRED_AFTER_TIMEOUTS), (False, 1)]
+    ("after_timeout", "max_retired"),
+    [(True, MAX_RETIRING_CHILDREN_AFTER_TIMEOUTS), (False, 1)],
 )
 def test_number_of_retired_children_per_position_is_limited(after_timeout, max_retired):
     place = ChildSlot(1, None)
     for _ in range(20):
         place.child = SimpleNamespace(
-            is_retiring=True, retires_after_timeout=after_timeout
+            is_retiring=True, is_replaced_due_to_timeout=after_timeout
         )
         if place.can_replace_child:
-            place.retire()
-    assert len(place.retired) == max_retired
+            place.replace_child()
+    assert len(place.retiring_children) == max_retired
 
 
 def retiring_child(after_timeout):
     return SimpleNamespace(
-        number=1, name="a", pid=1, is_retiring=True, retires_after_timeout=after_timeout
+        slot_number=1,
+        worker_name="a",
+        pid=1,
+        is_retiring=True,
+        is_replaced_due_to_timeout=after_timeout,
     )
 
 
@@ -190,34 +198,34 @@ def retiring_child(after_timeout):
 def supervisor():
     instance = Supervisor(worker_options(), DrainProgress())
     yield instance
-    instance._wakeup.close()
+    instance._wakeup_pipe.close()
     instance._selector.close()
 
 
 def test_a_child_that_cannot_be_replaced_yet_is_logged(supervisor, caplog):
     place = ChildSlot(1, None)
-    for _ in range(MAX_RETIRED_AFTER_TIMEOUTS + 1):
+    for _ in range(MAX_RETIRING_CHILDREN_AFTER_TIMEOUTS + 1):
         assert "is not replaced yet" not in caplog.text
         place.child = retiring_child(after_timeout=True)
-        supervisor._retire(place, place.child)
+        supervisor._replace_retiring_child(place, place.child)
     eventually(lambda: "is not replaced yet" in caplog.text)
 
 
 def test_timeouts_do_not_keep_max_jobs_from_replacing_a_child():
     place = ChildSlot(1, None)
-    place.retired = [retiring_child(after_timeout=True)]
+    place.retiring_children = [retiring_child(after_timeout=True)]
     place.child = retiring_child(after_timeout=False)
     assert place.can_replace_child
 
 
 def test_the_next_solo_child_starts_only_after_the_retiring_one(supervisor):
-    place = ChildSlot(2, None, is_solo=True)
+    place = ChildSlot(2, None, is_for_isolated_jobs=True)
     place.child = retiring_child(after_timeout=True)
-    supervisor._retire(place, place.child)
-    assert place.start_at is None
+    supervisor._replace_retiring_child(place, place.child)
+    assert place.next_child_start_at is None
     place.child = None
     place.on_jobs_released(is_stopping=False)
-    assert place.start_at is not None
+    assert place.next_child_start_at is not None
 
 
 # --- Postponing the kill
@@ -255,7 +263,9 @@ def test_other_jobs_postpone_the_kill_until_they_have_finished(child):
 def test_postponement_by_other_jobs_is_limited(child):
     timed = child.start(child.wait_in_c, timeout=3600)
     child.start(child.run_python)
-    assert child.postponement(timed, MAX_POSTPONE_SECONDS + 1) < MAX_POSTPONE_SECONDS
+    assert (
+        child.postponement(timed, MAX_KILL_DELAY_SECONDS + 1) < MAX_KILL_DELAY_SECONDS
+    )
 
 
 def test_stuck_runs_do_not_wait_for_each_other(child):
@@ -282,7 +292,10 @@ def test_coroutines_of_a_blocked_event_loop_do_not_postpone_the_kill(child):
     child.start(child.wait_in_loop)
     timed = child.start(block, timeout=3600)
     assert child.postponement(timed, 20) == 0
-    assert child.stop.retire_reason == f"job {timed.job.id} did not stop at its timeout"
+    assert (
+        child.stop.replacement_reason
+        == f"job {timed.job.id} did not stop at its timeout"
+    )
 
 
 def test_sync_call_that_outlives_its_coroutine_is_still_killed(child):

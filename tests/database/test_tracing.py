@@ -175,7 +175,7 @@ def test_unresponsive_collector_does_not_block_flush(provider, monkeypatch):
     answered, exports = threading.Event(), []
     provider.force_flush = lambda: exports.append(answered.wait(DEADLINE))
     monkeypatch.setattr(tracing.trace, "get_tracer_provider", lambda: provider)
-    tracing.flush(0.01)
+    tracing.flush_spans(0.01)
     assert not exports
     answered.set()
     eventually(lambda: exports)
@@ -192,5 +192,5 @@ def test_no_spans_when_tracing_is_disabled(spans, settings):
 def test_tracing_without_opentelemetry_is_a_settings_error(settings, monkeypatch):
     monkeypatch.setitem(sys.modules, "opentelemetry.trace", None)
     settings.LEASEQUEUE = {"TRACING": True}
-    [problem] = conf.problems()
+    [problem] = conf.get_errors()
     assert "django-leasequeue[opentelemetry]" in problem.hint

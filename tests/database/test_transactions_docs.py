@@ -20,7 +20,7 @@ TEXT = (ROOT / "docs/transactions.md").read_text()
     "function, jobs_before_commit", [("sign_up", 1), ("sign_up_then_dispatch", 0)]
 )
 def test_only_a_committed_user_gets_a_job(monkeypatch, function, jobs_before_commit):
-    monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
+    monkeypatch.setattr(registry, "_tasks_by_name", dict(registry._tasks_by_name))
     namespace = {"__name__": "tests.tasks.transactions_docs"}
     exec("".join(documents.blocks("python", TEXT)), namespace)
     with transaction.atomic():
@@ -32,7 +32,7 @@ def test_only_a_committed_user_gets_a_job(monkeypatch, function, jobs_before_com
 
 
 def test_an_export_is_restarted(monkeypatch):
-    monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
+    monkeypatch.setattr(registry, "_tasks_by_name", dict(registry._tasks_by_name))
     namespace = {"__name__": "tests.tasks.transactions_docs"}
     exec("".join(documents.blocks("python", TEXT)), namespace)
     job = namespace["export"].dispatch("old").job

@@ -13,10 +13,10 @@ from django_leasequeue.monitoring import trends
 from django_leasequeue.monitoring.trends import (
     MINUTE,
     floor_to_minute,
-    read_history,
-    record_tallies,
+    read_chart_history,
+    record_minute_counts,
 )
-from django_leasequeue.worker.child.pruner import MinuteCounter
+from django_leasequeue.worker.child.pruner import FinishedJobCounter
 from tests.support.factories import JobFactory
 from tests.support.helpers import failing_statements
 from tests.support.job_rows import capture_statements
@@ -31,7 +31,7 @@ def minute_start(ago):
 
 
 def run_tally():
-    return record_tallies(QuerySet(Job), QuerySet(Tally))
+    return record_minute_counts(QuerySet(Job), QuerySet(Tally))
 
 
 def create_finished_jobs(at, number=1, **traits):
@@ -78,13 +78,13 @@ def test_dispatched_jobs_are_counted(monkeypatch):
     for at in (last - 99 * MINUTE, last - MINUTE, last, last, last + 9 * MINUTE):
         JobFactory(created_at=at)
     run_tally()
-    bars = read_history("default").hour
+    bars = read_chart_history("default").hour
     result = {bar.start: bar.dispatched for bar in bars if bar.dispatched != 0}
     assert result == {last - MINUTE: 1, last: 2}
     Tally.objects.all().delete()
     monkeypatch.setattr(trends, "_MAX_DISPATCHES_SCANNED", 2)
     run_tally()
-    assert {bar.dispatched for bar in read_history("default").day} == {None}
+    assert {bar.dispatched for bar in read_chart_history("default").day} == {None}
 
 
 def test_each_minute_is_counted_once():
@@ -116,7 +116,7 @@ def test_future_tally_row_does_not_stop_counting(ahead):
     create_finished_jobs(last, succeeded=True)
     assert run_tally() == 60
     assert stored_counts() == {last: [1, 0, 0], last + ahead: [0, 7, 0]}
-    report = read_history("default")
+    report = read_chart_history("default")
     assert last < report.until <= last + 2 * MINUTE
     assert not any(bar.failed for bar in report.day)
 
@@ -163,19 +163,19 @@ def test_query_count_is_constant():
 
 def test_only_one_worker_counts_at_a_time():
     create_finished_jobs(minute_start(0), succeeded=True)
-    MinuteCounter("default", "a").count_if_due()
+    FinishedJobCounter("default", "a").count_finished_jobs_if_due()
     assert [*stored_counts().values()] == [[1, 0, 0]]
     Tally.objects.all().delete()
-    MinuteCounter("default", "b").count_if_due()
+    FinishedJobCounter("default", "b").count_finished_jobs_if_due()
     assert not Tally.objects.exists()
 
 
 def test_counting_error_is_logged_once_and_not_raised(caplog):
     """For example, the table may not exist yet. The error must not stop pruning."""
-    counter = MinuteCounter("default", "a")
+    counter = FinishedJobCounter("default", "a")
     with failing_statements(OperationalError("no such table"), times=99):
-        counter.count_if_due()
-        counter.count_if_due()
+        counter.count_finished_jobs_if_due()
+        counter.count_finished_jobs_if_due()
     assert caplog.text.count("Cannot count finished jobs, retrying") == 1
 
 
@@ -184,13 +184,13 @@ def test_counting_error_is_logged_once_and_not_raised(caplog):
 
 def test_history():
     """The history covers the last hour and day, and marks the minutes that weren't counted."""
-    assert read_history("default").until is None
+    assert read_chart_history("default").until is None
     last = minute_start(0)
     for ago, counts in {0: (5, 1), 1: (3, 0), 59: (2, 0), 70: (1, 0)}.items():
         Tally.objects.create(
             minute=last - ago * MINUTE, succeeded=counts[0], failed=counts[1]
         )
-    result = read_history("default")
+    result = read_chart_history("default")
     assert result.until == last + MINUTE
     hour = result.hour
     assert len(hour) == 60 and len(result.day) == 96
@@ -213,7 +213,7 @@ def test_history():
 
 def test_history_has_a_gap_when_no_worker_counts():
     Tally.objects.create(minute=minute_start(20), succeeded=5)
-    hour = read_history("default").hour
+    hour = read_chart_history("default").hour
     assert not any(bar.counted for bar in hour[-15:])
     assert sum(bar.succeeded for bar in hour) == 5
 
@@ -225,7 +225,7 @@ def test_history_takes_two_statements(offset):
         Tally(minute=last - n * offset / 60, succeeded=1) for n in range(60)
     )
     with capture_statements() as seen:
-        result = read_history("default")
+        result = read_chart_history("default")
     assert len(seen) == 2
     assert sum(bar.succeeded for bar in result.day) == 60
 

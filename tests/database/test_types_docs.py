@@ -26,7 +26,7 @@ def test_examples(settings):
     }
     # The module is placed under tests.tasks, where workers discover tasks.
     module = ModuleType("tests.tasks.types_docs")
-    with mock.patch.dict(registry._tasks), mock.patch.dict(sys.modules):
+    with mock.patch.dict(registry._tasks_by_name), mock.patch.dict(sys.modules):
         sys.modules[module.__name__] = module
         for code in documents.blocks("python", TEXT):
             if "Django 6.1" in code and django.VERSION < (6, 1):

@@ -37,7 +37,7 @@ TIMEOUT = 1.0
 
 @pytest.fixture
 def detector():
-    return watchdog.StallDetector(TIMEOUT, "default", liveness.active_watches())
+    return watchdog.StallDetector(TIMEOUT, "default", liveness.get_active_watches())
 
 
 @pytest.fixture
@@ -49,8 +49,8 @@ def working(detector):
 
 def stalled_after(detector, seconds=TIMEOUT):
     """Simulate that `seconds` have passed and return the stalled threads."""
-    detector.tick(0)
-    return detector.tick(seconds)
+    detector.find_stalled_threads(0)
+    return detector.find_stalled_threads(seconds)
 
 
 def assert_no_stall(detector, seconds=1e6):
@@ -109,11 +109,11 @@ async def query():
 @pytest.mark.parametrize(
     ("function", "is_atomic", "owner", "name", "thread"),
     [
-        (plain, False, executor, "log_start", "leasequeue-1"),
-        (plain, False, runner, "outcome_of_value", "leasequeue-1"),
-        (plain, True, atomic.transaction_renewal, "renew_if_due", "leasequeue-1"),
-        (coroutine, False, executor, "log_start", "leasequeue-async"),
-        (coroutine, False, runner, "outcome_of_value", "leasequeue-async"),
+        (plain, False, executor, "log_job_start", "leasequeue-1"),
+        (plain, False, runner, "get_outcome_for_return_value", "leasequeue-1"),
+        (plain, True, atomic.transaction_renewal, "renew_lease_if_due", "leasequeue-1"),
+        (coroutine, False, executor, "log_job_start", "leasequeue-async"),
+        (coroutine, False, runner, "get_outcome_for_return_value", "leasequeue-async"),
         (query, False, JobConnections, "__exit__", "leasequeue-async-db_0"),
         (plain, False, type(Job.objects.none()), "settle", "leasequeue-settler"),
     ],
@@ -150,9 +150,9 @@ def test_retries_are_a_stall_if_the_process_is_the_cause(
     def fail_at(seconds):
         monkeypatch.setattr(database, "clock", SimpleNamespace(now=lambda: seconds))
         retry.record_failure(error)
-        return watched in detector.tick(0)
+        return watched in detector.find_stalled_threads(0)
 
-    with liveness.ThreadWatch() as watched, liveness.PauseWatch():
+    with liveness.ThreadWatch() as watched, liveness.StallDetectionPause():
         # A long gap, as after a system suspend, counts as at most one pause between retries.
         assert [fail_at(seconds) for seconds in (1, 1000, 1004)] == [False] * 3
         assert fail_at(1008) == is_stall
@@ -163,7 +163,7 @@ def test_retries_are_a_stall_if_the_process_is_the_cause(
 def test_hang_in_the_step_store_is_a_stall(detector):
     steps = step_store.StepStore("default")
     with Blocker() as block:
-        steps._submit(block)
+        steps._submit_query(block)
         block.wait()
         wait_for_stall(detector, "leasequeue-steps")
     steps.close(DEADLINE)
@@ -259,7 +259,7 @@ def test_worker_stopped_receiver_is_a_stall_after_shutdown_timeout(detector):
             block.wait()
             assert not stalled_after(detector, 100)
             assert (
-                watchdog.describe_stall(detector.tick(TIMEOUT)).threads
+                watchdog.describe_stall(detector.find_stalled_threads(TIMEOUT)).threads
                 == "leasequeue-loop"
             )
     finally:
@@ -267,11 +267,13 @@ def test_worker_stopped_receiver_is_a_stall_after_shutdown_timeout(detector):
 
 
 def test_lock_wait_is_a_stall_only_after_the_statement_timeout(second_connection):
-    job, ignored = JobFactory(), liveness.active_watches()
+    job, ignored = JobFactory(), liveness.get_active_watches()
 
     def stalls_only_after_an_hour():
         detector = watchdog.StallDetector(TIMEOUT, "default", ignored)
-        return not stalled_after(detector, 20 * TIMEOUT) and detector.tick(3600)
+        return not stalled_after(
+            detector, 20 * TIMEOUT
+        ) and detector.find_stalled_threads(3600)
 
     def update():
         with liveness.ThreadWatch():
@@ -290,7 +292,7 @@ def test_lock_wait_is_a_stall_only_after_the_statement_timeout(second_connection
 
 def test_slow_database_calls_of_one_step_do_not_add_up(detector):
     """While CPU-bound tasks run, every statement and every fetched row waits for the GIL."""
-    seconds = 0.6 * (TIMEOUT + watchdog._max_database_wait("default"))
+    seconds = 0.6 * (TIMEOUT + watchdog._get_max_database_call_seconds("default"))
     first, second = Blocker(), Blocker()
 
     def fetch_twice():
@@ -304,8 +306,8 @@ def test_slow_database_calls_of_one_step_do_not_add_up(detector):
             first.wait()
             assert not stalled_after(detector, seconds)
         second.wait()
-        assert not detector.tick(seconds)
-        assert detector.tick(seconds)
+        assert not detector.find_stalled_threads(seconds)
+        assert detector.find_stalled_threads(seconds)
 
 
 @pytest.mark.parametrize("hook", ["execute wrapper", "connection_created"])
@@ -354,7 +356,7 @@ def test_late_ticks_do_not_count(monkeypatch, delay, is_stalled):
     monkeypatch.setattr(watchdog, "clock", clock)
     reports = []
     dog = watchdog.Watchdog(
-        0.01, "default", reports.append, None, liveness.active_watches()
+        0.01, "default", reports.append, None, liveness.get_active_watches()
     )
     with liveness.ThreadWatch():
         dog.start()

@@ -10,14 +10,14 @@ from django.db import connection
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import error_list, why
-from django_leasequeue.jobs.causes import Cause, CauseKind, load_job_view
+from django_leasequeue.jobs.causes import Cause, CauseKind, load_job_diagnostics
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.models.worker import HEARTBEAT_TIMEOUT_SECONDS
 from django_leasequeue.outcomes import Failed, RetryLater, Snoozed
 from django_leasequeue.states import Blocked
 from django_leasequeue.testing import moving_clock
 from django_leasequeue.time_formats import format_local_time
-from django_leasequeue.worker.supervisor.heartbeat import HEARTBEAT_SECONDS
+from django_leasequeue.worker.supervisor.heartbeat import HEARTBEAT_INTERVAL_SECONDS
 from tests.support.factories import JobFactory, make_worker
 from tests.support.job_rows import capture_statements, claim, ids, temporary_task
 from tests.support.processes import ROOT
@@ -77,7 +77,7 @@ def run_with_outcome(outcome, **values):
 
 
 def build_error(claimed, **values):
-    at = claimed.database_time().isoformat()
+    at = claimed.estimate_database_time().isoformat()
     return {**ERROR, "attempt": claimed.attempts + 1, "at": at, **values}
 
 
@@ -88,21 +88,21 @@ def test_missing_job():
     """The job may have been deleted or rolled back, or may never have existed."""
     job = JobFactory()
     Job.objects.filter(pk=job.pk).delete()
-    cause = get_only_cause(job, CauseKind.GONE)
+    cause = get_only_cause(job, CauseKind.JOB_NOT_FOUND)
     assert cause.data == {"job": job.pk, "database": "default"}
     assert f"no job {job.pk} in database “default”" in str(cause)
 
 
 def test_unknown_status_from_a_newer_release(monkeypatch):
     job = JobFactory()
-    real = load_job_view
+    real = load_job_diagnostics
 
     def newer(rows, pk):
         seen = real(rows, pk)
         seen.job.status = "parked"
         return seen
 
-    monkeypatch.setattr("django_leasequeue.jobs.why.load_job_view", newer)
+    monkeypatch.setattr("django_leasequeue.jobs.why.load_job_diagnostics", newer)
     assert get_only_cause(job, CauseKind.UNKNOWN_STATUS).data == {"status": "parked"}
 
 
@@ -183,7 +183,7 @@ def test_running_with_a_time_limit(settings, task, job_timeout, seconds):
     settings.LEASEQUEUE = {"TIMEOUT": 90}
     _, *others = causes(JobFactory(leased=True, task=task, timeout=job_timeout))
     sentence = f"Its run has a time limit of {seconds} s."
-    limit = Cause(CauseKind.TIME_LIMIT, sentence, {"seconds": seconds})
+    limit = Cause(CauseKind.HAS_TIME_LIMIT, sentence, {"seconds": seconds})
     assert others == ([limit] if seconds else [])
 
 
@@ -207,17 +207,17 @@ def test_job_delayed_in_a_new_round_is_not_reported_as_retry():
 def test_different_job_that_reuses_the_id_is_reported_as_gone():
     job, _ = add.dispatch(1, 2)
     Job.objects.update(nonce=job.nonce + 1)
-    assert [cause.kind for cause in job.why()] == [CauseKind.GONE]
-    assert Job.objects.why(job.pk)[0].kind is not CauseKind.GONE
+    assert [cause.kind for cause in job.why()] == [CauseKind.JOB_NOT_FOUND]
+    assert Job.objects.why(job.pk)[0].kind is not CauseKind.JOB_NOT_FOUND
 
 
 def test_expired_lease(worker):
     """NO_WORKER is added when no live worker could recover the job."""
     job = JobFactory(expired=True)
-    cause = get_only_cause(job, CauseKind.LEASE_PAST)
+    cause = get_only_cause(job, CauseKind.LEASE_EXPIRED)
     assert cause.data["worker"] == "another worker"
     worker.delete()
-    assert cause_kinds(job) == [CauseKind.LEASE_PAST, CauseKind.NO_WORKER]
+    assert cause_kinds(job) == [CauseKind.LEASE_EXPIRED, CauseKind.NO_WORKER]
 
 
 # --- Jobs that aren't due yet
@@ -261,7 +261,7 @@ def test_snooze_is_not_reported_as_retry(worker):
 def test_unknown_task(worker):
     def unknown(claimed):
         entry = build_error(claimed, exception_class="…exceptions.UnknownTask")
-        told = error_list.as_repeatable(entry, claimed.round)
+        told = error_list.with_repeat_counter(entry, claimed.round)
         return RetryLater(timedelta(seconds=30), told, counted=False)
 
     cause = get_only_cause(run_with_outcome(unknown), CauseKind.UNKNOWN_TASK)
@@ -295,11 +295,10 @@ def test_queue_paused(worker):
     }
     assert cause.sentence == (
         f"Its queue “default” has been paused since {format_local_time(paused_at)}, "
-        "by ann. Reason: The "
-        "server is down."
+        "by ann. Reason: The server is down."
     )
     Queue.objects.resume("default")
-    assert cause_kinds(job) == [CauseKind.NEXT]
+    assert cause_kinds(job) == [CauseKind.NEXT_IN_QUEUE]
 
 
 def test_no_worker_is_alive(worker):
@@ -312,7 +311,7 @@ def test_no_worker_is_alive(worker):
     }
     assert list(Worker.objects.silent()) == [worker] and not Worker.objects.live()
     # A live worker may miss a few heartbeats.
-    assert HEARTBEAT_TIMEOUT_SECONDS >= 5 * HEARTBEAT_SECONDS
+    assert HEARTBEAT_TIMEOUT_SECONDS >= 5 * HEARTBEAT_INTERVAL_SECONDS
 
 
 @pytest.mark.parametrize(
@@ -328,21 +327,23 @@ def test_no_worker_is_alive(worker):
 def test_no_live_worker_takes_the_queue(queues, exclude, taken):
     make_worker(queues=queues, exclude=exclude, tasks=[ADD])
     result = cause_kinds(JobFactory())
-    assert result == ([CauseKind.NEXT] if taken else [CauseKind.QUEUE_NOT_TAKEN])
+    assert result == (
+        [CauseKind.NEXT_IN_QUEUE] if taken else [CauseKind.NO_WORKER_FOR_QUEUE]
+    )
 
 
 def test_live_workers_lack_the_task(worker):
     """Only the workers of the job's queue count, and an alias of a known task counts as known."""
     make_worker(name="other", queues=["mail"], tasks=["shop.gone"])
-    cause = get_only_cause(JobFactory(task="shop.gone"), CauseKind.TASK_MISSING)
+    cause = get_only_cause(JobFactory(task="shop.gone"), CauseKind.WORKERS_LACK_TASK)
     assert cause.data == {"task": "shop.gone", "workers": 1}
     with temporary_task(lambda: None, name="new", aliases=["old"]):
         job = JobFactory(task="old")
-        get_only_cause(job, CauseKind.TASK_MISSING)
+        get_only_cause(job, CauseKind.WORKERS_LACK_TASK)
         Worker.objects.update(tasks=["new"])
-        assert CauseKind.TASK_MISSING not in cause_kinds(job)
+        assert CauseKind.WORKERS_LACK_TASK not in cause_kinds(job)
     Worker.objects.update(tasks={"not": "a list"})
-    assert CauseKind.TASK_MISSING not in cause_kinds(job)
+    assert CauseKind.WORKERS_LACK_TASK not in cause_kinds(job)
 
 
 def test_blocked_by_its_concurrency_key(worker):
@@ -351,11 +352,11 @@ def test_blocked_by_its_concurrency_key(worker):
     running = [JobFactory(**keyed) for _ in range(2)]
     job = JobFactory(**keyed)
     claim()
-    cause = get_only_cause(job, CauseKind.BLOCKED)
+    cause = get_only_cause(job, CauseKind.CONCURRENCY_LIMITED)
     assert cause.data == {"key": "tenant:7", "limit": 2, "jobs": ids(running)}
     assert f"running jobs: {running[0].pk}, {running[1].pk}." in cause.sentence
     Job.objects.running().delete()
-    assert "is free" in get_only_cause(job, CauseKind.BLOCKED).sentence
+    assert "is free" in get_only_cause(job, CauseKind.CONCURRENCY_LIMITED).sentence
 
 
 def test_waits_for_a_group(worker):
@@ -374,7 +375,7 @@ def test_suspect_job_runs_in_its_own_process(worker):
     job = JobFactory(suspect=1, recoveries=2)
     alone, place = job.why()
     assert alone.kind is CauseKind.RUNS_ALONE and alone.data == {"recoveries": 2}
-    assert place.kind is CauseKind.NEXT
+    assert place.kind is CauseKind.NEXT_IN_QUEUE
 
 
 def test_behind_earlier_jobs(worker):
@@ -386,14 +387,14 @@ def test_behind_earlier_jobs(worker):
     JobFactory(succeeded=True, priority=9)
     JobFactory(priority=-1)
     first = JobFactory(run_at=DatabaseNow(-60))
-    assert get_only_cause(first, CauseKind.NEXT).data["ahead"] == 0
+    assert get_only_cause(first, CauseKind.NEXT_IN_QUEUE).data["ahead"] == 0
     JobFactory(priority=5)
     JobFactory(priority=7)
-    assert get_only_cause(first, CauseKind.BEHIND).sentence == (
+    assert get_only_cause(first, CauseKind.BEHIND_OTHER_JOBS).sentence == (
         "It is waiting behind 2 jobs of its queue."
     )
     second = JobFactory(run_at=first.run_at)
-    assert get_only_cause(second, CauseKind.BEHIND).data == {
+    assert get_only_cause(second, CauseKind.BEHIND_OTHER_JOBS).data == {
         "ahead": 3,
         "more": False,
         "workers": [worker.name],
@@ -403,13 +404,13 @@ def test_behind_earlier_jobs(worker):
 def test_count_of_jobs_ahead_is_capped(worker, monkeypatch):
     monkeypatch.setattr(why, "MAX_JOBS_AHEAD", 3)
     JobFactory.create_batch(4)
-    cause = get_only_cause(JobFactory(), CauseKind.BEHIND)
+    cause = get_only_cause(JobFactory(), CauseKind.BEHIND_OTHER_JOBS)
     assert cause.data["more"] and cause.data["ahead"] == 3
     assert "more than 3 jobs" in cause.sentence
 
 
 def test_next(worker):
-    cause = get_only_cause(JobFactory(), CauseKind.NEXT)
+    cause = get_only_cause(JobFactory(), CauseKind.NEXT_IN_QUEUE)
     assert cause.data["workers"] == [worker.name]
 
 
@@ -425,7 +426,7 @@ def test_read_only(worker):
     with connection.cursor() as cursor:
         cursor.execute(switch)
         try:
-            assert cause_kinds(job) == [CauseKind.READ_ONLY]
+            assert cause_kinds(job) == [CauseKind.DATABASE_READ_ONLY]
         finally:
             if connection.vendor == "sqlite":
                 cursor.execute("PRAGMA query_only = 0")
@@ -434,11 +435,11 @@ def test_read_only(worker):
 def test_missing_queue_or_task_is_not_reported_with_too_many_workers(
     worker, monkeypatch
 ):
-    monkeypatch.setattr("django_leasequeue.jobs.causes.MAX_WORKERS", 1)
+    monkeypatch.setattr("django_leasequeue.jobs.causes.MAX_WORKERS_TO_READ", 1)
     Worker.objects.update(queues=["mail"])
     make_worker(name="second", queues=["mail"], tasks=[])
     job = JobFactory()
-    assert cause_kinds(job) == [CauseKind.NEXT]
+    assert cause_kinds(job) == [CauseKind.NEXT_IN_QUEUE]
 
 
 # --- The return value
@@ -446,7 +447,7 @@ def test_missing_queue_or_task_is_not_reported_with_too_many_workers(
 
 @pytest.mark.parametrize(
     ("seconds", "expected"),
-    [(3600, [CauseKind.NO_WORKER, CauseKind.EXPIRES]), (-1, [CauseKind.EXPIRED])],
+    [(3600, [CauseKind.NO_WORKER, CauseKind.EXPIRES_LATER]), (-1, [CauseKind.EXPIRED])],
 )
 def test_a_job_with_an_expiry(seconds, expected):
     job = JobFactory(expires_at=DatabaseNow(seconds))
@@ -458,14 +459,16 @@ def test_a_job_with_an_expiry(seconds, expected):
 
 def test_rate_limited_and_then_in_waiting_line():
     limits = [{"key": "k", "limit": 1, "per": 3600}]
-    _, job = JobFactory.create_batch(2, limits=limits, blocked=Blocked.NO_BUT_LIMITED)
+    _, job = JobFactory.create_batch(
+        2, limits=limits, blocked=Blocked.NOT_BLOCKED_WITH_LIMITS
+    )
     make_worker()
     assert causes(job)[0].data["ahead"] == 1
     claim()
     assert causes(job)[0].kind is CauseKind.RATE_LIMITED
     with moving_clock() as moved:
         moved.move(3600)
-        assert causes(job)[0].kind is CauseKind.IN_LINE
+        assert causes(job)[0].kind is CauseKind.AWAITS_TURN
 
 
 def test_every_kind_has_a_test():
@@ -490,7 +493,7 @@ def test_cause_as_dict():
 def test_job_on_another_database():
     job = JobFactory(using="other", scheduled=True)
     make_worker()
-    assert Job.objects.why(job.pk)[0].kind is CauseKind.GONE
+    assert Job.objects.why(job.pk)[0].kind is CauseKind.JOB_NOT_FOUND
     assert cause_kinds(job) == [CauseKind.DUE_LATER, CauseKind.NO_WORKER]
 
 

@@ -8,7 +8,7 @@ from django.test import override_settings
 
 from django_leasequeue.checks.databases import check_database_servers
 from django_leasequeue.models import Job
-from django_leasequeue.worker.database import missing_migrations
+from django_leasequeue.worker.database import get_unapplied_migrations
 from tests.support.databases.scratch_database import scratch_database
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "othe
 
 def test_database_without_migrations():
     with scratch_database(migrated=False) as alias:
-        assert missing_migrations(alias)[0] == "0001_initial"
+        assert get_unapplied_migrations(alias)[0] == "0001_initial"
 
         disabled = dict.fromkeys(app.label for app in apps.get_app_configs())
         with override_settings(MIGRATION_MODULES=disabled):
@@ -36,4 +36,4 @@ def test_database_without_migrations():
         # Simulate the tables of an older release, which lack a column.
         with connections[alias].schema_editor() as editor:
             editor.remove_field(Job, Job._meta.get_field("nonce"))
-        assert missing_migrations(alias)[0] == "0001_initial"
+        assert get_unapplied_migrations(alias)[0] == "0001_initial"

@@ -9,6 +9,6 @@ def modelled_project(settings, monkeypatch):
     settings.LEASEQUEUE = driver.SETTINGS
     # Import the project's tasks before the registry is patched, so that they stay
     # registered afterwards.
-    registry.names()
-    monkeypatch.setattr(registry, "_tasks", dict(registry._tasks))
+    registry.get_task_names()
+    monkeypatch.setattr(registry, "_tasks_by_name", dict(registry._tasks_by_name))
     driver.register_tasks()

@@ -27,7 +27,7 @@ from django_leasequeue import (
     outcomes,
     task,
 )
-from django_leasequeue.concurrency import get_limits
+from django_leasequeue.concurrency import get_job_limits
 from django_leasequeue.exceptions import JobRunAborted, LeaseQueueError, Snooze
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue, Step, Worker
@@ -366,7 +366,9 @@ class Driver:
         return None
 
     def predecessors(self, run):
-        rows = predecessors.predecessors(QuerySet(Job), self._get_claimed_job(run).id)
+        rows = predecessors.get_predecessor_results(
+            QuerySet(Job), self._get_claimed_job(run).id
+        )
         return [
             (
                 predecessor.id and JobId(predecessor.id),
@@ -381,7 +383,7 @@ class Driver:
             (self._get_claimed_job(run), self._build_outcome(*how))
             for run, *how in outcomes
         ]
-        return [result.verdict.value for result in Job.objects.settle(finished)]
+        return [result.write_status.value for result in Job.objects.settle(finished)]
 
     def _build_outcome(self, name, value):
         at = _to_datetime(self.now).isoformat()
@@ -440,7 +442,7 @@ class Driver:
             "next_arg": job.next_args and job.next_args[0],
             "errors": len(job.errors),
             "steps": steps,
-            "limits": [Limit(*limit) for limit in get_limits(job)],
+            "limits": [Limit(*limit) for limit in get_job_limits(job)],
             "dedup_ttl": job.dedup_ttl and job.dedup_ttl.total_seconds(),
             "awaits_jobs": job.blocked == Blocked.AWAITS_JOBS,
             "token": job.processing_token and job.processing_token.int,

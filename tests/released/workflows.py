@@ -14,9 +14,9 @@ from django_leasequeue.models import Job, Schedule
 from tests.released.tasks import follow, note
 
 try:
-    from django_leasequeue.schedules.firing import make_due_jobs
+    from django_leasequeue.schedules.firing import create_due_jobs
 except ImportError:  # 0.2.0.dev0
-    from django_leasequeue.jobs.scheduled import make_due_jobs
+    from django_leasequeue.jobs.scheduled import make_due_jobs as create_due_jobs
 
 RATE = Rate("api", 2, per=3600)
 
@@ -80,4 +80,4 @@ def dispatch_more(path, version):
 
 def fire_schedules():
     for pk in Schedule.objects.values_list("pk", flat=True):
-        make_due_jobs(QuerySet(Schedule), QuerySet(Job), pk)
+        create_due_jobs(QuerySet(Schedule), QuerySet(Job), pk)

@@ -27,16 +27,16 @@ class ExecutorHarness:
             worker_options, self, self.running, self.stop, wake, self.reach
         )
 
-    def finished(self, token, ids, outcome):
+    def report_jobs_finished(self, token, ids, outcome):
         self.outcomes |= dict.fromkeys(ids, outcome)
 
-    def started(self, job, line):
+    def report_job_started(self, job, line):
         self.lines[job.id] = line
 
-    def began(self, job, task, deadline):
+    def report_timed_task_started(self, job, task, deadline):
         pass
 
-    def ended(self, job):
+    def report_timed_task_ended(self, job):
         pass
 
     def wait_for_outcome(self, job):
@@ -46,5 +46,5 @@ class ExecutorHarness:
     def start_all(self):
         """Claim all due jobs, submit them to the executor and return them."""
         jobs = claim()
-        self.executor.start(jobs)
+        self.executor.start_jobs(jobs)
         return jobs

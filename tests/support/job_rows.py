@@ -25,7 +25,7 @@ WORKER = "host:1"
 def temporary_task(function, **options):
     """Register `function` as a task of tests.tasks for the duration of the block, and yield it."""
     function.__module__ = "tests.tasks"
-    with mock.patch.dict(registry._tasks):
+    with mock.patch.dict(registry._tasks_by_name):
         yield task(**options)(function)
 
 
@@ -35,7 +35,7 @@ def claim(limit=100, queues="*", exclude="", *, token=None, using="default", **o
     jobs, selection = Job.objects.using(using), QueueSelection.parse(queues, exclude)
     result = jobs.claim(selection, limit, token, WORKER, **options)
     remaining = limit - len(result.jobs)
-    if result.solo_due and remaining:
+    if result.has_due_isolated_jobs and remaining:
         solo_result = jobs.claim(selection, remaining, token, WORKER, alone=True)
         return result.jobs + solo_result.jobs
     return result.jobs
@@ -45,7 +45,7 @@ def settle_with_retry(job, outcome=None):
     """Record the job's outcome, retrying like a worker while another claim has the row locked."""
     while True:
         [settled] = Job.objects.settle([(job, outcome or Succeeded())])
-        if settled.verdict is not SettleStatus.BUSY:
+        if settled.write_status is not SettleStatus.BUSY:
             return settled
 
 
@@ -58,7 +58,7 @@ def pause_during_claim():
     transaction to pause.
     """
     JobFactory(priority=-100)
-    with paused(claims, "_fetch_claimed", after=True) as pause:
+    with paused(claims, "_fetch_claimed_rows", after=True) as pause:
         yield pause
 
 
@@ -72,7 +72,7 @@ def expire_lease_during(create_claimed_job, work):
         job = create_claimed_job()
         Job.objects.filter(pk=job.id).update(processing_until=DatabaseNow(seconds))
         with (
-            paused(db, "lock_available", after=True) as pause,
+            paused(db, "lock_available_rows", after=True) as pause,
             in_thread(lambda job=job: work(job)) as background,
         ):
             pause.wait()

@@ -13,7 +13,7 @@ def listener_pids():
             " AND mode = 'ShareLock' AND database ="
             " (SELECT oid FROM pg_database WHERE datname = current_database())"
             " AND classid = %s AND objid = 'leasequeue_job'::regclass::oid",
-            [notify._ADVISORY_LOCK_KEY],
+            [notify._NOTIFY_LOCK_KEY],
         )
         return {pid for (pid,) in cursor.fetchall()}
 

@@ -55,7 +55,7 @@ def put_schedule(name="s", when=None, task=tasks.add, args=(1, 2), **options):
 def fire_schedule(schedule):
     """Create jobs for the schedule's due ticks in one transaction, as a worker does."""
     rows, jobs = QuerySet(Schedule, using="default"), QuerySet(Job, using="default")
-    return firing.make_due_jobs(rows, jobs, schedule.pk)
+    return firing.create_due_jobs(rows, jobs, schedule.pk)
 
 
 def fire_all_due_ticks(schedule):

@@ -15,7 +15,7 @@ from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.run import runner
-from django_leasequeue.worker.run.connection_threads import ConnectionThreads
+from django_leasequeue.worker.run.connection_threads import DatabaseThreadPool
 
 TASK_NAME = "tests.made"
 WORKER = "host:1"
@@ -42,7 +42,7 @@ def make_claimed_job(*args, **fields):
         "token": uuid.uuid4(),
         "claimed_at": datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC),
         "lease": 300.0,
-        "buffer": 30.0,
+        "safety_buffer": 30.0,
     }
     return ClaimedJob(**{**values, **fields})
 
@@ -55,7 +55,7 @@ def make_context(job, stopping=None):
 @contextlib.contextmanager
 def registered_task(function, *, name=TASK_NAME, **options):
     """Register `function` as the task `name` for the duration of the block."""
-    with mock.patch.dict(registry._tasks):
+    with mock.patch.dict(registry._tasks_by_name):
         registry.register(TaskOptions(name=name, func=function, **options))
         yield
 
@@ -64,7 +64,7 @@ def run(function, *args, options=None, job=None, context=None, **fields):
     """Run `function` as a job's task with the given arguments, and return the outcome."""
     job = job or make_claimed_job(*args, **fields)
     with registered_task(function, **(options or {})):
-        return runner.run(job, context or make_context(job))
+        return runner.run_task(job, context or make_context(job))
 
 
 def arun(function, *args, options=None, job=None, context=None, **fields):
@@ -76,9 +76,9 @@ def arun(function, *args, options=None, job=None, context=None, **fields):
 
 async def arun_in_current_loop(job, context):
     """Run a job with an async task in the current event loop, and return the outcome."""
-    threads = ConnectionThreads()
+    threads = DatabaseThreadPool()
     try:
-        return await runner.arun(job, context, threads)
+        return await runner.arun_task(job, context, threads)
     finally:
         threads.close()
 
@@ -89,7 +89,7 @@ def claim(limit=1):
     """
     result = Job.objects.claim(QueueSelection(), limit, uuid.uuid4(), WORKER)
     jobs = result.jobs
-    if result.solo_due and not jobs:
+    if result.has_due_isolated_jobs and not jobs:
         jobs = Job.objects.claim(
             QueueSelection(), limit, uuid.uuid4(), WORKER, alone=True
         ).jobs

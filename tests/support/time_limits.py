@@ -20,7 +20,7 @@ class ManualLimit(RunTimeLimit):
 
     def expire(self):
         self.deadline = clock.now()
-        self._deadlines.add(self, self.deadline)
+        self._deadline_thread.add(self, self.deadline)
 
     def check(self):
         next_check_at = super().check()

@@ -30,16 +30,16 @@ def misspelt_columns(rows: QuerySet[Job], job: Job) -> None:
 
 
 def helpers_keep_the_model(rows: QuerySet[Job]) -> None:
-    db.with_ids(rows, [1]).update(statsu="running")  # type: ignore[misc]
+    db.filter_by_ids(rows, [1]).update(statsu="running")  # type: ignore[misc]
     db.force_index(rows).filter(statsu="pending")  # type: ignore[misc]
     slots.slots_queryset(rows).filter(status="pending")  # type: ignore[misc]
-    assert_type(db.lock_available(rows), list[Job])
+    assert_type(db.lock_available_rows(rows), list[Job])
     pairs = db.lock_rows(rows.values_list("pk", "group"))
     assert_type(pairs, list[tuple[int, str | None]])
 
 
 def dictionaries_of_columns() -> JobColumns:
-    return {**row_updates.cancelled_columns(), "attemps": 0}  # type: ignore[typeddict-unknown-key]
+    return {**row_updates.build_cancelled_columns(), "attemps": 0}  # type: ignore[typeddict-unknown-key]
 
 
 def custom_fields(job: Job) -> None:
@@ -52,6 +52,6 @@ def custom_fields(job: Job) -> None:
 
 
 def claims(rows: QuerySet[Job], target: db.ClaimTarget) -> None:
-    [row] = db.start_due(rows, target, 1)
+    [row] = db.start_due_jobs(rows, target, 1)
     print(row.prioritty)  # type: ignore[attr-defined]
     assert_type(row.concurrency_key, str | None)

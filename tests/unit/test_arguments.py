@@ -13,7 +13,7 @@ from django.core.management import (
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from django_leasequeue.management.arguments import StoreOnce
+from django_leasequeue.management.arguments import StoreOnceAction
 from django_leasequeue.management.commands.runjobs import build_worker_options
 
 COMMANDS = find_commands(f"{apps.get_app_config('leasequeue').path}/management")
@@ -37,7 +37,7 @@ def test_no_option_silently_keeps_only_its_last_value(command):
     last_value_wins = {
         action.dest
         for action in options_with_values(get_parser(command))
-        if not isinstance(action, StoreOnce | argparse._AppendAction)
+        if not isinstance(action, StoreOnceAction | argparse._AppendAction)
     }
     assert last_value_wins == {
         "verbosity",

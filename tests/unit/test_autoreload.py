@@ -20,7 +20,7 @@ def first_change(monkeypatch, tmp_path):
 
     The function's second argument is a callable that fixes the module.
     """
-    monkeypatch.setattr(autoreload, "_POLL_SECONDS", 0.01)
+    monkeypatch.setattr(autoreload, "_FILE_POLL_INTERVAL_SECONDS", 0.01)
     monkeypatch.syspath_prepend(tmp_path)
 
     def watch(module, fix):
@@ -72,7 +72,7 @@ def test_child_waiting_for_a_change_obeys_a_stop_message(monkeypatch):
     try:
         child.send({"do": "stop", "why": "the code has changed"})
         assert ended.get(timeout=DEADLINE) is child
-        assert child.read() == [{"do": "leaving"}]
+        assert child.read_messages() == [{"do": "leaving"}]
     finally:
-        child.kill_quietly()
+        child.kill_without_logging()
         child.close()

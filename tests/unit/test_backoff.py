@@ -11,8 +11,8 @@ from django_leasequeue.backoff import (
     Exponential,
     Fixed,
     Linear,
-    delay_after,
     get_backoff_error,
+    get_retry_delay,
 )
 from django_leasequeue.clock import MAX_DURATION_SECONDS
 
@@ -35,14 +35,14 @@ def to_seconds(duration):
 def test_exponential_never_overflows(attempt, factor, jitter):
     """However large the exponent is, the delay is `max` minus the jitter."""
     backoff = Exponential(base=1, factor=factor, max=300, jitter=jitter)
-    assert timedelta(seconds=300 * (1 - jitter)) <= delay_after(backoff, attempt)
-    assert delay_after(backoff, attempt) <= timedelta(seconds=300)
+    assert timedelta(seconds=300 * (1 - jitter)) <= get_retry_delay(backoff, attempt)
+    assert get_retry_delay(backoff, attempt) <= timedelta(seconds=300)
 
 
 @pytest.mark.parametrize("attempt", [16, 47, 1_100, 100_000])
 def test_unbounded_callable_is_capped(attempt):
     """The delay from an unbounded function is capped at a century and doesn't overflow."""
-    wait = delay_after(lambda number: 5**number, attempt)
+    wait = get_retry_delay(lambda number: 5**number, attempt)
     assert wait == timedelta(seconds=min(5**attempt, int(MAX_DURATION_SECONDS)))
 
 
@@ -51,7 +51,11 @@ def test_exponential_stays_in_its_bounds(base, factor, attempt, jitter):
     """The delay is never negative or greater than `max`."""
     max_delay = to_seconds(base) * 50
     backoff = Exponential(base, factor, max=max_delay, jitter=jitter)
-    assert timedelta(0) <= delay_after(backoff, attempt) <= timedelta(seconds=max_delay)
+    assert (
+        timedelta(0)
+        <= get_retry_delay(backoff, attempt)
+        <= timedelta(seconds=max_delay)
+    )
 
 
 @given(base=waits, step=st.none() | waits, attempt=attempts, jitter=jitters)
@@ -59,14 +63,18 @@ def test_linear_stays_in_its_bounds(base, step, attempt, jitter):
     """The delay is never negative or greater than `max`."""
     max_delay = to_seconds(base) * 50
     backoff = Linear(base, step, max=max_delay, jitter=jitter)
-    assert timedelta(0) <= delay_after(backoff, attempt) <= timedelta(seconds=max_delay)
+    assert (
+        timedelta(0)
+        <= get_retry_delay(backoff, attempt)
+        <= timedelta(seconds=max_delay)
+    )
 
 
 @given(delay=waits, attempt=attempts, jitter=jitters)
 def test_fixed_stays_in_its_bounds(delay, attempt, jitter):
     """Jitter only shortens the delay, by at most the given fraction."""
     max_delay = timedelta(seconds=to_seconds(delay))
-    wait = delay_after(Fixed(delay, jitter), attempt)
+    wait = get_retry_delay(Fixed(delay, jitter), attempt)
     min_delay = max_delay * (1 - jitter) - timedelta(microseconds=1)
     assert min_delay <= wait <= max_delay
 
@@ -75,32 +83,40 @@ def test_fixed_stays_in_its_bounds(delay, attempt, jitter):
 def test_exponential_never_shrinks(base, factor, attempt):
     """Without jitter, a later attempt waits as long or longer."""
     backoff = Exponential(base, factor, max=20_000, jitter=0)
-    assert delay_after(backoff, attempt) <= delay_after(backoff, attempt + 1)
+    assert get_retry_delay(backoff, attempt) <= get_retry_delay(backoff, attempt + 1)
 
 
 def test_exponential_doubles_up_to_its_cap():
     """The delay starts at `base` and is multiplied by `factor` until it reaches `max`."""
     backoff = Exponential(base=timedelta(seconds=1), factor=2, max=5, jitter=0)
-    waits = [delay_after(backoff, attempt).total_seconds() for attempt in (1, 2, 3, 4)]
+    waits = [
+        get_retry_delay(backoff, attempt).total_seconds() for attempt in (1, 2, 3, 4)
+    ]
     assert waits == [1, 2, 4, 5]
 
 
 def test_linear_grows_by_its_step():
     """The delay starts at `base` and grows by `step`, which defaults to `base`."""
     backoff = Linear(10, timedelta(seconds=5), max=22, jitter=0)
-    waits = [delay_after(backoff, attempt).total_seconds() for attempt in (1, 2, 3, 4)]
+    waits = [
+        get_retry_delay(backoff, attempt).total_seconds() for attempt in (1, 2, 3, 4)
+    ]
     assert waits == [10, 15, 20, 22]
-    assert delay_after(Linear(10, jitter=0), 3) == timedelta(seconds=30)
+    assert get_retry_delay(Linear(10, jitter=0), 3) == timedelta(seconds=30)
 
 
 def test_fixed_has_no_jitter_by_default():
-    assert delay_after(Fixed(7), 1) == delay_after(Fixed(7), 9) == timedelta(seconds=7)
-    assert delay_after(Fixed(0), 1) == timedelta(0)
+    assert (
+        get_retry_delay(Fixed(7), 1)
+        == get_retry_delay(Fixed(7), 9)
+        == timedelta(seconds=7)
+    )
+    assert get_retry_delay(Fixed(0), 1) == timedelta(0)
 
 
 def test_jitter_spreads_jobs_at_the_cap():
     """Jobs whose delay has reached `max` aren't all retried at the same moment."""
-    seen = {delay_after(Exponential(max=100, jitter=0.5), 90) for _ in range(50)}
+    seen = {get_retry_delay(Exponential(max=100, jitter=0.5), 90) for _ in range(50)}
     assert len(seen) > 10
     assert max(seen) <= timedelta(seconds=100)
 
@@ -109,7 +125,7 @@ def test_jitter_spreads_jobs_at_the_cap():
 def test_a_callable_may_return_seconds_or_a_timedelta(wait):
     """The function receives the attempt number, and its result is used unchanged."""
     attempt_numbers = []
-    assert delay_after(
+    assert get_retry_delay(
         lambda number: attempt_numbers.append(number) or wait, 4
     ) == timedelta(seconds=90)
     assert attempt_numbers == [4]
@@ -118,7 +134,7 @@ def test_a_callable_may_return_seconds_or_a_timedelta(wait):
 @pytest.mark.parametrize("wait", [10**400, 1e300, timedelta.max])
 def test_huge_delay_from_callable_is_capped_at_a_century(wait):
     """A delay too large for a database is reduced to the maximum duration."""
-    assert delay_after(lambda number: wait, 1) == timedelta(
+    assert get_retry_delay(lambda number: wait, 1) == timedelta(
         seconds=MAX_DURATION_SECONDS
     )
 
@@ -136,7 +152,7 @@ def test_callable_returning_invalid_delay_raises_broken_backoff(wait):
     with pytest.raises(
         BrokenBackoff, match=r"strange returned no valid delay after attempt 2: "
     ):
-        delay_after(strange, 2)
+        get_retry_delay(strange, 2)
 
 
 def test_callable_that_raises_is_reported_as_broken_backoff():
@@ -146,7 +162,7 @@ def test_callable_that_raises_is_reported_as_broken_backoff():
         return 1 / 0
 
     with pytest.raises(BrokenBackoff, match="it raised ZeroDivisionError") as caught:
-        delay_after(strange, 3)
+        get_retry_delay(strange, 3)
     assert (caught.value.backoff, caught.value.attempt) == (strange, 3)
     assert isinstance(caught.value.__cause__, ZeroDivisionError)
 
@@ -161,13 +177,13 @@ def test_async_callable_raises_broken_backoff():
     with pytest.raises(
         BrokenBackoff, match=r"Later returned no valid delay .* not coroutine"
     ):
-        delay_after(Later(), 1)
+        get_retry_delay(Later(), 1)
 
 
 @pytest.mark.parametrize("attempt", [0, -1])
 def test_attempts_are_counted_from_one(attempt):
     with pytest.raises(ValueError, match="numbered from 1"):
-        delay_after(Fixed(1), attempt)
+        get_retry_delay(Fixed(1), attempt)
 
 
 @pytest.mark.parametrize(

@@ -59,7 +59,7 @@ def test_wait_gives_up_at_either_limit(queue, unblock, limits):
 
 
 def test_waiting_for_a_hung_call_uses_no_memory(queue, unblock):
-    eventually(lambda: queue.busy_seconds > 0.01)
+    eventually(lambda: queue.current_call_seconds > 0.01)
     for _ in range(5):
         assert not queue.wait(FOREVER_SECONDS, 0.01)
     assert len(queue) == 1

@@ -7,11 +7,11 @@ from django.template.loader import render_to_string
 from django.utils import translation
 
 from django_leasequeue.admin.charts import (
+    CHART_PANEL_LAYOUTS,
     HEIGHT,
-    PANELS,
     ChartSpec,
     abbreviate_number,
-    build_chart,
+    build_chart_context,
     round_up_axis_max,
 )
 from django_leasequeue.monitoring import Bar
@@ -47,9 +47,9 @@ def test_axis_maximum_is_rounded_and_abbreviated(count, most, text):
 
 def test_bars_are_drawn_to_scale():
     """A bar that would be too short to see is drawn with a minimum height."""
-    data = build_chart(HOUR, build_bars((100, 0), (50, 1), (1, 0), (0, 0)))
+    data = build_chart_context(HOUR, build_bars((100, 0), (50, 1), (1, 0), (0, 0)))
     succeeded, failed = data["panels"]
-    _, top, height = PANELS[0]
+    _, top, height = CHART_PANEL_LAYOUTS[0]
     assert succeeded["axis_max"] == "100" and failed["axis_max"] == "1"
     parts = succeeded["path"].split("z")
     assert [part.partition("v-")[2].partition("h")[0] for part in parts if part] == [
@@ -62,7 +62,7 @@ def test_bars_are_drawn_to_scale():
 
 
 def test_gaps_and_text_descriptions():
-    data = build_chart(HOUR, build_bars(None, None, (1200, 3, 1), None))
+    data = build_chart_context(HOUR, build_bars(None, None, (1200, 3, 1), None))
     assert [(gap["x"], gap["width"]) for gap in data["gaps"]] == [
         ("42.0", "185.0"),
         ("319.5", "92.5"),
@@ -79,7 +79,7 @@ def test_gaps_and_text_descriptions():
 
 
 def test_dispatched_jobs_line_shares_the_scale_of_succeeded_jobs():
-    data = build_chart(
+    data = build_chart_context(
         HOUR, build_bars((1, 0, 0, 100), (1, 0, 0, 50), (1,), (1, 0, 0, 0))
     )
     succeeded, failed = data["panels"]
@@ -89,7 +89,7 @@ def test_dispatched_jobs_line_shares_the_scale_of_succeeded_jobs():
 
 
 def test_chart_without_data():
-    data = build_chart(HOUR, build_bars(None, None))
+    data = build_chart_context(HOUR, build_bars(None, None))
     assert data["summary"].startswith("No data yet")
     assert data["rows"] == []
 
@@ -97,7 +97,7 @@ def test_chart_without_data():
 def test_svg_is_accessible_and_not_localized():
     """The SVG has a title and a description, and uses decimal points even in German."""
     with translation.override("de"):
-        context = {"chart": build_chart(HOUR, build_bars((1, 0), (3, 1), None))}
+        context = {"chart": build_chart_context(HOUR, build_bars((1, 0), (3, 1), None))}
         html = render_to_string("admin/leasequeue/chart.html", context)
     assert 'role="img"' in html and "<title id=" in html and "<desc id=" in html
     svg = html.partition("<svg")[2].partition("</svg>")[0]

@@ -14,8 +14,8 @@ from django.utils import translation
 
 from django_leasequeue import Concurrency, Dedup, cron
 from django_leasequeue.checks import (
-    check_commands,
-    check_immediate,
+    check_immediate_setting,
+    check_overridden_commands,
     check_settings,
     tasks,
 )
@@ -32,7 +32,7 @@ from tests.support.task_runs import TASK_NAME, registered_task
 @pytest.fixture(autouse=True)
 def isolate_registry():
     """Discard the modules that a test imports and the tasks that it registers."""
-    with mock.patch.dict(registry._tasks), mock.patch.dict("sys.modules"):
+    with mock.patch.dict(registry._tasks_by_name), mock.patch.dict("sys.modules"):
         yield
 
 
@@ -103,8 +103,8 @@ def test_django_runs_the_checks(settings):
 
 def test_test_project_passes_the_checks():
     """The test tasks can be imported, and no management command is shadowed."""
-    assert tasks.check_tasks() == check_commands() == []
-    assert tasks.check_hooks() == []
+    assert tasks.check_task_imports() == check_overridden_commands() == []
+    assert tasks.check_callbacks_and_middleware() == []
 
 
 def test_e201_tasks_that_cannot_be_imported(settings, tmp_path, monkeypatch):
@@ -115,7 +115,7 @@ def test_e201_tasks_that_cannot_be_imported(settings, tmp_path, monkeypatch):
     (tmp_path / "sick_three.py").write_text("import sys; sys.exit(0)")
     modules = ["sick_one", "sick_two", "not_there", "sick_three"]
     settings.LEASEQUEUE = {"TASK_MODULES": modules}
-    found = tasks.check_tasks()
+    found = tasks.check_task_imports()
     assert check_ids(found) == ["E201"] * 4
     one, two, gone, over = found
     assert "'sick_one' raised ModuleNotFoundError: No module named 'surely" in one.msg
@@ -161,8 +161,8 @@ def test_w208_import_error_that_migrating_may_fix(
         "TASK_MODULES": ["asks_early"],
         "MIDDLEWARE": ["asks_early.around"],
     }
-    [message] = tasks.check_tasks()
-    assert check_ids([message, *tasks.check_hooks()]) == [
+    [message] = tasks.check_task_imports()
+    assert check_ids([message, *tasks.check_callbacks_and_middleware()]) == [
         found,
         found.replace("201", "204"),
     ]
@@ -192,7 +192,7 @@ def test_e201_duplicate_task_name(settings, tmp_path, monkeypatch):
     source = "from django_leasequeue import task\n@task(name='mail')\ndef {}(): pass\n"
     (tmp_path / "twins.py").write_text(source.format("a") + source.format("b"))
     settings.LEASEQUEUE = {"TASK_MODULES": ["twins"]}
-    [found] = tasks.check_tasks()
+    [found] = tasks.check_task_imports()
     assert check_ids([found]) == ["E201"]
     assert "Two tasks have the name 'mail': twins.a and twins.b" in found.msg
 
@@ -200,15 +200,15 @@ def test_e201_duplicate_task_name(settings, tmp_path, monkeypatch):
 def test_e201_not_reported_for_invalid_task_modules(settings):
     """An invalid TASK_MODULES causes one error and doesn't crash the other checks."""
     settings.LEASEQUEUE = {"TASK_MODULES": "shop"}
-    assert tasks.check_tasks() == []
+    assert tasks.check_task_imports() == []
     assert check_ids(check_settings()) == ["E003"]
 
 
-def tell(ended):
+def valid_callback(ended):
     """A valid callback, which the tests refer to by its dotted path."""
 
 
-def of_two(ended, more):
+def takes_two_arguments(ended, more):
     """An invalid callback: it takes two arguments instead of one."""
 
 
@@ -216,15 +216,15 @@ def test_e203_callbacks_that_cannot_be_called():
     """The check imports a callback's dotted path and names the task in any error."""
     here = __name__
     paths = {
-        f"{here}.tell": None,
-        "surely_not_installed.tell": "ModuleNotFoundError: No module named 'surely",
-        f"{here}.untold": "ImportError: Module",
-        f"{here}.NAME": "is a str, not a function",
-        f"{here}.of_two": "is called with one argument",
+        f"{here}.valid_callback": None,
+        "surely_not_installed.callback": "ModuleNotFoundError: No module named 'surely",
+        f"{here}.missing": "ImportError: Module",
+        f"{here}.TASK_NAME": "is a str, not a function",
+        f"{here}.takes_two_arguments": "is called with one argument",
     }
     for path, why in paths.items():
         with registered_task(lambda: None, on_failure=path):
-            found = tasks.check_hooks()
+            found = tasks.check_callbacks_and_middleware()
         assert check_ids(found) == (["E203"] if why else [])
         for message in found:
             assert f"on_failure of the task {TASK_NAME!r}, {path!r}" in message.msg
@@ -232,12 +232,12 @@ def test_e203_callbacks_that_cannot_be_called():
 
 
 def test_e204_middleware_that_cannot_be_imported(settings):
-    settings.LEASEQUEUE = {"MIDDLEWARE": [f"{__name__}.tell", f"{__name__}.untold"]}
-    [found] = tasks.check_hooks()
+    settings.LEASEQUEUE = {"MIDDLEWARE": [f"{__name__}.tell", f"{__name__}.missing"]}
+    [found] = tasks.check_callbacks_and_middleware()
     assert check_ids([found]) == ["E204"]
     assert "untold" in found.msg
     settings.LEASEQUEUE = {"MIDDLEWARE": "wrong"}
-    assert tasks.check_hooks() == []
+    assert tasks.check_callbacks_and_middleware() == []
 
 
 @pytest.mark.parametrize(
@@ -299,14 +299,14 @@ def test_import_error_does_not_hide_other_tasks(settings):
         "QUEUES": {"mail": {"CONCURRENCY": 2}},
     }
     with registered_task(print, queue="mail", concurrency="k"):
-        assert check_ids(tasks.check_limits()) == ["W206"]
+        assert check_ids(tasks.check_task_concurrency_keys()) == ["W206"]
 
 
 def test_import_error_does_not_skip_later_modules(settings, monkeypatch):
     settings.LEASEQUEUE = {"TASK_MODULES": ["not_there", "tests.tasks"]}
     importing = mock.Mock(side_effect=ImportError)
     monkeypatch.setattr(registry, "import_tasks", importing)
-    tasks.check_limits()
+    tasks.check_task_concurrency_keys()
     imported_modules = [call.args[0] for call in importing.call_args_list]
     assert imported_modules[-2:] == ["not_there", "tests.tasks"]
 
@@ -319,14 +319,14 @@ def test_invalid_queue_setting_does_not_hide_other_queues_tasks(settings):
         registered_task(print, name="a", queue="bad", concurrency="k"),
         registered_task(print, name="b", queue="mail", concurrency="k"),
     ):
-        [message] = tasks.check_limits()
+        [message] = tasks.check_task_concurrency_keys()
     assert "'b'" in message.msg
 
 
 def test_w206_task_concurrency_key_in_a_limited_queue(settings):
     settings.LEASEQUEUE = {"QUEUES": {"mail": {"CONCURRENCY": 2}}}
     with registered_task(print, queue="mail", concurrency="k"):
-        [message] = tasks.check_limits()
+        [message] = tasks.check_task_concurrency_keys()
     assert check_ids([message]) == ["W206"]
     assert f"'{TASK_NAME}'" in message.msg and "'mail'" in message.msg
     for options in (
@@ -335,13 +335,15 @@ def test_w206_task_concurrency_key_in_a_limited_queue(settings):
         {"queue": "mail", "concurrency": Concurrency("queue:mail", limit=2)},
     ):
         with registered_task(print, **options):
-            assert tasks.check_limits() == []
+            assert tasks.check_task_concurrency_keys() == []
 
 
 def test_w210_names_the_schedule_in_english():
     rule = cron("*/90 * * * *", name="sync")
     with registered_task(lambda: None, schedule=rule), translation.override("de"):
-        [message] = [one for one in tasks.check_cron_lines() if "'sync'" in one.msg]
+        [message] = [
+            one for one in tasks.check_cron_expressions() if "'sync'" in one.msg
+        ]
     assert message.id == "leasequeue.W210"
     assert message.hint.endswith("use every().")
 
@@ -352,13 +354,13 @@ def test_w207_dedup_id_that_looks_like_a_format_string():
 
     for dedup in ("charge:{order_id}", Dedup("charge:{order_id}", ttl=9)):
         with registered_task(charge, dedup=dedup):
-            [message] = tasks.check_dedup()
+            [message] = tasks.check_dedup_id_placeholders()
         assert check_ids([message]) == ["W207"]
         assert "order_id in braces" in message.msg
         assert 'lambda order_id: f"...:{order_id}"' in message.hint
     for dedup in ("nightly", "{other}", "{", "{}", lambda order_id: f"{order_id}"):
         with registered_task(charge, dedup=dedup):
-            assert tasks.check_dedup() == []
+            assert tasks.check_dedup_id_placeholders() == []
 
 
 def test_w301_shadowed_command(settings, tmp_path, monkeypatch):
@@ -375,7 +377,7 @@ def test_w301_shadowed_command(settings, tmp_path, monkeypatch):
         ):
             settings.INSTALLED_APPS = order
             get_commands.cache_clear()
-            found = check_commands()
+            found = check_overridden_commands()
             assert check_ids(found) == expected
             assert all("of other_queue, not" in message.msg for message in found)
             settings.INSTALLED_APPS = [
@@ -578,11 +580,11 @@ def test_databases_are_not_queried_unless_named():
 
 def test_w011_immediate_is_for_development(settings):
     settings.LEASEQUEUE = {"IMMEDIATE": True}
-    assert check_ids(check_immediate()) == ["W011"]
+    assert check_ids(check_immediate_setting()) == ["W011"]
     settings.DEBUG = True
-    assert check_immediate() == []
+    assert check_immediate_setting() == []
     settings.LEASEQUEUE = {"IMMEDIATE": 1}
-    assert check_immediate() == []
+    assert check_immediate_setting() == []
     assert check_ids(check_settings()) == ["E003"]
 
 

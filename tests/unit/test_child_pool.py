@@ -5,12 +5,14 @@ from types import SimpleNamespace
 import pytest
 
 from django_leasequeue import clock
-from django_leasequeue.worker.supervisor.child_pool import ChildSlot, split_quota
+from django_leasequeue.worker.supervisor.child_pool import ChildSlot, split_job_quota
 from tests.support.workers import options
 
 
 def child(ran=0.0, name="a"):
-    return SimpleNamespace(started_at=clock.now() - ran, name=name, is_idle=False)
+    return SimpleNamespace(
+        started_at=clock.now() - ran, worker_name=name, is_idle=False
+    )
 
 
 def test_repeated_early_crashes_back_off():
@@ -34,15 +36,15 @@ def test_children_that_never_worked_count_as_failed_starts():
     slot = ChildSlot(1, None)
     slot.record_crash(child(name=None), started_job=False)
     slot.record_crash(child(), started_job=False)
-    assert slot.failed_starts == 2
+    assert slot.consecutive_failed_starts == 2
     slot.record_crash(child(), started_job=True)
-    assert slot.failed_starts == 0
+    assert slot.consecutive_failed_starts == 0
 
 
 def test_failed_start_is_retried_with_backoff():
     slot = ChildSlot(1, None)
     assert [slot.record_failed_start() for _ in range(3)] == [0.5, 1, 2]
-    assert slot.failed_starts == 3
+    assert slot.consecutive_failed_starts == 3
 
 
 def test_slot_is_idle_if_its_child_is_idle_or_it_is_done():
@@ -52,36 +54,40 @@ def test_slot_is_idle_if_its_child_is_idle_or_it_is_done():
     assert slot.is_idle is False
     slot.child.is_idle = True
     assert slot.is_idle is True
-    slot.child, slot.is_done = None, True
+    slot.child, slot.needs_no_more_children = None, True
     assert slot.is_idle is True
 
 
 def test_retired_child_keeps_its_slot_busy():
     """A drain waits for a retired child's jobs, and for their release if the child dies."""
     slot = ChildSlot(1, None)
-    slot.start_at, slot.child = None, child()
+    slot.next_child_start_at, slot.child = None, child()
     old = slot.child
-    slot.retire()
-    assert (slot.retired, slot.child, old.was_replaced) == ([old], None, True)
-    assert slot.start_at <= clock.now()
+    slot.replace_child()
+    assert (slot.retiring_children, slot.child, old.was_replaced) == ([old], None, True)
+    assert slot.next_child_start_at <= clock.now()
     slot.child = child()
     slot.child.is_idle = True
     assert slot.is_idle is False
-    slot.retired, slot.pending_releases = [], 1
+    slot.retiring_children, slot.children_awaiting_job_release = [], 1
     assert slot.is_idle is False
-    slot.pending_releases = 0
+    slot.children_awaiting_job_release = 0
     assert slot.is_idle is True
 
 
 def test_max_jobs_is_randomized_to_stagger_replacements():
     slot = ChildSlot(1, None)
-    numbers = {slot.child_options(options(max_jobs=100)).max_jobs for _ in range(200)}
+    numbers = {
+        slot.build_child_options(options(max_jobs=100)).max_jobs for _ in range(200)
+    }
     assert len(numbers) > 5
     assert min(numbers) >= 80 and max(numbers) <= 100
-    assert {slot.child_options(options(max_jobs=1)).max_jobs for _ in range(9)} == {1}
-    assert slot.child_options(options()).max_jobs is None
-    solo_slot = ChildSlot(2, None, is_solo=True)
-    assert solo_slot.child_options(options(max_jobs=1)).max_jobs is None
+    assert {
+        slot.build_child_options(options(max_jobs=1)).max_jobs for _ in range(9)
+    } == {1}
+    assert slot.build_child_options(options()).max_jobs is None
+    solo_slot = ChildSlot(2, None, is_for_isolated_jobs=True)
+    assert solo_slot.build_child_options(options(max_jobs=1)).max_jobs is None
 
 
 @pytest.mark.parametrize(
@@ -94,4 +100,4 @@ def test_max_jobs_is_randomized_to_stagger_replacements():
     ],
 )
 def test_job_limit_is_split_evenly_between_processes(jobs, processes, expected):
-    assert split_quota(jobs, processes) == expected
+    assert split_job_quota(jobs, processes) == expected

@@ -7,21 +7,21 @@ from django_leasequeue.worker.supervisor import child_process as children_module
 from django_leasequeue.worker.supervisor.child_process import (
     ChildProcess,
     can_measure_memory,
-    resident_memory,
+    get_resident_memory_bytes,
 )
 
 MIB = 1024 * 1024
 
 
 def is_too_large(pid, *, has_finished=True):
-    child = SimpleNamespace(pid=pid, has_finished_job=has_finished)
+    child = SimpleNamespace(pid=pid, has_finished_any_job=has_finished)
     return ChildProcess.exceeds_memory_limit(child, 100)
 
 
 def test_child_is_too_large_only_after_finishing_a_job(monkeypatch):
     sizes = {1: 101, 2: 89, 3: 500}
     monkeypatch.setattr(
-        children_module, "resident_memory", lambda pid: sizes[pid] * MIB
+        children_module, "get_resident_memory_bytes", lambda pid: sizes[pid] * MIB
     )
     assert is_too_large(1)
     assert not is_too_large(2)
@@ -30,7 +30,9 @@ def test_child_is_too_large_only_after_finishing_a_job(monkeypatch):
 
 def test_memory_threshold_varies_between_children(monkeypatch):
     """Each child has its own fixed threshold, so similar children aren't replaced together."""
-    monkeypatch.setattr(children_module, "resident_memory", lambda pid: 95 * MIB)
+    monkeypatch.setattr(
+        children_module, "get_resident_memory_bytes", lambda pid: 95 * MIB
+    )
     oversized_pids = [
         [pid for pid in range(1000, 1100) if is_too_large(pid)] for _ in range(2)
     ]
@@ -40,5 +42,5 @@ def test_memory_threshold_varies_between_children(monkeypatch):
 
 def test_resident_memory_is_read_from_the_system():
     assert can_measure_memory()
-    assert 5 * MIB < resident_memory(os.getpid()) < 8000 * MIB
-    assert resident_memory(2**30) == 0
+    assert 5 * MIB < get_resident_memory_bytes(os.getpid()) < 8000 * MIB
+    assert get_resident_memory_bytes(2**30) == 0

@@ -3,11 +3,11 @@
 import time
 import uuid
 
-from django_leasequeue.jobs.claimed_job import new_token
+from django_leasequeue.jobs.claimed_job import new_claim_token
 
 
 def test_a_token_is_unique():
-    tokens = {new_token() for _ in range(10_000)}
+    tokens = {new_claim_token() for _ in range(10_000)}
     assert len(tokens) == 10_000
     assert {(token.version, token.variant) for token in tokens} == {(7, uuid.RFC_4122)}
 
@@ -17,6 +17,6 @@ def test_a_later_token_sorts_later(monkeypatch):
     tokens = []
     for milliseconds in (1, 2, 255, 256, 1_790_000_000_000):
         monkeypatch.setattr(time, "time_ns", lambda at=milliseconds: at * 1_000_000)
-        tokens.append(new_token())
+        tokens.append(new_claim_token())
     assert tokens == sorted(tokens)
     assert [token.hex for token in tokens] == sorted(token.hex for token in tokens)

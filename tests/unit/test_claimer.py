@@ -27,38 +27,38 @@ def forecast_after(monkeypatch):
 
 
 def test_nothing_is_claimed_ahead_before_the_first_run():
-    assert PrefetchEstimator().prefetch_count() == 0
+    assert PrefetchEstimator().get_prefetch_count() == 0
 
 
 @pytest.mark.parametrize("seconds", [0.11, 1, 3600])
 @pytest.mark.parametrize("places", [1, 4, 50])
 def test_nothing_is_claimed_ahead_of_slow_jobs(forecast_after, seconds, places):
-    assert forecast_after(*[seconds] * 5, places=places).prefetch_count() == 0
+    assert forecast_after(*[seconds] * 5, places=places).get_prefetch_count() == 0
 
 
 def test_claims_ahead_the_jobs_that_will_start_within_100_ms(forecast_after):
-    assert forecast_after(*[0.01] * 5).prefetch_count() in (9, 10)
-    assert 25 <= forecast_after(*[0.01] * 5, places=4).prefetch_count() <= 60
-    assert forecast_after(*[0.01] * 5).prefetch_count(fraction=0.5) in (4, 5)
-    assert forecast_after(0.01).prefetch_count(fraction=0) == 0
+    assert forecast_after(*[0.01] * 5).get_prefetch_count() in (9, 10)
+    assert 25 <= forecast_after(*[0.01] * 5, places=4).get_prefetch_count() <= 60
+    assert forecast_after(*[0.01] * 5).get_prefetch_count(usable_fraction=0.5) in (4, 5)
+    assert forecast_after(0.01).get_prefetch_count(usable_fraction=0) == 0
 
 
 @pytest.mark.parametrize("seconds", [0, 1e-9, 1e-6])
 def test_number_claimed_ahead_is_capped(forecast_after, seconds):
-    assert forecast_after(seconds).prefetch_count() in (1999, 2000)
+    assert forecast_after(seconds).get_prefetch_count() in (1999, 2000)
 
 
 def test_slow_job_suspends_claiming_ahead_until_fast_jobs_follow(forecast_after):
     forecast = forecast_after(*[0.001] * 100)
-    assert forecast.prefetch_count() >= 90
+    assert forecast.get_prefetch_count() >= 90
     forecast_after(10, forecast=forecast)
-    assert forecast.prefetch_count() == 0
+    assert forecast.get_prefetch_count() == 0
     forecast_after(*[0.001] * 60, forecast=forecast)
-    assert forecast.prefetch_count() >= 90
+    assert forecast.get_prefetch_count() >= 90
 
 
 def test_idle_time_does_not_count_as_run_time(forecast_after):
     forecast = forecast_after(*[0.001] * 100)
-    forecast._last_end -= 3600
+    forecast._last_run_ended_at -= 3600
     forecast_after(*[0.001] * 3, forecast=forecast)
-    assert forecast.prefetch_count() >= 90
+    assert forecast.get_prefetch_count() >= 90

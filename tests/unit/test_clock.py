@@ -6,20 +6,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_leasequeue.clock import MAX_DURATION_SECONDS, seconds
+from django_leasequeue.clock import MAX_DURATION_SECONDS, to_seconds
 from django_leasequeue.time_formats import format_duration
 
 
 @given(st.integers(0, int(MAX_DURATION_SECONDS)) | st.floats(0, MAX_DURATION_SECONDS))
 def test_number_is_read_as_seconds(value):
     """A number keeps its value and is converted to a float."""
-    assert seconds(value, label="delay") == value
-    assert type(seconds(value, label="delay")) is float
+    assert to_seconds(value, label="delay") == value
+    assert type(to_seconds(value, label="delay")) is float
 
 
 @given(st.timedeltas(timedelta(0), timedelta(seconds=MAX_DURATION_SECONDS)))
 def test_timedelta_is_converted_to_seconds(value):
-    assert seconds(value, label="delay") == value.total_seconds()
+    assert to_seconds(value, label="delay") == value.total_seconds()
 
 
 @pytest.mark.parametrize("value", [None, True, False, "5", b"5", [5], 5j])
@@ -28,7 +28,7 @@ def test_non_duration_raises_type_error(value):
     with pytest.raises(
         TypeError, match=r"^delay must be seconds .a number. or a timed"
     ):
-        seconds(value, label="delay")
+        to_seconds(value, label="delay")
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def test_non_duration_raises_type_error(value):
 def test_a_duration_out_of_range_is_a_value_error(value, says):
     """The error for a negative, infinite or NaN duration names the argument."""
     with pytest.raises(ValueError, match=f"^delay must be .*{says}"):
-        seconds(value, label="delay", minimum=2)
+        to_seconds(value, label="delay", minimum=2)
 
 
 @pytest.mark.parametrize(

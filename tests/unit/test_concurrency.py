@@ -148,6 +148,6 @@ def test_dispatch_overrides_task_and_task_overrides_queue(settings):
 @pytest.mark.parametrize("wrong", [0, -1, True, "2", 1.5])
 def test_invalid_concurrency_setting(settings, wrong):
     settings.LEASEQUEUE = {"QUEUES": {"mail": {"CONCURRENCY": wrong}}}
-    assert [problem.id for problem in conf.problems()] in (["E003"], ["E004"])
+    assert [problem.id for problem in conf.get_errors()] in (["E003"], ["E004"])
     settings.LEASEQUEUE = {"CONCURRENCY": None}
-    assert conf.problems() == []
+    assert conf.get_errors() == []

@@ -17,12 +17,12 @@ async def async_backoff(attempt):
 
 def problem_ids(settings, value):
     settings.LEASEQUEUE = value
-    return [problem.id for problem in conf.problems()]
+    return [problem.id for problem in conf.get_errors()]
 
 
 def single_problem(settings, value):
     settings.LEASEQUEUE = value
-    [problem] = conf.problems()
+    [problem] = conf.get_errors()
     return problem
 
 
@@ -39,14 +39,14 @@ def test_defaults(settings):
     assert conf.task_modules == ()
     assert conf.max_argument_bytes == conf.max_result_bytes == 2**20
     assert conf.max_errors == 10
-    assert conf.problems() == []
+    assert conf.get_errors() == []
     assert isinstance(conf.lease("mail"), float)
 
 
 def test_every_default_passes_its_own_check(settings):
     """A project may set every key to its default explicitly."""
     settings.LEASEQUEUE = {key: setting.default for key, setting in SETTINGS.items()}
-    assert conf.problems() == []
+    assert conf.get_errors() == []
 
 
 def test_queue_settings_override_project_settings(settings):
@@ -60,7 +60,7 @@ def test_queue_settings_override_project_settings(settings):
     assert (conf.max_attempts("mail"), conf.max_attempts("other")) == (5, 5)
     assert (conf.backoff("mail"), conf.max_recoveries("mail")) == (Fixed(1), 0)
     assert conf.max_recoveries("other") == 3
-    assert conf.problems() == []
+    assert conf.get_errors() == []
 
 
 def test_changed_settings_are_reloaded(settings):
@@ -315,7 +315,7 @@ def test_e009_retention_by_age_count_and_status(settings, value):
 def test_reading_an_invalid_value_raises_the_check_message(settings, key, read):
     """A project that skips system checks gets the same message when the value is read."""
     settings.LEASEQUEUE = {key: "wrong"}
-    [problem] = conf.problems()
+    [problem] = conf.get_errors()
     with pytest.raises(ImproperlyConfigured) as caught:
         read()
     assert vars(caught.value) == vars(problem)
@@ -330,7 +330,7 @@ def test_max_attempts_must_be_a_positive_integer(settings, limit):
     settings.LEASEQUEUE = {"MAX_ATTEMPTS": limit}
     with pytest.raises(ImproperlyConfigured, match="MAX_ATTEMPTS"):
         conf.max_attempts("mail")
-    assert len(conf.problems()) == 1
+    assert len(conf.get_errors()) == 1
 
 
 @pytest.mark.parametrize("limit", [1, 2, 3])

@@ -48,7 +48,7 @@ def mine():
 def test_valid_retention_values(settings, value, rules):
     assert parse_retention("RETENTION", value) == rules
     settings.LEASEQUEUE = {"RETENTION": value, "QUEUES": {"mail": {"RETENTION": value}}}
-    assert conf.problems() == []
+    assert conf.get_errors() == []
     with temporary_task(mine, retention=value) as task:
         assert task.options.retention == rules
 
@@ -85,7 +85,7 @@ def test_invalid_retention_values(settings, value, id, words):
     """The value is rejected by the system check, on reading it, and by @task."""
     for config in ({"RETENTION": value}, {"QUEUES": {"mail": {"RETENTION": value}}}):
         settings.LEASEQUEUE = config
-        [problem] = conf.problems()
+        [problem] = conf.get_errors()
         assert problem.id == id
         with pytest.raises(ImproperlyConfigured, match=words) as caught:
             conf.retention("mail")

@@ -57,7 +57,7 @@ def test_check_raises_once_the_lease_is_lost():
 
 def test_expired_lease_is_lost_without_notice_from_the_supervisor(caplog):
     """This happens after a system suspend, if the task's thread is the first to resume."""
-    job = make_claimed_job(lease=300, buffer=30)
+    job = make_claimed_job(lease=300, safety_buffer=30)
     context, running = make_context(job), HeldRuns()
     running.add([Run(job, None, context)])
     job.renewed_at = clock.now() - 200

@@ -30,7 +30,7 @@ def test_outage_is_logged_at_its_start_and_end(log_lines):
 
 
 def test_long_outage_is_logged_repeatedly(log_lines, monkeypatch):
-    monkeypatch.setattr(database, "_LOG_INTERVAL_SECONDS", 0)
+    monkeypatch.setattr(database, "_OUTAGE_LOG_INTERVAL_SECONDS", 0)
     outage = DatabaseRetry("claim jobs", "default")
     outage.record_failure(OperationalError("refused"))
     outage.record_failure(OperationalError("refused"))

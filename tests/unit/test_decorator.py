@@ -22,7 +22,7 @@ from tests.tasks import add
 @pytest.fixture(autouse=True)
 def isolate_registry():
     """Unregister the tasks that a test defines."""
-    with mock.patch.dict(registry._tasks):
+    with mock.patch.dict(registry._tasks_by_name):
         yield
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from django_leasequeue import Dedup
 from django_leasequeue.dedup import MAX_DEDUP_ID_LENGTH
-from django_leasequeue.validation import check_text
+from django_leasequeue.validation import check_storable_string
 
 
 @pytest.mark.parametrize(
@@ -116,4 +116,4 @@ def test_id_must_be_a_string(value):
 def test_string_validation_error_names_the_field():
     """The message names the field and includes its value if that is short."""
     with pytest.raises(ValueError, match=r"The queue 'a\\x00' contains a NUL"):
-        check_text("queue", "a\x00", 100)
+        check_storable_string("queue", "a\x00", 100)

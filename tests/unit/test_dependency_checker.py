@@ -58,26 +58,26 @@ def checker(clock, monkeypatch):
 
 def test_checks_at_startup_and_then_periodically(checker, clock):
     assert checker.seconds_until_check <= 0
-    assert checker.check() == 0
+    assert checker.unblock_ready_jobs() == 0
     assert 8 <= checker.seconds_until_check <= 10
 
 
 def test_job_outcomes_trigger_at_most_one_check_per_second(checker, clock):
     """While no job waits for a group, the number of outcomes makes no difference."""
-    checker.check()
-    checker.has_new_outcomes = True
+    checker.unblock_ready_jobs()
+    checker.has_newly_finished_jobs = True
     assert 0 < checker.seconds_until_check <= 1
     clock.time += 1
     assert checker.seconds_until_check <= 0
-    checker.check()
+    checker.unblock_ready_jobs()
     assert checker.seconds_until_check > 1
     assert checker.made == 2
 
 
 def test_checks_sooner_while_jobs_are_waiting(checker, clock):
     checker.found = [DependencyCheckResult(0, has_waiting_jobs=True)]
-    checker.check()
-    checker.has_new_outcomes = True
+    checker.unblock_ready_jobs()
+    checker.has_newly_finished_jobs = True
     assert 0 < checker.seconds_until_check < 0.2
 
 
@@ -86,8 +86,8 @@ def test_failed_check_is_retried(checker, clock):
         ZeroDivisionError(),
         DependencyCheckResult(3, has_waiting_jobs=False),
     ]
-    assert checker.check() == 0
-    assert checker.has_new_outcomes
+    assert checker.unblock_ready_jobs() == 0
+    assert checker.has_newly_finished_jobs
     assert 0 < checker.seconds_until_check <= 6
-    assert checker.check() == 3
-    assert not checker.has_new_outcomes
+    assert checker.unblock_ready_jobs() == 3
+    assert not checker.has_newly_finished_jobs

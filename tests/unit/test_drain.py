@@ -13,7 +13,7 @@ from django_leasequeue.worker import drain, log
 from django_leasequeue.worker.drain import (
     DrainProgress,
     ProgressBar,
-    ProgressLines,
+    TextProgressDisplay,
     create_progress_display,
 )
 from tests.support.helpers import together
@@ -27,12 +27,14 @@ class Terminal(io.StringIO):
 @pytest.mark.parametrize("stream", [Terminal, io.StringIO])
 def test_a_bar_is_for_terminals_only(stream):
     display = create_progress_display(3, stream())
-    assert isinstance(display, ProgressBar if stream is Terminal else ProgressLines)
+    assert isinstance(
+        display, ProgressBar if stream is Terminal else TextProgressDisplay
+    )
 
 
 def test_lines_report_the_start_the_counts_and_the_end(monkeypatch):
     stream = io.StringIO()
-    monkeypatch.setattr(drain, "_LINE_INTERVAL_SECONDS", 0)
+    monkeypatch.setattr(drain, "_PROGRESS_PRINT_INTERVAL_SECONDS", 0)
     progress = DrainProgress(create_progress_display(3, stream))
     progress.add(log.FAILED)
     progress.add(log.SUCCEEDED)
@@ -43,7 +45,7 @@ def test_lines_report_the_start_the_counts_and_the_end(monkeypatch):
         "So far: 1 succeeded, 1 failed.",
         r"Drained: 1 succeeded, 1 failed. 1 in paused queues (\x1b[2J).",
     ]
-    assert progress.failed == 1
+    assert progress.failed_count == 1
 
 
 class RacingCounter(Counter):
@@ -67,7 +69,7 @@ def test_counting_is_thread_safe():
 
 def test_progress_lines_are_throttled():
     stream = io.StringIO()
-    progress = DrainProgress(ProgressLines(100, stream))
+    progress = DrainProgress(TextProgressDisplay(100, stream))
     for _ in range(100):
         progress.add(log.SUCCEEDED)
     progress.close()
@@ -76,13 +78,13 @@ def test_progress_lines_are_throttled():
 
 def test_empty_drain_reports_nothing_was_due():
     stream = io.StringIO()
-    DrainProgress(ProgressLines(0, stream)).close()
+    DrainProgress(TextProgressDisplay(0, stream)).close()
     assert stream.getvalue().splitlines()[-1] == "Drained: nothing was due."
 
 
 def test_drain_stopped_early_reports_that_no_job_ended():
     stream = io.StringIO()
-    DrainProgress(ProgressLines(3, stream)).close("Still waiting: 3 jobs: 3 due.")
+    DrainProgress(TextProgressDisplay(3, stream)).close("Still waiting: 3 jobs: 3 due.")
     assert stream.getvalue().splitlines()[-1] == (
         "This worker finished no jobs. Still waiting: 3 jobs: 3 due."
     )
@@ -98,7 +100,7 @@ def test_a_bar_counts_runs():
     assert "2/2 runs" in stream.getvalue()
 
 
-@pytest.mark.parametrize("display", [ProgressBar, ProgressLines])
+@pytest.mark.parametrize("display", [ProgressBar, TextProgressDisplay])
 def test_final_line_reports_jobs_still_waiting(display):
     stream = io.StringIO()
     DrainProgress(display(0, stream)).close("Still waiting: 1 job.")
@@ -110,7 +112,7 @@ def test_final_line_reports_jobs_still_waiting(display):
 )
 def test_job_count_is_pluralized(number, line):
     stream = io.StringIO()
-    ProgressLines(number, stream)
+    TextProgressDisplay(number, stream)
     assert stream.getvalue() == f"Draining: {line} due.\n"
 
 
@@ -134,7 +136,7 @@ def test_closed_terminal_does_not_stop_the_drain():
     progress = DrainProgress(Gone())
     progress.add(log.FAILED)
     progress.close()
-    assert progress.failed == 1
+    assert progress.failed_count == 1
 
 
 def test_messages_reach_the_terminal_regardless_of_logging(monkeypatch, caplog):

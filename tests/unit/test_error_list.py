@@ -6,9 +6,9 @@ import pytest
 
 from django_leasequeue.jobs.error_list import (
     append_error,
-    as_repeatable,
-    count_consecutive,
-    worker_lost_entry,
+    build_worker_lost_entry,
+    count_consecutive_errors,
+    with_repeat_counter,
 )
 
 
@@ -44,42 +44,45 @@ def test_identical_errors_are_not_merged():
 def test_repeatable_errors_are_merged_and_counted(cap):
     errors = []
     for at in ("first", "second", "third"):
-        new = as_repeatable(error_entry("unknown", at=at), round=1)
+        new = with_repeat_counter(error_entry("unknown", at=at), round=1)
         errors = append_error(errors, new, cap)
     assert errors == [error_entry("unknown", at="third", round=1, times=3)]
-    assert count_consecutive(errors, new) == 3
+    assert count_consecutive_errors(errors, new) == 3
 
 
 def test_different_error_resets_the_repeat_count():
-    unknown = as_repeatable(error_entry("unknown"), round=1)
+    unknown = with_repeat_counter(error_entry("unknown"), round=1)
     errors = append_error([unknown], error_entry(), 10)
-    assert count_consecutive(errors, unknown) == 0
+    assert count_consecutive_errors(errors, unknown) == 0
     assert [e.get("times") for e in append_error(errors, unknown, 10)] == [1, None, 1]
 
 
 def test_new_round_resets_the_repeat_count():
-    errors = [as_repeatable(error_entry("unknown"), round=1)]
-    new = as_repeatable(error_entry("unknown"), round=2)
-    assert count_consecutive(errors, new) == 0
+    errors = [with_repeat_counter(error_entry("unknown"), round=1)]
+    new = with_repeat_counter(error_entry("unknown"), round=2)
+    assert count_consecutive_errors(errors, new) == 0
     assert len(append_error(errors, new, 10)) == 2
 
 
 def test_ordinary_error_is_not_merged_into_a_repeatable_one():
-    assert len(append_error([as_repeatable(error_entry(), 1)], error_entry(), 10)) == 2
+    assert (
+        len(append_error([with_repeat_counter(error_entry(), 1)], error_entry(), 10))
+        == 2
+    )
 
 
 @pytest.mark.parametrize(
     "broken", [None, {}, "text", [None], ["text"], [{"times": "x"}]], ids=repr
 )
 def test_error_is_appended_to_a_corrupted_list(broken):
-    new = as_repeatable(error_entry(), 1)
+    new = with_repeat_counter(error_entry(), 1)
     assert append_error(broken, new, 10)[-1] == new
-    assert count_consecutive(broken, new) == 0
+    assert count_consecutive_errors(broken, new) == 0
 
 
 def test_worker_death_entry():
     at = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
-    assert worker_lost_entry(
+    assert build_worker_lost_entry(
         "killed by SIGKILL", attempt=2, worker="host:1", at=at
     ) == {
         "exception_class": "django_leasequeue.exceptions.WorkersLost",

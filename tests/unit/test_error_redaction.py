@@ -10,9 +10,9 @@ from django.views.debug import ExceptionReporter
 from django_leasequeue.exceptions import Discard, JobTimeout
 from django_leasequeue.outcomes import Failed, RetryLater
 from django_leasequeue.tasks import errors
-from django_leasequeue.tasks.redaction import HIDDEN
+from django_leasequeue.tasks.redaction import REDACTED_PLACEHOLDER
 from django_leasequeue.worker import log
-from django_leasequeue.worker.run.outcome_rules import permanent_failure
+from django_leasequeue.worker.run.outcome_rules import permanent_failure_outcome
 from tests.support.task_runs import arun, make_claimed_job, registered_task, run
 
 SECRET = "4111-1111"
@@ -90,7 +90,9 @@ def test_worker_generated_error_has_a_frame_for_the_task(caplog):
     ]
     with registered_task(charge):
         outcomes.append(
-            permanent_failure(make_claimed_job(), JobTimeout(3.0, killed_after=8.0))
+            permanent_failure_outcome(
+                make_claimed_job(), JobTimeout(3.0, killed_after=8.0)
+            )
         )
     for outcome in outcomes:
         [first, *_] = traceback.extract_tb(outcome.exception.__traceback__)
@@ -99,7 +101,9 @@ def test_worker_generated_error_has_a_frame_for_the_task(caplog):
         assert log_and_get_record(outcome, caplog).exc_info[1] is outcome.exception
     # If the task no longer exists or the supervisor hasn't imported it, the frame is
     # built from its name.
-    gone = permanent_failure(make_claimed_job(task="shop.tasks.gone"), JobTimeout(3.0))
+    gone = permanent_failure_outcome(
+        make_claimed_job(task="shop.tasks.gone"), JobTimeout(3.0)
+    )
     [frame] = [one for one, _ in traceback.walk_tb(gone.exception.__traceback__)]
     assert (frame.f_globals["__name__"], frame.f_code.co_name) == ("shop.tasks", "gone")
 
@@ -128,7 +132,11 @@ def test_redacted_values_are_removed_from_the_exception(caplog):
     # Format the traceback with the local variables of every frame.
     shown = traceback.TracebackException(*record.exc_info, capture_locals=True)
     output = "".join(shown.format())
-    assert HIDDEN in output and "ValueError" in output and SECRET not in output
+    assert (
+        REDACTED_PLACEHOLDER in output
+        and "ValueError" in output
+        and SECRET not in output
+    )
     assert SECRET not in record.exc_text + record.getMessage()
 
 

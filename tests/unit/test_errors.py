@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from django_leasequeue.tasks.errors import (
-    MESSAGE_SIZE_LIMITS,
+    ERROR_MESSAGE_SIZE_LIMITS,
     TRACEBACK_SIZE_LIMITS,
     describe_error,
 )
@@ -30,7 +30,7 @@ def describe_and_validate(exc):
         "worker",
     }
     for key, (chars, size) in {
-        "message": MESSAGE_SIZE_LIMITS,
+        "message": ERROR_MESSAGE_SIZE_LIMITS,
         "traceback": TRACEBACK_SIZE_LIMITS,
     }.items():
         assert type(entry[key]) is str

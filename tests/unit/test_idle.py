@@ -12,9 +12,12 @@ def test_listener_polls_immediately_and_again_when_it_starts_waiting(monkeypatch
     monkeypatch.setattr(clock, "now", lambda: 1000.0)
     monkeypatch.setattr(idle, "StatementTimeout", mock.MagicMock())
     wakeup, line = Wakeup(), mock.Mock()
-    listener = idle.NotifySleep("default", wakeup)
-    listener._state, listener._is_asleep = idle.NotifyState.READY, True
-    listener._update_state(line)
+    listener = idle.NotificationSleep("default", wakeup)
+    listener._subscription_state, listener._is_worker_asleep = (
+        idle.SubscriptionState.READY,
+        True,
+    )
+    listener._update_subscription(line)
     listener.close()
     line.start_waiting.assert_called_once_with()
     assert wakeup.sleep(0)

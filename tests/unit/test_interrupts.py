@@ -19,7 +19,7 @@ from tests.support.time_limits import manual_limit
 @pytest.fixture
 def limit(monkeypatch):
     monkeypatch.setattr(timeout, "TIMEOUT_GRACE_SECONDS", 3600.0)
-    monkeypatch.setattr(timeout, "_POLL_INTERVAL", 0.005)
+    monkeypatch.setattr(timeout, "_OVERDUE_POLL_SECONDS", 0.005)
     with manual_limit() as time_limit:
         yield time_limit
 
@@ -132,7 +132,7 @@ def test_a_handler_is_not_interrupted_after_the_grace_period(limit):
 
 
 def test_a_coroutine_is_cancelled_again_after_the_grace_period(limit, monkeypatch):
-    monkeypatch.setattr(interrupts, "_RECANCEL_INTERVAL_SECONDS", 0.0)
+    monkeypatch.setattr(interrupts, "_REPEAT_CANCEL_INTERVAL_SECONDS", 0.0)
     done = []
 
     async def task():

@@ -52,7 +52,7 @@ def test_defaults():
         "limits": None,
     }
     assert (job.delay, job.run_at) == (dt.timedelta(0), None)
-    assert job.dedup is job.key is None
+    assert job.dedup is job.dedup_key is None
 
 
 def test_dispatch_options_override_task_options():
@@ -322,7 +322,7 @@ def test_dispatch_dedup_overrides_task_dedup():
         lambda a: None, name="taker", dedup=lambda a: f"order:{a}"
     ) as task:
         assert prepare_job(JobSpec(task, [7])).dedup == Dedup("order:7")
-        assert prepare_job(JobSpec(task, [7], dedup="k")).key == ("default", "k")
+        assert prepare_job(JobSpec(task, [7], dedup="k")).dedup_key == ("default", "k")
 
 
 def test_batch_gives_the_same_result_as_preparing_each_spec():

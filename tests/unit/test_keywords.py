@@ -10,13 +10,13 @@ from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
 from django_leasequeue.pytest_fixtures import CaptureJobs, RunJobs
 from django_leasequeue.tasks import decorator, keywords
-from django_leasequeue.tasks.job_spec import OPTIONS, JobSpec
+from django_leasequeue.tasks.job_spec import DISPATCH_OPTION_NAMES, JobSpec
 from django_leasequeue.testing import capture_jobs, run_jobs
 
 
 def test_task_keywords_match_the_decorator_options():
     declared = keywords.TaskKeywords.__annotations__.keys()
-    assert {*declared, "takes_context"} == {*decorator._TASK_OPTIONS, "name"}
+    assert {*declared, "takes_context"} == {*decorator._VALID_TASK_OPTIONS, "name"}
 
 
 def test_dispatch_keywords_have_the_names_and_types_of_job_spec():
@@ -29,12 +29,15 @@ def test_dispatch_keywords_have_the_names_and_types_of_job_spec():
     assert typed.keys() == declared.keys()
     for name in declared.keys() - {"after"}:  # Its type is a forward reference.
         assert typed[name] == declared[name], name
-    assert keywords.UsingKeywords.__annotations__.keys() == {*typed, "database"}
+    assert keywords.TaskUsingKeywords.__annotations__.keys() == {*typed, "database"}
 
 
 def test_job_keywords_are_the_options_that_only_a_dispatch_has():
     of_tasks = {*keywords.TaskKeywords.__annotations__, "delay", "run_at"}
-    assert keywords.JobKeywords.__annotations__.keys() == OPTIONS - of_tasks
+    assert (
+        keywords.PerJobKeywords.__annotations__.keys()
+        == DISPATCH_OPTION_NAMES - of_tasks
+    )
 
 
 def test_signature_of_dispatch_lists_the_options():

@@ -30,7 +30,7 @@ def leases(time):
 
 
 def hold(leases, *jobs, token=TOKEN, child="child"):
-    leases.announce(token, child)
+    leases.register_claim_token(token, child)
     for pk, lease, buffer in jobs:
         leases.add_jobs(token, {(lease, buffer, clock.now()): [pk]})
 
@@ -40,64 +40,64 @@ def tokens(holdings):
 
 
 def test_announced_token_uses_the_shortest_lease(leases, time):
-    leases.announce(TOKEN, "child")
-    assert leases.next_due() == 1020
-    assert leases.due_claims() == []
+    leases.register_claim_token(TOKEN, "child")
+    assert leases.get_next_renewal_time() == 1020
+    assert leases.get_claims_due_for_renewal() == []
     time.now = 1020
-    assert tokens(leases.due_claims()) == {TOKEN}
+    assert tokens(leases.get_claims_due_for_renewal()) == {TOKEN}
 
 
 def test_second_announcement_does_not_delay_the_renewal(leases, time):
-    leases.announce(TOKEN, "child")
+    leases.register_claim_token(TOKEN, "child")
     time.now = 1010
-    leases.announce(TOKEN, "child")
-    assert leases.next_due() == 1020
+    leases.register_claim_token(TOKEN, "child")
+    assert leases.get_next_renewal_time() == 1020
 
 
 def test_jobs_are_renewed_after_a_third_of_their_shortest_lease(leases):
     hold(leases, (1, 30, 3), (2, 300, 30))
-    assert leases.next_due() == 1010
+    assert leases.get_next_renewal_time() == 1010
 
 
 def test_a_lease_counts_from_its_claim_not_from_the_announcement(leases, time):
-    leases.announce(TOKEN, "child")
+    leases.register_claim_token(TOKEN, "child")
     time.now = 5000
     leases.add_jobs(TOKEN, {(30, 3, 4995): [1]})
     [holding] = leases.remove_child("child")
-    assert holding.terms[1].expires_at == 5022
+    assert holding.leases_by_job_id[1].expires_at == 5022
 
 
 def test_a_renewal_counts_from_when_it_was_sent(leases, time):
     hold(leases, (1, 30, 3))
-    [holding] = leases._claims.values()
+    [holding] = leases._claims_by_token.values()
     time.now = 1012
     leases.record_renewal(holding, {1}, set(), sent_at=1010)
-    assert leases.next_due() == 1020
-    assert holding.terms[1].expires_at == 1037
+    assert leases.get_next_renewal_time() == 1020
+    assert holding.leases_by_job_id[1].expires_at == 1037
 
 
 def test_renewal_of_a_locked_row_is_retried_soon(leases, time):
     hold(leases, (1, 300, 30), (2, 300, 30))
     time.now = 1100
-    [holding] = leases.due_claims()
+    [holding] = leases.get_claims_due_for_renewal()
     leases.record_renewal(holding, {1}, {2}, sent_at=1100)
-    assert leases.next_due() == 1101
+    assert leases.get_next_renewal_time() == 1101
 
 
 def test_token_of_an_empty_claim_is_removed(leases):
-    leases.announce(TOKEN, "child")
+    leases.register_claim_token(TOKEN, "child")
     leases.remove_token(TOKEN)
-    assert leases.next_due() is None
+    assert leases.get_next_renewal_time() is None
     leases.add_jobs(TOKEN, {(30, 3, 1000): [1]})
-    assert leases.next_due() is None
+    assert leases.get_next_renewal_time() is None
 
 
 def test_token_is_removed_when_its_last_job_finishes(leases):
     hold(leases, (1, 30, 3), (2, 30, 3))
     leases.remove_jobs(TOKEN, [1])
-    assert leases.next_due() is not None
+    assert leases.get_next_renewal_time() is not None
     leases.remove_jobs(TOKEN, [2, 5])
-    assert leases.next_due() is None
+    assert leases.get_next_renewal_time() is None
     leases.remove_jobs(TOKEN, [2])
 
 
@@ -105,7 +105,7 @@ def test_jobs_reported_in_several_messages_are_merged(leases):
     hold(leases, (1, 30, 3))
     leases.add_jobs(TOKEN, {(30, 3, 1000): [2]})
     [holding] = leases.remove_child("child")
-    assert set(holding.terms) == {1, 2}
+    assert set(holding.leases_by_job_id) == {1, 2}
 
 
 def test_leaving_child_returns_only_its_own_tokens(leases):
@@ -118,10 +118,10 @@ def test_leaving_child_returns_only_its_own_tokens(leases):
 
 def test_a_job_that_finished_meanwhile_is_not_lost(leases):
     hold(leases, (1, 30, 3), (2, 30, 3))
-    [holding] = leases._claims.values()
+    [holding] = leases._claims_by_token.values()
     leases.remove_jobs(TOKEN, [1])
-    assert leases.take_lost(holding, {1, 2}) == {2}
-    assert leases.next_due() is None
+    assert leases.pop_lost_job_ids(holding, {1, 2}) == {2}
+    assert leases.get_next_renewal_time() is None
 
 
 @pytest.mark.parametrize(

@@ -6,22 +6,26 @@ import threading
 import pytest
 
 from django_leasequeue.worker import liveness
-from django_leasequeue.worker.liveness import PauseWatch, ThreadWatch, UserCodeBlock
+from django_leasequeue.worker.liveness import (
+    StallDetectionPause,
+    ThreadWatch,
+    UserCodeBlock,
+)
 
 
 def test_nested_pause_ends_with_the_outer_one():
     with ThreadWatch() as watched:
-        with PauseWatch():
+        with StallDetectionPause():
             with UserCodeBlock():
                 pass
-            assert watched.is_waiting
-        assert (watched.is_waiting, watched.progress_count) == (False, 1)
-    assert watched not in liveness.active_watches()
+            assert watched.is_expected_to_wait
+        assert (watched.is_expected_to_wait, watched.progress_count) == (False, 1)
+    assert watched not in liveness.get_active_watches()
 
 
 def test_another_thread_does_not_count_as_progress():
     def pause():
-        with PauseWatch():
+        with StallDetectionPause():
             pass
 
     with ThreadWatch() as watched:
@@ -33,7 +37,7 @@ def test_another_thread_does_not_count_as_progress():
 
 def test_flag_is_set_while_any_project_code_runs(monkeypatch):
     flag = bytearray(1)
-    monkeypatch.setattr(liveness, "_user_code_flag", flag)
+    monkeypatch.setattr(liveness, "_user_code_running_flag", flag)
     monkeypatch.setattr(liveness, "_open_user_code_blocks", set())
     with pytest.raises(KeyError), UserCodeBlock():
         with UserCodeBlock():

@@ -4,7 +4,7 @@ import logging
 from unittest import mock
 
 from django_leasequeue.worker import log
-from django_leasequeue.worker.run.outcome_rules import permanent_failure
+from django_leasequeue.worker.run.outcome_rules import permanent_failure_outcome
 from tests.support.task_runs import make_claimed_job
 
 
@@ -13,7 +13,7 @@ def test_configure_can_be_undone():
     package = logging.getLogger("django_leasequeue")
     before = package.level, list(package.handlers)
     with mock.patch.object(package, "hasHandlers", return_value=False):
-        undo = log.configure(1)
+        undo = log.configure_logging(1)
     assert len(package.handlers) == len(before[1]) + 1
     assert package.level == logging.INFO
     undo()
@@ -23,7 +23,7 @@ def test_configure_can_be_undone():
 def test_configure_enables_a_disabled_logger(monkeypatch):
     """An app's dictConfig() call disables existing loggers unless told otherwise."""
     monkeypatch.setattr(log.logger.logger, "disabled", True)
-    log.configure(1)()
+    log.configure_logging(1)()
     assert log.logger.isEnabledFor(logging.ERROR)
 
 
@@ -33,11 +33,11 @@ def test_control_characters_and_forged_lines_are_escaped(capsys):
     records = []
     package = logging.getLogger("django_leasequeue")
     with mock.patch.object(package, "hasHandlers", return_value=False):
-        undo = log.configure(1)
+        undo = log.configure_logging(1)
     log.logger.logger.addFilter(note := lambda record: records.append(record) or True)
     try:
         job = make_claimed_job(task=evil, queue=evil)
-        outcome = permanent_failure(job, ValueError(evil))
+        outcome = permanent_failure_outcome(job, ValueError(evil))
         log.log_outcome(job, outcome, 0.1)
         log.log_discarded_outcome(job, outcome, evil, evil)
         # Django's own loggers for tasks and for signal receivers are escaped too.

@@ -18,7 +18,7 @@ NAME = "django_leasequeue.jobs"
 @pytest.fixture
 def queued(monkeypatch):
     lines = []
-    monkeypatch.setattr(loggers, "enqueue", lines.append)
+    monkeypatch.setattr(loggers, "enqueue_log_call", lines.append)
     return lines
 
 
@@ -38,7 +38,7 @@ def test_queued_line_keeps_its_time_thread_and_exception(queued, caplog):
         try:
             raise ValueError("refused")
         except ValueError:
-            with loggers.worker_thread():
+            with loggers.mark_worker_thread():
                 PackageLogger(NAME).exception("Job 7")
 
     async def main():

@@ -11,8 +11,8 @@ from django_leasequeue.worker.child import __main__ as bootstrap_module
 from django_leasequeue.worker.child.__main__ import (
     BOOTSTRAP_ENV_VAR,
     ChildBootstrap,
-    _detect_program,
-    build_command,
+    _detect_management_script,
+    build_child_command,
 )
 
 
@@ -41,7 +41,7 @@ def test_child_uses_the_import_path_of_its_parent(process, python_path):
     os.environ.update(environment)
     sys.path[:] = ["elsewhere"]
     taken = ChildBootstrap.from_environment()
-    taken.apply()
+    taken.configure_process()
     assert sys.path == parents
     assert os.environ.get("PYTHONPATH") == python_path
     assert not os.get_inheritable(reading)
@@ -53,7 +53,12 @@ def test_child_inherits_interpreter_flags_and_uses_safe_path(monkeypatch):
     monkeypatch.setattr(sys, "warnoptions", ["error"])
     monkeypatch.setattr(sys, "_xoptions", {"dev": True, "utf8": "1"})
     flags = ["-Werror", "-Xdev", "-Xutf8=1", "-P"]
-    assert build_command(3) == [sys.executable, *flags, bootstrap_module.__file__, "3"]
+    assert build_child_command(3) == [
+        sys.executable,
+        *flags,
+        bootstrap_module.__file__,
+        "3",
+    ]
 
 
 def test_child_accepts_bootstrap_data_from_other_releases(process):
@@ -76,7 +81,7 @@ class ManagementUtility:
         self.argv = argv
 
     def execute(self):
-        return _detect_program()
+        return _detect_management_script()
 
 
 @pytest.fixture
@@ -102,7 +107,7 @@ def test_program_is_the_script_that_called_management_utility(
     arguments = ["runjobs", "--drain"]
     assert ManagementUtility("x", "runjobs").execute() == (path, False, arguments)
     # No program is found outside ManagementUtility, as in a script that uses call_command().
-    assert _detect_program() is None
+    assert _detect_management_script() is None
     # The script removed its own option from sys.argv, and needs it again in the child.
     fake_command_line("manage.py", "runjobs", "--env=a", argv=["manage.py", "runjobs"])
     program = ManagementUtility("x", "runjobs").execute()

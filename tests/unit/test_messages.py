@@ -1,22 +1,22 @@
-"""Tests for StartedJobs, the shared memory where a child records the jobs it started."""
+"""Tests for StartedJobsTable, the shared memory where a child records the jobs it started."""
 
 import os
 import uuid
 
 import pytest
 
-from django_leasequeue.worker.messages import PipeToSupervisor, StartedJobs
+from django_leasequeue.worker.messages import PipeToSupervisor, StartedJobsTable
 
 TOKENS = [uuid.uuid4() for _ in range(3)]
 
 
 @pytest.fixture(params=[True, False], ids=["memfd", "file"])
 def board(request, monkeypatch):
-    """Return the supervisor's and the child's view of a StartedJobs with two slots."""
+    """Return the supervisor's and the child's view of a StartedJobsTable with two slots."""
     if not request.param:
         monkeypatch.delattr(os, "memfd_create", raising=False)
-    supervisor_view, descriptor = StartedJobs.create(2)
-    child_view = StartedJobs(descriptor)
+    supervisor_view, descriptor = StartedJobsTable.create(2)
+    child_view = StartedJobsTable(descriptor)
     os.close(descriptor)
     yield supervisor_view, child_view
     supervisor_view.close()

@@ -8,17 +8,17 @@ import pytest
 
 from django_leasequeue.worker import messages
 from django_leasequeue.worker.liveness import ThreadWatch
-from django_leasequeue.worker.messages import Receiver, Sender
+from django_leasequeue.worker.messages import PipeReceiver, PipeSender
 from tests.support.helpers import DEADLINE, eventually, in_thread
 
 
 @pytest.fixture
 def pipe_ends():
-    """Return the (Sender, Receiver) pair of a pipe whose read end is non-blocking."""
+    """Return the (PipeSender, PipeReceiver) pair of a pipe whose read end is non-blocking."""
     reading, writing = os.pipe()
     os.set_blocking(reading, False)
-    sender = Sender(writing)
-    yield sender, Receiver(reading)
+    sender = PipeSender(writing)
+    yield sender, PipeReceiver(reading)
     sender.close()
     os.close(reading)
 
@@ -45,7 +45,7 @@ def test_message_split_across_reads_is_reassembled(pipe_ends):
     _, receiver = pipe_ends
     reading, writing = os.pipe()
     try:
-        receiver = Receiver(reading)
+        receiver = PipeReceiver(reading)
         os.write(writing, b'{"do":')
         assert receiver.read() == []
         os.write(writing, b'"leave"}\n')
@@ -108,7 +108,7 @@ def test_waiting_on_a_full_pipe_is_not_a_stall_and_blocks_no_one(pipe_ends):
 
     with in_thread(send_much) as waiting:
         watched = watches.get()
-        eventually(lambda: watched.is_waiting)
+        eventually(lambda: watched.is_expected_to_wait)
         assert sender.send({"n": "next"}) is False
         seen = []
         eventually(lambda: seen.extend(receiver.read()) or len(seen) == 2)
@@ -118,7 +118,7 @@ def test_waiting_on_a_full_pipe_is_not_a_stall_and_blocks_no_one(pipe_ends):
 def test_the_backlog_is_bounded_and_drops_the_oldest(pipe_ends, monkeypatch):
     monkeypatch.setattr(messages, "_MAX_BUFFERED_MESSAGES", 3)
     reading, writing = os.pipe()
-    sender, receiver = Sender(writing), Receiver(reading)
+    sender, receiver = PipeSender(writing), PipeReceiver(reading)
     while sender.send({"n": "first"}):
         pass
     for n in range(10):
@@ -133,7 +133,7 @@ def test_the_backlog_is_bounded_and_drops_the_oldest(pipe_ends, monkeypatch):
 
 def test_closed_read_end_does_not_raise(pipe_ends):
     reading, writing = os.pipe()
-    sender = Sender(writing)
+    sender = PipeSender(writing)
     os.close(reading)
     assert sender.send({"do": "leave"}, 1) is False
     assert sender.send({"do": "leave"}, 1) is False

@@ -3,7 +3,7 @@
 import pytest
 from django.core.exceptions import FieldDoesNotExist
 
-from django_leasequeue.db.meta import get_column, get_field, get_sibling_model
+from django_leasequeue.db.meta import get_column, get_field, get_model_from_same_app
 from django_leasequeue.models import Job, Step
 
 
@@ -19,4 +19,4 @@ def test_get_column_resolves_foreign_keys_and_pk():
 
 
 def test_get_sibling_model():
-    assert get_sibling_model(Job, "Step") is Step
+    assert get_model_from_same_app(Job, "Step") is Step

@@ -114,7 +114,7 @@ def test_context_is_not_an_argument():
     """With takes_context=True, the worker supplies the first argument."""
     task_options = options(lambda context, a: None, takes_context=True)
     task_options.bind([1], {})
-    assert task_options.positional_names == ["a"]
+    assert task_options.positional_parameter_names == ["a"]
     with pytest.raises(TypeError, match="too many"):
         task_options.bind(["context", 1], {})
 
@@ -138,7 +138,7 @@ def test_context_needs_a_parameter():
 )
 def test_dedup_for(dedup, expected):
     """`dedup` is a string, a Dedup, or a function of the arguments that may return None."""
-    assert options(lambda a: None, dedup=dedup).dedup_for([7], {}) == expected
+    assert options(lambda a: None, dedup=dedup).get_dedup_for_args([7], {}) == expected
 
 
 @pytest.mark.parametrize("given", [OSError, [OSError], (OSError,)])

@@ -478,7 +478,7 @@ def test_snooze_does_not_count_as_an_attempt():
 
 def run_unknown_task(errors, **fields):
     job = make_claimed_job(task="gone.away", errors_text=json.dumps(errors), **fields)
-    return runner.run(job, make_context(job))
+    return runner.run_task(job, make_context(job))
 
 
 def test_unknown_task_is_retried_ten_times_and_then_fails():
@@ -497,7 +497,7 @@ def test_unknown_task_is_retried_ten_times_and_then_fails():
 @pytest.mark.parametrize("name", ["__main__.job", "os.system", "tests.tasks", "", "\0"])
 def test_task_name_in_a_row_is_never_imported_or_called(name):
     job = make_claimed_job("touch /tmp/called", task=name)
-    outcome = runner.run(job, make_context(job))
+    outcome = runner.run_task(job, make_context(job))
     assert outcome.error["exception_class"].endswith("UnknownTask")
 
 
@@ -511,7 +511,7 @@ def test_new_round_resets_the_unknown_task_retries():
 def test_job_may_name_its_task_by_an_alias():
     with registered_task(echo, aliases=("old.name",)):
         job = make_claimed_job(1, task="old.name")
-        assert runner.run(job, make_context(job)) == Succeeded("1")
+        assert runner.run_task(job, make_context(job)) == Succeeded("1")
 
 
 INVALID_ARGUMENTS = {
@@ -614,7 +614,7 @@ def test_nested_run_does_not_affect_the_outer_run():
 
     with registered_task(outer, name="tests.outer", takes_context=True):
         job = make_claimed_job(task="tests.outer", id=1)
-        assert runner.run(job, make_context(job)) == Succeeded("true")
+        assert runner.run_task(job, make_context(job)) == Succeeded("true")
 
 
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
@@ -819,4 +819,4 @@ def test_an_async_run_that_uses_no_connection_starts_no_thread():
 
 def test_helper_task_name_is_not_left_registered():
     job = make_claimed_job(task=TASK_NAME)
-    assert isinstance(runner.run(job, make_context(job)), RetryLater)
+    assert isinstance(runner.run_task(job, make_context(job)), RetryLater)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from django_leasequeue.clock import MAX_DURATION_SECONDS
 from django_leasequeue.parsing import (
-    get_alternative_meaning,
+    get_non_duration_meaning,
     parse_duration,
     parse_json,
     parse_time,
@@ -81,17 +81,17 @@ def test_every_date_that_is_also_a_number_is_recognised(day):
     ):
         # A whole number of days can look like a date in 2000: 130 days are 11232000 seconds.
         is_round = day.year == 2000 and form in ("%d%m%Y", "%m%d%Y")
-        assert is_round or get_alternative_meaning(
+        assert is_round or get_non_duration_meaning(
             day.strftime(form), may_be_time=True
         ), form
-    assert get_alternative_meaning(f"{day.day}.{day.month}") == "a date"
+    assert get_non_duration_meaning(f"{day.day}.{day.month}") == "a date"
 
 
 @seeded
 @given(st.floats(1e9, 4e9))
 def test_every_timestamp_is_recognised(timestamp):
     for text in (f"{timestamp}", f"{timestamp:.0f}", f"{timestamp * 1000:.0f}"):
-        assert get_alternative_meaning(text)
+        assert get_non_duration_meaning(text)
 
 
 def test_round_numbers_of_seconds_are_unambiguous():
@@ -101,21 +101,21 @@ def test_round_numbers_of_seconds_are_unambiguous():
     assert [
         seconds
         for seconds in usual
-        if get_alternative_meaning(str(seconds), may_be_time=True)
+        if get_non_duration_meaning(str(seconds), may_be_time=True)
     ] == []
 
 
 @pytest.mark.parametrize("text", ["1980", "2000", "2040"])
 def test_a_round_number_is_a_year_only_where_a_time_is_valid(text):
-    assert get_alternative_meaning(text, may_be_time=True) == "a year"
-    assert get_alternative_meaning(text) is None
+    assert get_non_duration_meaning(text, may_be_time=True) == "a year"
+    assert get_non_duration_meaning(text) is None
 
 
 @pytest.mark.parametrize("text", ["2412", "1224", "0600", "1830", "241226", "202612"])
 def test_short_forms_count_only_where_a_time_is_valid(text):
-    assert get_alternative_meaning(text, may_be_time=True)
-    assert get_alternative_meaning(text) is None
-    assert get_alternative_meaning(f"{text}s", may_be_time=True) is None
+    assert get_non_duration_meaning(text, may_be_time=True)
+    assert get_non_duration_meaning(text) is None
+    assert get_non_duration_meaning(f"{text}s", may_be_time=True) is None
 
 
 # --- Times

@@ -43,7 +43,7 @@ def get_names(node, imports):
             args=[owner, ast.Constant(value=name), *_],
         ):
             return [f"{ast.unparse(owner)}.{name}"]
-        case ast.Call(func=ast.Name(id="overwrite_attributes")):
+        case ast.Call(func=ast.Name(id="set_existing_attributes")):
             return [f"overwritten.{keyword.arg}" for keyword in node.keywords]
     return []
 

@@ -8,16 +8,23 @@ from django_leasequeue.jobs.queues import QueueSelection
 def test_default_takes_every_queue():
     """By default, a worker takes jobs from all queues, with equal rank."""
     selection = QueueSelection()
-    assert selection.accepts_all
-    assert selection.rank("mail") == selection.rank("default") == 0
+    assert selection.has_wildcard
+    assert (
+        selection.get_queue_position("mail")
+        == selection.get_queue_position("default")
+        == 0
+    )
 
 
 def test_order_is_as_listed():
     """Queues rank in the order in which they're listed. Unlisted queues are ignored."""
     selection = QueueSelection.parse("urgent, mail,default")
-    ranks = [selection.rank(queue) for queue in ("urgent", "mail", "default", "slow")]
+    ranks = [
+        selection.get_queue_position(queue)
+        for queue in ("urgent", "mail", "default", "slow")
+    ]
     assert ranks == [0, 1, 2, None]
-    assert not selection.accepts_all
+    assert not selection.has_wildcard
 
 
 @pytest.mark.parametrize(
@@ -27,14 +34,21 @@ def test_order_is_as_listed():
 def test_wildcard_matches_unlisted_queues(queues, expected):
     """`*` is ranked by its position, so a queue can come before or after all others."""
     selection = QueueSelection.parse(queues)
-    assert (selection.rank("urgent"), selection.rank("mail")) == expected
+    assert (
+        selection.get_queue_position("urgent"),
+        selection.get_queue_position("mail"),
+    ) == expected
 
 
 def test_excluded_is_never_taken():
     """An excluded queue has no rank, even though `*` matches it."""
     selection = QueueSelection.parse("*", exclude="slow, huge")
-    assert selection.rank("slow") is selection.rank("huge") is None
-    assert selection.rank("mail") == 0
+    assert (
+        selection.get_queue_position("slow")
+        is selection.get_queue_position("huge")
+        is None
+    )
+    assert selection.get_queue_position("mail") == 0
 
 
 def test_named_omits_the_wildcard():
@@ -43,7 +57,7 @@ def test_named_omits_the_wildcard():
 
 def test_names_are_exact():
     """Queue names are case- and accent-sensitive, as they are in the database."""
-    assert QueueSelection.parse("Mail").rank("mail") is None
+    assert QueueSelection.parse("Mail").get_queue_position("mail") is None
 
 
 @pytest.mark.parametrize(

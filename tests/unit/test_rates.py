@@ -7,7 +7,11 @@ from datetime import timedelta
 import pytest
 
 from django_leasequeue import Concurrency, Rate
-from django_leasequeue.concurrency.window import MAX_EXACT_ENTRIES, SECOND, RateWindow
+from django_leasequeue.concurrency.window import (
+    MAX_EXACT_START_TIMES,
+    MICROS_PER_SECOND,
+    RateWindow,
+)
 from django_leasequeue.conf import conf
 from django_leasequeue.tasks.options import TaskOptions
 
@@ -56,23 +60,33 @@ def test_invalid_task_limits(options, words):
 )
 def test_invalid_queue_rate_setting(settings, value, problem):
     settings.LEASEQUEUE = {"QUEUES": {"mail": {"RATE": value}}}
-    assert [one.id for one in conf.problems()] == [problem]
+    assert [one.id for one in conf.get_errors()] == [problem]
 
 
-@pytest.mark.parametrize("limit", [1, 7, MAX_EXACT_ENTRIES, 4 * MAX_EXACT_ENTRIES])
+@pytest.mark.parametrize(
+    "limit", [1, 7, MAX_EXACT_START_TIMES, 4 * MAX_EXACT_START_TIMES]
+)
 def test_window_agrees_with_a_full_history_of_starts(limit):
     """A start is never early and at most one step late, and the stored list is bounded."""
     rng, stored, starts, now = random.Random(limit), [], [], 0
-    tolerance = SECOND // MAX_EXACT_ENTRIES if limit > MAX_EXACT_ENTRIES else 0
+    tolerance = (
+        MICROS_PER_SECOND // MAX_EXACT_START_TIMES
+        if limit > MAX_EXACT_START_TIMES
+        else 0
+    )
     for _ in range(2500):
-        now += rng.randrange(SECOND // limit)
-        exact = max(now, starts[-limit] + SECOND) if len(starts) >= limit else now
-        now = RateWindow(stored, 1, now).next_start_at(limit)
+        now += rng.randrange(MICROS_PER_SECOND // limit)
+        exact = (
+            max(now, starts[-limit] + MICROS_PER_SECOND)
+            if len(starts) >= limit
+            else now
+        )
+        now = RateWindow(stored, 1, now).get_next_start_time(limit)
         assert exact <= now <= exact + tolerance
         window = RateWindow(stored, 1, now)
-        assert window.next_start_at(limit) == now
-        window.add_start()
-        stored = window.starts
+        assert window.get_next_start_time(limit) == now
+        window.record_job_start()
+        stored = window.recent_starts
         starts.append(now)
-        assert len(starts) - bisect_right(starts, now - SECOND) <= limit
-        assert len(stored) <= 2 * MAX_EXACT_ENTRIES + 1
+        assert len(starts) - bisect_right(starts, now - MICROS_PER_SECOND) <= limit
+        assert len(stored) <= 2 * MAX_EXACT_START_TIMES + 1

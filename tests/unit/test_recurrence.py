@@ -12,14 +12,14 @@ from benchmarks import zones as walk
 from django_leasequeue import Concurrency, Dedup, cron, every
 from django_leasequeue.schedules import preview
 from django_leasequeue.schedules.cron import (
-    CronTicks,
-    IntervalTicks,
-    find_zone,
-    make_ticks,
-    offset_changes_on_day,
+    CronTimes,
+    IntervalTimes,
+    build_schedule_times,
+    get_time_zone,
+    is_dst_change_day,
 )
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.recurrence import Recurrence, get_due_ticks
+from django_leasequeue.tasks.recurrence import Recurrence, get_due_occurrences
 from tests.support.job_rows import temporary_task
 from tests.tasks import add
 
@@ -38,7 +38,7 @@ def local_ticks(text, tz, start, count):
     zone = ZoneInfo(tz)
     ticks = [
         tick.astimezone(zone)
-        for tick in islice(CronTicks(text, tz).after(start), count)
+        for tick in islice(CronTimes(text, tz).after(start), count)
     ]
     return [local_tick.strftime("%d %H:%M %z") for local_tick in ticks]
 
@@ -49,7 +49,7 @@ def local_ticks(text, tz, start, count):
 def test_daily_job_keeps_its_local_hour_across_dst():
     for tz in (BERLIN, "America/New_York"):
         zone = ZoneInfo(tz)
-        ticks = list(islice(CronTicks("0 12 * * *", tz).after(utc(2026, 1, 1)), 365))
+        ticks = list(islice(CronTimes("0 12 * * *", tz).after(utc(2026, 1, 1)), 365))
         assert {tick.astimezone(zone).hour for tick in ticks} == {12}
         assert {b - a for a, b in pairwise(ticks)} == {
             23 * HOUR,
@@ -121,7 +121,7 @@ SAMPLE_ZONES = {
 @pytest.mark.parametrize("name", SAMPLE_ZONES)
 def test_ticks_match_a_brute_force_walk_of_the_clock(name):
     skipped = {number for number in range(40) if number not in (SAMPLE_ZONES[name], 0)}
-    assert list(walk.problems(name, spared=skipped)) == []
+    assert list(walk.find_problems(name, skip_changes=skipped)) == []
 
 
 INSTANTS = st.datetimes(
@@ -132,10 +132,12 @@ INSTANTS = st.datetimes(
 
 
 @given(
-    st.sampled_from(sorted(SAMPLE_ZONES)), st.sampled_from(sorted(walk.LINES)), INSTANTS
+    st.sampled_from(sorted(SAMPLE_ZONES)),
+    st.sampled_from(sorted(walk.EXPRESSIONS)),
+    INSTANTS,
 )
 def test_ticks_ascend_and_do_not_depend_on_the_start(name, text, start):
-    line = CronTicks(text, name)
+    line = CronTimes(text, name)
     ticks = list(islice(line.after(start), 30))
     assert all(a < b for a, b in pairwise([start, *ticks]))
     middle = ticks[14] + (ticks[15] - ticks[14]) / 2
@@ -145,20 +147,18 @@ def test_ticks_ascend_and_do_not_depend_on_the_start(name, text, start):
 @given(INSTANTS, INSTANTS, st.integers(1, 10**7))
 def test_intervals_do_not_drift(anchor, start, step):
     """Tick n is always at the anchor plus n intervals, whenever it's computed."""
-    ticks = list(islice(IntervalTicks(str(step), anchor).after(start), 3))
+    ticks = list(islice(IntervalTimes(str(step), anchor).after(start), 3))
     assert all((tick - anchor) % (step * SECOND) == timedelta(0) for tick in ticks)
     assert ticks[0] > start and ticks[0] - step * SECOND <= max(start, anchor)
     assert ticks[2] - ticks[0] == 2 * step * SECOND
 
 
 def test_days_with_a_clock_change_are_detected():
-    zone = find_zone(BERLIN)
-    assert offset_changes_on_day(utc(2026, 3, 29, 20), zone)
-    assert offset_changes_on_day(
-        utc(2026, 10, 24, 22, 30), zone
-    )  # Just after midnight.
-    assert not offset_changes_on_day(utc(2026, 3, 28, 20), zone)
-    assert not offset_changes_on_day(utc(2026, 3, 29, 22, 30), zone)
+    zone = get_time_zone(BERLIN)
+    assert is_dst_change_day(utc(2026, 3, 29, 20), zone)
+    assert is_dst_change_day(utc(2026, 10, 24, 22, 30), zone)  # Just after midnight.
+    assert not is_dst_change_day(utc(2026, 3, 28, 20), zone)
+    assert not is_dst_change_day(utc(2026, 3, 29, 22, 30), zone)
 
 
 # --- Invalid schedules
@@ -187,14 +187,14 @@ def test_invalid_cron_expression_is_rejected(text, why):
 @pytest.mark.parametrize("text", ["0 0 29 2 *", "*/5 * 29 2 *", "0 0 * 2 MON#5"])
 def test_rarely_matching_cron_expression_is_found(text):
     """The search advances by days rather than minutes, so it takes few steps."""
-    tick = next(CronTicks(text, BERLIN).after(utc(2096, 3, 1)))
+    tick = next(CronTimes(text, BERLIN).after(utc(2096, 3, 1)))
     assert tick.year in (2104, 2112)
 
 
 def test_ticks_stop_at_the_maximum_datetime():
     last = datetime(9999, 12, 31, 12, tzinfo=UTC)
-    assert list(CronTicks("0 * * * *", "UTC").after(last))[-1].hour == 23
-    assert list(IntervalTicks("3600", NOON).after(last))[-1].hour == 23
+    assert list(CronTimes("0 * * * *", "UTC").after(last))[-1].hour == 23
+    assert list(IntervalTimes("3600", NOON).after(last))[-1].hour == 23
 
 
 @pytest.mark.parametrize("zone", ["Asia/Tokyo", "America/New_York"])
@@ -202,9 +202,9 @@ def test_ticks_stop_at_the_maximum_datetime():
 def test_ticks_near_the_maximum_datetime_in_other_time_zones(line, zone):
     """A schedule gets there if it uses the year 9999 as a start that means "never"."""
     last = datetime(9999, 12, 31, 23, 50, tzinfo=UTC)
-    assert all(tick > last for tick in CronTicks(line, zone).after(last))
+    assert all(tick > last for tick in CronTimes(line, zone).after(last))
     rule = cron(line, tz=zone, starts=last)
-    ticks = make_ticks(rule.kind, rule.text, zone, NOON, rule.starts)
+    ticks = build_schedule_times(rule.kind, rule.text, zone, NOON, rule.starts)
     assert all(firing.at >= last for firing in preview(ticks, zone, NOON, 20))
 
 
@@ -259,10 +259,10 @@ def test_invalid_types_raise_type_error(make):
 
 def test_starts_is_inclusive_and_ends_is_exclusive():
     starts, ends = NOON, NOON + 3 * HOUR
-    ticks = make_ticks("every", "3600", "UTC", utc(2020, 1, 1), starts, ends)
+    ticks = build_schedule_times("every", "3600", "UTC", utc(2020, 1, 1), starts, ends)
     assert list(ticks.after(NOON - DAY)) == [NOON, NOON + HOUR, NOON + 2 * HOUR]
     assert list(ticks.after(NOON)) == [NOON + HOUR, NOON + 2 * HOUR]
-    ticks = make_ticks("cron", "0 * * * *", "UTC", NOON, starts, ends)
+    ticks = build_schedule_times("cron", "0 * * * *", "UTC", NOON, starts, ends)
     assert list(ticks.after(NOON - DAY)) == [NOON, NOON + HOUR, NOON + 2 * HOUR]
 
 
@@ -270,17 +270,17 @@ def test_starts_is_inclusive_and_ends_is_exclusive():
 
 
 def interval_ticks(step, anchor=NOON):
-    return make_ticks("every", str(step), "UTC", anchor)
+    return build_schedule_times("every", str(step), "UTC", anchor)
 
 
 def test_missed_latest_returns_only_the_last_tick():
     ticks, now = interval_ticks(60), NOON + 3 * HOUR + SECOND
-    assert get_due_ticks(ticks, NOON, now, "latest", 100) == (
+    assert get_due_occurrences(ticks, NOON, now, "latest", 100) == (
         [NOON + 3 * HOUR],
         NOON + 3 * HOUR,
         False,
     )
-    assert get_due_ticks(ticks, NOON + 3 * HOUR, now, "latest", 100) == (
+    assert get_due_occurrences(ticks, NOON + 3 * HOUR, now, "latest", 100) == (
         [],
         None,
         False,
@@ -288,25 +288,29 @@ def test_missed_latest_returns_only_the_last_tick():
 
 
 def test_missed_all_returns_ticks_up_to_the_cap():
-    found = get_due_ticks(interval_ticks(60), NOON, NOON + 3 * HOUR, "all", 5)
+    found = get_due_occurrences(interval_ticks(60), NOON, NOON + 3 * HOUR, "all", 5)
     assert found.ticks == [NOON + 3 * HOUR - n * MINUTE for n in (4, 3, 2, 1, 0)]
     assert (
-        len(get_due_ticks(interval_ticks(60), NOON, NOON + 4 * MINUTE, "all", 5).ticks)
+        len(
+            get_due_occurrences(
+                interval_ticks(60), NOON, NOON + 4 * MINUTE, "all", 5
+            ).ticks
+        )
         == 4
     )
 
 
 def test_missed_none_skips_late_ticks():
     ticks = interval_ticks(3600)
-    assert get_due_ticks(ticks, NOON, NOON + HOUR + MINUTE, "none", 5).ticks == [
+    assert get_due_occurrences(ticks, NOON, NOON + HOUR + MINUTE, "none", 5).ticks == [
         NOON + HOUR
     ]
-    late = get_due_ticks(ticks, NOON, NOON + HOUR + 61 * SECOND, "none", 5)
+    late = get_due_occurrences(ticks, NOON, NOON + HOUR + 61 * SECOND, "none", 5)
     assert late == ([], NOON + HOUR, True)
 
 
 def test_no_ticks_are_due_after_the_clock_goes_back():
-    assert get_due_ticks(interval_ticks(60), NOON + HOUR, NOON, "all", 5) == (
+    assert get_due_occurrences(interval_ticks(60), NOON + HOUR, NOON, "all", 5) == (
         [],
         None,
         False,
@@ -318,11 +322,14 @@ def test_years_of_missed_ticks_are_not_all_computed():
 
     class Counted:
         def after(self, instant):
-            for tick in CronTicks("* * * * *", "UTC").after(instant):
+            for tick in CronTimes("* * * * *", "UTC").after(instant):
                 computed.append(tick)
                 yield tick
 
-    assert len(get_due_ticks(Counted(), utc(2006, 1, 1), NOON, "all", 100).ticks) == 100
+    assert (
+        len(get_due_occurrences(Counted(), utc(2006, 1, 1), NOON, "all", 100).ticks)
+        == 100
+    )
     assert len(computed) < 1000
 
 

@@ -7,11 +7,11 @@ import pytest
 
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.redaction import (
-    HIDDEN,
     REDACT_ALL,
+    REDACTED_PLACEHOLDER,
     Redaction,
     get_arguments_by_name,
-    normalize_redact,
+    normalize_redact_option,
 )
 from django_leasequeue.worker import log
 from tests.support.job_rows import temporary_task
@@ -24,7 +24,7 @@ def send(user, password, *rest, note=None, **options):
 
 def build_redaction(redact, function=send):
     signature = inspect.signature(function)
-    return Redaction(normalize_redact("shop.send", redact, signature), signature)
+    return Redaction(normalize_redact_option("shop.send", redact, signature), signature)
 
 
 # --- The option
@@ -42,7 +42,7 @@ def build_redaction(redact, function=send):
     ],
 )
 def test_valid_redact_values(redact, kept):
-    assert normalize_redact("shop.send", redact, inspect.signature(send)) == kept
+    assert normalize_redact_option("shop.send", redact, inspect.signature(send)) == kept
 
 
 @pytest.mark.parametrize(
@@ -87,9 +87,14 @@ def test_arguments_are_redacted_by_name():
         "queue": "mail",
     }
     assert rule.redact_columns(row) == {
-        "args": ["ann", HIDDEN, HIDDEN, HIDDEN],
-        "kwargs": {"note": "n", "token": HIDDEN, "other": 1},
-        "next_args": ["ann", HIDDEN],
+        "args": [
+            "ann",
+            REDACTED_PLACEHOLDER,
+            REDACTED_PLACEHOLDER,
+            REDACTED_PLACEHOLDER,
+        ],
+        "kwargs": {"note": "n", "token": REDACTED_PLACEHOLDER, "other": 1},
+        "next_args": ["ann", REDACTED_PLACEHOLDER],
         "next_kwargs": None,
         "result": 3,
         "queue": "mail",
@@ -97,7 +102,7 @@ def test_arguments_are_redacted_by_name():
     rest = build_redaction(["options"]).redact_columns(
         {"kwargs": {"note": "n", "other": 1}}
     )
-    assert rest == {"kwargs": {"note": "n", "other": HIDDEN}}
+    assert rest == {"kwargs": {"note": "n", "other": REDACTED_PLACEHOLDER}}
 
 
 def test_result_is_redacted():
@@ -105,10 +110,10 @@ def test_result_is_redacted():
     rule = build_redaction("return")
     assert rule.redact_columns({"args": ["ann"], "result": 3}) == {
         "args": ["ann"],
-        "result": HIDDEN,
+        "result": REDACTED_PLACEHOLDER,
     }
     assert rule.redact_result(None) is None
-    assert rule.redact_result_json('"abc', False) == HIDDEN
+    assert rule.redact_result_json('"abc', False) == REDACTED_PLACEHOLDER
     assert build_redaction("password").redact_result_json('"abc', False) == '"abc'
 
 
@@ -123,10 +128,15 @@ def test_redact_function():
         "args": ["ann", "…r2"],
         "result": "…34",
     }
-    assert rule.redact_columns({"args": ["ann", 7]}) == {"args": ["ann", HIDDEN]}
+    assert rule.redact_columns({"args": ["ann", 7]}) == {
+        "args": ["ann", REDACTED_PLACEHOLDER]
+    }
     assert rule.redact_result_json('"abcd"', True) == '"\\u2026cd"'
-    assert rule.redact_result_json('"abc', False) == HIDDEN
-    assert build_redaction(lambda name, value: {1}).redact_result(1) == HIDDEN
+    assert rule.redact_result_json('"abc', False) == REDACTED_PLACEHOLDER
+    assert (
+        build_redaction(lambda name, value: {1}).redact_result(1)
+        == REDACTED_PLACEHOLDER
+    )
 
 
 def test_arguments_not_matching_the_signature_are_hidden():
@@ -137,8 +147,8 @@ def test_arguments_not_matching_the_signature_are_hidden():
 
     rule = build_redaction("a", one)
     assert rule.redact_columns({"args": [1, 2], "kwargs": "x"}) == {
-        "args": [HIDDEN, HIDDEN],
-        "kwargs": HIDDEN,
+        "args": [REDACTED_PLACEHOLDER, REDACTED_PLACEHOLDER],
+        "kwargs": REDACTED_PLACEHOLDER,
     }
 
 
@@ -153,12 +163,12 @@ def test_unknown_task_is_fully_redacted_if_imports_fail(monkeypatch):
         assert REDACT_ALL.redact_columns(
             {"args": [1], "kwargs": {"a": 1}, "result": 1}
         ) == {
-            "args": [HIDDEN],
-            "kwargs": {"a": HIDDEN},
-            "result": HIDDEN,
+            "args": [REDACTED_PLACEHOLDER],
+            "kwargs": {"a": REDACTED_PLACEHOLDER},
+            "result": REDACTED_PLACEHOLDER,
         }
         rule = registry.get_redaction("shop.mail")
-        assert rule.redact_columns({"args": [1]}) == {"args": [HIDDEN]}
+        assert rule.redact_columns({"args": [1]}) == {"args": [REDACTED_PLACEHOLDER]}
 
 
 def raise_import_error():
@@ -203,12 +213,12 @@ def test_redacted_values_are_removed_from_errors(caplog):
     )
     text = str(outcome.error)
     assert "secret" not in text and "12345" not in text
-    assert outcome.error["message"].startswith(f'ann: no "{HIDDEN}"')
-    assert outcome.error["traceback"].count(HIDDEN) >= 4
+    assert outcome.error["message"].startswith(f'ann: no "{REDACTED_PLACEHOLDER}"')
+    assert outcome.error["traceback"].count(REDACTED_PLACEHOLDER) >= 4
     job = make_claimed_job("ann", {"new": secret})
     with registered_task(work, redact="password"), caplog.at_level(logging.INFO):
         log.log_outcome(job, outcome, 0.1)
-    assert "secret" not in caplog.text and HIDDEN in caplog.text
+    assert "secret" not in caplog.text and REDACTED_PLACEHOLDER in caplog.text
 
 
 def test_keys_of_a_redacted_dict_are_removed_from_errors():
@@ -216,7 +226,7 @@ def test_keys_of_a_redacted_dict_are_removed_from_errors():
         raise KeyError(next(iter(cards)))
 
     outcome = run(work, {"4111-1111": "ann"}, options={"redact": "cards"})
-    assert outcome.error["message"] == f"'{HIDDEN}'"
+    assert outcome.error["message"] == f"'{REDACTED_PLACEHOLDER}'"
 
 
 def test_redacted_values_are_removed_from_progress():
@@ -226,7 +236,7 @@ def test_redacted_values_are_removed_from_progress():
     with registered_task(lambda user, password: None, redact="password"):
         context.progress(1, 2, "trying hunter2")
     context.progress(1, 2, "trying hunter2")
-    assert HIDDEN in reports[0] and "hunter2" not in reports[0]
+    assert REDACTED_PLACEHOLDER in reports[0] and "hunter2" not in reports[0]
     assert "hunter2" in reports[1]
 
 

@@ -84,13 +84,19 @@ def test_settings_example_is_valid(settings):
     namespace = {}
     exec(block, namespace)
     settings.LEASEQUEUE = namespace["LEASEQUEUE"]
-    assert conf.conf.problems() == []
+    assert conf.conf.get_errors() == []
     assert (conf.conf.threads, conf.conf.concurrency("video")) == (8, 2)
 
 
 def test_task_options_are_documented():
     options = {field.name: field for field in fields(TaskOptions)}
-    for name in ("func", "module", "definition_site", "adapter", "inherits_timeout"):
+    for name in (
+        "func",
+        "module",
+        "definition_site",
+        "framework_adapter",
+        "uses_default_timeout",
+    ):
         del options[name]
     rows = documents.table("option | default", section(page("options"), "Of a task"))
     assert sorted(first_column_names(rows)) == sorted(options)

@@ -18,7 +18,7 @@ from tests.tasks import add
 @pytest.fixture(autouse=True)
 def isolate_registry():
     """Unregister the tasks that a test defines."""
-    with mock.patch.dict(registry._tasks):
+    with mock.patch.dict(registry._tasks_by_name):
         yield
 
 
@@ -26,13 +26,13 @@ def test_get_by_name_and_alias():
     """A task can be looked up by its name or by an alias, but names() omits aliases."""
     with temporary_task(lambda: None, name="shop.send", aliases=("shop.mail",)) as send:
         assert registry.get("shop.send") is registry.get("shop.mail") is send.options
-        assert "shop.send" in registry.names()
-        assert "shop.mail" not in registry.names()
+        assert "shop.send" in registry.get_task_names()
+        assert "shop.mail" not in registry.get_task_names()
 
 
 def test_names_are_in_order():
     """names() is sorted so that a worker stores the same list on every start."""
-    assert registry.names() == sorted(registry.names())
+    assert registry.get_task_names() == sorted(registry.get_task_names())
 
 
 def test_unknown_name():
@@ -85,7 +85,7 @@ def test_duplicate_name_or_alias_is_rejected(name, aliases):
         with pytest.raises(ValueError, match="Two tasks have the name"):
             task(name=name, aliases=aliases)(second)
         assert registry.get("a") is registry.get("b") is kept.options
-        assert name in ("a", "b") or name not in registry.names()
+        assert name in ("a", "b") or name not in registry.get_task_names()
 
 
 def test_registering_the_same_function_again_replaces_it():

@@ -17,7 +17,7 @@ from tests.tasks import add
 @pytest.fixture(autouse=True)
 def isolate_registry():
     """Unregister the tasks that a test defines."""
-    with mock.patch.dict(registry._tasks):
+    with mock.patch.dict(registry._tasks_by_name):
         yield
 
 
@@ -70,7 +70,7 @@ def test_discoverable_modules_are_cached_until_settings_change(settings):
         registry.check_discoverable(task)
     settings.LEASEQUEUE = {"TASK_MODULES": ["django.contrib.humanize.tasks"]}
     registry.check_discoverable(task)
-    with mock.patch.object(registry, "task_modules") as listed:
+    with mock.patch.object(registry, "get_task_module_names") as listed:
         registry.check_discoverable(task)
     assert not listed.called
 
@@ -105,8 +105,8 @@ def test_task_belongs_to_the_module_that_decorates_it(package, settings):
 def test_autodiscover_imports_tasks_of_apps():
     """Apps without a `tasks` module are skipped, and the test tasks are found."""
     registry.autodiscover()
-    assert {"tests.tasks.add", "tests.tasks.fail"} <= set(registry.names())
-    assert "django.contrib.auth.tasks" in registry.task_modules()
+    assert {"tests.tasks.add", "tests.tasks.fail"} <= set(registry.get_task_names())
+    assert "django.contrib.auth.tasks" in registry.get_task_module_names()
 
 
 def test_autodiscover_imports_packages_recursively(settings, package):
@@ -121,7 +121,7 @@ def test_autodiscover_imports_packages_recursively(settings, package):
     )
     settings.LEASEQUEUE = {"TASK_MODULES": ["chores"]}
     registry.autodiscover()
-    names = [name for name in registry.names() if name.startswith("chores")]
+    names = [name for name in registry.get_task_names() if name.startswith("chores")]
     assert names == ["chores", "chores.deep.er", "chores.mail"]
 
 
@@ -144,7 +144,7 @@ def test_autodiscover_raises_for_a_missing_module(settings):
 def test_task_modules_follow_apps_and_settings(settings):
     """The apps' `tasks` modules are listed first, followed by TASK_MODULES."""
     settings.LEASEQUEUE = {"TASK_MODULES": ["shop.jobs"]}
-    modules = registry.task_modules()
+    modules = registry.get_task_module_names()
     assert len(modules) == len(list(apps.get_app_configs())) + 1
     assert modules[-1] == "shop.jobs"
 

@@ -34,7 +34,7 @@ class SimulatedPool:
 
     def __init__(self, monkeypatch, per_job, cores):
         self.per_job, self.cores = per_job, cores
-        self.free_capacity, self.finished_count, self.at, self.used = (
+        self.free_capacity, self.finished_job_count, self.at, self.used = (
             -100_000,
             0,
             0.0,
@@ -50,7 +50,7 @@ class SimulatedPool:
     def work(self, seconds):
         self.at += seconds
         self.used += seconds * self.cores
-        self.finished_count += int(seconds / self.per_job)
+        self.finished_job_count += int(seconds / self.per_job)
         self.free_capacity += int(seconds / self.per_job)
 
     def count_checks_while_parked(self):
@@ -115,10 +115,12 @@ def test_parked_threads_resume_for_jobs_that_need_them_all(monkeypatch):
     rests, barrier, watch = (
         threading.Event(),
         threading.Barrier(5),
-        ThreadParker._sleep_while_keeping_up,
+        ThreadParker._sleep_while_one_thread_suffices,
     )
     monkeypatch.setattr(
-        ThreadParker, "_sleep_while_keeping_up", lambda rest: rests.set() or watch(rest)
+        ThreadParker,
+        "_sleep_while_one_thread_suffices",
+        lambda rest: rests.set() or watch(rest),
     )
 
     def quick():

@@ -8,8 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from django_leasequeue import cron
-from django_leasequeue.schedules.cron import CronTicks
-from django_leasequeue.schedules.warnings import schedule_warnings
+from django_leasequeue.schedules.cron import CronTimes
+from django_leasequeue.schedules.warnings import get_schedule_warnings
 
 seeded = settings(derandomize=True, database=None, max_examples=60)
 
@@ -36,7 +36,7 @@ seeded = settings(derandomize=True, database=None, max_examples=60)
 )
 def test_probable_mistakes(line, hint):
     cron(line)  # The expression is still valid.
-    [warning] = schedule_warnings("cron", line)
+    [warning] = get_schedule_warnings("cron", line)
     assert hint in warning
 
 
@@ -46,7 +46,9 @@ def test_common_expressions_have_no_warning():
         0 */24 * * * | * */1 * * * | * 9-17 * * * | 0 8-20/12 * * * | 0 0 */2 * * | 0 0 1 */6 *
         0 0 1 * MON | 0 0 1-7 * * | 0 0 * * MON-FRI/2 | 0 0 * * MON#2 | 0 0 LW * * | 0 0 * * 5L
     """.strip().replace("\n", "|")
-    assert [line for line in lines.split("|") if schedule_warnings("cron", line)] == []
+    assert [
+        line for line in lines.split("|") if get_schedule_warnings("cron", line)
+    ] == []
 
 
 @seeded
@@ -55,10 +57,10 @@ def test_common_expressions_have_no_warning():
 )
 def test_step_warns_unless_it_is_the_actual_interval(field, step):
     line, unit = field[0].format(step), field[1]
-    ticks = CronTicks(line, "UTC").after(datetime(2049, 1, 1, tzinfo=UTC))
+    ticks = CronTimes(line, "UTC").after(datetime(2049, 1, 1, tzinfo=UTC))
     gaps = [(b - a).total_seconds() for a, b in pairwise(islice(ticks, 7))]
     is_usual = gaps.count(step * unit) > len(gaps) / 2
-    assert bool(schedule_warnings("cron", line)) is not is_usual
+    assert bool(get_schedule_warnings("cron", line)) is not is_usual
 
 
 @seeded
@@ -72,5 +74,5 @@ def test_step_warns_unless_it_is_the_actual_interval(field, step):
     )
 )
 def test_invalid_stored_expression_does_not_raise(fields):
-    warnings = schedule_warnings("cron", " ".join(fields), {"dedup": fields})
+    warnings = get_schedule_warnings("cron", " ".join(fields), {"dedup": fields})
     assert all("%(" not in warning for warning in warnings)

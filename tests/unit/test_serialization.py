@@ -22,8 +22,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from django_leasequeue.tasks.serialization import (
-    MAX_DEPTH,
-    MAX_DIGITS,
+    MAX_INTEGER_DIGITS,
+    MAX_NESTING_DEPTH,
     dump,
     load,
     try_dump_result,
@@ -36,7 +36,7 @@ scalars = (
     st.none()
     | st.booleans()
     | st.integers()
-    | st.integers(-(10**MAX_DIGITS) + 1, 10**MAX_DIGITS - 1)
+    | st.integers(-(10**MAX_INTEGER_DIGITS) + 1, 10**MAX_INTEGER_DIGITS - 1)
     | st.floats(allow_nan=False, allow_infinity=False)
     | texts
 )
@@ -277,7 +277,7 @@ def test_nan_and_infinity_are_rejected(value):
 @pytest.mark.parametrize("sign", [1, -1])
 def test_integer_above_the_default_digit_limit_is_rejected(sign):
     """Python's default limit applies even if this process lifts it, since workers may not."""
-    largest = sign * (10**MAX_DIGITS - 1)
+    largest = sign * (10**MAX_INTEGER_DIGITS - 1)
     assert load(dump(largest, label="n", max_bytes=MIB)) == largest
     original_limit = sys.get_int_max_str_digits()
     sys.set_int_max_str_digits(0)
@@ -313,10 +313,10 @@ def nested(levels, make):
 
 @pytest.mark.parametrize("make", [lambda v: [v], lambda v: {"a": v}])
 def test_nesting_has_a_limit(make):
-    """A value nested MAX_DEPTH levels deep round-trips. Any deeper value is rejected."""
-    value = nested(MAX_DEPTH, make)
+    """A value nested MAX_NESTING_DEPTH levels deep round-trips. Any deeper value is rejected."""
+    value = nested(MAX_NESTING_DEPTH, make)
     assert is_identical(load(dump(value, label="x", max_bytes=MIB)), value)
-    for levels in (MAX_DEPTH + 1, 100_000):
+    for levels in (MAX_NESTING_DEPTH + 1, 100_000):
         with pytest.raises(
             ValueError, match="is nested deeper than 100 levels"
         ) as caught:

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from django.db import connection
 
-from django_leasequeue.db import ClaimedRow, mysql, postgresql, sqlite
+from django_leasequeue.db import ClaimedJobRow, mysql, postgresql, sqlite
 from django_leasequeue.db.claims import LaneRow
 from django_leasequeue.models import Job, Queue, WaitingLine
 
@@ -18,7 +18,7 @@ VENDORS = [
     (mysql, mysql.MySQLStatements),
     (sqlite, sqlite.SQLiteStatements),
 ]
-# The fields of ClaimedRow whose column has another name.
+# The fields of ClaimedJobRow whose column has another name.
 COLUMNS = {"errors_text": "errors", "claimed_at": "last_attempted_at"}
 RETURNED_COLUMNS_RE = re.compile(
     r"(?:RETURNING|SELECT)\s+(priority,.*?)(?:\sFROM\s|$)", re.DOTALL
@@ -36,7 +36,9 @@ def returned_columns(module, sql):
     listed = re.sub(
         r"DATE_PART\('epoch', (\w+)\)", r"\1", RETURNED_COLUMNS_RE.search(sql)[1]
     )
-    listed = listed.replace(module._EXPIRES_IN, "expires_in").replace("::text", "")
+    listed = listed.replace(module._SECONDS_UNTIL_EXPIRY_SQL, "expires_in").replace(
+        "::text", ""
+    )
     listed = re.sub(r"CASE WHEN nonce IS NULL THEN (\w+) END", r"\1", listed)
     return [column.strip() for column in listed.split(",")]
 
@@ -44,15 +46,15 @@ def returned_columns(module, sql):
 @pytest.mark.parametrize(("module", "statements_class"), VENDORS)
 def test_claims_select_the_fields_of_claimed_row(module, statements_class):
     statements = build(statements_class)
-    expected = [COLUMNS.get(name, name) for name in ClaimedRow._fields]
-    assert returned_columns(module, statements.select_claimed()) == expected
+    expected = [COLUMNS.get(name, name) for name in ClaimedJobRow._fields]
+    assert returned_columns(module, statements.select_claimed_jobs_sql()) == expected
     if module is not mysql:
-        assert returned_columns(module, statements.start_due()) == expected
+        assert returned_columns(module, statements.start_due_jobs_sql()) == expected
     # These read a row before it is started, so they compute the last two columns.
     for sql in (
-        statements.lock_due(False),
-        statements.lock_due(True),
-        statements.lock_by_id(),
+        statements.lock_due_jobs_sql(False),
+        statements.lock_due_jobs_sql(True),
+        statements.lock_job_by_id_sql(),
     ):
         columns = returned_columns(module, sql)
         assert columns[: len(expected) - 1] == [*expected[:-2], "claims + 1"]
@@ -62,10 +64,12 @@ def test_claims_select_the_fields_of_claimed_row(module, statements_class):
 def test_lanes_select_the_fields_of_lane_row(statements_class):
     statements = build(statements_class)
     lane_columns = r"SELECT " + r"\b.*".join(LaneRow._fields)
-    assert re.search(lane_columns, statements.lanes(False, False), re.DOTALL)
+    assert re.search(lane_columns, statements.lanes_sql(False, False), re.DOTALL)
     # The summary has columns of its own, and leaves those of a lane empty.
-    summary_columns = r"SELECT( NULL,){6}\s+\(SELECT .*AS min_blocked,.*AS line_due_in"
-    assert re.search(summary_columns, statements.limits_summary(), re.DOTALL)
+    summary_columns = (
+        r"SELECT( NULL,){6}\s+\(SELECT .*AS min_blocked_value,.*AS next_wake_in_seconds"
+    )
+    assert re.search(summary_columns, statements.limits_summary_sql(), re.DOTALL)
 
 
 # The names in the statements that no model defines: aliases, types and the columns of JSON_EACH().

@@ -7,11 +7,11 @@ import pytest
 
 from django_leasequeue import jobs, workflows
 from django_leasequeue.models import Job
-from django_leasequeue.states import FINAL, TRANSITIONS, Status
+from django_leasequeue.states import FINAL, STATUS_TRANSITIONS, Status
 
 STATE_CHANGES = {
     (start, end)
-    for starts, ends in TRANSITIONS.values()
+    for starts, ends in STATUS_TRANSITIONS.values()
     for start in starts
     for end in ends
 }
@@ -24,16 +24,16 @@ def test_every_transition_is_a_function_in_the_jobs_package():
         for package in (jobs, workflows)
         for module in pkgutil.iter_modules(package.__path__, f"{package.__name__}.")
     ]
-    for verb in TRANSITIONS:
-        names = (verb, f"record_{verb}")
+    for verb in STATUS_TRANSITIONS:
+        names = (verb, f"record_{verb}", f"store_{verb}")
         assert any(hasattr(module, name) for module in modules for name in names), verb
 
 
 def test_only_a_manual_retry_leaves_a_final_state():
     """A state is final if and only if only retry, prune and remove start from it."""
-    others = TRANSITIONS.keys() - {"retry", "prune", "remove"}
-    non_final = {start for verb in others for start in TRANSITIONS[verb][0]}
-    assert {*Status} - non_final == FINAL == TRANSITIONS["retry"][0]
+    others = STATUS_TRANSITIONS.keys() - {"retry", "prune", "remove"}
+    non_final = {start for verb in others for start in STATUS_TRANSITIONS[verb][0]}
+    assert {*Status} - non_final == FINAL == STATUS_TRANSITIONS["retry"][0]
 
 
 def test_every_state_is_reachable_from_pending():

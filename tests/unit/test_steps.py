@@ -17,7 +17,7 @@ from django_leasequeue.outcomes import Cancelled, Failed, RetryLater, Succeeded
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.run import steps
-from django_leasequeue.worker.run.steps import StoreUnavailable
+from django_leasequeue.worker.run.steps import StepStoreUnavailable
 from django_leasequeue.worker.run.timeout import RunTimeLimit
 from tests.support.helpers import DEADLINE, eventually, in_thread, together
 from tests.support.task_runs import arun, make_claimed_job, make_context, run
@@ -36,13 +36,13 @@ class InMemoryStepStore:
         self.recorded, self.overrides = recorded, list(overrides)
         self.asked, self.firsts = [], []
 
-    def names(self, job):
+    def read_step_names(self, job):
         return self._answer("names", set(self.recorded))
 
-    def result(self, job, name):
+    def read_step_result(self, job, name):
         return self._answer("result", self.recorded[name])
 
-    def record(self, job, name, result, seconds, first):
+    def record_step(self, job, name, result, seconds, first):
         answer = self._answer("record", True)
         if answer.done() and answer.exception() is None and answer.result():
             self.recorded[name] = result
@@ -64,7 +64,7 @@ class InMemoryStepStore:
 
 
 def outage_error(pause=0.0, is_away=True):
-    error = StoreUnavailable(pause, is_away)
+    error = StepStoreUnavailable(pause, is_away)
     error.__cause__ = InterfaceError("the line is dead")
     return error
 
@@ -325,7 +325,7 @@ def test_astep_does_not_block_the_event_loop():
         asked.set()
         return future
 
-    store.record = record
+    store.record_step = record
 
     async def task():
         waiting = asyncio.create_task(job_context.astep("a", async_return_one))
@@ -340,7 +340,7 @@ def test_astep_does_not_block_the_event_loop():
 
 def test_astep_is_cancelled_like_any_await(monkeypatch):
     """The cancellation is briefly delayed, to record the finished step if possible."""
-    monkeypatch.setattr(steps, "_RECORD_AFTER_CANCEL_SECONDS", 0.01)
+    monkeypatch.setattr(steps, "_CANCELLED_STEP_GRACE_SECONDS", 0.01)
     job_context = context(InMemoryStepStore([NEVER]))
 
     async def task():
@@ -504,7 +504,7 @@ def test_step_cancelled_while_recording_waits_for_the_database():
             asked.set()
             return answer
 
-        store.record = record
+        store.record_step = record
         step = asyncio.create_task(job_context.astep("a", async_return_one))
         await asked.wait()
         step.cancel()

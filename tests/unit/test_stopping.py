@@ -10,7 +10,7 @@ from django_leasequeue.worker.stopping import (
     STOP_SIGNALS,
     StopLevel,
     StopState,
-    create_stop_handler,
+    create_stop_signal_handler,
     describe_graceful_stop,
     handle_stop_signals,
 )
@@ -43,7 +43,7 @@ def test_stop_level_only_increases_and_each_increase_wakes(stop):
 @pytest.mark.parametrize("number", STOP_SIGNALS)
 def test_first_signal_stops_gracefully_and_second_immediately(stop, number):
     previous_handler = signal.getsignal(number)
-    with handle_stop_signals(create_stop_handler(stop)):
+    with handle_stop_signals(create_stop_signal_handler(stop)):
         os.kill(os.getpid(), number)
         assert (stop.level, stop.reason) == (StopLevel.GRACEFUL, number.name)
         os.kill(os.getpid(), number)
@@ -56,7 +56,7 @@ def test_signal_handlers_are_unchanged_outside_the_main_thread(stop):
     inside = threading.Event()
 
     def host():
-        with handle_stop_signals(create_stop_handler(stop)):
+        with handle_stop_signals(create_stop_signal_handler(stop)):
             inside.set()
             return [signal.getsignal(number) for number in STOP_SIGNALS]
 

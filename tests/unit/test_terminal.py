@@ -68,7 +68,9 @@ def test_screen_output_has_no_control_characters_from_data(stream, color):
             [[CONTROL_SEQUENCES, "failed"], [None, 3]],
             {CONTROL_SEQUENCES},
         )
-        screen.write_pairs([("error", f"{CONTROL_SEQUENCES}\n{CONTROL_SEQUENCES}")])
+        screen.write_name_value_pairs(
+            [("error", f"{CONTROL_SEQUENCES}\n{CONTROL_SEQUENCES}")]
+        )
         screen.write_text(CONTROL_SEQUENCES)
 
     text = render(stream(), draw, color=color)

@@ -1,4 +1,4 @@
-"""Tests for exit_now(), which ends a process immediately."""
+"""Tests for exit_forked_process(), which ends a process immediately."""
 
 import subprocess
 import sys
@@ -7,12 +7,12 @@ from tests.support.processes import ROOT
 
 PROGRAM = """
 import os, sys, threading
-from django_leasequeue.worker.threads import exit_now
+from django_leasequeue.worker.threads import exit_forked_process
 
 print("kept", end="")
 {before}
 threading.Thread(target=threading.Event().wait).start()
-exit_now(7)
+exit_forked_process(7)
 """
 
 

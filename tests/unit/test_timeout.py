@@ -28,7 +28,7 @@ from django_leasequeue.worker.run.timeout import DeadlineThread, RunTimeLimit
 from django_leasequeue.worker.supervisor.child_pool import ChildSlot
 from django_leasequeue.worker.supervisor.killed_runs import (
     TIMEOUT_GRACE_SECONDS,
-    TimedRun,
+    RunWithTimeout,
 )
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
 from tests.support.helpers import DEADLINE, BackgroundCall, eventually
@@ -397,11 +397,11 @@ def is_interrupted(deadlines, deadline, until):
     limit = RunTimeLimit(deadline - clock.now(), deadlines)
     limit.start()
     try:
-        limit.call(lambda: spin(until))
+        limit.call_with_timeout(lambda: spin(until))
     except JobTimeout:
         return True
     finally:
-        limit.stop()
+        limit.record_task_end()
         limit.end()
     return False
 
@@ -439,8 +439,12 @@ def test_run_ending_at_its_deadline_does_not_affect_the_next(
     with registered_task(until_the_deadline, **given), registered_task(next_one):
         for _ in range(1500):
             job, after = make_claimed_job(task="tests.timed"), make_claimed_job()
-            outcomes.append(runner.run(job, context_with_limit(job, 0.0003, deadlines)))
-            assert runner.run(after, make_context(after)) == Succeeded('"untouched"')
+            outcomes.append(
+                runner.run_task(job, context_with_limit(job, 0.0003, deadlines))
+            )
+            assert runner.run_task(after, make_context(after)) == Succeeded(
+                '"untouched"'
+            )
     in_time = [outcome for outcome in outcomes if outcome == Succeeded('"in time"')]
     for outcome in outcomes:
         if outcome not in in_time:
@@ -453,7 +457,7 @@ def test_repeated_interrupts_never_arrive_after_the_call(
 ):
     """The task swallows interrupts and returns while more are being sent."""
     monkeypatch.setattr(timeout, "TIMEOUT_GRACE_SECONDS", 0.0)
-    monkeypatch.setattr(timeout, "_POLL_INTERVAL", 0.0)
+    monkeypatch.setattr(timeout, "_OVERDUE_POLL_SECONDS", 0.0)
     caught, seen = [], [0]
 
     def swallow():
@@ -468,9 +472,9 @@ def test_repeated_interrupts_never_arrive_after_the_call(
         limit = RunTimeLimit(1e-6, deadlines)
         limit.start()
         with contextlib.suppress(JobTimeout):
-            limit.call(swallow)
+            limit.call_with_timeout(swallow)
         work(seen)
-        limit.stop()
+        limit.record_task_end()
         limit.end()
         return len(caught)
 
@@ -585,21 +589,21 @@ class FakeReportPipe:
     """A fake pipe that delivers a child's reports to a real Supervisor."""
 
     def __init__(self):
-        self.lines, self.timed_runs = [], {}
+        self.lines, self.runs_with_timeout = [], {}
         self.reports = PipeToSupervisor(self, None, drain=False)
         self.supervisor = Supervisor(worker_options(), DrainProgress())
-        self.supervisor._wakeup.close()  # The supervisor never runs.
+        self.supervisor._wakeup_pipe.close()  # The supervisor never runs.
 
     def send(self, message, wait=0):
         self.lines.append(json.loads(json.dumps(message)))
 
-    def read(self):
+    def read_messages(self):
         lines, self.lines = self.lines, []
         return lines
 
     def read_timed_runs(self):
-        self.supervisor._read_reports(ChildSlot(1, None), self)
-        return list(self.timed_runs.values())
+        self.supervisor._read_child_messages(ChildSlot(1, None), self)
+        return list(self.runs_with_timeout.values())
 
 
 @pytest.mark.parametrize(
@@ -612,20 +616,22 @@ class FakeReportPipe:
 )
 def test_child_reports_the_kill_time_and_retry_delay(given, fields, wait):
     pipe, job = FakeReportPipe(), make_claimed_job(**fields)
-    pipe.reports.began(job, options(timeout=2, **given), 100.0)
-    assert pipe.read_timed_runs() == [TimedRun(job.token, job.id, 2.0, 100.0, wait)]
-    assert pipe.read_timed_runs()[0].kill_at == 100.0 + TIMEOUT_GRACE_SECONDS
+    pipe.reports.report_timed_task_started(job, options(timeout=2, **given), 100.0)
+    assert pipe.read_timed_runs() == [
+        RunWithTimeout(job.token, job.id, 2.0, 100.0, wait)
+    ]
+    assert pipe.read_timed_runs()[0].kill_process_at == 100.0 + TIMEOUT_GRACE_SECONDS
 
 
 def test_an_update_postpones_the_kill_for_old_supervisors_too():
     pipe, job = FakeReportPipe(), make_claimed_job()
-    update = pipe.reports.began(job, options(timeout=2), 100.0)
+    update = pipe.reports.report_timed_task_started(job, options(timeout=2), 100.0)
     update(7.0, [("default", 12)])
     # Earlier releases kill at the reported deadline plus TIMEOUT_GRACE_SECONDS.
     assert pipe.lines[-1]["deadline"] == 107.0
     [run] = pipe.read_timed_runs()
-    assert (run.deadline, run.kill_at) == (100.0, 107.0 + TIMEOUT_GRACE_SECONDS)
-    assert run.sessions == (("default", 12),)
+    assert (run.deadline, run.kill_process_at) == (100.0, 107.0 + TIMEOUT_GRACE_SECONDS)
+    assert run.database_sessions == (("default", 12),)
 
 
 @pytest.mark.parametrize("last", ["ended", "finished"])
@@ -633,9 +639,9 @@ def test_ended_run_does_not_get_its_process_killed(last):
     """Either report is enough: "ended" before the outcome is stored, or "finished" alone."""
     pipe, jobs = FakeReportPipe(), [make_claimed_job(), make_claimed_job(id=42)]
     for job in jobs:
-        pipe.reports.began(job, options(timeout=2), 100.0)
+        pipe.reports.report_timed_task_started(job, options(timeout=2), 100.0)
     if last == "ended":
-        pipe.reports.ended(jobs[0])
+        pipe.reports.report_timed_task_ended(jobs[0])
     else:
-        pipe.reports.finished(jobs[0].token, [jobs[0].id], "succeeded")
+        pipe.reports.report_jobs_finished(jobs[0].token, [jobs[0].id], "succeeded")
     assert [run.job_id for run in pipe.read_timed_runs()] == [42]

@@ -17,11 +17,11 @@ from django_leasequeue import Concurrency, Dedup, every, task, testing
 from django_leasequeue.admin import job_actions, job_periods
 from django_leasequeue.concurrency import validate_key_format, with_formatted_key
 from django_leasequeue.conf.settings import SETTINGS, InvalidSetting, RetentionRule
-from django_leasequeue.dedup import DEDUP_FLAGS
-from django_leasequeue.jobs.search import Search
+from django_leasequeue.dedup import DEDUP_BOOLEAN_OPTIONS
+from django_leasequeue.jobs.search import JobSearch
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import Limits
-from django_leasequeue.schedules.cron import IntervalTicks
+from django_leasequeue.schedules.cron import IntervalTimes
 from django_leasequeue.states import FINAL
 from django_leasequeue.tasks.job_spec import prepare_job
 from django_leasequeue.views import HealthView, MetricsView
@@ -33,7 +33,7 @@ NUMERIC_TEXT = st.text("0123456789.,:-+_ eT٣", max_size=8)
 # --- Flags and lists
 
 FUNCTIONS_BY_FLAG = {
-    **dict.fromkeys(DEDUP_FLAGS, lambda **flag: Dedup("a", ttl=1, **flag)),
+    **dict.fromkeys(DEDUP_BOOLEAN_OPTIONS, lambda **flag: Dedup("a", ttl=1, **flag)),
     "atomic": lambda **flag: task(**flag)(lambda context: None),
     "takes_context": lambda **flag: task(**flag)(lambda context: None),
     "dry_run": lambda **flag: Job.objects.prune(**flag),
@@ -106,7 +106,7 @@ def test_timestamp_is_rejected_as_a_dispatch_duration(option):
 def is_token_accepted(token, header):
     HealthView.as_view(token=token)
     request = RequestFactory().get("/", headers={"Authorization": header})
-    return HealthView(token=token)._has_token(request)
+    return HealthView(token=token)._has_valid_token(request)
 
 
 @seeded
@@ -175,9 +175,9 @@ def test_an_interval_is_plain_digits(text):
     anchor = datetime.fromisoformat("2049-01-01T00:00Z")
     if not (text.strip("0") and set(text) <= set("0123456789")):
         with pytest.raises(ValueError, match="whole number of seconds"):
-            IntervalTicks(text, anchor)
+            IntervalTimes(text, anchor)
         return
-    tick = next(IntervalTicks(text, anchor).after(anchor))
+    tick = next(IntervalTimes(text, anchor).after(anchor))
     assert (tick - anchor).total_seconds() == int(every(seconds=int(text)).text)
 
 
@@ -199,15 +199,15 @@ def test_key_that_passes_validation_can_be_formatted(parts):
 @seeded
 @given(
     st.datetimes(datetime(1970, 1, 1), datetime(9998, 1, 1)),  # noqa: DTZ001
-    st.sampled_from(list(job_periods.UNIT_FORMATS)),
+    st.sampled_from(list(job_periods.URL_DATE_FORMATS_BY_UNIT)),
     NUMERIC_TEXT,
 )
 def test_a_period_has_exactly_one_spelling(instant, unit, junk):
     period = job_periods.period_containing(instant, unit)
-    assert job_periods.Period.parse(str(period)) == period
+    assert job_periods.CalendarPeriod.parse(str(period)) == period
     assert period.start <= instant < period.end
     try:
-        other = job_periods.Period.parse(f"{period}{junk}")
+        other = job_periods.CalendarPeriod.parse(f"{period}{junk}")
     except ValueError:
         return
     assert str(other) == f"{period}{junk}"
@@ -220,13 +220,13 @@ def test_a_period_has_exactly_one_spelling(instant, unit, junk):
 )
 def test_ids_and_claims_of_an_admin_form_round_trip(claims, junk):
     ids = ",".join(map(str, claims))
-    assert job_actions.parse_ids(ids, len(claims)) == sorted(claims)
+    assert job_actions.parse_job_ids(ids, len(claims)) == sorted(claims)
     assert (
-        job_actions.parse_claims(",".join(f"{a}:{b}" for a, b in claims.items()))
+        job_actions.parse_claim_counts(",".join(f"{a}:{b}" for a, b in claims.items()))
         == claims
     )
     with pytest.raises(BadRequest):
-        job_actions.parse_ids(f"{ids},{junk}.", 1000)
+        job_actions.parse_job_ids(f"{ids},{junk}.", 1000)
 
 
 @seeded
@@ -240,9 +240,9 @@ def test_a_search_by_argument_matches_that_value_only(path, value):
             leaf = {key: leaf}
         return leaf
 
-    search = Search(f" args.{'.'.join(path)}: {value} ", in_arguments=True)
-    assert search._matches_at_path(nested(value)) and search._matches_at_path(
-        nested([None, value])
-    )
-    assert not search._matches_at_path(nested(f"{value}0"))
-    assert not search._matches_at_path({"other": nested(value)})
+    search = JobSearch(f" args.{'.'.join(path)}: {value} ", in_arguments=True)
+    assert search._matches_at_argument_path(
+        nested(value)
+    ) and search._matches_at_argument_path(nested([None, value]))
+    assert not search._matches_at_argument_path(nested(f"{value}0"))
+    assert not search._matches_at_argument_path({"other": nested(value)})

@@ -1,1 +1,1 @@
-"""The systems, one module each. Imported without Django and without the system itself."""
+"""One module per queue system. Each is importable without Django or that system installed."""

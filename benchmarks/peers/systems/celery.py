@@ -1,8 +1,8 @@
-"""Celery on Redis, set up in a Django project as its documentation says."""
+"""Benchmark adapter for Celery on Redis, set up for Django as its documentation recommends."""
 
 import os
 
-from benchmarks.peers.system import Start, System
+from benchmarks.peers.system import System, WorkerCommand
 
 PROCESSES = 4
 CONFIG = f"{PROCESSES} processes"
@@ -14,31 +14,31 @@ class Client:
 
         self.task = noop
 
-    def one(self, number):
+    def enqueue_one(self, number):
         self.task.delay(number)
 
-    def many(self, numbers):
-        # There is no bulk interface: this only fills the queue.
+    def enqueue_many(self, numbers):
+        # Celery has no bulk API. This method only fills the queue and isn't reported.
         for number in numbers:
-            self.one(number)
+            self.enqueue_one(number)
 
 
-def worker(processes: int) -> Start:
+def worker(processes: int) -> WorkerCommand:
     app = ["celery", "--app", "benchmarks.peers.systems.celery_tasks"]
-    return Start([*app, "worker", f"--concurrency={processes}"])
+    return WorkerCommand([*app, "worker", f"--concurrency={processes}"])
 
 
 SYSTEM = System(
     packages=("celery", "redis", "Django", "psycopg"),
     tables=(),
-    # Nothing is stored of a job that has run: it was acknowledged before.
-    unfinished="SELECT 1 WHERE false",
+    # Celery acknowledges a job before running it, so there is no final write to wait for.
+    unfinished_sql="SELECT 1 WHERE false",
     client=Client,
     configs={CONFIG: worker},
-    pick_up=CONFIG,
-    real=CONFIG,
+    pick_up_config=CONFIG,
+    real_jobs_config=CONFIG,
     settings={"CELERY_BROKER_URL": os.environ.get("REDIS")},
     processes=PROCESSES,
-    bulk=False,
-    on_redis=True,
+    has_bulk_api=False,
+    uses_redis=True,
 )

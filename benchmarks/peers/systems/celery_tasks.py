@@ -1,4 +1,4 @@
-"""Celery's app and its task."""
+"""The Celery app and its benchmark task."""
 
 from celery import Celery
 from django.conf import settings
@@ -8,7 +8,7 @@ from benchmarks.peers.job import work
 app = Celery("peers")
 app.config_from_object("django.conf:settings", namespace="CELERY")
 if settings.DATABASES["default"]["CONN_MAX_AGE"] is None:
-    # Celery has a setting of its own for this, and closes them whatever Django's says.
+    # Celery ignores CONN_MAX_AGE and closes database connections unless this is set.
     app.conf.CELERY_DB_REUSE_MAX = 1_000_000
 
 

@@ -1,4 +1,4 @@
-"""The task of Django's own framework."""
+"""The benchmark task for django.tasks backends."""
 
 from django.tasks import task
 

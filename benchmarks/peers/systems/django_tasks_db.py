@@ -1,6 +1,6 @@
-"""django-tasks-db, the reference backend of Django's tasks, and its own worker."""
+"""Benchmark adapter for django-tasks-db, the reference backend of django.tasks."""
 
-from benchmarks.peers.system import System, several
+from benchmarks.peers.system import System, one_per_process
 
 
 class Client:
@@ -9,11 +9,11 @@ class Client:
 
         self.task = noop
 
-    def one(self, number):
+    def enqueue_one(self, number):
         self.task.enqueue(number)
 
-    def many(self, numbers):
-        # There is no bulk interface: this only fills the queue.
+    def enqueue_many(self, numbers):
+        # django-tasks-db has no bulk API. This method only fills the queue and isn't reported.
         from django_tasks_db.models import DBTaskResult, get_date_max
 
         DBTaskResult.objects.bulk_create(
@@ -32,17 +32,17 @@ class Client:
 SYSTEM = System(
     packages=("django-tasks-db", "Django", "psycopg"),
     tables=("django_tasks_database_dbtaskresult",),
-    unfinished="SELECT 1 FROM django_tasks_database_dbtaskresult "
+    unfinished_sql="SELECT 1 FROM django_tasks_database_dbtaskresult "
     "WHERE status IN ('READY', 'RUNNING') LIMIT 1",
     client=Client,
     configs={
-        "default": several("django", "db_worker", "--no-startup-delay", "-v0"),
+        "default": one_per_process("django", "db_worker", "--no-startup-delay", "-v0"),
     },
-    pick_up="default",
-    real="default",
+    pick_up_config="default",
+    real_jobs_config="default",
     settings={
         "INSTALLED_APPS": ["django_tasks_db"],
         "TASKS": {"default": {"BACKEND": "django_tasks_db.DatabaseBackend"}},
     },
-    bulk=False,
+    has_bulk_api=False,
 )

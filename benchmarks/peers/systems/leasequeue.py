@@ -1,6 +1,6 @@
-"""django_leasequeue as it is here."""
+"""Benchmark adapter for this checkout of django_leasequeue."""
 
-from benchmarks.peers.system import Start, System
+from benchmarks.peers.system import System, WorkerCommand
 
 TASKS = "benchmarks.peers.systems.leasequeue_tasks"
 
@@ -12,17 +12,17 @@ class Client:
 
         self.jobs, self.noop = Job.objects, noop
 
-    def one(self, number):
+    def enqueue_one(self, number):
         self.noop.dispatch(number)
 
-    def many(self, numbers):
+    def enqueue_many(self, numbers):
         self.jobs.dispatch_many(map(self.noop.spec, numbers))
 
 
 def runjobs(*options: str):
-    def start(processes: int) -> Start:
+    def start(processes: int) -> WorkerCommand:
         command = ["django", "runjobs", "--verbosity=0", f"--processes={processes}"]
-        return Start([*command, *options])
+        return WorkerCommand([*command, *options])
 
     return start
 
@@ -30,12 +30,12 @@ def runjobs(*options: str):
 SYSTEM = System(
     packages=("Django", "psycopg"),
     tables=("leasequeue_job",),
-    unfinished="SELECT 1 FROM leasequeue_job "
+    unfinished_sql="SELECT 1 FROM leasequeue_job "
     "WHERE status IN ('pending', 'running') LIMIT 1",
     client=Client,
     configs={"default": runjobs(), "1 thread": runjobs("--threads=1")},
-    pick_up="default",
-    real="default",
+    pick_up_config="default",
+    real_jobs_config="default",
     settings={
         "INSTALLED_APPS": ["django_leasequeue"],
         "LEASEQUEUE": {"TASK_MODULES": [TASKS]},

@@ -1,4 +1,4 @@
-"""The task of django_leasequeue."""
+"""The benchmark task for django_leasequeue."""
 
 from benchmarks.peers.job import work
 from django_leasequeue import task

@@ -1,21 +1,23 @@
-"""Oban for Python, the open-source edition: its own command as the worker, coroutines."""
+"""Benchmark adapter for the open-source edition of Oban for Python, with async jobs."""
 
 import os
 import sys
 
-from benchmarks.peers.loops import Loop
-from benchmarks.peers.system import System, address, several
+from benchmarks.peers.loops import AsyncClientBase
+from benchmarks.peers.system import System, database_url, one_per_process
 
 MODULE = "benchmarks.peers.systems.oban"
 TASKS = "benchmarks.peers.systems.oban_tasks"
 
 
-class Client(Loop):
+class Client(AsyncClientBase):
     async def _open(self):
         from oban import Oban
         from psycopg_pool import AsyncConnectionPool
 
-        self.pool = AsyncConnectionPool(address(), min_size=1, max_size=4, open=False)
+        self.pool = AsyncConnectionPool(
+            database_url(), min_size=1, max_size=4, open=False
+        )
         await self.pool.open()
         self.oban = Oban(pool=self.pool)
 
@@ -35,17 +37,17 @@ class Client(Loop):
     def close(self):
         self.run(self.pool.close())
 
-    def one(self, number):
+    def enqueue_one(self, number):
         self.run(self.oban.enqueue(self.new({"i": number})))
 
-    def many(self, numbers):
+    def enqueue_many(self, numbers):
         self.run(self.oban.enqueue_many([self.new({"i": n}) for n in numbers]))
 
 
 def start(size: str) -> None:
-    """Become its command."""
+    """Replace this process with `oban start`."""
     command = os.path.join(os.path.dirname(sys.executable), "oban")
-    options = ["--dsn", address(), "--log-level", "WARNING"]
+    options = ["--dsn", database_url(), "--log-level", "WARNING"]
     options += ["--queues", f"default:{size}", "--cron-modules", TASKS]
     os.execv(sys.executable, [sys.executable, command, "start", *options])
 
@@ -53,13 +55,13 @@ def start(size: str) -> None:
 SYSTEM = System(
     packages=("oban", "psycopg"),
     tables=("oban_jobs",),
-    unfinished="SELECT 1 FROM oban_jobs WHERE state <> 'completed' LIMIT 1",
+    unfinished_sql="SELECT 1 FROM oban_jobs WHERE state <> 'completed' LIMIT 1",
     client=Client,
     configs={
-        "10 at once": several(MODULE, "10"),
-        "100 at once": several(MODULE, "100"),
+        "10 at once": one_per_process(MODULE, "10"),
+        "100 at once": one_per_process(MODULE, "100"),
     },
-    pick_up="10 at once",
+    pick_up_config="10 at once",
 )
 
 if __name__ == "__main__":

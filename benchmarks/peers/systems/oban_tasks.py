@@ -1,11 +1,11 @@
-"""The task of Oban, which its worker imports by name."""
+"""The benchmark task for Oban, whose worker imports this module by name."""
 
 from oban import worker
 
-from benchmarks.record import touch
+from benchmarks.record import record_start
 
 
 @worker(queue="default")
 class Noop:
     async def process(self, job):
-        touch(job.args["i"])
+        record_start(job.args["i"])

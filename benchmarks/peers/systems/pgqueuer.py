@@ -1,6 +1,7 @@
-"""pgqueuer with the driver of its documentation, asyncpg; the job a coroutine or in a thread.
+"""Benchmark adapter for pgqueuer with asyncpg, the driver that its documentation uses.
 
-`pgqueuer.run` is what its command calls. A finished job is moved to its log.
+Jobs run as coroutines or in threads. The worker is started with `pgqueuer.run()`, as
+pgqueuer's own command does. pgqueuer moves finished jobs to its log table.
 """
 
 import asyncio
@@ -8,20 +9,20 @@ import os
 import sys
 from contextlib import asynccontextmanager
 
-from benchmarks.peers.loops import Loop
-from benchmarks.peers.system import System, address, several
-from benchmarks.record import touch
+from benchmarks.peers.loops import AsyncClientBase
+from benchmarks.peers.system import System, database_url, one_per_process
+from benchmarks.record import record_start
 
 MODULE = "benchmarks.peers.systems.pgqueuer"
 
 
-class Client(Loop):
+class Client(AsyncClientBase):
     async def _open(self):
         import asyncpg
         from pgqueuer.db import AsyncpgDriver
         from pgqueuer.queries import Queries
 
-        connection = await asyncpg.connect(address())
+        connection = await asyncpg.connect(database_url())
         self.queries = Queries(AsyncpgDriver(connection))
 
     def open(self):
@@ -31,10 +32,10 @@ class Client(Loop):
         self.open()
         self.run(self.queries.install())
 
-    def one(self, number):
+    def enqueue_one(self, number):
         self.run(self.queries.enqueue("noop", b"%d" % number))
 
-    def many(self, numbers):
+    def enqueue_many(self, numbers):
         payloads = [b"%d" % number for number in numbers]
         names, priorities = ["noop"] * len(payloads), [0] * len(payloads)
         self.run(self.queries.enqueue(names, payloads, priorities))
@@ -46,16 +47,16 @@ async def main():
     from pgqueuer import PgQueuer
     from pgqueuer.db import AsyncpgDriver
 
-    connection = await asyncpg.connect(address())
+    connection = await asyncpg.connect(database_url())
     queue = PgQueuer(AsyncpgDriver(connection))
     in_thread = "IN_THREAD" in os.environ
 
     @queue.entrypoint("noop")
     async def noop(job):
         if in_thread:
-            await asyncio.to_thread(touch, int(job.payload))
+            await asyncio.to_thread(record_start, int(job.payload))
         else:
-            touch(int(job.payload))
+            record_start(int(job.payload))
 
     try:
         yield queue
@@ -66,14 +67,14 @@ async def main():
 SYSTEM = System(
     packages=("pgqueuer", "asyncpg", "uvloop"),
     tables=("pgqueuer", "pgqueuer_log", "pgqueuer_statistics"),
-    unfinished="SELECT 1 FROM pgqueuer LIMIT 1",
+    unfinished_sql="SELECT 1 FROM pgqueuer LIMIT 1",
     client=Client,
     configs={
-        "default (10 at a time), async": several(MODULE, "10"),
-        "100 at a time, async": several(MODULE, "100"),
-        "100 at a time, in threads": several(MODULE, "100", IN_THREAD="1"),
+        "default (10 at a time), async": one_per_process(MODULE, "10"),
+        "100 at a time, async": one_per_process(MODULE, "100"),
+        "100 at a time, in threads": one_per_process(MODULE, "100", IN_THREAD="1"),
     },
-    pick_up="default (10 at a time), async",
+    pick_up_config="default (10 at a time), async",
     scale=5,
 )
 

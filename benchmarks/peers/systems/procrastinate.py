@@ -1,6 +1,6 @@
-"""procrastinate through its Django app, and its own worker."""
+"""Benchmark adapter for procrastinate, using its Django integration."""
 
-from benchmarks.peers.system import System, several
+from benchmarks.peers.system import System, one_per_process
 
 TASKS = "benchmarks.peers.systems.procrastinate_tasks"
 WORKER = ["django", "procrastinate", "worker"]
@@ -13,27 +13,27 @@ class Client:
 
         self.task = noop
 
-    def one(self, number):
+    def enqueue_one(self, number):
         self.task.defer(i=number)
 
-    def many(self, numbers):
+    def enqueue_many(self, numbers):
         self.task.batch_defer(*({"i": number} for number in numbers))
 
 
 SYSTEM = System(
     packages=("procrastinate", "Django", "psycopg"),
     tables=("procrastinate_jobs", "procrastinate_events"),
-    unfinished="SELECT 1 FROM procrastinate_jobs "
+    unfinished_sql="SELECT 1 FROM procrastinate_jobs "
     "WHERE status IN ('todo', 'doing') LIMIT 1",
     client=Client,
     configs={
-        "default (1 at once), async": several(*WORKER, **QUIET),
-        "10 at once, in threads": several(
+        "default (1 at once), async": one_per_process(*WORKER, **QUIET),
+        "10 at once, in threads": one_per_process(
             *WORKER, "--concurrency", "10", IN_THREAD="1", **QUIET
         ),
     },
-    pick_up="default (1 at once), async",
-    real="10 at once, in threads",
+    pick_up_config="default (1 at once), async",
+    real_jobs_config="10 at once, in threads",
     settings={
         "INSTALLED_APPS": ["procrastinate.contrib.django"],
         "PROCRASTINATE_IMPORT_PATHS": [TASKS],

@@ -1,11 +1,11 @@
-"""The task of procrastinate, which its worker imports by name."""
+"""The benchmark task for procrastinate, whose worker imports this module by name."""
 
 import os
 
 from procrastinate.contrib.django import app
 
 from benchmarks.peers.job import work
-from benchmarks.record import touch
+from benchmarks.record import record_start
 
 if "IN_THREAD" in os.environ:
 
@@ -17,4 +17,4 @@ else:
 
     @app.task(name="noop")
     async def noop(i):
-        touch(i)
+        record_start(i)

@@ -1,6 +1,6 @@
-"""The floor of what is written with querysets: claim and finish of benchmarks.floors."""
+"""Benchmark adapter for the queryset-based baseline queue in benchmarks.floors."""
 
-from benchmarks.peers.system import System, several
+from benchmarks.peers.system import System, one_per_process
 
 
 class Client:
@@ -9,10 +9,10 @@ class Client:
 
         self.model = FloorJob
 
-    def one(self, number):
+    def enqueue_one(self, number):
         self.model.objects.create(args={"number": number})
 
-    def many(self, numbers):
+    def enqueue_many(self, numbers):
         jobs = [self.model(args={"number": number}) for number in numbers]
         self.model.objects.bulk_create(jobs)
 
@@ -20,10 +20,10 @@ class Client:
 SYSTEM = System(
     packages=("Django", "psycopg"),
     tables=("benchmarks_floorjob",),
-    unfinished="SELECT 1 FROM benchmarks_floorjob WHERE status <> 2 LIMIT 1",
+    unfinished_sql="SELECT 1 FROM benchmarks_floorjob WHERE status <> 2 LIMIT 1",
     client=Client,
-    configs={"50 at a time": several("benchmarks.floors", "orm")},
-    pick_up="50 at a time",
+    configs={"50 at a time": one_per_process("benchmarks.floors", "orm")},
+    pick_up_config="50 at a time",
     settings={},
     scale=5,
 )

@@ -1,12 +1,12 @@
-"""The floor: psycopg, a batch claimed and a batch finished, and nothing that a queue promises."""
+"""A baseline queue in raw psycopg that claims and finishes batches, with no guarantees."""
 
 import sys
 import time
 
-from benchmarks.peers.system import System, address, several
-from benchmarks.record import touch
+from benchmarks.peers.system import System, database_url, one_per_process
+from benchmarks.record import record_start
 
-TABLE = """
+CREATE_TABLE_SQL = """
 CREATE TABLE raw_job (
     id bigserial PRIMARY KEY, status smallint NOT NULL DEFAULT 0,
     priority int NOT NULL DEFAULT 0, args jsonb NOT NULL,
@@ -15,9 +15,11 @@ CREATE TABLE raw_job (
 );
 CREATE INDEX raw_job_ready ON raw_job (priority DESC, id) WHERE status = 0
 """
-ONE = "INSERT INTO raw_job (args) VALUES (jsonb_build_object('i', %s::bigint))"
-TOLD = f"WITH j AS ({ONE} RETURNING id) SELECT pg_notify('raw_job', '') FROM j"
-MANY = "COPY raw_job (args) FROM STDIN"
+INSERT_SQL = "INSERT INTO raw_job (args) VALUES (jsonb_build_object('i', %s::bigint))"
+INSERT_AND_NOTIFY_SQL = (
+    f"WITH j AS ({INSERT_SQL} RETURNING id) SELECT pg_notify('raw_job', '') FROM j"
+)
+COPY_SQL = "COPY raw_job (args) FROM STDIN"
 CLAIM = """
 UPDATE raw_job SET status = 1, started_at = now() WHERE id IN (
     SELECT id FROM raw_job WHERE status = 0 ORDER BY priority DESC, id
@@ -29,34 +31,34 @@ FINISH = "UPDATE raw_job SET status = 2, finished_at = now() WHERE id = ANY(%s)"
 class Client:
     def setup(self):
         self.open()
-        self.connection.execute(TABLE)
+        self.connection.execute(CREATE_TABLE_SQL)
 
     def open(self):
         import psycopg
 
-        self.connection = psycopg.connect(address(), autocommit=True)
+        self.connection = psycopg.connect(database_url(), autocommit=True)
 
-    def one(self, number):
-        # A notification costs next to nothing within the statement; the pick-up needs it.
-        self.connection.execute(TOLD, (number,))
+    def enqueue_one(self, number):
+        # The latency measure needs a NOTIFY, which is nearly free in the same statement.
+        self.connection.execute(INSERT_AND_NOTIFY_SQL, (number,))
 
-    def many(self, numbers):
-        with self.connection.cursor() as cursor, cursor.copy(MANY) as copy:
+    def enqueue_many(self, numbers):
+        with self.connection.cursor() as cursor, cursor.copy(COPY_SQL) as copy:
             for number in numbers:
                 copy.write_row((f'{{"i": {number}}}',))
 
 
 def work(batch: int) -> None:
-    """Run jobs until stopped."""
+    """Claim and run jobs until the process is killed."""
     import psycopg
 
-    connection = psycopg.connect(address(), autocommit=True)
-    listener = psycopg.connect(address(), autocommit=True)
+    connection = psycopg.connect(database_url(), autocommit=True)
+    listener = psycopg.connect(database_url(), autocommit=True)
     listener.execute("LISTEN raw_job")
     while True:
         rows = connection.execute(CLAIM, (batch,)).fetchall()
         for _, args in rows:
-            touch(args["i"])
+            record_start(args["i"])
         if rows:
             connection.execute(FINISH, ([pk for pk, _ in rows],))
             continue
@@ -67,10 +69,12 @@ def work(batch: int) -> None:
 SYSTEM = System(
     packages=("psycopg",),
     tables=("raw_job",),
-    unfinished="SELECT 1 FROM raw_job WHERE status <> 2 LIMIT 1",
+    unfinished_sql="SELECT 1 FROM raw_job WHERE status <> 2 LIMIT 1",
     client=Client,
-    configs={"50 at a time": several("benchmarks.peers.systems.raw_psycopg", "50")},
-    pick_up="50 at a time",
+    configs={
+        "50 at a time": one_per_process("benchmarks.peers.systems.raw_psycopg", "50")
+    },
+    pick_up_config="50 at a time",
     scale=10,
 )
 

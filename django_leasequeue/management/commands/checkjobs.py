@@ -10,12 +10,12 @@ from django.db import Error
 
 from django_leasequeue import db
 from django_leasequeue.management.arguments import (
-    StrictCommand,
+    StrictOptionsCommand,
     add_database_argument,
-    duration_type,
     get_database_alias,
-    nonempty_string_type,
-    queue_name_type,
+    parse_duration_argument,
+    validate_nonempty_argument,
+    validate_queue_name_argument,
 )
 from django_leasequeue.management.job_selection import get_unknown_queue_warnings
 from django_leasequeue.management.terminal import TerminalWriter, format_error, to_json
@@ -29,7 +29,7 @@ from django_leasequeue.worker.statement_timeout import (
 )
 
 
-class Command(StrictCommand):
+class Command(StrictOptionsCommand):
     """Check queue statistics against thresholds, for monitoring and liveness probes."""
 
     help = (
@@ -45,7 +45,7 @@ class Command(StrictCommand):
         defaults = Limits()
         parser.add_argument(
             "--max-age",
-            type=_optional_duration_type,
+            type=_parse_optional_duration_argument,
             default=defaults.max_age,
             metavar="SPAN",
             help="How long a job that nothing holds back may wait for a worker; 'none' skips "
@@ -53,7 +53,7 @@ class Command(StrictCommand):
         )
         parser.add_argument(
             "--max-late",
-            type=_optional_duration_type,
+            type=_parse_optional_duration_argument,
             default=defaults.max_late,
             metavar="SPAN",
             help="How long a schedule may be overdue; 'none' or --queue skips this check. "
@@ -67,7 +67,7 @@ class Command(StrictCommand):
         )
         parser.add_argument(
             "--window",
-            type=duration_type,
+            type=parse_duration_argument,
             default=defaults.window,
             metavar="SPAN",
             help="How far back failures are counted. Default: 1h.",
@@ -81,7 +81,7 @@ class Command(StrictCommand):
         )
         parser.add_argument(
             "--queue",
-            type=queue_name_type,
+            type=validate_queue_name_argument,
             action="append",
             default=[],
             metavar="NAME",
@@ -89,7 +89,7 @@ class Command(StrictCommand):
         )
         parser.add_argument(
             "--host",
-            type=nonempty_string_type,
+            type=validate_nonempty_argument,
             nargs="?",
             const=socket.gethostname(),
             metavar="NAME",
@@ -104,7 +104,7 @@ class Command(StrictCommand):
         parser.add_argument("--json", action="store_true", help="Print JSON.")
         add_database_argument(parser)
 
-    # Only parts of the output have translations, so disable them to avoid mixing languages.
+    # Disable translation. Only part of the output is translated, so it would mix languages.
     @no_translations
     def handle(self, *args: Any, **arguments: Any) -> None:
         """Print the problems and warnings. Raise CommandError if there are any problems."""
@@ -122,7 +122,7 @@ class Command(StrictCommand):
         except (TypeError, ValueError) as error:
             raise CommandError(str(error), returncode=2) from None
         database = get_database_alias(arguments)
-        report = _query_health(database, limits)
+        report = _fetch_health_report(database, limits)
         stdout = TerminalWriter(self.stdout)
         if arguments["json"]:
             document = {**report.as_dict(), "figures": report.figures.as_dict()}
@@ -149,7 +149,8 @@ class Command(StrictCommand):
         if not names:
             return
         with contextlib.suppress(Exception):
-            # Import the tasks before starting the timeout, since importing may take longer.
+            # Import the tasks before starting the database timeout, so that slow
+            # imports don't count against it.
             registry.autodiscover()
             try:
                 with StatementTimeout(database):
@@ -162,7 +163,7 @@ class Command(StrictCommand):
                 self.stderr.write(self.style.WARNING(text))
 
 
-def _query_health(database: str, limits: Limits) -> Health:
+def _fetch_health_report(database: str, limits: Limits) -> Health:
     try:
         # Use a timeout, since an unresponsive database is exactly what this command must report.
         jobs = Job.objects.using(database)
@@ -177,5 +178,5 @@ def _query_health(database: str, limits: Limits) -> Health:
         remove_statement_timeout(database)
 
 
-def _optional_duration_type(text: str) -> float | None:
-    return None if text == "none" else duration_type(text)
+def _parse_optional_duration_argument(text: str) -> float | None:
+    return None if text == "none" else parse_duration_argument(text)

@@ -12,9 +12,9 @@ from django.utils import translation
 from django_leasequeue.management import job_reports as reports
 from django_leasequeue.management import schedule_actions
 from django_leasequeue.management.arguments import (
-    StrictCommand,
+    StrictOptionsCommand,
     get_database_alias,
-    make_strict,
+    reject_conflicting_repeated_options,
 )
 from django_leasequeue.management.job_actions import (
     ACTION_SUBCOMMANDS,
@@ -25,7 +25,7 @@ from django_leasequeue.management.job_selection import (
     CommandContext,
     add_common_arguments,
 )
-from django_leasequeue.management.relative_times import resolve_times
+from django_leasequeue.management.relative_times import resolve_time_options
 from django_leasequeue.management.terminal import (
     TerminalWriter,
     convert_database_errors,
@@ -49,8 +49,12 @@ SUBCOMMANDS = {
     "list": Subcommand(
         reports.LIST_HELP, reports.add_list_arguments, reports.list_jobs
     ),
-    "show": Subcommand(reports.SHOW_HELP, reports.add_id_arguments, reports.show_job),
-    "why": Subcommand(reports.WHY_HELP, reports.add_id_arguments, reports.explain_job),
+    "show": Subcommand(
+        reports.SHOW_HELP, reports.add_single_job_arguments, reports.show_job
+    ),
+    "why": Subcommand(
+        reports.WHY_HELP, reports.add_single_job_arguments, reports.explain_job
+    ),
     **{
         name: Subcommand(
             change.help,
@@ -74,7 +78,7 @@ SUBCOMMANDS = {
 }
 
 
-class Command(StrictCommand):
+class Command(StrictOptionsCommand):
     """Inspect jobs, explain why they aren't running, and change them."""
 
     help = (
@@ -91,7 +95,7 @@ class Command(StrictCommand):
             subparser = subparsers.add_parser(
                 name, help=subcommand.help, description=subcommand.help
             )
-            make_strict(subparser)
+            reject_conflicting_repeated_options(subparser)
             subcommand.add_arguments(subparser)
 
     def handle(self, *args: Any, **arguments: Any) -> None:
@@ -107,7 +111,7 @@ class Command(StrictCommand):
             color = False
         elif arguments["force_color"]:
             color = True
-        stdout, warnings = (
+        stdout, stderr = (
             TerminalWriter(self.stdout, color),
             TerminalWriter(self.stderr, color),
         )
@@ -119,13 +123,13 @@ class Command(StrictCommand):
             translation.override(language),
             convert_database_errors(Job.objects.using(database)),
         ):
-            times = resolve_times(
+            time_messages = resolve_time_options(
                 arguments,
                 database,
                 changes_jobs=subcommand in ACTION_SUBCOMMANDS,
-                warn=warnings.write_text,
+                warn=stderr.write_text,
             )
-            context = CommandContext(database, stdout, warnings, arguments, times)
+            context = CommandContext(database, stdout, stderr, arguments, time_messages)
             error_message = SUBCOMMANDS[subcommand].run(context)
         if error_message:
             raise CommandError(error_message, returncode=1)

@@ -1,6 +1,6 @@
 """`manage.py pausequeue NAME`: stop workers from starting the jobs of a queue.
 
-QueueCommand is the base class that it shares with `resumequeue`.
+This module also defines QueueCommand, the base class of `pausequeue` and `resumequeue`.
 """
 
 import shlex
@@ -10,7 +10,7 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from django_leasequeue.management.arguments import (
-    StrictCommand,
+    StrictOptionsCommand,
     add_database_argument,
     get_database_alias,
 )
@@ -24,7 +24,7 @@ from django_leasequeue.models import Job, Queue
 from django_leasequeue.time_formats import format_local_time
 
 
-class QueueCommand(StrictCommand):
+class QueueCommand(StrictOptionsCommand):
     """Base class for commands that change one queue and record who changed it."""
 
     # Skip the system checks: this command is needed most when the project's code is broken.
@@ -46,7 +46,7 @@ class QueueCommand(StrictCommand):
         by = get_system_username() if arguments["by"] is None else arguments["by"]
         try:
             with convert_database_errors(queues):
-                message = self.change_queue(queues, name, by, arguments)
+                message = self.pause_or_resume_queue(queues, name, by, arguments)
         except ValueError as error:
             raise CommandError(str(error)) from error
         if arguments["verbosity"] > 0:
@@ -56,7 +56,7 @@ class QueueCommand(StrictCommand):
             ):
                 self.stderr.write(self.style.WARNING(text))
 
-    def change_queue(
+    def pause_or_resume_queue(
         self, queues: Any, name: str, by: str, arguments: dict[str, Any]
     ) -> str:
         """Pause or resume the queue, and return a message that describes the result."""
@@ -80,7 +80,7 @@ class Command(QueueCommand):
             help="The reason for the pause, shown to other users.",
         )
 
-    def change_queue(
+    def pause_or_resume_queue(
         self, queues: Any, name: str, by: str, arguments: dict[str, Any]
     ) -> str:
         if queues.pause(name, by=by, reason=arguments["reason"]):

@@ -6,26 +6,30 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
-from django_leasequeue.jobs.queues import format_task_queues, unknown_queues
+from django_leasequeue.jobs.queues import find_unknown_queues, format_task_queues
 from django_leasequeue.management.arguments import (
-    StrictCommand,
+    StrictOptionsCommand,
     add_database_argument,
     get_database_alias,
-    queue_name_type,
+    validate_queue_name_argument,
 )
 from django_leasequeue.management.terminal import convert_database_errors
 from django_leasequeue.models import Job
-from django_leasequeue.monitoring.run_counts import merge_reports
+from django_leasequeue.monitoring.run_counts import merge_worker_reports
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.stopping import (
     StopState,
-    create_stop_handler,
+    create_stop_signal_handler,
     handle_stop_signals,
 )
 
 
-class Command(StrictCommand):
-    """Prune once, as workers do in the background. It is safe to run while workers are active."""
+class Command(StrictOptionsCommand):
+    """Delete finished jobs that are past their retention period.
+
+    Workers also do this in the background. The command is safe to run while they are
+    active.
+    """
 
     help = (
         "Removes finished jobs that are past their RETENTION and prints how many. Workers do "
@@ -41,7 +45,9 @@ class Command(StrictCommand):
             help="Count the jobs without removing them.",
         )
         parser.add_argument(
-            "--queue", type=queue_name_type, help="Only the jobs of this queue."
+            "--queue",
+            type=validate_queue_name_argument,
+            help="Only the jobs of this queue.",
         )
         add_database_argument(parser)
 
@@ -54,7 +60,7 @@ class Command(StrictCommand):
         jobs = Job.objects.using(get_database_alias(arguments))
         with (
             convert_database_errors(jobs),
-            handle_stop_signals(create_stop_handler(stop)),
+            handle_stop_signals(create_stop_signal_handler(stop)),
         ):
             counts = jobs.prune(
                 queue=arguments["queue"],
@@ -62,11 +68,11 @@ class Command(StrictCommand):
                 after_step=lambda: not stop.is_requested,
             )
             if not arguments["dry_run"] and not stop.is_requested:
-                # Also aggregate the workers' statistics, which short-lived workers
-                # never get to do.
-                merge_reports(jobs.db)
+                # Also merge the statistics that workers have reported. Workers normally
+                # do this periodically, but short-lived ones exit before they get to it.
+                merge_worker_reports(jobs.db)
             queues = [arguments["queue"]] if arguments["queue"] and not counts else []
-            if unknown_queues(queues, jobs):
+            if find_unknown_queues(queues, jobs):
                 raise CommandError(
                     f"No task or job uses the queue {arguments['queue']!r}. Check the spelling. "
                     f"The tasks declare these queues: {format_task_queues()}."

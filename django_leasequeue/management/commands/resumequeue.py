@@ -13,7 +13,7 @@ class Command(QueueCommand):
         "active (or already was), otherwise with 1."
     )
 
-    def change_queue(
+    def pause_or_resume_queue(
         self, queues: Any, name: str, by: str, arguments: dict[str, Any]
     ) -> str:
         if queues.resume(name, by=by):

@@ -19,17 +19,17 @@ from django.core.management.base import CommandError
 from django.db import Error, InterfaceError, OperationalError, connections
 
 from django_leasequeue.conf import conf
-from django_leasequeue.db.transactions import is_configured_database
+from django_leasequeue.db.transactions import is_same_database_in_subprocess
 from django_leasequeue.exceptions import JobNotRunnable
 from django_leasequeue.jobs.queues import (
-    declared_queues,
+    find_unknown_queues,
     format_task_queues,
-    unknown_queues,
+    get_declared_queues,
 )
 from django_leasequeue.management.arguments import (
-    JoinWithCommas,
-    LastWins,
-    StrictCommand,
+    JoinWithCommasAction,
+    KeepLastValueAction,
+    StrictOptionsCommand,
     add_database_argument,
     get_database_alias,
 )
@@ -38,12 +38,15 @@ from django_leasequeue.tasks import registry
 from django_leasequeue.user_code import StoppedBySignal
 from django_leasequeue.worker import log, output, threads
 from django_leasequeue.worker.child.runs import TooManyThreads
-from django_leasequeue.worker.database import IN_TRANSACTION_MESSAGE, missing_migrations
+from django_leasequeue.worker.database import (
+    IN_TRANSACTION_ERROR_MESSAGE,
+    get_unapplied_migrations,
+)
 from django_leasequeue.worker.drain import (
     DrainProgress,
     count_due_jobs,
     create_progress_display,
-    describe_remaining,
+    describe_pending_jobs,
 )
 from django_leasequeue.worker.log import escape_for_terminal, logger
 from django_leasequeue.worker.options import InvalidOption, WorkerOptions
@@ -53,7 +56,7 @@ from django_leasequeue.worker.statement_timeout import (
     remove_statement_timeout,
 )
 from django_leasequeue.worker.stopping import handle_stop_signals
-from django_leasequeue.worker.threads import untraced
+from django_leasequeue.worker.threads import without_tracing
 
 if TYPE_CHECKING:
     from django_leasequeue.worker.in_process import InProcessWorker
@@ -62,11 +65,11 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Command(StrictCommand):
+class Command(StrictOptionsCommand):
     """Start a worker. Options default to the values in the LEASEQUEUE setting."""
 
     # True when run from the command line, False when run by call_command().
-    _is_command_line = False
+    _called_from_argv = False
     help = (
         "Runs jobs until it receives SIGTERM, SIGINT or SIGHUP. It then stops claiming, waits "
         "for running jobs, releases those that don't finish in time, and exits with 0. A "
@@ -77,30 +80,33 @@ class Command(StrictCommand):
         super().add_arguments(parser)
         parser.add_argument(
             "--queues",
-            action=JoinWithCommas,
+            action=JoinWithCommasAction,
             default="*",
             help="Queues to claim jobs from, in strict order, separated by commas; * means all "
             "other queues. May be given several times. Default: *",
         )
         parser.add_argument(
             "--exclude",
-            action=JoinWithCommas,
+            action=JoinWithCommasAction,
             default="",
             help="Queues never to claim jobs from, separated by commas. May be given several "
             "times.",
         )
         parser.add_argument(
-            "--processes", action=LastWins, type=int, help="Number of child processes."
+            "--processes",
+            action=KeepLastValueAction,
+            type=int,
+            help="Number of child processes.",
         )
         parser.add_argument(
             "--threads",
-            action=LastWins,
+            action=KeepLastValueAction,
             type=int,
             help="How many synchronous jobs each process runs concurrently.",
         )
         parser.add_argument(
             "--async-tasks",
-            action=LastWins,
+            action=KeepLastValueAction,
             type=int,
             help="How many async jobs each process runs concurrently, in addition to --threads. "
             "A process stops claiming jobs of both kinds while either limit is reached.",
@@ -121,14 +127,14 @@ class Command(StrictCommand):
         )
         parser.add_argument(
             "--stop-after",
-            action=LastWins,
+            action=KeepLastValueAction,
             type=int,
             metavar="N",
             help="Exit with 0 after N jobs in total; the child processes share them evenly.",
         )
         parser.add_argument(
             "--max-jobs",
-            action=LastWins,
+            action=KeepLastValueAction,
             type=int,
             metavar="N",
             help="Replace a child process after N jobs, or slightly earlier to stagger the "
@@ -136,7 +142,7 @@ class Command(StrictCommand):
         )
         parser.add_argument(
             "--max-memory",
-            action=LastWins,
+            action=KeepLastValueAction,
             type=int,
             metavar="MIB",
             help="Replace a child process that uses more than this many MiB, once it has run at "
@@ -144,7 +150,7 @@ class Command(StrictCommand):
         )
         parser.add_argument(
             "--shutdown-timeout",
-            action=LastWins,
+            action=KeepLastValueAction,
             type=float,
             metavar="SECONDS",
             help="How long running jobs get to finish when the worker shuts down.",
@@ -171,7 +177,7 @@ class Command(StrictCommand):
         def stop(_: object) -> NoReturn:
             raise StoppedBySignal
 
-        self._is_command_line = True
+        self._called_from_argv = True
         with handle_stop_signals(stop):
             super().run_from_argv(argv)
 
@@ -182,7 +188,7 @@ class Command(StrictCommand):
                 for alias in connections:
                     stack.callback(remove_statement_timeout, alias)
                     stack.enter_context(StatementTimeout(alias))
-                with untraced():
+                with without_tracing():
                     super().check(*args, **kwargs)
         except (InterfaceError, OperationalError) as error:
             log.logger.warning("Some system checks were skipped: %s", error)
@@ -192,19 +198,19 @@ class Command(StrictCommand):
         if arguments["drain"] and sys.stderr.isatty():
             # Lower the verbosity, since a log line for each job would break up the progress bar.
             arguments["verbosity"] = max(arguments["verbosity"], 1) - 1
-        restore_logging = log.configure(arguments["verbosity"])
+        restore_logging = log.configure_logging(arguments["verbosity"])
         try:
-            with output.queued_output(), untraced():
+            with output.queued_output(), without_tracing():
                 self._run_worker(arguments)
         finally:
-            if not self._is_command_line:
+            if not self._called_from_argv:
                 # Under call_command(), restore the logging configuration, so later
                 # tests aren't affected.
                 restore_logging()
 
     def _run_worker(self, arguments: dict[str, Any]) -> None:
         try:
-            options = _prepare_worker(arguments)
+            options = _check_setup_and_build_options(arguments)
         except CommandError as error:
             if arguments["job"] is not None:
                 # Exit code 1 is reserved for a job that ran and did not succeed.
@@ -215,12 +221,14 @@ class Command(StrictCommand):
             return
         worker_class = _get_worker_class(options, arguments["in_process"])
         progress = DrainProgress(
-            create_progress_display(_query_or_default(count_due_jobs, options, 0))
+            create_progress_display(
+                _query_ignoring_database_errors(count_due_jobs, options, 0)
+            )
             if options.drain
             else None
         )
-        # Close this thread's connections, since a supervisor only queries from a
-        # background thread.
+        # Close this thread's database connections. They would stay idle, since the
+        # supervisor runs its queries in a background thread.
         close_connections_outside_atomic()
         worker = worker_class(options, progress)
         try:
@@ -230,18 +238,19 @@ class Command(StrictCommand):
         finally:
             # Flush the log first, so that the summary is printed after it.
             output.flush(worker.stop.seconds_left(options.shutdown_timeout))
-            can_query_remaining = options.drain and worker.database_answers
+            can_query_remaining = options.drain and worker.is_database_responsive
             progress.close(
-                _query_or_default(describe_remaining, options, "")
+                _query_ignoring_database_errors(describe_pending_jobs, options, "")
                 if can_query_remaining
                 else ""
             )
-        if worker.gave_up:
+        if worker.gave_up_draining:
             raise CommandError("The child processes died during startup.", returncode=1)
-        failed = progress.failed if options.drain else 0
-        # A thread that is blocked on an unresponsive database would also delay the exit.
+        failed = progress.failed_count if options.drain else 0
+        # Also force the exit if the database is unresponsive, since a thread that is
+        # blocked on a query would keep the process alive.
         self._force_exit_if_busy(
-            still_running or not worker.database_answers, 1 if failed else 0
+            still_running or not worker.is_database_responsive, 1 if failed else 0
         )
         if failed:
             raise CommandError(f"{log.plural(failed, 'job')} failed.", returncode=1)
@@ -262,7 +271,7 @@ class Command(StrictCommand):
             ) from error
         output.flush(worker.stop.seconds_left(options.shutdown_timeout))
         succeeded = worker.outcome_label == log.SUCCEEDED
-        still_running = still_running or not worker.database_answers
+        still_running = still_running or not worker.is_database_responsive
         self._force_exit_if_busy(still_running, 0 if succeeded else 1)
         if not succeeded:
             raise CommandError(
@@ -270,14 +279,16 @@ class Command(StrictCommand):
             )
 
     def _force_exit_if_busy(self, still_running: int, exit_code: int) -> None:
-        """Exit immediately if jobs, callbacks or log handlers are running and would
-        delay the exit.
+        """Exit the process immediately if background work is still running.
+
+        Unfinished jobs, callbacks or log handlers would delay a normal exit. Do nothing
+        under call_command().
         """
-        if self._is_command_line and (still_running or not output.flush(0)):
+        if self._called_from_argv and (still_running or not output.flush(0)):
             threads.exit_worker(exit_code)
 
 
-def _can_supervise() -> bool:
+def _can_supervise_child_processes() -> bool:
     """Return whether this system has the signals that a supervisor needs. Windows does not."""
     return hasattr(signal, "SIGHUP") and hasattr(signal, "pthread_sigmask")
 
@@ -290,7 +301,7 @@ def _get_worker_class(
     Raise CommandError if child processes could not load the same project and database
     as this process.
     """
-    if not in_process and not _can_supervise():
+    if not in_process and not _can_supervise_child_processes():
         logger.warning(
             "This system can't supervise child processes, so jobs run in this process. Pass "
             "--in-process to hide this notice."
@@ -314,7 +325,7 @@ def _get_worker_class(
             "Child processes load the project from DJANGO_SETTINGS_MODULE, which is not set. Set "
             "it, or use --in-process."
         )
-    if not is_configured_database(connections[options.database]):
+    if not is_same_database_in_subprocess(connections[options.database]):
         raise CommandError(
             "Child processes would open the database that the settings define for "
             f"{options.database!r}, but this process uses a different one, such as a test "
@@ -323,15 +334,15 @@ def _get_worker_class(
     return Supervisor
 
 
-def _prepare_worker(arguments: dict[str, Any]) -> WorkerOptions:
+def _check_setup_and_build_options(arguments: dict[str, Any]) -> WorkerOptions:
     """Return the worker's options, after checking the database and loading the tasks.
 
     Raise CommandError if the worker would not be able to run any job.
     """
     options = build_worker_options(arguments)
     if connections[options.database].in_atomic_block:
-        raise CommandError(f"runjobs {IN_TRANSACTION_MESSAGE}")
-    missing = missing_migrations(options.database)
+        raise CommandError(f"runjobs {IN_TRANSACTION_ERROR_MESSAGE}")
+    missing = get_unapplied_migrations(options.database)
     if missing:
         raise CommandError(
             f"The database {options.database!r} lacks {', '.join(missing)} of this app, "
@@ -340,22 +351,25 @@ def _prepare_worker(arguments: dict[str, Any]) -> WorkerOptions:
         )
     try:
         # Fail now if the tasks can't be loaded, or child processes would be restarted endlessly.
-        registry.load()
+        registry.load_tasks()
     except ImproperlyConfigured as error:
         raise CommandError(str(error)) from error
     except Exception:
-        # Other errors were either reported by the system checks or come from a database
-        # outage. The child processes will try loading the tasks again.
+        # Ignore any other error: either the system checks have already reported it, or
+        # the database is down. The child processes will try to load the tasks again.
         pass
     if not arguments["skip_checks"]:
         warn_about_unknown_queues(options)
     return options
 
 
-def _query_or_default(
+def _query_ignoring_database_errors(
     query: Callable[[WorkerOptions], T], options: WorkerOptions, default: T
 ) -> T:
-    """Return `query(options)`, or `default` after a database error, which a drain can ignore."""
+    """Return `query(options)`, or `default` if it raises a database error.
+
+    This is used for the progress output of --drain, which is not essential.
+    """
     try:
         return query(options)
     except Error:
@@ -366,7 +380,7 @@ def _query_or_default(
 
 # --- Validating the options
 
-# Pairs of options that conflict, each with the error message for the second option.
+# Options that can't be combined, as (option, conflicting option, error message).
 _CONFLICTING_OPTIONS = (
     ("in_process", "reload", "restarts child processes; --in-process has none."),
     ("in_process", "max_jobs", "replaces child processes; --in-process has none."),
@@ -384,7 +398,7 @@ _CONFLICTING_OPTIONS = (
     ("drain", "reload", "is for a long-running worker and can't be used with --drain."),
 )
 # Options that can't be combined with --job, and their default values.
-_MULTI_JOB_OPTION_DEFAULTS = {
+_OPTIONS_INCOMPATIBLE_WITH_JOB = {
     "queues": "*",
     "exclude": "",
     "processes": None,
@@ -405,19 +419,19 @@ def build_worker_options(arguments: dict[str, Any]) -> WorkerOptions:
     """
     for name, other, problem in _CONFLICTING_OPTIONS:
         if arguments[name] and arguments[other]:
-            raise CommandError(f"{_option_flag(other)} {problem}")
+            raise CommandError(f"{_format_option_flag(other)} {problem}")
     if arguments["job"] is not None:
-        for name, default in _MULTI_JOB_OPTION_DEFAULTS.items():
+        for name, default in _OPTIONS_INCOMPATIBLE_WITH_JOB.items():
             if arguments[name] != default:
                 raise CommandError(
-                    f"{_option_flag(name)} can't be used with --job, which runs one job."
+                    f"{_format_option_flag(name)} can't be used with --job, which runs one job."
                 )
     if arguments["in_process"] and (arguments["processes"] or 1) > 1:
         raise CommandError(
             f"--processes={arguments['processes']} starts child processes; --in-process has "
             "none."
         )
-    if not _can_supervise():
+    if not _can_supervise_child_processes():
         _reject_child_process_options(arguments)
     if arguments["max_memory"] is not None:
         # Import this here, since it depends on modules that Windows doesn't have.
@@ -447,7 +461,9 @@ def build_worker_options(arguments: dict[str, Any]) -> WorkerOptions:
         names = {field.name for field in fields(WorkerOptions)} & arguments.keys()
         return WorkerOptions(**{name: arguments[name] for name in names})
     except InvalidOption as error:
-        raise CommandError(f"{_option_flag(error.name)} {error.problem}") from error
+        raise CommandError(
+            f"{_format_option_flag(error.name)} {error.problem}"
+        ) from error
     except ImproperlyConfigured as error:
         raise CommandError(str(error)) from error
     except ValueError as error:
@@ -465,12 +481,12 @@ def _reject_child_process_options(arguments: dict[str, Any]) -> None:
         names.append("processes")
     if names:
         raise CommandError(
-            f"{_option_flag(names[0])} needs child processes, which this system can't "
+            f"{_format_option_flag(names[0])} needs child processes, which this system can't "
             "supervise. Omit it to run jobs as with --in-process."
         )
 
 
-def _option_flag(name: str) -> str:
+def _format_option_flag(name: str) -> str:
     return f"--{name.replace('_', '-')}"
 
 
@@ -482,13 +498,13 @@ def warn_about_unknown_queues(options: WorkerOptions) -> None:
     """
     jobs = Job.objects.using(options.database)
     try:
-        unknown = unknown_queues(options.selection.named_queues, jobs)
-        excluded = unknown_queues(sorted(options.selection.exclude), jobs)
+        unknown = find_unknown_queues(options.selection.named_queues, jobs)
+        excluded = find_unknown_queues(sorted(options.selection.exclude), jobs)
     except Error:
         return  # The worker reports the outage itself, and waits for the database.
     for name in excluded:
         # Warn only if there is a similar name, since an unused queue may be excluded on purpose.
-        for similar in get_close_matches(name, declared_queues(), n=1):
+        for similar in get_close_matches(name, get_declared_queues(), n=1):
             logger.warning(
                 "--exclude names the queue %r, which no task or job uses. Did you mean %r?",
                 name,
@@ -501,7 +517,7 @@ def warn_about_unknown_queues(options: WorkerOptions) -> None:
     selection = options.selection
     if (
         options.drain
-        and not selection.accepts_all
+        and not selection.has_wildcard
         and len(unknown) == len(selection.named_queues)
     ):
         raise CommandError(

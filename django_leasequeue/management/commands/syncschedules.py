@@ -1,9 +1,12 @@
-"""`manage.py syncschedules`: store the schedules declared in code, as workers do at startup."""
+"""`manage.py syncschedules`: save the schedules defined in code to the database.
+
+Workers also do this at startup.
+"""
 
 from typing import Any
 
 from django_leasequeue.management.arguments import (
-    StrictCommand,
+    StrictOptionsCommand,
     add_database_argument,
     get_database_alias,
 )
@@ -16,8 +19,8 @@ from django_leasequeue.schedules.declarations import declare
 from django_leasequeue.tasks import registry
 
 
-class Command(StrictCommand):
-    """Store the schedules that the code declares. See docs/schedules.md."""
+class Command(StrictOptionsCommand):
+    """Save the schedules defined in code to the database. See docs/schedules.md."""
 
     help = (
         "Stores the schedules that tasks declare, as each worker does at startup. Use it in a "
@@ -29,7 +32,7 @@ class Command(StrictCommand):
         add_database_argument(parser)
 
     def handle(self, *args: Any, **arguments: Any) -> None:
-        """Store the declared schedules and print what changed."""
+        """Create or update the schedules defined in code, and print what changed."""
         registry.autodiscover()
         schedules = Schedule.objects.using(get_database_alias(arguments))
         with convert_database_errors(schedules):

@@ -18,9 +18,9 @@ from typing import NoReturn
 
 import django
 
-# The environment variable that carries the ChildBootstrap. It stays set until Django is
-# set up, so manage.py can check it to skip work that may happen only once per machine,
-# such as opening a port.
+# The environment variable that passes the startup parameters (ChildBootstrap) to a
+# child process. It stays set until Django is set up. manage.py can check it to skip
+# work that must not be repeated in each child, such as opening a port.
 BOOTSTRAP_ENV_VAR = "LEASEQUEUE_CHILD"
 # Signals that are blocked while a child starts, until it has installed its handlers.
 STARTUP_BLOCKED_SIGNALS = (signal.SIGINT, signal.SIGHUP, signal.SIGTERM)
@@ -34,7 +34,7 @@ class ChildBootstrap:
 
     `options` is the WorkerOptions as JSON. The integers are file descriptors: `reports`
     is the pipe to the supervisor, `control` the pipe from it, and `board` the
-    StartedJobs shared memory.
+    StartedJobsTable shared memory.
     """
 
     options: str
@@ -47,13 +47,12 @@ class ChildBootstrap:
     path: list[str]
     # The original PYTHONPATH, restored for subprocesses that the project starts.
     python_path: str | None
-    # The script, or the module run with `python -m`, that invoked the management
-    # command in the parent, and its arguments. None if the parent was started in
-    # another way.
+    # The script (usually manage.py) or the `python -m` module that ran the management
+    # command in the parent process. None if the parent was started in another way.
     program: str | None = None
     is_module: bool = False
     arguments: list[str] = field(default_factory=list)
-    # Set by the child once it has imported all the code that it runs.
+    # Set by the child process once it has finished loading the project's code.
     is_ready: bool = False
     # The result of gc.get_threshold() before garbage collection was suspended for the imports.
     thresholds: tuple[int, ...] = ()
@@ -68,7 +67,7 @@ class ChildBootstrap:
         watchdog: int | None = None,
     ) -> "ChildBootstrap":
         """Build the startup parameters for a new child of this process."""
-        program, is_module, arguments = _detect_program() or (None, False, [])
+        program, is_module, arguments = _detect_management_script() or (None, False, [])
         return cls(
             options=options,
             reports=reports,
@@ -87,20 +86,25 @@ class ChildBootstrap:
         return {
             **os.environ,
             BOOTSTRAP_ENV_VAR: json.dumps(asdict(self)),
-            # Lets the child find Django and this package. apply() restores the original value.
+            # The child needs this to import Django. It restores the original value afterwards.
             "PYTHONPATH": os.pathsep.join(self.path),
         }
 
     @classmethod
     def from_environment(cls) -> "ChildBootstrap":
-        """Read the parameters from the environment, ignoring keys of a newer supervisor."""
+        """Read the startup parameters from the environment variable.
+
+        Unknown keys, which a newer supervisor may send, are ignored.
+        """
         field_names = {field.name for field in fields(cls)}
         raw = json.loads(os.environ[BOOTSTRAP_ENV_VAR])
         return cls(**{key: value for key, value in raw.items() if key in field_names})
 
-    def apply(self) -> None:
-        """Restore the parent's sys.path and PYTHONPATH, and make the descriptors
-        non-inheritable.
+    def configure_process(self) -> None:
+        """Restore the parent's sys.path and PYTHONPATH in this child process.
+
+        Also stop subprocesses from inheriting the file descriptors shared with the
+        supervisor.
         """
         sys.path[:] = self.path
         if self.python_path is None:
@@ -128,7 +132,8 @@ class ChildBootstrap:
         pid, setup, main = os.getpid(), django.setup, sys.modules["__main__"]
 
         def run_callback_and_exit(failure: BaseException | None = None) -> NoReturn:
-            # Restore __main__, which processes started by tasks with multiprocessing import.
+            # Restore the original __main__ module, because multiprocessing imports it
+            # in any process that a task starts.
             sys.modules["__main__"] = main
             os.environ.pop(BOOTSTRAP_ENV_VAR, None)
             callback(failure)
@@ -137,7 +142,8 @@ class ChildBootstrap:
         def patched_setup(set_prefix: bool = True) -> None:
             django.setup = setup
             setup(set_prefix)
-            if os.getpid() == pid:  # not in a fork made by the program
+            # Skip the callback in a process that manage.py forked.
+            if os.getpid() == pid:
                 run_callback_and_exit()
 
         if self.program is None:
@@ -159,12 +165,13 @@ class ChildBootstrap:
         try:
             setup()
         except Exception:
-            # The cause is probably the same, and the first error is more informative.
+            # Both attempts to set up Django failed, probably for the same reason. Raise
+            # the first error, which is more informative.
             raise failure from None
         run_callback_and_exit(failure)
 
 
-def build_command(number: int) -> list[str]:
+def build_child_command(number: int) -> list[str]:
     """Return the command line that starts a child. `number` only labels it in `ps` output."""
     flags = [f"-W{option}" for option in sys.warnoptions]
     for name, value in sys._xoptions.items():
@@ -174,11 +181,12 @@ def build_command(number: int) -> list[str]:
     return [sys.executable, *flags, "-P", __file__, str(number)]
 
 
-def _detect_program() -> tuple[str, bool, list[str]] | None:
-    """Return (program, is_module, arguments) for the running management command, or None.
+def _detect_management_script() -> tuple[str, bool, list[str]] | None:
+    """Find the script (usually manage.py) that is running the current management command.
 
-    Return None unless the command's name is among the arguments. A program that chooses
-    its own commands may have other side effects, which children must not repeat.
+    Return (program, is_module, arguments), or None if the command's name isn't on the
+    command line. A script that picks its own commands may have other side effects, so
+    child processes must not run it again.
     """
     frame = sys._getframe()
     while frame.f_code.co_qualname != "ManagementUtility.execute":
@@ -193,14 +201,18 @@ def _detect_program() -> tuple[str, bool, list[str]] | None:
         program, is_module, names = os.path.abspath(file), False, {sys.argv[0]}
     else:
         return None
-    arguments = _arguments_after(names)
+    arguments = _get_original_arguments(names)
     if frame.f_locals["self"].argv[1] not in arguments:
         return None
     return program, is_module, arguments
 
 
-def _arguments_after(names: set[str]) -> list[str]:
-    """Return the original command line arguments; the program may have altered sys.argv."""
+def _get_original_arguments(names: set[str]) -> list[str]:
+    """Return the command line arguments that followed the script or module name.
+
+    They come from sys.orig_argv if possible, because the script may have changed
+    sys.argv.
+    """
     for index, argument in enumerate(sys.orig_argv):
         if argument in names:
             return sys.orig_argv[index + 1 :]
@@ -210,28 +222,28 @@ def _arguments_after(names: set[str]) -> list[str]:
 def main() -> None:
     """Set up the project, run jobs until asked to stop, and exit with status 0."""
     pid, bootstrap = os.getpid(), ChildBootstrap.from_environment()
-    bootstrap.apply()
+    bootstrap.configure_process()
     # Suspend garbage collection during imports. The objects they create are permanent,
     # and scanning them repeatedly takes a fifth of the startup time.
     bootstrap.thresholds = gc.get_threshold()
     gc.set_threshold(_GC_SUSPENDED_THRESHOLD)
-    # Ctrl-C and a terminal hangup reach the whole process group, but only the
-    # supervisor should react. It starts children with these signals blocked, so none
-    # arrives before this point. Unlike a handler, SIG_IGN is inherited, so subprocesses
-    # started by tasks survive too.
+    # Ignore Ctrl-C and terminal hangups: they reach the whole process group, but only
+    # the supervisor should react. The supervisor blocks both signals while starting a
+    # child, so neither can arrive earlier. SIG_IGN is used because subprocesses of
+    # tasks inherit it, unlike a handler.
     for number in (signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     early_signals: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, _: early_signals.append(number))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, STARTUP_BLOCKED_SIGNALS)
 
-    def work(failure: BaseException | None) -> None:
+    def run_worker_child(failure: BaseException | None) -> None:
         from django_leasequeue.worker.child import process
 
         process.run_child(bootstrap, failure, early_signals)
 
     try:
-        bootstrap.set_up_django(work)
+        bootstrap.set_up_django(run_worker_child)
     except BaseException as error:
         if bootstrap.is_ready or os.getpid() != pid:
             raise
@@ -240,9 +252,9 @@ def main() -> None:
         sys.excepthook(type(error), error, error.__traceback__)
         from django_leasequeue.worker.child import process
 
-        process.wait_for_change(bootstrap, error)
+        process.wait_for_code_change(bootstrap, error)
 
 
-# build_command() runs this file by its path; a 0.1.0 supervisor runs it with `python -m`.
+# build_child_command() runs this file by its path; a 0.1.0 supervisor runs it with `python -m`.
 if __name__ == "__main__":
     main()

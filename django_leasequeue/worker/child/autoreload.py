@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 # Seconds between checks for changed files, the same as Django's StatReloader.
-_POLL_SECONDS = 1.0
+_FILE_POLL_INTERVAL_SECONDS = 1.0
 
 
 class FileWatcher(BackgroundThread):
@@ -34,28 +34,30 @@ class FileWatcher(BackgroundThread):
         self, on_change: Callable[[str], object], error: BaseException | None = None
     ) -> None:
         super().__init__("leasequeue-reload")
-        self._on_change = on_change
+        self._on_file_changed = on_change
         self._mtimes: dict[Path, float] = {}
-        # Files that aren't in sys.modules: manage.py and files that failed to import.
-        self._extra_files = {
-            Path(file) for file in (sys.argv[0], *_traceback_files(error))
+        # Also watch files that aren't in sys.modules: manage.py and files that failed to import.
+        self._unimported_files = {
+            Path(file) for file in (sys.argv[0], *_iter_traceback_files(error))
         }
         self._missing_modules = [
-            name for name in _missing_module_names(error) if not _module_exists(name)
+            name
+            for name in _iter_missing_module_names(error)
+            if not _module_exists(name)
         ]
-        self._find_change()
+        self._find_changed_file()
         self.start()
 
-    def work(self) -> None:
-        while not self._stop.wait(_POLL_SECONDS):
-            changed = self._find_change()
+    def run_until_stopped(self) -> None:
+        while not self._stop_event.wait(_FILE_POLL_INTERVAL_SECONDS):
+            changed = self._find_changed_file()
             if changed is not None:
-                self._on_change(str(changed))
+                self._on_file_changed(str(changed))
                 return
 
-    def _find_change(self) -> Path | str | None:
+    def _find_changed_file(self) -> Path | str | None:
         """Return a file modified since the last check, or a missing module that now exists."""
-        for path in iter_all_python_module_files() | self._extra_files:
+        for path in iter_all_python_module_files() | self._unimported_files:
             try:
                 time = path.stat().st_mtime
             except OSError:
@@ -66,25 +68,25 @@ class FileWatcher(BackgroundThread):
         return next(filter(_module_exists, self._missing_modules), None)
 
 
-def _exception_chain(error: BaseException | None) -> Iterator[BaseException]:
+def _iter_exception_chain(error: BaseException | None) -> Iterator[BaseException]:
     """Yield an exception and its chained causes."""
     while error is not None:
         yield error
         error = error.__cause__ or error.__context__
 
 
-def _traceback_files(error: BaseException | None) -> Iterator[str]:
+def _iter_traceback_files(error: BaseException | None) -> Iterator[str]:
     """Yield the files in an exception's traceback, which may be missing from sys.modules."""
-    for cause in _exception_chain(error):
+    for cause in _iter_exception_chain(error):
         for frame, _ in traceback.walk_tb(cause.__traceback__):
             yield frame.f_code.co_filename
         if isinstance(cause, SyntaxError) and cause.filename:
             yield cause.filename
 
 
-def _missing_module_names(error: BaseException | None) -> Iterator[str]:
+def _iter_missing_module_names(error: BaseException | None) -> Iterator[str]:
     """Yield the names of modules whose absence may have caused an ImportError."""
-    for cause in _exception_chain(error):
+    for cause in _iter_exception_chain(error):
         if isinstance(cause, ImportError) and cause.name:
             yield cause.name
             # name_from is "tasks" in "from shop import tasks". Python 3.11 doesn't set it.
@@ -96,5 +98,5 @@ def _module_exists(module: str) -> bool:
     importlib.invalidate_caches()
     try:
         return find_spec(module) is not None
-    except Exception:  # Importing its parent package may fail too.
+    except Exception:  # find_spec() imports the parent package, which may be broken.
         return False

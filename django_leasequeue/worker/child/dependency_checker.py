@@ -10,104 +10,121 @@ from django_leasequeue.worker.log import logger, plural
 from django_leasequeue.worker.statement_timeout import StatementTimeout
 from django_leasequeue.workflows.groups import DependencyCheckState
 
-# Seconds between checks when no job has finished here, to catch jobs finished by other workers.
-_SWEEP_SECONDS = 10.0
-# Seconds between checks after outcomes were stored. The short interval applies while
-# some job is waiting for a group, but is at least _CHECK_DURATION_FACTOR times the
-# duration of the last check.
+# Seconds between dependency checks while this process finishes no jobs. These checks
+# notice jobs that other workers have finished.
+_FULL_SCAN_INTERVAL_SECONDS = 10.0
+# Seconds between dependency checks while this process is finishing jobs. The short
+# interval is used while any job waits for a group. It is stretched to
+# _CHECK_DURATION_FACTOR times the duration of the last check, if that is longer.
 _CHECK_SECONDS, _SHORT_CHECK_SECONDS, _CHECK_DURATION_FACTOR = 1.0, 0.1, 5
-# Time budget of one check for followers (jobs that wait for other jobs), in seconds. It
-# is short because the loop can't claim jobs meanwhile.
-_FOLLOWER_BUDGET_SECONDS = 0.1
+# Maximum seconds that one check spends on dependent jobs (jobs that wait for other
+# jobs). It is short because the worker can't claim jobs meanwhile.
+_MAX_DEPENDENT_CHECK_SECONDS = 0.1
 
 
 class DependencyChecker:
-    """Unblocks jobs whose groups or predecessors have finished. The loop calls it between claims.
+    """Unblocks jobs once the groups or jobs that they depend on have finished.
 
-    Stored outcomes trigger a check, but checks are throttled: while no job waits for a
-    group, there is at most one per second.
+    The worker loop calls it between claims. Finishing a job triggers a check, but
+    checks are throttled: while no job waits for a group, there is at most one per
+    second.
     """
 
     def __init__(self, database: str) -> None:
         self._database = database
         self._statement_timeout = StatementTimeout(database)
-        self._retry = DatabaseRetry(
+        self._database_retry = DatabaseRetry(
             "unblock jobs that were waiting for a group", database
         )
-        self._state = DependencyCheckState()
-        # Whether outcomes have been stored since the last check.
-        self.has_new_outcomes = False
-        # The `clock.now()` time of the next check if outcomes were stored, and if none were.
-        self._next_check_at = self._next_sweep_at = 0.0
+        self._check_state = DependencyCheckState()
+        # Whether this process has finished any jobs since the last dependency check.
+        self.has_newly_finished_jobs = False
+        # When the next check is due. The first time applies if this process has
+        # finished jobs since the last check, and the second if it hasn't.
+        self._next_check_at = self._next_idle_check_at = 0.0
         # When to start or resume the periodic scan of all jobs that wait for other jobs.
-        self._next_follower_sweep_at = 0.0
+        self._next_full_scan_at = 0.0
 
     @property
-    def should_wake_on_outcome(self) -> bool:
-        """Whether storing an outcome should wake the loop, because it may unblock a follower."""
-        return self._state.has_followers and not self.has_new_outcomes
+    def should_wake_when_job_finishes(self) -> bool:
+        """Whether to wake the worker loop when a job finishes, as that may unblock
+        dependent jobs.
+        """
+        return self._check_state.has_dependent_jobs and not self.has_newly_finished_jobs
 
-    def note_outcomes(self, ids: list[int]) -> None:
+    def record_finished_jobs(self, ids: list[int]) -> None:
         """Record finished jobs, so that the next check examines the jobs that wait for them."""
-        self.has_new_outcomes = True
-        self._state.backlog.ended.update(ids)
+        self.has_newly_finished_jobs = True
+        self._check_state.backlog.finished_job_ids.update(ids)
 
     @property
     def seconds_until_check(self) -> float:
         """Seconds until the next check is due; zero or negative if it is due now."""
-        at = self._next_check_at if self.has_new_outcomes else self._next_sweep_at
+        at = (
+            self._next_check_at
+            if self.has_newly_finished_jobs
+            else self._next_idle_check_at
+        )
         return at - clock.now()
 
-    def check(self, *, thorough: bool = False) -> int:
+    def unblock_ready_jobs(self, *, thorough: bool = False) -> int:
         """Unblock jobs whose dependencies have finished; return how many. Errors are logged.
 
-        If `thorough` is true, return 0 only after checking all followers, however long
-        that takes.
+        If `thorough` is true, there is no time limit, so a result of 0 means that every
+        dependent job was checked.
         """
         # Reset the flag first, since outcomes stored during this check may need another one.
-        self.has_new_outcomes = False
-        began, state = clock.now(), self._state
-        state.max_follower_seconds = inf if thorough else _FOLLOWER_BUDGET_SECONDS
-        is_sweep = state.backlog.is_sweeping = began >= self._next_follower_sweep_at
+        self.has_newly_finished_jobs = False
+        began, state = clock.now(), self._check_state
+        state.backlog_time_limit_seconds = (
+            inf if thorough else _MAX_DEPENDENT_CHECK_SECONDS
+        )
+        is_sweep = state.backlog.is_full_scan_running = began >= self._next_full_scan_at
         try:
             with self._statement_timeout:
                 jobs = Job.objects.using(self._database)
                 started, others_wait = jobs.start_after_groups(state)
-                if thorough and state.has_followers and not started:
+                if thorough and state.has_dependent_jobs and not started:
                     started, others_wait = jobs.start_after_groups()
         except Exception as error:
-            self.has_new_outcomes = True
+            self.has_newly_finished_jobs = True
             self._next_check_at = began + max(
-                _CHECK_SECONDS, self._retry.record_failure(error)
+                _CHECK_SECONDS, self._database_retry.record_failure(error)
             )
             return 0
-        self._retry.record_success()
+        self._database_retry.record_success()
         now = clock.now()
         pause = max(_SHORT_CHECK_SECONDS, _CHECK_DURATION_FACTOR * (now - began))
         self._next_check_at = now + (
             pause if others_wait or started else _CHECK_SECONDS
         )
-        self._next_sweep_at = now + max(pause, random.uniform(0.8, 1) * _SWEEP_SECONDS)
+        self._next_idle_check_at = now + max(
+            pause, random.uniform(0.8, 1) * _FULL_SCAN_INTERVAL_SECONDS
+        )
         if is_sweep:
-            self._next_follower_sweep_at = self._next_sweep_at
-        if state.has_followers:
-            self._schedule_follower_check(now, now - began, started)
+            self._next_full_scan_at = self._next_idle_check_at
+        if state.has_dependent_jobs:
+            self._schedule_dependent_job_check(now, now - began, started)
         if started:
             logger.debug(
                 "Unblocked %s whose groups have finished.", plural(started, "job")
             )
         return started
 
-    def _schedule_follower_check(
+    def _schedule_dependent_job_check(
         self, now: float, duration: float, started: int
     ) -> None:
-        """Schedule the next check sooner while a chain of jobs advances or a backlog remains."""
-        backlog = self._state.backlog
-        self.has_new_outcomes = bool(backlog.ended or backlog.followers)
-        if started or backlog.ended:
+        """Bring the next check forward if jobs were just unblocked or some are still unchecked."""
+        backlog = self._check_state.backlog
+        self.has_newly_finished_jobs = bool(
+            backlog.finished_job_ids or backlog.dependent_job_ids
+        )
+        if started or backlog.finished_job_ids:
             self._next_check_at = now + duration
-        if backlog.is_sweeping:
-            self._next_follower_sweep_at = now + max(
+        if backlog.is_full_scan_running:
+            self._next_full_scan_at = now + max(
                 _CHECK_SECONDS, _CHECK_DURATION_FACTOR * duration
             )
-        self._next_sweep_at = min(self._next_sweep_at, self._next_follower_sweep_at)
+        self._next_idle_check_at = min(
+            self._next_idle_check_at, self._next_full_scan_at
+        )

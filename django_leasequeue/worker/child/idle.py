@@ -1,6 +1,6 @@
 """Wake an idle child process when a job may be available.
 
-The worker loop sleeps after a claim that found nothing. On PostgreSQL, NotifySleep ends
+The worker loop sleeps after a claim that found nothing. On PostgreSQL, NotificationSleep ends
 the sleep when a dispatch sends a notification. On SQLite, MySQL and MariaDB,
 ChangeDetectingSleep ends it when the database changes. The base class, IdleSleep,
 simply polls every POLL_INTERVAL.
@@ -21,47 +21,48 @@ from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.sleeping import SelfPipe, Wakeup
 from django_leasequeue.worker.statement_timeout import StatementTimeout
-from django_leasequeue.worker.threads import call_untraced
+from django_leasequeue.worker.threads import call_without_tracing
 
-# Seconds between polls while wake-ups are working (less up to 20% jitter). These polls
-# catch jobs that arrive without a notification, such as from a long transaction that
-# began before the sleep.
+# Seconds between polls while the worker is also woken by notifications or change
+# detection. Jitter shortens it by up to 20%. These polls catch jobs that cause no
+# wake-up, such as those from a long transaction that began before the sleep.
 FALLBACK_POLL_SECONDS = 1.25
-# Delays, in seconds, of the extra polls after the worker registers as waiting. A
-# dispatch that saw no waiting worker, and so didn't notify, may commit after the first
-# poll.
+# Delays, in seconds, of extra polls after a worker has subscribed to notifications. A
+# job that was dispatched just before the subscription sends no notification, and its
+# transaction may commit after the first poll.
 _EXTRA_POLL_DELAYS = (0.02, 0.1)
 # Seconds between keepalives on the listening connection, and the idle time after which
 # the server closes that session.
-_KEEPALIVE_SECONDS = 30.0
+_KEEPALIVE_INTERVAL_SECONDS = 30.0
 _SESSION_IDLE_TIMEOUT_SECONDS = 90
-# Notifications are suspended after this many arrive while the loop is awake, or after
-# this many consecutive wake-ups find no job. They then cost dispatchers more than they
-# save.
+# A busy worker temporarily turns notifications off, because they slow down dispatching
+# without helping it. It does so after this many notifications arrive while it is awake,
+# or after this many wake-ups in a row find no job.
 _MAX_PENDING_NOTIFICATIONS = 3
 _MAX_EMPTY_WAKEUPS = 20
-# Initial and maximum seconds for which notifications are suspended (doubling while the
-# overload lasts), and the number of polls during one suspension.
-_MIN_SUSPEND_SECONDS, _MAX_SUSPEND_SECONDS = 0.1, 1.6
-_POLLS_PER_SUSPENSION = 10
+# Initial and maximum seconds for which a busy worker turns notifications off. The time
+# doubles while the worker stays overloaded. It polls _POLLS_PER_NOTIFICATION_PAUSE times during
+# each pause.
+_MIN_NOTIFICATION_PAUSE_SECONDS, _MAX_NOTIFICATION_PAUSE_SECONDS = 0.1, 1.6
+_POLLS_PER_NOTIFICATION_PAUSE = 10
 # Seconds to wait at shutdown for the listener thread to close its connection.
-_THREAD_CLOSE_SECONDS = 2.0
+_THREAD_JOIN_TIMEOUT_SECONDS = 2.0
 
-# Seconds between reads of the database's change marker by ChangeDetectingSleep, for
-# SQLite and for database servers. A new job waits half of this on average. A read costs
-# about 0.1 ms of CPU time, mostly for waking up, so fifty per second use 0.5% of a
-# core.
-_SQLITE_CHECK_SECONDS, _SERVER_CHECK_SECONDS = 0.02, 0.05
-# The shorter interval for reading SQLite's change marker soon after a job was found.
-_SQLITE_FAST_CHECK_SECONDS = 0.008
-# On a database server, any client's statement changes the marker, so the resulting
-# polls are rate limited by a token bucket. These are its size and refill rate; finding
-# a job refills it.
+# Seconds between checks of whether the database has changed, for SQLite and for
+# database servers. A new job waits half of this on average. A check costs about 0.1 ms
+# of CPU time, so fifty per second use 0.5% of a core.
+_SQLITE_CHANGE_CHECK_SECONDS, _SERVER_CHANGE_CHECK_SECONDS = 0.02, 0.05
+# For a while after finding a job, check SQLite for changes at this shorter interval.
+_SQLITE_FAST_CHANGE_CHECK_SECONDS = 0.008
+# On MySQL and MariaDB, any client's query looks like a change and triggers a poll for
+# jobs. A token bucket with this size and refill rate limits those polls. Finding a job
+# refills the bucket.
 _MAX_POLL_BURST = 100.0
 _POLLS_PER_SECOND = 1.0
-# Seconds for which a found job counts as recent. During this time a server's change
-# marker isn't relied on, because each node of a cluster counts only its own statements.
-_RECENT_JOB_SECONDS = 10.0
+# For this many seconds after finding a job, a worker on MySQL or MariaDB polls at the
+# normal interval. Change detection alone could miss jobs, because each node of a
+# cluster counts only its own queries.
+_RECENT_JOB_WINDOW_SECONDS = 10.0
 
 
 class IdleSleep:
@@ -74,7 +75,7 @@ class IdleSleep:
         self._wakeup = wakeup
 
     @property
-    def interval(self) -> float:
+    def poll_interval(self) -> float:
         """The maximum number of seconds that the loop should sleep between polls."""
         return conf.poll_interval
 
@@ -82,7 +83,7 @@ class IdleSleep:
         """Sleep for up to `seconds`. Return immediately if woken since the last poll."""
         self._wakeup.sleep(seconds)
 
-    def note_jobs_found(self) -> None:
+    def record_jobs_found(self) -> None:
         """Record that a poll has found jobs."""
 
     def close(self) -> None:
@@ -92,20 +93,20 @@ class IdleSleep:
 def create_idle_sleep(options: WorkerOptions, wakeup: Wakeup) -> IdleSleep:
     """Return the IdleSleep implementation that suits the database."""
     connection = connections[options.database]
-    # Plain polling is enough for a drain, which only sleeps briefly, and inside a
-    # caller's transaction (as in a test), where the next poll sees the jobs dispatched
-    # in it.
+    # Plain polling is enough with --drain, where the worker sleeps only briefly. It is
+    # also enough inside a transaction (as in a test), since the next poll sees the jobs
+    # dispatched in that transaction.
     if options.drain or connection.in_atomic_block:
         return IdleSleep(wakeup)
     if connection.vendor != "postgresql":
         return ChangeDetectingSleep(options.database, wakeup)
     if not (conf.notify and db.can_listen(connection)):
         return IdleSleep(wakeup)
-    return NotifySleep(options.database, wakeup)
+    return NotificationSleep(options.database, wakeup)
 
 
-class NotifyState(Enum):
-    """Whether dispatches notify this worker."""
+class SubscriptionState(Enum):
+    """The state of a worker's subscription to PostgreSQL notifications about new jobs."""
 
     DISCONNECTED = "no connection"
     READY = "connected"
@@ -113,30 +114,30 @@ class NotifyState(Enum):
     SUSPENDED = "too many notifications"
 
 
-class NotifySleep(IdleSleep):
-    """An IdleSleep that PostgreSQL notifications interrupt (see db.notify).
+class NotificationSleep(IdleSleep):
+    """Sleeps between polls, but wakes early when PostgreSQL sends a NOTIFY about a new job.
 
-    A background thread listens on its own connection.
+    A background thread listens on its own connection (see db.notify).
     """
 
     def __init__(self, database: str, wakeup: Wakeup) -> None:
         super().__init__(wakeup)
         self._database = database
-        self._pipe = SelfPipe()
+        self._listener_wakeup_pipe = SelfPipe()
         self._lock = threading.Lock()
-        self._state = NotifyState.DISCONNECTED
+        self._subscription_state = SubscriptionState.DISCONNECTED
         # Notifications received since the loop last woke up, and wake-ups since it last
         # found a job.
         self._pending_notifications = self._empty_wakeups = 0
-        self._is_asleep = self._stopping = False
-        self._suspend_seconds = _MIN_SUSPEND_SECONDS
+        self._is_worker_asleep = self._is_stopping = False
+        self._notification_pause_seconds = _MIN_NOTIFICATION_PAUSE_SECONDS
         # When the current state began, and the times of the extra polls, as `clock.now()` values.
-        self._state_since = 0.0
+        self._subscription_changed_at = 0.0
         self._extra_poll_times: list[float] = []
         # The first sleep() starts the thread, since a busy worker needs no notifications.
-        self._thread = threading.Thread(
-            target=call_untraced,
-            args=(self._run,),
+        self._listener_thread = threading.Thread(
+            target=call_without_tracing,
+            args=(self._run_listener_thread,),
             name="leasequeue-listener",
             daemon=True,
         )
@@ -144,53 +145,54 @@ class NotifySleep(IdleSleep):
     # Methods called in the loop's thread (the IdleSleep interface).
 
     @property
-    def interval(self) -> float:
-        if self._state is NotifyState.DISCONNECTED:
+    def poll_interval(self) -> float:
+        if self._subscription_state is SubscriptionState.DISCONNECTED:
             return conf.poll_interval
-        if self._state is NotifyState.SUSPENDED:
+        if self._subscription_state is SubscriptionState.SUSPENDED:
             return min(
-                self._suspend_seconds / _POLLS_PER_SUSPENSION, conf.poll_interval
+                self._notification_pause_seconds / _POLLS_PER_NOTIFICATION_PAUSE,
+                conf.poll_interval,
             )
         return max(conf.poll_interval, FALLBACK_POLL_SECONDS)
 
-    def note_jobs_found(self) -> None:
+    def record_jobs_found(self) -> None:
         self._empty_wakeups = 0
 
     def sleep(self, seconds: float) -> None:
-        if self._thread.ident is None:
-            self._thread.start()
+        if self._listener_thread.ident is None:
+            self._listener_thread.start()
         with self._lock:
-            self._is_asleep = not self._pending_notifications
+            self._is_worker_asleep = not self._pending_notifications
             # The next poll covers all notifications received so far.
             self._pending_notifications = 0
-            if not self._is_asleep:
+            if not self._is_worker_asleep:
                 return
-            must_register = self._state is NotifyState.READY
+            must_register = self._subscription_state is SubscriptionState.READY
         if must_register:
-            self._pipe.wake()
+            self._listener_wakeup_pipe.wake()
         self._wakeup.sleep(seconds)
         with self._lock:
-            self._is_asleep = False
+            self._is_worker_asleep = False
             if self._pending_notifications:
                 self._empty_wakeups += 1
             self._pending_notifications = 0
             must_suspend = self._empty_wakeups >= _MAX_EMPTY_WAKEUPS
         if must_suspend:
-            self._pipe.wake()
+            self._listener_wakeup_pipe.wake()
 
     def close(self) -> None:
-        self._stopping = True
-        if self._thread.ident is None:
-            self._pipe.close()
+        self._is_stopping = True
+        if self._listener_thread.ident is None:
+            self._listener_wakeup_pipe.close()
             return
-        self._pipe.wake()
-        self._thread.join(_THREAD_CLOSE_SECONDS)
+        self._listener_wakeup_pipe.wake()
+        self._listener_thread.join(_THREAD_JOIN_TIMEOUT_SECONDS)
 
     # Methods called in the listener thread.
 
-    def _run(self) -> None:
+    def _run_listener_thread(self) -> None:
         retry = DatabaseRetry("listen for jobs", self._database)
-        while not self._stopping:
+        while not self._is_stopping:
             try:
                 with StatementTimeout(self._database):
                     listener = db.NotifyListener(
@@ -199,7 +201,7 @@ class NotifySleep(IdleSleep):
                         _SESSION_IDLE_TIMEOUT_SECONDS,
                     )
                 retry.record_success()
-                self._listen(listener)
+                self._listen_for_notifications(listener)
             except db.PooledConnectionError as error:
                 logger.warning(
                     "Workers poll for jobs, since %s: set NOTIFY to False, or connect them "
@@ -207,72 +209,81 @@ class NotifySleep(IdleSleep):
                     error,
                     extra={"database": self._database},
                 )
-                self._set_state(NotifyState.DISCONNECTED)
+                self._set_subscription_state(SubscriptionState.DISCONNECTED)
                 break
             except Exception as error:
                 pause = retry.record_failure(error)
-                self._set_state(NotifyState.DISCONNECTED)
-                # Wake the loop, which chose a long sleep because it expected notifications.
+                self._set_subscription_state(SubscriptionState.DISCONNECTED)
+                # Wake the worker loop so that it polls. It may be in a long sleep,
+                # waiting for notifications that can no longer arrive.
                 self._wakeup.wake()
                 self._sleep_unless_stopping(pause)
         connections[self._database].close()
-        self._pipe.close()
+        self._listener_wakeup_pipe.close()
 
-    def _listen(self, listener: db.NotifyListener) -> None:
+    def _listen_for_notifications(self, listener: db.NotifyListener) -> None:
         """Listen for notifications until close() is called. Database errors are propagated."""
         checked_at = clock.now()
-        self._set_state(NotifyState.READY)
-        self._wakeup.wake()  # The loop's next sleep enables notifications.
+        self._set_subscription_state(SubscriptionState.READY)
+        # Notifications are enabled when the worker loop next goes to sleep.
+        self._wakeup.wake()
         with DefaultSelector() as selector:
             selector.register(listener, EVENT_READ)
-            selector.register(self._pipe.read_fd, EVENT_READ)
-            while not self._stopping:
-                deadline = self._next_wakeup_at(checked_at + _KEEPALIVE_SECONDS)
+            selector.register(self._listener_wakeup_pipe.read_fd, EVENT_READ)
+            while not self._is_stopping:
+                deadline = self._get_next_wakeup_time(
+                    checked_at + _KEEPALIVE_INTERVAL_SECONDS
+                )
                 ready = selector.select(max(deadline - clock.now(), 0))
-                self._pipe.clear()
+                self._listener_wakeup_pipe.clear()
                 if any(key.fileobj is listener for key, _ in ready):
                     self._handle_notifications(listener.drain_notifications())
-                if clock.now() >= checked_at + _KEEPALIVE_SECONDS:
+                if clock.now() >= checked_at + _KEEPALIVE_INTERVAL_SECONDS:
                     checked_at = clock.now()
                     with StatementTimeout(self._database):
                         listener.ping()
-                self._update_state(listener)
+                self._update_subscription(listener)
 
-    def _update_state(self, listener: db.NotifyListener) -> None:
+    def _update_subscription(self, listener: db.NotifyListener) -> None:
         """Enable or suspend notifications as needed, and wake the loop for extra polls."""
         now = clock.now()
         with self._lock:
-            asleep, is_overloaded = self._is_asleep, self._check_overload()
+            asleep, is_overloaded = (
+                self._is_worker_asleep,
+                self._check_notification_overload(),
+            )
         if (
-            self._state is NotifyState.SUSPENDED
-            and now >= self._state_since + self._suspend_seconds
+            self._subscription_state is SubscriptionState.SUSPENDED
+            and now >= self._subscription_changed_at + self._notification_pause_seconds
         ):
-            self._set_state(NotifyState.READY)
-        match self._state:
-            case NotifyState.READY if asleep:
+            self._set_subscription_state(SubscriptionState.READY)
+        match self._subscription_state:
+            case SubscriptionState.READY if asleep:
                 with StatementTimeout(self._database):
                     listener.start_waiting()
-                self._set_state(NotifyState.WAITING)
+                self._set_subscription_state(SubscriptionState.WAITING)
                 self._extra_poll_times = [
                     now + seconds for seconds in (0.0, *_EXTRA_POLL_DELAYS)
                 ]
-            case NotifyState.WAITING if is_overloaded:
-                lasted = now - self._state_since
+            case SubscriptionState.WAITING if is_overloaded:
+                lasted = now - self._subscription_changed_at
                 with StatementTimeout(self._database):
                     listener.stop_waiting()
-                self._suspend_seconds = min(
-                    2 * self._suspend_seconds, _MAX_SUSPEND_SECONDS
+                self._notification_pause_seconds = min(
+                    2 * self._notification_pause_seconds,
+                    _MAX_NOTIFICATION_PAUSE_SECONDS,
                 )
-                if lasted > self._suspend_seconds:
-                    self._suspend_seconds = _MIN_SUSPEND_SECONDS
-                self._set_state(NotifyState.SUSPENDED)
+                if lasted > self._notification_pause_seconds:
+                    self._notification_pause_seconds = _MIN_NOTIFICATION_PAUSE_SECONDS
+                self._set_subscription_state(SubscriptionState.SUSPENDED)
                 self._extra_poll_times = []
-                self._wakeup.wake()  # The loop must now poll more often.
+                # Without notifications, the worker loop must poll more often.
+                self._wakeup.wake()
         while self._extra_poll_times and self._extra_poll_times[0] <= clock.now():
             del self._extra_poll_times[0]
             self._wakeup.wake()
 
-    def _check_overload(self) -> bool:
+    def _check_notification_overload(self) -> bool:
         if (
             self._pending_notifications >= _MAX_PENDING_NOTIFICATIONS
             or self._empty_wakeups >= _MAX_EMPTY_WAKEUPS
@@ -284,64 +295,73 @@ class NotifySleep(IdleSleep):
     def _handle_notifications(self, notifications: int) -> None:
         with self._lock:
             self._pending_notifications += notifications
-            wakes = self._is_asleep and self._pending_notifications > 0
+            wakes = self._is_worker_asleep and self._pending_notifications > 0
         if wakes:
             self._wakeup.wake()
 
-    def _set_state(self, state: NotifyState) -> None:
+    def _set_subscription_state(self, state: SubscriptionState) -> None:
         with self._lock:
-            self._state, self._state_since = state, clock.now()
+            self._subscription_state, self._subscription_changed_at = state, clock.now()
 
-    def _next_wakeup_at(self, at: float) -> float:
+    def _get_next_wakeup_time(self, latest_time: float) -> float:
         if self._extra_poll_times:
-            at = min(at, self._extra_poll_times[0])
-        if self._state is NotifyState.SUSPENDED:
-            at = min(at, self._state_since + self._suspend_seconds)
-        return at
+            latest_time = min(latest_time, self._extra_poll_times[0])
+        if self._subscription_state is SubscriptionState.SUSPENDED:
+            latest_time = min(
+                latest_time,
+                self._subscription_changed_at + self._notification_pause_seconds,
+            )
+        return latest_time
 
     def _sleep_unless_stopping(self, seconds: float) -> None:
         with DefaultSelector() as selector:
-            selector.register(self._pipe.read_fd, EVENT_READ)
+            selector.register(self._listener_wakeup_pipe.read_fd, EVENT_READ)
             deadline = clock.now() + seconds
-            while not self._stopping and (remaining := deadline - clock.now()) > 0:
+            while not self._is_stopping and (remaining := deadline - clock.now()) > 0:
                 selector.select(remaining)
-                self._pipe.clear()
+                self._listener_wakeup_pipe.clear()
 
 
 class ChangeDetectingSleep(IdleSleep):
-    """An IdleSleep for SQLite, MySQL and MariaDB that ends when another connection writes."""
+    """Sleeps between polls, but wakes early when another connection writes to the database.
+
+    It is used for SQLite, MySQL and MariaDB, which have no notifications.
+    """
 
     def __init__(self, database: str, wakeup: Wakeup) -> None:
         super().__init__(wakeup)
-        self._detector = db.ChangeDetector(database)
-        # The change marker as last read, before the poll that found no job.
-        self._last_marker: Hashable | None = None
-        self._is_reliable = True
+        self._change_detector = db.DatabaseWriteDetector(database)
+        # A value that changes whenever the database does, as read before the last poll for jobs.
+        self._last_change_marker: Hashable | None = None
+        self._is_change_detection_reliable = True
         self._should_poll_again = False
-        self._poll_budget, self._budget_updated_at = _MAX_POLL_BURST, clock.now()
-        self._job_found_at = clock.now()
+        self._poll_rate_tokens, self._poll_rate_tokens_updated_at = (
+            _MAX_POLL_BURST,
+            clock.now(),
+        )
+        self._last_job_found_at = clock.now()
 
     @property
-    def interval(self) -> float:
+    def poll_interval(self) -> float:
         poll = conf.poll_interval
-        if not self._is_reliable:
+        if not self._is_change_detection_reliable:
             return poll
-        if self._detector.counts_own_statements and self._found_job_recently:
+        if self._change_detector.counts_own_statements and self._found_job_recently:
             return poll
         return max(poll, FALLBACK_POLL_SECONDS)
 
-    def note_jobs_found(self) -> None:
-        self._job_found_at, self._poll_budget = clock.now(), _MAX_POLL_BURST
+    def record_jobs_found(self) -> None:
+        self._last_job_found_at, self._poll_rate_tokens = clock.now(), _MAX_POLL_BURST
 
     def sleep(self, seconds: float) -> None:
-        if not self._prepare_sleep():
+        if not self._check_for_changes_before_sleep():
             return
-        interval = _SERVER_CHECK_SECONDS
-        if not self._detector.counts_own_statements:
+        interval = _SERVER_CHANGE_CHECK_SECONDS
+        if not self._change_detector.counts_own_statements:
             interval = (
-                _SQLITE_FAST_CHECK_SECONDS
+                _SQLITE_FAST_CHANGE_CHECK_SECONDS
                 if self._found_job_recently
-                else _SQLITE_CHECK_SECONDS
+                else _SQLITE_CHANGE_CHECK_SECONDS
             )
         deadline = clock.now() + seconds
         while (remaining := deadline - clock.now()) > 0:
@@ -350,52 +370,66 @@ class ChangeDetectingSleep(IdleSleep):
             if self._should_poll_again:
                 self._should_poll_again = False
                 break
-            if not self._is_reliable or self._detector.is_unchanged():
+            if (
+                not self._is_change_detection_reliable
+                or self._change_detector.is_database_file_unchanged()
+            ):
                 continue
-            if self._has_changed() and self._consume_poll_budget():
+            if self._has_database_changed() and self._acquire_poll_rate_token():
                 # Poll once more later: the writer's transaction may commit after the next poll.
-                self._should_poll_again = self._detector.counts_own_statements
+                self._should_poll_again = self._change_detector.counts_own_statements
                 break
 
     @property
     def _found_job_recently(self) -> bool:
-        return clock.now() - self._job_found_at < _RECENT_JOB_SECONDS
+        return clock.now() - self._last_job_found_at < _RECENT_JOB_WINDOW_SECONDS
 
-    def _prepare_sleep(self) -> bool:
-        """Read the change marker; return False if it changed since before the last poll."""
-        if not self._detector.counts_own_statements:
-            return not self._has_changed()
-        previous, self._last_marker = self._last_marker, self._read_marker()
-        # The poll's own statement must have changed the marker. If it didn't, a proxy
-        # may be answering in place of the server, so the marker can't be trusted.
-        self._is_reliable = (
-            self._last_marker is not None and self._last_marker != previous
+    def _check_for_changes_before_sleep(self) -> bool:
+        """Check the database for changes; return False if the worker should poll
+        instead of sleeping.
+        """
+        if not self._change_detector.counts_own_statements:
+            return not self._has_database_changed()
+        previous, self._last_change_marker = (
+            self._last_change_marker,
+            self._read_change_marker(),
+        )
+        # The marker counts queries, so this worker's last poll must have changed it. If
+        # it didn't, a proxy may be answering instead of the server, and the marker
+        # can't be trusted.
+        self._is_change_detection_reliable = (
+            self._last_change_marker is not None
+            and self._last_change_marker != previous
         )
         return True
 
-    def _has_changed(self) -> bool:
-        previous, self._last_marker = self._last_marker, self._read_marker()
-        if self._last_marker is None:
-            self._is_reliable = False
-        return self._last_marker != previous
+    def _has_database_changed(self) -> bool:
+        previous, self._last_change_marker = (
+            self._last_change_marker,
+            self._read_change_marker(),
+        )
+        if self._last_change_marker is None:
+            self._is_change_detection_reliable = False
+        return self._last_change_marker != previous
 
-    def _read_marker(self) -> Hashable | None:
+    def _read_change_marker(self) -> Hashable | None:
         try:
-            return self._detector.read()
+            return self._change_detector.read_change_marker()
         except Exception:
-            # Report a change, so that the loop polls, hits the same error and handles it.
+            # Return a unique value, which counts as a change. The worker loop then
+            # polls, gets the same database error and handles it.
             return object()
 
-    def _consume_poll_budget(self) -> bool:
-        if not self._detector.counts_own_statements:
+    def _acquire_poll_rate_token(self) -> bool:
+        if not self._change_detector.counts_own_statements:
             return True
         now = clock.now()
-        refill = (now - self._budget_updated_at) * _POLLS_PER_SECOND
-        self._poll_budget, self._budget_updated_at = (
-            min(self._poll_budget + refill, _MAX_POLL_BURST),
+        refill = (now - self._poll_rate_tokens_updated_at) * _POLLS_PER_SECOND
+        self._poll_rate_tokens, self._poll_rate_tokens_updated_at = (
+            min(self._poll_rate_tokens + refill, _MAX_POLL_BURST),
             now,
         )
-        if self._poll_budget < 1:
+        if self._poll_rate_tokens < 1:
             return False
-        self._poll_budget -= 1
+        self._poll_rate_tokens -= 1
         return True

@@ -21,12 +21,12 @@ from django_leasequeue.worker.child.autoreload import FileWatcher
 from django_leasequeue.worker.child.runs import HeldRuns, KilledRun, TooManyThreads
 from django_leasequeue.worker.messages import (
     Message,
+    PipeReceiver,
+    PipeSender,
     PipeToSupervisor,
-    Receiver,
-    Sender,
-    StartedJobs,
+    StartedJobsTable,
     WatchdogFile,
-    stacks_signal,
+    get_stack_dump_signal,
 )
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.sleeping import Wakeup
@@ -36,11 +36,11 @@ from django_leasequeue.worker.threads import create_essential_thread, exit_worke
 if TYPE_CHECKING:
     from django_leasequeue.worker.child.loop import WorkerLoop
 
-_SIGTERM_REASON = "the child received SIGTERM"
+_SIGTERM_STOP_REASON = "the child received SIGTERM"
 
 
-class Bootstrap(Protocol):
-    """The attributes of __main__.ChildBootstrap that this module uses."""
+class ChildStartupParameters(Protocol):
+    """The startup parameters from the supervisor, as implemented by __main__.ChildBootstrap."""
 
     options: str
     reports: int
@@ -54,7 +54,9 @@ class Bootstrap(Protocol):
 
 
 def run_child(
-    bootstrap: Bootstrap, failure: BaseException | None, early_signals: list[int]
+    bootstrap: ChildStartupParameters,
+    failure: BaseException | None,
+    early_signals: list[int],
 ) -> None:
     """Run jobs until asked to stop. Django must already be set up.
 
@@ -66,10 +68,10 @@ def run_child(
     stop = StopState(wakeup.wake)
     _install_sigterm_handler(stop)
     if early_signals:
-        stop.request(StopLevel.GRACEFUL, _SIGTERM_REASON)
+        stop.request(StopLevel.GRACEFUL, _SIGTERM_STOP_REASON)
     options = WorkerOptions.from_json(bootstrap.options)
-    link = _create_link(bootstrap, options)
-    log.configure(options.verbosity)
+    link = _create_supervisor_link(bootstrap, options)
+    log.configure_logging(options.verbosity)
     if failure is not None:
         log.logger.warning(
             "%s could not be re-run in a child process, which continues without it: %r",
@@ -79,11 +81,11 @@ def run_child(
         )
     with output.queued_output():
         try:
-            unfinished = _run_loop(options, link, stop, wakeup, bootstrap)
+            unfinished = _run_worker_loop(options, link, stop, wakeup, bootstrap)
         except TooManyThreads as error:
             log.logger.error("%s Use a lower value for --threads.", error)
             exit_worker(1)
-        link.leaving()
+        link.report_exiting()
         if unfinished or not output.flush(stop.seconds_left(options.shutdown_timeout)):
             # Exit forcibly. A normal exit would wait for threads stuck in a task or a
             # log handler, and for the thread in which asgiref awaits an `async def`
@@ -91,9 +93,11 @@ def run_child(
             exit_worker(0)
 
 
-def _create_link(bootstrap: Bootstrap, options: WorkerOptions) -> PipeToSupervisor:
-    started_jobs = StartedJobs(bootstrap.board)
-    return PipeToSupervisor(Sender(bootstrap.reports), started_jobs, options.drain)
+def _create_supervisor_link(
+    bootstrap: ChildStartupParameters, options: WorkerOptions
+) -> PipeToSupervisor:
+    started_jobs = StartedJobsTable(bootstrap.board)
+    return PipeToSupervisor(PipeSender(bootstrap.reports), started_jobs, options.drain)
 
 
 def _install_sigterm_handler(stop: StopState) -> None:
@@ -103,35 +107,39 @@ def _install_sigterm_handler(stop: StopState) -> None:
     a second signal as a request to stop immediately.
     """
     signal.signal(
-        signal.SIGTERM, lambda *_: stop.request(StopLevel.GRACEFUL, _SIGTERM_REASON)
+        signal.SIGTERM,
+        lambda *_: stop.request(StopLevel.GRACEFUL, _SIGTERM_STOP_REASON),
     )
 
 
-def _run_loop(
+def _run_worker_loop(
     options: WorkerOptions,
     link: PipeToSupervisor,
     stop: StopState,
     wakeup: Wakeup,
-    bootstrap: Bootstrap,
+    bootstrap: ChildStartupParameters,
 ) -> int:
     """Run the worker loop; return the number of jobs and callbacks still running at the end."""
     from django_leasequeue.tasks import registry
     from django_leasequeue.worker.child.loop import WorkerLoop
     from django_leasequeue.worker.run import middleware
-    from django_leasequeue.worker.supervisor.heartbeat import remove_worker, worker_name
+    from django_leasequeue.worker.supervisor.heartbeat import (
+        delete_worker_row,
+        generate_worker_name,
+    )
 
-    tasks = registry.load()
+    tasks = registry.load_tasks()
     middleware.load_middleware()
-    # Install the handler again, since a module of the project may have replaced it.
+    # Install the SIGTERM handler again, since importing the project's code may have replaced it.
     _install_sigterm_handler(stop)
-    # Freeze the objects created so far. They are permanent, and each garbage collection
-    # that scanned them would delay jobs by tens of milliseconds.
+    # Exclude the objects created during startup from garbage collection. They are
+    # permanent, and scanning them would delay jobs by tens of milliseconds each time.
     gc.collect()
     gc.freeze()
     bootstrap.restore_gc_thresholds()
-    held_runs, control = HeldRuns(), Receiver(bootstrap.control)
-    # Start reading the pipe only after the code has loaded. If loading fails,
-    # wait_for_change() reads it instead.
+    held_runs, control = HeldRuns(), PipeReceiver(bootstrap.control)
+    # Read the supervisor's messages only after the project's code has loaded. If
+    # loading fails, wait_for_code_change() needs to read them instead.
     create_essential_thread(
         _read_control_messages,
         control,
@@ -141,24 +149,24 @@ def _run_loop(
         wakeup,
         name="leasequeue-control",
     ).start()
-    name = worker_name()
+    name = generate_worker_name()
     # Create the loop before reporting readiness, since it may raise TooManyThreads.
     loop = WorkerLoop(options, name, link, held_runs, stop, wakeup)
-    watcher = FileWatcher(link.changed) if options.reload else None
+    watcher = FileWatcher(link.report_source_file_changed) if options.reload else None
     bootstrap.is_ready = True
-    link.ready(name, tasks)
+    link.report_ready(name, tasks)
     try:
         with _watch_for_stalls(bootstrap, options, name, loop, held_runs):
             return loop.run()
     finally:
         if watcher:
             watcher.close()
-        if not link.releases_jobs:
-            remove_worker(name, options.database)
+        if not link.are_jobs_released_on_exit:
+            delete_worker_row(name, options.database)
 
 
 def _watch_for_stalls(
-    bootstrap: Bootstrap,
+    bootstrap: ChildStartupParameters,
     options: WorkerOptions,
     name: str,
     loop: "WorkerLoop",
@@ -171,15 +179,15 @@ def _watch_for_stalls(
         # An older supervisor doesn't replace stalled children, so only log the stall.
         return watchdog.run_watchdog(options.database, watchdog.StallLogger(name))
     file = WatchdogFile(bootstrap.watchdog)
-    liveness.share_user_code_flag(file.memory)
-    has_handler = callable(signal.getsignal(stacks_signal()))
-    faulthandler.register(stacks_signal(), file.descriptor, chain=has_handler)
+    liveness.share_user_code_flag(file.shared_header)
+    has_handler = callable(signal.getsignal(get_stack_dump_signal()))
+    faulthandler.register(get_stack_dump_signal(), file.descriptor, chain=has_handler)
     report = watchdog.StallReporter(file, held_runs, loop.recover_from_stall)
     return watchdog.run_watchdog(options.database, report, file)
 
 
 def _read_control_messages(
-    control: Receiver,
+    control: PipeReceiver,
     link: PipeToSupervisor,
     stop: StopState,
     held_runs: HeldRuns,
@@ -189,7 +197,7 @@ def _read_control_messages(
     for message in control:
         with liveness.ThreadWatch():
             _handle_control_message(message, stop, held_runs, wakeup)
-    link.releases_jobs = False
+    link.are_jobs_released_on_exit = False
     log.logger.warning("The supervisor is gone, so this child is stopping.")
     stop.request(StopLevel.GRACEFUL, "the supervisor is gone")
 
@@ -205,30 +213,32 @@ def _handle_control_message(
         case {"do": "leave"}:
             stop.request(StopLevel.IMMEDIATE, "immediate shutdown")
         case {"do": "killed"}:
-            held_runs.add_killed(KilledRun.from_message(message))
+            held_runs.add_killed_run(KilledRun.from_message(message))
             wakeup.wake()
         case {"do": "renewed", "token": token, "ids": ids, "at": at}:
-            held_runs.renewed(UUID(token), ids, at)
+            held_runs.record_lease_renewal(UUID(token), ids, at)
         case {"do": "cancel", "token": token, "ids": ids}:
-            held_runs.cancel(UUID(token), ids)
+            held_runs.notify_cancel_requested(UUID(token), ids)
         case {"do": "lost", "token": token, "ids": ids, "why": why}:
-            held_runs.lose(UUID(token), ids, why)
+            held_runs.notify_lease_lost(UUID(token), ids, why)
 
 
-def wait_for_change(bootstrap: Bootstrap, error: BaseException) -> None:
-    """Watch code that failed to load for changes, until the supervisor ends this process.
+def wait_for_code_change(
+    bootstrap: ChildStartupParameters, error: BaseException
+) -> None:
+    """Wait for the project's code to be edited after it failed to load. Used with --reload.
 
-    This is used with --reload. When a change is reported, the supervisor kills this
-    child and starts another. A 0.1.0 supervisor sends a stop message instead and would
-    kill the child only after the shutdown timeout, so that message is handled too.
+    When a file changes, the supervisor kills this child and starts another. A 0.1.0
+    supervisor sends a stop message instead, so exit on that message rather than wait to
+    be killed after the shutdown timeout.
     """
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     options = WorkerOptions.from_json(bootstrap.options)
-    link = _create_link(bootstrap, options)
-    FileWatcher(link.changed, error)
-    log.configure(options.verbosity)
+    link = _create_supervisor_link(bootstrap, options)
+    FileWatcher(link.report_source_file_changed, error)
+    log.configure_logging(options.verbosity)
     log.logger.error("The code could not be loaded. Waiting for it to change.")
-    for message in Receiver(bootstrap.control):
+    for message in PipeReceiver(bootstrap.control):
         if message["do"] in ("stop", "leave"):
-            link.leaving()
+            link.report_exiting()
             return

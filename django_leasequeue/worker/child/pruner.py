@@ -1,7 +1,7 @@
 """Delete old jobs and count finished ones, in a background thread of a child process.
 
-Each of these maintenance chores ("duties") is done by one worker at a time. An error in
-this thread never stops the worker.
+Only one worker at a time does each of these maintenance tasks. An error in this thread
+never stops the worker.
 """
 
 import random
@@ -18,59 +18,64 @@ from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.threads import BackgroundThread
 
 
-class DutyLease:
-    """A lease on a Duty row, so that only one worker at a time does that maintenance chore.
+class MaintenanceLease:
+    """A database lease that lets only one worker at a time run a maintenance task.
 
-    The lease lasts `lease` seconds. It uses conditional UPDATEs instead of locks, so it
-    works on every database.
+    It is stored in a Duty row and lasts `lease` seconds. It uses conditional UPDATEs
+    instead of locks, so it works on every database.
     """
 
     def __init__(self, name: str, holder: str, database: str, lease: float) -> None:
         self.holder, self.lease = holder, lease
-        self._duties = Duty.objects.using(database)
-        self._name = name
+        self._lease_queryset = Duty.objects.using(database)
+        self._maintenance_task_name = name
 
     def acquire(self) -> bool:
-        """Acquire the lease if the duty is due and not held; return whether that succeeded."""
+        """Acquire the lease if it is free and the maintenance task is due; return True if so."""
         now = DatabaseNow()
-        available = self._duties.filter(
-            name=self._name, held_until__lte=now, due_at__lte=now
+        available = self._lease_queryset.filter(
+            name=self._maintenance_task_name, held_until__lte=now, due_at__lte=now
         )
-        # The duty is usually not due, so check with a SELECT first, which takes no lock.
+        # The maintenance task is usually not due, so check first with a SELECT, which
+        # takes no lock.
         if not available.exists():
-            if self._duties.filter(name=self._name).exists():
+            if self._lease_queryset.filter(name=self._maintenance_task_name).exists():
                 return False
-            duty = Duty(name=self._name, held_until=now, due_at=now)
-            self._duties.bulk_create([duty], ignore_conflicts=True)
-        return self._set_holder(available)
+            duty = Duty(name=self._maintenance_task_name, held_until=now, due_at=now)
+            self._lease_queryset.bulk_create([duty], ignore_conflicts=True)
+        return self._write_lease(available)
 
     def renew(self) -> bool:
         """Extend the lease; return False if it has already expired."""
-        return self._set_holder(self._held_rows().filter(held_until__gt=DatabaseNow()))
+        return self._write_lease(
+            self._get_own_lease_rows().filter(held_until__gt=DatabaseNow())
+        )
 
     def release(self, pause: float) -> None:
-        """Release the lease if it is still held, and make the duty due in `pause` seconds."""
-        self._held_rows().update(
+        """Release the lease, and schedule the maintenance task to run again in `pause` seconds."""
+        self._get_own_lease_rows().update(
             holder="", held_until=DatabaseNow(), due_at=DatabaseNow(pause)
         )
 
-    def _held_rows(self) -> QuerySet[Duty]:
-        return self._duties.filter(name=self._name, holder=self.holder)
+    def _get_own_lease_rows(self) -> QuerySet[Duty]:
+        return self._lease_queryset.filter(
+            name=self._maintenance_task_name, holder=self.holder
+        )
 
-    def _set_holder(self, rows: QuerySet[Duty]) -> bool:
+    def _write_lease(self, rows: QuerySet[Duty]) -> bool:
         until = DatabaseNow(self.lease)
         return bool(rows.update(holder=self.holder, held_until=until))
 
 
 # Seconds between checks of whether pruning is due, and the minimum pause between two prunes.
 _PRUNE_INTERVAL_SECONDS = 60.0
-# The pause after a prune is this many times its duration, up to _MAX_PAUSE_SECONDS.
-_PAUSE_FACTOR = 20
-_MAX_PAUSE_SECONDS = 3600.0
-# The pruning lease, after which another worker can take over from a dead one, and the
-# interval at which it is renewed.
+# After pruning, pause for this many times as long as it took, up to _MAX_PRUNE_PAUSE_SECONDS.
+_PRUNE_PAUSE_FACTOR = 20
+_MAX_PRUNE_PAUSE_SECONDS = 3600.0
+# How long the lease for pruning lasts, and how often it is renewed, in seconds. If the
+# pruning worker dies, another one takes over when the lease expires.
 _PRUNE_LEASE_SECONDS = 60.0
-_RENEW_INTERVAL_SECONDS = 10.0
+_LEASE_RENEWAL_INTERVAL_SECONDS = 10.0
 
 
 class Pruner(BackgroundThread):
@@ -85,42 +90,47 @@ class Pruner(BackgroundThread):
     def __init__(self, database: str, worker: str) -> None:
         super().__init__("leasequeue-pruner")
         self._database = database
-        self._lease = DutyLease("prune", worker, database, _PRUNE_LEASE_SECONDS)
-        self._counter = MinuteCounter(database, worker)
-        self._retry = DatabaseRetry("prune", database)
-        self._renew_at = self._batch_started_at = 0.0
+        self._maintenance_lease = MaintenanceLease(
+            "prune", worker, database, _PRUNE_LEASE_SECONDS
+        )
+        self._finished_job_counter = FinishedJobCounter(database, worker)
+        self._database_retry = DatabaseRetry("prune", database)
+        self._next_lease_renewal_at = self._batch_started_at = 0.0
 
-    def work(self) -> None:
+    def run_until_stopped(self) -> None:
         # Wait a random time first, so that workers started together don't all check together.
-        while not self._stop.wait(
+        while not self._stop_event.wait(
             random.uniform(_PRUNE_INTERVAL_SECONDS / 2, _PRUNE_INTERVAL_SECONDS)
         ):
             # Count finished jobs before pruning deletes them.
-            self._counter.count_if_due()
+            self._finished_job_counter.count_finished_jobs_if_due()
             try:
-                with self._retry:
+                with self._database_retry:
                     self._prune_if_due()
             finally:
                 connections.close_all()
 
     def _prune_if_due(self) -> None:
-        if not self._lease.acquire():
+        if not self._maintenance_lease.acquire():
             return
         began = clock.now()
         pause = _PRUNE_INTERVAL_SECONDS
         try:
-            self._prune()
+            self._prune_old_jobs()
             pause = min(
-                max(pause, (clock.now() - began) * _PAUSE_FACTOR), _MAX_PAUSE_SECONDS
+                max(pause, (clock.now() - began) * _PRUNE_PAUSE_FACTOR),
+                _MAX_PRUNE_PAUSE_SECONDS,
             )
         finally:
-            self._lease.release(0.0 if self._stop.is_set() else pause)
+            self._maintenance_lease.release(0.0 if self._stop_event.is_set() else pause)
 
-    def _prune(self) -> None:
+    def _prune_old_jobs(self) -> None:
         self._batch_started_at = clock.now()
-        self._renew_at = self._batch_started_at + _RENEW_INTERVAL_SECONDS
+        self._next_lease_renewal_at = (
+            self._batch_started_at + _LEASE_RENEWAL_INTERVAL_SECONDS
+        )
         jobs = Job.objects.using(self._database)
-        counts = jobs.prune(after_step=self._pause_and_renew)
+        counts = jobs.prune(after_step=self._pause_and_renew_lease)
         jobs.prune_slots()
         if counts:
             logger.info(
@@ -129,24 +139,25 @@ class Pruner(BackgroundThread):
                 extra={"removed": dict(counts), "database": self._database},
             )
 
-    def _pause_and_renew(self) -> bool:
+    def _pause_and_renew_lease(self) -> bool:
         """Pause after a batch and renew the lease; return whether to continue pruning."""
         now = clock.now()
-        if self._stop.wait(now - self._batch_started_at):
+        if self._stop_event.wait(now - self._batch_started_at):
             return False
-        if now >= self._renew_at:
-            self._renew_at = now + _RENEW_INTERVAL_SECONDS
-            if not self._lease.renew():
+        if now >= self._next_lease_renewal_at:
+            self._next_lease_renewal_at = now + _LEASE_RENEWAL_INTERVAL_SECONDS
+            if not self._maintenance_lease.renew():
                 return False
         self._batch_started_at = clock.now()
         return True
 
 
-# Seconds between counts, and the lease after which another worker can take over from a dead one.
+# Seconds between two counts of finished jobs, and the duration of the lease for
+# counting. If the counting worker dies, another one takes over when the lease expires.
 _COUNT_INTERVAL_SECONDS, _COUNT_LEASE_SECONDS = 30.0, 60.0
 
 
-class MinuteCounter:
+class FinishedJobCounter:
     """Counts the jobs finished in each past minute, unless another worker has just done so.
 
     It runs in the pruner's thread but has its own lease, so that another worker can
@@ -154,17 +165,21 @@ class MinuteCounter:
     """
 
     def __init__(self, database: str, worker: str) -> None:
-        self._jobs: QuerySet[Job] = QuerySet(Job, using=database)
-        self._tallies: QuerySet[Tally] = QuerySet(Tally, using=database)
-        self._lease = DutyLease("tally", worker, database, _COUNT_LEASE_SECONDS)
-        self._retry = DatabaseRetry("count finished jobs", database)
+        self._job_queryset: QuerySet[Job] = QuerySet(Job, using=database)
+        self._tally_queryset: QuerySet[Tally] = QuerySet(Tally, using=database)
+        self._maintenance_lease = MaintenanceLease(
+            "tally", worker, database, _COUNT_LEASE_SECONDS
+        )
+        self._database_retry = DatabaseRetry("count finished jobs", database)
 
-    def count_if_due(self) -> None:
-        """Count the jobs of completed minutes if that is due. Errors are logged, not raised."""
-        with self._retry:
-            if self._lease.acquire():
+    def count_finished_jobs_if_due(self) -> None:
+        """Update the per-minute counts of finished jobs if due. Errors are logged, not raised."""
+        with self._database_retry:
+            if self._maintenance_lease.acquire():
                 try:
-                    run_counts.merge_reports(self._jobs.db)
-                    trends.record_tallies(self._jobs, self._tallies)
+                    run_counts.merge_worker_reports(self._job_queryset.db)
+                    trends.record_minute_counts(
+                        self._job_queryset, self._tally_queryset
+                    )
                 finally:
-                    self._lease.release(_COUNT_INTERVAL_SECONDS)
+                    self._maintenance_lease.release(_COUNT_INTERVAL_SECONDS)

@@ -28,24 +28,26 @@ from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.liveness import EventLoopWatch
 from django_leasequeue.worker.log import log_job_message, logger
 from django_leasequeue.worker.run.connection_threads import (
-    ConnectionThreads,
-    DefaultExecutor,
-    QueueThreads,
+    DatabaseThreadPool,
+    EventLoopExecutor,
+    QueueThreadPool,
 )
 from django_leasequeue.worker.threads import create_essential_thread
 
-# Threads are parked only while more than this many jobs are queued. Only fast jobs are
-# prefetched in such numbers.
-_MIN_BACKLOG_FOR_PARKING = 20
-# Seconds between checks of the single active thread, and the maximum checks per parking period.
+# Surplus threads are paused (parked) only while more than this many jobs are waiting
+# for a thread. Such a backlog builds up only when jobs are fast.
+_MIN_BACKLOG_TO_PARK_THREADS = 20
+# While the other threads are parked, the throughput of the one active thread is checked
+# at this interval in seconds, up to this many times.
 _PARK_CHECK_SECONDS, _MAX_PARK_CHECKS = 0.01, 25
-# Minimum and maximum seconds between parking periods. The interval grows after each
-# period that didn't help.
+# Minimum and maximum seconds between attempts to park surplus threads. The interval
+# grows each time parking doesn't improve throughput.
 _MIN_PARK_INTERVAL_SECONDS, _MAX_PARK_INTERVAL_SECONDS = 0.01, 2.0
 # Maximum seconds per job for a fast job, and for a trivial job (one that takes less
 # time than claiming it and storing its outcome).
 _FAST_JOB_SECONDS, _TRIVIAL_JOB_SECONDS = 0.002, 0.0001
-# CPU cores in use that indicate jobs that rarely wait, and jobs that compute without the GIL.
+# CPU usage thresholds, in cores. Above the first, jobs rarely wait for I/O. Above the
+# second, jobs run in parallel outside the GIL.
 _BUSY_CORES, _PARALLEL_CORES = 0.75, 1.4
 
 
@@ -63,21 +65,22 @@ class Run:
     # When this process received the job, and when it started (None while it is queued).
     received_at: float = field(default_factory=clock.now)
     started_at: float | None = None
-    # The index of the run's StartedJobs entry, reserved until its outcome is stored.
-    entry_index: int | None = None
+    # The run's index in the shared memory table of started jobs, reserved until its
+    # outcome is stored.
+    job_table_index: int | None = None
     # Whether the outcome is decided, because the task ended or the job was released.
-    closed: bool = False
+    is_outcome_decided: bool = False
     # Whether the loss of its lease has been logged.
-    loss_is_logged: bool = False
-    # Its outcome, once it is stored.
-    stored: Outcome | None = None
+    is_lease_loss_logged: bool = False
+    # The run's outcome, once it has been written to the database.
+    stored_outcome: Outcome | None = None
     # The run's tracing.RunSpan, if the TRACING setting is enabled.
-    span: Any = None
+    tracing_span: Any = None
 
     @property
     def needs_lease(self) -> bool:
         """Whether the run is unfinished, so that a lost lease or a cancel request affects it."""
-        return not (self.closed or self.context.is_settled)
+        return not (self.is_outcome_decided or self.context.is_settled)
 
     @property
     def is_async(self) -> bool:
@@ -87,17 +90,18 @@ class Run:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class KilledRun:
-    """A run that was killed with its child process, and the outcome stored by the supervisor.
+    """A run that timed out and whose process was killed, with the outcome that was stored.
 
-    The supervisor sends it to another child, which calls the callbacks. That child
-    reads the remaining data from the job's row, although the job may have been rerun
+    The supervisor sends it to another child process, which calls the job's callbacks.
+    That process reads the other details from the job's row, which may have been rerun
     with other arguments by then.
     """
 
     job_id: int
     round: int
     outcome: Outcome
-    # See ClaimedJob.identity. None if the supervisor is an older release.
+    # Distinguishes this job from a later job that reuses its id. None if the supervisor
+    # is an older release.
     identity: str | None = None
 
     def to_message(self) -> dict[str, Any]:
@@ -127,7 +131,7 @@ class KilledRun:
         return cls(message["id"], message["round"], outcome, message.get("identity"))
 
 
-class ThreadPool(QueueThreads[Run]):
+class ThreadPool(QueueThreadPool[Run]):
     """A fixed number of threads, each of which runs one job at a time.
 
     `run_job(run)` runs a job and must not raise. `on_freed()` is called when a job has
@@ -141,14 +145,14 @@ class ThreadPool(QueueThreads[Run]):
         on_freed: Callable[[], None],
     ) -> None:
         super().__init__("leasequeue", run_job)
-        self._on_freed = on_freed
+        self._on_capacity_freed = on_freed
         self._lock = threading.Lock()
         self.capacity = capacity
         # The number of idle threads; negative while jobs are queued for a thread.
         self.free_capacity = capacity
         # The total number of jobs that this pool has finished.
-        self.finished_count = 0
-        self._parker = ThreadParker(self)
+        self.finished_job_count = 0
+        self._thread_parker = ThreadParker(self)
         for started in range(capacity):
             try:
                 self.start_thread()
@@ -168,25 +172,25 @@ class ThreadPool(QueueThreads[Run]):
     def _on_item_done(self, item: Run) -> None:
         with self._lock:
             self.free_capacity += 1
-            self.finished_count += 1
-        self._on_freed()
+            self.finished_job_count += 1
+        self._on_capacity_freed()
         if (
-            self.free_capacity < -_MIN_BACKLOG_FOR_PARKING
+            self.free_capacity < -_MIN_BACKLOG_TO_PARK_THREADS
             and threading.current_thread() is not self.threads[0]
         ):
-            self._parker.park_if_due()
+            self._thread_parker.park_if_due()
 
 
-class _Sample(NamedTuple):
+class _ThroughputSample(NamedTuple):
     """A sample of the clock, this process's CPU time, and the number of finished jobs."""
 
-    at: float
+    taken_at: float
     cpu_seconds: float
-    finished_count: int
+    finished_job_count: int
 
 
 class ThreadParker:
-    """Parks all but the first thread of a pool while that thread is faster on its own.
+    """Pauses (parks) all but one of a pool's threads while a single thread is faster.
 
     This helps with fast jobs that never wait, for which several threads would only
     contend for the GIL and SQLite's lock. Such jobs are detected by parking the threads
@@ -196,64 +200,82 @@ class ThreadParker:
     def __init__(self, pool: ThreadPool) -> None:
         self._pool = pool
         self._lock = threading.Lock()
-        self._interval, self._next_at = _MIN_PARK_INTERVAL_SECONDS, 0.0
-        self._last_end = self._take_sample()
+        self._parking_interval_seconds, self._next_parking_at = (
+            _MIN_PARK_INTERVAL_SECONDS,
+            0.0,
+        )
+        self._sample_after_last_parking = self._take_throughput_sample()
 
     def park_if_due(self) -> None:
-        """Park the calling thread if a parking period is due, for as long as that helps."""
-        if clock.now() < self._next_at:
+        """Pause the calling thread if it is time to try, for as long as throughput benefits."""
+        if clock.now() < self._next_parking_at:
             return
         # One parked thread measures the throughput while the others block on this lock.
         with self._lock:
-            if clock.now() < self._next_at:
+            if clock.now() < self._next_parking_at:
                 return
-            longer_interval = min(self._interval * 4, _MAX_PARK_INTERVAL_SECONDS)
-            start = self._take_sample()
-            kept_up = self._sleep_while_keeping_up()
-            end = self._take_sample()
-            # Compare throughput too: CPU usage alone makes waiting jobs look busy when
-            # another job is CPU-bound.
-            shared_seconds_per_job = _seconds_per_job(self._last_end, start)
-            has_helped = kept_up and _seconds_per_job(start, end) <= max(
+            longer_interval = min(
+                self._parking_interval_seconds * 4, _MAX_PARK_INTERVAL_SECONDS
+            )
+            start = self._take_throughput_sample()
+            kept_up = self._sleep_while_one_thread_suffices()
+            end = self._take_throughput_sample()
+            # Compare the throughput with and without parking. CPU usage alone is
+            # misleading: one CPU-bound job hides that the others are waiting for I/O.
+            shared_seconds_per_job = _get_seconds_per_job(
+                self._sample_after_last_parking, start
+            )
+            has_helped = kept_up and _get_seconds_per_job(start, end) <= max(
                 2 * shared_seconds_per_job, _TRIVIAL_JOB_SECONDS
             )
-            self._interval = (
+            self._parking_interval_seconds = (
                 _MIN_PARK_INTERVAL_SECONDS if has_helped else longer_interval
             )
-            self._last_end, self._next_at = end, end.at + self._interval
+            self._sample_after_last_parking, self._next_parking_at = (
+                end,
+                end.taken_at + self._parking_interval_seconds,
+            )
 
-    def _sleep_while_keeping_up(self) -> bool:
-        """Sleep while jobs are queued and the first thread keeps up; return whether it did."""
-        first = last = self._take_sample()
-        if _exceeds_cpu_usage(_PARALLEL_CORES, self._last_end, first):
+    def _sleep_while_one_thread_suffices(self) -> bool:
+        """Sleep while jobs are queued and the one active thread runs them fast enough.
+
+        Return whether a single thread proved fast enough.
+        """
+        first = last = self._take_throughput_sample()
+        if _exceeds_cpu_usage(_PARALLEL_CORES, self._sample_after_last_parking, first):
             return False
         for check in range(_MAX_PARK_CHECKS):
             time.sleep(_PARK_CHECK_SECONDS)
             if self._pool.free_capacity >= 0:
                 break
-            now = self._take_sample()
+            now = self._take_throughput_sample()
             max_seconds = (
                 _FAST_JOB_SECONDS
                 if _exceeds_cpu_usage(_BUSY_CORES, first, now)
                 else _TRIVIAL_JOB_SECONDS
             )
-            if _seconds_per_job(last, now) >= max_seconds:
-                # Discount the first check, which includes jobs that other threads had started.
+            if _get_seconds_per_job(last, now) >= max_seconds:
+                # Passing only the first check proves nothing, since it counts jobs that
+                # other threads had already started.
                 return check > 1
             last = now
         return True
 
-    def _take_sample(self) -> _Sample:
-        return _Sample(clock.now(), time.process_time(), self._pool.finished_count)
+    def _take_throughput_sample(self) -> _ThroughputSample:
+        return _ThroughputSample(
+            clock.now(), time.process_time(), self._pool.finished_job_count
+        )
 
 
-def _seconds_per_job(start: _Sample, end: _Sample) -> float:
-    done = end.finished_count - start.finished_count
-    return (end.at - start.at) / done if done else inf
+def _get_seconds_per_job(start: _ThroughputSample, end: _ThroughputSample) -> float:
+    done = end.finished_job_count - start.finished_job_count
+    return (end.taken_at - start.taken_at) / done if done else inf
 
 
-def _exceeds_cpu_usage(cores: float, start: _Sample, end: _Sample) -> bool:
-    return end.cpu_seconds - start.cpu_seconds > cores * (end.at - start.at)
+def _exceeds_cpu_usage(
+    cores: float, start: _ThroughputSample, end: _ThroughputSample
+) -> bool:
+    return end.cpu_seconds - start.cpu_seconds > cores * (end.taken_at - start.taken_at)
 
 
 class CoroutinePool:
@@ -269,78 +291,84 @@ class CoroutinePool:
         run_job: Callable[[Run], Coroutine[Any, Any, None]],
         on_freed: Callable[[], None],
     ) -> None:
-        self._run_job, self._on_freed = run_job, on_freed
+        self._run_job, self._on_capacity_freed = run_job, on_freed
         self._lock = threading.Lock()
         self.capacity = capacity
         # The number of jobs that could start immediately; negative while jobs are queued.
         self.free_capacity = capacity
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._thread: threading.Thread | None = None
+        self._event_loop: asyncio.AbstractEventLoop | None = None
+        self._event_loop_thread: threading.Thread | None = None
         self._is_closed = False
-        self._waiting: deque[Run] = deque()
+        self._queued_runs: deque[Run] = deque()
         #: The threads in which async tasks use Django's database connections.
-        self.connection_threads = ConnectionThreads()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self.connection_threads = DatabaseThreadPool()
+        self._asyncio_tasks: set[asyncio.Task[None]] = set()
 
     def start(self, runs: list[Run]) -> None:
         """Queue jobs to be run, in order, as capacity becomes available."""
         with self._lock:
             self.free_capacity -= len(runs)
-        if self._loop is None:
-            self._loop = asyncio.new_event_loop()
-            self._loop.set_default_executor(DefaultExecutor())
-            self._thread = create_essential_thread(
-                self._run_loop, name="leasequeue-async"
+        if self._event_loop is None:
+            self._event_loop = asyncio.new_event_loop()
+            self._event_loop.set_default_executor(EventLoopExecutor())
+            self._event_loop_thread = create_essential_thread(
+                self._run_event_loop, name="leasequeue-async"
             )
-            self._thread.start()
-        self._waiting.extend(runs)
+            self._event_loop_thread.start()
+        self._queued_runs.extend(runs)
         # Pass an empty Context, or every job would inherit this thread's context variables.
-        self._loop.call_soon_threadsafe(self._start_queued, context=Context())
+        self._event_loop.call_soon_threadsafe(
+            self._start_queued_runs, context=Context()
+        )
 
     def close(self, seconds: float) -> None:
         """Cancel the running jobs, and stop the event loop and its thread."""
-        if self._loop is None or self._thread is None:
+        if self._event_loop is None or self._event_loop_thread is None:
             return
-        asyncio.run_coroutine_threadsafe(self._cancel(seconds), self._loop)
-        self._thread.join(seconds + 1)
+        asyncio.run_coroutine_threadsafe(
+            self._cancel_tasks_and_stop_loop(seconds), self._event_loop
+        )
+        self._event_loop_thread.join(seconds + 1)
 
-    def _start_queued(self) -> None:
-        assert self._loop is not None
-        while self._waiting and len(self._tasks) < self.capacity:
-            task = self._loop.create_task(self._run_job(self._waiting.popleft()))
+    def _start_queued_runs(self) -> None:
+        assert self._event_loop is not None
+        while self._queued_runs and len(self._asyncio_tasks) < self.capacity:
+            task = self._event_loop.create_task(
+                self._run_job(self._queued_runs.popleft())
+            )
             # Keep a strong reference, since the event loop only keeps weak ones to its tasks.
-            self._tasks.add(task)
+            self._asyncio_tasks.add(task)
             task.add_done_callback(self._on_task_done)
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
+        self._asyncio_tasks.discard(task)
         with self._lock:
             self.free_capacity += 1
-        self._on_freed()
-        self._start_queued()
+        self._on_capacity_freed()
+        self._start_queued_runs()
 
-    def _run_loop(self) -> None:
-        assert self._loop is not None
-        asyncio.set_event_loop(self._loop)
+    def _run_event_loop(self) -> None:
+        assert self._event_loop is not None
+        asyncio.set_event_loop(self._event_loop)
         try:
-            with EventLoopWatch(self._loop):
+            with EventLoopWatch(self._event_loop):
                 # Restart the event loop if a task stops it, since other jobs still need it.
                 while not self._is_closed:
-                    self._loop.run_forever()
+                    self._event_loop.run_forever()
         finally:
             connections.close_all()
             self.connection_threads.close()
-            self._loop.close()
+            self._event_loop.close()
 
-    async def _cancel(self, seconds: float) -> None:
-        assert self._loop is not None
-        self._waiting.clear()
-        for task in self._tasks:
+    async def _cancel_tasks_and_stop_loop(self, seconds: float) -> None:
+        assert self._event_loop is not None
+        self._queued_runs.clear()
+        for task in self._asyncio_tasks:
             task.cancel()
-        if self._tasks:
-            await asyncio.wait(self._tasks, timeout=seconds)
+        if self._asyncio_tasks:
+            await asyncio.wait(self._asyncio_tasks, timeout=seconds)
         self._is_closed = True
-        self._loop.stop()
+        self._event_loop.stop()
 
 
 class HeldRuns:
@@ -352,59 +380,61 @@ class HeldRuns:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         # Runs are keyed by token and then by job id, because most calls concern a single token.
-        self._runs: dict[UUID, dict[int, Run]] = {}
-        # Runs killed with another child whose callbacks this process calls, and the
-        # subset that take_killed() hasn't returned yet.
-        self._killed: set[KilledRun] = set()
-        self._new_killed: deque[KilledRun] = deque()
+        self._runs_by_token: dict[UUID, dict[int, Run]] = {}
+        # Runs from killed child processes whose callbacks this process must call. The
+        # deque holds those whose callbacks haven't been queued yet.
+        self._killed_runs: set[KilledRun] = set()
+        self._new_killed_runs: deque[KilledRun] = deque()
 
     def __len__(self) -> int:
-        runs = sum(len(token_runs) for token_runs in tuple(self._runs.values()))
-        return runs + len(self._killed)
+        runs = sum(
+            len(token_runs) for token_runs in tuple(self._runs_by_token.values())
+        )
+        return runs + len(self._killed_runs)
 
-    def add_killed(self, killed: KilledRun) -> None:
-        """Add a run that was killed with another child process."""
+    def add_killed_run(self, killed: KilledRun) -> None:
+        """Add a run from a killed child process, so that this process calls its callbacks."""
         with self._lock:
-            self._killed.add(killed)
-            self._new_killed.append(killed)
+            self._killed_runs.add(killed)
+            self._new_killed_runs.append(killed)
 
-    def take_killed(self) -> list[KilledRun]:
-        """Return the killed runs added since the last call."""
+    def pop_new_killed_runs(self) -> list[KilledRun]:
+        """Return the runs from killed child processes that were added since the last call."""
         killed: list[KilledRun] = []
-        while self._new_killed:
-            killed.append(self._new_killed.popleft())
+        while self._new_killed_runs:
+            killed.append(self._new_killed_runs.popleft())
         return killed
 
-    def remove_killed(self, killed: KilledRun) -> None:
+    def remove_killed_run(self, killed: KilledRun) -> None:
         """Remove a killed run after its callbacks have finished."""
         with self._lock:
-            self._killed.discard(killed)
+            self._killed_runs.discard(killed)
 
     def add(self, runs: Iterable[Run]) -> None:
         """Add the runs of newly claimed jobs."""
         with self._lock:
-            for token, token_runs in groupby(runs, _get_token):
-                held = self._runs.setdefault(token, {})
+            for token, token_runs in groupby(runs, _get_claim_token):
+                held = self._runs_by_token.setdefault(token, {})
                 held.update({run.job.id: run for run in token_runs})
 
     def remove(self, runs: Iterable[Run]) -> None:
         """Remove runs whose outcomes were stored, or refused after a lost lease."""
         with self._lock:
-            for token, token_runs in groupby(runs, _get_token):
-                held = self._runs.get(token, {})
+            for token, token_runs in groupby(runs, _get_claim_token):
+                held = self._runs_by_token.get(token, {})
                 for run in token_runs:
                     held.pop(run.job.id, None)
                 if not held:
-                    self._runs.pop(token, None)
+                    self._runs_by_token.pop(token, None)
 
     def mark_started(self, run: Run) -> bool:
         """Set a run's start time; return False if its job has already been released."""
         with self._lock:
             run.started_at = clock.now()
-            return not run.closed
+            return not run.is_outcome_decided
 
-    def close_unstarted(self, seconds: float) -> list[Run]:
-        """Close and return the runs that have waited `seconds` or longer without starting."""
+    def abandon_unstarted_runs(self, seconds: float) -> list[Run]:
+        """Give up on the runs that have waited at least `seconds` to start, and return them."""
         late_since = clock.now() - seconds
         with self._lock:
             late = [
@@ -412,37 +442,37 @@ class HeldRuns:
                 for run in self._iter_runs()
                 if run.started_at is None
                 and run.received_at <= late_since
-                and not run.closed
+                and not run.is_outcome_decided
             ]
             for run in late:
-                run.closed = True
+                run.is_outcome_decided = True
         return late
 
-    def close(self, run: Run) -> bool:
+    def mark_outcome_decided(self, run: Run) -> bool:
         """Mark a run's outcome as decided; return False if another thread already did."""
         with self._lock:
-            if run.closed:
+            if run.is_outcome_decided:
                 return False
-            run.closed = True
-            run.job.end_run()
+            run.is_outcome_decided = True
+            run.job.record_run_duration()
             return True
 
-    def unfinished(self) -> list[Run]:
+    def get_unfinished_runs(self) -> list[Run]:
         """Return the runs whose outcome is not decided."""
         with self._lock:
-            return [run for run in self._iter_runs() if not run.closed]
+            return [run for run in self._iter_runs() if not run.is_outcome_decided]
 
-    def snapshot(self) -> list[Run]:
+    def get_runs_without_locking(self) -> list[Run]:
         """Return all runs without taking the lock, which a stalled thread may hold."""
-        tokens = self._runs.copy().values()
+        tokens = self._runs_by_token.copy().values()
         return [run for held in tokens for run in held.copy().values()]
 
-    def renewed(self, token: UUID, ids: Iterable[int], at: float) -> None:
-        """Record that these jobs' leases were renewed at the `clock.now()` time `at`."""
+    def record_lease_renewal(self, token: UUID, ids: Iterable[int], at: float) -> None:
+        """Record that the leases of the jobs in `ids` were renewed at the time `at`."""
         for run in self._get_runs(token, ids):
             run.job.renewed_at = at
 
-    def lose(self, token: UUID, ids: Iterable[int], reason: str) -> None:
+    def notify_lease_lost(self, token: UUID, ids: Iterable[int], reason: str) -> None:
         """Notify unfinished runs that their leases were lost."""
         for run in self._get_runs(token, ids):
             # For a finished run, the lost lease is detected when its outcome is stored.
@@ -450,7 +480,7 @@ class HeldRuns:
                 run.context.lose(reason)
                 _log_lost_lease(run)
 
-    def cancel(self, token: UUID, ids: Iterable[int]) -> None:
+    def notify_cancel_requested(self, token: UUID, ids: Iterable[int]) -> None:
         """Notify runs that cancellation of their jobs was requested."""
         for run in self._get_runs(token, ids):
             if run.needs_lease and not run.context.cancel_requested:
@@ -463,30 +493,32 @@ class HeldRuns:
                 )
 
     def log_expired_leases(self) -> None:
-        """Log runs whose leases have expired by the local clock, ahead of the supervisor."""
-        for run in self.unfinished():
+        """Log a warning for each run whose lease has expired according to the local clock."""
+        for run in self.get_unfinished_runs():
             if run.context.lease_lost:
                 _log_lost_lease(run)
 
     def _get_runs(self, token: UUID, ids: Iterable[int]) -> list[Run]:
         with self._lock:
-            held = self._runs.get(token, {})
+            held = self._runs_by_token.get(token, {})
             runs = (held.get(job_id) for job_id in ids)
             return [run for run in runs if run is not None]
 
     def _iter_runs(self) -> Iterator[Run]:
-        return chain.from_iterable(held.values() for held in self._runs.values())
+        return chain.from_iterable(
+            held.values() for held in self._runs_by_token.values()
+        )
 
 
-_get_token = attrgetter("job.token")
+_get_claim_token = attrgetter("job.token")
 
 
 def _log_lost_lease(run: Run) -> None:
     reason = run.context.lost_why
-    # An atomic run may have written its success since the caller checked.
-    if run.loss_is_logged or reason is None:
+    # The reason is None if an atomic task has stored its success in the meantime.
+    if run.is_lease_loss_logged or reason is None:
         return
-    run.loss_is_logged = True
+    run.is_lease_loss_logged = True
     text = (
         ": the lease of %s was lost: %s. The run was notified, its outcome will be discarded, "
         "and another worker will run the job."

@@ -1,12 +1,12 @@
-"""Store ("settle") the outcomes of runs in batches, in a dedicated thread.
+"""Write the outcomes of finished runs to the database in batches, in a dedicated thread.
 
-Outcomes that arrive during one write go into the next. While claimed jobs are waiting
-for a thread, more outcomes are expected soon, so the settler waits briefly to fill the
-batch; otherwise it writes immediately.
+Outcomes that arrive during one write go into the next. If more claimed jobs are waiting
+to run, the thread waits briefly for their outcomes to fill the batch. Otherwise it
+writes immediately.
 
-A finished run is never discarded. Its outcome is retried until it is written (without
-its details, if the database rejects them) or the job's row shows that the lease was
-lost.
+An outcome is never discarded. The write is retried until it succeeds or the job's row
+shows that the lease was lost. If the database rejects an outcome's result or error
+text, the outcome is stored without it.
 """
 
 import time
@@ -22,8 +22,11 @@ from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Outcome, RetryLater, Succeeded
 from django_leasequeue.worker.child.runs import Run
 from django_leasequeue.worker.database import StallReportingRetry
-from django_leasequeue.worker.liveness import PauseWatch, ThreadWatch
-from django_leasequeue.worker.log import log_rejected_details, log_rejected_outcome
+from django_leasequeue.worker.liveness import StallDetectionPause, ThreadWatch
+from django_leasequeue.worker.log import (
+    log_outcome_stored_without_details,
+    log_rejected_outcome,
+)
 from django_leasequeue.worker.run import callbacks
 from django_leasequeue.worker.statement_timeout import StatementTimeout
 from django_leasequeue.worker.threads import create_essential_thread
@@ -34,16 +37,17 @@ _MAX_BATCH_SIZE = 1000
 # A batch is full once its results total this many characters. After escaping, that
 # stays within MariaDB's default max_allowed_packet of 16 MiB.
 _MAX_BATCH_CHARACTERS = 4 * 2**20
-# While claimed jobs are waiting, the settler sleeps this long, up to this many times,
-# between writes. Even a small write costs as much as two fast jobs, but the delay must
-# be short because jobs with unwritten outcomes run again if the process is killed.
+# While more jobs are waiting to run, sleep this long, up to this many times, to collect
+# a larger batch of outcomes. Even a small write costs as much as two fast jobs. The
+# delay is short because jobs with unwritten outcomes run again if the process is
+# killed.
 _BATCH_WAIT_SECONDS, _MAX_BATCH_WAITS = 0.01, 3
 # Initial and maximum seconds before retrying an outcome whose row is locked. The delay doubles.
 _MIN_LOCKED_RETRY_SECONDS, _MAX_LOCKED_RETRY_SECONDS = 0.02, 1.0
-# After this many failed writes while the server is reachable, assume that the outcome
-# itself is the cause even if the error doesn't indicate it: MySQL just closes the
-# connection when a packet is too large. Failures during an outage don't count.
-_MAX_UNEXPLAINED_FAILURES = 3
+# If writing an outcome fails this many times while the database is reachable, blame the
+# outcome's content, whatever the error says. For example, MySQL just closes the
+# connection when a packet is too large.
+_MAX_UNEXPLAINED_WRITE_FAILURES = 3
 _DETAILS_NOT_STORED_MESSAGE = (
     "The details of this error could not be stored; see the worker's log."
 )
@@ -57,160 +61,182 @@ class PendingOutcome:
     run: Run
     outcome: Outcome
     # The earliest `clock.now()` time at which to retry.
-    not_before: float = 0.0
+    retry_not_before: float = 0.0
     # How many times the row was locked, and how many writes that included this outcome failed.
-    locked_count: int = 0
-    failures: int = 0
-    # Whether the failure to store this outcome, even without details, has been logged.
-    failure_is_logged: bool = False
+    row_locked_count: int = 0
+    failed_write_count: int = 0
+    # Whether an error has been logged about being unable to store this outcome at all.
+    is_write_failure_logged: bool = False
 
 
-class Settler:
-    """A thread that stores the outcomes of runs in batches.
+class OutcomeWriter:
+    """A thread that writes the outcomes of finished runs to the database in batches.
 
     `on_settled` is called with (run, outcome label) pairs once the outcomes are stored,
-    or refused after a lost lease. `has_backlog()` returns whether claimed jobs are
-    waiting to start.
+    or refused because the lease was lost. `has_backlog()` returns whether claimed jobs
+    are waiting to start.
     """
 
     def __init__(
         self,
         database: str,
-        on_settled: Callable[[list[tuple[Run, str]]], None],
+        on_outcomes_stored: Callable[[list[tuple[Run, str]]], None],
         has_backlog: Callable[[], bool],
         inbox: SimpleQueue[PendingOutcome | None] | None = None,
     ) -> None:
-        self._jobs, self._on_settled = Job.objects.using(database), on_settled
-        self._has_backlog = has_backlog
+        self._job_queryset, self._on_outcomes_stored = (
+            Job.objects.using(database),
+            on_outcomes_stored,
+        )
+        self._has_queued_jobs = has_backlog
         self._statement_timeout = StatementTimeout(database)
-        self._retry = StallReportingRetry("store the outcomes of jobs", database)
-        self._inbox = inbox or SimpleQueue()
-        self._waiting: list[PendingOutcome] = []
-        self._deadline = float("inf")
-        self._watched: ThreadWatch
-        self.thread = create_essential_thread(self._work, name="leasequeue-settler")
+        self._database_retry = StallReportingRetry(
+            "store the outcomes of jobs", database
+        )
+        self._outcome_queue = inbox or SimpleQueue()
+        self._pending_outcomes: list[PendingOutcome] = []
+        self._shutdown_flush_deadline = float("inf")
+        self._stall_watch: ThreadWatch
+        self.thread = create_essential_thread(
+            self._write_outcomes_until_closed, name="leasequeue-settler"
+        )
         self.thread.start()
 
-    def put(self, run: Run, outcome: Outcome) -> None:
+    def queue_outcome(self, run: Run, outcome: Outcome) -> None:
         """Queue an outcome to be stored, without blocking."""
-        self._inbox.put(PendingOutcome(run, outcome))
+        self._outcome_queue.put(PendingOutcome(run, outcome))
 
     def close(self, seconds: float) -> None:
         """Spend up to `seconds` storing the remaining outcomes, and stop the thread."""
-        self._deadline = clock.now() + seconds
-        self._inbox.put(None)
+        self._shutdown_flush_deadline = clock.now() + seconds
+        self._outcome_queue.put(None)
         self.thread.join(seconds)
 
-    def create_replacement(self) -> "Settler":
-        """Return a new Settler that takes over the queued outcomes of this stalled one.
+    def create_replacement(self) -> "OutcomeWriter":
+        """Return a new writer that takes over the queued outcomes after this one has stalled.
 
         The outcomes being written aren't passed on, since one of them may have caused
         the stall.
         """
-        self._deadline = 0.0
-        waiting, self._waiting = self._waiting, []
+        self._shutdown_flush_deadline = 0.0
+        waiting, self._pending_outcomes = self._pending_outcomes, []
         for entry in waiting:
-            self._inbox.put(entry)
-        return Settler(self._jobs.db, self._on_settled, self._has_backlog, self._inbox)
+            self._outcome_queue.put(entry)
+        return OutcomeWriter(
+            self._job_queryset.db,
+            self._on_outcomes_stored,
+            self._has_queued_jobs,
+            self._outcome_queue,
+        )
 
-    def _work(self) -> None:
+    def _write_outcomes_until_closed(self) -> None:
         closing = False
-        self._watched = ThreadWatch().start()
+        self._stall_watch = ThreadWatch().start()
         try:
-            while clock.now() < self._deadline:
-                closing = self._read_inbox(closing) or closing
-                ready = self._take_batch()
+            while clock.now() < self._shutdown_flush_deadline:
+                closing = self._receive_queued_outcomes(closing) or closing
+                ready = self._pop_next_batch()
                 if ready:
-                    self._write(ready)
-                    self._watched.runs = ()
+                    self._write_batch(ready)
+                    self._stall_watch.runs = ()
                     self._wait_to_fill_batch()
-                elif closing and not self._waiting:
+                elif closing and not self._pending_outcomes:
                     break
-            self._watched.stop()
+            self._stall_watch.stop()
         finally:
             connections.close_all()
 
     def _wait_to_fill_batch(self) -> None:
         """Sleep briefly while more outcomes are expected and the next batch isn't full."""
         for _ in range(_MAX_BATCH_WAITS):
-            ended = len(self._waiting) + self._inbox.qsize()
-            if ended >= _MAX_BATCH_SIZE or not self._has_backlog():
+            ended = len(self._pending_outcomes) + self._outcome_queue.qsize()
+            if ended >= _MAX_BATCH_SIZE or not self._has_queued_jobs():
                 return
             time.sleep(_BATCH_WAIT_SECONDS)
 
-    def _read_inbox(self, closing: bool) -> bool:
+    def _receive_queued_outcomes(self, closing: bool) -> bool:
         """Wait for new outcomes or until a retry is due; return True if close() was requested."""
         timeout = None
-        if self._waiting or closing:
-            first = min((entry.not_before for entry in self._waiting), default=0)
-            timeout = max(min(first, self._deadline) - clock.now(), 0)
+        if self._pending_outcomes or closing:
+            first = min(
+                (entry.retry_not_before for entry in self._pending_outcomes), default=0
+            )
+            timeout = max(min(first, self._shutdown_flush_deadline) - clock.now(), 0)
         try:
-            with PauseWatch():
-                entry = self._inbox.get(timeout=timeout)
+            with StallDetectionPause():
+                entry = self._outcome_queue.get(timeout=timeout)
             while entry is not None:
-                self._waiting.append(entry)
-                entry = self._inbox.get_nowait()
+                self._pending_outcomes.append(entry)
+                entry = self._outcome_queue.get_nowait()
         except Empty:
             return False
         return True
 
-    def _take_batch(self) -> list[PendingOutcome]:
+    def _pop_next_batch(self) -> list[PendingOutcome]:
         now = clock.now()
         ready: list[PendingOutcome] = []
         later: list[PendingOutcome] = []
         size = 0
-        for entry in self._waiting:
+        for entry in self._pending_outcomes:
             is_full = len(ready) == _MAX_BATCH_SIZE or size >= _MAX_BATCH_CHARACTERS
-            if is_full or entry.not_before > now:
+            if is_full or entry.retry_not_before > now:
                 later.append(entry)
                 continue
             ready.append(entry)
             if type(entry.outcome) is Succeeded and entry.outcome.result is not None:
                 size += len(entry.outcome.result)
-        self._waiting = later
+        self._pending_outcomes = later
         return ready
 
-    def _write(self, entries: list[PendingOutcome]) -> None:
+    def _write_batch(self, entries: list[PendingOutcome]) -> None:
         """Write a batch of outcomes. Errors are handled by retrying, not raised."""
-        self._watched.runs = [entry.run for entry in entries]
-        self._watched.record_progress()
+        self._stall_watch.runs = [entry.run for entry in entries]
+        self._stall_watch.record_progress()
         pairs = [(entry.run.job, entry.outcome) for entry in entries]
         try:
             with self._statement_timeout:
-                results = self._jobs.settle(pairs)
+                results = self._job_queryset.settle(pairs)
         except Exception as error:
-            self._handle_failure(entries, error)
+            self._handle_write_error(entries, error)
             return
-        self._retry.record_success()
-        self._handle_results(zip(entries, results, strict=True))
+        self._database_retry.record_success()
+        self._handle_write_results(zip(entries, results, strict=True))
 
-    def _handle_results(
+    def _handle_write_results(
         self, results: Iterable[tuple[PendingOutcome, SettleResult]]
     ) -> None:
-        """Schedule a retry for outcomes whose rows were locked; report the others as settled."""
+        """Schedule a retry for outcomes whose rows were locked, and report the others as done."""
         done = []
         for entry, result in results:
-            if result.verdict is SettleStatus.BUSY:
-                pause = _MIN_LOCKED_RETRY_SECONDS * 2 ** min(entry.locked_count, 10)
-                entry.locked_count += 1
-                self._postpone([entry], min(pause, _MAX_LOCKED_RETRY_SECONDS))
+            if result.write_status is SettleStatus.BUSY:
+                pause = _MIN_LOCKED_RETRY_SECONDS * 2 ** min(entry.row_locked_count, 10)
+                entry.row_locked_count += 1
+                self._schedule_write_retry(
+                    [entry], min(pause, _MAX_LOCKED_RETRY_SECONDS)
+                )
             else:
                 label = callbacks.record_run_end(entry.run, entry.outcome, result)
                 done.append((entry.run, label))
         if done:
-            self._on_settled(done)
+            self._on_outcomes_stored(done)
 
-    def _handle_failure(self, entries: list[PendingOutcome], error: Exception) -> None:
-        if self._is_outage(entries, error):
-            self._postpone(entries, self._retry.record_failure(error))
+    def _handle_write_error(
+        self, entries: list[PendingOutcome], error: Exception
+    ) -> None:
+        if self._is_database_outage(entries, error):
+            self._schedule_write_retry(
+                entries, self._database_retry.record_failure(error)
+            )
         elif len(entries) > 1:
             # Write the outcomes one by one, since only one of them may have caused the error.
             for entry in entries:
-                self._write([entry])
+                self._write_batch([entry])
         else:
-            self._handle_rejected(entries[0], error)
+            self._handle_rejected_outcome(entries[0], error)
 
-    def _is_outage(self, entries: list[PendingOutcome], error: Exception) -> bool:
+    def _is_database_outage(
+        self, entries: list[PendingOutcome], error: Exception
+    ) -> bool:
         """Return whether the error was probably caused by the database, not by an outcome."""
         if not isinstance(error, Error):
             return False
@@ -219,41 +245,51 @@ class Settler:
         if self._statement_timeout.is_outage(error):
             return True
         for entry in entries:
-            entry.failures += 1
-        if min(entry.failures for entry in entries) < _MAX_UNEXPLAINED_FAILURES:
+            entry.failed_write_count += 1
+        if (
+            min(entry.failed_write_count for entry in entries)
+            < _MAX_UNEXPLAINED_WRITE_FAILURES
+        ):
             return True
         if len(entries) == 1:
-            entries[0].failures = 0
+            entries[0].failed_write_count = 0
         return False
 
-    def _handle_rejected(self, entry: PendingOutcome, error: Exception) -> None:
-        """Store a rejected outcome without its details, or retry it later if that fails too."""
-        stripped = without_details(entry.outcome)
+    def _handle_rejected_outcome(self, entry: PendingOutcome, error: Exception) -> None:
+        """Handle an outcome that the database rejected by storing it without its result or error.
+
+        If that also fails, retry later.
+        """
+        stripped = strip_outcome_details(entry.outcome)
         if stripped is not None:
             try:
                 with self._statement_timeout:
-                    [result] = self._jobs.settle([(entry.run.job, stripped)])
+                    [result] = self._job_queryset.settle([(entry.run.job, stripped)])
             except Exception as retry_error:
                 error = retry_error
             else:
-                self._retry.record_success()
-                if result.verdict is SettleStatus.WRITTEN:
-                    log_rejected_details(entry.run.job, entry.outcome, error)
+                self._database_retry.record_success()
+                if result.write_status is SettleStatus.WRITTEN:
+                    log_outcome_stored_without_details(
+                        entry.run.job, entry.outcome, error
+                    )
                     entry.outcome = stripped
-                self._handle_results([(entry, result)])
+                self._handle_write_results([(entry, result)])
                 return
-        if not entry.failure_is_logged:
-            entry.failure_is_logged = True
+        if not entry.is_write_failure_logged:
+            entry.is_write_failure_logged = True
             log_rejected_outcome(entry.run.job, entry.outcome, error)
-        self._postpone([entry], self._retry.record_failure(error))
+        self._schedule_write_retry([entry], self._database_retry.record_failure(error))
 
-    def _postpone(self, entries: list[PendingOutcome], pause: float) -> None:
+    def _schedule_write_retry(
+        self, entries: list[PendingOutcome], pause: float
+    ) -> None:
         for entry in entries:
-            entry.not_before = clock.now() + pause
-        self._waiting += entries
+            entry.retry_not_before = clock.now() + pause
+        self._pending_outcomes += entries
 
 
-def without_details(outcome: Outcome) -> Outcome | None:
+def strip_outcome_details(outcome: Outcome) -> Outcome | None:
     """Return the outcome without its result or error text, or None if it has none to drop."""
     match outcome:
         case Succeeded(result) if result is not None:

@@ -1,8 +1,9 @@
 """Detect threads of the worker that have stopped making progress, and describe their stacks.
 
-The watchdog counts its own ticks instead of reading a clock, and ignores a tick that comes late.
-So no time counts during which the process was stopped, the machine was suspended, or a task held
-the GIL. If the watchdog's own thread stops, supervisor/stalls.py notices.
+The watchdog measures time by counting its own periodic checks, and ignores a check that
+comes late. Time therefore doesn't count while the process is stopped, the machine is
+suspended, or a task holds the GIL. If the watchdog's own thread stops,
+supervisor/stalls.py notices.
 """
 
 import gc
@@ -20,24 +21,25 @@ from django.db import connections
 
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
-from django_leasequeue.private_api.connections import calls_execute_wrappers
+from django_leasequeue.private_api.connections import is_execute_wrapper_caller_frame
 from django_leasequeue.worker import liveness
 from django_leasequeue.worker.child.runs import HeldRuns, Run
 from django_leasequeue.worker.liveness import ThreadWatch
 from django_leasequeue.worker.log import logger
-from django_leasequeue.worker.messages import JobKey, Stall, WatchdogFile
-from django_leasequeue.worker.statement_timeout import max_statement_seconds
+from django_leasequeue.worker.messages import JobKey, StallReport, WatchdogFile
+from django_leasequeue.worker.statement_timeout import get_server_statement_timeout
 from django_leasequeue.worker.threads import BackgroundThread
 
-# Seconds by which a watchdog tick may be late and still count. A longer delay suggests
-# that the other threads were starved of CPU time or the GIL too.
-_MAX_TICK_DELAY_SECONDS = 0.1
+# If the watchdog wakes up more than this many seconds late, the interval doesn't count
+# towards a stall. The watched threads were probably also starved of CPU time or the
+# GIL.
+_MAX_CHECK_LATENESS_SECONDS = 0.1
 # One database call may try several hosts or locks, each with its own timeout.
 _DATABASE_TIMEOUTS_PER_CALL = 5
-# The default of sqlite3.connect(), in seconds.
-_SQLITE_TIMEOUT = 5.0
+# The default lock timeout of sqlite3.connect(), in seconds.
+_DEFAULT_SQLITE_TIMEOUT_SECONDS = 5.0
 # Module prefixes that identify a database call in a stack. django.db.utils wraps row fetching.
-_DATABASE_MODULES = (
+_DATABASE_MODULE_PREFIXES = (
     "django.db.backends.",
     "django.db.utils",
     "psycopg",
@@ -45,78 +47,86 @@ _DATABASE_MODULES = (
     "pymysql",
     "mysql.",
 )
-_MAX_FRAMES = 60
-_MAX_THREAD_NAMES = 10
+_MAX_LOGGED_STACK_FRAMES = 60
+_MAX_LOGGED_THREAD_NAMES = 10
 # Seconds to wait at shutdown for the watchdog thread.
-_CLOSE_SECONDS = 1.0
+_THREAD_JOIN_TIMEOUT_SECONDS = 1.0
 
 
-def tick_interval(timeout: float) -> float:
+def get_stall_check_interval(timeout: float) -> float:
     """Return the seconds between two checks for stalls, given STALL_TIMEOUT."""
     return min(timeout / 10, 1.0)
 
 
 @dataclass(slots=True)
-class _StepTimer:
-    """How long a thread has been on one step: outside database calls, and in the current call.
+class _NoProgressTimer:
+    """How long a thread has gone without progress, split by whether it was in a database call.
 
-    Database calls are timed individually, not summed. Next to CPU-bound tasks each call
-    waits for the GIL, so writing a batch of outcomes can legitimately take minutes.
+    Each database call is timed separately. When CPU-bound tasks are running, every call
+    has to wait for the GIL, so a series of calls can legitimately take minutes.
     """
 
-    step: int
-    seconds: float = 0.0
-    call: FrameType | None = None
-    call_seconds: float = 0.0
+    progress_count: int
+    seconds_outside_database: float = 0.0
+    database_call_frame: FrameType | None = None
+    database_call_seconds: float = 0.0
 
 
 class StallDetector:
-    """Finds the watched threads that have spent `timeout` seconds on one step."""
+    """Finds the watched threads that have made no progress for `timeout` seconds."""
 
     def __init__(
         self, timeout: float, database: str, ignored: Set[ThreadWatch] = frozenset()
     ) -> None:
-        self._timeout = timeout
-        self._database_timeout = timeout + _max_database_wait(database)
-        self._ignored = ignored
-        self._timers: dict[ThreadWatch, _StepTimer] = {}
+        self._stall_timeout = timeout
+        self._database_stall_timeout = timeout + _get_max_database_call_seconds(
+            database
+        )
+        self._ignored_watches = ignored
+        self._timers_by_watch: dict[ThreadWatch, _NoProgressTimer] = {}
 
-    def tick(self, seconds: float) -> list[ThreadWatch]:
-        """Count `seconds` against each thread without progress; return the stalled ones."""
-        before, self._timers = self._timers, {}
+    def find_stalled_threads(self, seconds: float) -> list[ThreadWatch]:
+        """Add `seconds` to the timer of each thread without progress; return the
+        stalled threads.
+        """
+        before, self._timers_by_watch = self._timers_by_watch, {}
         frames, failing = None, []
-        for watched in liveness.active_watches() - self._ignored:
-            if watched.is_failing:
+        for watched in liveness.get_active_watches() - self._ignored_watches:
+            if watched.has_failing_queries:
                 failing.append(watched)
                 continue
-            if watched.is_waiting:
+            if watched.is_expected_to_wait:
                 continue
             timer = before.get(watched)
-            if timer is None or timer.step != watched.progress_count:
-                self._timers[watched] = _StepTimer(watched.progress_count)
+            if timer is None or timer.progress_count != watched.progress_count:
+                self._timers_by_watch[watched] = _NoProgressTimer(
+                    watched.progress_count
+                )
                 continue
-            self._timers[watched] = timer
-            frames = frames or _current_frames()
+            self._timers_by_watch[watched] = timer
+            frames = frames or _get_current_frames()
             stack = _get_stack(watched.thread, frames)
             if (call := _find_database_call(stack)) is not None:
-                if call is not timer.call:
-                    timer.call, timer.call_seconds = call, 0.0
-                timer.call_seconds += seconds
+                if call is not timer.database_call_frame:
+                    timer.database_call_frame, timer.database_call_seconds = call, 0.0
+                timer.database_call_seconds += seconds
             elif not any(_get_module_name(frame) in ("bdb", "pdb") for frame in stack):
-                timer.seconds += seconds
+                timer.seconds_outside_database += seconds
         return failing + [
             watched
-            for watched, timer in self._timers.items()
-            if timer.seconds >= self._timeout + watched.extra_seconds
-            or timer.call_seconds >= self._database_timeout + watched.extra_seconds
+            for watched, timer in self._timers_by_watch.items()
+            if timer.seconds_outside_database
+            >= self._stall_timeout + watched.extra_timeout_seconds
+            or timer.database_call_seconds
+            >= self._database_stall_timeout + watched.extra_timeout_seconds
         ]
 
 
 class Watchdog(BackgroundThread):
-    """A thread that calls `report(stalled)` on every tick with the list of stalled threads.
+    """A thread that periodically checks for stalled threads and passes them to `report`.
 
-    If `file` is given, each tick also shows the supervisor that Python code still runs
-    here.
+    If `file` is given, each check also updates a heartbeat counter in it, which shows
+    the supervisor that this process is still responsive.
     """
 
     def __init__(
@@ -128,25 +138,30 @@ class Watchdog(BackgroundThread):
         ignored: Set[ThreadWatch],
     ) -> None:
         super().__init__("leasequeue-stalls")
-        self._detector = StallDetector(timeout, database, ignored)
-        self._interval = tick_interval(timeout)
-        self._report, self._file = report, file
+        self._stall_detector = StallDetector(timeout, database, ignored)
+        self._check_interval_seconds = get_stall_check_interval(timeout)
+        self._report_stalled_threads, self._watchdog_file = report, file
 
-    def work(self) -> None:
+    def run_until_stopped(self) -> None:
         while True:
-            # The debugger of VS Code and PyCharm suspends any thread, this one included.
+            # Don't detect stalls under pydevd (the VS Code and PyCharm debugger), which
+            # may suspend any thread.
             is_debugged = "pydevd" in sys.modules
-            if self._file is not None:
-                self._file.tick(is_watching=not is_debugged)
-            due_at = clock.now() + self._interval
-            if self._stop.wait(self._interval):
+            if self._watchdog_file is not None:
+                self._watchdog_file.update_heartbeat(is_watching=not is_debugged)
+            due_at = clock.now() + self._check_interval_seconds
+            if self._stop_event.wait(self._check_interval_seconds):
                 break
             is_valid_tick = (
-                not is_debugged and clock.now() - due_at <= _MAX_TICK_DELAY_SECONDS
+                not is_debugged and clock.now() - due_at <= _MAX_CHECK_LATENESS_SECONDS
             )
-            self._report(self._detector.tick(self._interval if is_valid_tick else 0.0))
-        if self._file is not None:
-            self._file.tick(is_watching=False)
+            self._report_stalled_threads(
+                self._stall_detector.find_stalled_threads(
+                    self._check_interval_seconds if is_valid_tick else 0.0
+                )
+            )
+        if self._watchdog_file is not None:
+            self._watchdog_file.update_heartbeat(is_watching=False)
 
 
 @contextmanager
@@ -165,7 +180,7 @@ def run_watchdog(
     try:
         yield
     finally:
-        watchdog.close(_CLOSE_SECONDS)
+        watchdog.close(_THREAD_JOIN_TIMEOUT_SECONDS)
 
 
 class StallLogger:
@@ -178,22 +193,26 @@ class StallLogger:
     def __init__(
         self, worker: str, on_change: Callable[[bool], None] = lambda _: None
     ) -> None:
-        self._worker, self._on_change = worker, on_change
+        self._worker_name, self._on_stall_state_change = worker, on_change
         self._is_stalled = False
 
     def __call__(self, stalled: list[ThreadWatch]) -> None:
         if bool(stalled) == self._is_stalled:
             return
         self._is_stalled = bool(stalled)
-        self._on_change(self._is_stalled)
+        self._on_stall_state_change(self._is_stalled)
         if stalled:
-            log_stall(self._worker, describe_stall(stalled), "Restart it")
+            log_stall(self._worker_name, describe_stall(stalled), "Restart it")
         else:
-            extra = {"worker": self._worker}
-            logger.warning("Worker %s is no longer stalled.", self._worker, extra=extra)
+            extra = {"worker": self._worker_name}
+            logger.warning(
+                "Worker %s is no longer stalled.", self._worker_name, extra=extra
+            )
 
 
-def log_stall(worker: str | None, stall: Stall, remedy: str, **extra: object) -> None:
+def log_stall(
+    worker: str | None, stall: StallReport, remedy: str, **extra: object
+) -> None:
     """Log a stall and the thread stacks as one error. `remedy` is a sentence without a period."""
     # Put the stacks in the format string, because line breaks in log arguments are escaped.
     stacks = textwrap.indent(stall.stacks, "  ").replace("%", "%%")
@@ -207,7 +226,7 @@ def log_stall(worker: str | None, stall: Stall, remedy: str, **extra: object) ->
 
 
 class StallReporter:
-    """A watchdog callback that writes a child's first stall to the WatchdogFile.
+    """A watchdog callback that reports a child's first stall to the supervisor through a file.
 
     `recover(threads)` is called once, to take over work that is queued behind the
     stalled threads.
@@ -219,56 +238,64 @@ class StallReporter:
         held_runs: HeldRuns,
         recover: Callable[[list[threading.Thread]], None],
     ) -> None:
-        self._file, self._held_runs, self._recover = file, held_runs, recover
-        self._has_reported = False
+        self._watchdog_file, self._held_runs, self._recover_from_stall = (
+            file,
+            held_runs,
+            recover,
+        )
+        self._has_reported_stall = False
 
     def __call__(self, stalled: list[ThreadWatch]) -> None:
-        if self._has_reported:
-            # Keep the list current, since the supervisor may now kill this process at any moment.
-            self._file.write_unstored(self._unstored_jobs())
+        if self._has_reported_stall:
+            # Keep reporting which outcomes are unstored, since the supervisor may now
+            # kill this process at any moment.
+            self._watchdog_file.write_jobs_with_unstored_outcomes(
+                self._get_jobs_with_unstored_outcomes()
+            )
         elif stalled:
-            self._has_reported = True
-            self._file.write_stall(describe_stall(stalled))
-            self._recover([watched.thread for watched in stalled])
+            self._has_reported_stall = True
+            self._watchdog_file.write_stall(describe_stall(stalled))
+            self._recover_from_stall([watched.thread for watched in stalled])
 
-    def _unstored_jobs(self) -> set[JobKey]:
+    def _get_jobs_with_unstored_outcomes(self) -> set[JobKey]:
         """Return the jobs whose tasks have ended, and whose outcomes are not stored yet."""
         return {
             (run.job.token, run.job.id)
-            for run in self._held_runs.snapshot()
-            # Exclude runs abandoned at shutdown, which are closed too but have lost their lease.
-            if run.closed
-            and run.entry_index is not None
+            for run in self._held_runs.get_runs_without_locking()
+            # Exclude runs abandoned at shutdown. They count as ended, but have lost their lease.
+            if run.is_outcome_decided
+            and run.job_table_index is not None
             and run.context.told_why is None
         }
 
 
-def describe_stall(stalled: list[ThreadWatch]) -> Stall:
-    """Build a Stall report for these threads, including the stacks of all threads."""
+def describe_stall(stalled: list[ThreadWatch]) -> StallReport:
+    """Build a StallReport for the stalled threads, with the stacks of all threads."""
     threads = sorted(
         {watched.thread for watched in stalled}, key=lambda thread: thread.name
     )
     others = [thread for thread in threading.enumerate() if thread not in threads]
-    frames = _current_frames()
+    frames = _get_current_frames()
     # Group threads by stack, since a pool may have thousands with the same one.
     names_by_stack: defaultdict[str, list[str]] = defaultdict(list)
     for thread in (*threads, *others):
         name = f"{thread.name} (stalled)" if thread in threads else thread.name
         names_by_stack[_format_stack(_get_stack(thread, frames))].append(name)
     stacks = [
-        f"{_join_names(names)}:\n{stack}" for stack, names in names_by_stack.items()
+        f"{_format_thread_names(names)}:\n{stack}"
+        for stack, names in names_by_stack.items()
     ]
     runs = [run for watched in stalled for run in watched.runs if isinstance(run, Run)]
-    return Stall(
-        threads=_join_names([thread.name for thread in threads]),
+    return StallReport(
+        threads=_format_thread_names([thread.name for thread in threads]),
         stacks="\n".join(stacks),
         jobs={(run.job.token, run.job.id) for run in runs},
     )
 
 
-def _join_names(names: list[str]) -> str:
-    more = len(names) - _MAX_THREAD_NAMES
-    return ", ".join(names[:_MAX_THREAD_NAMES]) + (
+def _format_thread_names(names: list[str]) -> str:
+    more = len(names) - _MAX_LOGGED_THREAD_NAMES
+    return ", ".join(names[:_MAX_LOGGED_THREAD_NAMES]) + (
         f" and {more} more" if more > 0 else ""
     )
 
@@ -277,13 +304,13 @@ def _format_stack(stack: list[FrameType]) -> str:
     # Omit source lines: reading the files could hang too, and they may have changed since startup.
     lines = [
         f'  File "{frame.f_code.co_filename}", line {frame.f_lineno}, in {frame.f_code.co_name}'
-        for frame in reversed(stack[:_MAX_FRAMES])
+        for frame in reversed(stack[:_MAX_LOGGED_STACK_FRAMES])
     ]
     return "\n".join(lines) or "  The thread has died."
 
 
-def _current_frames() -> dict[int, FrameType]:
-    # Python 3.11 can deadlock if the garbage collector runs inside this call.
+def _get_current_frames() -> dict[int, FrameType]:
+    # Python 3.11 can deadlock if the garbage collector runs during sys._get_current_frames().
     must_disable_gc = sys.version_info < (3, 12) and gc.isenabled()
     if must_disable_gc:
         gc.disable()
@@ -315,22 +342,28 @@ def _find_database_call(stack: list[FrameType]) -> FrameType | None:
     """
     call = None
     if stack and _get_module_name(stack[0]).startswith("django_leasequeue.db."):
-        call = stack[0]  # These modules call the driver's C code directly.
+        # Code in django_leasequeue.db may call the driver's C code directly, which
+        # leaves no driver frame on the stack.
+        call = stack[0]
     for frame in stack:
         module = _get_module_name(frame)
-        if calls_execute_wrappers(frame) or module.startswith(
+        if is_execute_wrapper_caller_frame(frame) or module.startswith(
             ("django.dispatch.", "logging")
         ):
             break
-        if module.startswith(_DATABASE_MODULES):
+        if module.startswith(_DATABASE_MODULE_PREFIXES):
             call = frame
     return call
 
 
-def _max_database_wait(database: str) -> float:
+def _get_max_database_call_seconds(database: str) -> float:
     """Return the maximum seconds that one database call can take to finish or time out."""
     connection = connections[database]
     if connection.vendor == "sqlite":
-        seconds = connection.settings_dict["OPTIONS"].get("timeout", _SQLITE_TIMEOUT)
-        return _DATABASE_TIMEOUTS_PER_CALL * max(seconds, _SQLITE_TIMEOUT)
-    return _DATABASE_TIMEOUTS_PER_CALL * max_statement_seconds()
+        seconds = connection.settings_dict["OPTIONS"].get(
+            "timeout", _DEFAULT_SQLITE_TIMEOUT_SECONDS
+        )
+        return _DATABASE_TIMEOUTS_PER_CALL * max(
+            seconds, _DEFAULT_SQLITE_TIMEOUT_SECONDS
+        )
+    return _DATABASE_TIMEOUTS_PER_CALL * get_server_statement_timeout()

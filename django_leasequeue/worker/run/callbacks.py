@@ -22,7 +22,7 @@ from django_leasequeue import origins, signals
 from django_leasequeue.hooks import Callback, EndedRun, import_callable
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.settle import SettleResult, SettleStatus
-from django_leasequeue.loggers import worker_thread
+from django_leasequeue.loggers import mark_worker_thread
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, RetryLater, Succeeded
 from django_leasequeue.private_api.framework import has_receivers
@@ -40,14 +40,17 @@ from django_leasequeue.worker.log import (
     log_outcome,
     logger,
 )
-from django_leasequeue.worker.run.connection_threads import QueueThreads
-from django_leasequeue.worker.run.connections import JobConnections, close_all
+from django_leasequeue.worker.run.connection_threads import QueueThreadPool
+from django_leasequeue.worker.run.connections import (
+    JobConnections,
+    close_thread_connections,
+)
 from django_leasequeue.worker.run.forks import ForkBarrier
 from django_leasequeue.worker.supervisor.killed_runs import load_killed_run
 
 # The process stops claiming jobs while this many runs have unfinished callbacks.
 # Otherwise callbacks could pile up without limit.
-_MAX_UNFINISHED_RUNS = 500
+_MAX_RUNS_WITH_PENDING_CALLBACKS = 500
 # The name of the task option that holds the callback for each outcome type.
 _CALLBACK_OPTION_NAMES = {
     Succeeded: "on_success",
@@ -65,59 +68,64 @@ def send_job_started(
     database alias.
     """
     send_job_signal(signals.job_started, job)
-    if task is not None and task.adapter is not None:
-        _send_and_log_errors(
-            "task_started", job, partial(task.adapter.send_started, job, using)
+    if task is not None and task.framework_adapter is not None:
+        _send_signal_and_log_errors(
+            "task_started",
+            job,
+            partial(task.framework_adapter.send_started, job, using),
         )
-        # Django has logged the start too, so wait for that record.
-        output.wait_for_backlog()
+        # Django's task_started receiver logs a record, which is queued for the log
+        # thread. Wait for it to be written, so that it appears before the task's own
+        # log output.
+        output.wait_for_output_backlog()
 
 
 async def asend_job_started(
     job: ClaimedJob, task: TaskOptions | None, using: str
 ) -> None:
     """Send job_started for an `async def` task, in a separate thread."""
-    has_adapter = task is not None and task.adapter is not None
+    has_adapter = task is not None and task.framework_adapter is not None
     if has_adapter or has_receivers(signals.job_started, Job):
-        await sync_to_async(_send_started_and_clean_up, thread_sensitive=False)(
-            job, task, using
-        )
+        await sync_to_async(
+            _send_job_started_and_close_connections, thread_sensitive=False
+        )(job, task, using)
 
 
-def _send_started_and_clean_up(
+def _send_job_started_and_close_connections(
     job: ClaimedJob, task: TaskOptions | None, using: str
 ) -> None:
     try:
-        # The task doesn't run in this thread, so undo whatever receivers set on its connections.
+        # The task runs in another thread, so this thread's connections are cleaned up
+        # as soon as the receivers return.
         with JobConnections():
             send_job_started(job, task, using)
     finally:
-        close_all()
+        close_thread_connections()
 
 
 def record_run_end(run: Run, outcome: Outcome, result: SettleResult) -> str:
-    """Log how a run ended and record it on `run`, after its outcome was stored or refused.
+    """Log the end of a run and update `run`, given the `result` of storing its outcome.
 
     Return the outcome label, one of `log.OUTCOME_LABELS`.
     """
     job = run.job
-    if result.verdict is not SettleStatus.WRITTEN:
+    if result.write_status is not SettleStatus.WRITTEN:
         run.context.lose(result.why)
-        log_discarded_outcome(job, outcome, result.holder, result.why)
-        if run.span is not None:
-            run.span.lose(result.why)
+        log_discarded_outcome(job, outcome, result.current_worker, result.why)
+        if run.tracing_span is not None:
+            run.tracing_span.end_with_lost_lease(result.why)
         return LOST
     original_outcome = outcome
     if result.cancelled and not isinstance(outcome, Cancelled):
         outcome = Cancelled()
-    run.stored = outcome
+    run.stored_outcome = outcome
     log_outcome(job, outcome, job.run_seconds or 0.0, original_outcome)
-    if run.span is not None:
-        run.span.end(outcome)
-    return get_outcome_label(run.stored)
+    if run.tracing_span is not None:
+        run.tracing_span.end(outcome)
+    return get_outcome_label(run.stored_outcome)
 
 
-class CallbackThreads(QueueThreads[Run | KilledRun]):
+class CallbackThreadPool(QueueThreadPool[Run | KilledRun]):
     """A pool of up to `max_threads` threads, started on demand, that call callbacks.
 
     `on_done(run)` is called in one of the threads once all callbacks of a run have
@@ -138,12 +146,14 @@ class CallbackThreads(QueueThreads[Run | KilledRun]):
         )
         self._lock = threading.Lock()
         # Runs with unfinished callbacks, including those that are waiting for a thread.
-        self._unfinished_runs: set[Run | KilledRun] = set()
+        self._runs_with_pending_callbacks: set[Run | KilledRun] = set()
 
     @property
     def is_full(self) -> bool:
         """Whether so many callbacks are unfinished that the process must stop claiming jobs."""
-        return len(self._unfinished_runs) >= _MAX_UNFINISHED_RUNS
+        return (
+            len(self._runs_with_pending_callbacks) >= _MAX_RUNS_WITH_PENDING_CALLBACKS
+        )
 
     def queue_callbacks(self, runs: list[Run]) -> list[Run]:
         """Queue the runs that have callbacks, and return those that have none. Never blocks."""
@@ -152,8 +162,8 @@ class CallbackThreads(QueueThreads[Run | KilledRun]):
         selected = [
             run
             for run in runs
-            if run.stored
-            and (has_signal_receivers or _has_callback(run.task, run.stored))
+            if run.stored_outcome
+            and (has_signal_receivers or _has_callback(run.task, run.stored_outcome))
         ]
         if not selected:
             return runs
@@ -164,8 +174,10 @@ class CallbackThreads(QueueThreads[Run | KilledRun]):
     def put(self, *runs: Run | KilledRun) -> None:
         """Queue the callbacks of these runs, starting threads as needed. Never blocks."""
         with self._lock:
-            self._unfinished_runs.update(runs)
-            thread_count = min(len(self._unfinished_runs), self._max_threads)
+            self._runs_with_pending_callbacks.update(runs)
+            thread_count = min(
+                len(self._runs_with_pending_callbacks), self._max_threads
+            )
             try:
                 while len(self.threads) < thread_count:
                     self.start_thread()
@@ -175,9 +187,9 @@ class CallbackThreads(QueueThreads[Run | KilledRun]):
                 logger.error("Could not start another thread for callbacks: %s.", error)
             has_threads = bool(self.threads)
             if not has_threads:
-                self._unfinished_runs.difference_update(runs)
+                self._runs_with_pending_callbacks.difference_update(runs)
         if not has_threads:
-            _warn_about_runs(
+            _log_warning_with_job_ids(
                 "No thread can be started, so callbacks are not called", set(runs)
             )
             for run in runs:
@@ -192,24 +204,34 @@ class CallbackThreads(QueueThreads[Run | KilledRun]):
         Return the number of threads that are still running a callback.
         """
         super().close(seconds)
-        self._log_unfinished()
-        # Logging emptied the queue, including the stop sentinels of busy threads, so
-        # queue those again.
+        self._log_unfinished_callbacks()
+        # _log_unfinished_callbacks() emptied the queue, which also removed the None
+        # items that tell busy threads to exit. Calling close() again puts them back.
         return super().close(0)
 
     def _on_item_done(self, item: Run | KilledRun) -> None:
         with self._lock:
-            self._unfinished_runs.discard(item)
+            self._runs_with_pending_callbacks.discard(item)
         self._on_done(item)
 
     def _call_callbacks(self, run: Run | KilledRun) -> None:
         ended = self._load_killed_run(run) if isinstance(run, KilledRun) else run
-        if ended is not None and ended.stored is not None:
-            with ended.span.current() if ended.span else nullcontext():
-                run_callbacks(ended.job, ended.task, ended.stored, self._database)
+        if ended is not None and ended.stored_outcome is not None:
+            with (
+                ended.tracing_span.use_as_current()
+                if ended.tracing_span
+                else nullcontext()
+            ):
+                run_callbacks(
+                    ended.job, ended.task, ended.stored_outcome, self._database
+                )
 
     def _load_killed_run(self, killed: KilledRun) -> Run | None:
-        """Load a killed run from the job's row for its callbacks, or return None if that fails."""
+        """Rebuild the Run of a job whose process was killed, so that its callbacks can be called.
+
+        The data is read from the job's row. Return None if the row is gone or can't be
+        read.
+        """
         try:
             with JobConnections():
                 return load_killed_run(killed, self._database)
@@ -223,10 +245,8 @@ class CallbackThreads(QueueThreads[Run | KilledRun]):
             )
             return None
 
-    def _log_unfinished(self) -> None:
-        """Empty the queue, and log the runs whose callbacks were not called or have not
-        finished.
-        """
+    def _log_unfinished_callbacks(self) -> None:
+        """Empty the queue, and log the jobs whose callbacks were skipped or are still running."""
         waiting: set[Run | KilledRun | None] = set()
         try:
             while True:
@@ -234,9 +254,9 @@ class CallbackThreads(QueueThreads[Run | KilledRun]):
         except Empty:
             pass
         with self._lock:
-            unfinished = set(self._unfinished_runs)
+            unfinished = set(self._runs_with_pending_callbacks)
         warn_callbacks_skipped(unfinished & waiting)
-        _warn_about_runs(
+        _log_warning_with_job_ids(
             "The worker is stopping, and callbacks did not finish in time",
             unfinished - waiting,
         )
@@ -248,17 +268,19 @@ def _has_callback(task: TaskOptions | None, outcome: Outcome) -> bool:
         return True
     return (
         task is not None
-        and task.adapter is not None
-        and task.adapter.is_final_outcome(outcome)
+        and task.framework_adapter is not None
+        and task.framework_adapter.is_final_outcome(outcome)
     )
 
 
 def warn_callbacks_skipped(runs: Iterable[Run | KilledRun | None]) -> None:
     """Log the runs, if any, whose callbacks are skipped because the worker is stopping."""
-    _warn_about_runs("The worker is stopping, so callbacks are not called", set(runs))
+    _log_warning_with_job_ids(
+        "The worker is stopping, so callbacks are not called", set(runs)
+    )
 
 
-def _warn_about_runs(message: str, runs: Set[Run | KilledRun | None]) -> None:
+def _log_warning_with_job_ids(message: str, runs: Set[Run | KilledRun | None]) -> None:
     if not runs:
         return
     ids = sorted(
@@ -320,8 +342,8 @@ def _call_callback(callback: Callback, ended: EndedRun) -> None:
 
 async def _await_callback(awaitable: Any) -> None:
     try:
-        # A process forked here has only the event loop's thread, so the caller's guard
-        # can't stop it.
+        # If the callback forks, the new process has only the event loop's thread. It
+        # never reaches the ForkBarrier in the caller's thread, so it needs one here.
         with ForkBarrier():
             await awaitable
     except (SystemExit, KeyboardInterrupt) as error:
@@ -357,8 +379,8 @@ def build_ended_run(job: ClaimedJob, outcome: Outcome) -> EndedRun:
 def _parse_json_or_none(text: str, expected_type: type) -> Any:
     """Parse a JSON string; return None if it is invalid or not of `expected_type`.
 
-    Such a value is the reason why the job has failed, so the callback must still be
-    called.
+    This doesn't raise, because a job that failed due to invalid arguments must still
+    get its callback.
     """
     try:
         value = serialization.load(text)
@@ -370,7 +392,9 @@ def _parse_json_or_none(text: str, expected_type: type) -> Any:
 def get_callback(task: TaskOptions | None, outcome: Outcome) -> Callback | None:
     """Return the task's callback for this outcome, or None."""
     if isinstance(outcome, RetryLater) and not outcome.counted:
-        return None  # A database error caused the retry, so no attempt has failed.
+        # A retry that uses up no attempt, as after a database outage, is not a failure
+        # of the task.
+        return None
     option = _CALLBACK_OPTION_NAMES.get(type(outcome))
     return None if task is None or option is None else getattr(task, option)
 
@@ -382,13 +406,13 @@ def send_job_settled(
     send_job_signal(signals.job_settled, job, outcome=outcome)
     if (
         task is not None
-        and task.adapter is not None
-        and task.adapter.is_final_outcome(outcome)
+        and task.framework_adapter is not None
+        and task.framework_adapter.is_final_outcome(outcome)
     ):
-        _send_and_log_errors(
+        _send_signal_and_log_errors(
             "task_finished",
             job,
-            partial(task.adapter.send_finished, job, outcome, using),
+            partial(task.framework_adapter.send_finished, job, outcome, using),
         )
 
 
@@ -396,7 +420,7 @@ def send_job_signal(signal: Signal, job: ClaimedJob, **kwargs: Any) -> None:
     """Send a signal about a job in this thread. Never raises."""
     if has_receivers(signal, Job):
         name = "job_started" if signal is signals.job_started else "job_settled"
-        _send_and_log_errors(
+        _send_signal_and_log_errors(
             name, job, partial(signal.send_robust, Job, claimed=job, **kwargs)
         )
 
@@ -406,14 +430,14 @@ def send_worker_signal(signal: Signal, worker: str, using: str) -> None:
     if not has_receivers(signal, Worker):
         return
     try:
-        with JobConnections(), ForkBarrier(), worker_thread():
+        with JobConnections(), ForkBarrier(), mark_worker_thread():
             responses = signal.send_robust(Worker, worker=worker, using=using)
         errors: list[BaseException] = [
             response for _, response in responses if isinstance(response, Exception)
         ]
     except BaseException as error:  # A receiver may raise anything, even SystemExit.
         errors = [error]
-    close_all()
+    close_thread_connections()
     name = "worker_started" if signal is signals.worker_started else "worker_stopped"
     for response in errors:
         extra = {"worker": worker, "signal": name}
@@ -426,18 +450,18 @@ def send_worker_signal(signal: Signal, worker: str, using: str) -> None:
         )
 
 
-def _send_and_log_errors(
+def _send_signal_and_log_errors(
     name: str, job: ClaimedJob, call: Callable[[], SignalResponses]
 ) -> None:
     """Send a signal by calling `call()`, and log the exceptions of its receivers."""
     try:
-        # JobConnections keeps a transaction that a receiver leaves open from reaching
-        # the job. worker_thread() queues what Django logs about task signals and
-        # receiver errors, so a slow log handler can't block.
+        # JobConnections rolls back any transaction that a receiver leaves open, so the
+        # job doesn't run inside it. mark_worker_thread() queues the records that Django logs
+        # here, so that a slow log handler can't block the job.
         job_connections = JobConnections(
             before_task=name in ("job_started", "task_started")
         )
-        with job_connections, ForkBarrier(), worker_thread():
+        with job_connections, ForkBarrier(), mark_worker_thread():
             responses = call()
     except BaseException as error:  # A receiver may raise anything, even SystemExit.
         _log_receiver_error(name, job, "a receiver, the last that was called", error)

@@ -16,16 +16,19 @@ from django_leasequeue import clock
 from django_leasequeue.private_api.postgresql import get_owning_pool
 
 # The time of the last checkout of each pooled driver connection.
-_checked_out_at: weakref.WeakKeyDictionary[Any, float] = weakref.WeakKeyDictionary()
+_last_checkout_times: weakref.WeakKeyDictionary[Any, float] = (
+    weakref.WeakKeyDictionary()
+)
 #: The pooled driver connections that have been used since their last reset.
-used_since_reset: weakref.WeakSet[Any] = weakref.WeakSet()
+connections_needing_reset: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def enable_pool_health_checks(needs_check: Callable[[float], bool]) -> None:
-    """Make pools opened after this call test possibly dead connections at checkout.
+    """Make connection pools test a connection at checkout if it may be dead.
 
-    `needs_check(since)` returns whether to test a connection that was last checked out
-    at `since`. The test is an empty statement, as with CONN_HEALTH_CHECKS.
+    This only affects pools that are opened later. `needs_check(since)` returns whether
+    to test a connection that was last checked out at the time `since`. The test is an
+    empty statement, as with CONN_HEALTH_CHECKS.
     """
     for alias, entry in connections.settings.items():
         pool = entry["OPTIONS"].get("pool")
@@ -33,21 +36,24 @@ def enable_pool_health_checks(needs_check: Callable[[float], bool]) -> None:
         if not is_postgres or entry["CONN_HEALTH_CHECKS"]:
             continue
         if django.VERSION < (6, 1):
-            # These Django versions reject `check` in the pool options, so test every connection.
+            # Before Django 6.1, the pool options can't contain a custom `check`
+            # function, so test every connection.
             entry["CONN_HEALTH_CHECKS"] = True
             continue
         options = pool if isinstance(pool, dict) else {}
-        check = partial(_check_on_checkout, needs_check)
+        check = partial(_check_health_on_checkout, needs_check)
         entry["OPTIONS"]["pool"] = {"check": check, **options}
 
 
-def _check_on_checkout(needs_check: Callable[[float], bool], driver: Any) -> None:
-    if needs_check(_checked_out_at.get(driver, 0)):
+def _check_health_on_checkout(
+    needs_check: Callable[[float], bool], driver: Any
+) -> None:
+    if needs_check(_last_checkout_times.get(driver, 0)):
         # Imported here, since psycopg_pool is an optional dependency.
         from psycopg_pool import ConnectionPool
 
         ConnectionPool.check_connection(driver)
-    _checked_out_at[driver] = clock.now()
+    _last_checkout_times[driver] = clock.now()
 
 
 def is_pooled(connection: Any, driver: Any) -> bool:
@@ -55,13 +61,13 @@ def is_pooled(connection: Any, driver: Any) -> bool:
     return get_owning_pool(connection, driver) is not None
 
 
-def disconnect(driver: Any) -> None:
+def disconnect_pooled_connection(driver: Any) -> None:
     """Close a pooled connection, so that the pool replaces it once it is returned."""
     # Depending on the pool's options, the driver's close() may only return it to the pool.
     driver.pgconn.finish()
 
 
-def discard_pooled(connection: Any, driver: Any) -> None:
+def discard_pooled_connection(connection: Any, driver: Any) -> None:
     """Close a pooled connection and return it to the pool, which opens a replacement."""
-    disconnect(driver)
+    disconnect_pooled_connection(driver)
     get_owning_pool(connection, driver).putconn(driver)

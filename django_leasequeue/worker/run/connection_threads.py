@@ -25,17 +25,17 @@ from django.db import connections
 from django_leasequeue import clock
 from django_leasequeue.private_api.framework import (
     add_lazy_connections,
-    get_context_executors,
+    get_thread_sensitive_executors,
 )
-from django_leasequeue.worker.liveness import ThreadWatch, current_runs
+from django_leasequeue.worker.liveness import ThreadWatch, get_current_thread_runs
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.run.connections import (
     JobConnections,
-    close_all,
+    close_thread_connections,
     enable_connection_reuse,
-    wait_for_next_item,
+    wait_for_queue_item,
 )
-from django_leasequeue.worker.run.sessions import IDLE_SECONDS
+from django_leasequeue.worker.run.sessions import CONNECTION_IDLE_SECONDS
 
 try:
     from django.tasks import task_backends
@@ -45,7 +45,7 @@ except ImportError:  # django.tasks was added in Django 6.0.
 Item = TypeVar("Item")
 
 
-def share_backend_clients() -> None:
+def share_cache_and_backend_clients() -> None:
     """Make all runs in this thread share the clients of caches and task backends.
 
     Django stores these clients in context variables, and each run has its own context.
@@ -58,20 +58,21 @@ def share_backend_clients() -> None:
         add_lazy_connections(handler)
 
 
-class QueueThreads(Generic[Item]):
-    """A pool of threads that call `work(item)` for each queued item, in a new context.
+class QueueThreadPool(Generic[Item]):
+    """A pool of threads that call `work(item)` for each item in a queue.
 
-    `work` must not raise.
+    Each call runs in its own copy of the thread's context variables. `work` must not
+    raise.
     """
 
     def __init__(self, name: str, work: Callable[[Item], None]) -> None:
-        self._name, self._work = name, work
+        self._thread_name_prefix, self._process_item = name, work
         self.queue: SimpleQueue[Item | None] = SimpleQueue()
         self.threads: list[threading.Thread] = []
 
     def start_thread(self) -> None:
         """Start one more thread. Raises RuntimeError if the system is out of threads."""
-        name = f"{self._name}-{len(self.threads) + 1}"
+        name = f"{self._thread_name_prefix}-{len(self.threads) + 1}"
         # Use a daemon thread, so that a task that never returns can't keep the process
         # from exiting.
         thread = threading.Thread(target=self._process_queue, name=name, daemon=True)
@@ -95,14 +96,14 @@ class QueueThreads(Generic[Item]):
 
     def _process_queue(self) -> None:
         watched = ThreadWatch().start()
-        share_backend_clients()
+        share_cache_and_backend_clients()
         enable_connection_reuse()
         try:
-            while (item := wait_for_next_item(self.queue)) is not None:
+            while (item := wait_for_queue_item(self.queue)) is not None:
                 watched.runs = (item,)
                 watched.record_progress()
                 try:
-                    copy_context().run(self._work, item)
+                    copy_context().run(self._process_item, item)
                 finally:
                     self._on_item_done(item)
             watched.stop()
@@ -110,7 +111,7 @@ class QueueThreads(Generic[Item]):
             connections.close_all()
 
 
-class ConnectionThreads:
+class DatabaseThreadPool:
     """A pool of reusable threads for the database calls of the async runs of one event loop.
 
     The pool never has more threads than the peak number of runs that used the database
@@ -121,7 +122,7 @@ class ConnectionThreads:
         # The idle threads, each with the time when it became idle. The most recent one
         # is reused first.
         self._idle_threads: deque[tuple[ThreadPoolExecutor, float]] = deque()
-        self._timer: asyncio.TimerHandle | None = None
+        self._idle_timer: asyncio.TimerHandle | None = None
         self._is_closed = False
 
     def acquire(self) -> ThreadPoolExecutor:
@@ -135,32 +136,34 @@ class ConnectionThreads:
         self._idle_threads.append((thread, clock.now()))
         if self._is_closed:
             self._stop_threads_idle_since(clock.now())
-        elif self._timer is None:
-            self._set_timer()
+        elif self._idle_timer is None:
+            self._start_idle_timer()
 
     def close(self) -> None:
         """Stop each thread once it is idle, without waiting for it."""
         self._is_closed = True
         self._stop_threads_idle_since(clock.now())
 
-    def _set_timer(self) -> None:
+    def _start_idle_timer(self) -> None:
         loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(IDLE_SECONDS, self._stop_idle_threads)
+        self._idle_timer = loop.call_later(
+            CONNECTION_IDLE_SECONDS, self._stop_idle_threads
+        )
 
     def _stop_idle_threads(self) -> None:
-        self._timer = None
-        self._stop_threads_idle_since(clock.now() - IDLE_SECONDS)
+        self._idle_timer = None
+        self._stop_threads_idle_since(clock.now() - CONNECTION_IDLE_SECONDS)
         if self._idle_threads:
-            self._set_timer()
+            self._start_idle_timer()
 
     def _stop_threads_idle_since(self, cutoff: float) -> None:
         while self._idle_threads and self._idle_threads[0][1] <= cutoff:
             thread, _ = self._idle_threads.popleft()
-            thread.submit(close_all)
+            thread.submit(close_thread_connections)
             thread.shutdown(wait=False)
 
 
-class DefaultExecutor(ThreadPoolExecutor):
+class EventLoopExecutor(ThreadPoolExecutor):
     """The event loop's default executor, which gives each call its own database sessions.
 
     It runs asyncio.to_thread() and sync_to_async(thread_sensitive=False) for all async tasks.
@@ -173,10 +176,12 @@ class DefaultExecutor(ThreadPoolExecutor):
 
     def submit(self, call: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Schedule the call, followed by the cleanup of its thread's connections."""
-        return super().submit(_call_in_own_sessions, partial(call, *args, **kwargs))
+        return super().submit(
+            _call_and_clean_up_connections, partial(call, *args, **kwargs)
+        )
 
 
-def _call_in_own_sessions(call: Callable[[], Any]) -> Any:
+def _call_and_clean_up_connections(call: Callable[[], Any]) -> Any:
     with JobConnections() as job_connections:
         result = call()
     if job_connections.open_transaction_aliases:
@@ -189,55 +194,62 @@ def _call_in_own_sessions(call: Callable[[], Any]) -> Any:
     return result
 
 
-def _call_watched(function: Callable[[], object]) -> None:
+def _call_with_stall_detection(function: Callable[[], object]) -> None:
     """Call worker code with stall detection, in a thread that otherwise runs task code."""
-    with ThreadWatch(current_runs()):
+    with ThreadWatch(get_current_thread_runs()):
         function()
 
 
-class CoroutineConnections(Executor):
+class AsyncTaskConnections(Executor):
     """An async context manager that manages the database connections of an `async def` task.
 
     It acts as asgiref's thread-sensitive executor for the task.
     """
 
-    def __init__(self, threads: ConnectionThreads) -> None:
-        self._threads = threads
-        self._context: Any = ThreadSensitiveContext()
-        self._thread: ThreadPoolExecutor | None = None
-        self._connections = JobConnections()
+    def __init__(self, threads: DatabaseThreadPool) -> None:
+        self._thread_pool = threads
+        self._thread_sensitive_context: Any = ThreadSensitiveContext()
+        self._database_thread: ThreadPoolExecutor | None = None
+        self._job_connections = JobConnections()
 
     async def __aenter__(self) -> JobConnections:
-        await self._context.__aenter__()
-        get_context_executors()[self._context] = self
-        return self._connections
+        await self._thread_sensitive_context.__aenter__()
+        get_thread_sensitive_executors()[self._thread_sensitive_context] = self
+        return self._job_connections
 
     def submit(self, call: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Run `call` in the task's database thread, which is acquired on first use."""
-        if self._thread is None:
-            self._thread = self._threads.acquire()
-            # Use the run's context, which identifies the lease that its transactions must renew.
-            self._thread.submit(
-                copy_context().run, _call_watched, self._connections.__enter__
+        if self._database_thread is None:
+            self._database_thread = self._thread_pool.acquire()
+            # Run the setup in a copy of the current context variables. They identify
+            # the job whose lease the thread's transactions must renew.
+            self._database_thread.submit(
+                copy_context().run,
+                _call_with_stall_detection,
+                self._job_connections.__enter__,
             )
-        return self._thread.submit(call, *args, **kwargs)
+        return self._database_thread.submit(call, *args, **kwargs)
 
     async def __aexit__(self, kind: Any, error: Any, trace: Any) -> None:
-        get_context_executors().pop(self._context, None)
-        await self._context.__aexit__(kind, error, trace)
-        if self._thread is None:
+        get_thread_sensitive_executors().pop(self._thread_sensitive_context, None)
+        await self._thread_sensitive_context.__aexit__(kind, error, trace)
+        if self._database_thread is None:
             return
         if error is not None:
-            self._connections.discard_on_exit()
-        thread, job_connections = self._thread, self._connections
+            self._job_connections.close_connections_on_exit()
+        thread, job_connections = self._database_thread, self._job_connections
         cleanup = asyncio.wrap_future(
-            thread.submit(copy_context().run, _call_watched, job_connections.__exit__)
+            thread.submit(
+                copy_context().run, _call_with_stall_detection, job_connections.__exit__
+            )
         )
         try:
             await asyncio.shield(cleanup)
         finally:
             if cleanup.done():
-                self._threads.release(thread)
+                self._thread_pool.release(thread)
             else:
-                # A call that the run has abandoned may keep the thread busy for a long time.
-                cleanup.add_done_callback(lambda _: self._threads.release(thread))
+                # The thread is still busy, perhaps for a long time, with a call that
+                # the task no longer awaits. Return it to the pool only after the
+                # cleanup has run.
+                cleanup.add_done_callback(lambda _: self._thread_pool.release(thread))

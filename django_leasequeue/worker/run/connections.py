@@ -23,7 +23,7 @@ from django_leasequeue.private_api.transactions import (
     get_atomic_depth,
     roll_back_to_depth,
 )
-from django_leasequeue.worker.liveness import PauseWatch
+from django_leasequeue.worker.liveness import StallDetectionPause
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.run import (
     connection_pools,
@@ -34,7 +34,7 @@ from django_leasequeue.worker.run import (
 
 _Item = TypeVar("_Item")
 # Interval at which a thread refreshes its cached list of Django's connections.
-_REFRESH_INTERVAL_SECONDS = 10.0
+_CONNECTION_LIST_REFRESH_SECONDS = 10.0
 # Thread-local state. `connections` is the cached list of Django's connections, `block`
 # is the outermost open JobConnections, and `reuse_connections` is whether to reuse
 # connections even if CONN_MAX_AGE is 0.
@@ -47,92 +47,99 @@ class JobConnections:
     A transaction that is already open on entry is left alone, so that a job can run
     inside one. Neither entering nor exiting raises.
 
-    Blocks may be nested, as a task's block is inside that of its middleware. Nested
-    blocks share their database sessions, which end with the outermost block.
+    Blocks may be nested: for example, the block around a task is inside the block
+    around its middleware. Nested blocks share their database sessions, which end with
+    the outermost block.
 
-    Pass `before_task=True` if the task runs next in this thread. The task then sees the
-    connection attributes and execute wrappers that were set in the block, and they are
-    removed after the task.
+    Pass `before_task=True` if the task runs next in this thread. Connection attributes
+    and execute wrappers that are set in the block then stay in place until the task has
+    finished.
     """
 
     def __init__(self, *, before_task: bool = False) -> None:
-        self._before_task = before_task
+        self._task_runs_next = before_task
         #: The aliases on which a transaction was left open. Set when the block exits.
         self.open_transaction_aliases: list[str] = []
-        self._discard_on_exit = False
-        self._is_outermost = False
-        self._initial_states: dict[Any, _InitialState] = {}
+        self._close_connections_on_exit = False
+        self._is_outermost_block = False
+        self._initial_connection_states: dict[Any, _InitialConnectionState] = {}
 
     def __enter__(self) -> Self:
         install_connection_hooks()
-        self._is_outermost = getattr(_thread_state, "block", None) is None
-        if self._is_outermost:
+        self._is_outermost_block = getattr(_thread_state, "block", None) is None
+        if self._is_outermost_block:
             _thread_state.block = self
         for connection in _get_thread_connections():
-            transaction_renewal.install_renewal_hooks(connection)
+            transaction_renewal.install_lease_renewal_hooks(connection)
             if connection.connection is not None or connection.in_atomic_block:
-                before = _call_or_drop(connection, _InitialState) or _InitialState(
-                    connection
-                )
-                self._initial_states[connection] = before
+                before = _drop_connection_on_error(
+                    connection, _InitialConnectionState
+                ) or _InitialConnectionState(connection)
+                self._initial_connection_states[connection] = before
                 if before.in_transaction:
                     continue
-            if self._is_outermost:
+            if self._is_outermost_block:
                 if connection.connection is not None:
-                    # Other code, such as a log handler, has used the connection since
-                    # the last job.
-                    _call_or_drop(connection, _end_session)
+                    # The connection was opened between jobs, for example by a log
+                    # handler. End that session, so that the job gets a fresh one.
+                    _drop_connection_on_error(connection, _end_session)
                 sessions.get_session_manager(connection).begin_job(
                     keep=getattr(_thread_state, "reuse_connections", False)
                 )
         return self
 
-    def discard_on_exit(self) -> None:
+    def close_connections_on_exit(self) -> None:
         """Close the connections when the block exits, since their state is unknown."""
-        self._discard_on_exit = True
+        self._close_connections_on_exit = True
 
     def __exit__(self, *_: object) -> None:
-        if self._is_outermost:
+        if self._is_outermost_block:
             _thread_state.block = None
         for connection in _get_thread_connections():
             if connection.connection is not None or connection.in_atomic_block:
-                self._clean_up(
-                    connection, self._initial_states.get(connection, _UNOPENED_STATE)
+                self._clean_up_connection(
+                    connection,
+                    self._initial_connection_states.get(
+                        connection, _UNOPENED_CONNECTION_STATE
+                    ),
                 )
-            if self._is_outermost and not self._before_task:
+            if self._is_outermost_block and not self._task_runs_next:
                 sessions.get_session_manager(connection).end_job()
 
-    def _clean_up(self, connection: Any, before: "_InitialState") -> None:
-        if self._discard_on_exit and not before.in_transaction:
+    def _clean_up_connection(
+        self, connection: Any, before: "_InitialConnectionState"
+    ) -> None:
+        if self._close_connections_on_exit and not before.in_transaction:
             _drop_connection(connection)
-        elif _call_or_drop(connection, before.roll_back_open_transaction):
+        elif _drop_connection_on_error(connection, before.roll_back_open_transaction):
             self.open_transaction_aliases.append(connection.alias)
         elif connection.connection is not None and not before.in_transaction:
-            _call_or_drop(
-                connection, _end_session if self._is_outermost else _discard_if_broken
+            _drop_connection_on_error(
+                connection,
+                _end_session if self._is_outermost_block else _discard_if_broken,
             )
 
 
 def enable_connection_reuse() -> None:
     """Make this thread reuse its connections between jobs, if KEEP_CONNECTIONS is enabled.
 
-    The caller must close them when the thread becomes idle, as wait_for_next_item()
+    The caller must close them when the thread becomes idle, as wait_for_queue_item()
     does.
     """
-    # Install the hooks before the first job, since a log handler may write its start to
-    # a database.
+    # Install the hooks now rather than in the first job. A log handler may open a
+    # database connection before that job starts.
     install_connection_hooks()
     for alias in connections:
-        # Create Django's connection object now, to record its attributes before a task
-        # changes them. A backend that can't be loaded is an error only for the tasks
-        # that use it.
+        # Create Django's connection object now, so that its attributes can be saved
+        # before a task changes them. Ignore a database backend that can't be loaded:
+        # only the tasks that use it should fail.
         with contextlib.suppress(Exception):
             connections[alias]
     _get_thread_connections()
     _thread_state.reuse_connections = conf.keep_connections
 
 
-def wait_for_next_item(queue: SimpleQueue[_Item]) -> _Item:
+def wait_for_queue_item(queue: SimpleQueue[_Item]) -> _Item:
     """Wait for the next item of the queue, in a thread that reuses its connections.
 
     If no item arrives soon, close the connections whose CONN_MAX_AGE is 0.
@@ -148,23 +155,23 @@ def wait_for_next_item(queue: SimpleQueue[_Item]) -> _Item:
         and sessions.get_driver_connection(connection) is not None
     ]
     if to_close:
-        with contextlib.suppress(Empty), PauseWatch():
-            return queue.get(timeout=sessions.IDLE_SECONDS)
+        with contextlib.suppress(Empty), StallDetectionPause():
+            return queue.get(timeout=sessions.CONNECTION_IDLE_SECONDS)
         for connection in to_close:
-            _call_or_drop(connection, _close)
-    with PauseWatch():
+            _drop_connection_on_error(connection, _close_connection)
+    with StallDetectionPause():
         return queue.get()
 
 
-def close_all() -> None:
+def close_thread_connections() -> None:
     """Close all of this thread's connections, even broken ones."""
     for connection in connections.all(initialized_only=True):
-        _call_or_drop(connection, _close)
+        _drop_connection_on_error(connection, _close_connection)
 
 
 def invalidate_idle_connections() -> None:
     """Make every thread open new connections for its next job instead of reusing idle ones."""
-    sessions.invalidate_idle()
+    sessions.invalidate_idle_sessions()
     for pool in list(get_pools_by_alias().values()):
         if hasattr(pool, "drain"):  # drain() was added in psycopg_pool 3.3.
             pool.drain()
@@ -173,7 +180,8 @@ def invalidate_idle_connections() -> None:
 def close_connections_outside_atomic() -> None:
     """Close this thread's connections, except those inside an atomic block.
 
-    A block is open if the worker was started inside a transaction, as in a test.
+    An atomic block is open if the worker was started inside a transaction, as in a
+    test.
     """
     for connection in connections.all(initialized_only=True):
         if not connection.in_atomic_block:
@@ -190,8 +198,8 @@ def _get_thread_connections() -> Sequence[Any]:
     """
     now = clock.now()
     if (
-        now - getattr(_thread_state, "refreshed_at", -_REFRESH_INTERVAL_SECONDS)
-        >= _REFRESH_INTERVAL_SECONDS
+        now - getattr(_thread_state, "refreshed_at", -_CONNECTION_LIST_REFRESH_SECONDS)
+        >= _CONNECTION_LIST_REFRESH_SECONDS
     ):
         _thread_state.connections = connections.all(initialized_only=True)
         _thread_state.refreshed_at = now
@@ -200,10 +208,10 @@ def _get_thread_connections() -> Sequence[Any]:
 
 def _on_connection_created(connection: Any, **_: Any) -> None:
     """Start tracking a new connection. This is a receiver of connection_created."""
-    forks.track(connection)
-    transaction_renewal.install_renewal_hooks(connection)
+    forks.track_connection(connection)
+    transaction_renewal.install_lease_renewal_hooks(connection)
     if connection_pools.is_pooled(connection, connection.connection):
-        connection_pools.used_since_reset.add(connection.connection)
+        connection_pools.connections_needing_reset.add(connection.connection)
     cached_connections = getattr(_thread_state, "connections", None)
     if cached_connections is None:
         return  # No job has run in this thread.
@@ -214,14 +222,14 @@ def _on_connection_created(connection: Any, **_: Any) -> None:
     sessions.get_session_manager(connection).on_connected()
 
 
-class _InitialState:
+class _InitialConnectionState:
     """The state of a connection at the start of a job."""
 
     def __init__(self, connection: Any) -> None:
         self.in_transaction = False
         if connection is None:
             return
-        self.depth = get_atomic_depth(connection)
+        self.atomic_depth = get_atomic_depth(connection)
         self.in_transaction = connection.in_atomic_block or _has_manual_transaction(
             connection
         )
@@ -229,9 +237,10 @@ class _InitialState:
     def roll_back_open_transaction(self, connection: Any) -> bool:
         """Roll back a transaction that the job left open; return whether there was one."""
         if self.in_transaction:
-            return roll_back_to_depth(connection, self.depth)
+            return roll_back_to_depth(connection, self.atomic_depth)
         if not connection.settings_dict["AUTOCOMMIT"]:
-            # With AUTOCOMMIT off a transaction is always open, so it is not the job's fault.
+            # With AUTOCOMMIT off a transaction is always open. Roll it back, but don't
+            # report it as left open by the job.
             _roll_back_and_discard(connection)
             return False
         if connection.in_atomic_block or transactions.has_open_transaction(connection):
@@ -241,12 +250,12 @@ class _InitialState:
 
 
 # The initial state of a connection that was not open when the job started.
-_UNOPENED_STATE = _InitialState(None)
+_UNOPENED_CONNECTION_STATE = _InitialConnectionState(None)
 
 
 def _end_session(connection: Any) -> None:
     """End the connection's session: reset the connection and keep it, or close it."""
-    sessions.get_session_manager(connection).release()
+    sessions.get_session_manager(connection).end_session()
 
 
 def _discard_if_broken(connection: Any) -> None:
@@ -269,7 +278,7 @@ def _has_manual_transaction(connection: Any) -> bool:
 def _roll_back_and_discard(connection: Any) -> None:
     """Roll back and close the connection, since the job may have changed other session state."""
     driver = connection.connection
-    sessions.reset_to_unopened(connection)
+    sessions.reset_connection_state(connection)
     connection.connection = driver
     with contextlib.suppress(Exception):
         connection.rollback()
@@ -282,14 +291,16 @@ def _discard_connection(connection: Any) -> None:
     # close() would only return a pooled connection to the pool, which would reuse it
     # without a reset.
     is_pooled = connection_pools.is_pooled(connection, connection.connection)
-    _call_or_drop(connection, _drop_connection if is_pooled else _close)
+    _drop_connection_on_error(
+        connection, _drop_connection if is_pooled else _close_connection
+    )
 
 
-def _close(connection: Any) -> None:
+def _close_connection(connection: Any) -> None:
     connection.close()
 
 
-def _call_or_drop(connection: Any, operation: Callable[[Any], Any]) -> Any:
+def _drop_connection_on_error(connection: Any, operation: Callable[[Any], Any]) -> Any:
     """Return operation(connection). If that raises, drop the connection and return None."""
     try:
         return operation(connection)
@@ -307,15 +318,15 @@ def _call_or_drop(connection: Any, operation: Callable[[Any], Any]) -> Any:
 def _drop_connection(connection: Any) -> None:
     """Close a possibly broken connection without sending any statement."""
     driver = connection.connection
-    sessions.reset_to_unopened(connection)
+    sessions.reset_connection_state(connection)
     with contextlib.suppress(Exception):
         if connection_pools.is_pooled(connection, driver):
-            connection_pools.discard_pooled(connection, driver)
+            connection_pools.discard_pooled_connection(connection, driver)
         else:
             driver.close()
 
 
-_hooks_installed = False
+_connection_hooks_installed = False
 
 
 def install_connection_hooks() -> None:
@@ -323,12 +334,13 @@ def install_connection_hooks() -> None:
 
     The hooks apply to connections opened after this call. Further calls do nothing.
     """
-    global _hooks_installed
-    if not _hooks_installed:
-        # Connect this late, so that the receiver runs after the project's own receivers.
+    global _connection_hooks_installed
+    if not _connection_hooks_installed:
+        # Connect the receiver here rather than at import, so that it runs after the
+        # project's own receivers.
         connection_created.connect(_on_connection_created)
         connection_pools.enable_pool_health_checks(sessions.needs_health_check)
         forks.register_fork_handler()
         # Set the flag last, so other threads never skip the setup. Running the setup
         # twice is harmless.
-        _hooks_installed = True
+        _connection_hooks_installed = True

@@ -1,8 +1,9 @@
-"""Keep a process that a task forks from using the worker's connections or acting as a worker.
+"""Protect the worker from processes that a task forks.
 
-A forked process inherits the sockets of every thread. A query or a close there, even the one at
-interpreter exit, breaks the connection for its owner: on MySQL, a single os.fork() that ends with
-sys.exit() disconnects every thread of the worker.
+A forked process must neither use the worker's connections nor continue as a worker. It
+inherits the sockets of every thread, and querying or closing one breaks the connection
+for the worker too. Even the automatic close at interpreter exit does so: on MySQL, a
+single os.fork() followed by sys.exit() disconnects every thread of the worker.
 """
 
 import contextlib
@@ -16,12 +17,13 @@ from django_leasequeue.worker.liveness import UserCodeBlock
 from django_leasequeue.worker.run import sessions
 
 _tracked_connections: weakref.WeakSet[Any] = weakref.WeakSet()
-# A forked process keeps these references forever. A garbage-collected driver connection
-# would send a disconnect message, which ends the worker's session too.
+# A forked process keeps its inherited driver connections here, so that they are never
+# garbage-collected. Otherwise the driver would send a disconnect message and end the
+# worker's session.
 _inherited_connections: list[Any] = []
 
 
-def track(connection: Any) -> None:
+def track_connection(connection: Any) -> None:
     """Register a connection that forked processes must not use."""
     _tracked_connections.add(connection)
 
@@ -29,7 +31,7 @@ def track(connection: Any) -> None:
 def register_fork_handler() -> None:
     """Make every process forked from now on abandon the tracked connections."""
     if hasattr(os, "register_at_fork"):  # Windows cannot fork.
-        os.register_at_fork(after_in_child=_abandon_connections)
+        os.register_at_fork(after_in_child=_abandon_inherited_connections)
 
 
 class ForkBarrier(UserCodeBlock):
@@ -38,26 +40,26 @@ class ForkBarrier(UserCodeBlock):
     Otherwise the forked process would continue as a second worker with the same jobs.
     """
 
-    __slots__ = ("_pid",)
+    __slots__ = ("_worker_pid",)
 
     def __enter__(self) -> None:
-        self._pid = os.getpid()
+        self._worker_pid = os.getpid()
         UserCodeBlock.__enter__(self)
 
     def __exit__(
         self, kind: object, error: BaseException | None, trace: object
     ) -> None:
-        if os.getpid() == self._pid:
+        if os.getpid() == self._worker_pid:
             UserCodeBlock.__exit__(self, kind, error, trace)
             return
         # Use the exit status that Python would use for the exception, if there is one.
         status: Any = 0 if error is None else 1
         if isinstance(error, SystemExit):
             status = 0 if error.code is None else error.code
-        threads.exit_now(status if isinstance(status, int) else 1)
+        threads.exit_forked_process(status if isinstance(status, int) else 1)
 
 
-def _abandon_connections() -> None:
+def _abandon_inherited_connections() -> None:
     # Inherited pools hold the worker's sockets and have lost their threads, so make
     # Django open new pools.
     by_alias = get_pools_by_alias()
@@ -73,5 +75,5 @@ def _abandon_connections() -> None:
         with contextlib.suppress(Exception):
             # Redirect anything that the driver still sends to /dev/null.
             os.dup2(devnull, driver.fileno(), inheritable=False)
-        sessions.reset_to_unopened(connection)
+        sessions.reset_connection_state(connection)
     os.close(devnull)

@@ -17,7 +17,7 @@ from django_leasequeue import clock
 from django_leasequeue.exceptions import JobTimeout
 
 # Interval between repeated cancellations of a coroutine that keeps running.
-_RECANCEL_INTERVAL_SECONDS = 1.0
+_REPEAT_CANCEL_INTERVAL_SECONDS = 1.0
 _RLOCK_TYPE = type(threading.RLock())
 
 # This C function makes another thread raise an exception class as soon as it runs Python code.
@@ -26,16 +26,21 @@ _raise_in_thread.argtypes = (ctypes.c_ulong, ctypes.py_object)
 _raise_in_thread.restype = ctypes.c_int
 
 # The JobTimeout that each interrupted thread has received, by thread id.
-_received_timeouts: dict[int, JobTimeout | None] = {}
+_timeout_errors_by_thread: dict[int, JobTimeout | None] = {}
 
 
-class _RecordedTimeout(JobTimeout):
-    """Creates a plain JobTimeout and records it, since _raise_in_thread() only accepts a class."""
+class _RecordingJobTimeout(JobTimeout):
+    """A JobTimeout subclass whose constructor returns a plain JobTimeout and saves a reference.
+
+    _raise_in_thread() accepts only an exception class, so this is the way to get hold
+    of the instance that the interrupted thread receives.
+    """
 
     def __new__(cls, created: JobTimeout | None = None) -> JobTimeout:  # type: ignore[misc]
-        # While another exception is handled, Python 3.11 calls this again with the first result.
+        # If the thread is handling another exception, Python 3.11 calls __new__() a
+        # second time, passing the instance from the first call as `created`.
         thread, error = threading.get_ident(), created or JobTimeout()
-        _received_timeouts[thread] = error
+        _timeout_errors_by_thread[thread] = error
         return error
 
 
@@ -48,77 +53,81 @@ class ThreadInterrupter:
     def __init__(self, on_interrupt: Callable[[], None]) -> None:
         self._on_interrupt = on_interrupt
         self._thread_id = threading.get_ident()
-        self._is_interruptible = self.has_interrupted = False
-        # Held while an exception is sent. interrupt() never waits for it, because an exception
-        # may leave it locked in the task's thread.
-        self._send_lock = threading.Lock()
+        self._can_be_interrupted = self.has_interrupted = False
+        # Held while JobTimeout is being sent to the task's thread. interrupt() never
+        # blocks on this lock, because an exception in the task's thread may leave it
+        # locked.
+        self._interrupt_lock = threading.Lock()
 
     def call(self, function: Callable[[], Any]) -> Any:
         """Call `function` and return its result, allowing interrupt() to interrupt it."""
         try:
-            self._is_interruptible = True
+            self._can_be_interrupted = True
             return function()
         finally:
             # This assignment must come first and involve no call, because Python only
             # raises a pending exception at calls and loop ends. After this line at most
             # one more exception can arrive.
-            self._is_interruptible = False
-            with self._send_lock:
+            self._can_be_interrupted = False
+            with self._interrupt_lock:
                 if self.has_interrupted:
-                    _consume_pending_timeout(self._thread_id)
+                    _discard_pending_timeout_error(self._thread_id)
 
     def close(self) -> None:
-        """Release the logging locks that an exception has left held. Call it after `call()`."""
-        # Clear the flag again: under a debugger, the trace function can be interrupted
-        # before any line of call().
-        self._is_interruptible = False
+        """Stop interrupting, and release any logging locks that JobTimeout left held.
+
+        Call this after `call()`.
+        """
+        # call() normally clears this flag. Under a debugger, however, JobTimeout can be
+        # raised in the trace function before any line of call(), and skip that step.
+        self._can_be_interrupted = False
         if self.has_interrupted:
-            _received_timeouts.pop(self._thread_id, None)
+            _timeout_errors_by_thread.pop(self._thread_id, None)
             _release_logging_locks()
 
     @property
-    def is_pending(self) -> bool:
-        """Whether the last exception is still undelivered because the thread is in a C call."""
+    def is_interrupt_pending(self) -> bool:
+        """Whether JobTimeout was sent but not yet raised, because the thread is in a C call."""
         return (
-            self._is_interruptible
+            self._can_be_interrupted
             and self.has_interrupted
-            and self._thread_id not in _received_timeouts
+            and self._thread_id not in _timeout_errors_by_thread
         )
 
-    def is_due(self, is_grace_over: bool) -> bool:
+    def should_interrupt(self, is_grace_over: bool) -> bool:
         """Return whether to interrupt the task now, given that its deadline has passed.
 
         The task is not interrupted again while it handles JobTimeout, or during the
         grace period.
         """
-        if not self._is_interruptible:
+        if not self._can_be_interrupted:
             return False
         if not self.has_interrupted:
             return True
-        if self.is_pending or _is_handling_timeout(self._thread_id):
+        if self.is_interrupt_pending or _is_handling_timeout(self._thread_id):
             return False
         # Drop the reference, because the traceback keeps the variables of finished frames alive.
-        error, _received_timeouts[self._thread_id] = (
-            _received_timeouts.get(self._thread_id),
+        error, _timeout_errors_by_thread[self._thread_id] = (
+            _timeout_errors_by_thread.get(self._thread_id),
             None,
         )
         return is_grace_over or _was_swallowed_by_stdlib(error)
 
     def interrupt(self) -> None:
         """Raise JobTimeout in the task's thread, unless the call has ended."""
-        if not self._send_lock.acquire(blocking=False):
+        if not self._interrupt_lock.acquire(blocking=False):
             return
         try:
-            if self._is_interruptible:
+            if self._can_be_interrupted:
                 self._on_interrupt()
-                _received_timeouts.pop(self._thread_id, None)
+                _timeout_errors_by_thread.pop(self._thread_id, None)
                 self.has_interrupted = True
-                _raise_in_thread(self._thread_id, _RecordedTimeout)
+                _raise_in_thread(self._thread_id, _RecordingJobTimeout)
         finally:
-            self._send_lock.release()
+            self._interrupt_lock.release()
 
 
-def _consume_pending_timeout(thread: int) -> None:
+def _discard_pending_timeout_error(thread: int) -> None:
     """Clear any pending JobTimeout in this thread by raising and catching one in its place.
 
     Clearing it through the C API would make Python 3.11 and 3.12 check for it at every
@@ -126,10 +135,10 @@ def _consume_pending_timeout(thread: int) -> None:
     """
     with contextlib.suppress(JobTimeout):
         _raise_in_thread(thread, JobTimeout)
-        _spin()
+        _spin_until_interrupted()
 
 
-def _spin() -> None:
+def _spin_until_interrupted() -> None:
     """Loop until the pending exception is raised.
 
     This is a separate function because Python 3.12 and 3.13 don't cover the jump at the
@@ -184,14 +193,17 @@ class CoroutineInterrupter:
     """Cancels the asyncio task that created this object, while the `with` block is open."""
 
     def __init__(self) -> None:
-        self._loop, self._task = asyncio.get_running_loop(), asyncio.current_task()
-        self._is_interruptible = self.has_interrupted = False
+        self._loop, self._asyncio_task = (
+            asyncio.get_running_loop(),
+            asyncio.current_task(),
+        )
+        self._can_be_interrupted = self.has_interrupted = False
         #: Whether the last cancellation is still undelivered because the event loop is blocked.
-        self.is_pending = False
+        self.is_interrupt_pending = False
         self._interrupted_at = 0.0
 
     def __enter__(self) -> Self:
-        self._is_interruptible = True
+        self._can_be_interrupted = True
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -199,29 +211,29 @@ class CoroutineInterrupter:
 
     def close(self) -> None:
         """Stop cancelling the task."""
-        self._is_interruptible = False
+        self._can_be_interrupted = False
 
-    def is_due(self, is_grace_over: bool) -> bool:
+    def should_interrupt(self, is_grace_over: bool) -> bool:
         """Return whether to cancel the task now, given that its deadline has passed."""
-        if not self._is_interruptible or self.is_pending:
+        if not self._can_be_interrupted or self.is_interrupt_pending:
             return False
         if not self.has_interrupted:
             return True
         return (
             is_grace_over
-            and clock.now() >= self._interrupted_at + _RECANCEL_INTERVAL_SECONDS
+            and clock.now() >= self._interrupted_at + _REPEAT_CANCEL_INTERVAL_SECONDS
         )
 
     def interrupt(self) -> None:
         """Cancel the task, unless the block has ended."""
-        self.has_interrupted = self.is_pending = True
+        self.has_interrupted = self.is_interrupt_pending = True
         self._interrupted_at = clock.now()
         # The loop may have been closed in the meantime.
         with contextlib.suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(self._cancel)
+            self._loop.call_soon_threadsafe(self._cancel_asyncio_task)
 
-    def _cancel(self) -> None:
+    def _cancel_asyncio_task(self) -> None:
         # This runs in the event loop's thread, so it can't race with the end of the block.
-        self.is_pending = False
-        if self._is_interruptible and self._task is not None:
-            self._task.cancel("The run took longer than its timeout.")
+        self.is_interrupt_pending = False
+        if self._can_be_interrupted and self._asyncio_task is not None:
+            self._asyncio_task.cancel("The run took longer than its timeout.")

@@ -1,14 +1,13 @@
 """Run the project's job middleware, which are context managers, around each run.
 
 The MIDDLEWARE setting lists callables that take the run's context and return a context
-manager. These are entered in order and exited in reverse order, with the task's
-exception, if any. Middleware can't change the outcome by raising or suppressing an
-exception.
+manager. The context managers are entered in order and exited in reverse order, with the
+task's exception, if any. Middleware can't change the outcome by raising or suppressing
+an exception.
 
-A transaction that middleware leaves open is rolled back and logged. Around an `async
-def` task it can't be distinguished from one that the task left open, since both use the
-same thread's connections, which are only checked at the end. In that case the job
-fails.
+If middleware leaves a transaction open, the transaction is rolled back and logged. An
+`async def` task shares its connections with its middleware, and they are only checked
+at the end. There the open transaction is blamed on the task, and the job fails.
 """
 
 import asyncio
@@ -31,10 +30,10 @@ from django_leasequeue.worker.run.forks import ForkBarrier
 
 @lru_cache(maxsize=1)
 def load_middleware() -> tuple[tuple[str, Callable[[JobContext], Any]], ...]:
-    """Import the MIDDLEWARE setting, and return (dotted path, callable) pairs.
+    """Import the callables in the MIDDLEWARE setting; return (dotted path, callable) pairs.
 
-    Import errors propagate. Workers call this at startup, so that the cached result
-    can't fail later.
+    Import errors propagate. The result is cached, and workers call this at startup so
+    that an import can't fail during a job.
     """
     return tuple((path, hooks.import_callable(path)) for path in conf.middleware)
 
@@ -59,22 +58,28 @@ class MiddlewareStack:
     which the worker aborts a run before its task is called.
     """
 
-    __slots__ = ("_connections", "_context", "_exit_methods", "_job", "error")
+    __slots__ = (
+        "_context",
+        "_job",
+        "_job_connections",
+        "_middleware_exit_methods",
+        "task_error",
+    )
 
     def __init__(self, job: ClaimedJob, context: JobContext) -> None:
         self._job, self._context = job, context
         #: The exception that the task raised. The runner sets it.
-        self.error: BaseException | None = None
-        self._exit_methods: list[tuple[str, Callable[..., Any]]] = []
-        self._connections: JobConnections | None = None
+        self.task_error: BaseException | None = None
+        self._middleware_exit_methods: list[tuple[str, Callable[..., Any]]] = []
+        self._job_connections: JobConnections | None = None
 
     def __enter__(self) -> "MiddlewareStack":
         for path, factory in load_middleware():
-            if self._connections is None:
-                # A separate block ensures that a transaction left open by middleware
-                # isn't blamed on the task.
-                self._connections = JobConnections()
-                self._connections.__enter__()
+            if self._job_connections is None:
+                # Give the middleware its own JobConnections block, so that a
+                # transaction that it leaves open isn't blamed on the task.
+                self._job_connections = JobConnections()
+                self._job_connections.__enter__()
             try:
                 with ForkBarrier():
                     manager = factory(self._context)
@@ -83,21 +88,21 @@ class MiddlewareStack:
             except BaseException as error:
                 self._log_error(path, error)
             else:
-                self._exit_methods.append((path, exit_method))
+                self._middleware_exit_methods.append((path, exit_method))
         return self
 
     def __exit__(self, *_: object) -> None:
-        for path, exit_method in reversed(self._exit_methods):
+        for path, exit_method in reversed(self._middleware_exit_methods):
             try:
                 with ForkBarrier():
-                    exit_method(*self._exc_info())
+                    exit_method(*self._get_task_exc_info())
             except BaseException as error:
                 self._log_error(path, error)
         # Break the reference cycle: the traceback refers to this object.
-        self.error = None
-        if self._connections is not None:
-            self._connections.__exit__()
-            if aliases := self._connections.open_transaction_aliases:
+        self.task_error = None
+        if self._job_connections is not None:
+            self._job_connections.__exit__()
+            if aliases := self._job_connections.open_transaction_aliases:
                 text = ": middleware left a transaction open on %s. It was rolled back."
                 alias_list = ", ".join(aliases)
                 log_job_message(
@@ -116,33 +121,36 @@ class MiddlewareStack:
                         exit_method = manager.__exit__
                         manager.__enter__()
             except BaseException as error:
-                if isinstance(error, asyncio.CancelledError) and _is_cancelled():
+                if (
+                    isinstance(error, asyncio.CancelledError)
+                    and _is_asyncio_task_cancelled()
+                ):
                     await self.__aexit__()
                     raise
                 self._log_error(path, error)
             else:
-                self._exit_methods.append((path, exit_method))
+                self._middleware_exit_methods.append((path, exit_method))
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        for path, exit_method in reversed(self._exit_methods):
+        for path, exit_method in reversed(self._middleware_exit_methods):
             try:
                 with ForkBarrier():
-                    result = exit_method(*self._exc_info())
+                    result = exit_method(*self._get_task_exc_info())
                     if hasattr(result, "__await__"):
                         await result
             except BaseException as error:
                 self._log_error(path, error)
-        self.error = None
+        self.task_error = None
 
-    def _exc_info(self) -> tuple[Any, Any, Any]:
-        error = self.error
+    def _get_task_exc_info(self) -> tuple[Any, Any, Any]:
+        error = self.task_error
         if error is None:
             return None, None, None
         return type(error), error, error.__traceback__
 
     def _log_error(self, path: str, error: BaseException) -> None:
-        if error is self.error:
+        if error is self.task_error:
             return  # Middleware may re-raise the task's own exception.
         text = ": the middleware %s raised %s, which does not affect the run."
         job, error_name = self._job, type(error).__name__
@@ -158,6 +166,6 @@ class MiddlewareStack:
         )
 
 
-def _is_cancelled() -> bool:
+def _is_asyncio_task_cancelled() -> bool:
     task = asyncio.current_task()
     return task is not None and task.cancelling() > 0

@@ -28,7 +28,7 @@ from datetime import timedelta
 from typing import Any
 
 from django_leasequeue import clock, db
-from django_leasequeue.backoff import Exponential, delay_after
+from django_leasequeue.backoff import Exponential, get_retry_delay
 from django_leasequeue.conf import conf
 from django_leasequeue.exceptions import (
     Cancel,
@@ -54,7 +54,7 @@ from django_leasequeue.outcomes import (
     Snoozed,
     Succeeded,
 )
-from django_leasequeue.storable_text import clean_text
+from django_leasequeue.storable_text import make_storable_text
 from django_leasequeue.tasks.errors import (
     clear_traceback_locals,
     describe_error,
@@ -72,16 +72,16 @@ from django_leasequeue.worker.log import log_job_message, logger, plural
 
 # A job with an unknown task is retried for five minutes, by which time a deploy should
 # have reached every worker.
-UNKNOWN_TASK_DELAY = timedelta(seconds=30)
+UNKNOWN_TASK_RETRY_DELAY = timedelta(seconds=30)
 MAX_UNKNOWN_TASK_TRIES = 10
 
 _SUCCEEDED_WITH_NONE = Succeeded("null")
-# Exceptions that directly determine the outcome, in their order of precedence within an
-# exception group.
-_CONTROL_EXCEPTIONS = (JobRunAborted, JobCancelled, Cancel, Discard, Snooze, Retry)
+# Exceptions with which a task controls its job's outcome. If an exception group
+# contains several, the one listed first wins.
+_CONTROL_FLOW_EXCEPTIONS = (JobRunAborted, JobCancelled, Cancel, Discard, Snooze, Retry)
 
 
-def outcome_of_value(
+def get_outcome_for_return_value(
     job: ClaimedJob, task: TaskOptions, context: JobContext, value: Any
 ) -> Outcome:
     """Return the outcome of a run whose task returned `value`. A late return is a timeout.
@@ -96,13 +96,13 @@ def outcome_of_value(
     if problem is None:
         return Succeeded(text)
     # Redact the message, since it may quote keys of the returned value.
-    problem = clean_text(get_redactor(job)(problem), *events.MAX_REASON_SIZE)
+    problem = make_storable_text(get_redactor(job)(problem), *events.MAX_REASON_SIZE)
     line = " succeeded, but its return value could not be stored: %s"
     log_job_message(logger.warning, job, line, problem, problem=problem)
     return Succeeded(None, problem)
 
 
-def outcome_of_error(
+def get_outcome_for_exception(
     job: ClaimedJob, task: TaskOptions, context: JobContext, error: BaseException
 ) -> Outcome:
     """Return the outcome of a run whose task raised `error`. See the module docstring."""
@@ -119,7 +119,7 @@ def outcome_of_error(
             # The timeout's interrupt can break the connection, which must not be
             # mistaken for an outage.
             pass
-        case _ if outage_retry := retry_after_outage(job, task, context, error):
+        case _ if outage_retry := get_outage_retry_outcome(job, task, context, error):
             return outage_retry
     match error:
         case _ if context.limit.is_exceeded:
@@ -133,34 +133,38 @@ def outcome_of_error(
         case Retry(delay=delay):
             return retry_outcome(job, task, error, delay)
         case Discard() | UnsupportedResult():
-            return permanent_failure(job, error)
+            return permanent_failure_outcome(job, error)
     if isinstance(error, task.discard_on):
-        return permanent_failure(job, error)
+        return permanent_failure_outcome(job, error)
     if task.retry_on and not isinstance(error, task.retry_on):
-        return permanent_failure(job, error)
+        return permanent_failure_outcome(job, error)
     return failed_attempt_outcome(job, task, error)
 
 
 def find_control_exception(group: BaseExceptionGroup[Any]) -> BaseException:
-    """Return the group's control exception of highest precedence, or else the group itself."""
-    members = list(_flatten_group(group))
-    for exception_class in _CONTROL_EXCEPTIONS:
+    """Return the member of the group that controls the job's outcome, such as Cancel or Retry.
+
+    If there are several, the order of _CONTROL_FLOW_EXCEPTIONS decides. If there is none,
+    return the group itself.
+    """
+    members = list(_flatten_exception_group(group))
+    for exception_class in _CONTROL_FLOW_EXCEPTIONS:
         for error in members:
             if isinstance(error, exception_class):
                 return error
     return group
 
 
-def _flatten_group(error: BaseException) -> Iterator[BaseException]:
+def _flatten_exception_group(error: BaseException) -> Iterator[BaseException]:
     """Yield the exceptions of a group, flattening nested groups."""
     if isinstance(error, BaseExceptionGroup):
         for member in error.exceptions:
-            yield from _flatten_group(member)
+            yield from _flatten_exception_group(member)
     else:
         yield error
 
 
-def permanent_failure(
+def permanent_failure_outcome(
     job: ClaimedJob, error: BaseException, counted: bool = True
 ) -> Failed:
     """Return the outcome of a job that has failed permanently with this error."""
@@ -180,28 +184,30 @@ def strip_traceback_locals(outcome: Outcome) -> Outcome:
     return outcome
 
 
-def retry_after_outage(
+def get_outage_retry_outcome(
     job: ClaimedJob, task: TaskOptions, context: JobContext, error: BaseException
 ) -> RetryLater | None:
-    """Return an uncounted retry if the run failed because the job database was unreachable.
+    """Return a retry outcome if the run failed because the job database was unreachable.
 
-    The first retry is due immediately, since this process starts no job until the
-    database is back. Later retries are delayed, because other processes may not have
-    noticed the outage yet. Return None if the error is not an outage, or if it has
-    happened too often in a row, since the task itself may be breaking its connection.
+    Such a retry doesn't use up an attempt. The first one is due immediately, since this
+    process starts no job until the database is back. Later ones are delayed, because
+    other processes may not have noticed the outage yet.
+
+    Return None if the error is not an outage. Also return None after too many outages
+    in a row, since the task itself may be breaking its connection.
     """
     if context.database is None or not db.is_caused_by_outage(error, context.database):
         return None
     context.lost_database = True
-    entry = error_list.as_repeatable(build_error_entry(job, error), job.round)
-    times = error_list.count_consecutive(job.errors, entry)
-    if times >= max_recoveries(job, task):
+    entry = error_list.with_repeat_counter(build_error_entry(job, error), job.round)
+    times = error_list.count_consecutive_errors(job.errors, entry)
+    if times >= get_max_recoveries(job, task):
         return None
-    wait = delay_after(Exponential(), times) if times else timedelta(0)
+    wait = get_retry_delay(Exponential(), times) if times else timedelta(0)
     return RetryLater(wait, entry, counted=False)
 
 
-def max_recoveries(job: ClaimedJob, task: TaskOptions) -> int:
+def get_max_recoveries(job: ClaimedJob, task: TaskOptions) -> int:
     """Return how many times the job may run again after a lost worker or an outage."""
     task_limit = task.max_recoveries
     return conf.max_recoveries(job.queue) if task_limit is None else task_limit
@@ -212,7 +218,7 @@ def failed_attempt_outcome(
 ) -> Outcome:
     """Return the outcome of a failed attempt: a retry, or a failure if no attempts remain."""
     if _is_last_attempt(job):
-        return permanent_failure(job, error)
+        return permanent_failure_outcome(job, error)
     return RetryLater(_get_backoff_delay(job, task), build_error_entry(job, error))
 
 
@@ -229,7 +235,7 @@ def timeout_outcome(
     timeout.__cause__ = error
     wait = retry_delay_after_timeout(job, task)
     if wait is None:
-        return permanent_failure(job, timeout)
+        return permanent_failure_outcome(job, timeout)
     return RetryLater(wait, build_error_entry(job, timeout))
 
 
@@ -245,9 +251,9 @@ def retry_outcome(
 ) -> Outcome:
     """Return the outcome of a task that raised Retry with an explicit delay."""
     if _is_last_attempt(job):
-        return permanent_failure(job, error)
+        return permanent_failure_outcome(job, error)
     try:
-        wait = clock.delay_seconds(delay, label="The delay of Retry")
+        wait = clock.delay_to_seconds(delay, label="The delay of Retry")
     except (TypeError, ValueError) as delay_error:
         return failed_attempt_outcome(job, task, delay_error)
     return RetryLater(timedelta(seconds=wait), build_error_entry(job, error))
@@ -256,7 +262,7 @@ def retry_outcome(
 def snooze_outcome(job: ClaimedJob, task: TaskOptions, delay: Any) -> Outcome:
     """Return the outcome of a task that raised Snooze. An invalid delay is a failed attempt."""
     try:
-        wait = clock.delay_seconds(delay, label="The delay of Snooze")
+        wait = clock.delay_to_seconds(delay, label="The delay of Snooze")
     except (TypeError, ValueError) as delay_error:
         return failed_attempt_outcome(job, task, delay_error)
     return Snoozed(timedelta(seconds=wait))
@@ -265,7 +271,7 @@ def snooze_outcome(job: ClaimedJob, task: TaskOptions, delay: Any) -> Outcome:
 def cancel_outcome(job: ClaimedJob, reason: Any) -> Cancelled:
     """Return the outcome of a task that raised Cancel, with the reason redacted."""
     text = "" if reason is None else get_redactor(job)(safe_str(reason))
-    return Cancelled(clean_text(text.strip(), *events.MAX_REASON_SIZE))
+    return Cancelled(make_storable_text(text.strip(), *events.MAX_REASON_SIZE))
 
 
 def open_transaction_outcome(
@@ -295,16 +301,16 @@ def unknown_task_outcome(job: ClaimedJob, error: UnknownTask) -> Outcome:
     The job is retried a limited number of times, since another process may have the
     task, or will have it after a deploy.
     """
-    entry = error_list.as_repeatable(build_error_entry(job, error), job.round)
+    entry = error_list.with_repeat_counter(build_error_entry(job, error), job.round)
     entry["message"] += (
         " A worker keeps running the code that it started with: restart it after a deploy."
     )
-    if error_list.count_consecutive(job.errors, entry) < MAX_UNKNOWN_TASK_TRIES:
-        return RetryLater(UNKNOWN_TASK_DELAY, entry, counted=False)
-    return replace(permanent_failure(job, error, counted=False), error=entry)
+    if error_list.count_consecutive_errors(job.errors, entry) < MAX_UNKNOWN_TASK_TRIES:
+        return RetryLater(UNKNOWN_TASK_RETRY_DELAY, entry, counted=False)
+    return replace(permanent_failure_outcome(job, error, counted=False), error=entry)
 
 
-def workers_lost_outcome(job: ClaimedJob, limit: int) -> Failed:
+def too_many_crashes_outcome(job: ClaimedJob, limit: int) -> Failed:
     """Return the failure of a job that was running in too many workers that died."""
     lost = plural(
         job.recoveries,
@@ -317,7 +323,7 @@ def workers_lost_outcome(job: ClaimedJob, limit: int) -> Failed:
         "memory, or call os._exit(); each observed loss is listed in the job's errors. Fix the "
         "task, then call job.retry()."
     )
-    return permanent_failure(job, error, counted=False)
+    return permanent_failure_outcome(job, error, counted=False)
 
 
 def build_error_entry(job: ClaimedJob, error: BaseException) -> error_list.ErrorEntry:
@@ -326,7 +332,7 @@ def build_error_entry(job: ClaimedJob, error: BaseException) -> error_list.Error
         error,
         attempt=job.attempts + 1,
         worker=job.worker,
-        at=job.database_time(),
+        at=job.estimate_database_time(),
         redact=get_redactor(job),
         started_at=job.claimed_at,
     )
@@ -339,8 +345,8 @@ def _is_last_attempt(job: ClaimedJob) -> bool:
 def _get_backoff_delay(job: ClaimedJob, task: TaskOptions | None) -> timedelta:
     try:
         backoff = task.backoff if task else None
-        return delay_after(backoff or conf.backoff(job.queue), job.attempts + 1)
+        return get_retry_delay(backoff or conf.backoff(job.queue), job.attempts + 1)
     except Exception as error:
         text = " uses the default backoff. %s"
         log_job_message(logger.warning, job, text, error, error=error)
-        return delay_after(Exponential(), job.attempts + 1)
+        return get_retry_delay(Exponential(), job.attempts + 1)

@@ -31,55 +31,59 @@ class ProgressWriter:
     def __init__(self, database: str) -> None:
         self._database, self._statement_timeout = database, StatementTimeout(database)
         self._lock = threading.Lock()
-        self._latest_reports: dict[Run, str] = {}
-        self._has_reports, self._closing = threading.Event(), threading.Event()
+        self._latest_progress_by_run: dict[Run, str] = {}
+        self._progress_reported_event, self._close_event = (
+            threading.Event(),
+            threading.Event(),
+        )
         self._thread: threading.Thread | None = None
 
     def put(self, run: Run, text: str) -> None:
         """Queue a run's progress report, a JSON string, for storing. Never blocks."""
         with self._lock:
-            self._latest_reports[run] = run.job.unstored_progress = text
+            self._latest_progress_by_run[run] = run.job.unsaved_progress = text
             if self._thread is None:
                 self._thread = create_essential_thread(
                     self._write_periodically, name="leasequeue-progress"
                 )
                 self._thread.start()
-        self._has_reports.set()
+        self._progress_reported_event.set()
 
     def close(self, seconds: float) -> None:
         """Stop the thread. Reports that are still unwritten are stored with the outcomes."""
-        self._closing.set()
-        self._has_reports.set()
+        self._close_event.set()
+        self._progress_reported_event.set()
         if self._thread is not None:
             self._thread.join(seconds)
 
     def _write_periodically(self) -> None:
         try:
             while True:
-                self._has_reports.wait()
-                if self._closing.is_set():
+                self._progress_reported_event.wait()
+                if self._close_event.is_set():
                     return
-                self._has_reports.clear()
+                self._progress_reported_event.clear()
                 written_at = clock.now()
-                self._write_reports()
-                self._closing.wait(
+                self._write_progress_reports()
+                self._close_event.wait(
                     max(written_at + _WRITE_INTERVAL_SECONDS - clock.now(), 0)
                 )
         finally:
             connections.close_all()
 
-    def _write_reports(self) -> None:
+    def _write_progress_reports(self) -> None:
         with self._lock:
-            reports, self._latest_reports = self._latest_reports, {}
+            reports, self._latest_progress_by_run = self._latest_progress_by_run, {}
         for run, text in reports.items():
-            if run.closed:
+            if run.is_outcome_decided:
                 continue
             try:
                 with self._statement_timeout:
                     jobs = Job.objects.using(self._database)
                     is_held = jobs.progress(run.job, text)
-                    # An expired lease is not lost yet: the run's own transaction may
-                    # still renew it.
+                    # The write fails if the lease has expired, but the run may still
+                    # own the job: the task's own transaction can renew the lease when
+                    # it commits.
                     owns_job = is_held or row_with_claim_token(jobs, run.job).exists()
             except Exception as error:
                 logger.debug("Could not store progress: %s", error)
@@ -89,7 +93,7 @@ class ProgressWriter:
                 continue
             if is_held:
                 with self._lock:
-                    if run.job.unstored_progress is text:
-                        run.job.unstored_progress = None
-            elif not owns_job and not run.closed:
+                    if run.job.unsaved_progress is text:
+                        run.job.unsaved_progress = None
+            elif not owns_job and not run.is_outcome_decided:
                 run.context.lose("the job no longer belongs to this worker")

@@ -26,8 +26,8 @@ from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.log import log_job_message, logger
 from django_leasequeue.worker.run.connection_threads import (
-    ConnectionThreads,
-    CoroutineConnections,
+    AsyncTaskConnections,
+    DatabaseThreadPool,
 )
 from django_leasequeue.worker.run.connections import JobConnections
 from django_leasequeue.worker.run.forks import ForkBarrier
@@ -37,18 +37,18 @@ from django_leasequeue.worker.run.middleware import (
 )
 from django_leasequeue.worker.run.outcome_rules import (
     failed_attempt_outcome,
-    max_recoveries,
+    get_max_recoveries,
+    get_outcome_for_exception,
+    get_outcome_for_return_value,
     open_transaction_outcome,
-    outcome_of_error,
-    outcome_of_value,
     strip_traceback_locals,
+    too_many_crashes_outcome,
     unknown_task_outcome,
-    workers_lost_outcome,
 )
 from django_leasequeue.worker.run.timeout import RunTimeLimit
 
-# Return types that mean that the task's body has not run, with their description for
-# the error message.
+# If a task returns one of these types, its body has not actually run. The values
+# describe each type in the error message.
 _LAZY_RESULT_TYPES = {
     CoroutineType: "a coroutine that was not awaited",
     GeneratorType: "a generator that was never iterated",
@@ -56,7 +56,7 @@ _LAZY_RESULT_TYPES = {
 }
 
 
-def run(
+def run_task(
     job: ClaimedJob, context: JobContext, begin: Callable[[], None] | None = None
 ) -> Outcome:
     """Run a job's task in this thread and return the outcome. Never raises.
@@ -66,7 +66,7 @@ def run(
     task, unless the task can't be called at all.
     """
     try:
-        call = prepare_call(job, context)
+        call = prepare_task_call(job, context)
         if not isinstance(call, TaskCall):
             return call
         if begin is not None:
@@ -76,13 +76,13 @@ def run(
         return internal_error_outcome(job, error)
 
 
-async def arun(
+async def arun_task(
     job: ClaimedJob,
     context: JobContext,
-    threads: ConnectionThreads,
+    threads: DatabaseThreadPool,
     begin: Callable[[], Awaitable[None]] | None = None,
 ) -> Outcome:
-    """Async version of run(), which runs an `async def` task in the current event loop.
+    """Async version of run_task(): run an `async def` task in the current event loop.
 
     When the task first uses a Django connection, it gets its own thread from `threads`.
     If the caller cancels this coroutine, CancelledError is raised: the run has no
@@ -90,7 +90,7 @@ async def arun(
     is a failed attempt.
     """
     try:
-        call = prepare_call(job, context)
+        call = prepare_task_call(job, context)
         if not isinstance(call, TaskCall):
             return call
         if begin is not None:
@@ -121,19 +121,19 @@ class TaskCall:
     function: Callable[[], Any]
 
 
-def prepare_call(job: ClaimedJob, context: JobContext) -> TaskCall | Outcome:
+def prepare_task_call(job: ClaimedJob, context: JobContext) -> TaskCall | Outcome:
     """Return the job's task bound to its arguments, or an outcome if it can't be called."""
     try:
         task = registry.get(job.task)
     except UnknownTask as error:
         return unknown_task_outcome(job, error)
     if job.recoveries or job.lost_alone:
-        limit = max_recoveries(job, task)
-        # If a worker was lost while it also ran other jobs, one of those may be at
-        # fault. Such a loss only counts with a limit of 0, which means that the task
-        # never runs again after a loss.
+        limit = get_max_recoveries(job, task)
+        # Fail a job that has crashed too many workers. Only crashes in which it ran
+        # alone count, since otherwise another job may be at fault. The exception is a
+        # limit of 0, with which any crash counts.
         if max(job.lost_alone, min(job.recoveries, 1)) > limit:
-            return workers_lost_outcome(job, limit)
+            return too_many_crashes_outcome(job, limit)
     try:
         args = _parse_arguments(job.args, "args", list)
         kwargs = (
@@ -148,8 +148,10 @@ def prepare_call(job: ClaimedJob, context: JobContext) -> TaskCall | Outcome:
 
 
 def _parse_arguments(text: str, field_name: str, expected_type: type) -> Any:
-    """Parse the job's args or kwargs. Raises ValueError for bad JSON, TypeError for a
-    wrong type.
+    """Parse the JSON string of the job's args or kwargs.
+
+    Raises ValueError for invalid JSON, and TypeError if the value is not of
+    `expected_type`.
     """
     try:
         value = serialization.load(text)
@@ -197,9 +199,10 @@ def execute_task(
             else:
                 outcome = _call_sync_task(middleware, job, context, call)
         if context.limit.is_exceeded or context.lost_database:
-            # The task may have been interrupted in the middle of a statement, or the
-            # connection may point to a server that no longer accepts writes.
-            job_connections.discard_on_exit()
+            # Don't reuse the connections. After a timeout, the task may have been
+            # interrupted in the middle of a statement. After an outage, they may point
+            # to a server that no longer accepts writes.
+            job_connections.close_connections_on_exit()
     if job_connections.open_transaction_aliases:
         return open_transaction_outcome(
             job, call.task, outcome, job_connections.open_transaction_aliases
@@ -207,35 +210,37 @@ def execute_task(
     return outcome
 
 
-class _TrackedConnections(CoroutineConnections):
+class _TimeLimitedConnections(AsyncTaskConnections):
     """The connections of an async task, whose statements are cancelled at its deadline."""
 
-    def __init__(self, threads: ConnectionThreads, limit: RunTimeLimit) -> None:
+    def __init__(self, threads: DatabaseThreadPool, limit: RunTimeLimit) -> None:
         super().__init__(threads)
-        self._limit = limit
+        self._time_limit = limit
 
     def submit(self, call: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
-        return super().submit(self._call_tracked, partial(call, *args, **kwargs))
+        return super().submit(
+            self._call_with_connection_tracking, partial(call, *args, **kwargs)
+        )
 
-    def _call_tracked(self, call: Callable[[], Any]) -> Any:
-        with self._limit.track_connections():
+    def _call_with_connection_tracking(self, call: Callable[[], Any]) -> Any:
+        with self._time_limit.track_connections():
             return call()
 
 
 async def _execute_in_event_loop(
-    job: ClaimedJob, context: JobContext, call: TaskCall, threads: ConnectionThreads
+    job: ClaimedJob, context: JobContext, call: TaskCall, threads: DatabaseThreadPool
 ) -> Outcome:
-    """Await an `async def` task in the current event loop. See arun()."""
+    """Await an `async def` task in the current event loop. See arun_task()."""
     middleware = get_middleware_stack(job, context)
-    async with _TrackedConnections(threads, context.limit) as job_connections:
-        # Use a separate asyncio.Task to distinguish a task that cancels itself from a
-        # caller that cancels this run.
+    async with _TimeLimitedConnections(threads, context.limit) as job_connections:
+        # Run the job in a separate asyncio.Task. A job that cancels itself can then be
+        # distinguished from the worker cancelling this coroutine.
         running = asyncio.create_task(
             _await_async_task(middleware, job, context, call, asyncio.current_task())
         )
         outcome = await running
         if context.limit.is_exceeded or context.lost_database:
-            job_connections.discard_on_exit()
+            job_connections.close_connections_on_exit()
     if job_connections.open_transaction_aliases:
         return open_transaction_outcome(
             job, call.task, outcome, job_connections.open_transaction_aliases
@@ -251,31 +256,33 @@ def _call_sync_task(
 ) -> Outcome:
     """Call a sync task under its time limit, and return the outcome.
 
-    If the task doesn't succeed, wait for its steps in other threads, so that they end
-    before the job can run again.
+    If the task doesn't succeed, wait for any steps that it is still running in other
+    threads. They must end before the job can be retried.
     """
     limit = context.limit
-    previous_origin = origins.set_origin(origins.format_job_origin(job.id))
+    previous_origin = origins.set_dispatch_origin(origins.format_job_origin(job.id))
     limit.start()
     try:
         try:
             with ForkBarrier():
-                value = limit.call(call.function)
-            value = value_to_store(call, value)
+                value = limit.call_with_timeout(call.function)
+            value = prepare_return_value(call, value)
         except BaseException as error:
-            limit.stop()
+            limit.record_task_end()
             if middleware is not None:
-                middleware.error = error
-            outcome = outcome_of_error(job, call.task, context, error)
+                middleware.task_error = error
+            outcome = get_outcome_for_exception(job, call.task, context, error)
         else:
-            limit.stop()
-            outcome = outcome_of_value(job, call.task, context, value)
+            limit.record_task_end()
+            outcome = get_outcome_for_return_value(job, call.task, context, value)
         if type(outcome) is not Succeeded and (steps := context.end()) is not None:
-            steps.finish(_get_steps_deadline(context, outcome))
+            steps.wait_for_running_steps(
+                _get_deadline_for_running_steps(context, outcome)
+            )
         return outcome
     finally:
-        _end_limit_unless_exceeded(limit)
-        origins.restore_origin(previous_origin)
+        _end_time_limit_unless_exceeded(limit)
+        origins.restore_dispatch_origin(previous_origin)
 
 
 async def _await_async_task(
@@ -291,33 +298,35 @@ async def _await_async_task(
     """
     async with middleware or nullcontext():
         limit = context.limit
-        previous_origin = origins.set_origin(origins.format_job_origin(job.id))
+        previous_origin = origins.set_dispatch_origin(origins.format_job_origin(job.id))
         limit.start()
         try:
             try:
-                with ForkBarrier(), limit.in_coroutine():
+                with ForkBarrier(), limit.cancel_coroutine_at_deadline():
                     value = await call.function()
-                value = value_to_store(call, value)
+                value = prepare_return_value(call, value)
             except BaseException as error:
-                limit.stop()
+                limit.record_task_end()
                 if middleware is not None:
-                    middleware.error = error
+                    middleware.task_error = error
                 is_cancel = isinstance(error, asyncio.CancelledError)
                 if is_cancel and caller and caller.cancelling():
                     raise
-                outcome = outcome_of_error(job, call.task, context, error)
+                outcome = get_outcome_for_exception(job, call.task, context, error)
             else:
-                limit.stop()
-                outcome = outcome_of_value(job, call.task, context, value)
+                limit.record_task_end()
+                outcome = get_outcome_for_return_value(job, call.task, context, value)
             if type(outcome) is not Succeeded and (steps := context.end()) is not None:
-                await steps.afinish(_get_steps_deadline(context, outcome))
+                await steps.await_running_steps(
+                    _get_deadline_for_running_steps(context, outcome)
+                )
             return outcome
         finally:
-            _end_limit_unless_exceeded(limit)
-            origins.restore_origin(previous_origin)
+            _end_time_limit_unless_exceeded(limit)
+            origins.restore_dispatch_origin(previous_origin)
 
 
-def _end_limit_unless_exceeded(limit: RunTimeLimit) -> None:
+def _end_time_limit_unless_exceeded(limit: RunTimeLimit) -> None:
     """End the time limit, unless the run has timed out.
 
     After a timeout the limit stays active until the run's connections are closed.
@@ -328,16 +337,19 @@ def _end_limit_unless_exceeded(limit: RunTimeLimit) -> None:
         limit.end()
 
 
-def _get_steps_deadline(context: JobContext, outcome: Outcome) -> float | None:
-    """Return the deadline for steps that outlast their task, or None to wait indefinitely.
+def _get_deadline_for_running_steps(
+    context: JobContext, outcome: Outcome
+) -> float | None:
+    """Return until when to wait for steps that are still running after their task has ended.
 
-    A step that exceeds the timeout gets the process killed. That must not cause a
-    failed or cancelled job to run again, so such a job stops waiting at its deadline.
+    None means no limit: if a step exceeds the timeout, the process is killed and the
+    job runs again. A failed or cancelled job must not run again, so it only waits until
+    its deadline.
     """
     return context.limit.deadline if isinstance(outcome, Failed | Cancelled) else None
 
 
-def value_to_store(call: TaskCall, value: Any) -> Any:
+def prepare_return_value(call: TaskCall, value: Any) -> Any:
     """Return the task's return value, converted by the django.tasks adapter if it has one.
 
     Raises UnsupportedResult, or TypeError for a coroutine or generator that has not
@@ -352,5 +364,7 @@ def value_to_store(call: TaskCall, value: Any) -> Any:
             "does the work before it returns."
         )
     return (
-        value if call.task.adapter is None else call.task.adapter.value_to_store(value)
+        value
+        if call.task.framework_adapter is None
+        else call.task.framework_adapter.normalize_result(value)
     )

@@ -4,7 +4,8 @@ Opening a connection takes longer than most jobs. So after a job the session is 
 the server (db/session_reset.py), and the driver connection is detached from Django's
 DatabaseWrapper, which then appears closed. The next connect() gets that driver
 connection back, as if from a pool: Django initializes it and sends connection_created.
-A wrapper that is still closed after a job can't have been used, and needs no reset.
+If the wrapper is still closed after a job, the job didn't use it, and no reset is
+needed.
 
 Third-party packages also keep state on the wrapper, such as the tenant of
 django-tenants. So the wrapper's attributes and execute wrappers are restored after each
@@ -20,29 +21,29 @@ from django.db import Error
 from django.utils.functional import cached_property
 
 from django_leasequeue import clock
-from django_leasequeue.db.session_reset import SessionReset, create_session_reset
+from django_leasequeue.db.session_reset import SessionResetter, create_session_resetter
 from django_leasequeue.db.transactions import has_open_transaction
 from django_leasequeue.private_api.connections import (
     clear_query_log,
-    detach_driver,
-    extend_max_age,
-    get_driver_factory,
+    detach_driver_connection,
+    extend_conn_max_age,
+    get_connection_factory,
     get_execute_wrappers,
-    set_driver_factory,
+    set_connection_factory,
 )
 from django_leasequeue.private_api.transactions import clear_transaction_state
 from django_leasequeue.worker.run import connection_pools
 
-# A connection that is idle for this long is closed. If a job is running or CONN_MAX_AGE
-# keeps it open, it is tested before its next use instead. Servers and firewalls drop
-# idle connections, which must not fail the first job after a quiet period, or a job
-# that uses its connection late.
-IDLE_SECONDS = 1.0
+# A connection that has been idle for this many seconds is closed. If it has to stay
+# open, because a job is running or CONN_MAX_AGE says so, it is tested before its next
+# use. Servers and firewalls drop idle connections, and that must not fail a job.
+CONNECTION_IDLE_SECONDS = 1.0
 # If CONN_MAX_AGE is 0, a busy thread reconnects after this many seconds. That is cheap,
 # and frees the memory that the session has accumulated on the server.
-_MAX_AGE_SECONDS = 60.0
-# The time of the last invalidate_idle() call. Connections that were idle by then are not reused.
-_invalidated_at = -1.0
+_MAX_CONNECTION_AGE_SECONDS = 60.0
+# The time of the last invalidate_idle_sessions() call. Connections that were idle at
+# that time are not reused.
+_sessions_invalidated_at = -1.0
 
 
 def get_session_manager(connection: Any) -> "SessionManager":
@@ -56,18 +57,25 @@ def get_session_manager(connection: Any) -> "SessionManager":
 def get_driver_connection(connection: Any) -> Any:
     """Return the driver connection, whether in use or kept for the next job, or None."""
     driver = connection.connection
-    return get_session_manager(connection).idle_driver if driver is None else driver
+    return (
+        get_session_manager(connection).idle_driver_connection
+        if driver is None
+        else driver
+    )
 
 
-def invalidate_idle() -> None:
+def invalidate_idle_sessions() -> None:
     """Make all currently idle connections be closed instead of reused."""
-    global _invalidated_at
-    _invalidated_at = clock.now()
+    global _sessions_invalidated_at
+    _sessions_invalidated_at = clock.now()
 
 
 def needs_health_check(since: float) -> bool:
     """Return whether a connection that has been idle since this time must be tested before use."""
-    return clock.now() - since > IDLE_SECONDS or since <= _invalidated_at
+    return (
+        clock.now() - since > CONNECTION_IDLE_SECONDS
+        or since <= _sessions_invalidated_at
+    )
 
 
 class SessionManager:
@@ -83,54 +91,53 @@ class SessionManager:
         driver_module = getattr(
             connection, "Database", None
         )  # The dummy backend has no driver module.
-        self._database_errors = (Error, getattr(driver_module, "Error", Error))
-        self._original_connect, self._original_close = (
-            get_driver_factory(connection),
+        self._database_error_classes = (Error, getattr(driver_module, "Error", Error))
+        self._original_get_new_connection, self._original_close = (
+            get_connection_factory(connection),
             connection.close,
         )
-        set_driver_factory(connection, self._get_driver)
+        set_connection_factory(connection, self._reuse_or_open_connection)
         connection.close = self.close
         #: The idle driver connection, between its reset and the next connect().
-        self.idle_driver: Any = None
+        self.idle_driver_connection: Any = None
         self._reuse_connections = False
-        # The wrapper's attributes before the current job, or None between jobs.
-        self._saved_attributes: _AttributeSnapshot | None = None
+        # The attributes of the Django connection before the current job, or None between jobs.
+        self._attributes_before_job: _AttributeSnapshot | None = None
         # The state of the driver connection: how to reset it (None if it can't be
         # reused), its connection parameters, when it expires, and when it was last
         # reset.
-        self._session_reset: SessionReset | None = None
-        self._params: dict[str, Any] = {}
-        self._expires_at = self._idle_since = 0.0
+        self._session_resetter: SessionResetter | None = None
+        self._connection_params: dict[str, Any] = {}
+        self._connection_expires_at = self._connection_idle_since = 0.0
 
     def begin_job(self, *, keep: bool) -> None:
-        """Save the wrapper's attributes. If `keep` is true, reuse connections even if
-        CONN_MAX_AGE is 0.
+        """Save the Django connection's attributes, so that end_job() can restore them.
+
+        If `keep` is true, the driver connection is reused even if CONN_MAX_AGE is 0.
         """
         self._reuse_connections = keep
-        if self._saved_attributes is None:
-            self._saved_attributes = _AttributeSnapshot(self._connection)
+        if self._attributes_before_job is None:
+            self._attributes_before_job = _AttributeSnapshot(self._connection)
 
     def end_job(self) -> None:
-        """Restore the wrapper's attributes."""
-        attributes, self._saved_attributes = self._saved_attributes, None
+        """Restore the Django connection's attributes to those saved by begin_job()."""
+        attributes, self._attributes_before_job = self._attributes_before_job, None
         if attributes is not None:
             attributes.restore(self._connection)
 
     def on_connected(self) -> None:
-        """Record that Django and the receivers of connection_created have initialized
-        the session.
-        """
-        if self._session_reset is None:
+        """Record that the session's setup, by Django and connection_created receivers, is done."""
+        if self._session_resetter is None:
             return
-        self._session_reset.mark_set_up()
+        self._session_resetter.mark_setup_complete()
         connection = self._connection
         is_pooled = connection_pools.is_pooled(connection, connection.connection)
         if connection.settings_dict["CONN_MAX_AGE"] == 0 and not is_pooled:
-            # Extend the lifetime, or a task that calls close_old_connections() would
-            # close the connection.
-            extend_max_age(connection, _MAX_AGE_SECONDS)
+            # With CONN_MAX_AGE = 0, a task that calls close_old_connections() would
+            # close the connection. Extend its maximum age to prevent that.
+            extend_conn_max_age(connection, _MAX_CONNECTION_AGE_SECONDS)
 
-    def release(self) -> None:
+    def end_session(self) -> None:
         """End the session: reset the connection and keep it, or close it.
 
         Raises the error of a reset that fails; the caller must then drop the connection.
@@ -138,11 +145,13 @@ class SessionManager:
         connection = self._connection
         driver = connection.connection
         if connection_pools.is_pooled(self._connection, driver):
-            self._reset_for_pool(driver)
+            self._reset_before_return_to_pool(driver)
             self._original_close()
-        elif clock.now() < self._expires_at and self._try_reset(driver):
-            self.idle_driver, connection.connection = driver, None
-            self._idle_since = clock.now()
+        elif clock.now() < self._connection_expires_at and self._try_reset_session(
+            driver
+        ):
+            self.idle_driver_connection, connection.connection = driver, None
+            self._connection_idle_since = clock.now()
             # Call the original close(), so that the backend clears its cached session state.
             self._original_close()
         else:
@@ -150,26 +159,26 @@ class SessionManager:
 
     def close(self) -> None:
         """Close the driver connection, whether it is in use or idle."""
-        if (idle_driver := self.idle_driver) is not None:
-            self.forget()
-            with contextlib.suppress(*self._database_errors):
+        if (idle_driver := self.idle_driver_connection) is not None:
+            self.forget_idle_connection()
+            with contextlib.suppress(*self._database_error_classes):
                 idle_driver.close()
         driver = self._connection.connection
-        if self._saved_attributes is not None and connection_pools.is_pooled(
+        if self._attributes_before_job is not None and connection_pools.is_pooled(
             self._connection, driver
         ):
             # A task is closing a pooled connection. Reset it first, since another job
             # may get it immediately.
-            self._reset_for_pool(driver)
+            self._reset_before_return_to_pool(driver)
         self._original_close()
 
-    def forget(self) -> None:
+    def forget_idle_connection(self) -> None:
         """Drop the reference to the idle driver connection without closing it."""
-        self.idle_driver = self._session_reset = None
+        self.idle_driver_connection = self._session_resetter = None
 
-    def _try_reset(self, driver: Any) -> bool:
+    def _try_reset_session(self, driver: Any) -> bool:
         """Reset the session if possible, and return whether it was reset."""
-        connection, reset = self._connection, self._session_reset
+        connection, reset = self._connection, self._session_resetter
         return (
             reset is not None
             and reset.driver is driver
@@ -178,38 +187,41 @@ class SessionManager:
             and reset.reset()
         )
 
-    def _reset_for_pool(self, driver: Any) -> None:
+    def _reset_before_return_to_pool(self, driver: Any) -> None:
         is_reset = False
         try:
-            with contextlib.suppress(*self._database_errors):
-                # Inside a transaction the reset is useless, since the pool would roll it back.
+            with contextlib.suppress(*self._database_error_classes):
+                # Don't reset inside a transaction, since the pool's rollback would undo the reset.
                 if not has_open_transaction(self._connection):
-                    is_reset = self._try_reset(driver)
+                    is_reset = self._try_reset_session(driver)
         finally:
-            self._session_reset = None
+            self._session_resetter = None
             if is_reset:
-                connection_pools.used_since_reset.discard(driver)
+                connection_pools.connections_needing_reset.discard(driver)
             else:
-                connection_pools.disconnect(driver)
+                connection_pools.disconnect_pooled_connection(driver)
 
-    def _get_driver(self, params: dict[str, Any]) -> Any:
+    def _reuse_or_open_connection(self, params: dict[str, Any]) -> Any:
         """Return the idle driver connection, or open a new one. Django's connect() calls this."""
-        # Clear the attribute first, so that a timeout in the next lines leaves no
-        # half-resumed connection to reuse.
-        idle_driver, self.idle_driver = self.idle_driver, None
+        # Clear the attribute first. If JobTimeout interrupts the following lines, the
+        # partly prepared connection is then not reused.
+        idle_driver, self.idle_driver_connection = self.idle_driver_connection, None
         if idle_driver is not None:
-            with contextlib.suppress(*self._database_errors):
-                if self._resume(idle_driver, params):
+            with contextlib.suppress(*self._database_error_classes):
+                if self._try_reuse_idle_connection(idle_driver, params):
                     return idle_driver
-            with contextlib.suppress(*self._database_errors):
+            with contextlib.suppress(*self._database_error_classes):
                 idle_driver.close()
-        driver = self._open_driver(params)
-        while self._saved_attributes is not None and not self._ensure_clean(driver):
-            connection_pools.discard_pooled(self._connection, driver)
-            driver = self._open_driver(params)
+        driver = self._open_driver_connection(params)
+        while (
+            self._attributes_before_job is not None
+            and not self._reset_pooled_connection_if_used(driver)
+        ):
+            connection_pools.discard_pooled_connection(self._connection, driver)
+            driver = self._open_driver_connection(params)
         return driver
 
-    def _ensure_clean(self, driver: Any) -> bool:
+    def _reset_pooled_connection_if_used(self, driver: Any) -> bool:
         """Reset a pooled connection that was last used outside a job; return False on failure.
 
         Web requests and threads started by tasks return their connections to the pool
@@ -217,59 +229,64 @@ class SessionManager:
         """
         if (
             not connection_pools.is_pooled(self._connection, driver)
-            or driver not in connection_pools.used_since_reset
+            or driver not in connection_pools.connections_needing_reset
         ):
             return True
         connection, is_reset = self._connection, False
-        # Attach the driver connection, so that the job's cleanup finds it if a timeout
-        # interrupts the reset.
+        # Attach the driver connection to Django's connection during the reset. If
+        # JobTimeout interrupts the reset, the cleanup after the job can then find and
+        # close it.
         connection.connection = driver
-        with contextlib.suppress(*self._database_errors):
+        with contextlib.suppress(*self._database_error_classes):
             driver.autocommit = True
-            is_reset = self._session_reset is not None and self._session_reset.reset()
-        detach_driver(connection)
+            is_reset = (
+                self._session_resetter is not None and self._session_resetter.reset()
+            )
+        detach_driver_connection(connection)
         # Call the original close(), so that the backend clears its cached session state.
         self._original_close()
         return is_reset
 
-    def _open_driver(self, params: dict[str, Any]) -> Any:
+    def _open_driver_connection(self, params: dict[str, Any]) -> Any:
         """Open a connection, or take one from the pool."""
         connection = self._connection
-        self._session_reset = None
-        driver = self._original_connect(params)
+        self._session_resetter = None
+        driver = self._original_get_new_connection(params)
         max_age = connection.settings_dict["CONN_MAX_AGE"]
         if (
             self._reuse_connections
             or max_age != 0
             or connection_pools.is_pooled(self._connection, driver)
         ):
-            self._session_reset = create_session_reset(connection, driver, params)
-            self._params = params
-            lifetime = math.inf if max_age is None else max_age or _MAX_AGE_SECONDS
-            self._expires_at = clock.now() + lifetime
+            self._session_resetter = create_session_resetter(connection, driver, params)
+            self._connection_params = params
+            lifetime = (
+                math.inf if max_age is None else max_age or _MAX_CONNECTION_AGE_SECONDS
+            )
+            self._connection_expires_at = clock.now() + lifetime
         return driver
 
-    def _resume(self, driver: Any, params: dict[str, Any]) -> bool:
+    def _try_reuse_idle_connection(self, driver: Any, params: dict[str, Any]) -> bool:
         """Prepare the idle connection for a new session, and return whether it is usable."""
         connection = self._connection
         if (
-            self._session_reset is None
-            or params != self._params
-            or clock.now() >= self._expires_at
-            or self._idle_since <= _invalidated_at
+            self._session_resetter is None
+            or params != self._connection_params
+            or clock.now() >= self._connection_expires_at
+            or self._connection_idle_since <= _sessions_invalidated_at
             or _was_closed_by_server(driver)
         ):
             return False
         connection.connection = driver
         try:
             always_test = connection.settings_dict["CONN_HEALTH_CHECKS"]
-            must_test = always_test or needs_health_check(self._idle_since)
+            must_test = always_test or needs_health_check(self._connection_idle_since)
             if must_test and not connection.is_usable():
                 return False
-            self._session_reset.resume()
+            self._session_resetter.prepare_for_reuse()
             return True
         finally:
-            detach_driver(connection)
+            detach_driver_connection(connection)
 
 
 def _was_closed_by_server(driver: Any) -> bool:
@@ -288,22 +305,24 @@ def _was_closed_by_server(driver: Any) -> bool:
 class _AttributeSnapshot:
     """A shallow copy of the attributes and execute wrappers of a Django connection."""
 
-    __slots__ = ("_values", "_wrappers")
+    __slots__ = ("_attribute_values", "_execute_wrappers")
 
     def __init__(self, connection: Any) -> None:
         # With DEBUG on, Django records every query and only clears that log at each request.
         clear_query_log(connection)
-        self._values = vars(connection).copy()
-        self._wrappers = get_execute_wrappers(connection).copy()
+        self._attribute_values = vars(connection).copy()
+        self._execute_wrappers = get_execute_wrappers(connection).copy()
 
     def restore(self, connection: Any) -> None:
-        """Undo all changes since the copy was made."""
-        values, saved = vars(connection), self._values
+        """Restore the connection's attributes and execute wrappers from this snapshot."""
+        values, saved = vars(connection), self._attribute_values
         if values["connection"] is not saved["connection"]:
-            # Django never closes the connection to an in-memory SQLite database.
+            # Skip a connection that is still open, since its attributes describe the
+            # live session. Django never closes the connection to an in-memory SQLite
+            # database.
             return
         values.update(saved)
-        get_execute_wrappers(connection)[:] = self._wrappers
+        get_execute_wrappers(connection)[:] = self._execute_wrappers
         if len(values) == len(saved):
             return
         for name in values.keys() - saved.keys():
@@ -312,8 +331,8 @@ class _AttributeSnapshot:
                 del values[name]
 
 
-def reset_to_unopened(connection: Any) -> None:
+def reset_connection_state(connection: Any) -> None:
     """Reset a Django connection to the unopened state, without contacting the server."""
-    get_session_manager(connection).forget()
+    get_session_manager(connection).forget_idle_connection()
     connection.connection = None
     clear_transaction_state(connection)

@@ -26,89 +26,105 @@ from django.db import connections
 from django.db.backends.signals import connection_created
 
 from django_leasequeue import clock
-from django_leasequeue.db.statement_cancel import cancel_statement, session_id
+from django_leasequeue.db.statement_cancel import (
+    cancel_statement,
+    get_server_session_id,
+)
 from django_leasequeue.exceptions import JobTimeout
 from django_leasequeue.private_api.connections import get_execute_wrappers
-from django_leasequeue.worker.liveness import PauseWatch
+from django_leasequeue.worker.liveness import StallDetectionPause
 from django_leasequeue.worker.log import logger
-from django_leasequeue.worker.threads import call_untraced
+from django_leasequeue.worker.threads import call_without_tracing
 
-# Delay before the task is interrupted, which lets a short statement, commit or fetch finish.
+# Delay before JobTimeout is raised in the task, which lets a short statement, commit or
+# fetch finish.
 _INTERRUPT_DELAY_SECONDS = 0.05
-# Maximum time that an interrupt waits for a cancelled statement to return.
-_MAX_RETURN_WAIT_SECONDS = 1.0
-# Delay before the cancel request is sent. By then most interrupted threads are known
-# not to be in a statement. Skipping their cancel saves a connection on MySQL and keeps
-# open cursors intact on SQLite.
+# Maximum time to wait for a cancelled statement to return before raising JobTimeout in
+# the task anyway.
+_MAX_STATEMENT_WAIT_SECONDS = 1.0
+# Delay before the cancel request is sent to the database. It allows time to find out
+# that a thread is not executing a statement, so that the request can be skipped. That
+# saves opening a connection on MySQL, and keeps open cursors intact on SQLite.
 _CANCEL_DELAY_SECONDS = 0.05
-# Maximum time that a run waits for a cancel request, which older drivers send without a timeout.
+# Maximum time that a run waits for a cancel request to complete. Older drivers send the
+# request without a timeout.
 _MAX_CANCEL_WAIT_SECONDS = 10.0
-_POLL_INTERVAL = 0.005
+_POLL_INTERVAL_SECONDS = 0.005
 
 
 class _ThreadState(threading.local):
-    # A function that registers a new connection with the run that this thread is working for.
-    register: Callable[[Any], None] | None = None
+    # While this thread works for a run with a time limit, a function that registers
+    # each new connection with that run.
+    register_connection: Callable[[Any], None] | None = None
 
 
 _thread_state = _ThreadState()
 
 
 def _register_new_connection(connection: Any, **_: Any) -> None:
-    if _thread_state.register is not None:
-        _thread_state.register(connection)
+    if _thread_state.register_connection is not None:
+        _thread_state.register_connection(connection)
 
 
 class StatementCanceller:
-    """Cancels the statements of one run. `on_session()` is called when `sessions` has changed."""
+    """Cancels the SQL statements of one run when it times out.
+
+    `on_session()` is called whenever the run starts using another database session.
+    """
 
     def __init__(self, on_session: Callable[[], None]) -> None:
-        self._on_session = on_session
+        self._on_new_session = on_session
         # The server-side session id of each connection that the run has used.
         self._session_ids: dict[Any, int] = {}
-        # The connections of each thread that is inside track(), by thread id.
+        # The connections of each thread that is inside track_connections(), by thread id.
         self._connections_by_thread: dict[int, list[Any]] = {}
-        # Serializes cancel() and the end of track(). JobTimeout can't be raised in either of them.
+        # Keeps cancel() from running at the same time as the cleanup in
+        # track_connections(). A lock is safe there, since JobTimeout can't be raised in
+        # either place.
         self._lock = threading.Lock()
-        self._is_cancelling = self._refuses_statements = False
-        #: Whether cancel() has yet to call its `interrupt()`.
+        self._is_cancel_in_progress = self._rejects_new_statements = False
+        #: Whether the cancelling thread still has to call the `interrupt` function
+        #: passed to cancel().
         self.is_interrupt_delayed = False
-        # Connections whose threads have left the driver since the last cancel() began.
-        self._idle_connections: set[Any] = set()
-        # Connections whose threads are currently inside _execute().
+        # Connections whose threads are waiting for the current cancel request, and so
+        # are not executing a statement.
+        self._connections_awaiting_cancel: set[Any] = set()
+        # Connections whose threads are currently inside the execute wrapper.
         self._executing_connections: set[Any] = set()
         # For each connection whose close() is patched, the function that restores the original.
-        self._close_restorers: dict[Any, Callable[[], None]] = {}
+        self._unpatch_close_callbacks: dict[Any, Callable[[], None]] = {}
 
     @contextlib.contextmanager
-    def track(self) -> Iterator[None]:
+    def track_connections(self) -> Iterator[None]:
         """Track this thread's connections as part of the run until the `with` block exits."""
-        if _thread_state.register is not None:
+        if _thread_state.register_connection is not None:
             # The thread is already tracked, as for a step in the task's own thread.
             yield
             return
         connection_created.connect(_register_new_connection)
         thread_connections = self._connections_by_thread[threading.get_ident()] = []
-        _thread_state.register = partial(self._register, thread_connections)
+        _thread_state.register_connection = partial(
+            self._register_connection, thread_connections
+        )
         try:
             for connection in connections.all(initialized_only=True):
                 if connection.connection is not None:
-                    self._register(thread_connections, connection)
+                    self._register_connection(thread_connections, connection)
             yield
         finally:
-            _thread_state.register = None
+            _thread_state.register_connection = None
             with self._lock:
                 del self._connections_by_thread[threading.get_ident()]
             for connection in thread_connections:
-                if connection in self._close_restorers:
-                    with PauseWatch():
-                        self._wait_for_cancel(connection)
-                    self._close_restorers.pop(connection)()
+                if connection in self._unpatch_close_callbacks:
+                    with StallDetectionPause():
+                        self._wait_for_cancel_request(connection)
+                    self._unpatch_close_callbacks.pop(connection)()
                 with contextlib.suppress(ValueError):
-                    get_execute_wrappers(connection).remove(self._execute)
+                    get_execute_wrappers(connection).remove(self._execute_wrapper)
 
     @property
-    def sessions(self) -> list[tuple[str, int]]:
+    def database_session_ids(self) -> list[tuple[str, int]]:
         """The alias and server-side session id of each connection that the run has used."""
         return [
             (connection.alias, session)
@@ -116,11 +132,11 @@ class StatementCanceller:
         ]
 
     @property
-    def has_transaction(self) -> bool:
+    def has_open_transaction(self) -> bool:
         """Whether the run has a transaction open, and so may hold locks."""
         return any(
             not connection.autocommit or connection.in_atomic_block
-            for connection in self._open_connections()
+            for connection in self._get_open_connections()
         )
 
     def cancel(self, interrupt: Callable[[], None] | None = None) -> None:
@@ -130,36 +146,39 @@ class StatementCanceller:
         called, so that the task sees JobTimeout rather than a database error.
         """
         with self._lock:
-            targets = self._open_connections()
+            targets = self._get_open_connections()
             for connection in targets:
-                self._guard_close(connection)
-            if self._is_cancelling:
+                self._patch_connection_close(connection)
+            if self._is_cancel_in_progress:
                 # A cancel is in progress, and is still blocking new statements.
                 targets = []
             elif targets:
-                self._is_cancelling, self._idle_connections = True, set()
+                self._is_cancel_in_progress, self._connections_awaiting_cancel = (
+                    True,
+                    set(),
+                )
         if targets:
             self.is_interrupt_delayed = interrupt is not None
             try:
                 threading.Thread(
-                    target=call_untraced,
-                    args=(self._send_cancels, targets, interrupt),
+                    target=call_without_tracing,
+                    args=(self._send_cancel_requests, targets, interrupt),
                     name="leasequeue-cancel",
                     daemon=True,
                 ).start()
                 return
             except RuntimeError:  # The system is out of threads.
-                self._is_cancelling = self.is_interrupt_delayed = False
+                self._is_cancel_in_progress = self.is_interrupt_delayed = False
         if interrupt is not None:
             interrupt()
 
-    def refuse_statements(self) -> None:
+    def reject_new_statements(self) -> None:
         """Cancel the running statements, and raise JobTimeout for every further one."""
-        if not self._refuses_statements:
-            self._refuses_statements = True
+        if not self._rejects_new_statements:
+            self._rejects_new_statements = True
             self.cancel()
 
-    def _open_connections(self) -> list[Any]:
+    def _get_open_connections(self) -> list[Any]:
         tracked = [
             connection
             for thread_connections in list(self._connections_by_thread.values())
@@ -169,29 +188,33 @@ class StatementCanceller:
             connection for connection in tracked if connection.connection is not None
         ]
 
-    def _register(self, thread_connections: list[Any], connection: Any) -> None:
+    def _register_connection(
+        self, thread_connections: list[Any], connection: Any
+    ) -> None:
         if connection not in thread_connections:
             thread_connections.append(connection)
-        if self._execute not in get_execute_wrappers(connection):
-            get_execute_wrappers(connection).insert(0, self._execute)
+        if self._execute_wrapper not in get_execute_wrappers(connection):
+            get_execute_wrappers(connection).insert(0, self._execute_wrapper)
         try:
-            session = session_id(connection)
+            session = get_server_session_id(connection)
         except connection.Database.Error:
             return  # The connection is broken, so it has no statement to cancel.
         if session is not None and self._session_ids.get(connection) != session:
             self._session_ids[connection] = session
-            self._on_session()
+            self._on_new_session()
 
-    def _guard_close(self, connection: Any) -> None:
+    def _patch_connection_close(self, connection: Any) -> None:
         """Patch the connection's close() to wait while a cancel request is in progress."""
-        if connection not in self._close_restorers:
+        if connection not in self._unpatch_close_callbacks:
             original_close = vars(connection).get("close")
-            self._close_restorers[connection] = partial(
-                _restore_close, connection, original_close
+            self._unpatch_close_callbacks[connection] = partial(
+                _unpatch_connection_close, connection, original_close
             )
-            connection.close = partial(self._close, connection, connection.close)
+            connection.close = partial(
+                self._close_after_cancel, connection, connection.close
+            )
 
-    def _execute(
+    def _execute_wrapper(
         self,
         execute: Callable[..., Any],
         sql: Any,
@@ -202,33 +225,33 @@ class StatementCanceller:
         connection = context["connection"]
         try:
             self._executing_connections.add(connection)
-            self._wait_for_cancel(connection)
-            if self._refuses_statements:
+            self._wait_for_cancel_request(connection)
+            if self._rejects_new_statements:
                 raise JobTimeout
             try:
                 return execute(sql, params, many, context)
             finally:
-                self._wait_for_cancel(connection)
+                self._wait_for_cancel_request(connection)
         finally:
             self._executing_connections.discard(connection)
 
-    def _close(self, connection: Any, close: Callable[[], None]) -> None:
-        self._wait_for_cancel(connection)
+    def _close_after_cancel(self, connection: Any, close: Callable[[], None]) -> None:
+        self._wait_for_cancel_request(connection)
         close()
 
-    def _wait_for_cancel(self, connection: Any) -> None:
+    def _wait_for_cancel_request(self, connection: Any) -> None:
         deadline = clock.now() + _MAX_CANCEL_WAIT_SECONDS
-        while self._is_cancelling and clock.now() < deadline:
-            self._idle_connections.add(connection)
-            time.sleep(_POLL_INTERVAL)
+        while self._is_cancel_in_progress and clock.now() < deadline:
+            self._connections_awaiting_cancel.add(connection)
+            time.sleep(_POLL_INTERVAL_SECONDS)
 
-    def _send_cancels(
+    def _send_cancel_requests(
         self, targets: list[Any], interrupt: Callable[[], None] | None
     ) -> None:
         if interrupt is not None:
             time.sleep(_INTERRUPT_DELAY_SECONDS)
-            if not self._is_in_statement:
-                self._send_interrupt(interrupt)
+            if not self._is_executing_statement:
+                self._interrupt_task(interrupt)
                 interrupt = None
         errors = {}
         time.sleep(_CANCEL_DELAY_SECONDS)
@@ -236,31 +259,34 @@ class StatementCanceller:
             session = self._session_ids.get(connection)
             try:
                 cancel_statement(
-                    connection, session, connection in self._idle_connections
+                    connection, session, connection in self._connections_awaiting_cancel
                 )
             except Exception as error:
                 errors[connection.alias] = error
         if interrupt is not None:
-            deadline = clock.now() + _MAX_RETURN_WAIT_SECONDS
-            while self._is_in_statement and clock.now() < deadline:
-                time.sleep(_POLL_INTERVAL)
-            self._send_interrupt(interrupt)
-        # Clear the flag before logging, which may block on a lock that the interrupted
-        # thread holds.
-        self._is_cancelling = False
+            deadline = clock.now() + _MAX_STATEMENT_WAIT_SECONDS
+            while self._is_executing_statement and clock.now() < deadline:
+                time.sleep(_POLL_INTERVAL_SECONDS)
+            self._interrupt_task(interrupt)
+        # Clear the flag first, so that the task's thread can continue. Logging may
+        # block on a lock that the task's thread holds.
+        self._is_cancel_in_progress = False
         for alias, failure in errors.items():
             log_cancel_failure(alias, failure)
 
     @property
-    def _is_in_statement(self) -> bool:
-        return not self._executing_connections.copy() <= self._idle_connections.copy()
+    def _is_executing_statement(self) -> bool:
+        return (
+            not self._executing_connections.copy()
+            <= self._connections_awaiting_cancel.copy()
+        )
 
-    def _send_interrupt(self, interrupt: Callable[[], None]) -> None:
+    def _interrupt_task(self, interrupt: Callable[[], None]) -> None:
         interrupt()
         self.is_interrupt_delayed = False
 
 
-def _restore_close(connection: Any, original_close: Any) -> None:
+def _unpatch_connection_close(connection: Any, original_close: Any) -> None:
     vars(connection).pop("close", None)
     if original_close is not None:
         connection.close = original_close

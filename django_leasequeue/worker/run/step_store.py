@@ -14,7 +14,7 @@ from django.db import DataError, Error, IntegrityError, connections
 
 from django_leasequeue.worker.database import DatabaseRetry
 from django_leasequeue.worker.liveness import ThreadWatch
-from django_leasequeue.worker.run.steps import BaseStepStore, StoreUnavailable
+from django_leasequeue.worker.run.steps import BaseStepStore, StepStoreUnavailable
 from django_leasequeue.worker.statement_timeout import StatementTimeout
 from django_leasequeue.worker.threads import create_essential_thread
 
@@ -22,64 +22,69 @@ from django_leasequeue.worker.threads import create_essential_thread
 class StepStore(BaseStepStore):
     """Reads and records steps in a separate thread, which starts on first use.
 
-    If a query may succeed on a retry, its Future fails with StoreUnavailable, whose
+    If a query may succeed on a retry, its Future fails with StepStoreUnavailable, whose
     cause is the database error.
     """
 
     def __init__(self, database: str) -> None:
         self.database = database
         self._statement_timeout = StatementTimeout(database)
-        self._retry = DatabaseRetry("store the steps of jobs", database)
-        self._requests: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        self._database_retry = DatabaseRetry("store the steps of jobs", database)
+        self._query_queue: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
 
     def close(self, seconds: float) -> None:
-        """Stop the thread. By now the worker has abandoned any runs that still use the store."""
-        self._requests.put(None)
+        """Stop the thread, and wait up to `seconds` for it to exit.
+
+        The worker calls this at shutdown, after it has abandoned any unfinished runs.
+        """
+        self._query_queue.put(None)
         if self._thread is not None:
             self._thread.join(seconds)
 
-    def _submit(self, call: Callable[[], Any]) -> Future[Any]:
+    def _submit_query(self, call: Callable[[], Any]) -> Future[Any]:
         future: Future[Any] = Future()
         with self._lock:
             if self._thread is None:
                 self._thread = create_essential_thread(
-                    self._process_requests, name="leasequeue-steps"
+                    self._process_query_queue, name="leasequeue-steps"
                 )
                 self._thread.start()
-        self._requests.put((call, future))
+        self._query_queue.put((call, future))
         return future
 
-    def _process_requests(self) -> None:
+    def _process_query_queue(self) -> None:
         try:
-            while (request := self._requests.get()) is not None:
+            while (request := self._query_queue.get()) is not None:
                 with ThreadWatch():
-                    self._execute_request(*request)
+                    self._execute_query(*request)
                 # Don't keep the step's result in memory while waiting for the next request.
                 del request
         finally:
             connections.close_all()
 
-    def _execute_request(self, call: Callable[[], Any], future: Future[Any]) -> None:
+    def _execute_query(self, call: Callable[[], Any], future: Future[Any]) -> None:
         if not future.set_running_or_notify_cancel():
             return
         try:
             with self._statement_timeout:
                 result = call()
         except Exception as error:
-            future.set_exception(self._wrap_error(error))
+            future.set_exception(self._wrap_retryable_error(error))
         else:
-            self._retry.record_success()
+            self._database_retry.record_success()
             future.set_result(result)
 
-    def _wrap_error(self, error: Exception) -> Exception:
-        """Return the exception to raise in the run: StoreUnavailable if a retry may succeed."""
+    def _wrap_retryable_error(self, error: Exception) -> Exception:
+        """Return the exception to raise in the run: StepStoreUnavailable if a retry may succeed."""
         if not isinstance(error, Error) or isinstance(
             error, (DataError, IntegrityError)
         ):
             return error
         is_outage = self._statement_timeout.is_outage(error)
-        unavailable = StoreUnavailable(self._retry.record_failure(error), is_outage)
+        unavailable = StepStoreUnavailable(
+            self._database_retry.record_failure(error), is_outage
+        )
         unavailable.__cause__ = error
         return unavailable

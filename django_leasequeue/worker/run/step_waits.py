@@ -15,7 +15,8 @@ from asgiref.sync import sync_to_async
 
 from django_leasequeue import clock
 
-# The timeout of each wait for a function in another thread. The wait repeats until it returns.
+# The timeout of a single wait for a function in another thread. The wait is repeated
+# until the function returns.
 _WAIT_TIMEOUT_SECONDS = 60.0
 
 
@@ -23,7 +24,7 @@ _WAIT_TIMEOUT_SECONDS = 60.0
 WaitGenerator = Generator[tuple[Future[Any], float], None, Any]
 
 
-def run_blocking(generator: WaitGenerator) -> Any:
+def run_generator_blocking(generator: WaitGenerator) -> Any:
     """Run a WaitGenerator to completion, blocking this thread, and return its result."""
     while True:
         try:
@@ -33,7 +34,7 @@ def run_blocking(generator: WaitGenerator) -> Any:
         wait([future], seconds)
 
 
-async def run_async(
+async def run_generator_async(
     generator: WaitGenerator,
     cancel_grace_seconds: float = 0.0,
     cancel: asyncio.CancelledError | None = None,
@@ -73,7 +74,7 @@ async def call_in_thread(
     """
     future: Future[Any] = Future()
 
-    def work() -> None:
+    def call_and_set_future() -> None:
         if not future.set_running_or_notify_cancel():
             return
         try:
@@ -82,15 +83,16 @@ async def call_in_thread(
             future.set_exception(error)
 
     try:
-        await sync_to_async(work)()
+        await sync_to_async(call_and_set_future)()
     except asyncio.CancelledError as cancel:
         if future.cancel():
             raise
         with contextlib.suppress(asyncio.CancelledError):
-            await run_async(_wait_until_done(future), float("inf"), cancel)
+            await run_generator_async(_wait_until_done(future), float("inf"), cancel)
         value = future.result()
         if inspect.isawaitable(value):
-            # The awaitable has not started, so there is nothing to record.
+            # The function only returned an awaitable, whose work has not started. There
+            # is no result to record, so let the cancellation propagate.
             if inspect.iscoroutine(value):
                 value.close()
             raise
@@ -107,12 +109,12 @@ async def _await_future(future: Future[Any], seconds: float) -> None:
     """Wait up to `seconds` for a future that another thread completes."""
     loop, done = asyncio.get_running_loop(), asyncio.Event()
 
-    def notify(_: Future[Any]) -> None:
+    def wake_event_loop(_: Future[Any]) -> None:
         # The loop may have been closed in the meantime.
         with contextlib.suppress(RuntimeError):
             loop.call_soon_threadsafe(done.set)
 
-    future.add_done_callback(notify)
+    future.add_done_callback(wake_event_loop)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await done.wait()

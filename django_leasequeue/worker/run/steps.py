@@ -1,7 +1,8 @@
 """Run the durable steps of a task, whose results are stored so that later runs skip them.
 
-A step's result is recorded before the run continues. Every later run in the same round
-of the job returns that result instead of calling the step again. See docs/steps.md.
+A step's result is recorded before the task continues. When the job is retried or
+recovered within the same round, the step returns that result instead of running again.
+See docs/steps.md.
 """
 
 import asyncio
@@ -24,34 +25,39 @@ from django_leasequeue.conf import conf
 from django_leasequeue.exceptions import JobRunAborted, StepRefused
 from django_leasequeue.fields import BrokenJSON
 from django_leasequeue.jobs.claimed_job import ClaimedJob
-from django_leasequeue.jobs.steps import MAX_STEP_NAME_LENGTH, step_names, step_result
-from django_leasequeue.private_api.transactions import is_test_case_block
+from django_leasequeue.jobs.steps import (
+    MAX_STEP_NAME_LENGTH,
+    get_step_names,
+    get_step_result,
+)
+from django_leasequeue.private_api.transactions import is_test_case_atomic_block
 from django_leasequeue.storable_text import find_unstorable_character
 from django_leasequeue.tasks import serialization
-from django_leasequeue.worker.liveness import PauseWatch
+from django_leasequeue.worker.liveness import StallDetectionPause
 from django_leasequeue.worker.log import log_job_message, logger
 from django_leasequeue.worker.run.step_waits import (
     WaitGenerator,
     call_in_thread,
-    run_async,
-    run_blocking,
+    run_generator_async,
+    run_generator_blocking,
 )
 
 # While a run waits for the database, it checks at this interval whether it has lost its lease.
 _LEASE_CHECK_SECONDS = 0.2
 # Log a message when a run has waited this long for steps in other threads.
-_LOG_WAIT_AFTER_SECONDS = 10.0
+_LOG_SLOW_STEP_AFTER_SECONDS = 10.0
 # Bounds of the exponential backoff while the job's row is locked.
 _INITIAL_BACKOFF_SECONDS = 0.01
 _MAX_BACKOFF_SECONDS = 1.0
-# How long a cancelled step keeps trying to record its result after its function has
-# returned. This must be less than the grace period of a timed-out run.
-_RECORD_AFTER_CANCEL_SECONDS = 2.0
-# Give up on a step's query after a reachable server has rejected it this many times.
-_MAX_REJECTIONS = 3
+# If an async step is cancelled after its function has returned, it keeps trying to
+# record the result for this long. This must be less than TIMEOUT_GRACE_SECONDS.
+_CANCELLED_STEP_GRACE_SECONDS = 2.0
+# Stop retrying a query that reads or records a step after it has failed this many times
+# although the database is reachable.
+_MAX_QUERY_FAILURES = 3
 
 
-class StoreUnavailable(Exception):
+class StepStoreUnavailable(Exception):
     """A step query failed, but may succeed on a retry.
 
     `retry_delay` is the time to wait first, in seconds. `is_outage` is True if the
@@ -66,33 +72,37 @@ class StoreUnavailable(Exception):
 class BaseStepStore:
     """Base class for reading and recording steps. Each method immediately returns a Future.
 
-    Subclasses implement `_submit()`, which determines the thread that runs the query.
+    Subclasses implement `_submit_query()`, which determines the thread that runs the query.
     """
 
     database: str
 
-    def names(self, job: ClaimedJob) -> Future[Any]:
-        """Read the names of the steps that are recorded for the job's round."""
-        return self._submit(lambda: step_names(self._jobs(), job))
+    def read_step_names(self, job: ClaimedJob) -> Future[Any]:
+        """Read the names of the job's recorded steps, in its current round of attempts."""
+        return self._submit_query(lambda: get_step_names(self._get_job_queryset(), job))
 
-    def result(self, job: ClaimedJob, name: str) -> Future[Any]:
+    def read_step_result(self, job: ClaimedJob, name: str) -> Future[Any]:
         """Read the result of a recorded step."""
-        return self._submit(lambda: step_result(self._jobs(), job, name))
-
-    def record(
-        self, job: ClaimedJob, name: str, result: str, seconds: float, first: bool
-    ) -> Future[Any]:
-        """Record a step's result. The Future's value is that of record_step() in jobs/steps.py."""
-        return self._submit(
-            lambda: self._jobs().record_step(job, name, result, seconds, first=first)
+        return self._submit_query(
+            lambda: get_step_result(self._get_job_queryset(), job, name)
         )
 
-    def _jobs(self) -> Any:
+    def record_step(
+        self, job: ClaimedJob, name: str, result: str, seconds: float, first: bool
+    ) -> Future[Any]:
+        """Record a step's result. The Future's value is False if the job's row was locked."""
+        return self._submit_query(
+            lambda: self._get_job_queryset().record_step(
+                job, name, result, seconds, first=first
+            )
+        )
+
+    def _get_job_queryset(self) -> Any:
         # Look up the model lazily, since tasks may import this module (through
         # JobContext) before the models are loaded.
         return apps.get_model("leasequeue", "Job").objects.using(self.database)
 
-    def _submit(self, call: Callable[[], Any]) -> Future[Any]:
+    def _submit_query(self, call: Callable[[], Any]) -> Future[Any]:
         raise NotImplementedError
 
 
@@ -102,23 +112,23 @@ class _RecordedStep(NamedTuple):
     result: Any
 
 
-class Steps:
+class StepRunner:
     """The steps of one run. Any thread or coroutine of the task may use this object."""
 
     def __init__(self, context: Any, job: ClaimedJob, store: BaseStepStore) -> None:
-        self._context, self._job, self._store = context, job, store
-        self._pid = os.getpid()
+        self._context, self._job, self._step_store = context, job, store
+        self._worker_pid = os.getpid()
         self._lock = threading.Lock()
         # The names of the steps that this run has started.
-        self._used_names: set[str] = set()
+        self._started_step_names: set[str] = set()
         # For each running step, a future that completes when it ends, mapped to the id
         # of its thread.
         self._running_steps: dict[Future[None], int] = {}
         # The unfinished asyncio tasks that have started steps.
-        self._coroutines: set[asyncio.Task[Any]] = set()
+        self._asyncio_tasks_with_steps: set[asyncio.Task[Any]] = set()
         # The names of the steps that earlier runs recorded, or None until they are loaded.
-        self._recorded_names: set[str] | None = None
-        self._has_recorded = False
+        self._recorded_step_names: set[str] | None = None
+        self._has_recorded_step = False
 
     def run(
         self,
@@ -134,15 +144,15 @@ class Steps:
                 f"Step {name!r} is a coroutine function. Make the task `async def`, and use "
                 "'await context.astep(...)'."
             )
-        with self._reserve_step(name):
-            recorded = run_blocking(self._load_recorded_result(name))
+        with self._reserve_step_name(name):
+            recorded = run_generator_blocking(self._load_recorded_result(name))
             if recorded is not None:
                 return recorded.result
             started_at = clock.now()
             value = self._call_sync_step(name, func, args, kwargs)
             seconds = clock.now() - started_at
             value, text = _serialize_result(name, value)
-            run_blocking(self._record_result(name, text, seconds))
+            run_generator_blocking(self._record_result(name, text, seconds))
             return value
 
     async def arun(
@@ -158,11 +168,11 @@ class Steps:
         method waits for the thread, and briefly for the database.
         """
         caller = asyncio.current_task()
-        if caller is not None and caller not in self._coroutines:
-            self._coroutines.add(caller)
-            caller.add_done_callback(self._coroutines.discard)
-        with self._reserve_step(name):
-            recorded = await run_async(self._load_recorded_result(name))
+        if caller is not None and caller not in self._asyncio_tasks_with_steps:
+            self._asyncio_tasks_with_steps.add(caller)
+            caller.add_done_callback(self._asyncio_tasks_with_steps.discard)
+        with self._reserve_step_name(name):
+            recorded = await run_generator_async(self._load_recorded_result(name))
             if recorded is not None:
                 return recorded.result
             started_at, cancel = clock.now(), None
@@ -176,28 +186,28 @@ class Steps:
                     value = await value
             seconds = clock.now() - started_at
             value, text = _serialize_result(name, value)
-            await run_async(
+            await run_generator_async(
                 self._record_result(name, text, seconds),
-                _RECORD_AFTER_CANCEL_SECONDS,
+                _CANCELLED_STEP_GRACE_SECONDS,
                 cancel,
             )
             return value
 
-    def finish(self, deadline: float | None) -> None:
+    def wait_for_running_steps(self, deadline: float | None) -> None:
         """Wait for the steps running in other threads, after the task has ended without success.
 
         No new step can start by then (see JobContext.end()). `deadline` is the
         `clock.now()` time at which to give up, or None to wait indefinitely.
         """
-        with PauseWatch():
-            run_blocking(self._wait_for_other_threads(deadline))
+        with StallDetectionPause():
+            run_generator_blocking(self._wait_for_other_threads(deadline))
 
-    async def afinish(self, deadline: float | None) -> None:
+    async def await_running_steps(self, deadline: float | None) -> None:
         """Async version of finish(), which first cancels other coroutines that have run steps."""
         current_task, loop = asyncio.current_task(), asyncio.get_running_loop()
         others = [
             task
-            for task in tuple(self._coroutines)
+            for task in tuple(self._asyncio_tasks_with_steps)
             if task is not current_task and task.get_loop() is loop
         ]
         for task in others:
@@ -205,25 +215,25 @@ class Steps:
         if others:
             remaining = None if deadline is None else max(deadline - clock.now(), 0)
             await asyncio.wait(others, timeout=remaining)
-        await run_async(self._wait_for_other_threads(deadline))
+        await run_generator_async(self._wait_for_other_threads(deadline))
 
     def _wait_for_other_threads(self, deadline: float | None) -> WaitGenerator:
         """Wait for the steps running in other threads.
 
-        A step that is still registered for this thread was abandoned by its coroutine,
-        and is skipped.
+        Steps that were started in the current thread are skipped. If one is still
+        marked as running, its coroutine was abandoned and will never finish it.
         """
         is_logged = False
         for step, thread in tuple(self._running_steps.items()):
             while thread != threading.get_ident() and not step.done():
                 remaining = (
-                    _LOG_WAIT_AFTER_SECONDS
+                    _LOG_SLOW_STEP_AFTER_SECONDS
                     if deadline is None
                     else deadline - clock.now()
                 )
                 if remaining <= 0:
                     return
-                yield step, min(remaining, _LOG_WAIT_AFTER_SECONDS)
+                yield step, min(remaining, _LOG_SLOW_STEP_AFTER_SECONDS)
                 if not is_logged and not step.done():
                     is_logged = True
                     text = (
@@ -248,25 +258,25 @@ class Steps:
         return value
 
     @contextlib.contextmanager
-    def _reserve_step(self, name: str) -> Iterator[None]:
+    def _reserve_step_name(self, name: str) -> Iterator[None]:
         """Reserve the step's name and mark the step as running for the `with` block.
 
         The name is freed again if the step raises. Raises StepRefused if the step can't
         run.
         """
-        _check_name(name)
+        _validate_step_name(name)
         self._check_step_is_durable(name)
         with self._lock:
-            if name in self._used_names:
+            if name in self._started_step_names:
                 reason = "its name was already used in this run"
                 raise StepRefused(self._job.id, name, reason)
-            self._used_names.add(name)
+            self._started_step_names.add(name)
         ended: Future[None] = Future()
         self._running_steps[ended] = threading.get_ident()
         try:
             yield
         except BaseException:
-            self._used_names.discard(name)
+            self._started_step_names.discard(name)
             raise
         finally:
             del self._running_steps[ended]
@@ -277,7 +287,7 @@ class Steps:
         reason = None
         if self._context.task is not None and self._context.task.atomic:
             reason = "the task is atomic, so a rollback would undo the step too"
-        elif os.getpid() != self._pid:
+        elif os.getpid() != self._worker_pid:
             reason = "this is a process that the task has forked"
         else:
             for connection in connections.all(initialized_only=True):
@@ -294,18 +304,18 @@ class Steps:
         self._context.check()
         if self._context.has_ended:
             raise JobRunAborted(self._job.id, "its task has ended")
-        if self._recorded_names is None:
+        if self._recorded_step_names is None:
             # On the job's first claim no step can have been recorded yet, so skip the query.
             recorded_names: set[str] = set()
             if self._job.claims > 1:
                 recorded_names = yield from self._query_with_retries(
-                    lambda: self._store.names(self._job)
+                    lambda: self._step_store.read_step_names(self._job)
                 )
-            self._recorded_names = recorded_names
-        if name not in self._recorded_names:
+            self._recorded_step_names = recorded_names
+        if name not in self._recorded_step_names:
             return None
         result = yield from self._query_with_retries(
-            lambda: self._store.result(self._job, name)
+            lambda: self._step_store.read_step_result(self._job, name)
         )
         if isinstance(result, BrokenJSON):
             raise ValueError(f"The recorded result of step {name!r} is not JSON.")
@@ -315,20 +325,23 @@ class Steps:
         """Record the step's result, a JSON string, retrying while the job's row is locked."""
         pause = _INITIAL_BACKOFF_SECONDS
         self._job.has_steps = True
-        first = not self._has_recorded
+        first = not self._has_recorded_step
         while True:
             is_recorded = yield from self._query_with_retries(
-                lambda: self._store.record(self._job, name, text, seconds, first)
+                lambda: self._step_store.record_step(
+                    self._job, name, text, seconds, first
+                )
             )
             if is_recorded:
-                self._has_recorded = True
+                self._has_recorded_step = True
                 return
-            yield from self._sleep(pause)
+            yield from self._sleep_and_check_lease(pause)
             pause = min(pause * 2, _MAX_BACKOFF_SECONDS)
 
     def _query_with_retries(self, submit: Callable[[], Future[Any]]) -> WaitGenerator:
-        """Run a query with retries, and return its result. Raises JobRunAborted if the
-        lease is lost.
+        """Run a query with retries, and return its result.
+
+        Raises JobRunAborted if the run loses its lease in the meantime.
         """
         rejections = 0
         while True:
@@ -337,36 +350,39 @@ class Steps:
                 yield future, _LEASE_CHECK_SECONDS
                 if not future.done() and self._context.lease_lost:
                     future.cancel()
-                    self._check_lease()
+                    self._raise_if_lease_lost()
             try:
                 return future.result()
             except JobRunAborted as error:
                 self._context.lose(error.why)
                 raise
-            except StoreUnavailable as unavailable:
+            except StepStoreUnavailable as unavailable:
                 rejections += not unavailable.is_outage
-                if rejections >= _MAX_REJECTIONS and unavailable.__cause__ is not None:
+                if (
+                    rejections >= _MAX_QUERY_FAILURES
+                    and unavailable.__cause__ is not None
+                ):
                     raise unavailable.__cause__ from None
                 pause = unavailable.retry_delay
-            yield from self._sleep(pause)
+            yield from self._sleep_and_check_lease(pause)
 
-    def _sleep(self, seconds: float) -> WaitGenerator:
+    def _sleep_and_check_lease(self, seconds: float) -> WaitGenerator:
         # Sleep in short intervals, since JobTimeout can only be raised in this thread
         # between them.
         deadline = clock.now() + seconds
         while (remaining := deadline - clock.now()) > 0:
-            self._check_lease()
+            self._raise_if_lease_lost()
             # This future never completes, so the wait is a plain sleep.
             yield Future(), min(remaining, _LEASE_CHECK_SECONDS)
-        self._check_lease()
+        self._raise_if_lease_lost()
 
-    def _check_lease(self) -> None:
+    def _raise_if_lease_lost(self) -> None:
         reason = self._context.lost_why
         if reason is not None:
             raise JobRunAborted(self._job.id, reason)
 
 
-def _check_name(name: Any) -> None:
+def _validate_step_name(name: Any) -> None:
     if not isinstance(name, str):
         raise TypeError(f"The name of a step must be a str, not {name!r}.")
     if not 0 < len(name) <= MAX_STEP_NAME_LENGTH:
@@ -404,7 +420,7 @@ def _serialize_result(name: str, value: Any) -> tuple[Any, str]:
 def _is_in_transaction(connection: Any) -> bool:
     """Return whether the connection has an open transaction, other than that of a TestCase."""
     if connection.in_atomic_block:
-        return not is_test_case_block(connection, -1)
+        return not is_test_case_atomic_block(connection, -1)
     settings = connection.settings_dict
     return connection.connection is not None and (
         settings["AUTOCOMMIT"] and not connection.autocommit

@@ -21,9 +21,10 @@ from django_leasequeue.worker.sleeping import Wakeup
 # Seconds after the deadline during which a task can clean up without being interrupted again.
 TIMEOUT_GRACE_SECONDS = 5.0
 # Seconds between two checks of a run that is past its deadline.
-_POLL_INTERVAL = 0.05
-# Wake up at least this often, because a sleep pauses while the machine is suspended but
-# deadlines don't.
+_OVERDUE_POLL_SECONDS = 0.05
+# The maximum sleep of the thread that enforces deadlines. Time in which the machine is
+# suspended counts toward a deadline but not toward a sleep, so a long sleep could
+# overshoot.
 _MAX_SLEEP_SECONDS = 5.0
 _NULL_CONTEXT = nullcontext()
 
@@ -32,23 +33,24 @@ class Timer(Protocol):
     """An object whose check() method a DeadlineThread calls at a scheduled time."""
 
     def check(self) -> float | None:
-        """Do any due work, and return the time of the next check or None. Must not
-        block or raise.
+        """Do any work that is due. Return the time of the next check, or None for no more checks.
+
+        This must not block or raise.
         """
 
 
 class DeadlineThread:
     """A thread that calls the `check()` method of each timer when it is due.
 
-    It uses no locks, since JobTimeout may interrupt a thread that adds a timer at any
-    line.
+    It uses no locks: a task's thread may be interrupted by JobTimeout while it adds a
+    timer, which could leave a lock held.
     """
 
     def __init__(self) -> None:
         # The due time of each timer. No lock is needed, since single dict operations are atomic.
-        self._timers: dict[Timer, float] = {}
+        self._due_times_by_timer: dict[Timer, float] = {}
         self._wakeup = Wakeup()
-        self._wakes_at = 0.0
+        self._next_wakeup_at = 0.0
         self._is_closed = False
         self._thread = threading.Thread(
             target=self._run_timers, name="leasequeue-deadlines", daemon=True
@@ -57,13 +59,13 @@ class DeadlineThread:
 
     def add(self, timer: Timer, due_at: float) -> None:
         """Schedule the timer's next check for the `clock.now()` time `due_at`."""
-        self._timers[timer] = due_at
-        if due_at < self._wakes_at:
+        self._due_times_by_timer[timer] = due_at
+        if due_at < self._next_wakeup_at:
             self._wakeup.wake()
 
     def discard(self, timer: Timer) -> None:
         """Remove a timer. If its check is in progress, one more check may follow."""
-        self._timers.pop(timer, None)
+        self._due_times_by_timer.pop(timer, None)
 
     def close(self) -> None:
         """Stop the thread and wait for it to exit."""
@@ -73,41 +75,47 @@ class DeadlineThread:
 
     def _run_timers(self) -> None:
         while not self._is_closed:
-            # From here on add() wakes this thread, so no timer is missed.
-            self._wakes_at = float("inf")
+            # While the timers are scanned, set the wakeup time to infinity. A
+            # concurrent add() then always wakes this thread, so its timer is not
+            # missed.
+            self._next_wakeup_at = float("inf")
             now = clock.now()
-            for timer, due_at in self._timers.copy().items():
+            for timer, due_at in self._due_times_by_timer.copy().items():
                 if due_at <= now:
-                    self._timers.pop(timer, None)
+                    self._due_times_by_timer.pop(timer, None)
                     if (next_check_at := timer.check()) is not None:
                         # setdefault() keeps the due time of a concurrent add().
-                        self._timers.setdefault(timer, next_check_at)
-            self._wakes_at = min(
-                [now + _MAX_SLEEP_SECONDS, *self._timers.copy().values()]
+                        self._due_times_by_timer.setdefault(timer, next_check_at)
+            self._next_wakeup_at = min(
+                [now + _MAX_SLEEP_SECONDS, *self._due_times_by_timer.copy().values()]
             )
-            self._wakeup.sleep(self._wakes_at - clock.now())
+            self._wakeup.sleep(self._next_wakeup_at - clock.now())
 
 
 class RunTimeLimit:
     """The time limit of one run, active from `start()` to `end()`.
 
-    In between, the task is called through `call()` or awaited inside `in_coroutine()`,
-    followed by `stop()`. `seconds` is None for no limit. Without `deadlines`, nothing
-    interrupts the task, so it has to check the deadline itself.
+    After `start()`, call the task through `call_with_timeout()`, or await it inside
+    `cancel_coroutine_at_deadline()`. Call `record_task_end()` as soon as the task returns or
+    raises, and `end()` after the run's cleanup.
+
+    `seconds` is None for no limit. `deadlines` is the thread that enforces the limit.
+    Without it nothing interrupts the task, which then has to check the deadline itself.
     """
 
     def __init__(
         self, seconds: float | None, deadlines: DeadlineThread | None = None
     ) -> None:
-        self._seconds = seconds
-        self._deadlines = None if seconds is None else deadlines
-        # A `clock.now()` time. None before start(), or if there is no limit.
+        self._timeout_seconds = seconds
+        self._deadline_thread = None if seconds is None else deadlines
+        # The `clock.now()` time at which the run times out. None before start(), or if
+        # there is no limit.
         self.deadline: float | None = None
-        # Whether the task exceeded the limit. Set by stop().
+        # Whether the task exceeded the limit. Set by record_task_end().
         self.is_exceeded = False
         self._interrupter: ThreadInterrupter | CoroutineInterrupter | None = None
-        self._statements = StatementCanceller(self._session_opened)
-        self._has_cancelled = self._has_ended = False
+        self._statement_canceller = StatementCanceller(self._on_database_session_opened)
+        self._has_cancelled_statements = self._has_run_ended = False
 
     @property
     def was_interrupted(self) -> bool:
@@ -116,31 +124,35 @@ class RunTimeLimit:
 
     def start(self) -> None:
         """Start the time limit by computing and scheduling the deadline."""
-        if self._seconds is None:
+        if self._timeout_seconds is None:
             return
-        self.deadline = clock.now() + self._seconds
-        if self._deadlines is not None:
-            self._deadlines.add(self, self.deadline)
+        self.deadline = clock.now() + self._timeout_seconds
+        if self._deadline_thread is not None:
+            self._deadline_thread.add(self, self.deadline)
 
     def track_connections(self) -> AbstractContextManager[None]:
         """Return a context manager that cancels this thread's statements at the deadline."""
-        return _NULL_CONTEXT if self._deadlines is None else self._statements.track()
+        return (
+            _NULL_CONTEXT
+            if self._deadline_thread is None
+            else self._statement_canceller.track_connections()
+        )
 
-    def call(self, function: Callable[[], Any]) -> Any:
+    def call_with_timeout(self, function: Callable[[], Any]) -> Any:
         """Call `function` and return its result, raising JobTimeout in it at the deadline."""
-        if self._deadlines is None:
+        if self._deadline_thread is None:
             return function()
-        interrupter = self._interrupter = ThreadInterrupter(self._thread_interrupted)
+        interrupter = self._interrupter = ThreadInterrupter(self._on_thread_interrupt)
         return interrupter.call(function)
 
-    def in_coroutine(self) -> AbstractContextManager[object]:
+    def cancel_coroutine_at_deadline(self) -> AbstractContextManager[object]:
         """Return a context manager that cancels the current asyncio task at the deadline."""
-        if self._deadlines is None:
+        if self._deadline_thread is None:
             return _NULL_CONTEXT
         interrupter = self._interrupter = CoroutineInterrupter()
         return interrupter
 
-    def stop(self) -> None:
+    def record_task_end(self) -> None:
         """Record that the task has returned or raised, and whether it took too long."""
         if self.deadline is not None:
             if self._interrupter is not None:
@@ -149,46 +161,51 @@ class RunTimeLimit:
 
     def end(self) -> None:
         """Record that the run has ended. Further calls do nothing."""
-        if self._deadlines is None or self.deadline is None or self._has_ended:
+        if (
+            self._deadline_thread is None
+            or self.deadline is None
+            or self._has_run_ended
+        ):
             return
-        self._has_ended = True
-        self._deadlines.discard(self)
-        if clock.now() >= self.deadline and not self._has_cancelled:
+        self._has_run_ended = True
+        self._deadline_thread.discard(self)
+        if clock.now() >= self.deadline and not self._has_cancelled_statements:
             # Cancel any statements of steps in other threads, which may outlast the run.
-            self._statements.cancel()
-        self._run_ended()
+            self._statement_canceller.cancel()
+        self._on_run_ended()
 
     def check(self) -> float | None:
         """Interrupt the task if necessary, and return the time of the next check. See Timer."""
-        if self._has_ended or self.deadline is None:
+        if self._has_run_ended or self.deadline is None:
             return None
         now, interrupter = clock.now(), self._interrupter
         if now < self.deadline:
             return self.deadline
-        if self._statements.is_interrupt_delayed:
-            return now + _POLL_INTERVAL
-        if interrupter is not None and interrupter.is_due(
+        if self._statement_canceller.is_interrupt_delayed:
+            return now + _OVERDUE_POLL_SECONDS
+        if interrupter is not None and interrupter.should_interrupt(
             now >= self.deadline + TIMEOUT_GRACE_SECONDS
         ):
-            self._statements.cancel(interrupter.interrupt)
-        elif not self._has_cancelled:
-            self._statements.cancel()
-        self._has_cancelled = True
-        return now + _POLL_INTERVAL
+            self._statement_canceller.cancel(interrupter.interrupt)
+        elif not self._has_cancelled_statements:
+            self._statement_canceller.cancel()
+        self._has_cancelled_statements = True
+        return now + _OVERDUE_POLL_SECONDS
 
     # Hooks for subclasses.
 
-    def _session_opened(self) -> None:
-        """Called when the run opens a database session. JobTimeout may interrupt this
-        at any line.
+    def _on_database_session_opened(self) -> None:
+        """Called when the run opens a database session.
+
+        This runs in the task's thread, so JobTimeout may interrupt it at any line.
         """
 
-    def _thread_interrupted(self) -> None:
+    def _on_thread_interrupt(self) -> None:
         """Called just before JobTimeout is raised in the task's thread. Must not block."""
 
-    def _run_ended(self) -> None:
+    def _on_run_ended(self) -> None:
         """Called once when the run has ended."""
 
 
-#: The shared, never modified limit of all runs that have no timeout.
+#: The time limit object that all runs without a timeout share. It is never modified.
 NO_TIME_LIMIT = RunTimeLimit(None)

@@ -1,8 +1,9 @@
-"""Renew a run's lease inside the run's own transactions, just before they commit.
+"""Renew a run's lease inside the task's own transactions, just before they commit.
 
-On SQLite a write transaction blocks all other writers, and on other databases a task
-may lock its job's row. No other worker can take the job then, but the supervisor can't
-renew its lease either.
+A task's transaction can block the supervisor's lease renewals: on SQLite a write
+transaction blocks all other writers, and on other databases a task may lock its job's
+row. No other worker can take the job during the transaction, but the lease could be
+expired by the time it commits.
 """
 
 import contextlib
@@ -27,7 +28,7 @@ from django_leasequeue.private_api.transactions import (
 )
 
 
-class _RunContext(Protocol):
+class _JobContextProtocol(Protocol):
     """The attributes of JobContext that this module uses."""
 
     database: str | None
@@ -35,56 +36,58 @@ class _RunContext(Protocol):
     told_why: str | None
 
 
-class _Run(Protocol):
+class _RunProtocol(Protocol):
     job: ClaimedJob
 
     @property
-    def context(self) -> _RunContext: ...
+    def context(self) -> _JobContextProtocol: ...
 
 
-# Renew once this fraction of the lease has passed. The supervisor renews after a third,
-# so by then it has missed a renewal.
-_RENEW_AFTER_FRACTION = 0.5
+# A task's transaction renews the lease once this fraction of the lease has passed. The
+# supervisor normally renews after a third, so by then it has missed a renewal.
+_RENEW_AFTER_LEASE_FRACTION = 0.5
 # The run that this thread or coroutine belongs to.
-_current_run: ContextVar[_Run | None] = ContextVar("leasequeue_run", default=None)
+_current_run: ContextVar[_RunProtocol | None] = ContextVar(
+    "leasequeue_run", default=None
+)
 
 
-def set_current_run(run: _Run | None) -> None:
+def set_current_run(run: _RunProtocol | None) -> None:
     """Make later transactions in this context renew the lease of `run`. None turns that off."""
     _current_run.set(run)
 
 
-def install_renewal_hooks(connection: Any) -> None:
+def install_lease_renewal_hooks(connection: Any) -> None:
     """Patch the connection so that its transactions renew the lease of the current run."""
     run = _current_run.get()
     if run is None or run.context.database != connection.alias:
         return
     run.context.connection = connection
     if "commit" not in vars(connection):
-        connection.commit = partial(_renew_and_commit, connection.commit)
+        connection.commit = partial(_renew_lease_and_commit, connection.commit)
         connection.rollback = partial(
-            _roll_back_and_renew, connection.rollback, connection
+            _roll_back_and_renew_lease, connection.rollback, connection
         )
         if not connection.features.has_select_for_update:
-            get_execute_wrappers(connection).insert(0, _execute_and_renew)
+            get_execute_wrappers(connection).insert(0, _execute_and_renew_lease)
 
 
-def _renew_and_commit(commit: Callable[[], None]) -> None:
+def _renew_lease_and_commit(commit: Callable[[], None]) -> None:
     run, now = _current_run.get(), clock.now()
-    is_renewed = run is not None and renew_if_due(run.job, run.context)
+    is_renewed = run is not None and renew_lease_if_due(run.job, run.context)
     commit()
     if run is not None and is_renewed:
         run.job.renewed_at = now
 
 
-def _roll_back_and_renew(roll_back: Callable[[], None], connection: Any) -> None:
+def _roll_back_and_renew_lease(roll_back: Callable[[], None], connection: Any) -> None:
     roll_back()
     run = _current_run.get()
-    if run is not None and _is_renewal_due(run.job):
+    if run is not None and _is_lease_renewal_due(run.job):
         connection.commit()  # The patched commit() renews the lease.
 
 
-def _execute_and_renew(
+def _execute_and_renew_lease(
     execute: Callable[..., Any],
     sql: str,
     params: Any,
@@ -95,35 +98,44 @@ def _execute_and_renew(
     try:
         return execute(sql, params, many, context)
     finally:
-        # Skip statements that return rows, which may still be running, and BEGIN, which
-        # the renewal itself sends.
+        # Don't renew after a statement that returns rows, since it may still be
+        # running. Don't renew after BEGIN either, since the renewal itself sends BEGIN.
         if context["cursor"].description is None and not sql.startswith("BEGIN"):
-            _renew_in_new_transaction(context["connection"])
+            _renew_lease_in_new_transaction(context["connection"])
 
 
-def _renew_in_new_transaction(connection: Any) -> None:
+def _renew_lease_in_new_transaction(connection: Any) -> None:
     run = _current_run.get()
-    if run is None or run.context.told_why is not None or not _is_renewal_due(run.job):
+    if (
+        run is None
+        or run.context.told_why is not None
+        or not _is_lease_renewal_due(run.job)
+    ):
         return
     if in_transaction(connection) or transactions.has_open_transaction(connection):
         return
-    with contextlib.suppress(Error), transactions.read_committed(connection.alias):
+    with (
+        contextlib.suppress(Error),
+        transactions.read_committed_transaction(connection.alias),
+    ):
         pass  # Committing this empty transaction renews the lease.
 
 
-def renew_if_due(job: ClaimedJob, context: _RunContext) -> bool:
-    """Renew the lease in this thread's transaction if that is due; return whether it
-    was renewed.
+def renew_lease_if_due(job: ClaimedJob, context: _JobContextProtocol) -> bool:
+    """Renew the lease in this thread's transaction, if a renewal is due.
+
+    Return whether the lease was renewed.
     """
-    # Never renew a lease that was reported as lost, or the run's outcome could still be accepted.
+    # Never renew a lease that was already reported as lost. The run has been told to
+    # abort, so its outcome must not be accepted.
     if (
         context.database is None
         or context.told_why is not None
-        or not _is_renewal_due(job)
+        or not _is_lease_renewal_due(job)
     ):
         return False
     try:
-        return _renew(job, context.database)
+        return _renew_lease(job, context.database)
     except Error:
         connection = connections[context.database]
         if not needs_rollback(connection):
@@ -135,7 +147,7 @@ def renew_if_due(job: ClaimedJob, context: _RunContext) -> bool:
         raise
 
 
-def may_still_own_job(job: ClaimedJob, context: _RunContext) -> bool:
+def may_still_own_job(job: ClaimedJob, context: _JobContextProtocol) -> bool:
     """Return whether the run may still own its job, although its lease has expired by the clock."""
     if context.database is None:
         return False
@@ -144,12 +156,16 @@ def may_still_own_job(job: ClaimedJob, context: _RunContext) -> bool:
         context.connection,
     )
     if not thread_connection.features.has_select_for_update:
-        # On SQLite, a transaction that blocks the renewal also keeps other workers from
-        # claiming the job.
+        # SQLite: if a transaction blocked the lease renewal, it also kept other workers
+        # from claiming the job. So check whether the row still has this run's claim
+        # token.
         try:
-            return row_with_claim_token(_jobs(context.database), job).exists()
+            return row_with_claim_token(
+                _get_job_queryset(context.database), job
+            ).exists()
         except (Error, SynchronousOnlyOperation):
-            # The supervisor reports the loss if another worker claims the job.
+            # The row can't be read, so assume that the run still owns the job. If
+            # another worker claims it, the supervisor reports the lost lease.
             return True
     if (
         task_connection is None
@@ -158,21 +174,24 @@ def may_still_own_job(job: ClaimedJob, context: _RunContext) -> bool:
     ):
         return False
     if task_connection is not thread_connection:
-        return True  # Only the thread that owns the transaction can check.
+        # The task's open transaction may have the job's row locked. Only the thread
+        # that owns that transaction can check, so assume that it does.
+        return True
     try:
-        return _renew(job, context.database)
+        return _renew_lease(job, context.database)
     except Error:
         return False
 
 
-def _renew(job: ClaimedJob, database: str) -> bool:
-    return bool(_jobs(database).renew_own(job))
+def _renew_lease(job: ClaimedJob, database: str) -> bool:
+    return bool(_get_job_queryset(database).renew_own(job))
 
 
-def _jobs(database: str) -> Any:
-    # Look up the model lazily, since a child imports this module even if Django can't be set up.
+def _get_job_queryset(database: str) -> Any:
+    # Look up the model lazily, since a child process imports this module even if Django
+    # can't be set up.
     return apps.get_model("leasequeue", "Job").objects.using(database)
 
 
-def _is_renewal_due(job: ClaimedJob) -> bool:
-    return clock.now() - job.renewed_at > job.lease * _RENEW_AFTER_FRACTION
+def _is_lease_renewal_due(job: ClaimedJob) -> bool:
+    return clock.now() - job.renewed_at > job.lease * _RENEW_AFTER_LEASE_FRACTION

@@ -14,34 +14,34 @@ from django_leasequeue import clock
 from django_leasequeue.worker.child.__main__ import (
     STARTUP_BLOCKED_SIGNALS,
     ChildBootstrap,
-    build_command,
+    build_child_command,
 )
 from django_leasequeue.worker.log import logger, plural
 from django_leasequeue.worker.messages import (
     JobKey,
     Message,
-    Receiver,
-    Sender,
-    Stall,
-    StartedJobs,
+    PipeReceiver,
+    PipeSender,
+    StallReport,
+    StartedJobsTable,
     WatchdogFile,
 )
 from django_leasequeue.worker.options import WorkerOptions
-from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun, TimedRun
+from django_leasequeue.worker.supervisor.killed_runs import RunWithTimeout, TimedOutRun
 from django_leasequeue.worker.supervisor.stalls import StallMonitor
 
-_MIB = 1024 * 1024
+_BYTES_PER_MIB = 1024 * 1024
 # Each child's memory limit is a random fraction of --max-memory between this value and
 # 1, so that children that grow at the same rate aren't replaced together.
-_MIN_MEMORY_FRACTION = 0.9
+_MIN_MEMORY_LIMIT_FRACTION = 0.9
 # The process states for "stopped by a signal" and "stopped by a debugger"; see proc_pid_stat(5).
-_STOPPED, _TRACED = "T", "t"
+_PROC_STATE_STOPPED, _PROC_STATE_TRACED = "T", "t"
 
 
 class ChildProcess:
     """A running child process. `on_exit(self)` is called in another thread when it exits.
 
-    Only `send()` and `is_stopped()` may be called outside the supervisor's main thread.
+    Only `send()` and `is_process_suspended()` may be called outside the supervisor's main thread.
     """
 
     def __init__(
@@ -50,36 +50,40 @@ class ChildProcess:
         options: WorkerOptions,
         on_exit: Callable[["ChildProcess"], None],
     ) -> None:
-        self.number = number
+        self.slot_number = number
         self.started_at = clock.now()
         # The worker name that the child stores in job rows. None until the child is ready.
-        self.name: str | None = None
+        self.worker_name: str | None = None
         # The names of the registered tasks that the child has reported so far.
-        self.tasks: list[str] = []
-        # Whether the child has reported finding no jobs, has been asked to stop
-        # claiming, and has reported that it is exiting.
+        self.task_names: list[str] = []
+        # Three flags: the child has reported that it found no jobs; it has been asked
+        # to stop claiming; it has reported that it is exiting.
         self.is_idle = self.stop_requested = self.is_exiting = False
-        # Whether the child was stopped by a signal at the last is_stopped() call.
-        self._was_stopped = False
-        # Whether the child has finished a job, has stopped claiming, and has already
-        # been replaced.
-        self.has_finished_job = self.is_retiring = self.was_replaced = False
-        # Whether the child retires because one of its runs has timed out.
-        self.retires_after_timeout = False
-        # The `clock.now()` time at which to kill the child, and whether it has been killed.
-        self.kill_at: float | None = None
+        # Whether the child was stopped by a signal at the last is_process_suspended() call.
+        self._was_suspended = False
+        # Three flags: the child has finished at least one job; it has stopped claiming;
+        # its replacement has been scheduled.
+        self.has_finished_any_job = self.is_retiring = self.was_replaced = False
+        # Whether the child is being replaced because one of its jobs timed out.
+        self.is_replaced_due_to_timeout = False
+        # The time by which the child must have exited or else is killed, and whether it
+        # was killed.
+        self.exit_deadline: float | None = None
         self.was_killed = False
-        # The child's current runs that have a timeout, and the runs that had timed out
-        # when it ended.
-        self.timed_runs: dict[tuple[UUID, int], TimedRun] = {}
+        # The child's running jobs that have a timeout, and those that were past their
+        # timeout when the child ended.
+        self.runs_with_timeout: dict[tuple[UUID, int], RunWithTimeout] = {}
         self.timed_out_runs: list[TimedOutRun] = []
-        # Set by check_for_stall().
-        self.stall: Stall | None = None
+        # The report about the child's stalled threads, once check_for_stall() has found any.
+        self.stall_report: StallReport | None = None
         self._process = self._spawn(number, options)
-        self._monitor = StallMonitor(
-            self._watchdog,
+        self._stall_monitor = StallMonitor(
+            self._watchdog_file,
             self.pid,
-            lambda: _read_process_state(self.pid) in (_STOPPED, _TRACED),
+            lambda: (
+                _read_process_state(self.pid)
+                in (_PROC_STATE_STOPPED, _PROC_STATE_TRACED)
+            ),
         )
         watcher = threading.Thread(
             target=self._wait_for_exit,
@@ -89,7 +93,7 @@ class ChildProcess:
         )
         try:
             watcher.start()
-        # Without this thread, the child's exit would go unnoticed.
+        # Kill the child if the watcher thread can't start, since its exit would go unnoticed.
         except RuntimeError:
             self._process.kill()
             self._process.wait()
@@ -101,75 +105,89 @@ class ChildProcess:
         return self._process.pid
 
     @property
-    def descriptor(self) -> int:
+    def message_pipe_fd(self) -> int:
         """The file descriptor of the pipe from which the child's messages are read."""
-        return self._reports.descriptor
+        return self._pipe_from_child.descriptor
 
     @property
     def is_pipe_closed(self) -> bool:
         """Whether the child has closed its pipe, so that no more messages will arrive."""
-        return self._reports.at_eof
+        return self._pipe_from_child.at_eof
 
     @property
-    def has_started_job(self) -> bool:
+    def has_started_any_job(self) -> bool:
         """Whether the child has started a job."""
-        return self.has_finished_job or any(job_id for _, job_id in self.started_jobs())
+        return self.has_finished_any_job or any(
+            job_id for _, job_id in self.get_started_jobs()
+        )
 
-    def started_jobs(self) -> set[tuple[UUID, int]]:
-        """Return (token, job id) for the child's current and recent jobs; see StartedJobs."""
+    def get_started_jobs(self) -> set[tuple[UUID, int]]:
+        """Return (token, job id) for the child's current and recent jobs; see StartedJobsTable."""
         return self._started_jobs.read()
 
-    def read(self) -> list[Message]:
+    def read_messages(self) -> list[Message]:
         """Return the messages received from the child, without blocking."""
-        return [] if self._reports.at_eof else self._reports.read()
+        return [] if self._pipe_from_child.at_eof else self._pipe_from_child.read()
 
     def send(self, message: Message) -> None:
         """Send a message to the child, without blocking."""
-        self._control.send(message)
+        self._pipe_to_child.send(message)
 
     @property
     def kill_deadline(self) -> float:
-        """The earliest time at which to kill the child, for a timed-out run or a late exit."""
+        """The time at which the supervisor must kill this child, or infinity if there is none.
+
+        A child is killed if a job keeps running past its timeout, or if the child
+        doesn't exit in time after being asked to.
+        """
         if self.was_killed:
             return float("inf")
-        times = [run.kill_at for run in self.timed_runs.values()]
-        return min([*times, float("inf") if self.kill_at is None else self.kill_at])
+        times = [run.kill_process_at for run in self.runs_with_timeout.values()]
+        return min(
+            [*times, float("inf") if self.exit_deadline is None else self.exit_deadline]
+        )
 
-    def is_stopped(self) -> bool:
+    def is_suspended(self) -> bool:
         """Return whether the child is stopped by a signal (e.g. SIGSTOP), and log any change."""
-        stopped = is_stopped(self.pid)
-        if stopped != self._was_stopped:
-            self._was_stopped = stopped
+        stopped = is_process_suspended(self.pid)
+        if stopped != self._was_suspended:
+            self._was_suspended = stopped
             state = "was resumed"
             if stopped:
                 state = "was stopped by a signal, so its leases are not renewed until it is resumed"
-            logger.warning("Child %s %s.", self.number, state)
+            logger.warning("Child %s %s.", self.slot_number, state)
         return stopped
 
-    def check_for_stall(self, timeout: float) -> Stall | None:
-        """Set `stall` and return it. See StallMonitor.check()."""
-        self.stall = self._monitor.check(timeout)
-        return self.stall
+    def check_for_stall(self, timeout: float) -> StallReport | None:
+        """Check whether the child has stalled; store and return the stall report, or None."""
+        self.stall_report = self._stall_monitor.check_for_stall(timeout)
+        return self.stall_report
 
     def has_work_to_finish(self, held: set[JobKey]) -> bool:
-        """Return whether a stalled child may still finish one of the `held` jobs or a callback."""
-        assert self.stall is not None
-        if self.stall.jobs is None:
-            return False
-        unaffected = (held & self.started_jobs()) - self.stall.jobs
-        return bool(unaffected) or self._watchdog.is_running_user_code
+        """Return whether a stalled child is still running a healthy job or other user code.
 
-    def stalled_jobs(self) -> set[JobKey] | None:
-        """Return the jobs for which the child's stall counts as a crash, or None if not stalled.
+        `held` contains the unfinished jobs as (token, job id).
+        """
+        assert self.stall_report is not None
+        if self.stall_report.jobs is None:
+            return False
+        unaffected = (held & self.get_started_jobs()) - self.stall_report.jobs
+        return bool(unaffected) or self._watchdog_file.is_running_user_code
+
+    def get_stalled_jobs(self) -> set[JobKey] | None:
+        """Return the jobs to treat as crashed because the child stalled, or None if it didn't.
 
         The child's other jobs were still running their tasks, so they didn't cause the
         stall.
         """
-        if self.stall is None:
+        if self.stall_report is None:
             return None
-        if self.stall.jobs is None:
-            return self.started_jobs()
-        return self.stall.jobs | self._watchdog.read_unstored()
+        if self.stall_report.jobs is None:
+            return self.get_started_jobs()
+        return (
+            self.stall_report.jobs
+            | self._watchdog_file.read_jobs_with_unstored_outcomes()
+        )
 
     def exceeds_memory_limit(self, max_mib: int) -> bool:
         """Return whether the child has finished a job and uses too much resident memory.
@@ -178,10 +196,11 @@ class ChildProcess:
         the project needs just to start.
         """
         # Seed with the pid, so that a child gets the same limit on every check.
-        fraction = random.Random(self.pid).uniform(_MIN_MEMORY_FRACTION, 1)
+        fraction = random.Random(self.pid).uniform(_MIN_MEMORY_LIMIT_FRACTION, 1)
         return (
-            self.has_finished_job
-            and resident_memory(self.pid) > max_mib * _MIB * fraction
+            self.has_finished_any_job
+            and get_resident_memory_bytes(self.pid)
+            > max_mib * _BYTES_PER_MIB * fraction
         )
 
     def kill(self) -> None:
@@ -189,7 +208,7 @@ class ChildProcess:
         now = clock.now()
         self.timed_out_runs = [
             TimedOutRun(run, run.timeout + now - run.deadline)
-            for run in self.timed_runs.values()
+            for run in self.runs_with_timeout.values()
             if run.deadline <= now
         ]
         self.was_killed = True
@@ -207,31 +226,33 @@ class ChildProcess:
             reason = f"is running {late} ({', '.join(map(str, jobs))})"
         logger.warning(
             "Child %s %s and was killed.",
-            self.number,
+            self.slot_number,
             reason,
             extra={"child_pid": self.pid, "job_ids": jobs},
         )
 
     def record_stuck_runs(self) -> None:
-        """Mark runs as timed out if the child exited while their kill was being postponed."""
+        """Record the runs that had overrun their timeout and grace period when the child exited."""
         now = clock.now()
         self.timed_out_runs = [
-            TimedOutRun(run, run.timeout + now - run.deadline, caused_kill=False)
-            for run in self.timed_runs.values()
-            if run.kill_at - run.postponed <= now
+            TimedOutRun(
+                run, run.timeout + now - run.deadline, caused_process_kill=False
+            )
+            for run in self.runs_with_timeout.values()
+            if run.kill_process_at - run.kill_delay_seconds <= now
         ]
 
-    def kill_quietly(self) -> None:
+    def kill_without_logging(self) -> None:
         """Send SIGKILL without logging, for a child that has no jobs it could finish."""
         self.was_killed = True
         self._process.kill()
 
     def close(self) -> None:
         """Close the pipes and the shared memory after the child has exited."""
-        self._control.close()
+        self._pipe_to_child.close()
         self._started_jobs.close()
-        self._watchdog.close()
-        os.close(self._reports.descriptor)
+        self._watchdog_file.close()
+        os.close(self._pipe_from_child.descriptor)
 
     @property
     def crash_reason(self) -> str | None:
@@ -260,22 +281,25 @@ class ChildProcess:
             parent_cleanup.callback(os.close, control_out)
             child_cleanup.callback(os.close, control_in)
             os.set_blocking(reports_in, False)
-            self._reports, self._control = Receiver(reports_in), Sender(control_out)
-            self._started_jobs, started_jobs_fd = StartedJobs.create(
+            self._pipe_from_child, self._pipe_to_child = (
+                PipeReceiver(reports_in),
+                PipeSender(control_out),
+            )
+            self._started_jobs, started_jobs_fd = StartedJobsTable.create(
                 options.max_held_jobs
             )
             parent_cleanup.callback(self._started_jobs.close)
             child_cleanup.callback(os.close, started_jobs_fd)
-            self._watchdog = WatchdogFile.create()
-            parent_cleanup.callback(self._watchdog.close)
-            watchdog = self._watchdog.descriptor
+            self._watchdog_file = WatchdogFile.create()
+            parent_cleanup.callback(self._watchdog_file.close)
+            watchdog = self._watchdog_file.descriptor
             bootstrap = ChildBootstrap.create(
                 options.to_json(), reports_out, control_in, started_jobs_fd, watchdog
             )
             mask = signal.pthread_sigmask(signal.SIG_BLOCK, STARTUP_BLOCKED_SIGNALS)
             child_cleanup.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
             process = subprocess.Popen(
-                build_command(number),
+                build_child_command(number),
                 env=bootstrap.build_environment(),
                 stdin=subprocess.DEVNULL,
                 pass_fds=(reports_out, control_in, started_jobs_fd, watchdog),
@@ -291,9 +315,9 @@ class ChildProcess:
 # Process information from /proc.
 
 
-def is_stopped(pid: int) -> bool:
+def is_process_suspended(pid: int) -> bool:
     """Return whether a process is stopped by a signal, or False if /proc is unavailable."""
-    return _read_process_state(pid) == _STOPPED
+    return _read_process_state(pid) == _PROC_STATE_STOPPED
 
 
 def _read_process_state(pid: int) -> str | None:
@@ -310,7 +334,7 @@ def can_measure_memory() -> bool:
     return Path("/proc/self/statm").exists()
 
 
-def resident_memory(pid: int) -> int:
+def get_resident_memory_bytes(pid: int) -> int:
     """Return a process's resident memory in bytes, or 0 if it is unavailable."""
     try:
         pages = Path(f"/proc/{pid}/statm").read_text().split()[1]

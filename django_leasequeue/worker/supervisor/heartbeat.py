@@ -22,14 +22,14 @@ from django_leasequeue.worker.statement_timeout import (
 )
 
 # Seconds between heartbeats.
-HEARTBEAT_SECONDS = 10.0
+HEARTBEAT_INTERVAL_SECONDS = 10.0
 # Seconds after which the row of a worker that died without cleaning up is deleted.
-_STALE_ROW_SECONDS = 24 * 3600.0
+_DEAD_WORKER_RETENTION_SECONDS = 24 * 3600.0
 # The `worker` column holds 255 characters, and a host name alone can be that long.
 _MAX_HOST_LENGTH = 200
 
 
-def worker_name() -> str:
+def generate_worker_name() -> str:
     """Return a new worker name of the form host:pid:random.
 
     The random part is needed because a restarted container has the same host name and
@@ -49,94 +49,107 @@ class Heartbeat:
     and the row is kept after the worker exits so that health checks see the stall.
 
     `register()`, `unregister()` and `set_stalled()` may be called in any thread.
-    `beat()` and `close()` use the database and may only be called in the lease keeper's
-    thread.
+    Only the lease keeper thread may call the other methods, which use the database.
     """
 
     def __init__(self, options: WorkerOptions) -> None:
         self._options = options
         self._lock = threading.Lock()
         # Maps each running worker's name to its process id and task names.
-        self._workers: dict[str, tuple[int, list[str]]] = {}
-        self._exited: set[str] = set()
-        self._stalled: set[str] = set()
-        # Stalled workers not yet written to the database, in the same format as `_workers`.
-        self._new_stalls: dict[str, tuple[int, list[str]]] = {}
+        self._running_workers: dict[str, tuple[int, list[str]]] = {}
+        self._exited_worker_names: set[str] = set()
+        self._stalled_worker_names: set[str] = set()
+        # Stalled workers whose stall hasn't been written to the database yet: name ->
+        # (pid, task names).
+        self._newly_stalled_workers: dict[str, tuple[int, list[str]]] = {}
         # The `clock.now()` time of the next heartbeat.
-        self.due_at = 0.0
+        self.next_heartbeat_at = 0.0
 
     def register(self, name: str, pid: int, tasks: list[str]) -> None:
         """Add a worker, whose row is created by the next heartbeat."""
         with self._lock:
-            self._workers[name] = pid, tasks
-            self.due_at = 0.0
+            self._running_workers[name] = pid, tasks
+            self.next_heartbeat_at = 0.0
 
     def unregister(self, name: str) -> None:
         """Remove a worker. The next heartbeat deletes its row, unless it has stalled."""
         with self._lock:
-            if self._workers.pop(name, None) is not None and name not in self._stalled:
-                self._exited.add(name)
-                self.due_at = 0.0
-            self._stalled.discard(name)
+            if (
+                self._running_workers.pop(name, None) is not None
+                and name not in self._stalled_worker_names
+            ):
+                self._exited_worker_names.add(name)
+                self.next_heartbeat_at = 0.0
+            self._stalled_worker_names.discard(name)
 
     def set_stalled(self, name: str, is_stalled: bool) -> None:
         """Mark a worker as stalled or recovered; the next heartbeat updates its row."""
         with self._lock:
             if is_stalled:
-                self._stalled.add(name)
-                self._new_stalls[name] = self._workers[name]
+                self._stalled_worker_names.add(name)
+                self._newly_stalled_workers[name] = self._running_workers[name]
             else:
-                self._stalled.discard(name)
-            self.due_at = 0.0
+                self._stalled_worker_names.discard(name)
+            self.next_heartbeat_at = 0.0
 
-    def beat(self) -> None:
+    def write_heartbeat_if_due(self) -> None:
         """Write the Worker rows if a heartbeat is due. Database errors are propagated."""
-        if clock.now() < self.due_at:
+        if clock.now() < self.next_heartbeat_at:
             return
         with self._lock:
-            self.due_at = clock.now() + HEARTBEAT_SECONDS
-            running, exited = dict(self._workers), set(self._exited)
-            stalled = {name: running.pop(name) for name in self._stalled}
-        self._store_stalls(stalled)
-        workers, now = self._rows(), db.DatabaseNow()
+            self.next_heartbeat_at = clock.now() + HEARTBEAT_INTERVAL_SECONDS
+            running, exited = (
+                dict(self._running_workers),
+                set(self._exited_worker_names),
+            )
+            stalled = {name: running.pop(name) for name in self._stalled_worker_names}
+        self._mark_workers_stalled(stalled)
+        workers, now = self._get_worker_queryset(), db.DatabaseNow()
         if exited:
             _delete_workers(workers.filter(name__in=exited))
-            self._exited -= exited
+            self._exited_worker_names -= exited
         own_rows = workers.filter(name__in=running)
         # Rows are missing on the first heartbeat, or if someone deleted them manually.
         if running and own_rows.update(last_seen_at=now) < len(running):
             _delete_workers(
-                workers.filter(last_seen_at__lt=db.DatabaseNow(-_STALE_ROW_SECONDS))
+                workers.filter(
+                    last_seen_at__lt=db.DatabaseNow(-_DEAD_WORKER_RETENTION_SECONDS)
+                )
             )
             for name in running.keys() - set(own_rows.values_list("name", flat=True)):
-                self._insert(name, running[name])
+                self._insert_worker_row(name, running[name])
 
     def close(self) -> None:
         """Delete the Worker rows. If that fails, they become stale and are deleted later."""
         with contextlib.suppress(Error):
-            self._store_stalls({})
-            names = {*self._workers, *self._exited} - self._stalled
-            _delete_workers(self._rows().filter(name__in=names))
+            self._mark_workers_stalled({})
+            names = {
+                *self._running_workers,
+                *self._exited_worker_names,
+            } - self._stalled_worker_names
+            _delete_workers(self._get_worker_queryset().filter(name__in=names))
 
-    def _store_stalls(self, ongoing: dict[str, tuple[int, list[str]]]) -> None:
+    def _mark_workers_stalled(self, ongoing: dict[str, tuple[int, list[str]]]) -> None:
         now = db.DatabaseNow()
-        for name, process in (ongoing | self._new_stalls).items():
-            if not self._rows().filter(name=name).update(stalled_at=now):
-                self._insert(name, process, stalled_at=now)
-            self._new_stalls.pop(name, None)
+        for name, process in (ongoing | self._newly_stalled_workers).items():
+            if not self._get_worker_queryset().filter(name=name).update(stalled_at=now):
+                self._insert_worker_row(name, process, stalled_at=now)
+            self._newly_stalled_workers.pop(name, None)
 
-    def _insert(
+    def _insert_worker_row(
         self, name: str, process: tuple[int, list[str]], **extra_fields: Any
     ) -> None:
-        now, values = db.DatabaseNow(), self._field_values(name, *process)
+        now, values = db.DatabaseNow(), self._get_worker_field_values(name, *process)
         row = Worker(started_at=now, last_seen_at=now, **values, **extra_fields)
         # Use bulk_create(), since create() would call the project's post_save receivers.
-        self._rows().bulk_create([row])
+        self._get_worker_queryset().bulk_create([row])
 
-    def _rows(self) -> models.QuerySet[Worker]:
+    def _get_worker_queryset(self) -> models.QuerySet[Worker]:
         return Worker.objects.using(self._options.database)
 
-    def _field_values(self, name: str, pid: int, tasks: list[str]) -> dict[str, object]:
+    def _get_worker_field_values(
+        self, name: str, pid: int, tasks: list[str]
+    ) -> dict[str, object]:
         selection = self._options.selection
         return {
             "name": name,
@@ -148,8 +161,9 @@ class Heartbeat:
             "versions": {
                 "python": platform.python_version(),
                 "django": django.get_version(),
-                "django_leasequeue": _package_version(),
-                # Signals to other workers that this one reads the Declaration table.
+                "django_leasequeue": _get_package_version(),
+                # The protocol version tells other workers that this one reads
+                # schedules' Declaration rows.
                 "protocol": 1,
             },
         }
@@ -159,19 +173,20 @@ def _delete_workers(workers: models.QuerySet[Worker]) -> None:
     """Delete Worker rows without sending signals, so that receivers can't delay lease renewals."""
     fields = Worker._meta.get_fields(include_hidden=True)
     if any(field.is_relation for field in fields):
-        workers.delete()  # A project model refers to Worker, so apply its on_delete.
+        # A model of the project has a relation to Worker, so use delete() to honor its on_delete.
+        workers.delete()
     else:
         raw_delete(workers)
 
 
-def _package_version() -> str:
+def _get_package_version() -> str:
     try:
         return metadata.version("django-leasequeue")
     except metadata.PackageNotFoundError:
         return ""  # The package isn't installed, e.g. in a source checkout.
 
 
-def remove_worker(name: str, database: str) -> None:
+def delete_worker_row(name: str, database: str) -> None:
     """Delete a child's Worker row. The child calls this if its supervisor has died."""
     with contextlib.suppress(Error), StatementTimeout(database):
         _delete_workers(Worker.objects.using(database).filter(name=name))

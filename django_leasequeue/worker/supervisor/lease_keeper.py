@@ -1,7 +1,9 @@
 """Renew the leases of running jobs, in a thread of the supervisor.
 
-Each token is renewed after a third of its shortest lease. During a database outage the
-keeper retries frequently; the process that runs the jobs tracks lease expiry by itself.
+The jobs of one claim share a token and are renewed together, after a third of their
+shortest lease. During a database outage, renewals are retried frequently. The process
+that runs the jobs notices by itself when a lease expires.
+
 This is the supervisor's only long-lived thread that uses the database, so it also
 releases the jobs of exited children, polls for cancel requests and writes heartbeats.
 With `--in-process`, it runs in the same process as the jobs.
@@ -29,36 +31,38 @@ from django_leasequeue.worker.supervisor.lease_table import HeldClaim, LeaseTabl
 from django_leasequeue.worker.supervisor.orphaned_jobs import OrphanedJobs
 from django_leasequeue.worker.threads import create_essential_thread
 
-# Maximum seconds to sleep. The sleep timer stops while the machine is suspended, but
-# leases keep expiring.
+# Maximum seconds to sleep at a time. A sleep doesn't advance while the machine is
+# suspended, so a longer one could miss the renewal of a lease.
 _MAX_SLEEP_SECONDS = 5.0
 # Maximum number of tokens renewed in one batch.
 _RENEWAL_BATCH_SIZE = 500
 # Seconds between polls for cancel requests. A poll is one small indexed query, made
 # only while jobs are running.
-_CANCEL_POLL_SECONDS = 1.0
+_CANCEL_POLL_INTERVAL_SECONDS = 1.0
 
 
-class KeeperEvents(Protocol):
+class LeaseKeeperListener(Protocol):
     """The callbacks of a LeaseKeeper. All of them are called in the keeper's thread."""
 
-    def is_stopped(self, child: Any) -> bool:
+    def is_child_suspended(self, child: Any) -> bool:
         """Return whether the child is suspended, in which case its leases aren't renewed."""
         ...
 
-    def renewed(self, child: Any, token: UUID, ids: set[int], at: float) -> None:
-        """Called when these jobs' leases were renewed at the `clock.now()` time `at`."""
+    def on_leases_renewed(
+        self, child: Any, token: UUID, ids: set[int], at: float
+    ) -> None:
+        """Called when the leases of the jobs in `ids` were renewed at the time `at`."""
 
-    def lost(self, child: Any, token: UUID, ids: set[int], why: str) -> None:
-        """Called when the child has lost its leases on these jobs."""
+    def on_leases_lost(self, child: Any, token: UUID, ids: set[int], why: str) -> None:
+        """Called when the child has lost its leases on the jobs in `ids`."""
 
-    def cancelled(self, child: Any, token: UUID, ids: set[int]) -> None:
-        """Called when these jobs have cancel requests, repeatedly until the jobs end."""
+    def on_cancel_requested(self, child: Any, token: UUID, ids: set[int]) -> None:
+        """Called when someone has asked to cancel the jobs in `ids`, repeatedly until they end."""
 
-    def settled(self, child: Any, killed: KilledRun) -> None:
-        """Called when the keeper has stored the outcome of a run killed with this child."""
+    def on_killed_run_stored(self, child: Any, killed: KilledRun) -> None:
+        """Called after storing the outcome of a timed-out job whose child process was killed."""
 
-    def released(self, child: Any, ids: set[int]) -> None:
+    def on_child_jobs_released(self, child: Any, ids: set[int]) -> None:
         """Called when all jobs of an exited child are released or their leases have expired."""
 
 
@@ -69,13 +73,13 @@ class LeaseKeeper:
         self,
         database: str,
         leases: LeaseTable,
-        events: KeeperEvents,
+        listener: LeaseKeeperListener,
         heartbeat: "Heartbeat | None" = None,
     ) -> None:
-        self._database, self._leases, self._events = database, leases, events
+        self._database, self._lease_table, self._listener = database, leases, listener
         self._heartbeat = heartbeat
         # The jobs of exited children that haven't been released yet.
-        self._orphans: list[OrphanedJobs] = []
+        self._orphaned_jobs: list[OrphanedJobs] = []
         self._statement_timeout = StatementTimeout(database)
         self._renew_retry = DatabaseRetry("renew leases", database)
         self._release_retry = DatabaseRetry("release jobs", database)
@@ -87,24 +91,28 @@ class LeaseKeeper:
         )
         self._wakeup = Wakeup()
         # The `clock.now()` time at which to retry after a failed renewal.
-        self._retry_at = 0.0
+        self._renewal_retry_at = 0.0
         # The `clock.now()` time of the next poll for cancel requests.
         self._next_cancel_poll_at = 0.0
         # When the thread must end; None until close() is called.
-        self._deadline: float | None = None
-        self._thread = create_essential_thread(self._work, name="leasequeue-keeper")
+        self._shutdown_deadline: float | None = None
+        self._thread = create_essential_thread(
+            self._run_until_closed, name="leasequeue-keeper"
+        )
 
     def start(self) -> None:
         self._thread.start()
 
-    def announce(self, token: UUID, child: Any) -> None:
-        """Start renewing a token that a claim is about to use."""
-        self._leases.announce(token, child)
+    def register_claim_token(self, token: UUID, child: Any) -> None:
+        """Register the token of an upcoming claim, so that the leases it gets are renewed."""
+        self._lease_table.register_claim_token(token, child)
         self._wakeup.wake()
 
-    def claimed(self, token: UUID, terms: Mapping[LeaseTerms, list[int]]) -> None:
+    def add_claimed_jobs(
+        self, token: UUID, terms: Mapping[LeaseTerms, list[int]]
+    ) -> None:
         """Start renewing the leases of claimed jobs. See LeaseTable.add_jobs()."""
-        self._leases.add_jobs(token, terms)
+        self._lease_table.add_jobs(token, terms)
         self._wakeup.wake()
 
     def release_jobs(
@@ -115,11 +123,12 @@ class LeaseKeeper:
         started_jobs: Set[tuple[UUID, int]] = frozenset(),
         stalled_jobs: Set[tuple[UUID, int]] | None = None,
     ) -> None:
-        """Schedule the release of all jobs that a child holds. See OrphanedJobs for the
-        arguments.
+        """Schedule the release of all jobs that an exited child process still held.
+
+        The arguments are described in OrphanedJobs.
         """
-        claims = self._leases.remove_child(child)
-        self._orphans.append(
+        claims = self._lease_table.remove_child(child)
+        self._orphaned_jobs.append(
             OrphanedJobs(
                 child, claims, crash_reason, timed_out_runs, started_jobs, stalled_jobs
             )
@@ -131,68 +140,74 @@ class LeaseKeeper:
 
         Return False if the thread is still waiting for the database.
         """
-        self._deadline = clock.now() + seconds
+        self._shutdown_deadline = clock.now() + seconds
         self._wakeup.wake()
         self._thread.join(seconds)
         return not self._thread.is_alive()
 
-    def _work(self) -> None:
+    def _run_until_closed(self) -> None:
         try:
-            self._run_once()
-            while not self._is_done():
-                self._wakeup.sleep(self._seconds_until_due())
-                self._run_once()
+            self._do_due_work()
+            while not self._should_exit():
+                self._wakeup.sleep(self._get_sleep_seconds())
+                self._do_due_work()
             if self._heartbeat is not None:
                 self._heartbeat.close()
         finally:
             connections.close_all()
 
-    def _is_done(self) -> bool:
-        if self._deadline is None:
+    def _should_exit(self) -> bool:
+        if self._shutdown_deadline is None:
             return False
-        return not self._orphans or clock.now() >= self._deadline
+        return not self._orphaned_jobs or clock.now() >= self._shutdown_deadline
 
-    def _seconds_until_due(self) -> float:
+    def _get_sleep_seconds(self) -> float:
         """Return the seconds until the keeper next has work to do."""
         now = clock.now()
         times = [now + _MAX_SLEEP_SECONDS]
-        next_due = self._leases.next_due()
+        next_due = self._lease_table.get_next_renewal_time()
         if next_due is not None:
             times.append(next_due)
-        if self._leases.children_by_token():
+        if self._lease_table.get_children_by_token():
             times.append(self._next_cancel_poll_at)
         if self._heartbeat is not None:
-            times.append(self._heartbeat.due_at)
-        times = [max(time, self._retry_at) for time in times]
-        times += [orphans.due_at for orphans in self._orphans]
-        if self._deadline is not None:
-            times.append(self._deadline)
+            times.append(self._heartbeat.next_heartbeat_at)
+        times = [max(time, self._renewal_retry_at) for time in times]
+        times += [orphans.next_release_attempt_at for orphans in self._orphaned_jobs]
+        if self._shutdown_deadline is not None:
+            times.append(self._shutdown_deadline)
         return min(*times, now + _MAX_SLEEP_SECONDS) - now
 
-    def _run_once(self) -> None:
+    def _do_due_work(self) -> None:
         # Renew leases first. Each step catches its own errors, so that no failure can
         # prevent other leases from being renewed.
-        if clock.now() >= self._retry_at:
-            self._renew_due()
-        for orphans in list(self._orphans):
-            self._try_release(orphans)
-        if clock.now() >= self._retry_at:
-            # Cancel polls and heartbeats don't affect leases. Each schedules its own next run.
+        if clock.now() >= self._renewal_retry_at:
+            self._renew_due_leases()
+        for orphans in list(self._orphaned_jobs):
+            self._try_release_orphaned_jobs(orphans)
+        if clock.now() >= self._renewal_retry_at:
+            # Poll for cancel requests and write the heartbeat. Errors here don't delay
+            # lease renewals.
             with self._cancel_poll_retry, self._statement_timeout:
                 self._poll_cancel_requests()
-            if self._heartbeat is not None and self._heartbeat.due_at <= clock.now():
+            if (
+                self._heartbeat is not None
+                and self._heartbeat.next_heartbeat_at <= clock.now()
+            ):
                 with self._heartbeat_retry, self._statement_timeout:
-                    self._heartbeat.beat()
-        for orphans in list(self._orphans):
-            if orphans.is_complete or orphans.leases_have_expired:
-                self._orphans.remove(orphans)
-                self._report_release(orphans)
+                    self._heartbeat.write_heartbeat_if_due()
+        for orphans in list(self._orphaned_jobs):
+            if orphans.are_all_released or orphans.leases_have_expired:
+                self._orphaned_jobs.remove(orphans)
+                self._report_released_jobs(orphans)
 
-    def _renew_due(self) -> None:
-        """Renew the tokens that are due. An error for one token doesn't affect the others."""
-        due, failure = self._leases.due_claims(), None
-        stopped = [claim for claim in due if self._events.is_stopped(claim.child)]
-        self._leases.postpone(stopped)
+    def _renew_due_leases(self) -> None:
+        """Renew the leases that are due. An error for one claim doesn't affect the others."""
+        due, failure = self._lease_table.get_claims_due_for_renewal(), None
+        stopped = [
+            claim for claim in due if self._listener.is_child_suspended(claim.child)
+        ]
+        self._lease_table.postpone_renewal(stopped)
         due = [claim for claim in due if claim not in stopped]
         batches = [
             due[start : start + _RENEWAL_BATCH_SIZE]
@@ -201,7 +216,7 @@ class LeaseKeeper:
         while batches:
             batch = batches.pop(0)
             try:
-                self._renew(batch)
+                self._renew_leases(batch)
             except Exception as error:
                 if db.is_connection_lost(error, connections[self._database]):
                     failure = error
@@ -212,27 +227,37 @@ class LeaseKeeper:
                 else:
                     failure = error
         if failure is not None:
-            self._retry_at = clock.now() + self._renew_retry.record_failure(failure)
+            self._renewal_retry_at = clock.now() + self._renew_retry.record_failure(
+                failure
+            )
         elif due:
             self._renew_retry.record_success()
 
-    def _renew(self, claims: list[HeldClaim]) -> None:
-        """Renew the leases of these tokens, and report which jobs were renewed or lost."""
+    def _renew_leases(self, claims: list[HeldClaim]) -> None:
+        """Renew the leases of the given claims, and report which jobs were renewed or lost."""
         sent_at = clock.now()
         # Read the job ids before renewing, so that jobs claimed meanwhile don't count as lost.
-        ids_by_claim = [(claim, self._leases.ids(claim)) for claim in claims]
+        ids_by_claim = [
+            (claim, self._lease_table.get_job_ids(claim)) for claim in claims
+        ]
         tokens = [claim.token for claim in claims]
         with self._statement_timeout:
             renewals = Job.objects.using(self._database).renew_all(tokens)
         for claim, ids in ids_by_claim:
             renewed, overdue, busy = renewals[claim.token]
-            self._leases.record_renewal(claim, renewed, busy, sent_at)
+            self._lease_table.record_renewal(claim, renewed, busy, sent_at)
             if renewed:
-                self._events.renewed(claim.child, claim.token, renewed, sent_at)
+                self._listener.on_leases_renewed(
+                    claim.child, claim.token, renewed, sent_at
+                )
             # An overdue lease isn't lost yet: the run's own transaction may still renew it.
-            lost = self._leases.take_lost(claim, ids - renewed - overdue - busy)
+            lost = self._lease_table.pop_lost_job_ids(
+                claim, ids - renewed - overdue - busy
+            )
             for reason, lost_ids in self._group_by_loss_reason(lost).items():
-                self._events.lost(claim.child, claim.token, lost_ids, reason)
+                self._listener.on_leases_lost(
+                    claim.child, claim.token, lost_ids, reason
+                )
 
     def _group_by_loss_reason(self, lost: set[int]) -> dict[str, set[int]]:
         """Group lost jobs by the reason for the loss, according to their current rows."""
@@ -253,30 +278,38 @@ class LeaseKeeper:
         return reasons
 
     def _poll_cancel_requests(self) -> None:
-        children = self._leases.children_by_token()
+        children = self._lease_table.get_children_by_token()
         if not children or clock.now() < self._next_cancel_poll_at:
             return
-        self._next_cancel_poll_at = clock.now() + _CANCEL_POLL_SECONDS
+        self._next_cancel_poll_at = clock.now() + _CANCEL_POLL_INTERVAL_SECONDS
         jobs = Job.objects.using(self._database)
         for token, ids in jobs.cancel_requested(list(children)).items():
-            self._events.cancelled(children[token], token, ids)
+            self._listener.on_cancel_requested(children[token], token, ids)
 
-    def _try_release(self, orphans: OrphanedJobs) -> None:
+    def _try_release_orphaned_jobs(self, orphans: OrphanedJobs) -> None:
         """Try to release an exited child's remaining jobs, if an attempt is due."""
-        if orphans.due_at <= clock.now() and not orphans.is_complete:
+        if (
+            orphans.next_release_attempt_at <= clock.now()
+            and not orphans.are_all_released
+        ):
             with self._release_retry, self._statement_timeout:
                 orphans.release_jobs(self._database)
             if self._release_retry.retry_delay:
-                orphans.due_at = clock.now() + self._release_retry.retry_delay
-            # Report killed runs now, so that their callbacks don't wait for the other
-            # jobs' release.
-            for killed in orphans.take_killed():
-                self._events.settled(orphans.child, killed)
+                orphans.next_release_attempt_at = (
+                    clock.now() + self._release_retry.retry_delay
+                )
+            # Report the timed-out jobs now, so that their callbacks don't have to wait
+            # until the child's other jobs are released.
+            for killed in orphans.pop_new_killed_runs():
+                self._listener.on_killed_run_stored(orphans.child, killed)
 
-    def _report_release(self, orphans: OrphanedJobs) -> None:
+    def _report_released_jobs(self, orphans: OrphanedJobs) -> None:
         for action, ids in (
-            ("Released, to be run again", orphans.ids - orphans.cancelled),
-            ("Cancelled instead of being run again", orphans.cancelled),
+            (
+                "Released, to be run again",
+                orphans.released_job_ids - orphans.cancelled_job_ids,
+            ),
+            ("Cancelled instead of being run again", orphans.cancelled_job_ids),
         ):
             if ids:
                 logger.warning(
@@ -287,9 +320,9 @@ class LeaseKeeper:
                     orphans.release_reason,
                     extra={"job_ids": sorted(ids), "death": orphans.crash_reason},
                 )
-        if not orphans.is_complete:
+        if not orphans.are_all_released:
             logger.error(
                 "Could not release the jobs of a process that has exited; another worker will "
                 "run them when their leases expire."
             )
-        self._events.released(orphans.child, orphans.ids)
+        self._listener.on_child_jobs_released(orphans.child, orphans.released_job_ids)

@@ -15,25 +15,25 @@ from django_leasequeue import clock
 from django_leasequeue.jobs.claimed_job import LeaseTerms
 
 # A lease is renewed this many times per lease period, so that it survives failed renewals.
-_RENEWALS_PER_LEASE = 3
+_RENEWALS_PER_LEASE_PERIOD = 3
 # Seconds before retrying a renewal when the job's row is locked or its child is suspended.
-_RETRY_DELAY_SECONDS = 1.0
+_RENEWAL_RETRY_DELAY_SECONDS = 1.0
 
 
 @dataclass(slots=True)
 class JobLease:
-    """The lease of one job. `lease` and `buffer` are seconds; `renewed_at` is a
-    clock.now() time.
+    """The lease of one job: its duration and safety buffer in seconds, and its last
+    renewal time.
     """
 
-    lease: float
-    buffer: float
+    lease_seconds: float
+    safety_buffer_seconds: float
     renewed_at: float
 
     @property
     def expires_at(self) -> float:
-        """When the lease effectively expires: from the safety buffer on, writes are refused."""
-        return self.renewed_at + self.lease - self.buffer
+        """The time after which the worker may no longer write: the lease's end minus the buffer."""
+        return self.renewed_at + self.lease_seconds - self.safety_buffer_seconds
 
 
 @dataclass(slots=True, eq=False)
@@ -43,9 +43,9 @@ class HeldClaim:
     token: UUID
     child: Any
     # When the token's next renewal is due.
-    due_at: float
+    next_renewal_at: float
     # The leases by job id, or None until the child has reported the claim's result.
-    terms: dict[int, JobLease] | None = None
+    leases_by_job_id: dict[int, JobLease] | None = None
 
 
 class LeaseTable:
@@ -56,141 +56,160 @@ class LeaseTable:
     """
 
     def __init__(self, shortest_lease: float) -> None:
-        self._shortest_lease = shortest_lease
+        self._shortest_lease_seconds = shortest_lease
         self._lock = threading.Lock()
-        self._claims: dict[UUID, HeldClaim] = {}
+        self._claims_by_token: dict[UUID, HeldClaim] = {}
 
     # Methods that record the children's reports.
 
-    def announce(self, token: UUID, child: Any) -> None:
-        """Add a token that a claim is about to use, unless it is already present."""
+    def register_claim_token(self, token: UUID, child: Any) -> None:
+        """Register the token of an upcoming claim, unless it is already registered."""
         now = clock.now()
         claim = HeldClaim(
-            token, child, now + self._shortest_lease / _RENEWALS_PER_LEASE
+            token,
+            child,
+            now + self._shortest_lease_seconds / _RENEWALS_PER_LEASE_PERIOD,
         )
         with self._lock:
-            self._claims.setdefault(token, claim)
+            self._claims_by_token.setdefault(token, claim)
 
     def add_jobs(self, token: UUID, terms: Mapping[LeaseTerms, list[int]]) -> None:
-        """Add the jobs claimed with a token. `terms` maps lease terms to job ids."""
+        """Add the jobs claimed with a token.
+
+        `terms` maps (lease seconds, safety buffer, renewal time) to the ids of the
+        jobs.
+        """
         with self._lock:
-            claim = self._claims.get(token)
+            claim = self._claims_by_token.get(token)
             if claim is None:
                 return
-            leases = claim.terms = claim.terms or {}
+            leases = claim.leases_by_job_id = claim.leases_by_job_id or {}
             for values, ids in terms.items():
                 leases.update((job_id, JobLease(*values)) for job_id in ids)
                 lease, _, renewed_at = values
-                claim.due_at = min(
-                    claim.due_at, renewed_at + lease / _RENEWALS_PER_LEASE
+                claim.next_renewal_at = min(
+                    claim.next_renewal_at,
+                    renewed_at + lease / _RENEWALS_PER_LEASE_PERIOD,
                 )
 
     def remove_token(self, token: UUID) -> None:
         """Remove a token whose claim returned no jobs."""
         with self._lock:
-            self._claims.pop(token, None)
+            self._claims_by_token.pop(token, None)
 
     def remove_jobs(self, token: UUID, ids: Iterable[int]) -> None:
         """Remove jobs whose outcomes are stored, and the token if it has no jobs left."""
         with self._lock:
-            claim = self._claims.get(token)
-            if claim is None or claim.terms is None:
+            claim = self._claims_by_token.get(token)
+            if claim is None or claim.leases_by_job_id is None:
                 return
             for job_id in ids:
-                claim.terms.pop(job_id, None)
-            # `due_at` needs no update: it is already early enough for the remaining jobs.
-            if not claim.terms:
-                del self._claims[token]
+                claim.leases_by_job_id.pop(job_id, None)
+            # `next_renewal_at` needs no update: it is already early enough for the remaining jobs.
+            if not claim.leases_by_job_id:
+                del self._claims_by_token[token]
 
     def remove_child(self, child: Any) -> list[HeldClaim]:
         """Remove and return all claims of a child."""
         with self._lock:
-            removed = [h for h in self._claims.values() if h.child is child]
+            removed = [h for h in self._claims_by_token.values() if h.child is child]
             for claim in removed:
-                del self._claims[claim.token]
+                del self._claims_by_token[claim.token]
             return removed
 
     # Methods that query the held jobs.
 
-    def children_by_token(self) -> dict[UUID, Any]:
+    def get_children_by_token(self) -> dict[UUID, Any]:
         """Return a dict that maps each token that has jobs to its child."""
         with self._lock:
             return {
                 claim.token: claim.child
-                for claim in self._claims.values()
-                if claim.terms
+                for claim in self._claims_by_token.values()
+                if claim.leases_by_job_id
             }
 
-    def jobs(self) -> set[tuple[UUID, int]]:
+    def get_held_jobs(self) -> set[tuple[UUID, int]]:
         """Return (token, job id) for every held job."""
         with self._lock:
-            claims = list(self._claims.values())
+            claims = list(self._claims_by_token.values())
             return {
                 (claim.token, job_id)
                 for claim in claims
-                for job_id in claim.terms or ()
+                for job_id in claim.leases_by_job_id or ()
             }
 
-    def ids(self, claim: HeldClaim) -> set[int]:
+    def get_job_ids(self, claim: HeldClaim) -> set[int]:
         """Return the ids of the jobs held under one claim's token."""
         with self._lock:
-            return set(claim.terms or ())
+            return set(claim.leases_by_job_id or ())
 
     # Methods that the lease keeper uses for renewals.
 
-    def next_due(self) -> float | None:
+    def get_next_renewal_time(self) -> float | None:
         """Return when the next renewal is due, or None if there are no tokens."""
         with self._lock:
-            return min((claim.due_at for claim in self._claims.values()), default=None)
+            return min(
+                (claim.next_renewal_at for claim in self._claims_by_token.values()),
+                default=None,
+            )
 
-    def due_claims(self) -> list[HeldClaim]:
-        """Return the claims that are due for renewal and, if any, those that are due soon.
+    def get_claims_due_for_renewal(self) -> list[HeldClaim]:
+        """Return the claims whose leases are due for renewal.
 
-        Renewing some early aligns the tokens' schedules, so that fewer statements are
-        needed.
+        If there are any, also include those that are due soon. Renewing them together
+        takes fewer queries.
         """
         now = clock.now()
         with self._lock:
-            claims = list(self._claims.values())
-            if not any(claim.due_at <= now for claim in claims):
+            claims = list(self._claims_by_token.values())
+            if not any(claim.next_renewal_at <= now for claim in claims):
                 return []
-            soon = self._shortest_lease / _RENEWALS_PER_LEASE / 2
-            return [claim for claim in claims if claim.due_at <= now + soon]
+            soon = self._shortest_lease_seconds / _RENEWALS_PER_LEASE_PERIOD / 2
+            return [claim for claim in claims if claim.next_renewal_at <= now + soon]
 
     def record_renewal(
         self,
         claim: HeldClaim,
-        ids: set[int],
-        busy: set[int],
+        renewed_ids: set[int],
+        locked_ids: set[int],
         sent_at: float,
     ) -> None:
-        """Record a renewal sent at `sent_at`: `ids` were renewed; `busy` rows were locked."""
+        """Record the result of a lease renewal that was sent at `sent_at`.
+
+        The jobs in `renewed_ids` were renewed. Those in `locked_ids` had locked rows
+        and are retried soon.
+        """
         with self._lock:
-            terms = claim.terms or {}
-            for job_id in ids & terms.keys():
+            terms = claim.leases_by_job_id or {}
+            for job_id in renewed_ids & terms.keys():
                 terms[job_id].renewed_at = sent_at
             shortest = min(
-                (t.lease for t in terms.values()), default=self._shortest_lease
+                (t.lease_seconds for t in terms.values()),
+                default=self._shortest_lease_seconds,
             )
-            claim.due_at = sent_at + shortest / _RENEWALS_PER_LEASE
-            if busy:
-                pause = min(_RETRY_DELAY_SECONDS, shortest / _RENEWALS_PER_LEASE)
-                claim.due_at = min(claim.due_at, clock.now() + pause)
+            claim.next_renewal_at = sent_at + shortest / _RENEWALS_PER_LEASE_PERIOD
+            if locked_ids:
+                pause = min(
+                    _RENEWAL_RETRY_DELAY_SECONDS, shortest / _RENEWALS_PER_LEASE_PERIOD
+                )
+                claim.next_renewal_at = min(claim.next_renewal_at, clock.now() + pause)
 
-    def postpone(self, claims: list[HeldClaim]) -> None:
+    def postpone_renewal(self, claims: list[HeldClaim]) -> None:
         """Postpone the renewal of these claims for a short time."""
         with self._lock:
             for claim in claims:
-                claim.due_at = clock.now() + _RETRY_DELAY_SECONDS
+                claim.next_renewal_at = clock.now() + _RENEWAL_RETRY_DELAY_SECONDS
 
-    def take_lost(self, claim: HeldClaim, ids: set[int]) -> set[int]:
-        """Remove and return the jobs among `ids` that haven't finished in the meantime."""
+    def pop_lost_job_ids(self, claim: HeldClaim, ids: set[int]) -> set[int]:
+        """Remove the jobs in `ids`, whose leases were lost; return those that were
+        still running.
+        """
         with self._lock:
-            terms = claim.terms or {}
+            terms = claim.leases_by_job_id or {}
             lost = ids & terms.keys()
             for job_id in lost:
                 del terms[job_id]
-            # `due_at` needs no update: it is already early enough for the remaining jobs.
+            # `next_renewal_at` needs no update: it is already early enough for the remaining jobs.
             if lost and not terms:
-                self._claims.pop(claim.token, None)
+                self._claims_by_token.pop(claim.token, None)
             return lost

@@ -18,27 +18,27 @@ from django_leasequeue.worker.supervisor.lease_table import HeldClaim
 # may keep a row locked briefly.
 _MIN_RETRY_DELAY_SECONDS = 0.05
 _MAX_RETRY_DELAY_SECONDS = 1.0
-# Seconds after which to check again for the jobs of a claim that was in progress. Its
-# commit may reach the database after the child has died.
-_RECHECK_SECONDS = 0.3
-# Seconds to keep trying to release the jobs of a token whose leases are unknown.
-_UNKNOWN_LEASE_SECONDS = 60.0
+# If a child died during a claim, look for its jobs again after this many seconds. The
+# claim may commit after the child has died.
+_LATE_CLAIM_RECHECK_SECONDS = 0.3
+# Seconds to keep trying to release a claim's jobs if the child never reported their leases.
+_ASSUMED_LEASE_SECONDS = 60.0
 # The crash reason recorded in job errors and in the log when a child has stalled.
-_STALLED_REASON = "stalled and was replaced"
+_STALL_CRASH_REASON = "stalled and was replaced"
 
 
 class OrphanedJobs:
-    """The jobs that an exited child still held, tracked until they are released.
+    """The jobs that an exited child process still held, tracked until they are released.
 
-    - `crash_reason`: how the child crashed, which counts as a recovery for the jobs
-      that it had started. None if it was asked to stop or the supervisor killed it.
-    - `timed_out_runs`: the runs for which it was killed. They are recorded as timeouts;
-      the other jobs weren't at fault and are released as in a shutdown.
-    - `started_jobs`: (token, job id) of the jobs it had started. Others can't have
-      caused a crash.
-    - `stalled_jobs`: if the child had stalled, the jobs for which that counts as a
-      crash. For other started jobs it counts only if a stall has interrupted them
-      before, so that no job is repeated forever.
+    - `crash_reason`: how the child crashed, or None if it was asked to stop or the
+      supervisor killed it. A crash is counted against each job that the child had
+      started.
+    - `timed_out_runs`: the runs that got the child killed. They are recorded as
+      timeouts. The other jobs weren't at fault and are released as in a shutdown.
+    - `started_jobs`: the jobs that the child had started, as (token, job id).
+    - `stalled_jobs`: if the child had stalled, the jobs to treat as crashed. Another
+      started job is treated as crashed only if a stall has interrupted it before, so
+      that no job is repeated forever.
     """
 
     def __init__(
@@ -54,62 +54,66 @@ class OrphanedJobs:
         self._stalled_jobs = stalled_jobs
         if stalled_jobs is not None:
             self.crash_reason, started_jobs = (
-                _STALLED_REASON,
+                _STALL_CRASH_REASON,
                 started_jobs | stalled_jobs,
             )
         # The ids of the jobs released so far, and of those that were cancelled by the release.
-        self.ids: set[int] = set()
-        self.cancelled: set[int] = set()
-        # Killed runs whose outcomes are stored and that take_killed() hasn't returned yet.
-        self._killed: list[KilledRun] = []
+        self.released_job_ids: set[int] = set()
+        self.cancelled_job_ids: set[int] = set()
+        # Killed runs whose outcomes have been stored, but not yet reported to the supervisor.
+        self._unreported_killed_runs: list[KilledRun] = []
         self._timed_out_runs = list(timed_out_runs)
-        self._was_killed = any(timed_out.caused_kill for timed_out in timed_out_runs)
+        self._was_killed_for_timeout = any(
+            timed_out.caused_process_kill for timed_out in timed_out_runs
+        )
         # A crash counts only for jobs that were started and are still held, i.e. unfinished.
-        held = {held_claim.token: held_claim.terms for held_claim in claims}
-        self._started = {
+        held = {held_claim.token: held_claim.leases_by_job_id for held_claim in claims}
+        self._started_jobs = {
             (token, pk) for token, pk in started_jobs if pk in (held.get(token) or ())
         }
         # The `clock.now()` time of the next release attempt.
-        self.due_at = 0.0
-        self._claims = claims
+        self.next_release_attempt_at = 0.0
+        self._unreleased_claims = claims
         expiry_times = [
             term.expires_at
             for held_claim in claims
-            for term in (held_claim.terms or {}).values()
+            for term in (held_claim.leases_by_job_id or {}).values()
         ]
-        if any(claim.terms is None for claim in claims):
-            expiry_times.append(clock.now() + _UNKNOWN_LEASE_SECONDS)
+        if any(claim.leases_by_job_id is None for claim in claims):
+            expiry_times.append(clock.now() + _ASSUMED_LEASE_SECONDS)
         self._leases_expire_at = max(expiry_times, default=0.0)
-        self._is_last_check = all(claim.terms is not None for claim in claims)
+        self._are_all_claims_complete = all(
+            claim.leases_by_job_id is not None for claim in claims
+        )
         self._retry_delay = _MIN_RETRY_DELAY_SECONDS
 
     @property
-    def is_complete(self) -> bool:
+    def are_all_released(self) -> bool:
         """Whether all jobs have been released or had their timeouts stored."""
-        return not self._claims and not self._timed_out_runs
+        return not self._unreleased_claims and not self._timed_out_runs
 
     @property
     def leases_have_expired(self) -> bool:
-        """Whether all leases have expired, so that the next claim recovers the jobs anyway."""
+        """Whether all the leases have expired, in which case any worker can recover the jobs."""
         return clock.now() >= self._leases_expire_at
 
     @property
     def release_reason(self) -> str:
         """The reason for releasing the jobs, for the log."""
-        if self._was_killed:
+        if self._was_killed_for_timeout:
             return "another job in the same process did not stop at its timeout"
         return self.crash_reason or "the worker is stopping"
 
     @property
-    def _event_reason(self) -> str | None:
+    def _job_history_reason(self) -> str | None:
         """The reason to record in the jobs' history, or None if the child crashed."""
-        if self._was_killed:
-            return events.NEIGHBOUR_TIMEOUT
-        return None if self.crash_reason else events.WORKER_STOPS
+        if self._was_killed_for_timeout:
+            return events.OTHER_JOB_TIMED_OUT
+        return None if self.crash_reason else events.WORKER_SHUTDOWN
 
-    def take_killed(self) -> list[KilledRun]:
+    def pop_new_killed_runs(self) -> list[KilledRun]:
         """Return the runs whose outcome has been stored since the last call."""
-        killed, self._killed = self._killed, []
+        killed, self._unreported_killed_runs = self._unreported_killed_runs, []
         return killed
 
     def release_jobs(self, database: str) -> None:
@@ -121,56 +125,69 @@ class OrphanedJobs:
         busy = [
             timed_out
             for timed_out in self._timed_out_runs
-            if not self._settle(timed_out, database)
+            if not self._store_timeout_outcome(timed_out, database)
         ]
         self._timed_out_runs = busy
         jobs, remaining, failure = Job.objects.using(database), [], None
-        for claim in self._claims:
+        for claim in self._unreleased_claims:
             if any(timed_out.run.token == claim.token for timed_out in busy):
                 # Skip this token for now: releasing it would also release the timed-out job.
                 remaining.append(claim)
                 continue
             try:
-                held = self._release(jobs, claim.token)
+                held = self._release_jobs_for_token(jobs, claim.token)
             except Exception as error:
                 held, failure = True, error
-            if held or (claim.terms is None and not self._is_last_check):
+            if held or (
+                claim.leases_by_job_id is None and not self._are_all_claims_complete
+            ):
                 remaining.append(claim)
         if failure is not None:
-            self._claims = remaining
+            self._unreleased_claims = remaining
             raise failure
-        pause = self._retry_delay if self._is_last_check else _RECHECK_SECONDS
-        self._claims, self._is_last_check = remaining, True
+        pause = (
+            self._retry_delay
+            if self._are_all_claims_complete
+            else _LATE_CLAIM_RECHECK_SECONDS
+        )
+        self._unreleased_claims, self._are_all_claims_complete = remaining, True
         self._retry_delay = min(self._retry_delay * 2, _MAX_RETRY_DELAY_SECONDS)
-        self.due_at = clock.now() + pause
+        self.next_release_attempt_at = clock.now() + pause
 
-    def _release(self, jobs: JobQuerySet, token: UUID) -> bool:
+    def _release_jobs_for_token(self, jobs: JobQuerySet, token: UUID) -> bool:
         """Release the jobs of a token; return whether it still holds any."""
         held_rows = jobs.running().filter(processing_token=token).order_by()
-        before = set(self.ids)
-        if self._started:
-            was_solo = len(self._started) == 1
-            started = {pk for job_token, pk in self._started if job_token == token}
-            if blameless := self._blameless_jobs(held_rows, token, started):
-                self.ids |= jobs.release(token, blameless, why=events.WORKER_STALLED)
-            self.ids |= jobs.release(
+        before = set(self.released_job_ids)
+        if self._started_jobs:
+            was_solo = len(self._started_jobs) == 1
+            started = {pk for job_token, pk in self._started_jobs if job_token == token}
+            if blameless := self._get_jobs_not_blamed_for_stall(
+                held_rows, token, started
+            ):
+                self.released_job_ids |= jobs.release(
+                    token, blameless, why=events.WORKER_STALLED
+                )
+            self.released_job_ids |= jobs.release(
                 token,
                 started - blameless,
                 self.crash_reason,
                 alone=was_solo,
-                why=self._event_reason,
+                why=self._job_history_reason,
             )
-            # Exclude the started jobs: if one is locked now, its crash must still be
-            # counted later.
+            # Release the jobs that never started. A started job that was skipped
+            # because its row is locked must stay, so that a later try records its
+            # crash.
             others = held_rows.exclude(pk__in=started).values_list("pk", flat=True)
-            self.ids |= jobs.release(token, list(others))
+            self.released_job_ids |= jobs.release(token, list(others))
         else:
-            self.ids |= jobs.release(token, why=self._event_reason)
-        ended = jobs.filter(pk__in=self.ids - before, status=Status.CANCELLED)
-        self.cancelled.update(ended.values_list("pk", flat=True))
+            self.released_job_ids |= jobs.release(token, why=self._job_history_reason)
+        ended = jobs.filter(
+            pk__in=self.released_job_ids - before, status=Status.CANCELLED
+        )
+        self.cancelled_job_ids.update(ended.values_list("pk", flat=True))
         return held_rows.exists()
 
-    def _blameless_jobs(
+    def _get_jobs_not_blamed_for_stall(
         self, rows: JobQuerySet, token: UUID, started: set[int]
     ) -> set[int]:
         """Return the started jobs for which the child's stall doesn't count as a crash."""
@@ -180,9 +197,9 @@ class OrphanedJobs:
         histories = rows.filter(pk__in=ids).values_list("pk", "events")
         return {pk for pk, text in histories if not events.had_stalled_worker(text)}
 
-    def _settle(self, timed_out: TimedOutRun, database: str) -> bool:
+    def _store_timeout_outcome(self, timed_out: TimedOutRun, database: str) -> bool:
         """Store a timed-out run's outcome; return False if that must be retried later."""
-        verdict, killed = timed_out.settle(database)
+        verdict, killed = timed_out.store_timeout_outcome(database)
         if killed is not None:
-            self._killed.append(killed)
+            self._unreported_killed_runs.append(killed)
         return verdict is not SettleStatus.BUSY

@@ -1,21 +1,25 @@
 """Detect, in the supervisor, that a child process has stalled.
 
-Usually the child's own watchdog reports the stall. If the child no longer runs any
-Python code, the watchdog stops ticking, and faulthandler dumps the stacks instead.
-Missing ticks don't count as a stall while the child runs user code, since a task may
-hold the GIL indefinitely.
+Usually the child's own watchdog thread reports a stall. If the child no longer runs any
+Python code, the watchdog's heartbeat counter stops, and the supervisor has faulthandler
+dump the stacks instead. Missed heartbeats are ignored while the child runs user code,
+since a task may hold the GIL indefinitely.
 """
 
 import contextlib
 import os
 from collections.abc import Callable
 
-from django_leasequeue.worker.child.watchdog import tick_interval
-from django_leasequeue.worker.messages import Stall, WatchdogFile, stacks_signal
+from django_leasequeue.worker.child.watchdog import get_stall_check_interval
+from django_leasequeue.worker.messages import (
+    StallReport,
+    WatchdogFile,
+    get_stack_dump_signal,
+)
 
-# Extra seconds beyond STALL_TIMEOUT to wait for a watchdog tick, in case the machine is
-# overloaded.
-_EXTRA_WAIT_SECONDS = 5.0
+# Seconds to wait for the watchdog's heartbeat in addition to STALL_TIMEOUT, in case the
+# machine is overloaded.
+_HEARTBEAT_GRACE_SECONDS = 5.0
 
 
 class StallMonitor:
@@ -27,31 +31,45 @@ class StallMonitor:
     def __init__(
         self, file: WatchdogFile, pid: int, is_stopped: Callable[[], bool]
     ) -> None:
-        self._file, self._pid, self._is_stopped = file, pid, is_stopped
-        self._ticks = 0
-        # Count checks instead of seconds, since a clock keeps running while the
-        # supervisor itself is suspended.
-        self._silent_checks = 0
-        self._has_requested_stacks = False
+        self._watchdog_file, self._pid, self._is_child_suspended = file, pid, is_stopped
+        self._last_heartbeat_count = 0
+        # Count the checks without a heartbeat instead of measuring time, since the
+        # clock keeps running while the supervisor itself is suspended.
+        self._checks_without_heartbeat = 0
+        self._has_requested_stack_dump = False
 
-    def check(self, timeout: float) -> Stall | None:
-        """Return the child's stall, if any. Call it every `tick_interval(timeout)` seconds."""
-        if (stall := self._file.read_stall()) is not None:
+    def check_for_stall(self, timeout: float) -> StallReport | None:
+        """Return a stall report if the child has stalled, or else None.
+
+        Call this every `get_stall_check_interval(timeout)` seconds.
+        """
+        if (stall := self._watchdog_file.read_stall()) is not None:
             return stall
-        if self._has_requested_stacks:
-            stacks = self._file.read_text().strip() or "The child wrote no stacks."
-            return Stall("all threads", stacks, jobs=None)
-        before, self._ticks = self._ticks, self._file.ticks
-        is_silent = self._ticks != 0 and self._ticks == before
-        if not is_silent or self._file.is_running_user_code or self._is_stopped():
-            self._silent_checks = 0
-            return None
-        self._silent_checks += 1
+        if self._has_requested_stack_dump:
+            stacks = (
+                self._watchdog_file.read_text().strip() or "The child wrote no stacks."
+            )
+            return StallReport("all threads", stacks, jobs=None)
+        before, self._last_heartbeat_count = (
+            self._last_heartbeat_count,
+            self._watchdog_file.heartbeat_count,
+        )
+        is_silent = (
+            self._last_heartbeat_count != 0 and self._last_heartbeat_count == before
+        )
         if (
-            self._silent_checks * tick_interval(timeout)
-            >= timeout + _EXTRA_WAIT_SECONDS
+            not is_silent
+            or self._watchdog_file.is_running_user_code
+            or self._is_child_suspended()
         ):
-            self._has_requested_stacks = True
+            self._checks_without_heartbeat = 0
+            return None
+        self._checks_without_heartbeat += 1
+        if (
+            self._checks_without_heartbeat * get_stall_check_interval(timeout)
+            >= timeout + _HEARTBEAT_GRACE_SECONDS
+        ):
+            self._has_requested_stack_dump = True
             with contextlib.suppress(ProcessLookupError):
-                os.kill(self._pid, stacks_signal())
+                os.kill(self._pid, get_stack_dump_signal())
         return None

@@ -24,41 +24,41 @@ from django_leasequeue import clock
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs.queues import shortest_lease
 from django_leasequeue.worker.child.runs import KilledRun
-from django_leasequeue.worker.child.watchdog import log_stall, tick_interval
+from django_leasequeue.worker.child.watchdog import get_stall_check_interval, log_stall
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.log import RELEASED, get_outcome_label, logger, plural
-from django_leasequeue.worker.messages import Message, Stall
+from django_leasequeue.worker.messages import Message, StallReport
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.sleeping import SelfPipe
 from django_leasequeue.worker.stopping import (
     EXIT_GRACE_SECONDS,
-    RELEASE_TIMEOUT_SECONDS,
+    JOB_RELEASE_TIMEOUT_SECONDS,
     StopLevel,
     StopState,
-    create_stop_handler,
+    create_stop_signal_handler,
     describe_graceful_stop,
     handle_stop_signals,
 )
 from django_leasequeue.worker.supervisor.child_pool import (
-    MAX_RETIRED_AFTER_TIMEOUTS,
+    MAX_RETIRING_CHILDREN_AFTER_TIMEOUTS,
     ChildPool,
     ChildSlot,
 )
 from django_leasequeue.worker.supervisor.child_process import ChildProcess
 from django_leasequeue.worker.supervisor.heartbeat import Heartbeat
-from django_leasequeue.worker.supervisor.killed_runs import TimedRun
+from django_leasequeue.worker.supervisor.killed_runs import RunWithTimeout
 from django_leasequeue.worker.supervisor.lease_keeper import LeaseKeeper
 from django_leasequeue.worker.supervisor.lease_table import LeaseTable
 
 # Minimum seconds that a child gets to exit after announcing that it will. It holds no
 # jobs by then, so this only limits its log handlers and exit handlers.
-_MIN_EXIT_WAIT_SECONDS = 30.0
+_MIN_CHILD_EXIT_WAIT_SECONDS = 30.0
 # Seconds between checks of the children's memory usage.
-_MEMORY_CHECK_SECONDS = 2.0
-# Maximum seconds for one wait, since poll() rejects timeouts of more than 24 days.
-_MAX_WAIT_SECONDS = 3600.0
+_MEMORY_CHECK_INTERVAL_SECONDS = 2.0
+# Maximum timeout, in seconds, for one wait for events. poll() rejects timeouts above 24 days.
+_MAX_SELECT_TIMEOUT_SECONDS = 3600.0
 # Appended to the log message when a child dies before it is ready.
-_DURING_STARTUP_SUFFIX = " during startup (see its output above)"
+_STARTUP_CRASH_LOG_SUFFIX = " during startup (see its output above)"
 
 
 class Supervisor:
@@ -66,41 +66,48 @@ class Supervisor:
 
     def __init__(self, options: WorkerOptions, progress: DrainProgress) -> None:
         self._options = options
-        self._wakeup = SelfPipe()
-        self.stop = StopState(self._wakeup.wake)
-        # Whether a drain was aborted, and whether the database was responding at shutdown.
-        self.gave_up, self.database_answers = False, True
+        self._wakeup_pipe = SelfPipe()
+        self.stop = StopState(self._wakeup_pipe.wake)
+        # Whether --drain was aborted because children kept crashing, and whether the
+        # database still responded at shutdown.
+        self.gave_up_draining, self.is_database_responsive = False, True
         # The shutdown level that has been sent to the children.
-        self._sent_stop_level = StopLevel.NONE
+        self._stop_level_sent_to_children = StopLevel.NONE
         # The time at which the supervisor exits even if children are still running.
         self._exit_deadline = inf
         # Callables queued by other threads to be run in the main loop.
-        self._inbox: SimpleQueue[Callable[[], None]] = SimpleQueue()
-        # Killed runs that haven't yet been sent to a child that will call their callbacks.
-        self._unsent_killed_runs: list[KilledRun] = []
-        self._pool = ChildPool(options, self._on_child_exit)
-        self._leases = LeaseTable(shortest_lease(options.selection))
-        self._progress = progress
+        self._main_loop_calls: SimpleQueue[Callable[[], None]] = SimpleQueue()
+        # Timed-out runs from killed children, waiting to be sent to a live child that
+        # calls their callbacks.
+        self._killed_runs_awaiting_callbacks: list[KilledRun] = []
+        self._child_pool = ChildPool(options, self._on_child_exit)
+        self._lease_table = LeaseTable(shortest_lease(options.selection))
+        self._drain_progress = progress
         self._heartbeat = Heartbeat(options)
-        self._keeper = LeaseKeeper(
-            options.database, self._leases, self, self._heartbeat
+        self._lease_keeper = LeaseKeeper(
+            options.database, self._lease_table, self, self._heartbeat
         )
         # The `clock.now()` time of the next check of the children's memory usage.
-        self._memory_due_at = inf if options.max_memory is None else clock.now()
+        self._next_memory_check_at = inf if options.max_memory is None else clock.now()
         # When to check the children for stalls next.
-        self._stalls_due_at = inf if conf.stall_timeout is None else clock.now()
+        self._next_stall_check_at = inf if conf.stall_timeout is None else clock.now()
         self._selector = selectors.DefaultSelector()
 
     def run(self) -> int:
-        """Run until stopped or drained. Return the number of jobs running here, always 0."""
-        children = plural(self._pool.active_slot_count, "child", "children")
+        """Supervise the child processes until the worker is stopped or has drained its queues.
+
+        Return the number of jobs still running in this process, which is always 0.
+        """
+        children = plural(self._child_pool.active_slot_count, "child", "children")
         queues, excluded = self._options.queues, self._options.exclude
-        self._selector.register(self._wakeup.read_fd, selectors.EVENT_READ)
+        self._selector.register(self._wakeup_pipe.read_fd, selectors.EVENT_READ)
         # The order matters: restore the signal handlers before closing the pipe that
         # they write to.
         with (
-            closing(self._wakeup),
-            handle_stop_signals(create_stop_handler(self.stop), self._wakeup.write_fd),
+            closing(self._wakeup_pipe),
+            handle_stop_signals(
+                create_stop_signal_handler(self.stop), self._wakeup_pipe.write_fd
+            ),
         ):
             logger.info(
                 "Starting the worker with %s for queues %s of database %r.",
@@ -108,22 +115,24 @@ class Supervisor:
                 f"{queues} without {excluded}" if excluded else queues,
                 self._options.database,
             )
-            self._keeper.start()
+            self._lease_keeper.start()
             try:
                 while (
-                    self._pool.active_slot_count > 0
+                    self._child_pool.active_slot_count > 0
                     and clock.now() < self._exit_deadline
                 ):
-                    self._start_next()
+                    self._start_next_child()
                     self._wait_and_handle_events()
-                    # Send killed runs before the steps below can ask the children to stop.
-                    self._send_killed_runs()
+                    # Send the killed runs to a child first. The calls below may ask the
+                    # children to stop, and a stopping child can't be relied on to call
+                    # callbacks.
+                    self._send_killed_runs_to_child()
                     self._check_drain_finished()
-                    self._pool.stop_solo_child()
-                    self._check_memory()
+                    self._child_pool.stop_idle_isolated_child()
+                    self._enforce_memory_limit()
                     self._check_for_stalls()
                     self._forward_stop_request()
-                    self._kill_overdue()
+                    self._kill_overdue_children()
             finally:
                 self._shut_down()
         logger.info(
@@ -131,66 +140,70 @@ class Supervisor:
         )
         return 0
 
-    def _start_next(self) -> None:
-        """Start at most one child per iteration, so that signals are handled in between."""
-        started = None if self.stop.is_requested else self._pool.start_next()
+    def _start_next_child(self) -> None:
+        """Start at most one child process, so that signals are handled between two starts."""
+        started = (
+            None if self.stop.is_requested else self._child_pool.start_next_due_child()
+        )
         if started is not None:
             _, child = started
-            self._selector.register(child.descriptor, selectors.EVENT_READ, started)
+            self._selector.register(
+                child.message_pipe_fd, selectors.EVENT_READ, started
+            )
 
     def _wait_and_handle_events(self) -> None:
         """Wait for the next event or deadline, then handle child messages and queued calls."""
         due_at = min(
             self._exit_deadline,
-            self._pool.due_at(),
-            self._memory_due_at,
-            self._stalls_due_at,
+            self._child_pool.get_next_start_or_kill_time(),
+            self._next_memory_check_at,
+            self._next_stall_check_at,
         )
         pause = max(due_at - clock.now(), 0)
-        events = self._selector.select(min(pause, _MAX_WAIT_SECONDS))
+        events = self._selector.select(min(pause, _MAX_SELECT_TIMEOUT_SECONDS))
         for key, _ in events:
             if key.data is None:
-                self._wakeup.clear()
+                self._wakeup_pipe.clear()
                 continue
-            self._read_reports(*key.data)
+            self._read_child_messages(*key.data)
             if key.data[1].is_pipe_closed:
                 self._selector.unregister(key.fd)
-        while not self._inbox.empty():
-            self._inbox.get()()
+        while not self._main_loop_calls.empty():
+            self._main_loop_calls.get()()
 
     def _check_drain_finished(self) -> None:
-        """End a drain when all children are idle, or when they keep dying during startup."""
+        """With --drain, stop the worker when all children are idle or keep dying during startup."""
         if not self._options.drain or self.stop.is_requested:
             return
-        if self._pool.is_crash_looping:
-            self.gave_up = True
+        if self._child_pool.is_crash_looping:
+            self.gave_up_draining = True
             self.stop.request(
                 StopLevel.GRACEFUL, "its child processes die during startup"
             )
-        if not self._pool.is_idle:
+        if not self._child_pool.is_idle:
             return
-        # Read the pipes once more: a child announces each claim, so one in progress shows up here.
-        for slot, child in self._pool.children():
-            self._read_reports(slot, child)
-        if self._pool.is_idle:
+        # Read the children's latest messages, in case one has just started another claim.
+        for slot, child in self._child_pool.get_running_children():
+            self._read_child_messages(slot, child)
+        if self._child_pool.is_idle:
             self.stop.request(StopLevel.GRACEFUL, "nothing is due")
 
-    def _request_solo_child(self) -> None:
+    def _request_child_for_isolated_jobs(self) -> None:
         if not self.stop.is_requested:
-            self._pool.start_solo_child()
+            self._child_pool.start_child_for_isolated_jobs()
 
-    def _check_memory(self) -> None:
-        """Have children replaced that use more than --max-memory."""
+    def _enforce_memory_limit(self) -> None:
+        """Ask each child that uses more than --max-memory to finish its jobs and exit."""
         max_mib = self._options.max_memory
         if (
             max_mib is None
             or self.stop.is_requested
-            or self._memory_due_at > clock.now()
+            or self._next_memory_check_at > clock.now()
         ):
             return
-        self._memory_due_at = clock.now() + _MEMORY_CHECK_SECONDS
-        for slot, child in self._pool.children():
-            can_retire = not child.stop_requested and slot.can_retire_another(
+        self._next_memory_check_at = clock.now() + _MEMORY_CHECK_INTERVAL_SECONDS
+        for slot, child in self._child_pool.get_running_children():
+            can_retire = not child.stop_requested and slot.can_retire_another_child(
                 after_timeout=False
             )
             if can_retire and child.exceeds_memory_limit(max_mib):
@@ -198,186 +211,199 @@ class Supervisor:
                 reason = f"it uses more than {max_mib} MiB of memory"
                 child.send({"do": "retire", "why": reason})
 
-    def _retire(self, slot: ChildSlot, child: ChildProcess) -> None:
+    def _replace_retiring_child(self, slot: ChildSlot, child: ChildProcess) -> None:
         """Start a replacement for a child that has stopped claiming and is finishing its jobs."""
         child.stop_requested = child.is_retiring = True
         if self.stop.is_requested or slot.child is not child:
             return
         if slot.can_replace_child:
-            slot.retire()
-        elif slot.is_solo:
-            # More solo jobs may be due, and a drain must not end before a child has checked.
-            slot.has_solo_jobs = True
-        elif child.retires_after_timeout:
+            slot.replace_child()
+        elif slot.is_for_isolated_jobs:
+            # More isolated jobs may be due, so start another child to check before
+            # --drain can end.
+            slot.has_due_isolated_jobs = True
+        elif child.is_replaced_due_to_timeout:
             logger.warning(
                 "Child %s is not replaced yet, so it claims no jobs: it and %s earlier children "
                 "are still finishing jobs after timeouts.",
-                child.number,
-                MAX_RETIRED_AFTER_TIMEOUTS,
-                extra={"worker": child.name, "child_pid": child.pid},
+                child.slot_number,
+                MAX_RETIRING_CHILDREN_AFTER_TIMEOUTS,
+                extra={"worker": child.worker_name, "child_pid": child.pid},
             )
 
     def _check_for_stalls(self) -> None:
         """Replace stalled children, and kill them once they have no work they can finish."""
         timeout = conf.stall_timeout
-        if timeout is None or self._stalls_due_at > clock.now():
+        if timeout is None or self._next_stall_check_at > clock.now():
             return
-        self._stalls_due_at = clock.now() + tick_interval(timeout)
-        for slot, child in self._pool.children():
+        self._next_stall_check_at = clock.now() + get_stall_check_interval(timeout)
+        for slot, child in self._child_pool.get_running_children():
             if child.was_killed or child.is_exiting:
                 continue
-            if child.stall is not None:
-                if not child.has_work_to_finish(self._leases.jobs()):
-                    child.kill_quietly()
+            if child.stall_report is not None:
+                if not child.has_work_to_finish(self._lease_table.get_held_jobs()):
+                    child.kill_without_logging()
             elif (stall := child.check_for_stall(timeout)) is not None:
-                self._replace_stalled(slot, child, stall)
+                self._replace_stalled_child(slot, child, stall)
 
-    def _replace_stalled(
-        self, slot: ChildSlot, child: ChildProcess, stall: Stall
+    def _replace_stalled_child(
+        self, slot: ChildSlot, child: ChildProcess, stall: StallReport
     ) -> None:
-        """Stop a stalled child and start a replacement. Its other jobs get the shutdown timeout."""
+        """Stop a stalled child and start a replacement.
+
+        The child's healthy jobs may run until the shutdown timeout.
+        """
         # A child that stalls right after starting may not have reported its name yet.
-        if child.name is not None:
-            self._heartbeat.set_stalled(child.name, True)
+        if child.worker_name is not None:
+            self._heartbeat.set_stalled(child.worker_name, True)
         child.stop_requested, child.is_idle = True, False
         child.send({"do": "stop", "why": "it has stalled"})
         kill_at = clock.now() + self._options.shutdown_timeout + EXIT_GRACE_SECONDS
-        child.kill_at = min(kill_at, child.kill_at or kill_at)
+        child.exit_deadline = min(kill_at, child.exit_deadline or kill_at)
         remedy = "The supervisor " + (
             "is stopping it" if self.stop.is_requested else "is replacing it"
         )
-        log_stall(child.name, stall, remedy, child_pid=child.pid)
+        log_stall(child.worker_name, stall, remedy, child_pid=child.pid)
         if slot.child is not child:
             return
-        # Count a crash, so that a drain gives up if children keep stalling before their first job.
-        slot.record_crash(child, child.has_started_job)
-        # Don't replace the child before it exits if it runs solo jobs, which must not
-        # overlap, or has a --stop-after quota, whose remainder isn't known yet.
-        if not (self.stop.is_requested or slot.is_solo or slot.quota is not None):
-            slot.retire()
+        # Count the stall as a crash, so that --drain gives up if children keep stalling
+        # before their first job.
+        slot.record_crash(child, child.has_started_any_job)
+        # Usually the replacement starts right away. It must wait for this child to exit
+        # if it runs isolated jobs, which must not overlap, or with --stop-after, where
+        # the number of jobs left isn't known yet.
+        if not (
+            self.stop.is_requested
+            or slot.is_for_isolated_jobs
+            or slot.remaining_job_quota is not None
+        ):
+            slot.replace_child()
 
     def _forward_stop_request(self) -> None:
         """Forward a new or escalated shutdown request to the children."""
-        if self.stop.level is self._sent_stop_level:
+        if self.stop.level is self._stop_level_sent_to_children:
             return
-        self._sent_stop_level = self.stop.level
-        is_immediate = self._sent_stop_level is StopLevel.IMMEDIATE
+        self._stop_level_sent_to_children = self.stop.level
+        is_immediate = self._stop_level_sent_to_children is StopLevel.IMMEDIATE
         seconds, running = self._options.shutdown_timeout, self._count_running_jobs()
         kill_at = self.stop.get_deadline(seconds) + EXIT_GRACE_SECONDS
-        self._exit_deadline = kill_at + RELEASE_TIMEOUT_SECONDS
-        self._progress.report_state_change(
+        self._exit_deadline = kill_at + JOB_RELEASE_TIMEOUT_SECONDS
+        self._drain_progress.report_state_change(
             f"The worker is stopping{' immediately' if is_immediate else ''}: {self.stop.reason}.",
             describe_graceful_stop(self.stop, running, seconds),
             running=running,
         )
-        for slot, child in self._pool.children():
-            self._read_reports(slot, child)
-            if child.name is None:
+        for slot, child in self._child_pool.get_running_children():
+            self._read_child_messages(slot, child)
+            if child.worker_name is None:
                 # A child that is still starting has no jobs, and may not read messages
                 # for a while.
-                child.kill_quietly()
+                child.kill_without_logging()
                 continue
             child.send(
                 {"do": "leave"}
                 if is_immediate
                 else {"do": "stop", "why": self.stop.reason}
             )
-            child.kill_at = min(kill_at, child.kill_at or kill_at)
-        self._pool.cancel_pending_starts()
+            child.exit_deadline = min(kill_at, child.exit_deadline or kill_at)
+        self._child_pool.cancel_pending_starts()
 
     def _count_running_jobs(self) -> int:
         """Return the number of jobs that have started and not finished."""
-        held = self._leases.jobs()
+        held = self._lease_table.get_held_jobs()
         return sum(
-            len(held & child.started_jobs()) for _, child in self._pool.children()
+            len(held & child.get_started_jobs())
+            for _, child in self._child_pool.get_running_children()
         )
 
-    def _kill_overdue(self) -> None:
-        """Kill children that didn't exit in time or that have a run past its kill deadline."""
-        for slot, child in self._pool.children():
+    def _kill_overdue_children(self) -> None:
+        """Kill children that didn't exit in time, or whose job keeps running after its timeout."""
+        for slot, child in self._child_pool.get_running_children():
             if child.kill_deadline > clock.now():
                 continue
             # Read pending messages first, since the run may have just ended.
-            self._read_reports(slot, child)
+            self._read_child_messages(slot, child)
             if child.kill_deadline <= clock.now():
                 child.kill()
 
-    def _reload(self, path: str) -> None:
+    def _restart_children_after_code_change(self, path: str) -> None:
         """Replace all children after a code change. Running jobs get the shutdown timeout."""
-        for slot, child in self._pool.children():
+        for slot, child in self._child_pool.get_running_children():
             if child.stop_requested or self.stop.is_requested:
                 continue
-            logger.info("Child %s is restarting: %s has changed.", child.number, path)
+            logger.info(
+                "Child %s is restarting: %s has changed.", child.slot_number, path
+            )
             child.stop_requested = True
-            if child.name is None:
-                child.kill_quietly()
+            if child.worker_name is None:
+                child.kill_without_logging()
                 continue
-            child.kill_at = (
+            child.exit_deadline = (
                 clock.now() + self._options.shutdown_timeout + EXIT_GRACE_SECONDS
             )
             child.send({"do": "stop", "why": "the code has changed"})
-            if not slot.is_solo:
-                slot.retire()
+            if not slot.is_for_isolated_jobs:
+                slot.replace_child()
 
     def _on_child_exit(self, child: ChildProcess) -> None:
         """Pass a child's exit to the main loop. Called in the thread that waited for the child."""
-        self._call_in_loop(partial(self._reap, child))
+        self._call_in_main_loop(partial(self._clean_up_exited_child, child))
 
-    def _reap(self, child: ChildProcess) -> None:
+    def _clean_up_exited_child(self, child: ChildProcess) -> None:
         """Handle a child's exit: log any crash, release its jobs and schedule a replacement."""
-        slot = self._pool.get_slot(child)
-        self._read_reports(slot, child)
-        if child.descriptor in self._selector.get_map():
-            self._selector.unregister(child.descriptor)
+        slot = self._child_pool.get_slot(child)
+        self._read_child_messages(slot, child)
+        if child.message_pipe_fd in self._selector.get_map():
+            self._selector.unregister(child.message_pipe_fd)
         pause, crash_reason, started_jobs = (
             0.0,
             child.crash_reason,
-            child.started_jobs(),
+            child.get_started_jobs(),
         )
-        stalled_jobs = None if crash_reason else child.stalled_jobs()
+        stalled_jobs = None if crash_reason else child.get_stalled_jobs()
         if crash_reason is None and not child.timed_out_runs:
             child.record_stuck_runs()
         if child.was_replaced:
-            slot.retired.remove(child)
-            slot.pending_releases += 1
+            slot.retiring_children.remove(child)
+            slot.children_awaiting_job_release += 1
         else:
             slot.child = None
         if crash_reason is not None:
             pause = (
                 0.0
                 if child.was_replaced
-                else slot.record_crash(child, child.has_started_job)
+                else slot.record_crash(child, child.has_started_any_job)
             )
             logger.error(
                 "Child %s was lost: %s%s. Its jobs are released%s.",
-                child.number,
+                child.slot_number,
                 crash_reason,
-                "" if child.name else _DURING_STARTUP_SUFFIX,
+                "" if child.worker_name else _STARTUP_CRASH_LOG_SUFFIX,
                 ""
                 if self.stop.is_requested
                 else f", and its replacement starts in {pause:g} s",
                 extra={
-                    "worker": child.name,
+                    "worker": child.worker_name,
                     "child_pid": child.pid,
                     "death": crash_reason,
                 },
             )
         child.close()
-        if child.name is not None:
-            self._heartbeat.unregister(child.name)
+        if child.worker_name is not None:
+            self._heartbeat.unregister(child.worker_name)
         # Timed-out jobs count against the --stop-after quota only once their outcomes
         # are stored. Until then, it isn't known whether another child is needed.
-        is_quota_undecided = slot.quota is not None and (
-            child.timed_out_runs or slot.quota == 0
+        is_quota_undecided = slot.remaining_job_quota is not None and (
+            child.timed_out_runs or slot.remaining_job_quota == 0
         )
         if child.was_replaced:
             if slot.can_replace_child and not self.stop.is_requested:
-                slot.retire()
+                slot.replace_child()
         elif (
             self._options.drain
             or self.stop.is_requested
             or is_quota_undecided
-            or slot.is_solo
+            or slot.is_for_isolated_jobs
         ):
             # Start the next child only after the jobs are released; see
             # ChildSlot.on_jobs_released().
@@ -385,37 +411,38 @@ class Supervisor:
         else:
             # Don't wait for the jobs to be released: a locked row can delay that for a
             # whole lease.
-            slot.start_at = clock.now() + pause
-        self._keeper.release_jobs(
+            slot.next_child_start_at = clock.now() + pause
+        self._lease_keeper.release_jobs(
             child, crash_reason, child.timed_out_runs, started_jobs, stalled_jobs
         )
 
-    def _on_killed_run_settled(self, child: ChildProcess, killed: KilledRun) -> None:
-        self._count_finished(
-            self._pool.get_slot(child), get_outcome_label(killed.outcome)
+    def _record_killed_run(self, child: ChildProcess, killed: KilledRun) -> None:
+        self._count_finished_jobs(
+            self._child_pool.get_slot(child), get_outcome_label(killed.outcome)
         )
-        self._unsent_killed_runs.append(killed)
+        self._killed_runs_awaiting_callbacks.append(killed)
 
-    def _send_killed_runs(self) -> None:
-        """Ask a live child to call the callbacks of runs that were killed with other children."""
-        if not self._unsent_killed_runs:
+    def _send_killed_runs_to_child(self) -> None:
+        """Ask a live child to call the callbacks of timed-out jobs whose own process was killed."""
+        if not self._killed_runs_awaiting_callbacks:
             return
-        for _, child in self._pool.children():
+        for _, child in self._child_pool.get_running_children():
             # Skip children that were asked to stop, as they may no longer process messages.
-            if child.name and not child.stop_requested and not child.is_exiting:
-                for killed in self._unsent_killed_runs:
+            if child.worker_name and not child.stop_requested and not child.is_exiting:
+                for killed in self._killed_runs_awaiting_callbacks:
                     child.send(killed.to_message())
-                self._unsent_killed_runs.clear()
+                self._killed_runs_awaiting_callbacks.clear()
                 return
 
     def _on_jobs_released(self, child: ChildProcess, ids: set[int]) -> None:
         """Update a child's slot after its jobs are released, so that the next child can start."""
-        if (child.crash_reason or child.stall) and ids:
-            # Some jobs of a crashed child must now run alone, so start the solo child right away.
-            self._request_solo_child()
-        slot = self._pool.get_slot(child)
+        if (child.crash_reason or child.stall_report) and ids:
+            # The crashed child's jobs may now have to run in isolation, so start a
+            # process for them right away.
+            self._request_child_for_isolated_jobs()
+        slot = self._child_pool.get_slot(child)
         if child.was_replaced:
-            slot.pending_releases -= 1
+            slot.children_awaiting_job_release -= 1
             if slot.child is not None:
                 # The current child isn't idle until it has polled for the released jobs.
                 slot.child.is_idle = False
@@ -424,115 +451,125 @@ class Supervisor:
 
     def _shut_down(self) -> None:
         if clock.now() >= self._exit_deadline:
-            for _, child in self._pool.children():
-                # Kill children that haven't exited, since nothing would after the
-                # supervisor exits.
+            for _, child in self._child_pool.get_running_children():
+                # Kill the remaining children now, since no other process will once the
+                # supervisor has exited.
                 child.kill()
-        if self._unsent_killed_runs:
+        if self._killed_runs_awaiting_callbacks:
             logger.warning(
                 "No child process was left to call the callbacks of these killed runs: %s.",
-                ", ".join(str(killed.job_id) for killed in self._unsent_killed_runs),
+                ", ".join(
+                    str(killed.job_id)
+                    for killed in self._killed_runs_awaiting_callbacks
+                ),
                 extra={
-                    "job_ids": [killed.job_id for killed in self._unsent_killed_runs]
+                    "job_ids": [
+                        killed.job_id for killed in self._killed_runs_awaiting_callbacks
+                    ]
                 },
             )
         remaining = max(self._exit_deadline - clock.now(), 0)
-        self.database_answers = self._keeper.close(
-            min(RELEASE_TIMEOUT_SECONDS, remaining)
+        self.is_database_responsive = self._lease_keeper.close(
+            min(JOB_RELEASE_TIMEOUT_SECONDS, remaining)
         )
-        self._pool.close()
+        self._child_pool.close()
         self._selector.close()
 
-    def _call_in_loop(self, action: Callable[[], None]) -> None:
+    def _call_in_main_loop(self, action: Callable[[], None]) -> None:
         """Queue a callable to be run in the main loop's thread."""
-        self._inbox.put(action)
-        self._wakeup.wake()
+        self._main_loop_calls.put(action)
+        self._wakeup_pipe.wake()
 
     # Handling of messages from children.
 
-    def _read_reports(self, slot: ChildSlot, child: ChildProcess) -> None:
+    def _read_child_messages(self, slot: ChildSlot, child: ChildProcess) -> None:
         """Handle all messages that a child has sent so far."""
-        while messages := child.read():
+        while messages := child.read_messages():
             for message in messages:
-                self._handle_message(slot, child, message)
+                self._handle_child_message(slot, child, message)
 
-    def _count_finished(
+    def _count_finished_jobs(
         self, slot: ChildSlot, outcome_label: str, number: int = 1
     ) -> None:
         """Count finished jobs under an outcome label, and deduct them from the slot's quota."""
-        self._progress.add(outcome_label, number)
-        if slot.quota is not None and outcome_label != RELEASED:
-            slot.quota = max(slot.quota - number, 0)
+        self._drain_progress.add(outcome_label, number)
+        if slot.remaining_job_quota is not None and outcome_label != RELEASED:
+            slot.remaining_job_quota = max(slot.remaining_job_quota - number, 0)
 
-    def _handle_message(
+    def _handle_child_message(
         self, slot: ChildSlot, child: ChildProcess, message: Message
     ) -> None:
         match message:
             case {"do": "announce", "token": token}:
                 child.is_idle = False
-                self._keeper.announce(UUID(token), child)
+                self._lease_keeper.register_claim_token(UUID(token), child)
             case {"do": "claimed", "token": token, "term": term, "ids": ids}:
-                self._keeper.claimed(UUID(token), {tuple(term): ids})
+                self._lease_keeper.add_claimed_jobs(UUID(token), {tuple(term): ids})
             case {"do": "unused", "token": token}:
-                self._leases.remove_token(UUID(token))
+                self._lease_table.remove_token(UUID(token))
             case {"do": "suspects"}:
-                self._request_solo_child()
+                self._request_child_for_isolated_jobs()
             case {"do": "began"}:
-                run = TimedRun.from_report(message)
-                child.timed_runs[run.token, run.job_id] = run
+                run = RunWithTimeout.from_message(message)
+                child.runs_with_timeout[run.token, run.job_id] = run
             case {"do": "ended", "token": token, "id": job_id}:
-                child.timed_runs.pop((UUID(token), job_id), None)
+                child.runs_with_timeout.pop((UUID(token), job_id), None)
             case {"do": "finished", "token": token, "ids": ids, "word": outcome_label}:
                 for job_id in ids:
-                    child.timed_runs.pop((UUID(token), job_id), None)
-                child.has_finished_job = True
-                self._leases.remove_jobs(UUID(token), ids)
-                self._count_finished(slot, outcome_label, len(ids))
+                    child.runs_with_timeout.pop((UUID(token), job_id), None)
+                child.has_finished_any_job = True
+                self._lease_table.remove_jobs(UUID(token), ids)
+                self._count_finished_jobs(slot, outcome_label, len(ids))
             case {"do": "idle"}:
                 child.is_idle = True
             case {"do": "tasks", "names": names}:
-                child.tasks += names
+                child.task_names += names
             case {"do": "ready", "name": name}:
-                child.name = name
-                self._heartbeat.register(name, child.pid, child.tasks)
+                child.worker_name = name
+                self._heartbeat.register(name, child.pid, child.task_names)
                 logger.info(
                     "Child %s is ready as worker %s.",
-                    child.number,
+                    child.slot_number,
                     name,
                     extra={"worker": name, "child_pid": child.pid},
                 )
             case {"do": "changed", "path": path} if not child.stop_requested:
-                self._reload(path)
+                self._restart_children_after_code_change(path)
             case {"do": "retiring"}:
-                child.retires_after_timeout = message.get("after_timeout", False)
-                self._retire(slot, child)
+                child.is_replaced_due_to_timeout = message.get("after_timeout", False)
+                self._replace_retiring_child(slot, child)
             case {"do": "leaving"}:
                 child.is_exiting = True
-                # The child waits for its log handlers for up to the shutdown timeout.
+                # Allow time for the child to flush its logs, which may take up to the
+                # shutdown timeout.
                 seconds = max(
-                    _MIN_EXIT_WAIT_SECONDS,
+                    _MIN_CHILD_EXIT_WAIT_SECONDS,
                     self._options.shutdown_timeout + EXIT_GRACE_SECONDS,
                 )
-                child.kill_at = clock.now() + seconds
+                child.exit_deadline = clock.now() + seconds
 
-    # KeeperEvents: called by the keeper, in its thread.
+    # The LeaseKeeperListener interface, called in the lease keeper's thread.
 
-    def is_stopped(self, child: ChildProcess) -> bool:
-        return child.is_stopped()
+    def is_child_suspended(self, child: ChildProcess) -> bool:
+        return child.is_suspended()
 
-    def renewed(
+    def on_leases_renewed(
         self, child: ChildProcess, token: UUID, ids: set[int], at: float
     ) -> None:
         child.send({"do": "renewed", "token": token.hex, "ids": list(ids), "at": at})
 
-    def lost(self, child: ChildProcess, token: UUID, ids: set[int], why: str) -> None:
+    def on_leases_lost(
+        self, child: ChildProcess, token: UUID, ids: set[int], why: str
+    ) -> None:
         child.send({"do": "lost", "token": token.hex, "ids": list(ids), "why": why})
 
-    def cancelled(self, child: ChildProcess, token: UUID, ids: set[int]) -> None:
+    def on_cancel_requested(
+        self, child: ChildProcess, token: UUID, ids: set[int]
+    ) -> None:
         child.send({"do": "cancel", "token": token.hex, "ids": list(ids)})
 
-    def settled(self, child: ChildProcess, killed: KilledRun) -> None:
-        self._call_in_loop(partial(self._on_killed_run_settled, child, killed))
+    def on_killed_run_stored(self, child: ChildProcess, killed: KilledRun) -> None:
+        self._call_in_main_loop(partial(self._record_killed_run, child, killed))
 
-    def released(self, child: ChildProcess, ids: set[int]) -> None:
-        self._call_in_loop(partial(self._on_jobs_released, child, ids))
+    def on_child_jobs_released(self, child: ChildProcess, ids: set[int]) -> None:
+        self._call_in_main_loop(partial(self._on_jobs_released, child, ids))

@@ -1,1 +1,1 @@
-"""What `manage.py demo` is made of."""
+"""Helpers for the `manage.py demo` command."""

@@ -1,4 +1,4 @@
-"""What the demo counts when all is done, and what must come out."""
+"""The counts that the demo reports at the end, and their expected values."""
 
 from typing import NamedTuple
 
@@ -9,30 +9,30 @@ from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 
 ORDERS = 60
-# How often the payment provider reports the payment of each order.
+# How many times the payment provider reports each order's payment.
 PAYMENT_REPORTS = 4
-# Jobs: a booking and a receipt for each order, the sales report, the stocktake.
+# Each order has a booking job and a receipt job; the sales report and the stocktake add two.
 JOBS = 2 * ORDERS + 2
 SKIPPED = ORDERS * PAYMENT_REPORTS
 
 
 class Figure(NamedTuple):
     name: str
-    found: int
+    actual: int
     expected: int
-    what: str
+    description: str
 
 
-def figures():
-    """Return what the table of jobs tells."""
+def collect_figures():
+    """Return the actual and expected counts, computed from the job table."""
     jobs = Job.objects.all()
-    made, skipped = jobs.count(), total(jobs, "suppressed")
+    created, skipped = jobs.count(), total(jobs, "suppressed")
     attempts, recovered = total(jobs, "attempts"), total(jobs, "recoveries")
     succeeded = jobs.filter(status=Status.SUCCEEDED)
     return [
         Figure(
             "dispatched",
-            made + skipped,
+            created + skipped,
             JOBS + SKIPPED,
             "calls of dispatch() that were committed",
         ),
@@ -42,7 +42,7 @@ def figures():
             SKIPPED,
             "of these: the order had its receipt's job already",
         ),
-        # An attempt is a run that came to its end; lost workers add one run each.
+        # `attempts` counts only runs that ended, so add one run for each recovery.
         Figure("run", attempts + recovered, JOBS + 2 + 1, "calls of a task"),
         Figure(
             "retried",
@@ -52,30 +52,30 @@ def figures():
         ),
         Figure("recovered", recovered, 1, "of these: the stocktake, after SIGKILL"),
         Figure("succeeded", succeeded.count(), JOBS, "jobs"),
-        Figure("failed", made - succeeded.count(), 0, "jobs"),
+        Figure("failed", created - succeeded.count(), 0, "jobs"),
     ]
 
 
-def total(jobs, of):
-    """Return the sum of a column or an expression, 0 without jobs."""
-    return jobs.aggregate(total=Sum(of, default=0))["total"]
+def total(jobs, expression):
+    """Return the sum of a field or an expression over the jobs, or 0 if there are none."""
+    return jobs.aggregate(total=Sum(expression, default=0))["total"]
 
 
-def contradictions(stock):
-    """Yield, as sentences, where the shop's own rows don't tell what the figures tell.
+def find_inconsistencies(stock):
+    """Yield a message for each way in which the shop's data differs from the expected result.
 
-    `stock`: the pieces in stock before the first order.
+    `stock` is the total number of items in stock before the first order.
     """
     sold = Order.objects.aggregate(pieces=Sum("quantity"))["pieces"]
-    left = Product.objects.aggregate(pieces=Sum("stock"))["pieces"]
-    if left != stock - sold:
-        yield f"{left} pieces are in stock, not {stock - sold}"
+    remaining = Product.objects.aggregate(pieces=Sum("stock"))["pieces"]
+    if remaining != stock - sold:
+        yield f"{remaining} pieces are in stock, not {stock - sold}"
     if Order.objects.count() != ORDERS:
         yield f"there are {Order.objects.count()} orders, not {ORDERS}"
-    for column, what in {"receipts": "a receipt", "bookings": "a booking"}.items():
-        wrong = Order.objects.exclude(**{column: 1}).count()
-        if wrong:
-            yield f"{wrong} orders have no or more than {what}"
+    for column, label in {"receipts": "a receipt", "bookings": "a booking"}.items():
+        mismatched = Order.objects.exclude(**{column: 1}).count()
+        if mismatched:
+            yield f"{mismatched} orders have no or more than {label}"
     report, stocktake = SalesReport.objects.get(), Stocktake.objects.get()
     if report.tries != 3 or not report.text:
         yield f"the report was tried {report.tries} times and says {report.text!r}"

@@ -1,4 +1,4 @@
-"""Workers as processes of their own, and waiting for what they do."""
+"""Runs workers as subprocesses and waits for their results."""
 
 import os
 import signal
@@ -10,35 +10,35 @@ from contextlib import contextmanager, suppress
 from django.conf import settings
 from django.core.management import CommandError
 
-# Seconds. A slow machine must not fail the demo, a hung one must not hold it for ever.
-PATIENCE = 120
+# The timeout is long enough for a slow machine, but keeps the demo from hanging forever.
+TIMEOUT_SECONDS = 120
 
 
-def wait_for(look, what):
-    """Call `look` until it returns something true, and return that.
+def wait_for(condition, description):
+    """Poll `condition()` until it returns a true value, and return that value.
 
-    Raise CommandError if nothing comes of it in time.
+    Raise CommandError on timeout.
     """
-    deadline = time.monotonic() + PATIENCE
-    while not (found := look()):
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    while not (result := condition()):
         if time.monotonic() > deadline:
-            raise CommandError(f"Waited {PATIENCE} s for {what}.")
+            raise CommandError(f"Waited {TIMEOUT_SECONDS} s for {description}.")
         time.sleep(0.02)
-    return found
+    return result
 
 
 @contextmanager
 def worker(*options, log):
-    """Run `manage.py runjobs OPTIONS` beside the block; it is gone at the end, always.
+    """Run `manage.py runjobs OPTIONS` during the `with` block, and always stop it afterwards.
 
-    `log`: the path of the file that gets its log.
+    `log` is the path of the worker's log file.
     """
     command = ["runjobs", *options]
     process = subprocess.Popen(
         [sys.executable, settings.BASE_DIR / "manage.py", *command],
         stdin=subprocess.DEVNULL,
         env={**os.environ, "SHOP_LOG": str(log)},
-        # Ctrl-C reaches the demo alone, which then ends the worker in good order.
+        # In its own session the worker doesn't get Ctrl-C, so the demo can stop it cleanly.
         start_new_session=True,
     )
     try:
@@ -48,59 +48,61 @@ def worker(*options, log):
             process.terminate()
             with suppress(subprocess.TimeoutExpired):
                 process.wait(5)
-        # Its children are in its group, which nothing else is in.
+        # Kill any remaining children. The process group contains only this worker.
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
 
 
 class Worker:
-    """A worker that runs; each method raises CommandError if it does not as it should."""
+    """A running worker process. Its methods raise CommandError if it fails or times out."""
 
     def __init__(self, command, process, log):
         self.command, self._process, self._log = command, process, log
 
-    def wait_for(self, look, what):
-        """Wait as wait_for() does, but not for a worker that has ended."""
+    def wait_for(self, condition, description):
+        """Like the module's wait_for(), but fail immediately if the worker exits."""
 
         def running():
             if self._process.poll() is not None:
-                raise self._error(f"ended before {what}")
-            return look()
+                raise self._error(f"ended before {description}")
+            return condition()
 
-        return wait_for(running, f"its worker, until {what}")
+        return wait_for(running, f"its worker, until {description}")
 
     def stop(self):
-        """Ask it to end, as a deploy would, and wait until it has."""
+        """Send SIGTERM, as a deployment would, and wait for the worker to exit."""
         self._process.terminate()
-        self.finish()
+        self.wait_for_exit()
 
-    def finish(self):
-        """Wait for its end, with exit code 0."""
+    def wait_for_exit(self):
+        """Wait for the worker to exit, and check that its exit code is 0."""
         try:
-            code = self._process.wait(PATIENCE)
+            code = self._process.wait(TIMEOUT_SECONDS)
         except subprocess.TimeoutExpired:
-            raise self._error(f"did not end within {PATIENCE} s") from None
+            raise self._error(f"did not end within {TIMEOUT_SECONDS} s") from None
         if code != 0:
             raise self._error(f"ended with exit code {code}")
 
-    def _error(self, what):
+    def _error(self, description):
         lines = self._log.read_text().splitlines() if self._log.exists() else []
         text = "\n".join(lines[-10:])
-        return CommandError(f"manage.py {self.command} {what}.\n{text}".rstrip())
+        return CommandError(f"manage.py {self.command} {description}.\n{text}".rstrip())
 
 
 @contextmanager
-def ended_by_signals():
-    """Make Ctrl-C, SIGTERM and a closing terminal end the block so that it cleans up."""
+def exit_on_signals():
+    """Turn SIGINT, SIGTERM and SIGHUP into SystemExit, so that cleanup code runs."""
 
-    def end(number, frame):
+    def exit_handler(number, frame):
         sys.exit(128 + number)
 
     numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-    before = {number: signal.signal(number, end) for number in numbers}
+    previous_handlers = {
+        number: signal.signal(number, exit_handler) for number in numbers
+    }
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)

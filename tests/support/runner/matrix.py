@@ -230,7 +230,7 @@ PARTS = [
 # only help with C code, of which this package has none.
 SPEEDUP_ENV = {
     "PYTHONDONTWRITEBYTECODE": "",
-    "PYTHONPYCACHEPREFIX": str(bootstrap.FOLDER / "bytecode"),
+    "PYTHONPYCACHEPREFIX": str(bootstrap.VENV_DIR / "bytecode"),
     "PYTHONMALLOC": "pymalloc",
 }
 # Environment variables for the full matrix: more jobs, more stress test rounds and more seeds.

@@ -15,7 +15,7 @@ from example_project import bootstrap
 # The longest run takes half an hour. pytest's own timeout stops a hung test before this one does.
 RUN_TIMEOUT_SECONDS = 90 * 60
 STOP_TIMEOUT_SECONDS = 60
-RESULTS_DIR = bootstrap.FOLDER / "results"
+RESULTS_DIR = bootstrap.VENV_DIR / "results"
 # Matches pytest's summary line: "=== 3 failed, 12 passed, 1 skipped in 4.56s ==="
 SUMMARY_LINE = re.compile(
     r"^=* ?(no tests ran|\d+ \w+(, \d+ \w+)*) in [\d.]+s.*$", re.MULTILINE

@@ -35,7 +35,7 @@ def main(routed):
 
     def settle(alone=False):
         verdicts = jobs.settle([(job, Succeeded("3")) for job in claim(alone)])
-        assert {settled.verdict.value for settled in verdicts} == {"written"}
+        assert {settled.write_status.value for settled in verdicts} == {"written"}
 
     job, _ = jobs.dispatch(add, [1, 2], dedup="k")
     assert job.run_at is not None

@@ -23,14 +23,14 @@ RACE_WINDOW_SECONDS = 0.002
 def main():
     from django_leasequeue import db
 
-    original = db.get_lanes_and_line_delay
+    original = db.get_lanes_and_wake_delay
 
     def delayed(*args):
         result = original(*args)
         time.sleep(RACE_WINDOW_SECONDS)
         return result
 
-    db.get_lanes_and_line_delay = delayed
+    db.get_lanes_and_wake_delay = delayed
     for line in sys.stdin:
         request = json.loads(line)
         use_database(request["file"], request["mode"])
@@ -74,7 +74,7 @@ def claim_and_settle(out):
     for job in claimed:
         os.write(out, f"{job.id}\n".encode())
     settled = jobs.settle([(job, Succeeded()) for job in claimed])
-    assert {result.verdict.value for result in settled} <= {"written"}
+    assert {result.write_status.value for result in settled} <= {"written"}
 
 
 def report_and_wait(message):

@@ -1,4 +1,4 @@
-"""Tells the story of the shop, from an empty database to a table of what was done."""
+"""The demo command: creates the shop's database, runs its jobs and prints a summary."""
 
 import os
 import secrets
@@ -15,10 +15,10 @@ from shop.demo.figures import (
     ORDERS,
     PAYMENT_REPORTS,
     SKIPPED,
-    contradictions,
-    figures,
+    collect_figures,
+    find_inconsistencies,
 )
-from shop.demo.processes import ended_by_signals, wait_for, worker
+from shop.demo.processes import exit_on_signals, wait_for, worker
 from shop.models import Order, Product, SalesReport, Stocktake
 from shop.orders import CardDeclined, payment_reported, place_order
 from shop.tasks import build_report, take_stock
@@ -26,9 +26,9 @@ from shop.tasks import build_report, take_stock
 from django_leasequeue.models import Job
 
 PRODUCTS = {"Teapot": "34.00", "Cup": "9.50", "Saucer": "5.25", "Spoon": "3.10"}
-STOCK_OF_EACH = 500
-DECLINED = 2
-KILLED_AFTER = 5  # shelves
+STOCK_PER_PRODUCT = 500
+DECLINED_ORDERS = 2
+KILL_AFTER_SHELVES = 5  # The worker is killed after counting this many shelves.
 
 
 class Command(BaseCommand):
@@ -36,33 +36,35 @@ class Command(BaseCommand):
 
     def handle(self, **options):
         started = time.monotonic()
-        with ended_by_signals():
-            self.open_shop()
+        with exit_on_signals():
+            self.create_database()
             self.take_orders()
-            self.lose_a_worker()
-            self.run_the_rest()
-        self.count(time.monotonic() - started)
-        self.invite()
+            self.kill_worker_during_job()
+            self.run_remaining_jobs()
+        self.print_summary(time.monotonic() - started)
+        self.print_admin_login()
 
-    def open_shop(self):
+    def create_database(self):
         database = Path(connection.settings_dict["NAME"])
         self.log = database.with_suffix(".log")
-        self.chapter("1", "A new database")
+        self.write_heading("1", "A new database")
         connection.close()
         for file in (database, f"{database}-wal", f"{database}-shm", self.log):
             Path(file).unlink(missing_ok=True)
         call_command("migrate", verbosity=0)
         Product.objects.bulk_create(
-            Product(name=name, price=price, stock=STOCK_OF_EACH)
+            Product(name=name, price=price, stock=STOCK_PER_PRODUCT)
             for name, price in PRODUCTS.items()
         )
-        self.say(f"{shown(database)}: SQLite, migrated.")
+        self.write_line(f"{display_path(database)}: SQLite, migrated.")
 
     def take_orders(self):
-        self.chapter("2", f"{ORDERS} orders, each in one transaction with its jobs")
+        self.write_heading(
+            "2", f"{ORDERS} orders, each in one transaction with its jobs"
+        )
         products = list(Product.objects.all())
         declined = 0
-        for number in range(ORDERS + DECLINED):
+        for number in range(ORDERS + DECLINED_ORDERS):
             product = products[number % len(products)]
             card = "valid" if number < ORDERS else "expired"
             try:
@@ -71,40 +73,41 @@ class Command(BaseCommand):
                 )
             except CardDeclined:
                 declined += 1
-        self.say(
+        self.write_line(
             f"{declined} more had an expired card: rolled back, their jobs with them."
         )
         for _ in range(PAYMENT_REPORTS):
             for order in Order.objects.all():
                 payment_reported(order)
-        self.say(
+        self.write_line(
             f"Each payment is reported {PAYMENT_REPORTS} times, and each report asks for the "
             "receipt"
         )
-        self.say(f"again: {SKIPPED} dispatches that find its job already there.")
+        self.write_line(f"again: {SKIPPED} dispatches that find its job already there.")
 
-    def lose_a_worker(self):
-        self.chapter("3", "A worker is killed in the middle of a job")
-        stocktake = Stocktake.objects.create(blocked_after=KILLED_AFTER)
+    def kill_worker_during_job(self):
+        self.write_heading("3", "A worker is killed in the middle of a job")
+        stocktake = Stocktake.objects.create(blocked_after=KILL_AFTER_SHELVES)
         job = take_stock.dispatch(stocktake.pk).job
         with worker("--queues", "stocktake", log=self.log) as running:
-            self.say(f"$ manage.py {running.command}")
+            self.write_line(f"$ manage.py {running.command}")
 
             def blocked():
                 stocktake.refresh_from_db()
-                return stocktake.counted == KILLED_AFTER
+                return stocktake.counted == KILL_AFTER_SHELVES
 
             running.wait_for(blocked, "the blocked shelf is reached")
-            killed, of = stocktake.pid, stocktake.shelves
-            os.kill(killed, signal.SIGKILL)
+            killed_pid, shelves = stocktake.pid, stocktake.shelves
+            os.kill(killed_pid, signal.SIGKILL)
             killed_at = time.monotonic()
-            self.say(
-                f"Process {killed} has counted {KILLED_AFTER} of {of} shelves: SIGKILL."
+            self.write_line(
+                f"Process {killed_pid} has counted {KILL_AFTER_SHELVES} of {shelves} "
+                "shelves: SIGKILL."
             )
 
             def taken_over():
                 stocktake.refresh_from_db()
-                return stocktake.pid != killed
+                return stocktake.pid != killed_pid
 
             running.wait_for(taken_over, "the job is taken up again")
             seconds = time.monotonic() - killed_at
@@ -116,62 +119,62 @@ class Command(BaseCommand):
                 return job.is_final
 
             running.wait_for(finished, "the job is finished")
-            self.say(
+            self.write_line(
                 f"Process {stocktake.pid} took it up {seconds:.1f} s later and counted the "
                 "rest."
             )
             running.stop()
 
-    def run_the_rest(self):
-        self.chapter("4", "Everything else is run")
+    def run_remaining_jobs(self):
+        self.write_heading("4", "Everything else is run")
         build_report.dispatch(SalesReport.objects.create().pk)
-        self.say(
+        self.write_line(
             f"{Job.objects.due().count()} jobs are due: bookings, receipts, and a report "
             "that fails twice."
         )
-        # A drain ends when nothing is due, which the report's next attempt may not be yet.
+        # `--drain` exits when no job is due, and the report's retry may not be due yet.
         while Job.objects.pending().exists():
             wait_for(lambda: Job.objects.due().exists(), "the report's next attempt")
             with worker("--drain", log=self.log) as running:
-                running.finish()
+                running.wait_for_exit()
 
-    def count(self, seconds):
-        self.chapter("5", "What happened")
-        found = figures()
-        for figure in found:
+    def print_summary(self, seconds):
+        self.write_heading("5", "What happened")
+        results = collect_figures()
+        for figure in results:
             style = self.style.SUCCESS
-            if figure.found != figure.expected:
+            if figure.actual != figure.expected:
                 style = self.style.ERROR
-            number = style(f"{figure.found:>5}")
-            self.say(f"{figure.name:<11}{number}  {figure.what}")
-        self.say(f"{'seconds':<11}{seconds:>5.1f}  for all of it")
-        wrong = [
-            f"{figure.name} is {figure.found}, not {figure.expected}"
-            for figure in found
-            if figure.found != figure.expected
+            number = style(f"{figure.actual:>5}")
+            self.write_line(f"{figure.name:<11}{number}  {figure.description}")
+        self.write_line(f"{'seconds':<11}{seconds:>5.1f}  for all of it")
+        problems = [
+            f"{figure.name} is {figure.actual}, not {figure.expected}"
+            for figure in results
+            if figure.actual != figure.expected
         ]
-        wrong += contradictions(STOCK_OF_EACH * len(PRODUCTS))
-        if wrong:
-            raise CommandError(f"This is not what was to happen: {'; '.join(wrong)}.")
+        problems += find_inconsistencies(STOCK_PER_PRODUCT * len(PRODUCTS))
+        if problems:
+            raise CommandError(f"Unexpected results: {'; '.join(problems)}.")
 
-    def invite(self):
+    def print_admin_login(self):
         password = secrets.token_urlsafe(9)
         get_user_model().objects.create_superuser("admin", password=password)
-        manage = f"{shown(sys.executable)} {shown(settings.BASE_DIR / 'manage.py')}"
-        self.chapter("6", "Look at the jobs in the admin")
-        self.say(f"$ {manage} runserver")
-        self.say(f"http://127.0.0.1:8000/admin/ as admin, password {password}")
-        self.say(f"What the workers told is in {shown(self.log)}.")
+        manage = f"{display_path(sys.executable)} {display_path(settings.BASE_DIR / 'manage.py')}"
+        self.write_heading("6", "Look at the jobs in the admin")
+        self.write_line(f"$ {manage} runserver")
+        self.write_line(f"http://127.0.0.1:8000/admin/ as admin, password {password}")
+        self.write_line(f"The workers' log is in {display_path(self.log)}.")
 
-    def chapter(self, number, title):
+    def write_heading(self, number, title):
         self.stdout.write(f"\n{self.style.MIGRATE_HEADING(f'{number}  {title}')}")
 
-    def say(self, text):
+    def write_line(self, text):
         self.stdout.write(f"   {text}")
         self.stdout.flush()
 
 
-def shown(path):
-    """Return a path as short as it can be typed in the present folder."""
+def display_path(path):
+    """Return the path relative to the working directory if it is inside it, else unchanged."""
     relative = os.path.relpath(path)
     return str(path) if relative.startswith("..") else relative
