@@ -37,6 +37,9 @@ def is_execute_wrapper_caller_frame(frame: FrameType) -> bool:
 
 def get_isolation_level(connection: Any) -> Any:
     """Return the isolation level that Django read from the settings, or None on SQLite."""
+    if connection.vendor == "postgresql" and overrides_get_new_connection(connection):
+        # Django sets it in the method that the backend overrides.
+        return getattr(connection, "isolation_level", None)
     if connection.vendor in ("postgresql", "mysql"):
         return connection.isolation_level
     return None

@@ -10,7 +10,11 @@ from typing import Any
 
 def get_configured_pool(connection: Any) -> Any:
     """Return the psycopg pool that is configured for the connection, or None."""
-    return connection.pool if connection.vendor == "postgresql" else None
+    # A third-party backend may have another vendor name, or a `pool` attribute of its own.
+    has_option = connection.settings_dict["OPTIONS"].get("pool")
+    if has_option and connection.Database.__name__ == "psycopg":
+        return connection.pool
+    return None
 
 
 def get_owning_pool(connection: Any, driver: Any) -> Any:

@@ -278,3 +278,33 @@ def test_message_lists_hold_handlers_and_notifications(fresh):
     assert list(driver.notifies(timeout=0)) == []
     driver.execute("NOTIFY private_api; DO $$ BEGIN RAISE WARNING 'unheard'; END $$")
     assert received == []
+
+
+@on_postgresql
+def test_third_party_backend_may_lack_a_level_and_have_its_own_pool(fresh):
+    class Backend(type(fresh)):
+        pool = "of the backend"
+
+        def get_new_connection(self, params):
+            return self.Database.connect(**params)
+
+        def init_connection_state(self):
+            pass
+
+    other = Backend(fresh.settings_dict)
+    other.ensure_connection()
+    with closing(other.connection) as driver:
+        assert private.get_isolation_level(other) is None
+        assert postgresql.get_lending_pool(other, driver) is None
+
+
+@on_postgresql
+def test_pool_is_recognized_under_another_vendor_name(fresh):
+    fresh.vendor = "cockroachdb"
+    fresh.settings_dict["OPTIONS"]["pool"] = {"min_size": 1, "max_size": 1}
+    try:
+        fresh.ensure_connection()
+        assert postgresql.get_lending_pool(fresh, fresh.connection) is fresh.pool
+    finally:
+        fresh.close()
+        fresh.close_pool()
