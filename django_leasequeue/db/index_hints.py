@@ -4,6 +4,8 @@ Their planner prefers to scan a small table, or one whose statistics are outdate
 every row that a locking statement reads, so that statement would wait for unrelated rows.
 """
 
+import re
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
@@ -35,17 +37,28 @@ def force_index_in_writes(
     Django builds these statements without a FROM clause that could hold a hint, and
     delete() builds its own querysets. So an execute wrapper rewrites the start of each
     statement.
+
+    Warn if the block writes to the table and no statement gets the hint. An error would stop the
+    queue because of a statement that is still correct, and may even be a signal receiver's own.
     """
     connection = connections[rows.db]
     if connection.vendor != "mysql":
         yield
         return
     prefixes = _get_sql_prefixes_with_hint(rows.model, index)
+    table = rows.model._meta.db_table
+    has_hinted = has_missed = False
 
     def add_hint(execute: Callable[..., Any], sql: str, *arguments: Any) -> Any:
+        nonlocal has_hinted, has_missed
         for plain, hinted in prefixes.items():
-            if sql.startswith(plain):
-                return execute(hinted + sql.removeprefix(plain), *arguments)
+            # A comment may precede the statement.
+            before, found, after = sql.partition(plain)
+            if found:
+                has_hinted = True
+                return execute(before + hinted + after, *arguments)
+        if re.search(rf"\b(UPDATE|DELETE)\b.*\b{table}\b", sql, re.DOTALL):
+            has_missed = True
         return execute(sql, *arguments)
 
     # Install the wrapper as the outermost one, so that it sees Django's unmodified SQL
@@ -55,6 +68,14 @@ def force_index_in_writes(
         yield
     finally:
         get_execute_wrappers(connection).remove(add_hint)
+    if has_missed and not has_hinted:
+        warnings.warn(
+            f"django-leasequeue couldn't add an index hint to a write to {table}, so the write may "
+            "wait for locks on unrelated rows. This version of Django or this database backend "
+            "generates SQL in an unknown form.",
+            RuntimeWarning,
+            stacklevel=3,
+        )
 
 
 @cache

@@ -215,6 +215,6 @@ def _delete_schedules(
             locked = db.lock_rows(db.filter_by_ids(rows, batch))
             guard(locked)
             with db.force_index_in_writes(rows):
-                db.filter_by_ids(rows, batch).delete()
+                db.force_index(db.filter_by_ids(rows, batch)).delete()
             removed += len(locked)
     return removed
