@@ -55,7 +55,7 @@ def main(arguments=None):
 
 def _run(options, db_settings, server, directory):
     from benchmarks.chaos import verdict
-    from benchmarks.chaos.killer import FaultInjector
+    from benchmarks.chaos.faults import FaultInjector
 
     with contextlib.ExitStack() as stack:
         workers = []

@@ -80,7 +80,7 @@ def _run(options, nodes, entries, directory):
 
     from benchmarks.chaos import verdict as chaos_verdict
     from benchmarks.galera import verdict
-    from benchmarks.galera.blows import ClusterFaultInjector
+    from benchmarks.galera.faults import ClusterFaultInjector
     from benchmarks.ticking import schedule
     from django_leasequeue.models import Schedule
 

@@ -53,7 +53,7 @@ from django_leasequeue.monitoring.run_counts import (
     RunStats,
     read_task_stats,
 )
-from django_leasequeue.schedules.cron import CRON
+from django_leasequeue.schedules.times import CRON
 from django_leasequeue.states import NOT_BLOCKED_STATES, Status
 from django_leasequeue.time_formats import format_duration, format_local_time
 

@@ -14,7 +14,7 @@ from django.utils.safestring import mark_safe
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue.fields import BrokenJSON
-from django_leasequeue.schedules.cron import EVERY
+from django_leasequeue.schedules.times import EVERY
 from django_leasequeue.states import Status
 from django_leasequeue.storable_text import make_storable_text
 from django_leasequeue.time_formats import format_duration, format_local_time

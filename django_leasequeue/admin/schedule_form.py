@@ -24,11 +24,11 @@ from django_leasequeue.parsing import (
     reject_ambiguous_local_time,
 )
 from django_leasequeue.schedules import editing, firing
-from django_leasequeue.schedules.cron import CRON
 from django_leasequeue.schedules.declarations import get_definition_digest
+from django_leasequeue.schedules.times import CRON
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.errors import safe_str
 from django_leasequeue.tasks.recurrence import MAX_SCHEDULE_NAME_LENGTH, Recurrence
+from django_leasequeue.tasks.tracebacks import safe_str
 from django_leasequeue.time_formats import format_local_time
 
 # The editable fields of a schedule, in the order of the form.

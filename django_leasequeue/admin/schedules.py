@@ -38,7 +38,7 @@ from django_leasequeue.schedules.declarations import is_declared_in_code
 from django_leasequeue.schedules.editing import CODE
 from django_leasequeue.schedules.listing import preview
 from django_leasequeue.schedules.warnings import get_schedule_warnings
-from django_leasequeue.tasks.errors import safe_str
+from django_leasequeue.tasks.tracebacks import safe_str
 
 # How many upcoming run times and recent jobs a schedule's page shows.
 SHOWN_RUN_TIME_COUNT, SHOWN_JOB_COUNT = 20, 10

@@ -26,7 +26,7 @@ from django_leasequeue.private_api.task_results import (
 )
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry, serialization
-from django_leasequeue.tasks.errors import get_class_path
+from django_leasequeue.tasks.tracebacks import get_class_path
 
 RESULT_STATUS_BY_JOB_STATUS = {
     Status.PENDING: TaskResultStatus.READY,

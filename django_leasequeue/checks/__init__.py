@@ -21,7 +21,7 @@ from django.db import Error as DatabaseError
 from django_leasequeue import storable_text
 from django_leasequeue.conf import conf
 from django_leasequeue.models import Job
-from django_leasequeue.tasks.errors import safe_str
+from django_leasequeue.tasks.tracebacks import safe_str
 
 
 @register("leasequeue")

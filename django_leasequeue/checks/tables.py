@@ -18,7 +18,7 @@ from django_leasequeue.db.bounded_reads import get_distinct_values
 from django_leasequeue.models import GroupWait, Job, Schedule
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
-from django_leasequeue.worker.database import get_unapplied_migrations
+from django_leasequeue.worker.database_outage import get_unapplied_migrations
 
 # The maximum number of tasks to report, and the sample sizes for checking the task
 # names and the arguments of pending jobs.

@@ -5,7 +5,7 @@ This module defines the options and validates them. The other modules enforce th
 - admission.py decides which of the jobs that a claim has locked may start.
 - slots.py tracks the running jobs of each concurrency key, and wakes waiting jobs.
 - window.py implements the sliding window of a rate limit.
-- lines.py keeps the waiting lines for jobs with a rate limit or several concurrency
+- waiting_lines.py keeps the waiting lines for jobs with a rate limit or several concurrency
   keys.
 """
 

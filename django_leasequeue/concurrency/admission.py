@@ -10,10 +10,6 @@ from django.db.models import Case, Q, QuerySet, TextField, Value, When
 from django_leasequeue import db
 from django_leasequeue.claim_order import CLAIM_ORDER, claim_sort_key
 from django_leasequeue.concurrency import Limit, get_waiting_line_id, parse_limits
-from django_leasequeue.concurrency.lines import (
-    LockedWaitingLines,
-    request_wake_for_freed_slots,
-)
 from django_leasequeue.concurrency.slots import (
     AWAITS_SLOT_INDEX_NAME,
     PENDING_FILTER,
@@ -26,6 +22,10 @@ from django_leasequeue.concurrency.slots import (
     slots_queryset,
     wake_jobs,
     wake_jobs_for_free_slots,
+)
+from django_leasequeue.concurrency.waiting_lines import (
+    LockedWaitingLines,
+    request_wake_for_freed_slots,
 )
 from django_leasequeue.fields import JSONTextField, decode_json_column
 from django_leasequeue.states import Blocked

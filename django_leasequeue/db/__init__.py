@@ -96,7 +96,7 @@ from django_leasequeue.db.prepared import (
     enable_prepared_statements,
     set_session_parameters_unless_pooled,
 )
-from django_leasequeue.db.refused_rows import (
+from django_leasequeue.db.rejected_rows import (
     get_unwritable_job_ids,
     update_in_bulk_or_one_by_one,
     update_jobs_one_by_one,

@@ -19,7 +19,7 @@ from django.db.models.functions import Coalesce
 from django_leasequeue import db
 from django_leasequeue.concurrency import slots
 from django_leasequeue.fields import DATABASE_NOW, UTCDateTimeField
-from django_leasequeue.jobs import deferred
+from django_leasequeue.jobs import deferred_writes
 from django_leasequeue.jobs.batching import (
     RETRY_SECONDS,
     apply_in_batches,
@@ -72,7 +72,9 @@ def cancel(selection: JobSelection) -> CancelResult:
     apply_in_batches(result, partial(_cancel_batch, selection), rows, selection.ids)
     for batch in sorted_id_batches(result.requested):
         try:
-            deferred.defer_until_commit(rows, partial(_request_cancel, rows), batch)
+            deferred_writes.defer_until_commit(
+                rows, partial(_request_cancel, rows), batch
+            )
         except Error as error:
             if not db.is_lock_timeout(error, connections[rows.db]):
                 raise

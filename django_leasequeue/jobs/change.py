@@ -38,7 +38,6 @@ from django_leasequeue.jobs.dedup_takeover import DedupAcquireResult, DedupAcqui
 from django_leasequeue.jobs.selection import JobSelection
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.errors import safe_str
 from django_leasequeue.tasks.job_spec import (
     JobSpec,
     PreparedJob,
@@ -47,6 +46,7 @@ from django_leasequeue.tasks.job_spec import (
     prepare_job,
 )
 from django_leasequeue.tasks.options import check_priority
+from django_leasequeue.tasks.tracebacks import safe_str
 from django_leasequeue.validation import check_integer, check_queue_name
 
 if TYPE_CHECKING:

@@ -32,7 +32,7 @@ A claim skips a job that is due in these cases:
 - Its concurrency key has no free slot, or only one for an earlier job, or another claim
   has locked the key (concurrency/admission.py).
 - It has a rate limit or several concurrency keys, and one of them is exhausted
-  (concurrency/lines.py).
+  (concurrency/waiting_lines.py).
 - It is, or comes after, a job with such limits that the worker couldn't start
   immediately (_start_with_limits).
 - It has a concurrency key, and was dispatched after this claim's poll had found no job
@@ -60,7 +60,7 @@ from django.db.models import QuerySet
 
 from django_leasequeue import clock, db
 from django_leasequeue.claim_order import LANE_ORDER, claim_sort_key
-from django_leasequeue.concurrency import lines, slots
+from django_leasequeue.concurrency import slots, waiting_lines
 from django_leasequeue.concurrency.admission import LimitEnforcer, MissingSlotRowsError
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs import expiry
@@ -217,7 +217,7 @@ def _poll_for_due_jobs(rows: QuerySet[Job], request: ClaimRequest) -> _PollResul
     moved = (
         line_due_in is not None
         and line_due_in <= 0
-        and lines.wake_jobs_in_waiting_lines(rows)
+        and waiting_lines.wake_jobs_in_waiting_lines(rows)
     )
     if moved:
         lanes, line_due_in = db.get_lanes_and_wake_delay(rows, queues)
@@ -321,8 +321,8 @@ def _start_with_limits(
         # Create the row and try again.
         except MissingSlotRowsError as error:
             slots.create_slot_rows(rows, error.keys)
-        except lines.MissingWaitingLinesError as error:
-            lines.create_waiting_lines(rows, error.limits)
+        except waiting_lines.MissingWaitingLinesError as error:
+            waiting_lines.create_waiting_lines(rows, error.limits)
         else:
             admission.wake_jobs_if_slots_freed()
             # If nothing started because another worker had locked a limit's row, try

@@ -14,7 +14,7 @@ from django.db import Error, IntegrityError, connections
 from django.db.models import QuerySet
 
 from django_leasequeue import clock, db, dedup
-from django_leasequeue.jobs import deferred
+from django_leasequeue.jobs import deferred_writes
 from django_leasequeue.jobs.batching import RETRY_SECONDS
 from django_leasequeue.jobs.duplicates import release_dedup_ids
 
@@ -92,7 +92,7 @@ def acquire_dedup_id(
     if not (dedup.holds_dedup_id(holder) and db.reads_see_latest_commits(connection)):
         holder_row = db.filter_by_ids(rows, [holder.pk], queue=queue, dedup_id=dedup_id)
         locked = db.lock_available_rows(dedup.annotate_dedup_state(holder_row))
-        if locked and deferred.apply_deferred_writes(rows, [holder.pk]):
+        if locked and deferred_writes.apply_deferred_writes(rows, [holder.pk]):
             locked = db.lock_available_rows(dedup.annotate_dedup_state(holder_row))
         if not locked:
             return DedupAcquireStatus.ROW_LOCKED, None

@@ -25,7 +25,7 @@ from django_leasequeue.dedup import (
 )
 from django_leasequeue.exceptions import DedupConflict, UnknownTask
 from django_leasequeue.fields import UTCDateTimeField
-from django_leasequeue.jobs import deferred, expiry, row_updates
+from django_leasequeue.jobs import deferred_writes, expiry, row_updates
 from django_leasequeue.jobs.batching import RETRY_SECONDS
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
@@ -122,7 +122,7 @@ def lock_existing_jobs(
             return None
         locked += locked_chunk
     ids = [holder.pk for holder in locked]
-    if deferred.apply_deferred_writes(rows, ids):
+    if deferred_writes.apply_deferred_writes(rows, ids):
         locked = db.lock_rows(db.filter_by_ids(annotated, ids))
     return _index_by_dedup_key(locked)
 
@@ -337,7 +337,7 @@ def extend_dedup_window_on_commit(rows: QuerySet[Job], holder: Job) -> None:
     def write_with_retries(ids: set[int]) -> None:
         db.retry_transient(rows.db, RETRY_SECONDS, write_window_end, ids)
 
-    deferred.defer_until_commit(rows, write_with_retries, [holder.pk])
+    deferred_writes.defer_until_commit(rows, write_with_retries, [holder.pk])
     _update_job_instance(holder, columns)
 
 

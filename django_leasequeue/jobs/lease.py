@@ -19,7 +19,7 @@ from django.db.models import QuerySet
 from django_leasequeue import clock, db
 from django_leasequeue.concurrency import get_concurrency_keys, slots
 from django_leasequeue.conf import conf
-from django_leasequeue.jobs import deferred
+from django_leasequeue.jobs import deferred_writes
 from django_leasequeue.jobs.batching import apply_in_batches
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.columns import JobColumns
@@ -349,7 +349,9 @@ def _force_release_batch(
         # A job whose cancellation is waiting for this transaction's commit may have
         # become pending again. Lock it so that it can't start before the commit.
         pending_with_writes = db.filter_by_ids(
-            rows, deferred.ids_with_deferred_writes(rows, ids), status=Status.PENDING
+            rows,
+            deferred_writes.ids_with_deferred_writes(rows, ids),
+            status=Status.PENDING,
         )
         selection.lock(pending_with_writes.order_by("pk").values_list("pk"))
         # Skip jobs that were claimed again since the caller read them. Every claim

@@ -15,7 +15,7 @@ from django.db import connections
 from django.db.models import Model, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.jobs import deferred
+from django_leasequeue.jobs import deferred_writes
 from django_leasequeue.private_api.querysets import (
     has_distinct_fields,
     is_sliced,
@@ -76,7 +76,7 @@ class JobSelection:
         locked = db.lock_available_rows(candidates)
         ids = {row[0] for row in locked}
         ids -= self.find_ids_no_longer_matching(ids, locked=True)
-        if deferred.apply_deferred_writes(self.rows, ids):
+        if deferred_writes.apply_deferred_writes(self.rows, ids):
             self.record_own_changes(db.filter_by_ids(self.rows, ids))
             locked = db.lock_available_rows(candidates.all())
         return [row for row in locked if row[0] in ids]

@@ -27,7 +27,7 @@ from django_leasequeue import db
 from django_leasequeue.concurrency import get_concurrency_keys, slots
 from django_leasequeue.conf.settings import RetentionRule, no_dedup_window_condition
 from django_leasequeue.exceptions import UnknownTask
-from django_leasequeue.jobs import deferred
+from django_leasequeue.jobs import deferred_writes
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.columns import JobColumns
 from django_leasequeue.jobs.lease_guard import (
@@ -116,9 +116,9 @@ def settle(
         # waiting for the commit. Apply it first, because it was requested before the
         # task returned.
         for job, _ in finished:
-            if deferred.ids_with_deferred_writes(rows, [job.id]):
+            if deferred_writes.ids_with_deferred_writes(rows, [job.id]):
                 own = row_with_claim_token(rows, job).values_list("pk", flat=True)
-                deferred.apply_deferred_writes(rows, db.lock_rows(own))
+                deferred_writes.apply_deferred_writes(rows, db.lock_rows(own))
     results = _store_all_outcomes(rows, finished, with_writes, recognise)
     freed: Counter[str] = Counter()
     for (job, _), result in zip(finished, results, strict=True):

@@ -19,7 +19,7 @@ from django.db.models.functions import Coalesce, Greatest
 
 from django_leasequeue import clock, db
 from django_leasequeue.fields import DATABASE_NOW
-from django_leasequeue.jobs import action_log, deferred, events, row_updates
+from django_leasequeue.jobs import action_log, deferred_writes, events, row_updates
 from django_leasequeue.jobs.batching import BATCH_SIZE, RETRY_SECONDS, sorted_id_batches
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.tasks.job_spec import PreparedJob
@@ -65,7 +65,7 @@ def supersede(rows: QuerySet[Job], batch: list[PreparedJob], jobs: list[Job]) ->
             rows.db, RETRY_SECONDS, _find_older_unfinished_jobs, rows, newest
         )
 
-    deferred.defer_until_commit(
+    deferred_writes.defer_until_commit(
         rows,
         partial(_cancel_older_jobs_after_commit, rows, newest),
         remaining,

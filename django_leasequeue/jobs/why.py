@@ -18,9 +18,9 @@ from django_leasequeue.claim_order import due_earlier_condition
 from django_leasequeue.concurrency import (
     Limit,
     get_job_limits,
-    lines,
     parse_limits,
     slots,
+    waiting_lines,
 )
 from django_leasequeue.jobs import events
 from django_leasequeue.jobs.causes import (
@@ -359,7 +359,7 @@ def _explain_exhausted_limits(
 ) -> list[Cause]:
     """Return a cause for each rate or concurrency limit that is currently exhausted."""
     causes = []
-    for rate, next_start in lines.get_exhausted_rate_limits(
+    for rate, next_start in waiting_lines.get_exhausted_rate_limits(
         diagnostics.rows, limits
     ).items():
         sentence = ngettext(

@@ -27,7 +27,7 @@ from django_leasequeue.management.job_selection import (
 from django_leasequeue.management.terminal import format_error, get_system_username
 from django_leasequeue.models import Schedule
 from django_leasequeue.models.schedule import ScheduleQuerySet
-from django_leasequeue.schedules.cron import CRON
+from django_leasequeue.schedules.times import CRON
 from django_leasequeue.tasks.recurrence import cron, every
 from django_leasequeue.time_formats import format_local_time
 from django_leasequeue.worker.log import plural

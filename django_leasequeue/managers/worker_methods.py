@@ -8,7 +8,7 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 from uuid import UUID
 
-from django_leasequeue.concurrency import lines, slots
+from django_leasequeue.concurrency import slots, waiting_lines
 from django_leasequeue.jobs import claim, lease, settle, steps
 from django_leasequeue.jobs.cancel import get_cancel_requests
 from django_leasequeue.jobs.claim import ClaimResult
@@ -81,7 +81,7 @@ class WorkerQuerySetMethods(BaseQuerySet["Job"]):
         """
         return slots.prune_unused_concurrency_keys(
             self._get_write_queryset()
-        ) + lines.prune_unused_waiting_lines(self._get_write_queryset())
+        ) + waiting_lines.prune_unused_waiting_lines(self._get_write_queryset())
 
     def cancel_requested(self, tokens: list[UUID]) -> dict[UUID, set[int]]:
         """Return the ids of the jobs whose cancellation was requested, by lease token."""

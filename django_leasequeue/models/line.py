@@ -1,6 +1,6 @@
 """Models for waiting lines, in which jobs wait for a rate limit or for concurrency keys.
 
-See concurrency/lines.py.
+See concurrency/waiting_lines.py.
 """
 
 from django.db import models

@@ -22,11 +22,11 @@ from django_leasequeue.private_api.querysets import (
     is_sliced,
 )
 from django_leasequeue.schedules import editing, firing
-from django_leasequeue.schedules.cron import CRON, EVERY, ScheduleTimes
-from django_leasequeue.schedules.cron import (
+from django_leasequeue.schedules.editing import ADMIN, CODE
+from django_leasequeue.schedules.times import CRON, EVERY, ScheduleTimes
+from django_leasequeue.schedules.times import (
     build_schedule_times as _build_schedule_times,
 )
-from django_leasequeue.schedules.editing import ADMIN, CODE
 from django_leasequeue.schedules.warnings import get_schedule_warnings
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import TaskLike

@@ -16,7 +16,7 @@ from django.db.models import Model, OuterRef, Q, QuerySet, Subquery
 
 from django_leasequeue import db
 from django_leasequeue.claim_order import CLAIM_ORDER
-from django_leasequeue.concurrency import Limit, get_job_limits, lines, slots
+from django_leasequeue.concurrency import Limit, get_job_limits, slots, waiting_lines
 from django_leasequeue.concurrency.window import RateWindow, datetime_to_micros
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.states import AWAITING_GROUP_STATES, Blocked, Status
@@ -91,9 +91,9 @@ def _sample_blocked_jobs(rows: QuerySet[Job]) -> set[int]:
     for_slots = db.force_index(for_slots, slots.AWAITS_SLOT_INDEX_NAME)
     ids = _sample_ids_per_key(for_slots, "concurrency_key", "pk", "")
     places = slots.waiting_jobs_queryset(rows).order_by(
-        "line", *lines.WAITING_JOB_ORDERING
+        "line", *waiting_lines.WAITING_JOB_ORDERING
     )
-    places = db.force_index(places, lines.WAITING_JOB_INDEX_NAME)
+    places = db.force_index(places, waiting_lines.WAITING_JOB_INDEX_NAME)
     ids |= _sample_ids_per_key(places, "line", "job", -1)
     waits = dependencies.get_group_wait_queryset(rows).order_by("group", "job_id")
     ids |= _sample_ids_per_key(
@@ -308,7 +308,7 @@ def _find_ids_awaiting_their_turn(
     """
     places = slots.waiting_jobs_queryset(rows)
     same_line = places.filter(line=OuterRef("line"), queue=OuterRef("queue"))
-    same_line = same_line.order_by("line", *lines.WAITING_JOB_ORDERING)
+    same_line = same_line.order_by("line", *waiting_lines.WAITING_JOB_ORDERING)
     still_waits = _pending_and_due_condition(now) & Q(
         blocked__in=[Blocked.NOT_BLOCKED_WITH_LIMITS, Blocked.AWAITS_TURN_IN_LINE]
     )
@@ -323,7 +323,7 @@ def _find_ids_awaiting_their_turn(
         Subquery(valid.values("job")[:1]),
         Subquery(line.values("wake_at")),
     )
-    next_poll = now + timedelta(microseconds=lines.MAX_POLL_INTERVAL)
+    next_poll = now + timedelta(microseconds=waiting_lines.MAX_POLL_INTERVAL)
     justified_ids = set()
     for pk, first, first_valid, wake_at in entries:
         # The entry ahead of this job may belong to a job that no longer waits. Workers

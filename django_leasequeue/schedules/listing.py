@@ -8,8 +8,8 @@ from typing import NamedTuple
 from django.db.models import QuerySet
 
 from django_leasequeue.models import Schedule
-from django_leasequeue.schedules import cron, firing
-from django_leasequeue.schedules.cron import ScheduleTimes
+from django_leasequeue.schedules import firing, times
+from django_leasequeue.schedules.times import ScheduleTimes
 
 
 class Line(NamedTuple):
@@ -70,11 +70,11 @@ def preview(
     ticks: ScheduleTimes, zone: str, after: datetime, count: int
 ) -> Iterator[Firing]:
     """Yield a schedule's next `count` run times. Raise ValueError for an unknown time zone."""
-    zone_info = cron.get_time_zone(zone)
+    zone_info = times.get_time_zone(zone)
     for tick in islice(ticks.after(after), count):
         try:
             local = tick.astimezone(zone_info)
-            changes = cron.is_dst_change_day(tick, zone_info)
+            changes = times.is_dst_change_day(tick, zone_info)
         except OverflowError:  # The time is past datetime.max.
             return
         yield Firing(tick, local, changes)

@@ -24,8 +24,8 @@ from django_leasequeue.schedules.declarations import (
     Declared,
     ScheduleSynchronizer,
 )
-from django_leasequeue.tasks.errors import safe_str
-from django_leasequeue.worker.database import DatabaseRetry
+from django_leasequeue.tasks.tracebacks import safe_str
+from django_leasequeue.worker.database_outage import DatabaseRetry
 from django_leasequeue.worker.liveness import UserCodeBlock
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.run.connection_threads import (

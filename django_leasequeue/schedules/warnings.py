@@ -10,7 +10,7 @@ from typing import Any
 from django.utils.translation import gettext as _
 
 from django_leasequeue.dedup import DEDUP_BOOLEAN_OPTIONS
-from django_leasequeue.schedules.cron import CRON
+from django_leasequeue.schedules.times import CRON
 
 # The valid values of each cron field: second, minute, hour, day of month, month, day of week.
 _CRON_FIELD_RANGES = (

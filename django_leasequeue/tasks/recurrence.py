@@ -24,7 +24,7 @@ from django_leasequeue.concurrency import (
     normalize_rate_option,
 )
 from django_leasequeue.dedup import Dedup, as_dedup
-from django_leasequeue.schedules.cron import (
+from django_leasequeue.schedules.times import (
     CRON,
     EVERY,
     ScheduleTimes,

@@ -422,7 +422,7 @@ def simulate_commit() -> Iterator[None]:
     with ExitStack() as earlier, ExitStack() as commits:
         for connection in _connections_in_atomic_block():
             # Hide the test's earlier on_commit() callbacks during the block. A job's
-            # deferred writes would otherwise reorder them (see jobs/deferred.py).
+            # deferred writes would otherwise reorder them (see jobs/deferred_writes.py).
             hooks = get_on_commit_entries(connection)
             earlier.callback(_restore_commit_hooks, connection, hooks.copy())
             hooks.clear()

@@ -12,7 +12,7 @@ from django_leasequeue.fields import decode_json_column
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.storable_text import make_storable_text
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.errors import (
+from django_leasequeue.tasks.tracebacks import (
     CAUSE_SEPARATOR,
     MAX_EARLIEST_CAUSES,
     MAX_EXCEPTION_GROUP_DEPTH,

@@ -40,7 +40,7 @@ from django_leasequeue.worker.child import watchdog
 from django_leasequeue.worker.child.claimer import JobSource
 from django_leasequeue.worker.child.loop import WorkerLoop
 from django_leasequeue.worker.child.runs import HeldRuns
-from django_leasequeue.worker.database import IN_TRANSACTION_ERROR_MESSAGE
+from django_leasequeue.worker.database_outage import IN_TRANSACTION_ERROR_MESSAGE
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.liveness import get_active_watches
 from django_leasequeue.worker.log import RELEASED, logger

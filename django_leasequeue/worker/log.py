@@ -26,7 +26,7 @@ from django_leasequeue.outcomes import (
     Snoozed,
     Succeeded,
 )
-from django_leasequeue.tasks.errors import (
+from django_leasequeue.tasks.tracebacks import (
     format_traceback,
     safe_str,
 )

@@ -7,7 +7,7 @@ import pytest
 from django.db import connection
 
 from django_leasequeue import Rate
-from django_leasequeue.concurrency import lines
+from django_leasequeue.concurrency import waiting_lines
 from django_leasequeue.concurrency.admission import LimitEnforcer
 from django_leasequeue.models import Job, WaitingLine
 from django_leasequeue.outcomes import Succeeded
@@ -68,7 +68,7 @@ def test_two_claims_cannot_both_use_last_allowed_start():
     _, last, _ = (dispatch(rate=rate) for _ in range(3))
     claim(1)
     with (
-        paused(lines.LockedWaitingLines, "save") as pause,
+        paused(waiting_lines.LockedWaitingLines, "save") as pause,
         in_thread(lambda: claim(1)) as other,
     ):
         pause.wait()
@@ -82,7 +82,9 @@ def test_two_claims_cannot_both_use_last_allowed_start():
 @requires_row_locks
 def test_slot_freed_while_job_joins_waiting_line(monkeypatch):
     # Disable the waiting line's periodic check, which would also find the free slot.
-    monkeypatch.setattr(lines, "MIN_POLL_INTERVAL", 3600 * lines.MICROS_PER_SECOND)
+    monkeypatch.setattr(
+        waiting_lines, "MIN_POLL_INTERVAL", 3600 * waiting_lines.MICROS_PER_SECOND
+    )
     dispatch(concurrency=["a", "b"])
     [holder] = claim()
     waiting = dispatch(concurrency=["b", "a"])

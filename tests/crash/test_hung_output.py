@@ -52,7 +52,7 @@ def test_supervisor_with_a_hung_handler_reports_a_stall(worker_process, tmp_path
     (tmp_path / "leasequeue-settler").touch()
     tasks.add.dispatch(1, 2)
     process.wait_for("has stalled")
-    process.wait_for("settler.py")
+    process.wait_for("outcome_writer.py")
     eventually(lambda: status_counts() == {"succeeded": 1})
     process.send(signal.SIGTERM)
     assert process.wait() == 0

@@ -11,7 +11,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.worker import statement_timeout
 from django_leasequeue.worker.child.claimer import Claimer
-from django_leasequeue.worker.database import DatabaseReachability
+from django_leasequeue.worker.database_outage import DatabaseReachability
 from django_leasequeue.worker.sleeping import Wakeup
 from tests.support.callers import caller
 from tests.support.factories import JobFactory

@@ -22,7 +22,7 @@ from django.db import (
 from django_leasequeue import Retry, Snooze
 from django_leasequeue.db import transactions
 from django_leasequeue.outcomes import Failed, RetryLater, Snoozed, Succeeded
-from django_leasequeue.worker.database import DatabaseReachability
+from django_leasequeue.worker.database_outage import DatabaseReachability
 from django_leasequeue.worker.run import sessions
 from django_leasequeue.worker.run.connections import JobConnections
 from tests.models import Effect

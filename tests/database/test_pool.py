@@ -12,7 +12,7 @@ from django_leasequeue import db
 from django_leasequeue.db import session_reset
 from django_leasequeue.models import Job
 from django_leasequeue.worker import statement_timeout
-from django_leasequeue.worker.database import DatabaseReachability
+from django_leasequeue.worker.database_outage import DatabaseReachability
 from django_leasequeue.worker.run import connections as connections_module
 from django_leasequeue.worker.run import sessions
 from django_leasequeue.worker.run.connections import (

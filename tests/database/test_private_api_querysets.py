@@ -14,7 +14,7 @@ from django.db.models.signals import pre_delete
 from django_leasequeue import db
 from django_leasequeue.models import Dependency, Job, Queue
 from django_leasequeue.private_api import querysets
-from django_leasequeue.worker.database import get_unapplied_migrations
+from django_leasequeue.worker.database_outage import get_unapplied_migrations
 from tests.tasks import add
 
 

@@ -27,7 +27,7 @@ from django_leasequeue.management.commands import runjobs
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
-from django_leasequeue.worker import database, in_process
+from django_leasequeue.worker import database_outage, in_process
 from django_leasequeue.worker.child import pruner
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcessWorker
@@ -292,8 +292,8 @@ def test_migration_check_tolerates_unreachable_database(monkeypatch, caplog):
     def refuse(connection):
         raise OperationalError("connection refused")
 
-    monkeypatch.setattr(database, "MigrationExecutor", refuse)
-    assert database.get_unapplied_migrations("default") == []
+    monkeypatch.setattr(database_outage, "MigrationExecutor", refuse)
+    assert database_outage.get_unapplied_migrations("default") == []
     assert "Waiting for the database" in caplog.text
 
 

@@ -21,7 +21,7 @@ from django_leasequeue.outcomes import (
     Succeeded,
 )
 from django_leasequeue.states import Status
-from django_leasequeue.worker.child import settler
+from django_leasequeue.worker.child import outcome_writer
 from tests.models import Effect
 from tests.support.factories import JobFactory
 from tests.support.helpers import failing_statements
@@ -691,7 +691,7 @@ def test_large_batch_reports_which_successes_were_written(lost):
 
 def test_largest_batch_fits_in_one_statement():
     """A distinct result, progress and duration for each job gives the most query parameters."""
-    count = settler._MAX_BATCH_SIZE
+    count = outcome_writer._MAX_BATCH_SIZE
     Job.objects.dispatch_many(add.spec(number, 0) for number in range(count))
     jobs = claim(count)
     for number, job in enumerate(jobs):

@@ -16,7 +16,7 @@ from django_leasequeue import signals
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.monitoring import Limits, health
 from django_leasequeue.states import Status
-from django_leasequeue.worker import database, liveness
+from django_leasequeue.worker import database_outage, liveness
 from django_leasequeue.worker.child import executor, watchdog
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcessWorker
@@ -144,11 +144,13 @@ def test_retries_are_a_stall_if_the_process_is_the_cause(
     detector, monkeypatch, settings, error, has_descriptors, is_stall
 ):
     settings.LEASEQUEUE = {"STALL_TIMEOUT": 10}
-    retry = database.StallReportingRetry("claim jobs", "default")
-    monkeypatch.setattr(database, "_can_open_file", lambda: has_descriptors)
+    retry = database_outage.StallReportingRetry("claim jobs", "default")
+    monkeypatch.setattr(database_outage, "_can_open_file", lambda: has_descriptors)
 
     def fail_at(seconds):
-        monkeypatch.setattr(database, "clock", SimpleNamespace(now=lambda: seconds))
+        monkeypatch.setattr(
+            database_outage, "clock", SimpleNamespace(now=lambda: seconds)
+        )
         retry.record_failure(error)
         return watched in detector.find_stalled_threads(0)
 

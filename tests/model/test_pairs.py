@@ -3,7 +3,7 @@
 By default, only the most important scenarios and a few interleavings of a few random
 scenarios run. With a higher REPEAT_FACTOR, every scenario runs, as does every pause point of
 more random scenarios. A failure prints its scenario, which should be added to
-REGRESSION_SCENARIOS in scenes.py.
+REGRESSION_SCENARIOS in scenarios.py.
 """
 
 import random
@@ -16,7 +16,7 @@ from django_leasequeue.models import Job
 from tests.model.documented_races import DocumentedRace
 from tests.model.driver import Driver
 from tests.model.pairs import ModelMismatch, ScenarioRunner, random_scenario, two_actors
-from tests.model.scenes import REGRESSION_SCENARIOS, SCENARIOS
+from tests.model.scenarios import REGRESSION_SCENARIOS, SCENARIOS
 from tests.support.helpers import REPEAT_FACTOR
 
 DOCS = Path(__file__).parents[2] / "docs"

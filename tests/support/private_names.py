@@ -136,7 +136,7 @@ NAMES_BY_TEST = {
         "db/", "create_sql constraint_sql remove_sql"
     ),
     "test_unapplied_migrations_are_found": at(
-        "worker/database.py",
+        "worker/database_outage.py",
         "MigrationExecutor applied_migrations leaf_nodes migration_plan",
     ),
     # The rest of Django, and asgiref

@@ -5,8 +5,8 @@ import logging
 import pytest
 from django.db import OperationalError, connections
 
-from django_leasequeue.worker import database
-from django_leasequeue.worker.database import DatabaseRetry
+from django_leasequeue.worker import database_outage
+from django_leasequeue.worker.database_outage import DatabaseRetry
 from tests.support.job_rows import deadlock_error
 
 
@@ -30,7 +30,7 @@ def test_outage_is_logged_at_its_start_and_end(log_lines):
 
 
 def test_long_outage_is_logged_repeatedly(log_lines, monkeypatch):
-    monkeypatch.setattr(database, "_OUTAGE_LOG_INTERVAL_SECONDS", 0)
+    monkeypatch.setattr(database_outage, "_OUTAGE_LOG_INTERVAL_SECONDS", 0)
     outage = DatabaseRetry("claim jobs", "default")
     outage.record_failure(OperationalError("refused"))
     outage.record_failure(OperationalError("refused"))

@@ -9,7 +9,7 @@ from django.views.debug import ExceptionReporter
 
 from django_leasequeue.exceptions import Discard, JobTimeout
 from django_leasequeue.outcomes import Failed, RetryLater
-from django_leasequeue.tasks import errors
+from django_leasequeue.tasks import tracebacks
 from django_leasequeue.tasks.redaction import REDACTED_PLACEHOLDER
 from django_leasequeue.worker import log
 from django_leasequeue.worker.run.outcome_rules import permanent_failure_outcome
@@ -182,5 +182,5 @@ def test_deep_traceback_keeps_the_outer_and_inner_frames():
 
     outcome = run(dive, 200)
     steps = traceback_function_names(outcome.exception)
-    assert len(steps) == errors.MAX_OUTER_FRAMES + errors.MAX_INNER_FRAMES
+    assert len(steps) == tracebacks.MAX_OUTER_FRAMES + tracebacks.MAX_INNER_FRAMES
     assert steps[-1] == "dive"

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from benchmarks import zones as walk
 from django_leasequeue import Concurrency, Dedup, cron, every
 from django_leasequeue.schedules import preview
-from django_leasequeue.schedules.cron import (
+from django_leasequeue.schedules.times import (
     CronTimes,
     IntervalTimes,
     build_schedule_times,

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from django_leasequeue import cron
-from django_leasequeue.schedules.cron import CronTimes
+from django_leasequeue.schedules.times import CronTimes
 from django_leasequeue.schedules.warnings import get_schedule_warnings
 
 seeded = settings(derandomize=True, database=None, max_examples=60)

@@ -21,7 +21,7 @@ from django_leasequeue.dedup import DEDUP_BOOLEAN_OPTIONS
 from django_leasequeue.jobs.search import JobSearch
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import Limits
-from django_leasequeue.schedules.cron import IntervalTimes
+from django_leasequeue.schedules.times import IntervalTimes
 from django_leasequeue.states import FINAL
 from django_leasequeue.tasks.job_spec import prepare_job
 from django_leasequeue.views import HealthView, MetricsView

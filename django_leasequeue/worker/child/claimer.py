@@ -18,7 +18,7 @@ from django_leasequeue.jobs.claimed_job import new_claim_token
 from django_leasequeue.jobs.queues import shortest_lease
 from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
-from django_leasequeue.worker.database import (
+from django_leasequeue.worker.database_outage import (
     DatabaseReachability,
     DatabaseRetry,
     StallReportingRetry,

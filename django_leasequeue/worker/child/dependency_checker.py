@@ -5,7 +5,7 @@ from math import inf
 
 from django_leasequeue import clock
 from django_leasequeue.models import Job
-from django_leasequeue.worker.database import DatabaseRetry
+from django_leasequeue.worker.database_outage import DatabaseRetry
 from django_leasequeue.worker.log import logger, plural
 from django_leasequeue.worker.statement_timeout import StatementTimeout
 from django_leasequeue.workflows.groups import DependencyCheckState

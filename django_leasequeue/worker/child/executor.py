@@ -28,6 +28,7 @@ from django_leasequeue.worker.child.claimer import (
     PREFETCH_SECONDS,
     PrefetchEstimator,
 )
+from django_leasequeue.worker.child.outcome_writer import OutcomeWriter
 from django_leasequeue.worker.child.run_counter import RunCounter
 from django_leasequeue.worker.child.runs import (
     CoroutinePool,
@@ -36,10 +37,9 @@ from django_leasequeue.worker.child.runs import (
     Run,
     ThreadPool,
 )
-from django_leasequeue.worker.child.settler import OutcomeWriter
 from django_leasequeue.worker.child.timeout_policy import TimeoutPolicy
 from django_leasequeue.worker.context import JobContext
-from django_leasequeue.worker.database import DatabaseReachability
+from django_leasequeue.worker.database_outage import DatabaseReachability
 from django_leasequeue.worker.liveness import ThreadWatch
 from django_leasequeue.worker.log import log_job_message, log_job_start, logger
 from django_leasequeue.worker.messages import SupervisorLink

@@ -16,7 +16,7 @@ from django.db import connections
 from django_leasequeue import clock, db
 from django_leasequeue.conf import conf
 from django_leasequeue.models import Job
-from django_leasequeue.worker.database import DatabaseRetry
+from django_leasequeue.worker.database_outage import DatabaseRetry
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.sleeping import SelfPipe, Wakeup

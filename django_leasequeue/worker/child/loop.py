@@ -22,7 +22,7 @@ from django_leasequeue.worker.child.executor import Executor
 from django_leasequeue.worker.child.idle import create_idle_sleep
 from django_leasequeue.worker.child.pruner import Pruner
 from django_leasequeue.worker.child.runs import HeldRuns
-from django_leasequeue.worker.database import DatabaseReachability
+from django_leasequeue.worker.database_outage import DatabaseReachability
 from django_leasequeue.worker.liveness import ThreadWatch
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.messages import SupervisorLink

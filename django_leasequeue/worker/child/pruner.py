@@ -13,7 +13,7 @@ from django_leasequeue import clock
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Duty, Job, Tally
 from django_leasequeue.monitoring import run_counts, trends
-from django_leasequeue.worker.database import DatabaseRetry
+from django_leasequeue.worker.database_outage import DatabaseRetry
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.threads import BackgroundThread
 

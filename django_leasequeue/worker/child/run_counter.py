@@ -8,7 +8,7 @@ from django.db import connections
 from django_leasequeue.monitoring import run_counts
 from django_leasequeue.outcomes import OUTCOME_NAMES
 from django_leasequeue.worker.child.runs import Run
-from django_leasequeue.worker.database import DatabaseRetry
+from django_leasequeue.worker.database_outage import DatabaseRetry
 from django_leasequeue.worker.statement_timeout import StatementTimeout
 from django_leasequeue.worker.threads import BackgroundThread
 

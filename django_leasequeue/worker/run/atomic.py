@@ -28,7 +28,7 @@ from django_leasequeue.jobs.settle import (
 )
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Outcome, Released, RetryLater, Succeeded
-from django_leasequeue.tasks.errors import safe_str
+from django_leasequeue.tasks.tracebacks import safe_str
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.error_redaction import get_redactor, redact_error
 from django_leasequeue.worker.liveness import (

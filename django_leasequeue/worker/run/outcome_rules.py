@@ -55,13 +55,13 @@ from django_leasequeue.outcomes import (
     Succeeded,
 )
 from django_leasequeue.storable_text import make_storable_text
-from django_leasequeue.tasks.errors import (
+from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.tasks.serialization import try_dump_result
+from django_leasequeue.tasks.tracebacks import (
     clear_traceback_locals,
     describe_error,
     safe_str,
 )
-from django_leasequeue.tasks.options import TaskOptions
-from django_leasequeue.tasks.serialization import try_dump_result
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.error_redaction import (
     add_task_frame,

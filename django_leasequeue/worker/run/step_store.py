@@ -12,7 +12,7 @@ from typing import Any
 
 from django.db import DataError, Error, IntegrityError, connections
 
-from django_leasequeue.worker.database import DatabaseRetry
+from django_leasequeue.worker.database_outage import DatabaseRetry
 from django_leasequeue.worker.liveness import ThreadWatch
 from django_leasequeue.worker.run.steps import BaseStepStore, StepStoreUnavailable
 from django_leasequeue.worker.statement_timeout import StatementTimeout

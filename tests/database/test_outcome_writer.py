@@ -17,10 +17,10 @@ from django.db import (
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Released, RetryLater, Snoozed, Succeeded
 from django_leasequeue.states import Status
-from django_leasequeue.worker import database
-from django_leasequeue.worker.child import settler
+from django_leasequeue.worker import database_outage
+from django_leasequeue.worker.child import outcome_writer
+from django_leasequeue.worker.child.outcome_writer import OutcomeWriter
 from django_leasequeue.worker.child.runs import Run
-from django_leasequeue.worker.child.settler import OutcomeWriter
 from django_leasequeue.worker.statement_timeout import StatementTimeout
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually, failing_statements, paused
@@ -212,7 +212,7 @@ def test_outcome_survives_repeated_errors(
     settling, run, fail_settle, monkeypatch, log_lines, error
 ):
     """The affected job is logged only once."""
-    monkeypatch.setattr(database, "_MAX_BACKOFF_SECONDS", 0.1)
+    monkeypatch.setattr(database_outage, "_MAX_BACKOFF_SECONDS", 0.1)
     batch_sizes = fail_settle(error, first_calls(12))
     settling.put(run, Succeeded("1"))
     assert settling.wait_for_label(run) == "succeeded"
@@ -227,7 +227,7 @@ def test_read_only_server_does_not_cause_result_to_be_dropped(
     settling, run, fail_settle, monkeypatch, refusals
 ):
     """The result is kept no matter how many writes the server rejects first."""
-    monkeypatch.setattr(database, "_MAX_BACKOFF_SECONDS", 0.1)
+    monkeypatch.setattr(database_outage, "_MAX_BACKOFF_SECONDS", 0.1)
     fail_settle(read_only_error, first_calls(refusals))
     settling.put(run, Succeeded("1"))
     assert settling.wait_for_label(run) == "succeeded"
@@ -239,7 +239,7 @@ def test_result_is_dropped_only_if_server_responds_after_the_error(
     settling, run, fail_settle, monkeypatch, server_responds
 ):
     """Three lost connections may be three outages, or be caused by an oversized packet."""
-    monkeypatch.setattr(database, "_MAX_BACKOFF_SECONDS", 0.1)
+    monkeypatch.setattr(database_outage, "_MAX_BACKOFF_SECONDS", 0.1)
     monkeypatch.setattr(
         StatementTimeout, "is_outage", lambda self, error: not server_responds
     )
@@ -369,7 +369,7 @@ def test_settler_waits_for_more_outcomes_only_with_a_backlog(
             settling.put(others.pop(), Succeeded())
 
     monkeypatch.setattr(
-        "django_leasequeue.worker.child.settler.time",
+        "django_leasequeue.worker.child.outcome_writer.time",
         SimpleNamespace(sleep=end_others_during_pause),
     )
     settling.has_backlog = has_backlog
@@ -413,8 +413,8 @@ def test_settler_stops_waiting_for_more_outcomes(
             settling.put(others.pop(), Succeeded())
         settling.has_backlog = 5 - len(others) < waits_for
 
-    monkeypatch.setattr(settler, "time", SimpleNamespace(sleep=end_one))
-    monkeypatch.setattr(settler, "_MAX_BATCH_SIZE", max_batch_size)
+    monkeypatch.setattr(outcome_writer, "time", SimpleNamespace(sleep=end_one))
+    monkeypatch.setattr(outcome_writer, "_MAX_BATCH_SIZE", max_batch_size)
     settling.has_backlog = True
     settling.put(first, Succeeded())
     eventually(lambda: len(settling.labels) > pauses)

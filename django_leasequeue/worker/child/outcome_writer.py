@@ -21,7 +21,7 @@ from django_leasequeue.jobs.settle import SettleResult, SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Outcome, RetryLater, Succeeded
 from django_leasequeue.worker.child.runs import Run
-from django_leasequeue.worker.database import StallReportingRetry
+from django_leasequeue.worker.database_outage import StallReportingRetry
 from django_leasequeue.worker.liveness import StallDetectionPause, ThreadWatch
 from django_leasequeue.worker.log import (
     log_outcome_stored_without_details,

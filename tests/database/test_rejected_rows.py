@@ -6,7 +6,7 @@ import pytest
 from django.db import Error, connection, transaction
 
 from django_leasequeue.concurrency import slots
-from django_leasequeue.db import refused_rows
+from django_leasequeue.db import rejected_rows
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job
 from django_leasequeue.states import Blocked, Status
@@ -59,7 +59,7 @@ def trigger(django_db_setup, django_db_blocker):
 def clear_rejected_ids():
     """Clear the cache of rejected job ids, since SQLite reuses ids after a rollback."""
     yield
-    refused_rows._jobs_skipped_until.clear()
+    rejected_rows._jobs_skipped_until.clear()
 
 
 def execute_sql(sql):

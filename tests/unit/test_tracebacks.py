@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_leasequeue.tasks.errors import (
+from django_leasequeue.tasks.tracebacks import (
     ERROR_MESSAGE_SIZE_LIMITS,
     TRACEBACK_SIZE_LIMITS,
     describe_error,

@@ -2,7 +2,7 @@
 
 import time
 
-from benchmarks.chaos.killer import FaultInjector
+from benchmarks.chaos.faults import FaultInjector
 from django_leasequeue import clock
 
 # The range of seconds for which a node is isolated, and the seconds it may take to rejoin.
