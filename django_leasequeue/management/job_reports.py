@@ -52,7 +52,7 @@ from django_leasequeue.monitoring import (
     figures,
     workers,
 )
-from django_leasequeue.monitoring.trends import read_failures_between
+from django_leasequeue.monitoring.failure_counts import read_failures_between
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.time_formats import format_duration, format_local_time

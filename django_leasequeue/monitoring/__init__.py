@@ -16,6 +16,7 @@ from django_leasequeue.monitoring.current import (
     running,
     workers,
 )
+from django_leasequeue.monitoring.failure_counts import Failures, LastFailure, failures
 from django_leasequeue.monitoring.health import (
     Health,
     Limits,
@@ -24,13 +25,7 @@ from django_leasequeue.monitoring.health import (
     health,
     overview,
 )
-from django_leasequeue.monitoring.trends import (
-    Bar,
-    Failures,
-    History,
-    LastFailure,
-    failures,
-)
+from django_leasequeue.monitoring.trends import Bar, History
 
 __all__ = [
     "MOST_COUNTED",

@@ -15,6 +15,7 @@ from django.utils.translation import ngettext
 from django_leasequeue import db
 from django_leasequeue.clock import to_seconds
 from django_leasequeue.models import Schedule
+from django_leasequeue.monitoring.as_dict import AsDictMixin
 from django_leasequeue.monitoring.current import (
     Figures,
     RunningJob,
@@ -23,16 +24,14 @@ from django_leasequeue.monitoring.current import (
     read_schedules,
     running,
 )
-from django_leasequeue.monitoring.stuck import find_stuck_jobs
-from django_leasequeue.monitoring.trends import (
+from django_leasequeue.monitoring.failure_counts import (
     MAX_FAILURE_COUNT,
-    AsDictMixin,
-    History,
     LastFailure,
     count_failed_jobs,
-    read_chart_history,
     read_last_failures,
 )
+from django_leasequeue.monitoring.stuck import find_stuck_jobs
+from django_leasequeue.monitoring.trends import History, read_chart_history
 from django_leasequeue.schedules import firing
 from django_leasequeue.time_formats import format_duration
 from django_leasequeue.validation import as_name_tuple, check_boolean, check_queue_name
