@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 # Seconds to retry a write after transient errors. This can be short, because a periodic
 # check soon wakes any jobs that a failed write has left blocked.
-TRANSIENT_RETRY_SECONDS = 5.0
+RETRY_SECONDS = 5.0
 # Seconds before the periodic check wakes a second job for a slot that is still free.
 # The first job may only be waiting for a busy worker.
 _MIN_WAKE_INTERVAL_SECONDS = 10.0
@@ -171,7 +171,7 @@ def create_slot_rows(
         for key in sorted(keys)
     ]
     create = partial(slots.bulk_create, new_rows, ignore_conflicts=True)
-    db.retry_transient(rows.db, TRANSIENT_RETRY_SECONDS, create)
+    db.retry_transient(rows.db, RETRY_SECONDS, create)
 
 
 # --- Waking jobs that wait for a slot
@@ -188,7 +188,7 @@ def wake_waiting_jobs(rows: QuerySet[Job], counts: Mapping[str, int]) -> None:
         with ignore_database_errors():
             db.retry_transient(
                 rows.db,
-                TRANSIENT_RETRY_SECONDS,
+                RETRY_SECONDS,
                 _wake_jobs_per_concurrency_key,
                 rows,
                 counts,
@@ -249,7 +249,7 @@ def wake_jobs_for_free_slots(
     if counts and record_time:
         recorded_keys = db.retry_transient(
             rows.db,
-            TRANSIENT_RETRY_SECONDS,
+            RETRY_SECONDS,
             _record_wake_time,
             rows,
             key_filter,
@@ -259,7 +259,7 @@ def wake_jobs_for_free_slots(
     if counts:
         db.retry_transient(
             rows.db,
-            TRANSIENT_RETRY_SECONDS,
+            RETRY_SECONDS,
             _wake_jobs_per_concurrency_key,
             rows,
             counts,
@@ -490,7 +490,7 @@ def prune_unused_concurrency_keys(rows: QuerySet[Job]) -> int:
         old = old.filter(head__isnull=True)
         keys = list(old.values_list("key", flat=True)[:KEY_BATCH_SIZE])
         removed += db.retry_transient(
-            rows.db, TRANSIENT_RETRY_SECONDS, _prune_key_batch, rows, keys, unused
+            rows.db, RETRY_SECONDS, _prune_key_batch, rows, keys, unused
         )
         if len(keys) < KEY_BATCH_SIZE:
             return removed

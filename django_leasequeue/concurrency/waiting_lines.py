@@ -33,7 +33,7 @@ from django_leasequeue import db
 from django_leasequeue.claim_order import claim_sort_key
 from django_leasequeue.concurrency import Limit, parse_limits, slots
 from django_leasequeue.concurrency.slots import (
-    TRANSIENT_RETRY_SECONDS,
+    RETRY_SECONDS,
     waiting_lines_queryset,
 )
 from django_leasequeue.concurrency.window import (
@@ -597,7 +597,7 @@ def create_waiting_lines(rows: QuerySet[Job], limits: list[Limit]) -> None:
         for limit in sorted(limits, key=lambda limit: limit.waiting_line_id)
     ]
     create = partial(table.bulk_create, new_lines, ignore_conflicts=True)
-    db.retry_transient(rows.db, TRANSIENT_RETRY_SECONDS, create)
+    db.retry_transient(rows.db, RETRY_SECONDS, create)
 
 
 def get_exhausted_rate_limits(
@@ -647,7 +647,7 @@ def prune_unused_waiting_lines(rows: QuerySet[Job]) -> int:
             table.filter(**unused).values_list("pk", flat=True)[: slots.KEY_BATCH_SIZE]
         )
         count = (
-            db.retry_transient(rows.db, TRANSIENT_RETRY_SECONDS, delete_if_unused, ids)
+            db.retry_transient(rows.db, RETRY_SECONDS, delete_if_unused, ids)
             if ids
             else 0
         )

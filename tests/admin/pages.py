@@ -20,11 +20,16 @@ NOON = datetime(2026, 7, 1, 12, 0, 7, tzinfo=UTC)
 
 def patch_monitoring_limits(monkeypatch, **limits):
     """Override limit constants in every monitoring module that has them."""
-    for name, module in list(sys.modules.items()):
-        if name.startswith("django_leasequeue.monitoring."):
-            for limit_name, value in limits.items():
-                if hasattr(module, limit_name):
-                    monkeypatch.setattr(module, limit_name, value)
+    modules = [
+        module
+        for name, module in list(sys.modules.items())
+        if name.startswith("django_leasequeue.monitoring.")
+    ]
+    for limit, value in limits.items():
+        owners = [module for module in modules if hasattr(module, limit)]
+        assert owners, f"No monitoring module defines {limit}."
+        for module in owners:
+            monkeypatch.setattr(module, limit, value)
 
 
 def limit_search_to_one_batch(monkeypatch, jobs=2):

@@ -13,11 +13,13 @@ def extend_time_limits(monkeypatch):
 
     Tests that need a timeout set their own limit.
     """
-    for name, module in list(sys.modules.items()):
-        for limit in (
-            "RETRY_SECONDS",
-            "PROGRESS_RETRY_SECONDS",
-            "DISPATCH_TIMEOUT_SECONDS",
-        ):
-            if name.startswith("django_leasequeue.") and hasattr(module, limit):
-                monkeypatch.setattr(module, limit, DEADLINE)
+    modules = [
+        module
+        for name, module in list(sys.modules.items())
+        if name.startswith("django_leasequeue.")
+    ]
+    for limit in "RETRY_SECONDS", "PROGRESS_RETRY_SECONDS", "DISPATCH_TIMEOUT_SECONDS":
+        owners = [module for module in modules if hasattr(module, limit)]
+        assert owners, f"No module defines {limit}."
+        for module in owners:
+            monkeypatch.setattr(module, limit, DEADLINE)
