@@ -61,13 +61,13 @@ def edit_statements(monkeypatch, edit):
     )
 
 
-@pytest.mark.parametrize("run", [update, db.delete])
+@pytest.mark.parametrize("run", [update, db.delete_rows])
 def test_write_with_a_leading_comment_has_the_hint(run, monkeypatch):
     edit_statements(monkeypatch, lambda sql: f"/* tag */ {sql}")
     test_each_statement_on_the_table_has_the_hint(run)
 
 
-@pytest.mark.parametrize("run", [update, db.delete, delete_with_cascades])
+@pytest.mark.parametrize("run", [update, db.delete_rows, delete_with_cascades])
 def test_write_in_an_unknown_form_runs_with_a_warning(run, monkeypatch):
     job = add.dispatch(1, 2).job
     edit_statements(monkeypatch, lambda sql: sql.replace(" `", "  `"))

@@ -295,7 +295,7 @@ def test_third_party_backend_may_lack_a_level_and_have_its_own_pool(fresh):
     other.ensure_connection()
     with closing(other.connection) as driver:
         assert private.get_isolation_level(other) is None
-        assert postgresql.get_lending_pool(other, driver) is None
+        assert postgresql.get_owning_pool(other, driver) is None
 
 
 @on_postgresql
@@ -304,7 +304,7 @@ def test_pool_is_recognized_under_another_vendor_name(fresh):
     fresh.settings_dict["OPTIONS"]["pool"] = {"min_size": 1, "max_size": 1}
     try:
         fresh.ensure_connection()
-        assert postgresql.get_lending_pool(fresh, fresh.connection) is fresh.pool
+        assert postgresql.get_owning_pool(fresh, fresh.connection) is fresh.pool
     finally:
         fresh.close()
         fresh.close_pool()
