@@ -214,7 +214,7 @@ def test_change_single_job(admin_client):
 
 
 @pytest.mark.parametrize(
-    ("sent", "says"),
+    ("sent", "expected_text"),
     [
         ({"priority": "101"}, "priority must be between -100 and 100"),
         ({"args": "[1]"}, "fit tests.tasks.add"),
@@ -222,11 +222,11 @@ def test_change_single_job(admin_client):
         ({"run_at": "soon"}, "Enter a valid date/time."),
     ],
 )
-def test_invalid_change_is_rejected(admin_client, sent, says):
+def test_invalid_change_is_rejected(admin_client, sent, expected_text):
     job = JobFactory()
     before = row(job)
     html = admin_client.post(f"{JOBS}{job.pk}/modify/", sent).content.decode()
-    assert says in html and "Nothing was changed: see below." in html
+    assert expected_text in html and "Nothing was changed: see below." in html
     assert row(job) == before and log_entries() == []
 
 

@@ -181,7 +181,7 @@ def test_awaited_group_is_shown(admin_client):
 
 
 @pytest.mark.parametrize(
-    ("dedup", "end", "words"),
+    ("dedup", "end", "expected_text"),
     [
         (Dedup("k"), None, "this job, until it has finished"),
         (Dedup("k"), "settle", "no job, so the next dispatch gets it"),
@@ -201,7 +201,7 @@ def test_awaited_group_is_shown(admin_client):
         ),
     ],
 )
-def test_dedup_holder_description(admin_client, dedup, end, words):
+def test_dedup_holder_description(admin_client, dedup, end, expected_text):
     """The page says how long the dedup id is held, using the same rule as dispatch()."""
     job = add.using(dedup=dedup).dispatch(1, 2).job
     if end == "settle":
@@ -212,10 +212,10 @@ def test_dedup_holder_description(admin_client, dedup, end, words):
     job.refresh_from_db()
     html = get_job_page(admin_client, job)
     until = job.dedup_until and time_formats.format_local_time(job.dedup_until)
-    assert field_text(html, "dedup_holder") == words.format(end=until)
+    assert field_text(html, "dedup_holder") == expected_text.format(end=until)
     assert (field_text(html, "dedup_id"), field_text(html, "suppressed")) == ("k", "0")
     annotated_job = annotate_dedup_state(Job.objects.all()).get()
-    assert holds_dedup_id(annotated_job) is not words.startswith("no job")
+    assert holds_dedup_id(annotated_job) is not expected_text.startswith("no job")
 
 
 def test_suppressed_dispatches_are_shown(admin_client):

@@ -360,7 +360,9 @@ def test_get_result_for_leasequeue_task():
     def inner():
         pass
 
-    with temporary_task(inner, name="toy.inner", takes_context=False) as django_task:
+    with temporary_task(
+        inner, name="example.inner", takes_context=False
+    ) as django_task:
         pk = django_task.using(queue="anything").dispatch().job.pk
         result = default_task_backend.get_result(str(pk))
         assert result.task.func is inner

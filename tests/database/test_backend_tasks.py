@@ -276,8 +276,8 @@ def test_enqueue_task_with_context():
 
 @pytest.mark.parametrize("way", ["enqueue", "aenqueue"])
 def test_non_json_arguments_are_rejected(way):
-    told = r"take_all: args\[1\] is of type datetime: use value.isoformat\(\)"
-    with pytest.raises(TypeError, match=told):
+    message = r"take_all: args\[1\] is of type datetime: use value.isoformat\(\)"
+    with pytest.raises(TypeError, match=message):
         if way == "enqueue":
             tasks.take_all.enqueue(1, timezone.now())
         else:
@@ -286,7 +286,7 @@ def test_non_json_arguments_are_rejected(way):
 
 
 @pytest.mark.parametrize(
-    "value, kind, told",
+    "value, kind, message",
     [
         ((1, [object()]), TypeError, r"kwargs.one\[1\]\[0\] is of type object: use "),
         (
@@ -306,9 +306,9 @@ def test_non_json_arguments_are_rejected(way):
         ),
     ],
 )
-def test_argument_error_gives_location_and_fix(value, kind, told):
+def test_argument_error_gives_location_and_fix(value, kind, message):
     """The exception classes are the same ones that Django raises."""
-    with pytest.raises(kind, match=told) as caught:
+    with pytest.raises(kind, match=message) as caught:
         tasks.take_all.enqueue(one=value, two=("as", b"Django"))
     assert type(caught.value) is kind
     with pytest.raises(

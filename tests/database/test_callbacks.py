@@ -122,12 +122,16 @@ for_each_task_type = pytest.mark.parametrize(
 
 @for_each_task_type
 def test_on_success(working, good, bad, given):
-    with temporary_task(good, name="toy.good", **ALL_CALLBACKS, **given) as task:
+    with temporary_task(good, name="example.good", **ALL_CALLBACKS, **given) as task:
         job = task.using(meta={"by": 3}).dispatch("x").job
         working.start_all()
         [(option, ended, status)] = wait_for_callbacks(working)
     assert (option, status) == ("on_success", Status.SUCCEEDED)
-    assert (ended.job_id, ended.task, ended.queue) == (job.pk, "toy.good", "default")
+    assert (ended.job_id, ended.task, ended.queue) == (
+        job.pk,
+        "example.good",
+        "default",
+    )
     assert (ended.args, ended.kwargs, ended.meta) == (["x"], {}, {"by": 3})
     assert (ended.attempt, ended.worker) == (1, "host:1")
     assert (ended.result, ended.error, ended.retry_in) == ("x", None, None)
@@ -136,7 +140,7 @@ def test_on_success(working, good, bad, given):
 @for_each_task_type
 def test_on_retry_then_on_failure(working, good, bad, given):
     given = {"max_attempts": 2, "backoff": Fixed(0, jitter=0), **given}
-    with temporary_task(bad, name="toy.bad", **ALL_CALLBACKS, **given) as task:
+    with temporary_task(bad, name="example.bad", **ALL_CALLBACKS, **given) as task:
         job = task.dispatch("first").job
         working.start_all()
         eventually(lambda: not len(working.running))
@@ -168,13 +172,13 @@ def test_no_callback_for_snooze_or_cancel(working):
     def discarded(value):
         raise Retry(60)
 
-    with temporary_task(snooze, name="toy.snooze", **ALL_CALLBACKS) as task:
+    with temporary_task(snooze, name="example.snooze", **ALL_CALLBACKS) as task:
         task.dispatch(1)
         working.start_all()
         assert wait_for_callbacks(working) == []
     # A retry after a cancel request ends the job as cancelled.
     with temporary_task(
-        discarded, name="toy.retry", max_attempts=9, **ALL_CALLBACKS
+        discarded, name="example.retry", max_attempts=9, **ALL_CALLBACKS
     ) as task:
         job = task.dispatch(1).job
         jobs = claim()
@@ -196,7 +200,7 @@ def test_no_callback_for_run_rolled_back_by_deadlock(working, monkeypatch):
     monkeypatch.setattr(atomic._AtomicTaskRun, "_call_task_and_store_success", undone)
     with (
         temporary_task(
-            echo, name="toy.atomic", atomic=True, timeout=60, **ALL_CALLBACKS
+            echo, name="example.atomic", atomic=True, timeout=60, **ALL_CALLBACKS
         ) as task,
         connected_receivers(settled := SettledRecorder()),
     ):
@@ -223,7 +227,7 @@ class SettledRecorder:
 @pytest.mark.parametrize("function", [echo, fail])
 def test_worker_with_lost_lease_calls_no_callbacks(working, function, given):
     """Only the worker that took over the job calls callbacks and receivers."""
-    with temporary_task(function, name="toy.any", **ALL_CALLBACKS, **given) as task:
+    with temporary_task(function, name="example.any", **ALL_CALLBACKS, **given) as task:
         job = task.dispatch("x").job
         stale = claim()
         expire_leases(Job.objects.all())
@@ -239,8 +243,8 @@ def test_worker_with_lost_lease_calls_no_callbacks(working, function, given):
 
 
 def test_on_failure_is_called_for_poison_job(working):
-    with temporary_task(echo, name="toy.poison", **ALL_CALLBACKS):
-        JobFactory(task="toy.poison", args=["x"], recoveries=99, lost_alone=99)
+    with temporary_task(echo, name="example.poison", **ALL_CALLBACKS):
+        JobFactory(task="example.poison", args=["x"], recoveries=99, lost_alone=99)
         working.start_all()
         [(option, ended, status)] = wait_for_callbacks(working)
     assert (option, status) == ("on_failure", Status.FAILED)
@@ -249,8 +253,8 @@ def test_on_failure_is_called_for_poison_job(working):
 
 def test_callbacks_for_uncallable_jobs(working):
     """An unknown task has no callbacks. Malformed arguments are passed as None."""
-    with temporary_task(echo, name="toy.give", **ALL_CALLBACKS):
-        JobFactory(task="toy.give", args={"not": "a list"})
+    with temporary_task(echo, name="example.give", **ALL_CALLBACKS):
+        JobFactory(task="example.give", args={"not": "a list"})
         JobFactory(task="renamed.task")
         working.start_all()
         [(option, ended, _)] = wait_for_callbacks(working)
@@ -258,7 +262,9 @@ def test_callbacks_for_uncallable_jobs(working):
 
 
 def test_callback_runs_for_deleted_job(working):
-    with temporary_task(echo, name="toy.gone", retention=0, **ALL_CALLBACKS) as task:
+    with temporary_task(
+        echo, name="example.gone", retention=0, **ALL_CALLBACKS
+    ) as task:
         task.dispatch("x")
         working.start_all()
         [(option, ended, status)] = wait_for_callbacks(working)
@@ -299,7 +305,7 @@ async def async_failing_callback(ended):
 def test_callback_exception_does_not_affect_job(working, callback, kind, errors):
     options = dict.fromkeys(ALL_CALLBACKS, callback)
     with (
-        temporary_task(echo, name="toy.good", **options) as good,
+        temporary_task(echo, name="example.good", **options) as good,
         temporary_task(fail, **options) as bad,
     ):
         for _ in range(2):
@@ -320,7 +326,7 @@ def test_receiver_exception_does_not_affect_job_or_other_receivers(working, erro
         raise ValueError("in a receiver")
 
     with (
-        temporary_task(echo, name="toy.give") as task,
+        temporary_task(echo, name="example.give") as task,
         connected_receivers(broken, settled := SettledRecorder()),
     ):
         first, second = (task.dispatch(n).job for n in (1, 2))

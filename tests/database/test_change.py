@@ -64,7 +64,7 @@ def without_times(differences):
 
 
 @pytest.mark.parametrize(
-    ("wanted", "was"),
+    ("expected", "was"),
     [
         ({"priority": -5}, {"priority": 0}),
         ({"queue": "mail"}, {"queue": "default"}),
@@ -73,12 +73,14 @@ def without_times(differences):
         ({"priority": 100, "queue": "a b"}, {"queue": "default", "priority": 0}),
     ],
 )
-def test_only_given_fields_change(wanted, was):
+def test_only_given_fields_change(expected, was):
     job, other = JobFactory(keyed=True, attempts=1), JobFactory()
     before, of_other = row(job), row(other)
-    assert nonempty_fields(queryset_for(job).change(**wanted)) == {"changed": {job.pk}}
+    assert nonempty_fields(queryset_for(job).change(**expected)) == {
+        "changed": {job.pk}
+    }
     assert without_times(changed_columns(job, before)) == {
-        **wanted,
+        **expected,
         "events": changed_event(**was),
     }
     assert row(other) == of_other
@@ -156,7 +158,7 @@ def test_achange_works_and_manager_has_no_change():
 
 
 @pytest.mark.parametrize(
-    ("wanted", "error", "says"),
+    ("expected", "error", "expected_text"),
     [
         ({}, TypeError, "Specify at least one value to change: priority, queue, delay"),
         ({"priority": 101}, ValueError, "between -100 and 100"),
@@ -173,11 +175,11 @@ def test_achange_works_and_manager_has_no_change():
         ({"priority": 3, "kwargs": {"a": 1}}, TypeError, "don't fit"),
     ],
 )
-def test_invalid_values_are_rejected(wanted, error, says):
+def test_invalid_values_are_rejected(expected, error, expected_text):
     job = JobFactory()
     before = table()
-    with pytest.raises(error, match=says):
-        queryset_for(job).change(**wanted)
+    with pytest.raises(error, match=expected_text):
+        queryset_for(job).change(**expected)
     assert table() == before
 
 
@@ -253,9 +255,9 @@ def test_new_queue_applies_its_concurrency_limit():
         assert concurrency_keys(plain, given) == [found, ("x", 1)]
 
 
-@pytest.mark.parametrize("wanted", [{"queue": "mail"}, {"delay": 60}])
+@pytest.mark.parametrize("expected", [{"queue": "mail"}, {"delay": 60}])
 def test_moving_job_unblocks_next_job_with_same_key(
-    wanted, django_capture_on_commit_callbacks
+    expected, django_capture_on_commit_callbacks
 ):
     """A job that was woken for a free slot wakes the next job when it leaves."""
     job_fields = {"concurrency_key": "k", "concurrency_limit": 1}
@@ -267,7 +269,7 @@ def test_moving_job_unblocks_next_job_with_same_key(
         queryset_for(first).change(priority=1)
     assert row(second)["blocked"] == 1
     with django_capture_on_commit_callbacks(execute=True):
-        queryset_for(first).change(**wanted)
+        queryset_for(first).change(**expected)
     assert row(second)["blocked"] == 0
     assert ids(claim(queues="default")) == [second.pk]
 

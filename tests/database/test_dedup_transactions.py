@@ -194,7 +194,8 @@ RAISED_IN_TRANSACTION = {
     "locked file": OperationalError,
 }
 for_each_transient_error = pytest.mark.parametrize(
-    "trouble", [name for name in TRANSIENT_ERRORS if DATABASE in TRANSIENT_ERRORS[name]]
+    "error_name",
+    [name for name in TRANSIENT_ERRORS if DATABASE in TRANSIENT_ERRORS[name]],
 )
 # Maps each dispatch path to (state of the holder, dedup options, statement that fails).
 DISPATCH_PATHS = {
@@ -205,8 +206,8 @@ DISPATCH_PATHS = {
 for_each_dispatch_path = pytest.mark.parametrize("way", DISPATCH_PATHS)
 
 
-def build_error(trouble):
-    code = TRANSIENT_ERRORS[trouble][DATABASE]
+def build_error(error_name):
+    code = TRANSIENT_ERRORS[error_name][DATABASE]
     if isinstance(code, int):
         return OperationalError(code, "as the test asked")
     error = OperationalError(code)
@@ -232,21 +233,24 @@ def prepare(way):
 def test_documented_transient_errors_match():
     """The transient errors listed in docs/dedup.md match these tables for this database."""
     shown = {}
-    for trouble, codes, inside in re.findall(
+    for error_name, codes, inside in re.findall(
         r"^- \*\*A (.+?)(?: failure)?\*\* \((.+?)\).* raises `(\w+)`",
         documents.DEDUP_PAGE,
         re.M,
     ):
         code = re.search(rf'{DATABASE}[^;]*? ("[^"]+"|\d\w+)', codes, re.I)
-        shown[trouble] = (code[1].strip('"') if code else "", inside)
+        shown[error_name] = (code[1].strip('"') if code else "", inside)
     assert shown == {
-        trouble: (documented_code(trouble), RAISED_IN_TRANSACTION[trouble].__name__)
-        for trouble in TRANSIENT_ERRORS
+        error_name: (
+            documented_code(error_name),
+            RAISED_IN_TRANSACTION[error_name].__name__,
+        )
+        for error_name in TRANSIENT_ERRORS
     }
 
 
-def documented_code(trouble):
-    code = TRANSIENT_ERRORS[trouble].get(DATABASE, "")
+def documented_code(error_name):
+    code = TRANSIENT_ERRORS[error_name].get(DATABASE, "")
     if DATABASE == "postgres" and code:
         import psycopg.errors
 
@@ -257,10 +261,12 @@ def documented_code(trouble):
 @single_and_batch
 @for_each_transient_error
 @for_each_dispatch_path
-def test_transient_error_outside_transaction_is_retried(trouble, way, dispatch):
+def test_transient_error_outside_transaction_is_retried(error_name, way, dispatch):
     """Three consecutive failures are retried without the caller noticing."""
     dedup, statement = prepare(way)
-    with failing_statements(build_error(trouble), times=3, match=statement) as refused:
+    with failing_statements(
+        build_error(error_name), times=3, match=statement
+    ) as refused:
         result = dispatch(dedup, 3, 4)
     assert len(refused) == 3
     assert result.outcome == ("replaced" if way.startswith("change") else "added")
@@ -271,11 +277,13 @@ def test_transient_error_outside_transaction_is_retried(trouble, way, dispatch):
 @single_and_batch
 @for_each_transient_error
 @for_each_dispatch_path
-def test_persistent_error_outside_transaction_raises_conflict(trouble, way, dispatch):
+def test_persistent_error_outside_transaction_raises_conflict(
+    error_name, way, dispatch
+):
     """After its time limit, the dispatch raises DispatchConflict and stores nothing."""
     dedup, statement = prepare(way)
     before = table()
-    always = failing_statements(build_error(trouble), times=10**6, match=statement)
+    always = failing_statements(build_error(error_name), times=10**6, match=statement)
     with (
         time_limit(0.3),
         fake_retry_clock(),
@@ -297,13 +305,13 @@ def test_persistent_error_outside_transaction_raises_conflict(trouble, way, disp
 @single_and_batch
 @for_each_transient_error
 @for_each_dispatch_path
-def test_transient_error_inside_transaction_is_not_retried(trouble, way, dispatch):
+def test_transient_error_inside_transaction_is_not_retried(error_name, way, dispatch):
     """The error is raised immediately, and the caller's transaction is rolled back."""
     dedup, statement = prepare(way)
     before = table()
-    always = failing_statements(build_error(trouble), times=10**6, match=statement)
+    always = failing_statements(build_error(error_name), times=10**6, match=statement)
     with (
-        pytest.raises(RAISED_IN_TRANSACTION[trouble]),
+        pytest.raises(RAISED_IN_TRANSACTION[error_name]),
         transaction.atomic(),
         always as refused,
     ):

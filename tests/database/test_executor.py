@@ -377,12 +377,12 @@ def test_job_started_is_sent_only_if_task_is_called(
     working, started_job_ids, function, given, caplog
 ):
     caplog.set_level(logging.INFO, "django_leasequeue.worker")
-    with temporary_task(function, name="toy.add", **given) as task:
+    with temporary_task(function, name="example.add", **given) as task:
         good = task.dispatch(1, 1).job
         bad = [
-            JobFactory(task="toy.add", args=["too few"]),
-            JobFactory(task="toy.add", args={"not": "a list"}),
-            JobFactory(task="toy.add", args=[1, 1], recoveries=99, lost_alone=99),
+            JobFactory(task="example.add", args=["too few"]),
+            JobFactory(task="example.add", args={"not": "a list"}),
+            JobFactory(task="example.add", args=[1, 1], recoveries=99, lost_alone=99),
             JobFactory(task="renamed.task"),
         ]
         working.start_all()

@@ -49,8 +49,8 @@ def record_step(job, first):
 
 OPERATIONS = {
     "renew": lambda job: Job.objects.renew(job.token),
-    "give back": lambda job: Job.objects.release(job.token),
-    "give back one": lambda job: Job.objects.release(job.token, [job.id]),
+    "release": lambda job: Job.objects.release(job.token),
+    "release one": lambda job: Job.objects.release(job.token, [job.id]),
     "tell progress": lambda job: Job.objects.progress(job, "1"),
     "record a step": lambda job: record_step(job, first=False),
     "record a run's first step": lambda job: record_step(job, first=True),

@@ -224,7 +224,7 @@ def test_renewed_lease():
 
 
 @pytest.mark.parametrize(
-    ("why", "words"),
+    ("why", "expected_text"),
     [
         (events.WORKER_SHUTDOWN, f"Released by {WORKER}, which was stopped."),
         (
@@ -238,11 +238,11 @@ def test_renewed_lease():
         ("of a later release", "Released."),
     ],
 )
-def test_released_event(why, words):
+def test_released_event(why, expected_text):
     job = add.dispatch(1, 2).job
     Job.objects.release(claim()[0].token, why=why)
     assert event_kinds(job) == ["dispatched", "claimed", "released"]
-    assert event_description(job, Kind.RELEASED).startswith(words)
+    assert event_description(job, Kind.RELEASED).startswith(expected_text)
 
 
 def test_force_release_event():
@@ -251,8 +251,8 @@ def test_force_release_event():
         claim()
         with dispatched_by(by):
             Job.objects.filter(pk=job.pk).force_release()
-    words = [e.words for e in job.timeline() if e.kind == Kind.RELEASED]
-    assert words == [
+    descriptions = [e.words for e in job.timeline() if e.kind == Kind.RELEASED]
+    assert descriptions == [
         "Released from its worker by ann.",
         "Released from its worker manually.",
     ]
@@ -288,17 +288,21 @@ def test_steps_and_progress():
 
 
 @pytest.mark.parametrize(
-    ("said", "words", "detail"),
+    ("message", "expected_text", "detail"),
     [
         ({"done": 1, "total": 4, "text": "a"}, "Progress: 1 of 4.", "a"),
         ({"done": 1, "total": None, "text": ""}, "Progress: 1.", ""),
         ("half", "Progress:", "half"),
     ],
 )
-def test_progress(said, words, detail):
-    job = JobFactory(leased=True, progress=said)
+def test_progress(message, expected_text, detail):
+    job = JobFactory(leased=True, progress=message)
     event = job.timeline()[-2]
-    assert (event.kind, event.words, event.detail) == (Kind.PROGRESS, words, detail)
+    assert (event.kind, event.words, event.detail) == (
+        Kind.PROGRESS,
+        expected_text,
+        detail,
+    )
 
 
 # --- Manual actions
@@ -311,8 +315,8 @@ def test_cancelled():
         running.cancel()
     assert event_kinds(waiting) == ["dispatched", "cancelled"]
     assert event_description(waiting, Kind.CANCELLED) == "Cancelled by admin: ann."
-    words = event_description(running, Kind.CANCEL_REQUESTED)
-    assert words == "Cancel requested by admin: ann."
+    description = event_description(running, Kind.CANCEL_REQUESTED)
+    assert description == "Cancel requested by admin: ann."
     old = JobFactory(cancelled=True)  # by a version that stored no events
     assert event_kinds(old)[-2:] == ["cancel_requested", "cancelled"]
 

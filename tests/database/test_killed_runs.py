@@ -55,21 +55,21 @@ def run_callbacks_for(working, killed):
 
 def test_callback_receives_killed_run(working):
     called = []
-    with temporary_task(lambda: None, name="toy.slow", on_failure=called.append):
+    with temporary_task(lambda: None, name="example.slow", on_failure=called.append):
         job = JobFactory(
-            task="toy.slow", args=[1], meta={"by": 3}, failed=True, attempts=9
+            task="example.slow", args=[1], meta={"by": 3}, failed=True, attempts=9
         )
         run_callbacks_for(working, KilledRun(job.pk, 1, Failed(ERROR)))
     [ended] = called
-    assert (ended.job_id, ended.task, ended.error) == (job.pk, "toy.slow", ERROR)
+    assert (ended.job_id, ended.task, ended.error) == (job.pk, "example.slow", ERROR)
     assert (ended.args, ended.meta, ended.retry_in) == ([1], {"by": 3}, None)
     assert (ended.attempt, ended.worker) == (3, "host:killed")
 
 
 def test_logged_failure_has_task_frame_in_traceback(caplog):
     """The supervisor logs a traceback although no exception was raised in its process."""
-    with temporary_task(lambda: None, name="toy.slow"):
-        job = JobFactory(task="toy.slow", leased=True)
+    with temporary_task(lambda: None, name="example.slow"):
+        job = JobFactory(task="example.slow", leased=True)
         run = RunWithTimeout(job.processing_token, job.pk, 1.0, 0.0, None)
         TimedOutRun(run, 2.0).store_timeout_outcome("default")
     [record] = [one for one in caplog.records if one.exc_info]
@@ -81,9 +81,11 @@ def test_logged_failure_has_task_frame_in_traceback(caplog):
 @pytest.mark.parametrize("more", [{"next_args": [2], "next_kwargs": {}}, {}])
 def test_callback_gets_no_arguments_of_later_round(working, more):
     called = []
-    with temporary_task(lambda *args: None, name="toy.slow", on_retry=called.append):
+    with temporary_task(
+        lambda *args: None, name="example.slow", on_retry=called.append
+    ):
         job = JobFactory(
-            task="toy.slow", args=[1], meta={"by": 3}, leased=True, max_attempts=3
+            task="example.slow", args=[1], meta={"by": 3}, leased=True, max_attempts=3
         )
         Job.objects.filter(pk=job.pk).update(rerun=True, **more)
         run = RunWithTimeout(job.processing_token, job.pk, 1.0, 0.0, 5.0)
@@ -98,10 +100,10 @@ def test_stopping_worker_calls_callbacks_of_known_killed_runs():
     called = []
     worker = InProcessWorker(options(), DrainProgress())
     worker._held_runs.add_killed_run(
-        KilledRun(JobFactory(task="toy").pk, 1, Failed(ERROR))
+        KilledRun(JobFactory(task="example").pk, 1, Failed(ERROR))
     )
     worker.stop.request(StopLevel.GRACEFUL, "the test says so")
-    with temporary_task(lambda: None, name="toy", on_failure=called.append):
+    with temporary_task(lambda: None, name="example", on_failure=called.append):
         assert worker.run() == 0
     assert len(called) == 1
 
@@ -132,8 +134,8 @@ def test_killed_run_reported_during_close_is_handled_or_logged(caplog):
         called.append(ended.job_id)
         working.running.add_killed_run(late)
 
-    with temporary_task(lambda: None, name="toy", on_failure=call):
-        job = JobFactory(task="toy")
+    with temporary_task(lambda: None, name="example", on_failure=call):
+        job = JobFactory(task="example")
         working.running.add_killed_run(KilledRun(job.pk, 1, Failed(ERROR)))
         working.executor.close(60, 0)
     assert called == [job.pk]

@@ -237,7 +237,7 @@ def test_error_has_the_current_database_time():
         {"leased": True},
         {"scheduled": True},
     ],
-    ids=["it ended at the last moment", "another worker has it", "it was given back"],
+    ids=["it ended at the last moment", "another worker has it", "it was released"],
 )
 def test_job_no_longer_held_by_the_killed_run_is_unchanged(fields):
     stale_job = JobFactory.build(leased=True)

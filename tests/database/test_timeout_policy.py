@@ -59,7 +59,7 @@ class FakeSupervisedChild(ExecutorHarness):
 
     def start(self, function, **options):
         """Start `function` as a job, and return its run once the task signals that it is ready."""
-        name = f"toy.{len(self.running)}"
+        name = f"example.{len(self.running)}"
 
         def task():
             return function()

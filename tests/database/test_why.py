@@ -261,8 +261,8 @@ def test_snooze_is_not_reported_as_retry(worker):
 def test_unknown_task(worker):
     def unknown(claimed):
         entry = build_error(claimed, exception_class="…exceptions.UnknownTask")
-        told = error_list.with_repeat_counter(entry, claimed.round)
-        return RetryLater(timedelta(seconds=30), told, counted=False)
+        counted_entry = error_list.with_repeat_counter(entry, claimed.round)
+        return RetryLater(timedelta(seconds=30), counted_entry, counted=False)
 
     cause = get_only_cause(run_with_outcome(unknown), CauseKind.UNKNOWN_TASK)
     assert cause.data["times"] == 1

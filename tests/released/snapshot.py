@@ -130,15 +130,15 @@ def _names(module, names):
             for name, value in vars(found).items()
             if name[0] != "_" and getattr(value, "__module__", "") == module
         ]
-    told = {}
+    signatures = {}
     for name in names:
         value = getattr(found, name)
-        told[name] = parameters(value)
+        signatures[name] = parameters(value)
         if inspect.isclass(value):
             for attribute in _own_attributes(value):
                 method = getattr(value, attribute)
-                told[f"{name}.{attribute}"] = parameters(method)
-    return told
+                signatures[f"{name}.{attribute}"] = parameters(method)
+    return signatures
 
 
 def _own_attributes(cls):

@@ -474,7 +474,7 @@ def test_w113_psycopg2_cannot_wait_for_notifications(databases):
 
 
 @pytest.mark.parametrize(
-    "pool, threads, told",
+    "pool, threads, warns",
     [
         (True, 4, False),
         (True, 5, True),
@@ -483,11 +483,13 @@ def test_w113_psycopg2_cannot_wait_for_notifications(databases):
         (False, 99, False),
     ],
 )
-def test_w117_a_pool_smaller_than_the_threads(databases, settings, pool, threads, told):
+def test_w117_a_pool_smaller_than_the_threads(
+    databases, settings, pool, threads, warns
+):
     """Without explicit sizes, the pool has psycopg's default of four connections."""
     settings.LEASEQUEUE = {"THREADS": threads}
     databases(default=postgres(pool=pool))
-    assert check_ids(check_database_settings()) == (["W117"] if told else [])
+    assert check_ids(check_database_settings()) == (["W117"] if warns else [])
 
 
 @pytest.mark.parametrize("database", [postgres, mysql, sqlite])

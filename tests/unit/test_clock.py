@@ -32,7 +32,7 @@ def test_non_duration_raises_type_error(value):
 
 
 @pytest.mark.parametrize(
-    ("value", "says"),
+    ("value", "expected_text"),
     [
         (float("nan"), "finite"),
         (float("-inf"), "finite"),
@@ -45,9 +45,9 @@ def test_non_duration_raises_type_error(value):
         (timedelta.max, "at most"),
     ],
 )
-def test_a_duration_out_of_range_is_a_value_error(value, says):
+def test_a_duration_out_of_range_is_a_value_error(value, expected_text):
     """The error for a negative, infinite or NaN duration names the argument."""
-    with pytest.raises(ValueError, match=f"^delay must be .*{says}"):
+    with pytest.raises(ValueError, match=f"^delay must be .*{expected_text}"):
         to_seconds(value, label="delay", minimum=2)
 
 

@@ -107,11 +107,11 @@ def test_browser_and_project_tests_run_with_the_checks(flag):
 
 
 @pytest.mark.parametrize(
-    ("words", "skips_slow"),
+    ("arguments", "skips_slow"),
     [(["--checks"], True), (["--matrix"], False), (["--", "tests/unit"], False)],
 )
-def test_slow_tests_run_in_the_matrix_and_when_chosen(words, skips_slow):
-    session = Session(parse(words))
+def test_slow_tests_run_in_the_matrix_and_when_chosen(arguments, skips_slow):
+    session = Session(parse(arguments))
     session.venv_pythons = {"3.13": "new"}
     session.plan({})
     runs = [run for run in session.runs if run.is_pytest]

@@ -54,7 +54,7 @@ def test_valid_retention_values(settings, value, rules):
 
 
 @pytest.mark.parametrize(
-    "value, id, words",
+    "value, id, expected_text",
     [
         ("1 day", "E003", "must be seconds .* not str"),
         (True, "E003", "not bool"),
@@ -81,18 +81,18 @@ def test_valid_retention_values(settings, value, rules):
         ({3: 1}, "E009", "unknown key '3'"),
     ],
 )
-def test_invalid_retention_values(settings, value, id, words):
+def test_invalid_retention_values(settings, value, id, expected_text):
     """The value is rejected by the system check, on reading it, and by @task."""
     for config in ({"RETENTION": value}, {"QUEUES": {"mail": {"RETENTION": value}}}):
         settings.LEASEQUEUE = config
         [problem] = conf.get_errors()
         assert problem.id == id
-        with pytest.raises(ImproperlyConfigured, match=words) as caught:
+        with pytest.raises(ImproperlyConfigured, match=expected_text) as caught:
             conf.retention("mail")
         assert vars(caught.value) == vars(problem)
         assert "RETENTION" in problem.message
     with (
-        pytest.raises((TypeError, ValueError), match=words) as caught,
+        pytest.raises((TypeError, ValueError), match=expected_text) as caught,
         temporary_task(mine, retention=value),
     ):
         pass

@@ -93,16 +93,16 @@ def test_nul_in_id_is_rejected():
 
 
 @pytest.mark.parametrize(
-    "value, words",
+    "value, expected_text",
     [
         ("", "must not be empty"),
         ("k" * (MAX_DEDUP_ID_LENGTH + 1), "has 511 characters; at most 510"),
         ("a\ud83d", "unpaired surrogate"),
     ],
 )
-def test_unstorable_ids_are_rejected(value, words):
+def test_unstorable_ids_are_rejected(value, expected_text):
     """An id that a database would reject or truncate raises a descriptive ValueError."""
-    with pytest.raises(ValueError, match=words):
+    with pytest.raises(ValueError, match=expected_text):
         Dedup(value)
 
 

@@ -251,7 +251,7 @@ def test_size_counts_all_json():
 
 
 @pytest.mark.parametrize(
-    "options, kind, words",
+    "options, kind, expected_text",
     [
         ({"queue": ""}, ValueError, "queue must not be empty"),
         ({"queue": "q" * 101}, ValueError, "at most 100"),
@@ -276,9 +276,9 @@ def test_size_counts_all_json():
         ({"run_at": NAIVE}, ValueError, "no time zone"),
     ],
 )
-def test_invalid_options(options, kind, words):
+def test_invalid_options(options, kind, expected_text):
     """The error names the invalid option. No option silently falls back to its default."""
-    assert words in get_error_message(kind, **options)
+    assert expected_text in get_error_message(kind, **options)
 
 
 def test_run_at_and_delay_are_mutually_exclusive():

@@ -13,7 +13,7 @@ def options(function=lambda: None, **values):
 
 
 @pytest.mark.parametrize(
-    "values, kind, words",
+    "values, kind, expected_text",
     [
         ({"queue": ""}, ValueError, "queue must not be empty"),
         ({"queue": "q" * 101}, ValueError, "at most 100"),
@@ -38,9 +38,9 @@ def options(function=lambda: None, **values):
         ({"discard_on": (int,)}, TypeError, "discard_on takes exception classes"),
     ],
 )
-def test_invalid_options(values, kind, words):
+def test_invalid_options(values, kind, expected_text):
     """Invalid options are rejected when the task is defined, not at its first dispatch."""
-    with pytest.raises(kind, match=words):
+    with pytest.raises(kind, match=expected_text):
         options(**values)
 
 
@@ -70,7 +70,7 @@ def test_bind_accepts_valid_arguments(args, kwargs):
 
 
 @pytest.mark.parametrize(
-    "args, kwargs, words",
+    "args, kwargs, expected_text",
     [
         ([1], {}, "missing a required argument: 'b'"),
         ([1, 2, 3], {}, "too many positional arguments"),
@@ -79,9 +79,11 @@ def test_bind_accepts_valid_arguments(args, kwargs):
         ([1, 2], {5: 1}, "must be strings"),
     ],
 )
-def test_bind_names_the_argument(args, kwargs, words):
+def test_bind_names_the_argument(args, kwargs, expected_text):
     """The error message includes the task, its signature and the offending argument."""
-    with pytest.raises(TypeError, match=rf"fit shop\.send\(a, b, \*, c=0\): .*{words}"):
+    with pytest.raises(
+        TypeError, match=rf"fit shop\.send\(a, b, \*, c=0\): .*{expected_text}"
+    ):
         options(lambda a, b, *, c=0: None).bind(args, kwargs)
 
 

@@ -61,7 +61,7 @@ def test_names_are_exact():
 
 
 @pytest.mark.parametrize(
-    "queues, exclude, words",
+    "queues, exclude, expected_text",
     [
         ("", "", "at least one queue"),
         (" , ,", "", "at least one queue"),
@@ -71,6 +71,6 @@ def test_names_are_exact():
         ("mail,slow", "slow", "These queues are both selected and excluded: slow"),
     ],
 )
-def test_invalid_selection_is_rejected(queues, exclude, words):
-    with pytest.raises(ValueError, match=words.replace("*", r"\*")):
+def test_invalid_selection_is_rejected(queues, exclude, expected_text):
+    with pytest.raises(ValueError, match=expected_text.replace("*", r"\*")):
         QueueSelection.parse(queues, exclude)

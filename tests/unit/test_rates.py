@@ -17,7 +17,7 @@ from django_leasequeue.tasks.options import TaskOptions
 
 
 @pytest.mark.parametrize(
-    ("values", "error", "words"),
+    ("values", "error", "expected_text"),
     [
         (("", 1, 1), ValueError, "rate key"),
         ((100, 1, 1), TypeError, "rate key"),
@@ -27,8 +27,8 @@ from django_leasequeue.tasks.options import TaskOptions
         (("k", 1, "1m"), TypeError, "per must be seconds"),
     ],
 )
-def test_invalid_rate(values, error, words):
-    with pytest.raises(error, match=words):
+def test_invalid_rate(values, error, expected_text):
+    with pytest.raises(error, match=expected_text):
         Rate(*values)
 
 
@@ -37,7 +37,7 @@ def test_period_may_be_a_timedelta():
 
 
 @pytest.mark.parametrize(
-    ("options", "words"),
+    ("options", "expected_text"),
     [
         ({"rate": "10/m"}, "must be a Rate"),
         (
@@ -49,8 +49,8 @@ def test_period_may_be_a_timedelta():
         ({"concurrency": ["a", Concurrency("b", supersedes=True)]}, "Only the first"),
     ],
 )
-def test_invalid_task_limits(options, words):
-    with pytest.raises((TypeError, ValueError), match=words):
+def test_invalid_task_limits(options, expected_text):
+    with pytest.raises((TypeError, ValueError), match=expected_text):
         TaskOptions(name="t", func=lambda customer: None, **options)
 
 

@@ -102,7 +102,7 @@ def test_released_api_is_still_available(release, current_api):
 
 
 @pytest.mark.parametrize(
-    ("promised", "found", "told"),
+    ("promised", "current", "expected"),
     [
         ("self ids=", "self ids= more=", []),
         ("self ids=", "self", ["has no ids any more"]),
@@ -112,5 +112,5 @@ def test_released_api_is_still_available(release, current_api):
         ("a", "/a", ["takes a by name only"]),
     ],
 )
-def test_incompatible_signature_changes_are_detected(promised, found, told):
-    assert list(signature_incompatibilities(promised, found)) == told
+def test_incompatible_signature_changes_are_detected(promised, current, expected):
+    assert list(signature_incompatibilities(promised, current)) == expected

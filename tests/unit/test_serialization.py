@@ -170,7 +170,7 @@ UNSUPPORTED_VALUES = [
 
 @pytest.mark.parametrize(
     # Give explicit ids, since pytest would evaluate the lazy object to generate one.
-    ("value", "says"),
+    ("value", "expected_text"),
     UNSUPPORTED_VALUES,
     ids=[str(number) for number in range(len(UNSUPPORTED_VALUES))],
 )
@@ -183,9 +183,9 @@ UNSUPPORTED_VALUES = [
         (lambda value: {"an order": {"é": value}}, "kwargs['an order'].é"),
     ],
 )
-def test_unsupported_types_are_rejected(value, says, wrap, where):
+def test_unsupported_types_are_rejected(value, expected_text, wrap, where):
     """The error names the value's path, its type, and what to use instead."""
-    with pytest.raises(TypeError, match=says) as caught:
+    with pytest.raises(TypeError, match=expected_text) as caught:
         dump(wrap(value), label="kwargs", max_bytes=MIB)
     assert str(caught.value).startswith(f"{where} is ")
 
