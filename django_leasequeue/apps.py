@@ -46,10 +46,11 @@ class LeaseQueueConfig(AppConfig):
 
 
 def _exclude_from_orm_caches(label: str) -> None:
-    """Add an app to the exclusions in the settings of django-cachalot and django-cacheops.
+    """Stop django-cachalot and django-cacheops from caching the app's queries.
 
-    No invalidation could keep the queue's queries fresh: their results depend on the database's
-    clock. django-cacheops would also miss every update() and raw statement.
+    The results of the queue's queries depend on the current time, so cached results
+    would go stale even without a write. django-cacheops also doesn't invalidate its
+    cache after update() or raw SQL.
     """
     project_settings: Any = settings
     if apps.is_installed("cachalot"):

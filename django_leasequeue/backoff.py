@@ -14,11 +14,13 @@ from django_leasequeue.exceptions import LeaseQueueError
 
 @dataclass(frozen=True, slots=True)
 class Exponential:
-    """Wait `base`, then `factor` times as long after each further attempt, up to `max`.
+    """A retry delay that starts at `base` and is multiplied by `factor` after each attempt.
 
-    `base`, `max`: seconds or a timedelta. `jitter`: the fraction of each wait, 0 to 1, that is
-    random. Jitter only shortens a wait, so none exceeds `max`, and jobs that have reached `max`
-    are still spread out.
+    The delay never exceeds `max`. `base` and `max` are seconds or timedeltas.
+
+    `jitter`, from 0 to 1, shortens each delay by a random fraction up to that value.
+    This spreads out the retries of jobs that failed together, even once their delays
+    have reached `max`.
     """
 
     base: Duration = 1
@@ -49,10 +51,10 @@ class Exponential:
 
 @dataclass(frozen=True, slots=True)
 class Linear:
-    """Wait `base`, then `step` longer after each further attempt, up to `max`.
+    """A retry delay that starts at `base` and grows by `step` after each attempt, up to `max`.
 
-    `base`, `step`, `max`: seconds or a timedelta; `step` defaults to `base`. `jitter`: as in
-    Exponential.
+    All three are seconds or timedeltas, and `step` defaults to `base`. `jitter`, from 0
+    to 1, shortens each delay by a random fraction up to that value.
     """
 
     base: Duration
@@ -78,9 +80,10 @@ class Linear:
 
 @dataclass(frozen=True, slots=True)
 class Fixed:
-    """Wait `delay` (seconds or a timedelta) after each attempt. 0 retries immediately.
+    """A constant retry delay, in seconds or as a timedelta. 0 retries immediately.
 
-    `jitter`: as in Exponential, but off by default.
+    `jitter`, from 0 to 1, shortens each delay by a random fraction up to that value. It
+    is off by default.
     """
 
     delay: Duration
@@ -147,7 +150,8 @@ def get_retry_delay(backoff: Backoff, attempt: int) -> timedelta:
 def get_backoff_error(backoff: object) -> str | None:
     """Return an error message if the object isn't a valid backoff, otherwise None.
 
-    The message has no subject; the caller prefixes the name of the option.
+    The message starts with a verb ("must be ..."), so that the caller can put the
+    option's name in front of it.
     """
     if isinstance(backoff, type):
         return f"is the class {backoff.__name__}, not an instance: call it"

@@ -13,8 +13,9 @@ from django.db.models import Q
 _SortableTimeT = TypeVar("_SortableTimeT")
 
 # The order_by() arguments that sort jobs in the order in which workers claim them.
-# LANE_ORDER is for jobs of equal priority, and CLAIM_ORDER is for a whole queue. The
-# indexes on Job end with the same columns.
+# CLAIM_ORDER sorts a whole queue, and LANE_ORDER sorts jobs that have the same
+# priority. The indexes on Job end with these columns, so that the database doesn't have
+# to sort.
 LANE_ORDER = ("run_at", "id")
 CLAIM_ORDER = ("-priority", *LANE_ORDER)
 LANE_ORDER_SQL = ", ".join(LANE_ORDER)

@@ -8,10 +8,9 @@ from typing import Final, TypeAlias
 
 # --- The monotonic clock, which keeps running while the machine is suspended
 
-# Leases expire while a laptop is suspended, but time.monotonic() stops during suspend
-# on Linux and macOS. Use a clock that keeps running: CLOCK_BOOTTIME on Linux, or
-# CLOCK_MONOTONIC_RAW on macOS, which has no CLOCK_BOOTTIME. On Windows,
-# time.monotonic() keeps running.
+# A job's lease can expire while a laptop is suspended, so the worker's clock must count
+# that time too. time.monotonic() does so on Windows, but not on Linux or macOS. Use
+# CLOCK_BOOTTIME on Linux, and CLOCK_MONOTONIC_RAW on macOS.
 _SUSPEND_AWARE_CLOCK_ID = getattr(
     time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC_RAW", None)
 )

@@ -1,4 +1,4 @@
-"""Deduplication: the Dedup options, and the rules for when a job holds its dedup id."""
+"""Prevent duplicate jobs: the Dedup options, and how long a job reserves its dedup id."""
 
 from __future__ import annotations
 
@@ -27,22 +27,27 @@ DEDUP_BOOLEAN_OPTIONS = ("extend", "replace", "postpone", "rerun")
 
 @dataclass(frozen=True, slots=True)
 class Dedup:
-    """A dedup id, which only one job holds at a time, and the rules for duplicate dispatches.
+    """Options that prevent duplicate jobs.
+
+    Only one job at a time holds a given `id`. Dispatching the same id again creates no
+    new job while that job holds it.
 
     - `id`: 1 to 510 characters, compared exactly.
-    - `ttl`: a positive number of seconds or a timedelta. The job holds the id for this window
-      after its dispatch, by the database's clock. Without `until`, the id is then free even if
-      the job is still pending or running, so two jobs with the same id can exist.
-    - `until`: "finished" (the default without `ttl`) holds the id until the job succeeds, fails
-      permanently or is cancelled. "removed" holds it as long as the job's row exists. With
-      `ttl`, the job holds the id until both have passed.
-    - `extend`: a duplicate dispatch restarts the holder's window, keeping its length.
-    - `replace`: a duplicate dispatch replaces a pending holder's arguments, but not its due
-      time.
-    - `postpone`: with `replace`, the holder also gets the duplicate's due time: its `delay` or
-      `run_at`, or else now.
-    - `rerun`: a duplicate dispatch makes a running holder run once more after it finishes. With
-      `replace`, that run gets the newest arguments.
+    - `ttl`: how long after its dispatch the job holds the id, by the database's clock.
+      A positive number of seconds or a timedelta. Without `until`, the id is then free
+      even if the job hasn't finished, so two jobs with the same id can exist.
+    - `until`: "finished" (the default without `ttl`) holds the id until the job
+      succeeds, fails permanently or is cancelled. "removed" holds it until the job's
+      row is deleted. With `ttl`, the job holds the id until both have passed.
+
+    The other options set what a duplicate dispatch does to the existing job:
+
+    - `extend`: restart its `ttl` period, keeping the original length.
+    - `replace`: if it is pending, replace its arguments, but not its due time.
+    - `postpone`: with `replace`, also set its due time to the duplicate's `delay` or
+      `run_at`, or else to now.
+    - `rerun`: if it is running, run it once more after it finishes. With `replace`,
+      that run gets the newest arguments.
 
     Raises ValueError or TypeError for invalid values.
     """
@@ -108,7 +113,11 @@ def as_dedup(value: str | Dedup | None) -> Dedup | None:
 
 
 def annotate_dedup_state(rows: models.QuerySet[Job]) -> models.QuerySet[Job]:
-    """Annotate jobs with `in_window` (`dedup_until` is in the future) and `has_expired`."""
+    """Annotate jobs with the two flags that decide whether they still block duplicates.
+
+    `in_window` is true until the `ttl` of the job's dedup id runs out. `has_expired` is
+    true if the job didn't start before its `expires_at`.
+    """
     return rows.annotate(
         in_window=Q(dedup_until__gt=db.DatabaseNow()), has_expired=expired_condition()
     )
@@ -131,7 +140,7 @@ def has_expired(job: Job, now: datetime) -> bool:
 
 
 def holds_dedup_id(job: Any) -> bool:
-    """Return whether the job still holds the dedup id that is stored in its row.
+    """Return whether the job's dedup id still prevents duplicate jobs from being created.
 
     `job` must have the annotations added by annotate_dedup_state().
     """
@@ -143,10 +152,10 @@ def holds_dedup_id(job: Any) -> bool:
 
 
 def release_dedup_id_values() -> dict[str, Any]:
-    """Return the update() arguments that move `dedup_id` to `released_dedup_id`.
+    """Return the update() arguments that free a job's dedup id for use by another job.
 
-    The order of the keys matters. MySQL evaluates assignments from left to right, so
-    clearing `dedup_id` first would copy a NULL.
+    The old value is kept in `released_dedup_id`. That key must come first, because
+    MySQL evaluates assignments from left to right and would otherwise copy a NULL.
     """
     return {"released_dedup_id": F("dedup_id"), "dedup_id": None}
 

@@ -56,7 +56,7 @@ class UndiscoverableTask(LeaseQueueError):
 
 
 class DedupConflict(LeaseQueueError):
-    """The dedup id is held by a job of another task."""
+    """Raised when a dispatch uses a dedup id that a job of a different task already has."""
 
     def __init__(
         self, dedup_id: str, queue: str, wanted: Any, owner_id: Any, owner_task: Any
@@ -71,10 +71,10 @@ class DedupConflict(LeaseQueueError):
 
 
 class DispatchConflict(LeaseQueueError):
-    """A dispatch with a dedup id failed because of concurrent transactions.
+    """Raised when concurrent transactions make a dispatch with a dedup id fail.
 
-    The dispatch could neither insert a job with the id nor find the job that already
-    has it.
+    The id was taken, so no job could be inserted, but the job that has the id couldn't
+    be found either.
     """
 
     def __init__(self, dedup_id: str, queue: str, why: str) -> None:
@@ -97,7 +97,8 @@ class JobNotRunnable(LeaseQueueError):
 class RetryRefused(LeaseQueueError):
     """The job can't be retried manually right now.
 
-    `holder_id` is the id of another job that holds its dedup id, if that is the reason.
+    If the reason is that another job now has the same dedup id, `holder_id` is that
+    job's id.
     """
 
     def __init__(self, job_id: int, why: str, holder_id: Any = None) -> None:
@@ -126,13 +127,16 @@ class JobFailed(NoResult):
 
 
 class JobWasCancelled(NoResult):
-    """The job that the caller waited for was cancelled.
+    """Raised when waiting for the result of a job that was cancelled.
 
     Unlike JobCancelled, this exception does not cancel a job whose task raises it.
+    `reason` is one of:
 
-    `reason` is the task's message if the job cancelled itself, or "expired" if it
-    expired. If the job depended on another job that did not succeed, `reason` names
-    that job. Otherwise it is "".
+    - The task's own message, if the task cancelled its job.
+    - "expired", if the job expired before it started.
+    - A message that names another job, if this job depended on it and it did not
+      succeed.
+    - "" in all other cases.
     """
 
     def __init__(self, job_id: int, reason: str = "") -> None:
@@ -143,10 +147,10 @@ class JobWasCancelled(NoResult):
 
 
 class JobGone(NoResult):
-    """The awaited job's row was deleted, so its result is no longer available.
+    """Raised when waiting for the result of a job whose row was deleted.
 
-    If the caller depends on a `group` and one of the group's jobs was deleted, `job_id`
-    is None.
+    If the deleted job was a member of a group that the caller depends on, `group` is
+    the group's name and `job_id` is None.
     """
 
     def __init__(self, job_id: int | None, group: str | None = None) -> None:
@@ -232,11 +236,12 @@ class JobTimeout(LeaseQueueError):
     """Raised inside a task, at any line, when the run exceeds its `timeout`.
 
     Clean up and let it propagate. The run counts as timed out whatever the task does
-    afterwards, and the exception is raised again if the task keeps running.
+    afterwards. If the task keeps running, the exception is raised again.
 
-    `timeout` is the limit in seconds; it is None on the exception that the task itself
-    catches. `killed_after` is the number of seconds after which the process was killed
-    because the task didn't stop, or None if it wasn't killed.
+    - `timeout`: the limit in seconds. It is None when the exception is caught inside
+      the task.
+    - `killed_after`: if the task didn't stop and its process was killed, the number of
+      seconds after which that happened. Otherwise None.
     """
 
     def __init__(self, timeout: float | None = None, killed_after: Any = None) -> None:
@@ -252,8 +257,11 @@ class JobTimeout(LeaseQueueError):
 class StepRefused(LeaseQueueError):
     """Raised by `context.step()`, before the step runs, if the step's result can't be stored.
 
-    This happens if the run has already used the step's name, if the task is atomic or a
-    transaction is open, or if the current process was forked from the worker.
+    This happens in any of these cases:
+
+    - The run has already used the step's name.
+    - The task is atomic, or a transaction is open.
+    - The current process was forked from the worker.
     """
 
     def __init__(self, job_id: int, name: str, why: str) -> None:

@@ -178,10 +178,11 @@ class JSONTextField(models.TextField):
 
 
 def _is_called_by_xml_serializer() -> bool:
-    """Return whether the calling method was called by Django's XML serializer.
+    """Return whether Django's XML serializer called the field method that calls this function.
 
-    That serializer only reads and writes strings. It makes an exception for fields
-    whose internal type is "JSONField", but reporting that type would also create a
-    native JSON column.
+    The XML serializer only handles strings, so JSON values must be encoded and decoded
+    for it. Django does that itself for fields whose internal type is "JSONField".
+    JSONTextField can't report that type, because it would then get a native JSON
+    column.
     """
     return sys._getframe(2).f_globals.get("__name__") == _XML_SERIALIZER_MODULE

@@ -144,12 +144,13 @@ def load_timeline(rows: QuerySet[Job], pk: int) -> list[Event]:
 
 
 def load_recent_steps(job: Job) -> list[StepWithResultPrefix]:
-    """Return the job's newest steps, newest first, including those from before a manual retry.
+    """Return the job's most recently completed steps, newest first.
 
-    Up to MAX_TIMELINE_STEPS + 1 steps are returned, so that the caller can detect that
-    there are more. Each is annotated with `result_prefix`, the start of its result's
-    JSON, which avoids loading and parsing large results. No query is run if the job was
-    never claimed.
+    Steps from before a manual retry are included. One step more than MAX_TIMELINE_STEPS
+    is read, so that the caller can tell whether there are more.
+
+    Results can be large, so only the start of each result's JSON is loaded, as
+    `result_prefix`.
     """
     if not job.claims:
         return []
@@ -306,8 +307,9 @@ def _iter_due_time_events(job: Job, now: datetime) -> Iterator[Event]:
             for entry in events.parse_events(job.events)
         )
     ):
-        # `run_at` is still the original due time. A retry or snooze would have moved it
-        # past the time of the first claim.
+        # Only show "Became due" while `run_at` is still the job's original due time. If
+        # `run_at` is later than the job's first start, a retry or snooze has
+        # overwritten it.
         yield Event(job.run_at, Kind.DUE, _("Became due."))
 
 
@@ -455,8 +457,9 @@ class _RecordedClaim(NamedTuple):
 
 
 def _iter_claim_events(job: Job, now: datetime) -> Iterator[Event]:
-    """Yield an event for each known claim, one that counts the rest, and one for the
-    lease's end.
+    """Yield an event for each time a worker claimed the job, and one for its lease's expiry.
+
+    Not all claims are recorded. The unrecorded ones are summarized in a single event.
     """
     claims_by_time = _get_recorded_claims(job)
     for at, claim in claims_by_time.items():
@@ -490,10 +493,10 @@ def _iter_claim_events(job: Job, now: datetime) -> Iterator[Event]:
 
 
 def _get_recorded_claims(job: Job) -> dict[datetime, _RecordedClaim]:
-    """Return the claims that can be reconstructed from the job's row, keyed by time.
+    """Return the known occasions on which a worker claimed the job, keyed by time.
 
-    These are the first claim, the latest one, and those mentioned in `errors` or
-    `events`.
+    The job's row only records its first claim, its latest claim, and those mentioned in
+    its `errors` or `events`.
     """
     claims_by_time: dict[datetime, _RecordedClaim] = {}
     if job.started_at is not None:

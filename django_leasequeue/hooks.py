@@ -26,9 +26,9 @@ class EndedRun:
     job_id: int
     task: str
     queue: str
-    #: The arguments and meta as dispatched, or None if the column holds invalid JSON.
-    #: The arguments are also None if the run's process was killed and the job has since
-    #: started another round.
+    #: The job's arguments and meta as dispatched. Each is None if its column holds
+    #: invalid JSON. The arguments are also None if the run's process was killed and the
+    #: job has since been restarted, e.g. by a manual retry.
     args: list[Any] | None
     kwargs: dict[str, Any] | None
     meta: dict[str, Any] | None

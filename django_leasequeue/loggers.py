@@ -27,9 +27,10 @@ _thread_state = _ThreadState()
 
 @contextmanager
 def mark_worker_thread() -> Iterator[None]:
-    """Make the enclosed code pass its log calls to the log thread, so that no handler blocks it.
+    """Make log calls in this block non-blocking, by passing them to a background thread.
 
-    This is for the worker's own threads, not for tasks.
+    This keeps a slow log handler from holding up the worker's internal threads. It
+    isn't meant for task code.
     """
     previous, _thread_state.is_worker_thread = _thread_state.is_worker_thread, True
     try:
@@ -91,9 +92,9 @@ class LogCall:
                 *arguments, self._function_name, self._extra, self._stack_info
             )
         except KeyError:
-            # makeRecord() rejects a key in `extra` that the project's record factory
-            # has already set. Create the record without `extra`, and then overwrite
-            # those attributes.
+            # makeRecord() raises KeyError if a key in `extra` clashes with an attribute
+            # that the project's log record factory sets. Create the record without
+            # `extra`, and add the values afterwards.
             record = make_record(
                 *arguments, self._function_name, None, self._stack_info
             )
@@ -151,8 +152,10 @@ class PackageLogger(logging.LoggerAdapter[logging.Logger]):
             self.write(LogCall(self.logger, level, msg, args, exc_info, extra, caller))
 
     def write(self, log_call: LogCall) -> None:
-        """Write the log call now or, in one of the worker's own threads, pass it to the
-        log thread.
+        """Emit the log message.
+
+        The worker's internal threads must not block on a log handler, so they queue the
+        message for a background thread instead.
         """
         if (put := enqueue_log_call) is not None and _thread_state.is_worker_thread:
             put(log_call)

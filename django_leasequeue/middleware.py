@@ -9,11 +9,10 @@ from django_leasequeue.private_api.framework import get_loaded_user
 
 
 class DispatchedByMiddleware:
-    """Record a request's method, path and user in the jobs that it dispatches: `job.dispatched_by`.
+    """Store the request's method, path and user in `dispatched_by` of each job it dispatches.
 
-    Put it after AuthenticationMiddleware. The user is recorded only if the view, or a
-    middleware before it, has read request.user, because loading the user would cost an extra
-    query.
+    Put this after AuthenticationMiddleware. To avoid an extra query, the user is only
+    recorded if the view or another middleware has already loaded `request.user`.
     """
 
     sync_capable = async_capable = True

@@ -10,20 +10,15 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from django_leasequeue.storable_text import make_storable_text
-
-if TYPE_CHECKING:
-    pass
-
 
 MAX_DISPATCHED_BY_LENGTH = 255
 # A description of what dispatched a job, or a function that returns one. The function
 # is only called when the description needs to be stored.
 DispatchOrigin = str | Callable[[], str]
-# These management commands aren't stored in `Job.dispatched_by`. They run requests,
-# jobs or tests, which are the real source of a dispatch.
+# These management commands aren't stored in `Job.dispatched_by`, because they only
+# serve requests or run jobs or tests. Their names wouldn't show where a job came from.
 _IGNORED_COMMANDS = {"runserver", "runserver_plus", "testserver", "runjobs", "test"}
 
 _dispatch_origin_var: ContextVar[DispatchOrigin | None] = ContextVar(
@@ -59,7 +54,8 @@ def set_dispatch_origin(origin: DispatchOrigin) -> DispatchOrigin | None:
 
 def restore_dispatch_origin(previous: DispatchOrigin | None) -> None:
     """Restore the origin that set_dispatch_origin() returned."""
-    # ContextVar.reset() isn't used, because a coroutine may finish in a different context.
+    # Don't use ContextVar.reset(), which fails if a coroutine finishes in a different
+    # context than it started in.
     _dispatch_origin_var.set(previous)
 
 

@@ -60,12 +60,14 @@ class Cancelled:
 
 @dataclass(frozen=True, slots=True)
 class Released:
-    """The run did not start or was interrupted. The job is due again, with no attempt counted.
+    """The run did not start or was interrupted, so the job goes back to the queue.
 
-    `lost` is True if the run was stopped because the worker believed that it had lost
-    the lease. That counts towards `job.recoveries` even if the lease was still valid,
-    because the run's side effects remain. `why` is an optional short reason, which is
-    stored in the job's events.
+    The job is due immediately, and no attempt is counted.
+
+    - `lost`: True if the worker stopped the run because it believed that its lease had
+      been lost. This increments `job.recoveries` even if the lease was in fact still
+      valid, because the interrupted run may have had side effects.
+    - `why`: an optional short reason, which is stored in the job's events.
     """
 
     lost: bool = False

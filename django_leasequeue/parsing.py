@@ -67,9 +67,9 @@ _AMBIGUOUS_NUMBER_PATTERNS = {
     "a Unix timestamp": [r"[1-9][0-9]{9,}(\.[0-9]+)?"],
     "a number with a thousands separator": [r"[1-9][0-9]{0,2}\.[0-9]{3}"],
 }
-# Patterns for short dates and times, such as "2412" or "1830". An ordinary number of
-# seconds can match them by coincidence, so they are only used for options that accept
-# both a duration and a time.
+# Patterns for dates and times without separators, such as "2412" (24 December) or
+# "1830" (18:30). These could just as well be numbers of seconds, so they only count as
+# ambiguous for options that accept both a duration and a time.
 _SHORT_TIME_PATTERNS = {
     "a date": [
         f"({_DAY}{_MONTH}|{_MONTH}{_DAY})([0-9][0-9])?",
@@ -81,10 +81,13 @@ _SHORT_TIME_PATTERNS = {
 
 
 def get_non_duration_meaning(text: str, *, may_be_time: bool = False) -> str | None:
-    """Return what a bare number may mean other than seconds, such as "a date", or None.
+    """Return what else a number without a unit could mean, such as "a date", or None.
 
-    `may_be_time` is whether the option also accepts a time. If so, "2412", "1830" and
-    "2000" are ambiguous too. Other round numbers, such as "1800", always mean seconds.
+    For example, "20490701" is more likely a date than a number of seconds. Round
+    numbers such as "1800" are taken as seconds.
+
+    Pass `may_be_time` if the option accepts a time as well as a duration. Then "2412"
+    (a date), "1830" (a time of day) and "2000" (a year) are ambiguous too.
     """
     text = text.strip()
     if _is_round_number(text) and not (

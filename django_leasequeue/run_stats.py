@@ -30,7 +30,8 @@ BUCKET_BOUNDS = (
 class Histogram:
     """A histogram of durations in seconds.
 
-    `counts` has one entry per bucket in BUCKET_BOUNDS, plus one for longer durations.
+    `bucket_counts` has one entry per bucket in BUCKET_BOUNDS, plus one for longer
+    durations.
     """
 
     bucket_counts: list[int] = field(
@@ -81,11 +82,10 @@ class RunStats:
 
     def as_dict(self) -> dict[str, Any]:
         """Return the statistics as a JSON-serializable dict."""
-        # Round the sums to multiples of a power of two, so that adding them in any
-        # order gives exactly the same total. Otherwise a rounding error could make a
-        # total decrease, which Prometheus treats as a counter reset. Wait times are
-        # rounded more coarsely, because with a backlog they soon add up to billions of
-        # seconds.
+        # Floats added in a different order can give a slightly lower total, which
+        # Prometheus would treat as a counter reset. Rounding the sums to binary
+        # fractions such as 1/256 makes their addition exact. Wait times are rounded
+        # more coarsely, because with a backlog they soon add up to billions of seconds.
         return {
             "outcomes": self.outcome_counts,
             "wait": [

@@ -8,10 +8,10 @@ from django.dispatch import Signal
 # sender: Job; kwargs: claimed (ClaimedJob). Sent in the thread that is about to run the
 # job, or in a separate thread for an `async def` task.
 job_started = Signal()
-# sender: Job; kwargs: claimed (ClaimedJob), outcome (a value from `outcomes`). Sent
-# after a run's outcome is stored, in a background thread of the process that ran the
-# job. If that process was killed because the job timed out, another process of the same
-# worker sends the signal.
+# Sent after a run's outcome is stored, with sender=Job and the arguments `claimed` (a
+# ClaimedJob) and `outcome` (see outcomes.py). A background thread of the process that
+# ran the job sends it. If that process was killed because the job timed out, another
+# process of the same worker does.
 job_settled = Signal()
 # sender: Job; kwargs: jobs (a list of the new jobs), dispatched_by, using. Sent once
 # per dispatch or batch, in the caller's thread, after the commit.
@@ -21,8 +21,8 @@ job_dispatched = Signal()
 # last outcome.
 worker_started = Signal()
 worker_stopped = Signal()
-# sender: Schedule; kwargs: schedule, tick (the scheduled time and its details). Sent
-# before a schedule creates a job, in the transaction that creates it; see
-# docs/schedules.md. It is sent with send(), so if a receiver raises, no job is created
-# and the schedule tries again later.
+# Sent before a schedule creates a job, inside the transaction that creates it. The
+# sender is Schedule, and the arguments are `schedule` and `tick` (the scheduled time
+# and its details). If a receiver raises, no job is created and the schedule tries again
+# later. See docs/schedules.md.
 before_schedule = Signal()

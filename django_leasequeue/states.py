@@ -24,14 +24,15 @@ class Status(models.TextChoices):
 class Blocked(IntEnum):
     """The values of `Job.blocked`, which says why a pending job can't start yet.
 
-    Workers of version 0.1.0 claim any job with the value NO, and change AWAITS_GROUP to
-    NO. They don't enforce rate limits or multiple concurrency keys. Jobs with such
-    limits therefore use the two WITH_LIMITS values, which those workers ignore.
+    The two WITH_LIMITS values protect jobs from workers that still run version 0.1.0 of
+    this package. Those workers don't enforce rate limits or multiple concurrency keys,
+    and would start any job marked NO or, once its group has finished, AWAITS_GROUP.
+    They ignore the WITH_LIMITS values.
     """
 
     # The job is not blocked.
     NO = 0
-    # The job is waiting for a free slot of its concurrency key.
+    # The job is waiting because the maximum number of jobs with its concurrency key are running.
     AWAITS_SLOT = 1
     # The job is waiting for the group in its `after_group` option to finish.
     AWAITS_GROUP = 2
@@ -40,7 +41,7 @@ class Blocked(IntEnum):
     # The job is not blocked, but has a rate limit or several concurrency keys. Such
     # jobs use this value instead of NO, whatever their status.
     NOT_BLOCKED_WITH_LIMITS = 4
-    # The job is waiting for its turn in the waiting line of a rate limit or concurrency key.
+    # The job is queued behind a rate limit, or behind one of its several concurrency keys.
     AWAITS_TURN_IN_LINE = 5
     # Like AWAITS_GROUP, for a job that has a rate limit or several concurrency keys.
     AWAITS_GROUP_WITH_LIMITS = 6
@@ -68,8 +69,8 @@ FINAL = frozenset({Status.SUCCEEDED, Status.FAILED, Status.CANCELLED})
 # Maps each operation to (statuses that it applies to, statuses that it can result in).
 # tests/database/test_every_edge.py tries every operation in every status.
 STATUS_TRANSITIONS = {
-    # A claim first makes jobs with expired leases pending again, or cancels them if
-    # cancellation was requested.
+    # Besides starting pending jobs, a claim recovers running jobs whose lease has
+    # expired. They become pending again, or cancelled if someone asked to cancel them.
     "claim": (
         {Status.PENDING, Status.RUNNING},
         {Status.PENDING, Status.RUNNING, Status.CANCELLED},

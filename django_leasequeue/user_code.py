@@ -39,15 +39,17 @@ def get_positional_parameter_names(signature: inspect.Signature) -> list[str]:
 
 
 class DefinitionSite(NamedTuple):
-    """The import during which a task was defined.
+    """The place where a task was defined, and the import that was running at the time.
 
-    This distinguishes two tasks with the same name from one task whose module was
-    reloaded.
+    When a task name is registered twice, this tells a real name clash from a module
+    that was merely reloaded.
 
-    `import_identity` is an object that is unique to one import or one django.setup()
-    call, and is compared with `is`. For an import it is the module's code object, which
-    a reload replaces. For django.setup() it is the app configs being loaded. It is None
-    if the task was defined later, by a function call.
+    `import_identity` identifies the import, and is compared with `is`. It is one of:
+
+    - The module's code object, if a module was being imported. A reload creates a new
+      one.
+    - The app configs, if django.setup() was running.
+    - None, if a function call defined the task later.
     """
 
     import_identity: object = None
@@ -63,8 +65,9 @@ def get_definition_site() -> DefinitionSite:
         code, frame_globals = frame.f_code, frame.f_globals
         if code is Apps.populate.__code__:
             return DefinitionSite(apps.app_configs)
-        # Skip the main program, which also has a "<module>" frame for as long as it
-        # runs. Its __name__ differs from the name in its __spec__.
+        # Look for the frame of a module that is being imported. The main program has a
+        # "<module>" frame too, but is skipped because its __name__ doesn't match its
+        # __spec__.
         if code.co_name == "<module>":
             name = frame_globals.get("__name__")
             if name == getattr(frame_globals.get("__spec__"), "name", None):

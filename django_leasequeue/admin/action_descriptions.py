@@ -17,8 +17,9 @@ from django_leasequeue.admin.change_form import JobChangeForm
 from django_leasequeue.jobs import actions
 from django_leasequeue.states import FINAL, Status
 
-# Type of an action's result: {outcome: {job id: id of the conflicting job, or None}}.
-# An outcome is a key of `JobAction.result_messages`, such as "cancelled".
+# The result of an admin action: the job ids, grouped by what happened to each job. For
+# example, {"cancelled": {7: None}}. The value for a job id is None, unless another job
+# prevented the change. Then it is that other job's id.
 JobIdsByOutcome = dict[str, dict[int, int | None]]
 
 
@@ -28,9 +29,10 @@ class JobAction:
 
     - `name` is used in the action's URL and in the name of its permission method.
     - `action_menu_label` is its label in the change list's action menu.
-    - `effect_descriptions_by_status` describes what the action would do to a job.
-    - `result_messages` maps each field of the action's result to the message shown for
-      the jobs in that field.
+    - `effect_descriptions_by_status` tells the user, on the confirmation page, what
+      will happen to jobs of each status.
+    - `result_messages` has the message to show afterwards for each outcome, such as
+      "cancelled" or "unchanged".
     """
 
     name: str
@@ -42,12 +44,12 @@ class JobAction:
     # An extra condition, besides the job's status, for showing the action's button on a
     # job's page.
     is_applicable_to_job: Callable[[Any], bool] = lambda job: True
-    # If True, skip jobs that a worker has claimed again since the confirmation page was
-    # shown. To detect them, the queryset method receives each job's claim count in its
-    # `claims` argument.
+    # If True, skip a job that a worker has started again while the confirmation page
+    # was open, since the user confirmed the action for the earlier run. A restart is
+    # detected by comparing the number of times that the job has been claimed.
     skips_jobs_claimed_again: bool = False
-    # The form class, if the action needs input from the user. The form's `changes`
-    # become keyword arguments of the queryset method.
+    # The form class, if the action needs input from the user. The entered values are
+    # passed to the action as keyword arguments.
     form: type[JobChangeForm] | None = None
     # The `action_flag` of the admin's LogEntry: CHANGE or DELETION.
     log_entry_action_flag: int = CHANGE
@@ -83,7 +85,7 @@ def _is_delayed(job: AnnotatedJob) -> bool:
 
 
 def _no_longer_blocks_duplicates(job: AnnotatedJob) -> bool:
-    """Return True unless the job blocks duplicates until a time in the future."""
+    """Return whether the job's deduplication period is over, or it never had one."""
     window_is_closed = job.dedup_until is None or job.dedup_until <= job.read_at
     return job.dedup_id is None or window_is_closed
 

@@ -49,7 +49,8 @@ class CappedPaginator(Paginator):  # type: ignore[type-arg]
 
     @cached_property
     def _row_count_up_to_limit(self) -> int:
-        # Order by primary key, since a sequential scan would have to skip all deleted rows.
+        # Order by primary key so that the database uses its index. A sequential scan
+        # would be slow, since it has to step over the space left by deleted rows.
         rows = cast(QuerySet[Any], self.object_list).order_by("-pk").values("pk")
         return rows[: MAX_LISTED_JOBS + 1].count()
 
@@ -129,11 +130,11 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         return OnlyListedFieldsChangeList
 
     def get_changelist_instance(self, request: HttpRequest) -> ChangeList:
-        """Return the ChangeList with its results already fetched.
+        """Return the ChangeList, and run its query now so that errors can be handled.
 
-        A database or driver error, such as from an out-of-range filter value in the URL
-        or a missing table, is logged and raised as IncorrectLookupParameters, so that
-        Django shows its own error page.
+        The query can fail, for example if a filter value in the URL is out of range or
+        a table is missing. The error is then logged and raised as
+        IncorrectLookupParameters, which makes Django show its own error page.
         """
         try:
             changelist = super().get_changelist_instance(request)
@@ -153,10 +154,11 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         logged: str,
         told: Any,
     ) -> None:
-        """Call `change` on each row, log the changed rows, and show the user their number.
+        """Call `change(row)` for each row, and tell the user how many rows were changed.
 
-        `change` returns whether it changed the row. `logged` is the admin log message,
-        and `told` is the message for the user, with a %(count)d placeholder.
+        - `change` returns whether it changed the row.
+        - `logged` is the message to add to the admin history of each changed row.
+        - `told` is the message for the user, with a %(count)d placeholder.
         """
         changed = [row for row in rows if change(row)]
         for row in changed:

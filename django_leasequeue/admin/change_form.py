@@ -23,9 +23,9 @@ _ARGUMENT_FIELDS = ("args", "kwargs")
 def _get_form_field_kwargs(name: str) -> dict[str, Any]:
     """Return the keyword arguments for the form field of a Job column.
 
-    With `show_hidden_initial`, the form posts back the value it displayed. An untouched
-    field is therefore recognized as unchanged even if the job has changed in the
-    meantime.
+    The job may change while the form is open, and a field that the user didn't touch
+    must not then count as edited. `show_hidden_initial` prevents that: Django compares
+    the input with the value that the form originally displayed.
     """
     column: Any = Job._meta.get_field(name)
     label = capfirst(column.verbose_name)
@@ -33,7 +33,11 @@ def _get_form_field_kwargs(name: str) -> dict[str, Any]:
 
 
 class JSONField(forms.JSONField):
-    """A JSON field that escapes bidirectional control characters and shows None as empty."""
+    """A JSON form field that shows None as an empty input instead of "null".
+
+    It also escapes Unicode text direction characters, which could make the browser
+    display the text in a misleading order.
+    """
 
     def prepare_value(self, value: Any) -> Any:
         return (
@@ -98,9 +102,9 @@ class JobChangeForm(forms.Form):
     ) -> None:
         """Set up the form for the jobs in the queryset `jobs` that have the given `ids`.
 
-        If a single job is being changed, `job` supplies the initial values, with hidden
-        data already replaced. Unless `can_view_data` is true, the form has no fields
-        for the arguments.
+        When only one job is being changed, pass it as `job` to prefill the form. Values
+        that the user may not see must already have been hidden on it. If
+        `can_view_data` is false, the form has no fields for the job's arguments.
         """
         prefilled_fields = ["priority", "queue", "max_attempts"]
         if can_view_data and job is not None and job.redaction is None:

@@ -197,7 +197,7 @@ def abbreviate_number(count: int) -> str:
 
 
 def _find_data_gaps(bars: list[Bar]) -> Iterator[tuple[int, int]]:
-    """Yield (first index, length) for each run of consecutive bars that have no data."""
+    """Yield (index of the first bar, number of bars) for each stretch of the chart without data."""
     first = None
     for n, bar in enumerate([*bars, None]):
         if bar is not None and not bar.counted:

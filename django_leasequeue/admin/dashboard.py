@@ -35,8 +35,8 @@ from django_leasequeue.admin.queues import render_pause_reason_page
 from django_leasequeue.admin.workers import WORKER_STATE_LABELS
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 from django_leasequeue.monitoring import (
-    MOST_COUNTED,
-    MOST_RUNNING,
+    MAX_JOB_COUNT,
+    MAX_RUNNING_JOBS,
     Failures,
     Figures,
     LastFailure,
@@ -60,8 +60,8 @@ from django_leasequeue.time_formats import format_duration, format_local_time
 logger = logging.getLogger("django_leasequeue.admin")
 # Seconds between automatic refreshes of the dashboard.
 REFRESH_INTERVAL_SECONDS = 5
-# The dashboard counts the failures of this many past seconds. Its labels hardcode this
-# as "the last hour".
+# How far back the dashboard counts failed jobs. If this changes, also update the labels
+# that say "the last hour".
 FAILURE_WINDOW_SECONDS = 3600.0
 DASHBOARD_URL_NAME = "leasequeue_dashboard"
 
@@ -245,7 +245,7 @@ def get_overview_context(
         "more_queues": figures.more_queues,
         "workers": workers[:MAX_SHOWN_WORKERS],
         "more_workers": max(0, len(workers) - MAX_SHOWN_WORKERS) + figures.more_workers,
-        "more_running": MOST_RUNNING if snapshot.more_running else None,
+        "more_running": MAX_RUNNING_JOBS if snapshot.more_running else None,
         "failing": [
             _build_failing_task_row(
                 item, last_failures.get((item.queue, item.task)), urls, failed_url
@@ -292,7 +292,8 @@ def _build_summary_tiles(
     ages = figures.oldest_ready.values()
     ready = {"state": "ready"}
     if any(queue.paused for queue in (*figures.queues, *figures.held_back)):
-        # The "Ready" tile excludes paused queues, so its link must exclude them too.
+        # The "Ready" count at the top of the dashboard leaves out paused queues, so the
+        # job list that it links to must leave them out too.
         ready["queue__in"] = ",".join(
             queue.name for queue in figures.queues if queue.ready
         )
@@ -521,7 +522,7 @@ def _build_schedule_row(
 def _format_total_job_count(figures: Figures, name: str) -> str:
     """Format the total of one job count, such as "ready", over all queues."""
     total = sum(
-        min(getattr(queue, name) or 0, MOST_COUNTED) for queue in figures.queues
+        min(getattr(queue, name) or 0, MAX_JOB_COUNT) for queue in figures.queues
     )
     more = figures.more_queues > 0 or any(
         name in queue.more for queue in figures.queues
@@ -532,5 +533,5 @@ def _format_total_job_count(figures: Figures, name: str) -> str:
 def _format_queue_job_count(queue: QueueFigures, name: str) -> str:
     """Format one of a queue's job counts, as "N or more" if counting stopped at the limit."""
     return display.format_count(
-        min(getattr(queue, name), MOST_COUNTED), name in queue.more
+        min(getattr(queue, name), MAX_JOB_COUNT), name in queue.more
     )

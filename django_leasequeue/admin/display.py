@@ -69,7 +69,10 @@ def make_row_display(
 
 
 def fieldset(title: Any, *lines: Any) -> Any:
-    """Return an entry for ModelAdmin.fieldsets. Fields in one tuple share a line."""
+    """Return an entry for ModelAdmin.fieldsets.
+
+    Each item of `lines` is a field, or a tuple of fields to show side by side.
+    """
     return title, {"fields": lines}
 
 
@@ -80,8 +83,9 @@ def omit_empty_fields(
 ) -> Iterator[tuple[Any, dict[str, Any]]]:
     """Yield the fieldsets without the optional fields that are empty for this row.
 
-    `optional` maps a field name to columns. The field is shown only if one of those
-    columns differs from its default. A fieldset with no remaining fields is omitted.
+    `optional` maps the name of each optional field to the model columns that it
+    displays. The field counts as empty if all of those columns have their default
+    values. A fieldset with no remaining fields is omitted.
     """
 
     def is_shown(field: Any) -> bool:
@@ -115,10 +119,10 @@ def render_link(url: str, text: Any) -> str:
 
 
 def truncate_name(text: str) -> str:
-    """Render a name for a list cell, truncating a long one and adding it as a tooltip.
+    """Render a name for a table cell. A long name is cut short, and shown in full as a tooltip.
 
-    The browser may wrap the name after dots, colons, slashes and underscores, as found
-    in task names and dedup ids.
+    The browser may wrap the name after dots, colons, slashes and underscores, which are
+    common in task names and deduplication ids.
     """
     if len(text) <= MAX_NAME_LENGTH:
         return _insert_wbr_tags(text)
@@ -127,8 +131,9 @@ def truncate_name(text: str) -> str:
 
 
 def _insert_wbr_tags(text: str) -> str:
-    # It is safe to insert <wbr> after escaping, because HTML entities such as &amp;
-    # contain none of the characters after which it is inserted.
+    # Escape the text first, so that the <wbr> tags stay markup. A tag can't end up
+    # inside an HTML entity such as &amp;, since tags are only added after ".", ":", "/"
+    # and "_".
     return mark_safe(
         _WORD_BREAK_CHARS_RE.sub(r"\1<wbr>", escape(truncate_and_escape(text)))
     )
@@ -206,7 +211,7 @@ def format_json(value: Any) -> str:
 
 
 def truncate_and_escape(text: str, max_length: int = MAX_JSON_LENGTH) -> str:
-    """Truncate a string and escape its bidirectional control characters (but not HTML)."""
+    """Truncate a string and escape its Unicode text direction characters. HTML is not escaped."""
     # Stored JSON may contain lone surrogates such as "\ud800", which can't be encoded as UTF-8.
     return escape_bidi_controls(make_storable_text(text, max_length))
 

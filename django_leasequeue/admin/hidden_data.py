@@ -21,8 +21,8 @@ from django_leasequeue.tasks.redaction import (
 )
 
 # Job fields whose whole value is hidden from users who may not view job arguments.
-# trace_context is included because tracing baggage may contain private data. Errors,
-# events and progress aren't listed, since they are only partly hidden.
+# `trace_context` is included because applications can attach private data to a trace.
+# `errors`, `events` and `progress` aren't listed, since only parts of them are hidden.
 SENSITIVE_JOB_FIELDS = (
     "args",
     "kwargs",
@@ -42,9 +42,11 @@ HIDDEN_SCHEDULE_FIELDS = ("args", "kwargs", "options")
 def hide_job_data(job: AnnotatedJob, can_view_data: bool) -> None:
     """Replace the values that the user may not see with a placeholder, in place.
 
-    If `user_can_view_data` is false, hide all arguments, results and error messages.
-    Otherwise, hide only the values that the task is configured to redact. Call this
-    before rendering any part of the job, and don't save the instance afterwards.
+    If `can_view_data` is false, hide all arguments, results and error messages.
+    Otherwise, hide only the values that the task is configured to redact.
+
+    Call this before rendering any part of the job. Don't save the instance afterwards,
+    or the placeholders would overwrite the real values.
     """
     job.user_can_view_data = can_view_data
     if can_view_data:
@@ -118,14 +120,15 @@ def redact_step_result_preview(
 def redact_job_explanation(job: AnnotatedJob, cause: Cause) -> str:
     """Return the message that explains a job's state, hiding what the user may not see.
 
-    `cause` comes from Job.objects.why(). Its message may quote an error message or a
-    cancellation reason.
+    The message is taken from `cause`. It may quote an error message or a cancellation
+    reason, which are hidden from users who may not view job data.
     """
     if job.user_can_view_data:
         return cause.sentence
     if cause.kind is CauseKind.CANCELLED and cause.data.get("reason"):
-        # Hide only the last occurrence of the cancellation reason, since the fixed text
-        # before it may contain the same words.
+        # The message is a fixed phrase followed by the cancellation reason. Replace
+        # only the last match, in case the reason's words also occur in the fixed
+        # phrase.
         before, _, after = cause.sentence.rpartition(
             truncate_to_first_line(cause.data["reason"])
         )

@@ -60,7 +60,8 @@ from django_leasequeue.workflows import followers
 logger = logging.getLogger("django_leasequeue.admin")
 # Maximum number of jobs that one action changes. It equals the size limit of the job list.
 MAX_JOBS_PER_ACTION = 10_000
-# Maximum job ids listed in a message, and (task, queue) pairs on the confirmation page.
+# Maximum number of entries in a summary: job ids in a result message, or rows in the
+# confirmation page's table of tasks.
 MAX_ITEMS_IN_SUMMARY = 20
 
 
@@ -131,26 +132,36 @@ class JobActionsAdmin(ReadOnlyAdmin):
     remove = _make_changelist_action(REMOVE_ACTION)
 
     def delete_queryset(self, request: HttpRequest, queryset: QuerySet[Job]) -> None:
-        """Delete the jobs, except running ones. Used if a subclass enables Django's deletion."""
+        """Delete the jobs, except running ones.
+
+        Django calls this only if a subclass enables the standard "delete selected"
+        action.
+        """
         jobs: Any = queryset
         jobs.remove()
 
     def delete_model(self, request: HttpRequest, obj: Job) -> None:
-        """Delete the job unless it is running. Used if a subclass enables Django's deletion."""
+        """Delete the job unless it is running.
+
+        Django calls this only if a subclass enables the standard delete view.
+        """
         Job.objects.using(obj._state.db).filter(pk=obj.pk).remove()
 
     def _handle_changelist_action(
         self, request: HttpRequest, queryset: QuerySet[Job], job_action: JobAction
     ) -> HttpResponse | None:
-        """Show the confirmation page, or run the action on the job ids that the page posts back."""
+        """Show the confirmation page for an action, or run the action once the user has
+        confirmed.
+        """
         form = None
         if "jobs" in request.POST:
             ids = parse_job_ids(request.POST["jobs"], MAX_JOBS_PER_ACTION)
             form = self._get_action_form(request, job_action, ids, request.POST)
             if self._validate_action_form(request, form):
-                # Recheck the list's filters, so that jobs which no longer match are
-                # skipped. Don't repeat the text search: it has a time limit and might
-                # miss confirmed jobs.
+                # A job may have changed while the confirmation page was open, so skip
+                # jobs that no longer match the list's filters. Don't repeat the text
+                # search, though: it has a time limit and might miss jobs that the user
+                # confirmed.
                 matching, _ids = getattr(queryset, "rows_and_ids", (None, None))
                 self._run_action(request, job_action, ids, form, matching)
                 return None
@@ -306,8 +317,11 @@ class JobActionsAdmin(ReadOnlyAdmin):
     ) -> TemplateResponse:
         """Render the confirmation page, which shows what the action would do to the jobs.
 
-        `is_truncated` means that more jobs match than were included. `is_partial` means
-        that not all jobs were searched, so more may match.
+        Two flags make the page warn that the selection is incomplete:
+
+        - `is_truncated`: more jobs match than one action can include.
+        - `is_partial`: the search covered only part of the table, so more jobs may
+          match.
         """
         status_counts = Counter(job.status for job in jobs_by_id.values())
         task_counts = Counter(
@@ -371,10 +385,11 @@ class JobActionsAdmin(ReadOnlyAdmin):
         form: JobChangeForm | None,
         matching: QuerySet[Job] | None = None,
     ) -> JobIdsByOutcome:
-        """Run the action, log each changed job, report to the user, and return the ids by outcome.
+        """Run the action, log each changed job, and show the user the result.
 
         `matching` is the filtered queryset of the change list. Jobs that no longer
-        match it when the user confirms are skipped.
+        match it are skipped. Return the job ids grouped by outcome, such as
+        "cancelled".
         """
         results: JobIdsByOutcome = {}
         alias = router.db_for_write(Job)
@@ -432,7 +447,11 @@ class JobActionsAdmin(ReadOnlyAdmin):
     def _warn_about_cancelled_dependents(
         self, request: HttpRequest, cancelled: followers.CancelledDependentJobs
     ) -> None:
-        """Warn about dependent jobs that are still cancelled after a retry."""
+        """Warn that some jobs stay cancelled even though a job that they depend on was retried.
+
+        Also warn about retried jobs that will be cancelled again, because a job that
+        they depend on didn't succeed.
+        """
         cancelled_again_message = _(
             "Cancelled again, since a job that they follow did not succeed: %(jobs)s."
         )
@@ -471,10 +490,10 @@ def _get_action_url_name(job_action: JobAction) -> str:
 def _build_claim_counts_hidden_field(
     job_action: JobAction, claims: dict[int, int]
 ) -> dict[str, str]:
-    """Return a hidden form field with each job's current claim count, if the action needs it.
+    """Return a hidden form field that records how often each job has been claimed by a worker.
 
-    The counts let the action skip jobs that a worker claims again before the user
-    confirms. parse_claim_counts() parses the submitted field.
+    If a job's count is higher by the time the user confirms, a worker has started the
+    job again, and the action skips it. Return {} for actions that don't check this.
     """
     if not job_action.skips_jobs_claimed_again:
         return {}
@@ -482,7 +501,7 @@ def _build_claim_counts_hidden_field(
 
 
 def _format_job_ids(ids: dict[int, int | None]) -> str:
-    """Format job ids for a message, each with the job it conflicted with, if any."""
+    """Format job ids for a message. If another job prevented a job's change, name that job too."""
     labels = [
         str(pk)
         if ids[pk] is None

@@ -1,4 +1,8 @@
-"""The filters in the sidebar of the job list. job_range.py keeps filtered lists fast."""
+"""The filters in the sidebar of the admin's job list.
+
+They only add conditions to the queryset. job_range.py decides how to run the query
+efficiently.
+"""
 
 import contextlib
 from datetime import UTC, datetime, timedelta
@@ -25,7 +29,10 @@ MAX_FILTER_CHOICES = 200
 
 
 class ExactValueFilter(admin.SimpleListFilter):
-    """A filter for an exact column value, which need not be among the listed choices."""
+    """A list filter that matches one column exactly.
+
+    It accepts any value in the URL, even one that the sidebar doesn't list as a choice.
+    """
 
     parameter_name: Any
 

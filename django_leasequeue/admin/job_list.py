@@ -1,8 +1,8 @@
 """The ChangeList for jobs, which stays fast by searching only a part of the table.
 
 Filters and searches use an index where one exists. Otherwise they scan a limited number
-of rows from the list's starting id. The page reports how far it searched, and links to
-a list that continues from there.
+of rows. The page then tells the user how far it got, and offers a link that continues
+the search from that job id.
 """
 
 import math
@@ -37,7 +37,8 @@ from django_leasequeue.states import Status
 # - SUBSTRING_VAR: search by substring even if there are exact matches.
 DISPATCHED_VAR, START_ID_VAR, SUBSTRING_VAR = "dispatched", "from", "parts"
 FINISH_TIME_QUERY_PARAMS = ("ended_since", "ended_until")
-# Maps each query parameter to the field of IndexableJobFilters that it sets.
+# Maps the URL parameter of each filter that can use a database index to the filter's
+# name in IndexableJobFilters. The names are the same, except for "status__exact".
 _FILTER_FIELDS_BY_QUERY_PARAM = dict(
     zip(IndexableJobFilters._fields, IndexableJobFilters._fields, strict=True)
 ) | {"status__exact": "status"}
@@ -99,8 +100,9 @@ class JobChangeList(OnlyListedFieldsChangeList):
     ) -> str:
         """Return the query string for a link on this page.
 
-        Only pagination links keep the list's starting job id and its substring search
-        flag.
+        Two parameters apply only to the current results: the job id at which the list
+        starts, and the flag that forces a substring search. Pagination links keep them.
+        All other links drop them, and so start a fresh search.
         """
         if new_params and new_params.keys() <= {PAGE_VAR, ALL_VAR}:
             new_params = {**self.continuation_params, **new_params}
@@ -115,8 +117,9 @@ class JobChangeList(OnlyListedFieldsChangeList):
             if key in request.GET
         }
         for key in self.continuation_params:
-            # Remove the starting id and the substring flag from the parameters, or
-            # Django would keep them when the user changes the search or a filter.
+            # A new search or filter must start afresh. Remove this parameter (the job
+            # id to start at, or the substring search flag), or Django would copy it
+            # into the search form and the filter links.
             self.params.pop(key, None)
             self.filter_params.pop(key, None)
         for key in FINISH_TIME_QUERY_PARAMS:
@@ -146,9 +149,9 @@ class JobChangeList(OnlyListedFieldsChangeList):
         self.is_truncated = len(ids) > base.MAX_LISTED_JOBS
         self.matching_ids = ids[: base.MAX_LISTED_JOBS]
         matching = rows.filter(pk__in=self.matching_ids)
-        # Pass the queryset and the matching ids to the paginator separately, so that it
-        # can filter by just one page of ids. If a query had both `pk__in` filters,
-        # PostgreSQL would read all jobs of a queue.
+        # Give the paginator the queryset without the id filter, and the matching ids as
+        # a separate list. It can then filter by just one page of ids. Filtering by both
+        # all ids and one page of ids would make PostgreSQL read all jobs of a queue.
         matching.rows_and_ids = rows, self.matching_ids  # type: ignore[attr-defined]
         # Attach the ChangeList, so that an action's confirmation page can warn if
         # "select all" doesn't include every matching job.
@@ -203,7 +206,10 @@ class JobChangeList(OnlyListedFieldsChangeList):
     # --- Choosing the range of ids to search
 
     def _parse_start_id_and_period(self, text: str) -> None:
-        """Set `start_id` and `period` from the URL, and make `id_range` begin at `start_id`."""
+        """Read from the URL the job id at which the list starts and the selected date, if any.
+
+        `text` is the job id. The range of ids to search is narrowed to start there.
+        """
         try:
             self.start_id = int(text)
             if not 0 <= self.start_id <= job_search.MAX_JOB_ID:
@@ -308,7 +314,7 @@ class JobChangeList(OnlyListedFieldsChangeList):
         return self.get_query_string() if self.start_id else None
 
     def _get_last_covered_job_id(self) -> int | None:
-        """Return the last job id that this list covers, so the next list can start after it.
+        """Return the id of the last job that was listed or searched, for the "Continue" link.
 
         Return None if there are no further jobs to list or search.
         """
@@ -324,8 +330,9 @@ class JobChangeList(OnlyListedFieldsChangeList):
             and self.search_scope.last_searched_id is not None
         ):
             ends.append(self.search_scope.last_searched_id)
-        # Both the result limit and the search limit can cut the list short. Use the
-        # earlier cutoff, so that continuing from it skips no job.
+        # The list can end early for two reasons: it has too many results, or the search
+        # stopped before the end of the table. If both happened, use the job id that
+        # comes first in the list's order, so that continuing from there skips no job.
         return self.id_range.filter_and_sort(ends)[0] if ends else None
 
     @property
@@ -348,8 +355,8 @@ class JobChangeList(OnlyListedFieldsChangeList):
     def finish_time_form_context(self) -> dict[str, Any]:
         """Template context for the form that filters jobs by their finish time.
 
-        It has the form's current values, and the other query parameters to keep on
-        submit.
+        It contains the two times currently entered. It also contains the URL's other
+        parameters, so that submitting the form keeps the other filters.
         """
         times = {
             key: job_range.parse_url_datetime(self.params[key]).strftime(

@@ -50,10 +50,12 @@ from django_leasequeue.workflows import dependencies
 # since another program may have written the entry.
 KNOWN_ERROR_KEYS = (
     *("exception_class", "message", "traceback", "attempt", "at", "worker", "times"),
-    # These keys are listed only to omit them from the error. The job's timeline shows them.
+    # The job's timeline already shows these two keys. Listing them here keeps them from
+    # being shown again as unknown keys.
     *("started_at", "death"),
 )
-# Maximum characters shown of one value in an error entry. This is more than a worker stores.
+# Maximum characters shown of an error's message, traceback or other value. Workers
+# store less than this, so their errors are never cut.
 MAX_ERROR_TEXT_LENGTH = 50_000
 # Maximum characters of an event description or error summary, which may quote task output.
 MAX_SUMMARY_TEXT_LENGTH = 1_000
@@ -61,8 +63,9 @@ MAX_SUMMARY_TEXT_LENGTH = 1_000
 MAX_EVENT_DETAIL_LENGTH = 5_000
 # Maximum number of steps shown on a job's page. The newest are shown.
 MAX_SHOWN_STEPS = history.MAX_TIMELINE_STEPS
-# Limits for the "related jobs" field: how many of a group's newest jobs are counted,
-# and how many links are shown for each kind of relation.
+# Limits for the "related jobs" field on a job's page. MAX_COUNTED_JOBS is how many jobs
+# of a group are counted, newest first. MAX_LINKED_JOBS is how many jobs are linked on
+# each line.
 MAX_COUNTED_JOBS, MAX_LINKED_JOBS = 1_000, 10
 # The "related jobs" field is shown if one of these columns is set or the job has dependencies.
 RELATED_JOB_COLUMNS = ("dispatched_by", "group", "schedule", "concurrency_key")
@@ -80,7 +83,11 @@ _MESSAGES_BY_WAIT_REASON = {
 
 
 def render_status(job: AnnotatedJob) -> str:
-    """Render the job's status badge. A pending job is labelled with its state instead."""
+    """Render the job's status badge.
+
+    For a pending job, the badge shows a more specific state, such as "Ready" or
+    "Blocked".
+    """
     if pending_state := get_pending_state(job, job.read_at):
         return display.render_status_badge(job.status, pending_state.label)
     return display.render_status_badge(job.status)
@@ -423,9 +430,10 @@ def timeline(job: AnnotatedJob) -> str:
 
 @admin.display(description=gettext_lazy("steps"))
 def steps(job: AnnotatedJob) -> Any:
-    """Render the steps that the job has recorded as a table, oldest first.
+    """Render the job's steps (parts of the task whose results are stored) as a table.
 
-    Only steps since the job was last dispatched, rerun or manually retried are shown.
+    The oldest step comes first. Steps from before the job was last rerun or manually
+    retried are left out.
     """
     round_steps = get_current_round_steps(job)
     if not round_steps:
@@ -454,7 +462,7 @@ def _build_step_row(job: AnnotatedJob, step: Any) -> dict[str, Any]:
 
 
 def get_current_round_steps(job: AnnotatedJob) -> list[Step]:
-    """Return the steps recorded since the job was last dispatched, rerun or manually retried.
+    """Return the job's steps, except those from before it was last rerun or manually retried.
 
     The newest step comes first. At most MAX_SHOWN_STEPS + 1 steps are returned.
     """
@@ -544,10 +552,11 @@ def _localize_iso_time(text: str) -> str:
 
 
 def describe_job_holding_dedup_id(job: AnnotatedJob, site: str) -> str:
-    """Describe which job currently holds this job's deduplication id, and for how long.
+    """Describe which job is blocking duplicates with this job's deduplication id.
 
-    If this job has released the id, query for another job that holds it now and link to
-    that job. `site` is the name of the admin site.
+    Only one job in a queue can have the id at a time. If it is this job, say for how
+    long. If the id has passed to another job, link to that job. `site` is the name of
+    the admin site.
     """
     if job.dedup_id is not None:
         return _describe_dedup_duration(job) or _get_dedup_id_free_message()

@@ -21,16 +21,17 @@ URL_DATE_FORMATS_BY_UNIT = {
     "hour": "%Y-%m-%dT%H",
 }
 _TIME_UNIT_NAMES = list(URL_DATE_FORMATS_BY_UNIT)
-# The maximum length of each unit. Adding it to a period's start lands in the next period.
+# The longest that a year, month, day or hour can be. Adding this duration to the start
+# of a period always gives a time in the next period.
 _MAX_DURATION_BY_UNIT = {
     "year": timedelta(days=366),
     "month": timedelta(days=31),
     "day": timedelta(days=1),
     "hour": timedelta(hours=1),
 }
-# Margin added when converting a time range to an id range, since id order and
-# `created_at` order can differ slightly. Rows inserted by one statement share a
-# timestamp, and concurrent inserts overlap.
+# Jobs are looked up by date through their ids, but id order can differ slightly from
+# `created_at` order: rows inserted by one statement share a timestamp, and concurrent
+# inserts overlap. The time range is widened by this margin so that no job is missed.
 CREATED_AT_SKEW_MARGIN = timedelta(minutes=1)
 # The range of years accepted in the URL, chosen so that time zone conversion can't overflow.
 MIN_YEAR, MAX_YEAR = 1970, 9999
@@ -97,9 +98,10 @@ class CalendarPeriod:
         )
 
     def subperiods(self, first: datetime, last: datetime) -> list["CalendarPeriod"]:
-        """Return the periods of the next smaller unit that overlap the range `first` to `last`.
+        """Split the period into smaller ones, such as a year into months or a day into hours.
 
-        An hour has no subperiods.
+        Return only those that overlap the time from `first` to `last`. An hour is not
+        split, so it returns [].
         """
         if self.unit == "hour":
             return []
@@ -123,11 +125,13 @@ def period_containing(instant: datetime, unit: str) -> CalendarPeriod:
 def get_date_hierarchy_choices(
     period: CalendarPeriod | None, first: datetime, last: datetime
 ) -> tuple[CalendarPeriod | None, list[CalendarPeriod]]:
-    """Return the parent period and the subperiods to link to in the date hierarchy.
+    """Return the periods that the date navigation above the job list links to.
 
-    `first` and `last` are the local dispatch times of the oldest and newest job. If no
-    period is selected, offer the largest unit that has more than one choice, as
-    Django's date hierarchy does. Fall back to hours.
+    The result is (the period to go back to, the periods to drill down into). `first`
+    and `last` are the local dispatch times of the oldest and newest job.
+
+    If no period is selected, offer years if the jobs span several years. Otherwise try
+    months, then days, then hours. Django's date hierarchy works similarly.
     """
     if period is None:
         periods: list[CalendarPeriod] = []

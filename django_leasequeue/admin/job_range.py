@@ -45,9 +45,8 @@ MAX_SCANNED_ROWS = 50_000
 # Maximum index entries read for one job list. The limit applies separately to finished
 # jobs and to pending jobs.
 MAX_INDEX_ENTRIES_READ = 20_000
-# Limits on index lookups, which are made separately for each (queue, task) pair or
-# queue: the maximum number of pairs for finished jobs, and of queues for filters and
-# searches.
+# Finding jobs by index takes one lookup per queue, or for finished jobs one per
+# combination of queue and task. These constants limit the number of such lookups.
 MAX_QUEUE_TASK_PAIRS, MAX_QUEUES = 200, 200
 # The row type of a queryset: a model instance, or a value from values_list().
 RowT = TypeVar("RowT")
@@ -106,14 +105,16 @@ class IdRange(NamedTuple):
 class SearchScope:
     """The part of the job table that is searched to build a filtered job list.
 
-    It consists of job ids found by index, plus an optional range of ids to scan.
+    The table may be too big to search in full. So only the jobs found by an index are
+    considered, plus at most one range of ids that is scanned row by row.
 
-    - `candidate_ids` came from an index and still have to be checked against the
-      filters. They are in list order.
-    - `matched_ids` are already known to match.
-    - `scan_range` is the range of ids to scan, or None if no scan is needed.
-    - `last_searched_id` is where the search stops, or None if it covers all jobs.
-    - `searched_count` is an upper bound on the number of jobs searched.
+    - `candidate_ids`: jobs found by an index that must still be checked against the
+      list's filters, in display order.
+    - `matched_ids`: jobs that are already known to match.
+    - `scan_range`: the range of ids to scan, or None if no scan is needed.
+    - `last_searched_id`: the job id at which the search stops, or None if it covers all
+      jobs.
+    - `searched_count`: an upper bound on the number of jobs searched.
     """
 
     id_range: IdRange
@@ -124,9 +125,10 @@ class SearchScope:
     searched_count: int = 0
 
     def find_matching_ids(self, rows: QuerySet[Job], limit: int) -> list[int]:
-        """Return the ids of the jobs in this scope that are also in `rows`, in list order.
+        """Search this part of the table, and return the ids of the jobs that match `rows`.
 
-        At most `limit` + 1 ids are returned, so that the caller can detect truncation.
+        The ids are in display order. At most `limit` + 1 are returned, so that the
+        caller can tell whether there are more than `limit`.
         """
         matches: set[int] = set()
         ids = rows.order_by(self.id_range.ordering).values_list("pk", flat=True)
@@ -149,9 +151,11 @@ def plan_search(
 ) -> SearchScope:
     """Decide which jobs must be searched to find those that match `filters`.
 
-    Use indexes where possible, and add a limited scan if they don't cover all jobs.
-    Pass `has_no_other_filters=True` if `filters` are the list's only filters, so that
-    exact matches from an index aren't checked again.
+    Look the jobs up by index where possible. If the indexes may have missed some, also
+    scan a limited number of rows.
+
+    `has_no_other_filters` means that the user is filtering by nothing but `filters`.
+    Jobs that an index has shown to match then need no second check.
     """
     lookups = find_job_ids_by_index(jobs, filters, id_range)
     matched, candidates = set[int](), set[int]()
@@ -181,7 +185,11 @@ def build_search_scope_from_ids(
     count: int,
     matched_ids: frozenset[int] = frozenset(),
 ) -> SearchScope:
-    """Return a SearchScope that covers only the first `count` of the given ids."""
+    """Return a SearchScope that covers only the first `count` of the given job ids.
+
+    If there are more ids, it records where the search stops so that it can be
+    continued.
+    """
     last = ids[count - 1] if len(ids) > count else None
     return SearchScope(
         id_range, ids[:count], matched_ids, last_searched_id=last, searched_count=count
@@ -191,9 +199,10 @@ def build_search_scope_from_ids(
 def get_next_id_range_to_scan(
     jobs: QuerySet[Job], id_range: IdRange, count: int
 ) -> tuple[IdRange, int | None]:
-    """Return the part of `id_range` that holds its first `count` jobs, and the last job's id.
+    """Return (the id range of the next `count` jobs to scan, the id of the last of them).
 
-    The id is None if the range has no more than `count` jobs.
+    The jobs are taken from the start of `id_range`. If no jobs remain after them, the
+    second value is None.
     """
     bounded = (
         id_range.filter_jobs(jobs)
@@ -224,7 +233,11 @@ class JobIdsFromDatabaseIndex(NamedTuple):
 def find_job_ids_by_index(
     jobs: QuerySet[Job], filters: IndexableJobFilters, id_range: IdRange
 ) -> list[JobIdsFromDatabaseIndex]:
-    """Look up the jobs that may match the filters by index, with a fixed number of queries."""
+    """Use database indexes to find the jobs that may match the filters.
+
+    Return one result per lookup. The number of queries doesn't grow with the number of
+    jobs.
+    """
     if filters.group is not None:
         # Read the index in the list's sort order, so that a truncated result contains
         # the jobs that are listed first.
@@ -264,7 +277,11 @@ def get_queue_names(jobs: QuerySet[Job]) -> list[str]:
 def _find_job_ids_by_status(
     jobs: QuerySet[Job], filters: IndexableJobFilters, id_range: IdRange
 ) -> Iterator[JobIdsFromDatabaseIndex]:
-    """Yield the results of the index lookups for each status that the filters allow."""
+    """Find jobs by index, separately for finished, running and pending jobs.
+
+    Each of the three has its own indexes. Statuses that the filters rule out are
+    skipped.
+    """
     statuses = list(Status) if filters.status is None else [filters.status]
     if filters.state is not None:
         statuses = [status for status in statuses if status == Status.PENDING]
@@ -293,7 +310,11 @@ def _find_job_ids_by_status(
 def _find_pending_job_ids(
     jobs: QuerySet[Job], filters: IndexableJobFilters
 ) -> Iterator[JobIdsFromDatabaseIndex]:
-    """Yield the results of the index lookups that together cover all pending jobs."""
+    """Find pending jobs by index, yielding one result per lookup.
+
+    No single index covers all pending jobs, since where a job is indexed depends on
+    what it is waiting for.
+    """
     has_no_task_filter = filters.task is None
     is_exact = has_no_task_filter and filters.queue is None
     jobs_in_state = (
@@ -306,8 +327,8 @@ def _find_pending_job_ids(
         limits__isnull=False,
         blocked__in=(Blocked.NOT_BLOCKED_WITH_LIMITS, Blocked.AWAITS_TURN_IN_LINE),
     )
-    # On MySQL, pending jobs that have a `limits` value are in the `leasequeue_claim`
-    # index. Other databases have a separate index for them.
+    # Tell MySQL which index to use for pending jobs that have a rate limit or several
+    # concurrency keys. Other databases have a separate index for such jobs.
     limited = db.force_index(limited, "leasequeue_claim")
     ids = {*limited.values_list("pk", flat=True)[: base.MAX_LISTED_JOBS + 1]}
     yield JobIdsFromDatabaseIndex(ids, is_exact, len(ids) <= base.MAX_LISTED_JOBS)
@@ -370,9 +391,11 @@ def _read_job_ids_from_index(
     max_entries: int,
     order: Sequence[str] = (),
 ) -> tuple[set[int], bool]:
-    """Read job ids from a database index, and return (ids, whether the result is complete).
+    """Read job ids from a database index, and return (ids, whether all were read).
 
-    About `max_entries` entries are read at most, divided evenly among the `conditions`.
+    Each item of `conditions` is a dict of filter() arguments for one lookup. The
+    lookups share the `max_entries` limit equally, so about that many ids are read at
+    most.
     """
     if not conditions:
         return set(), True

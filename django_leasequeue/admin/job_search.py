@@ -34,10 +34,10 @@ MAX_JOB_ID = 2**63 - 1
 
 
 def search_exact(rows: QuerySet[Job], text: str, id_range: IdRange) -> SearchScope:
-    """Find the jobs whose id, dedup id or group equals the search text.
+    """Find the jobs whose id, deduplication id or group equals the search text.
 
-    Each lookup uses an index, so it finds jobs at any distance from the start of the
-    list.
+    These lookups use indexes, so unlike a substring search, they aren't limited to the
+    part of the table that can be scanned in time.
     """
     if not text.strip() or len(text) > MAX_DEDUP_ID_LENGTH:
         return SearchScope(id_range, [])
@@ -48,10 +48,11 @@ def search_exact(rows: QuerySet[Job], text: str, id_range: IdRange) -> SearchSco
 def search_substring(
     rows: QuerySet[Job], query: search.JobSearch, scope: SearchScope
 ) -> SearchScope:
-    """Search for substring matches in batches, until time runs out or the list is full.
+    """Search jobs for a substring, until time runs out or there are enough matches.
 
-    `scope` holds the jobs that the list's filters allow. The result has the matches in
-    `matched_ids`, and records how far the search got.
+    `scope` says which jobs to search. The returned SearchScope has the matches in
+    `matched_ids`. It also records where the search stopped, so that the user can
+    continue it.
     """
     deadline = clock.now() + SEARCH_TIME_LIMIT_SECONDS
     jobs, id_range = _get_unfiltered_jobs(rows), scope.id_range
@@ -98,10 +99,10 @@ def search_substring(
 
 
 def _iter_batches(jobs: QuerySet[Job], scope: SearchScope) -> Iterator[SearchScope]:
-    """Split `scope` into batches to search.
+    """Split the jobs to search into batches, so that the search can stop when time runs out.
 
-    If it has no `scan_range`, split its candidate ids. Otherwise, split its whole id
-    range.
+    If indexes have already narrowed the search down to a list of job ids, split that
+    list. Otherwise, go through the table in consecutive ranges of ids.
     """
     remaining = scope.id_range
     if scope.scan_range is None:
@@ -165,7 +166,8 @@ def _find_exact_match_ids(
     jobs, term = _get_unfiltered_jobs(rows), text.strip()
     # Query each column separately, since no database would use its indexes for an OR of them.
     ids = set()
-    # Check isdecimal() first, since int() would also accept a label such as "2024_01".
+    # int() alone would read a search term such as "2024_01" as the job id 202401, so
+    # check isdecimal() first.
     if term.isdecimal() and 0 < int(term) <= MAX_JOB_ID:
         ids.add(int(term))
     # Also filter by queue, so that the unique index on (queue, dedup id) can be used.

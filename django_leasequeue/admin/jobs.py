@@ -50,8 +50,9 @@ EVENTS_FIELD = display.make_field_display(Job, "events", job_page.render_events)
 STEPS_FIELD: Any = steps
 TIMELINE_FIELD: Any = timeline
 _DEDUP_ID_COLUMNS = ("dedup_id", "released_dedup_id")
-# Fields that a job's page omits when they are empty, as they are for most jobs. Each
-# field name maps to the columns that are checked for a non-default value.
+# Fields that are empty for most jobs, and are left off a job's page when they are. Each
+# field name maps to the model columns that decide this: the field is shown if any of
+# them differs from its default.
 FIELDS_OMITTED_WHEN_EMPTY = {
     name: (name,)
     for name in (
@@ -321,7 +322,11 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, JobActionsAdmin):
 
     @admin.display(description=_("details"))
     def timing(self, job: AnnotatedJob) -> Any:
-        """Show the job's last error, worker or blocker, and how long it has waited or run."""
+        """Show the "details" column of the job list.
+
+        It has the job's last error, its worker, or what is blocking it. It also says
+        how long the job has waited or run.
+        """
         return format_html(
             "{}{}", job_page.render_details_column(job), render_wait_or_run_time(job)
         )
@@ -355,7 +360,9 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, JobActionsAdmin):
 
     @admin.display(description=_("held by"))
     def dedup_holder(self, job: AnnotatedJob) -> str:
-        """Show which job currently holds this job's deduplication id, and for how long."""
+        """Show which job is blocking duplicates with this job's deduplication id, and
+        for how long.
+        """
         return describe_job_holding_dedup_id(job, self.admin_site.name)
 
     @admin.display(description=_("waiting for the group"))
@@ -365,8 +372,10 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, JobActionsAdmin):
 
     @admin.display(description=_("attempts"))
     def attempts_made(self, job: AnnotatedJob) -> str:
-        """Show "attempts used / allowed", and how often the job was recovered from a
-        lost worker.
+        """Show the attempts used and allowed, such as "2 / 5".
+
+        If the job was requeued because its worker was lost, also show how often that
+        happened.
         """
         attempts = f"{job.attempts} / {job.max_attempts}"
         if not job.recoveries:

@@ -63,7 +63,11 @@ class PauseQueueForm(forms.ModelForm):  # type: ignore[type-arg]
             raise ValidationError(str(error)) from error
 
     def validate_unique(self) -> None:
-        """Skip the uniqueness check: a queue that already has a row can be paused too."""
+        """Skip the check that the name is unique.
+
+        This form pauses a queue instead of creating one, so the name of an existing
+        queue is valid.
+        """
 
 
 def render_pause_reason_page(
@@ -162,7 +166,10 @@ class QueueAdmin(ReadOnlyAdmin):
         return user_has_perm(request, "leasequeue.pause_queue")
 
     def has_add_permission(self, request: HttpRequest) -> bool:
-        """Return whether the user may pause queues, since the "add" view pauses a queue."""
+        """Return whether the user may pause queues.
+
+        This admin reuses Django's "add" page as its "Pause a queue" form.
+        """
         return self.has_pause_permission(request)
 
     def has_view_permission(
@@ -187,7 +194,11 @@ class QueueAdmin(ReadOnlyAdmin):
         rows.filter(pk=obj.pk, paused_at__isnull=True).delete()
 
     def get_model_perms(self, request: HttpRequest) -> dict[str, bool]:
-        """Hide the "Add" link in the admin index and sidebar, since that view pauses a queue."""
+        """Hide the "Add" link in the admin index and sidebar.
+
+        Queues are never added by hand. Django's "add" page is reused as the "Pause a
+        queue" form, so a link labelled "Add" would be misleading.
+        """
         return {**super().get_model_perms(request), "add": False}
 
     # --- Display
@@ -236,8 +247,9 @@ class QueueAdmin(ReadOnlyAdmin):
         queues = self._get_selected_queues(request)
         if "reason" not in request.POST:
             names = [queue.name for queue in queues]
-            # Join the names into one field to stay within
-            # DATA_UPLOAD_MAX_NUMBER_FIELDS. Queue names can't contain commas.
+            # Send all names in one comma-separated field, since one field per queue
+            # could exceed Django's DATA_UPLOAD_MAX_NUMBER_FIELDS. Queue names can't
+            # contain commas.
             fields = [("action", "pause"), (ACTION_CHECKBOX_NAME, ",".join(names))]
             return render_pause_reason_page(self, request, names, fields)
         by, reason = request.user.get_username(), request.POST["reason"]
@@ -308,7 +320,10 @@ class QueueAdmin(ReadOnlyAdmin):
     def save_model(
         self, request: HttpRequest, obj: Queue, form: Any, change: bool
     ) -> None:
-        """Pause the queue instead of saving it, and warn if its name may be misspelt."""
+        """Handle the "Pause a queue" form: pause the named queue instead of saving `obj`.
+
+        Warn the user if the name may be misspelt.
+        """
         by = request.user.get_username()
         if Queue.objects.pause(obj.name, by=by, reason=obj.reason):
             self.log_change(request, obj, "Paused.")

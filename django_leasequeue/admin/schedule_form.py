@@ -72,9 +72,9 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
         ),
     )
 
-    # A hidden field with a hash of each value at the time the page was loaded. It is
-    # used to distinguish this user's edits from changes that others have saved since
-    # then.
+    # Someone else may save the schedule while this form is open. This hidden field
+    # holds a hash of each value as it was first shown, so that this user's edits can be
+    # told apart from the other person's.
     shown = forms.JSONField(label="", required=False, widget=forms.HiddenInput)
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -96,8 +96,9 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
             field = self.fields[name]
             field.help_text = f"{field.help_text} {note}"
             at = self.initial.get(name)
-            # With USE_TZ=False, Django displays a datetime unconverted but parses it as
-            # local time.
+            # With USE_TZ=False, Django would show the stored time without converting
+            # it, but read it back as local time. Convert it to local time first, so
+            # that saving doesn't shift it.
             if isinstance(at, datetime) and not settings.USE_TZ:
                 zone = timezone.get_default_timezone()
                 self.initial[name] = timezone.make_naive(at, zone)
@@ -153,18 +154,21 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
 
     def _reject_ambiguous_datetime(self, name: str, value: datetime) -> None:
         """Raise ValueError if the entered date or time could be read in two ways."""
-        # Reject dates such as 01/02/2049, unless the locale's own date format uses
-        # slashes. In those locales, the admin's calendar widget enters dates that way.
+        # Reject a date such as 01/02/2049, which could be in January or February. Allow
+        # it if the locale's own date format uses slashes, since the admin's calendar
+        # widget then enters dates that way.
         if "/" not in formats.get_format("DATE_INPUT_FORMATS")[0]:
             reject_ambiguous_day_month(self.data.get(f"{self.add_prefix(name)}_0", ""))
         if timezone.is_naive(value):  # With USE_TZ=True, Django checks for ambiguity.
             reject_ambiguous_local_time(value)
 
     def _merge_concurrent_changes(self, data: dict[str, Any]) -> None:
-        """Merge the user's edits with changes that others have saved since the page was loaded.
+        """Avoid overwriting changes that someone else saved while this form was open.
 
-        Fields that the user didn't edit take the stored value. A field that both sides
-        changed gets an error, and submitting the form again overwrites it.
+        - A field that this user didn't edit keeps the value now in the database.
+        - A field that only this user edited gets the new value.
+        - A field that both changed to different values gets an error. Submitting the
+          form again overwrites the other person's value.
         """
         stored, submitted = self.initial["shown"], data.get("shown")
         shown = stored | (submitted if isinstance(submitted, dict) else {})

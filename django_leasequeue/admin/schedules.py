@@ -178,9 +178,10 @@ class ScheduleAdmin(ReadOnlyAdmin):
     def get_deleted_objects(
         self, objs: Sequence[Schedule] | QuerySet[Schedule], request: HttpRequest
     ) -> tuple[list[str], dict[str, int], set[str], list[str]]:
-        """List schedules defined in code as protected objects on the delete confirmation page.
+        """Explain on the delete confirmation page why schedules defined in code can't be deleted.
 
-        Django would otherwise claim that the user lacks the permission to delete them.
+        They are listed as protected objects. Django would otherwise wrongly say that
+        the user lacks the permission to delete them.
         """
         result = super().get_deleted_objects(objs, request)
         to_delete, counts, perms_needed, protected = result
@@ -237,12 +238,13 @@ class ScheduleAdmin(ReadOnlyAdmin):
         """Show the label for Schedule.state."""
         return display.get_schedule_state_label(schedule.state)
 
-    # The label is capitalised to give it a translation of its own, separate from the
-    # model field's "next tick".
+    # The capital "N" is deliberate. It lets translators translate this label separately
+    # from the model field's name, "next tick".
     @admin.display(description=gettext_lazy("Next tick"))
     def next_firing(self, schedule: "firing.ScheduleWithReadTime") -> str:
-        """Show the next run time in the current time zone, or the error if the schedule
-        is broken.
+        """Show the schedule's next run time, or its error if it is broken.
+
+        The time is in the current time zone.
         """
         if schedule.state == "broken":
             # Show the error instead, since a broken schedule's next run time is stuck in the past.
@@ -339,7 +341,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
     def response_add(
         self, request: HttpRequest, obj: Schedule, post_url_continue: str | None = None
     ) -> HttpResponse:
-        """Redirect to the new schedule's page, which lists its next ticks."""
+        """Redirect to the new schedule's page, which lists its upcoming run times."""
         text = gettext_lazy(
             "The schedule “%(name)s” was saved; its next ticks are listed below."
         )

@@ -32,7 +32,11 @@ WORKER_STATE_LABELS = {
 
 
 class WorkerStateFilter(admin.SimpleListFilter):
-    """Filter workers by state: live, stalled, or silent (no recent heartbeat)."""
+    """Filter workers by state.
+
+    A worker is "live", "stalled" (it has stopped claiming jobs or saving their
+    results), or "silent" (it has sent no recent heartbeat).
+    """
 
     title = _("state")
     parameter_name = "state"
@@ -136,7 +140,9 @@ class WorkerAdmin(ReadOnlyAdmin):
 
     @admin.display(description=_("state"))
     def state(self, worker: Any) -> Any:
-        """Show whether the worker is live, stalled, or has sent no heartbeat for a minute."""
+        """Show whether the worker is live, is stuck ("stalled"), or has sent no
+        heartbeat for a minute.
+        """
         seconds_since_seen = (worker.read_at - worker.last_seen_at).total_seconds()
         return WORKER_STATE_LABELS[
             get_worker_state(worker.last_seen_at, worker.stalled_at, seconds_since_seen)

@@ -58,8 +58,9 @@ _MAX_JOB_ID = 2**63 - 1
 
 
 class LeaseQueueBackend(BaseTaskBackend):
-    """A django.tasks backend that stores enqueued tasks as jobs. See docs/backend.md
-    for OPTIONS.
+    """A django.tasks backend that stores enqueued tasks as jobs.
+
+    See docs/backend.md for its OPTIONS.
     """
 
     task_class = LeaseTask
@@ -150,7 +151,7 @@ class LeaseQueueBackend(BaseTaskBackend):
             raise InvalidTask(str(error)) from error
         if outcome != "added":
             return results.result_from_job(job, self.alias)
-        # With the IMMEDIATE setting, the job has already run at this point.
+        # The job may already have run, if the IMMEDIATE setting is on.
         result = (
             results.result_from_job(job, self.alias)
             if job.claims or job.is_final
@@ -256,7 +257,7 @@ def _get_first_leasequeue_backend() -> LeaseQueueBackend | None:
         try:
             backend = task_backends[alias]
         except InvalidTaskBackend:
-            continue  # Django raises again when the backend is used.
+            continue  # Django will report it when that backend is used.
         if isinstance(backend, LeaseQueueBackend):
             return backend
     return None
@@ -266,9 +267,10 @@ def _get_first_leasequeue_backend() -> LeaseQueueBackend | None:
 
 
 class DjangoTaskAdapter:
-    """The TaskAdapter for django.tasks tasks; see tasks/options.py.
+    """The hooks that a worker calls when it runs a task defined with django.tasks.
 
-    `sender` is the class of the task's backend, which is used as the sender of signals.
+    They send Django's task signals and build its TaskResult objects. `sender` is the
+    backend class to send the signals from.
     """
 
     def __init__(self, sender: type[BaseTaskBackend], task: "Task[..., Any]") -> None:

@@ -66,11 +66,11 @@ FieldLoader = Callable[[], dict[str, Any]]
 
 
 class JobResult(TaskResult):  # type: ignore[type-arg]
-    """The TaskResult of a job. In a worker, some fields are loaded lazily on first access.
+    """The TaskResult of a job. In a worker, some fields are only loaded on first access.
 
-    `job_identity` holds the field values that distinguish the job from a later one that
-    reuses its id. The attribute is missing on results that were constructed manually or
-    pickled by an earlier release.
+    A deleted job's id may be reused. `job_identity` holds the field values with which
+    refresh() checks that it has loaded the same job. The attribute is missing if the
+    result was constructed manually or pickled by an earlier release.
     """
 
     job_identity: dict[str, Any]

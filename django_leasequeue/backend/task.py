@@ -107,10 +107,10 @@ class LeaseTask(_TaskWithJobOptions):  # type: ignore[type-arg]
 
     @cached_property
     def options(self) -> TaskOptions:
-        """This task's TaskOptions, which `Job.objects.dispatch` reads when it is given the task.
+        """The task's options, so that it can also be passed to `Job.objects.dispatch`.
 
-        Raises TypeError if using() set an option that must be passed to dispatch()
-        directly.
+        Raises TypeError if using() has set an option, such as `run_after`, that only
+        enqueue() reads. For a dispatch, pass such options as keyword arguments instead.
         """
         for name in ("run_after", *DISPATCH_ONLY_OPTIONS):
             if getattr(self, name) is not None:
@@ -135,9 +135,9 @@ def _check_time_limits(timeout: Any = None, expires: Any = None) -> None:
         raise InvalidTask(str(error)) from error
 
 
-# Task-level options, which control how jobs are run and can't be set per job. A
-# function can have only one value for each, since a job's row stores only the
-# function's name.
+# Options that apply to all jobs of a task. A job stores only its function's name, from
+# which the worker looks these up, so two tasks can't use the same function with
+# different values.
 TASK_LEVEL_OPTIONS = tuple(
     option.name
     for option in fields(LeaseTask)[len(fields(Task)) :]
@@ -205,7 +205,10 @@ def get_overridden_limits(task: "Task[..., Any]") -> dict[str, Any]:
 def find_conflicting_option(
     task: "Task[..., Any]", registered_task: "Task[..., Any]"
 ) -> str | None:
-    """Return the name of a task-level option on which two tasks differ, or None."""
+    """Return the name of an option on which two tasks for one function disagree, or None.
+
+    Options that can be set per job, such as the queue, may differ.
+    """
     names = ["takes_context"]
     if isinstance(task, LeaseTask) and isinstance(registered_task, LeaseTask):
         names += TASK_LEVEL_OPTIONS

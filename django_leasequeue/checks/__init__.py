@@ -90,10 +90,10 @@ def make_import_error_message(
 ) -> CheckMessage:
     """Return the check message for a module whose import raised `error`.
 
-    A module that queries the database at import time may fail because a table, column
-    or row doesn't exist yet. That must not block the commands that would create it, so
-    the message is only a warning during `migrate`, `makemigrations` and similarly named
-    commands, such as that of django-tenants.
+    A module that queries the database on import can fail because a migration hasn't run
+    yet. A check error would then prevent that very migration from running. Database
+    errors are therefore only a warning during `migrate`, `makemigrations` and similarly
+    named commands, such as that of django-tenants.
     """
     if not _is_caused_by_database(error):
         return make_check_message(id, message, hint)

@@ -23,9 +23,9 @@ from django_leasequeue.db.prepared import is_direct_connection
 from django_leasequeue.models import Job
 
 SUPPORTED_VENDORS = frozenset({"postgresql", "mysql", "sqlite"})
-# A shorter timeout for SQLite's write lock gets a warning. The value is the default of
-# Python's sqlite3. Workers hold the lock for milliseconds, but slow web requests may
-# hold it much longer.
+# Warn if SQLite is set to wait less than this for its write lock. The value is the
+# default of Python's sqlite3. Workers only hold the lock for milliseconds, but a slow
+# web request may hold it much longer.
 MIN_SQLITE_TIMEOUT_SECONDS = 5.0
 # The default size of a psycopg_pool connection pool.
 DEFAULT_POOL_SIZE = 4

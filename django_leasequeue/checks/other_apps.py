@@ -13,10 +13,11 @@ from django_leasequeue.models import Job
 
 @register("leasequeue")
 def check_cacheops(**kwargs: Any) -> list[CheckMessage]:
-    """Return a warning if django-cacheops automatically caches a table of the queue.
+    """Warn if django-cacheops automatically caches one of this app's models.
 
-    apps.py excludes the queue's models, but a project can override that, and a proxy model in
-    another app has its own profile.
+    The app excludes its models from caching at startup. A project's CACHEOPS setting
+    can override that, however, and the exclusion doesn't cover proxy models defined in
+    other apps.
     """
     if not apps.is_installed("cacheops"):
         return []

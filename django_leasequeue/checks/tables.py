@@ -157,10 +157,10 @@ def _iter_argument_errors(using: str) -> Iterator[tuple[int, str, str]]:
 
 
 def _sample_pending_jobs(using: str, limit: int) -> Iterator[QuerySet[Job]]:
-    """Yield querysets that together cover up to `limit` pending jobs, ordered by id.
+    """Yield querysets that together cover a sample of up to `limit` pending jobs, ordered by id.
 
-    The sample takes an equal share from each queue. Unblocked jobs are preferred to
-    those that wait for a concurrency slot or a group.
+    Jobs that aren't blocked are sampled first, in equal shares from each queue. Any
+    remaining room goes to jobs that wait for a concurrency limit or a group.
     """
     jobs = Job.objects.using(using)
     queues = get_distinct_values(Job._meta.db_table, "queue", _MAX_QUEUES, using)

@@ -47,10 +47,11 @@ def get_task_modules() -> list[str]:
 def make_per_task_check(
     check_task: Callable[[TaskOptions], Iterator[CheckMessage]],
 ) -> Callable[..., list[CheckMessage]]:
-    """Turn a per-task check into a system check that runs it on all tasks, sorted by name.
+    """Turn a function that checks one task into a system check of all tasks, in name order.
 
-    An import error or an invalid setting only skips the tasks that it affects. In a
-    tasks package, an import error also skips the modules that would be imported later.
+    If a module fails to import or a setting is invalid, the unaffected tasks are still
+    checked. Within a `tasks` package, however, the modules after the failing one aren't
+    imported.
     """
 
     def check(**kwargs: Any) -> list[CheckMessage]:
@@ -114,7 +115,11 @@ def check_atomic_tasks(task: TaskOptions) -> Iterator[CheckMessage]:
 @register("leasequeue")
 @make_per_task_check
 def check_task_concurrency_keys(task: TaskOptions) -> Iterator[CheckMessage]:
-    """Warn if a task's own concurrency keys exempt it from its queue's CONCURRENCY limit."""
+    """Warn if a task's jobs would bypass their queue's CONCURRENCY limit.
+
+    This happens when the task sets its own concurrency keys, because they replace the
+    queue's.
+    """
     limit = conf.concurrency(task.queue)
     keys = [concurrency.key for concurrency in task.concurrency_keys]
     if not keys or limit is None:

@@ -251,9 +251,7 @@ class Limit(NamedTuple):
 
     @property
     def waiting_line_id(self) -> int:
-        """The primary key of the WaitingLine row, which orders the jobs that wait for
-        this limit.
-        """
+        """The primary key of the WaitingLine row, which tracks the jobs waiting for this limit."""
         return get_waiting_line_id(self.key, self.per)
 
 
@@ -270,9 +268,11 @@ def get_waiting_line_id(key: str, per: float | None = None) -> int:
 def limits_to_column_values(limits: Iterable[Limit]) -> dict[str, Any]:
     """Return the column values that store these limits in a job's row.
 
-    If two limits have the same key and period, the smaller one is kept.
-    `concurrency_key` and `concurrency_limit` hold the first concurrency limit. The
-    `limits` column holds all limits, or None if the other two columns are enough.
+    - `concurrency_key` and `concurrency_limit` hold the first concurrency limit.
+    - `limits` lists all limits if there is a rate limit or more than one key. Otherwise
+      it is None.
+
+    If two limits have the same key and period, only the stricter one is kept.
     """
     smallest: dict[tuple[str, float | None], Limit] = {}
     for limit in sorted(limits, key=lambda limit: limit.per is not None):

@@ -49,43 +49,48 @@ class MissingSlotRowsError(Exception):
 class _ConcurrencyKeyState:
     """The in-memory state of one concurrency key, while this claim has its database row locked."""
 
-    # The jobs that hold a slot, including those that this claim is starting.
+    # The jobs that count towards this key's limit: running jobs, and those that this
+    # claim is starting.
     slot_holders: list[SlotHolder]
-    # Whether any jobs are blocked because the key has no free slot, and whether the
-    # periodic check for such jobs has woken one since the last claim.
+    # `has_waiting_jobs`: some jobs are blocked because this key's limit was reached.
+    # `has_recently_woken_job`: since the last claim, the periodic check for missed
+    # wake-ups has unblocked one of them.
     has_waiting_jobs: bool
     has_recently_woken_job: bool
     needs_saving: bool = False
-    # The ids of waiting jobs that this claim has unblocked, because it is their turn
-    # before a job that the claim wanted to start.
+    # The ids of waiting jobs that this claim has unblocked, because they should run
+    # before a job that it was about to start.
     woken_job_ids: set[int] = field(default_factory=set)
 
     def has_no_free_slot_for(self, job: db.ClaimedJobRow, limit: int) -> bool:
-        """Return whether the key has no free slot for the job under `limit`.
+        """Return whether starting the job would exceed `limit` for this concurrency key.
 
-        Each other job that has just been woken counts as using a slot.
+        Other jobs that this claim has just unblocked are counted as running, so that
+        this job can't take their place.
         """
         return len(self.slot_holders) + len(self.woken_job_ids - {job.id}) >= limit
 
     def assign_slot_to(self, job: db.ClaimedJobRow) -> None:
-        """Assign a slot to the job."""
+        """Count the job as running under this concurrency key."""
         self.woken_job_ids.discard(job.id)
         self.slot_holders.append((job.id, job.claims))
         self.needs_saving = True
 
 
 class LimitEnforcer:
-    """Decides which jobs may start under their limits, within one claim's transaction.
+    """Decides which jobs may start under their concurrency and rate limits.
 
-    `rows` is the unfiltered job queryset. If `manage_waiting` is true, jobs without a
-    free slot are marked as blocked, and waiting jobs whose turn comes first are woken.
-    Otherwise, only the jobs that start are changed.
+    An instance is used for one transaction that claims jobs. `rows` is the unfiltered
+    job queryset.
 
-    `contended` is given when claiming jobs that have a rate limit or several
-    concurrency keys. It holds the WaitingLine ids of the limits that other claims have
-    locked, and is updated in place. The transaction then ends as soon as another such
-    limit is found. Otherwise, several claims could each hold some of the locks that a
-    job needs, and none could start it.
+    If `manage_waiting` is true, jobs that are over a limit are marked as blocked, and
+    blocked jobs that should run first are unblocked. If it is false, only the jobs that
+    start are changed.
+
+    Pass `contended` for jobs that have a rate limit or several concurrency keys. Such a
+    job needs several locks. If competing workers each kept some of them, none could
+    start it. So when a limit turns out to be locked by another worker, its WaitingLine
+    id is added to `contended`, and the transaction should end to release its own locks.
     """
 
     def __init__(
@@ -100,15 +105,18 @@ class LimitEnforcer:
         )
         self._initial_contended_limit_count = len(self._contended_limit_ids)
         self._job_queryset, self._should_block_and_wake_jobs = rows, manage_waiting
-        # The slots that this claim has locked, by concurrency key.
+        # The state of each concurrency key whose database row this transaction has locked.
         self._locked_slots_by_key: dict[str, _ConcurrencyKeyState] = {}
         # Concurrency keys for which this claim has marked at least one job as blocked.
         self._keys_without_free_slots: set[str] = set()
-        # Jobs that were skipped because another claim has locked one of their limits.
+        # Jobs that were skipped because another worker has locked the row of one of their limits.
         self._skipped_job_ids: set[int] = set()
-        # For each concurrency key whose waiting line has jobs, the number of its slots in use.
+        # The number of running jobs for each concurrency key that has a waiting line.
+        # It is read again after the commit, to detect jobs that have finished
+        # meanwhile.
         self._used_slots_by_key: dict[str, int] = {}
-        #: Whether this claim has added a job to a waiting line, or has woken a job in one.
+        #: Whether this claim has blocked or unblocked a job that has a rate limit or
+        #: several concurrency keys.
         self.has_blocked_or_woken_jobs = False
 
     @property
@@ -163,7 +171,7 @@ class LimitEnforcer:
             admitted += self._apply_rate_and_multi_key_limits(
                 lines, limited, limits, max_jobs - len(admitted)
             )
-            # Store the same start time in the job's row as in the rate limit's window.
+            # Give the jobs exactly the start time that was counted towards their rate limit.
             admitted = [job._replace(claimed_at=lines.now) for job in admitted]
             query_again |= lines.has_blocked_or_woken_jobs
         self._save_slot_holders()
@@ -195,11 +203,10 @@ class LimitEnforcer:
         limits: dict[int, list[Limit]],
         max_jobs: int,
     ) -> list[db.ClaimedJobRow]:
-        """Return the jobs that may start, among those with a rate limit or several
-        concurrency keys.
+        """Return which of the jobs with a rate limit or several concurrency keys may start.
 
-        A job may start only if all of its limits allow it. Otherwise it is added to the
-        waiting line of the limit that blocks it.
+        A job may start only if all of its limits allow it. Otherwise it is blocked, and
+        waits in line for the limit that holds it back.
         """
         with_slots = {
             pk: job_limits
@@ -259,8 +266,8 @@ class LimitEnforcer:
                 continue
             slots = self._locked_slots_by_key.get(job.concurrency_key)
             if slots is None:
-                # Another claim has locked this key and is assigning its slots, so go on
-                # to the next job.
+                # Another worker has locked this concurrency key to start jobs of its
+                # own. Skip this job instead of waiting.
                 self._skipped_job_ids.add(job.id)
                 continue
             # A manually inserted row may have a key without a limit. The limit is then 1.
@@ -288,10 +295,11 @@ class LimitEnforcer:
         return admitted, bool(waiting or woken)
 
     def wake_jobs_if_slots_freed(self) -> None:
-        """Wake the jobs that this claim has blocked, if a slot has become free in the meantime.
+        """Unblock jobs that this claim has just blocked, if their limit now has room.
 
-        Call this after the commit. A job that finished before the commit could not see
-        that they were blocked, so it didn't wake them.
+        Call this after the commit. Normally a job that finishes unblocks the next one
+        with the same key. But if it finished before this commit, it couldn't yet see
+        that any job was blocked.
         """
         request_wake_for_freed_slots(self._job_queryset, self._used_slots_by_key)
         if self._keys_without_free_slots:
@@ -300,13 +308,14 @@ class LimitEnforcer:
                 wake_jobs_for_free_slots(self._job_queryset, full)
 
     def _lock_slot_rows(self, keys: set[str]) -> None:
-        """Lock the Slots rows of these concurrency keys, and load the jobs that hold their slots.
+        """Lock the database rows of these concurrency keys, and load each key's running jobs.
 
-        Rows that another claim keeps locked are skipped.
+        A key is skipped if another worker keeps its row locked.
         """
         slots = slots_queryset(self._job_queryset)
-        # Maps each locked key to its `holders` column, and to whether a waiting job was
-        # woken since the last claim.
+        # For each key whose row is now locked: the jobs recorded as running under it,
+        # and whether the periodic check has unblocked one of its jobs since the last
+        # claim.
         held: dict[str, tuple[object, bool]] = {}
         remaining = keys - self._locked_slots_by_key.keys()
         for _ in iter_lock_attempts() if remaining else ():
@@ -368,14 +377,15 @@ class LimitEnforcer:
             if head is None or claim_sort_key(*head) >= job.sort_key:
                 break
             if not wake_jobs(self._job_queryset, [head[2]]):
-                # The waiting job's row is locked, and a claim never waits for a lock.
+                # The blocked job couldn't be unblocked, because another transaction has
+                # locked its row. Give up, since a claim must never wait for a lock.
                 break
             slots.woken_job_ids.add(head[2])
             woken = True
         return woken
 
     def _save_slot_holders(self) -> None:
-        """Save which jobs hold the slots of each concurrency key that has changed."""
+        """Save the list of running jobs for each concurrency key that has changed."""
         changed = {
             key: slots
             for key, slots in self._locked_slots_by_key.items()

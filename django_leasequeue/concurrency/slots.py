@@ -1,11 +1,12 @@
-"""Track which jobs hold the slots of a concurrency key, and wake jobs that wait for one.
+"""Track the running jobs of each concurrency key, and unblock the jobs that wait for them.
 
-Each concurrency key has a row in the Slots table. The row lists the jobs that hold a
-slot, each as a job id and the job's claim count when it took the slot. A slot is free
-once that run has ended or its lease has expired, so a crash can't leak a slot.
+A key with a limit of N has N "slots", and each running job holds one. The key's row in
+the Slots table lists these jobs. Each is stored with its claim count, which identifies
+one run of the job. A slot is free once that run has ended or its lease has expired, so
+a crash can't leak a slot.
 
-A job that finds no free slot is marked as Blocked.AWAITS_SLOT, and claims skip it.
-Waking the job removes that mark. It doesn't reserve a slot: the next claim decides
+A job that finds no free slot is marked as Blocked.AWAITS_SLOT, and workers skip it.
+"Waking" the job removes that mark. It doesn't reserve a slot: the next claim decides
 whether the job starts.
 """
 
@@ -36,8 +37,9 @@ if TYPE_CHECKING:
 # Seconds to retry a write after transient errors. This can be short, because a periodic
 # check soon wakes any jobs that a failed write has left blocked.
 RETRY_SECONDS = 5.0
-# Seconds before the periodic check wakes a second job for a slot that is still free.
-# The first job may only be waiting for a busy worker.
+# After the periodic check has unblocked a job for a concurrency key, it leaves that key
+# alone for this many seconds. The job may not have started only because all workers are
+# busy, and then unblocking another wouldn't help.
 _MIN_WAKE_INTERVAL_SECONDS = 10.0
 # Seconds for which a concurrency key must be unused before its row is deleted.
 _PRUNE_AFTER_SECONDS = 3600.0
@@ -52,12 +54,13 @@ AWAITS_SLOT_INDEX_NAME = "leasequeue_awaits_slot"
 # Every UPDATE that blocks or wakes jobs uses this filter, because it must only change
 # pending jobs.
 PENDING_FILTER = {"status": Status.PENDING}
-# A job that holds a concurrency slot, as (job id, the job's claim count when it took the slot).
+# A run that counts towards a concurrency limit, as (job id, the job's claim count). The
+# claim count distinguishes this run from later runs of the same job.
 SlotHolder = tuple[int, int]
 
 
 def get_job_ids_holding_slots(rows: QuerySet[Job], key: str) -> list[int]:
-    """Return the ids of the jobs that currently hold a slot of the key. Takes no locks."""
+    """Return the ids of the running jobs that count towards this key's limit. Takes no locks."""
     stored = list(
         slots_queryset(rows).filter(key=key).values_list("holders", flat=True)
     )
@@ -67,11 +70,15 @@ def get_job_ids_holding_slots(rows: QuerySet[Job], key: str) -> list[int]:
 def get_running_slot_holders(
     rows: QuerySet[Job], stored: Iterable[object], *, locking: bool = False
 ) -> set[SlotHolder]:
-    """Return the recorded slot holders that are still running and have an unexpired lease.
+    """Return which of the jobs recorded for some concurrency keys are really still running.
 
-    `stored` contains values of the `holders` column. With `locking` (inside a
-    transaction), jobs whose lease appears to have expired are locked, to make sure that
-    no renewal is in progress. A job that can't be locked counts as running.
+    Each key's row lists jobs in its `holders` column, and `stored` has one such list
+    per key. The lists may be outdated, so jobs that have finished or whose lease has
+    expired are left out.
+
+    A lease may look expired while its worker is in the middle of renewing it. To rule
+    that out, pass `locking=True` inside a transaction. Such a job is then only left out
+    if its row can be locked.
     """
     candidates = {
         holder
@@ -144,11 +151,11 @@ def iter_lock_attempts() -> Iterator[None]:
 def first_waiting_job_subquery(
     rows: QuerySet[Job], column: str | Combinable, *, last: bool = False
 ) -> Subquery:
-    """Return a subquery for `column` of the first job that waits for a concurrency slot.
+    """Return a subquery for `column` of the first job that is blocked by a concurrency key.
 
-    The concurrency key is the outer query's `key`. With `last`, use the last job
-    instead. The ordering lists all columns of the index, because MySQL would otherwise
-    sort.
+    The key is taken from the outer query's `key` column. If `last` is true, the last
+    such job is used instead. The ordering lists all columns of the index, because MySQL
+    would otherwise sort.
     """
     waiting = rows.filter(blocked=Blocked.AWAITS_SLOT, concurrency_key=OuterRef("key"))
     waiting = db.force_index(waiting, AWAITS_SLOT_INDEX_NAME)
@@ -178,11 +185,13 @@ def create_slot_rows(
 
 
 def wake_waiting_jobs(rows: QuerySet[Job], counts: Mapping[str, int]) -> None:
-    """Wake waiting jobs after slots were freed. `counts` has the number of freed slots per key.
+    """Unblock waiting jobs, after running jobs with the same concurrency keys have ended.
 
-    Call this after the commit that freed the slots. A claim that blocks a job checks
-    for free slots after its own commit, so at least one of the two transactions sees
-    the other's change.
+    `counts` maps each key to the number of its jobs that have ended.
+
+    Call this after the commit. Another worker may be blocking a job at the same moment,
+    and it too checks again after its own commit. So at least one of the two sees the
+    other's change, and the job doesn't stay blocked.
     """
     if counts:
         with ignore_database_errors():
@@ -196,10 +205,11 @@ def wake_waiting_jobs(rows: QuerySet[Job], counts: Mapping[str, int]) -> None:
 
 
 def wake_waiting_jobs_on_commit(rows: QuerySet[Job], counts: Mapping[str, int]) -> None:
-    """Wake waiting jobs once the current transaction, which frees their slots, has committed.
+    """Unblock waiting jobs after the current transaction commits.
 
-    If autocommit is off, Django can't run on_commit() callbacks. A periodic check then
-    wakes the jobs later.
+    `counts` maps each concurrency key to the number of running jobs that the
+    transaction ends. If autocommit is off, Django can't run on_commit() callbacks, and
+    a periodic check unblocks the jobs later.
     """
     if counts:
         db.on_commit(partial(wake_waiting_jobs, rows, counts), using=rows.db)
@@ -216,10 +226,10 @@ def ignore_database_errors() -> contextlib.AbstractContextManager[None]:
 def wake_jobs_for_free_slots(
     rows: QuerySet[Job], key_filter: Q, *, record_time: bool = False
 ) -> None:
-    """For each concurrency key that matches `key_filter`, wake one waiting job per free slot.
+    """Unblock as many waiting jobs as each matching concurrency key has room for.
 
-    If `record_time` is true, save the time of the wake-up, so that the periodic check
-    skips these keys for a while.
+    If `record_time` is true, also save the current time in each key's row, so that the
+    periodic check skips the key for a while.
     """
     queryset = slots_queryset(rows).filter(key_filter).order_by()
     queryset = queryset.annotate(
@@ -237,8 +247,10 @@ def wake_jobs_for_free_slots(
     counts = {}
     for key, stored, max_running, first_queue, last_queue in with_waiters:
         if first_queue != last_queue:
-            # The first job may be in a queue that no worker serves, so use the highest
-            # limit among the first jobs of all queues.
+            # Jobs with the same key can have different limits, and here they wait in
+            # several queues. The very first job may be in a queue that no worker
+            # serves. So take the first job of each queue, and use the highest of their
+            # limits.
             max_running = max(
                 (limit for _, limit in _iter_concurrency_limit_per_queue(rows, key)),
                 default=0,
@@ -267,10 +279,10 @@ def wake_jobs_for_free_slots(
 
 
 def _record_wake_time(rows: QuerySet[Job], key_filter: Q, keys: set[str]) -> set[str]:
-    """Record that jobs of these concurrency keys are woken now. Return the updated keys.
+    """Save the current time as these concurrency keys' last wake-up. Return the updated keys.
 
-    Rows that a claim has locked are skipped, because its process may be frozen in
-    mid-transaction.
+    A key is skipped if another worker has locked its row. Waiting could take forever if
+    that worker is frozen in the middle of its transaction.
     """
     slots = slots_queryset(rows)
     with db.write_transaction(rows):
@@ -329,10 +341,11 @@ def _wake_jobs_per_concurrency_key(
 
 
 def mark_waiting_lines_as_due(rows: QuerySet[Job], keys: Iterable[str]) -> None:
-    """Make the next claim wake the jobs in the waiting lines of these concurrency keys.
+    """Make the next claim check whether jobs waiting for these concurrency keys can start.
 
-    A locked line is skipped. The claim that has locked it checks for freed slots after
-    its commit; see lines.request_wake_for_freed_slots().
+    This is for jobs that have a rate limit or several keys, which wait in a
+    WaitingLine. A line that another worker has locked is skipped. That is safe, because
+    that worker checks for finished jobs itself after it commits.
     """
     lines = waiting_lines_queryset(rows)
     awaited = db.filter_by_ids(
@@ -432,9 +445,11 @@ def _find_keys_missing_slot_row(
     """Return the concurrency keys that jobs wait for, but whose database row has been deleted.
 
     Only keys between `after` and `last` are checked; an empty `last` means no upper
-    bound. `existing_keys` lists the keys that have a row. To limit the cost, only a few
-    hundred waiting jobs are read from the start, and as many from a random key onwards.
-    Repeated calls eventually cover all jobs.
+    bound. `existing_keys` lists the keys in that range that have a row.
+
+    To limit the cost, only a sample of the waiting jobs is read: a few hundred from the
+    start of the range, and as many from a random key onwards. Repeated calls eventually
+    cover all jobs.
     """
     waiting = rows.filter(blocked=Blocked.AWAITS_SLOT).order_by(
         "concurrency_key", "queue", *CLAIM_ORDER
@@ -451,7 +466,8 @@ def _find_keys_missing_slot_row(
         awaited_keys.update(key for key in batch if key is not None)
         if len(batch) < KEY_BATCH_SIZE:
             break
-    # These keys are queried again below, because a row may have been created in the meantime.
+    # A key may only seem to be missing because its row was created after
+    # `existing_keys` was read. So look for these rows again below.
     missing = awaited_keys.difference(existing_keys)
     if not missing:
         return missing
@@ -464,7 +480,7 @@ def _find_keys_missing_slot_row(
 
 
 def _restore_slot_rows(rows: QuerySet[Job], keys: set[str]) -> None:
-    """Recreate the Slots rows of these keys, with the currently running jobs as holders."""
+    """Recreate the deleted rows of these concurrency keys, listing each key's running jobs."""
     running = rows.filter(status=Status.RUNNING, concurrency_key__in=sorted(keys))
     stored: defaultdict[str, list[SlotHolder]] = defaultdict(list)
     for key, pk, claims in running.values_list("concurrency_key", "pk", "claims"):

@@ -1,19 +1,20 @@
 """Waiting lines, which keep jobs in order while they wait for a rate or concurrency limit.
 
 They are used for jobs that have a rate limit or several concurrency keys. Each limit
-has a line: a WaitingLine row, which for a rate limit also stores the recent start
-times. A claim locks all lines of a job, and starts the job only if every limit has
-capacity. It takes all or nothing and never waits for a lock, so jobs can't deadlock.
+has one line, stored as a WaitingLine row. For a rate limit, the row also stores the
+recent start times.
 
-A job that may not start gets an entry (a WaitingJob row) in the line of the limit that
-blocks it. It is marked as Blocked.AWAITS_TURN_IN_LINE, so claims skip it. Advancing a
-line wakes (unblocks) as many of its first jobs as the limit allows. Woken jobs keep
-their entries until they start, so newer jobs can't overtake them and advancing twice is
-harmless. Each line stores when it should next be advanced, and the first claim after
-that time advances it.
+- To start a job, a worker locks the lines of all its limits, and checks that each has
+  room. It never waits for a lock, so workers can't deadlock.
+- If a limit has no room, the job gets an entry (a WaitingJob row) in that limit's line.
+  It is marked as Blocked.AWAITS_TURN_IN_LINE, so workers skip it.
+- Each line stores when it should next be checked. The first claim after that time
+  "wakes" (unblocks) as many jobs from the front as the limit allows.
+- A woken job keeps its entry until it starts. So newer jobs can't overtake it, and
+  checking a line twice is harmless.
 
-Entries are only changed while their line is locked. Cancelling, changing or deleting a
-job doesn't touch its entries. A stale entry is deleted when it reaches the front of the
+Entries are only changed while their line is locked. So cancelling, changing or deleting
+a job leaves its entries in place. They are deleted when they reach the front of the
 line.
 """
 
@@ -50,17 +51,18 @@ if TYPE_CHECKING:
     from django_leasequeue.models import Job
     from django_leasequeue.models.line import WaitingJob, WaitingLine
 
-# Maximum number of jobs of one queue that a waiting line keeps unblocked at a time.
-# Whenever one of them starts, the next is woken.
+# Maximum number of jobs per queue that one limit unblocks ahead of time. Whenever one
+# of them starts, the next waiting job is unblocked.
 MAX_WOKEN_JOBS = 100
 # Maximum number of waiting lines whose jobs are woken in one transaction.
 _WAITING_LINE_BATCH_SIZE = 20
-# Waiting lines are checked periodically, because a woken job may be cancelled and a
-# worker may die before it reports a free slot. The interval equals the time for which
-# the line has been idle, within these bounds (in microseconds).
+# Bounds, in microseconds, for how often to check whether a limit's waiting jobs can
+# start. Without polling they could wait forever, for example if the job ahead of them
+# is cancelled, or if a worker dies before it reports that a job has ended. The longer
+# no job has started or been unblocked, the longer the interval.
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = MICROS_PER_SECOND, 30 * MICROS_PER_SECOND
-# How long to keep the row of an empty waiting line, after its last job start has
-# stopped counting towards the rate limit.
+# How long to keep a limit's database row once it is unused: no jobs wait for it, and
+# its last job start is too old to count towards the rate.
 _EMPTY_LINE_RETENTION_MICROS = 3600 * MICROS_PER_SECOND
 # The order of the jobs in a waiting line, and the index that provides it.
 WAITING_JOB_ORDERING = ("queue", "rank", "due", "job")
@@ -79,9 +81,9 @@ class MissingWaitingLinesError(Exception):
 
 
 class _WaitingJobEntry(NamedTuple):
-    """A job's entry in a waiting line. The fields are columns of its WaitingJob row.
+    """A job's place in the line of jobs that wait for a limit, read from a WaitingJob row.
 
-    Entries are sorted by the first three: negated priority, due time and job id.
+    Entries are sorted by `rank` (the negated priority), then `due` time, then `job` id.
     """
 
     rank: int
@@ -104,8 +106,8 @@ class _WaitingLineState:
     common_limit_ids: set[int]
     has_waiting_jobs: bool
     used_at: int
-    # Number of jobs that this transaction has moved from this waiting line to that of
-    # another limit.
+    # The number of jobs that have stopped waiting for this limit during this
+    # transaction, because they now wait for another of their limits.
     moved_job_count: int = 0
     # A cache of the line's first entries, keyed by queue and then by job id.
     first_entries_by_queue: dict[str, dict[int, _WaitingJobEntry]] = field(
@@ -114,11 +116,13 @@ class _WaitingLineState:
 
 
 class LockedWaitingLines:
-    """The waiting lines that one transaction has locked, and the changes to save to them.
+    """Enforces rate limits and multiple concurrency keys within one transaction.
 
-    A waiting line orders the jobs that wait for one rate limit or concurrency key.
-    `rows` is the unfiltered job queryset. `slots_in_use(key)` returns the number of
-    occupied slots of a concurrency key.
+    Each limit has a WaitingLine row, which keeps its waiting jobs in order. This class
+    locks these rows, collects changes to them, and writes the changes in save().
+
+    `rows` is the unfiltered job queryset. `slots_in_use(key)` returns how many jobs
+    currently count towards a concurrency key's limit.
     """
 
     def __init__(self, rows: QuerySet[Job], slots_in_use: Callable[[str], int]) -> None:
@@ -132,12 +136,12 @@ class LockedWaitingLines:
         self._entry_ids_to_delete: list[int] = []
         self._entries_to_create: list[WaitingJob] = []
         self._job_ids_to_block: list[int] = []
-        # The waiting lines in which save() must look for jobs to wake, because they
-        # have changed or are due.
+        # The ids of the waiting lines that have changed, or whose next check is due.
+        # save() looks in these lines for jobs to unblock.
         self._line_ids_to_check: set[int] = set()
         #: Whether any job was added to a waiting line, or was woken in one.
         self.has_blocked_or_woken_jobs = False
-        #: For each concurrency key that jobs still wait for, the number of its slots in use.
+        #: For each concurrency key that jobs still wait for, how many jobs count towards its limit.
         self.used_slots_by_key: dict[str, int] = {}
 
     @property
@@ -200,8 +204,8 @@ class LockedWaitingLines:
     ) -> Limit | None:
         """Return the limit that delays the job the longest, or None if the job may start now.
 
-        If `in_order` is true, the job may not use capacity that earlier waiting jobs
-        need.
+        If `in_order` is true, the job may not jump the line. A limit then also blocks
+        it if the remaining capacity is needed by jobs that are waiting ahead of it.
         """
         available_times = [
             (
@@ -231,9 +235,7 @@ class LockedWaitingLines:
         return None
 
     def record_job_start(self, job: db.ClaimedJobRow, limits: list[Limit]) -> None:
-        """Count the job's start against each of its limits, and remove it from their
-        waiting lines.
-        """
+        """Count the job's start against each of its limits, and stop it waiting for them."""
         for limit in limits:
             line = self._locked_lines_by_id[limit.waiting_line_id]
             self._remove_job_from_line(line, job)
@@ -253,9 +255,10 @@ class LockedWaitingLines:
         for limit in limits:
             line = self._locked_lines_by_id[limit.waiting_line_id]
             had_entry = self._remove_job_from_line(line, job)
-            # A job may keep its place in the line of a limit that doesn't block it, if
-            # every job in that line also has the blocking limit. Otherwise all of them
-            # would move to the other line one by one, and move back after each start.
+            # Suppose that the job has been waiting for limit A, and is now blocked by
+            # limit B. Normally it gives up its place in A's line. But it keeps that
+            # place if every job in A's line also has limit B. Otherwise all those jobs
+            # would move to B's line one by one, and move back after each start.
             if limit != blocking_limit and not (
                 had_entry and blocking_limit.waiting_line_id in line.common_limit_ids
             ):
@@ -281,9 +284,7 @@ class LockedWaitingLines:
             self._line_ids_to_check.add(line.pk)
 
     def save(self) -> None:
-        """Write the pending changes to the database, and wake the waiting jobs that may
-        now start.
-        """
+        """Write the pending changes to the database, and unblock the jobs that may now start."""
         self._delete_entries(self._entry_ids_to_delete)
         self._entry_queryset.bulk_create(
             self._entries_to_create, batch_size=MAX_WOKEN_JOBS
@@ -294,9 +295,9 @@ class LockedWaitingLines:
             )
             waiting.update(blocked=Blocked.AWAITS_TURN_IN_LINE)
         for line in self._locked_lines_by_id.values():
-            # Always check the line of a concurrency key for jobs to wake. A job that
-            # has just freed a slot can't mark the line as due while this transaction
-            # has it locked.
+            # If jobs wait for a concurrency key, always check whether they can start. A
+            # job with that key may have just finished. Its worker couldn't request this
+            # check, because this transaction has locked the key's waiting line.
             may_have_free_slot = line.has_waiting_jobs and line.rate_window is None
             if line.pk not in self._line_ids_to_check and not may_have_free_slot:
                 continue
@@ -328,14 +329,16 @@ class LockedWaitingLines:
     def _wake_startable_jobs(
         self, line: _WaitingLineState, front: list[_WaitingJobEntry], queue: str
     ) -> tuple[int, bool]:
-        """Wake as many of a queue's first jobs in the waiting line as the limit allows.
+        """Unblock as many of a queue's waiting jobs as the limit allows.
 
-        Return when to check the line again, and whether any job was woken.
+        `front` has the first entries of that queue in the limit's waiting line. Return
+        when to check the line again, and whether any job was unblocked.
         """
         capacity = self._count_startable_jobs(line, [entry.limit for entry in front])
-        # If jobs have just moved to the waiting line of another limit, the next ones
-        # will probably move too. Wake extra jobs, so that a job behind thousands of
-        # them reaches the front quickly.
+        # If the jobs just unblocked here were then blocked by another limit, the next
+        # ones probably will be too. So unblock more jobs than this limit has room for.
+        # Otherwise, a job that could start might wait a long time behind thousands that
+        # can't.
         candidates = front[: capacity + 2 * line.moved_job_count] if capacity else []
         blocked, stale = self._find_blocked_and_stale_job_ids(
             line, front[: len(candidates) + 1], queue
@@ -344,8 +347,9 @@ class LockedWaitingLines:
             blocked, stale = self._find_blocked_and_stale_job_ids(line, front, queue)
         to_wake = {entry.job for entry in candidates if entry.awaits == line.pk} | stale
         woken = _wake_jobs(self._job_queryset, to_wake & blocked)
-        # A job that couldn't be woken because its row is locked must stay in the
-        # waiting line, or nothing would wake it later.
+        # Remove outdated entries from the waiting line, except for jobs that are still
+        # blocked because their row was locked. Without an entry, nothing would ever
+        # unblock such a job.
         dropped_ids = stale - (blocked - woken)
         dropped_ids |= {
             entry.job for entry in front if entry.awaits not in line.common_limit_ids
@@ -360,10 +364,12 @@ class LockedWaitingLines:
             times.append(
                 self._get_next_start_time(line, front[capacity].limit - capacity)
             )
-            # A job further back may have a higher limit than the first job. It can
-            # start if the first job is cancelled, changed or deleted, which doesn't
-            # update the line. So poll the line whenever the highest limit has capacity.
-            # If not all entries were read, assume the highest possible limit.
+            # Jobs with the same key can have different limits. Suppose that the first
+            # job has a limit of 1 and is blocked, and the job behind it has a limit of
+            # 10. If the first job is cancelled, changed or deleted, the second can
+            # start, but nothing reports that. So also poll whenever the highest limit
+            # in the line has room. If only part of the line was read, assume the
+            # highest possible limit.
             highest = (
                 max(entry.limit for entry in front)
                 if len(front) < MAX_WOKEN_JOBS
@@ -380,11 +386,11 @@ class LockedWaitingLines:
     def _find_blocked_and_stale_job_ids(
         self, line: _WaitingLineState, entries: list[_WaitingJobEntry], queue: str
     ) -> tuple[set[int], set[int]]:
-        """Return two sets of job ids: jobs that are still blocked, and jobs whose entry
-        is outdated.
+        """Return the ids of the jobs that are still blocked, and of those with outdated entries.
 
-        An entry in the waiting line is outdated if its job is no longer pending, has
-        expired, or has a different queue, priority, due time or limit.
+        An entry records a job's place in the line for a limit, and isn't updated when
+        the job changes. It is outdated if the job is no longer pending, has expired, or
+        now has a different queue, priority, due time or limit.
         """
         by_job = {entry.job: entry for entry in entries}
         waiting = {
@@ -424,8 +430,9 @@ class LockedWaitingLines:
     def _get_next_start_time(self, line: _WaitingLineState, limit: int) -> int:
         """Return the time at which `limit` allows another job to start.
 
-        If that is unknown, as for a concurrency key without a free slot, return the
-        time of the next poll.
+        That time can't always be predicted. For example, a full concurrency key has
+        room only when a running job ends. In such cases, return the time at which to
+        check again.
         """
         if line.rate_window is not None and limit > 0:
             return line.rate_window.get_next_start_time(limit)
@@ -434,9 +441,7 @@ class LockedWaitingLines:
         return self._get_next_poll_time(line)
 
     def _get_next_poll_time(self, line: _WaitingLineState) -> int:
-        """Return when to check the waiting line again. The interval grows while the
-        line is idle.
-        """
+        """Return when to check the waiting jobs again. The longer the idle time, the later."""
         idle_time = self._now_micros - line.used_at
         return self._now_micros + min(
             max(idle_time, MIN_POLL_INTERVAL), MAX_POLL_INTERVAL
@@ -445,10 +450,10 @@ class LockedWaitingLines:
     def _get_first_entries(
         self, line: _WaitingLineState, queue: str
     ) -> dict[int, _WaitingJobEntry]:
-        """Return a queue's first entries in the waiting line, by job id.
+        """Return the entries at the front of a limit's waiting line for one queue, by job id.
 
-        Extra entries are read, so that MAX_WOKEN_JOBS remain even if all jobs that are
-        being claimed leave the line.
+        The jobs that are being claimed may be about to leave the line. So one extra
+        entry is read for each of them, to still have up to MAX_WOKEN_JOBS afterwards.
         """
         if line.has_waiting_jobs and queue not in line.first_entries_by_queue:
             entries = self._read_entries(
@@ -531,9 +536,10 @@ def _wake_jobs(rows: QuerySet[Job], ids: set[int]) -> set[int]:
 
 
 def wake_jobs_in_waiting_lines(rows: QuerySet[Job]) -> bool:
-    """Wake jobs in a batch of the waiting lines whose `wake_at` time has passed.
+    """Unblock jobs that wait for a rate or concurrency limit, if it is time to check them.
 
-    Return False if there are no such lines, or if all of them are locked.
+    Each call handles one batch of limits. Return False if no limit is due to be
+    checked, or if other workers have locked all that are.
     """
     in_use: dict[str, int] = {}
     lines = LockedWaitingLines(rows, in_use.__getitem__)
@@ -568,12 +574,14 @@ def wake_jobs_in_waiting_lines(rows: QuerySet[Job]) -> bool:
 
 
 def request_wake_for_freed_slots(rows: QuerySet[Job], in_use: dict[str, int]) -> None:
-    """Request a wake-up for each concurrency key that had a slot freed during the transaction.
+    """Make sure that jobs don't stay blocked if a running job ended during this transaction.
 
-    `in_use` has the number of occupied slots that the transaction saw for each key.
-    Call this after the commit. A job that finished before the commit could not request
-    the wake-up itself: it either didn't see the waiting jobs or found their waiting
-    line locked.
+    Normally, a job that ends asks workers to check the jobs waiting for its concurrency
+    key. That fails while another transaction is changing those jobs: they aren't
+    visible yet, or their waiting line is locked.
+
+    So call this after committing such a transaction. `in_use` has the number of running
+    jobs that it saw for each key. If there are fewer now, the check is requested.
     """
     with slots.ignore_database_errors():
         freed = [
@@ -626,9 +634,7 @@ def get_exhausted_rate_limits(
 
 
 def prune_unused_waiting_lines(rows: QuerySet[Job]) -> int:
-    """Delete the waiting lines that are empty and have no recent job starts. Return
-    their number.
-    """
+    """Delete the rows of limits with no waiting jobs or recent starts. Return the count."""
     table, removed = waiting_lines_queryset(rows), 0
     unused = {"wake_at__isnull": True, "kept_until__lt": db.DatabaseNow()}
 

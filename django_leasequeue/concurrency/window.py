@@ -37,16 +37,17 @@ class RateWindow:
             for timestamp, count in stored
             if timestamp + self._length_micros > now
         ]
-        # The list to save in the database. Start times that have left the window are
-        # only dropped when a new one is added, because the clock may be set back.
+        # The start times to save in the database. Times that are too old to count are
+        # kept until a new start is recorded, because they would count again if the
+        # clock were set back.
         self.starts_to_save = stored
         self.start_count: int = sum(count for _, count in self.recent_starts)
 
     def get_next_start_time(self, limit: int) -> int:
         """Return the earliest time, now or later, at which `limit` allows another job to start."""
-        # Allow no start before the latest recorded one. If the clock was set back,
-        # earlier starts that have already been dropped from the list would be inside
-        # the window again.
+        # If the clock was set back, allow no start until it has caught up with the
+        # latest recorded one. Otherwise the limit could be exceeded, because starts
+        # that were already discarded as too old would count again.
         available_at = (
             max(self._now_micros, self.recent_starts[-1][0])
             if self.recent_starts
@@ -64,9 +65,9 @@ class RateWindow:
         """Record a job start at the current time."""
         self.start_count += 1
         count = 1
-        # Once the list is long, merge starts that are close together, and keep the
-        # later time. The merged starts are counted slightly too long, so the limit is
-        # never exceeded.
+        # To keep the list short, merge starts that are close together into one item
+        # with the later time. The earlier starts then count towards the limit for
+        # slightly too long, which errs on the safe side.
         bucket_size = (
             1
             if len(self.recent_starts) < MAX_EXACT_START_TIMES

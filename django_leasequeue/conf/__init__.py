@@ -52,9 +52,7 @@ class Conf:
         return get_queue_setting("LEASE", queue)
 
     def safety_buffer(self, queue: str) -> float:
-        """Return the final seconds of a lease, during which the worker may no longer
-        update the job.
-        """
+        """Return how many seconds before its lease expires a worker must stop updating a job."""
         problem = get_safety_buffer_error(queue)
         if problem:
             raise problem
@@ -97,7 +95,8 @@ class Conf:
     # The number of `async def` jobs that each process runs concurrently, in addition to
     # its threads.
     async_tasks = _GlobalSettingDescriptor[int]("ASYNC_TASKS")
-    # Whether a busy thread keeps its database connections open even if CONN_MAX_AGE is 0.
+    # Whether a thread keeps its database connections open between consecutive jobs,
+    # even if CONN_MAX_AGE is 0.
     keep_connections = _GlobalSettingDescriptor[bool]("KEEP_CONNECTIONS")
     # The number of seconds that running jobs get to finish after the first SIGTERM.
     shutdown_timeout = _GlobalSettingDescriptor[float]("SHUTDOWN_TIMEOUT")
@@ -122,8 +121,9 @@ class Conf:
     immediate = _GlobalSettingDescriptor[bool]("IMMEDIATE")
     # Whether dispatches and runs create OpenTelemetry spans.
     tracing = _GlobalSettingDescriptor[bool]("TRACING")
-    # A run normally joins the trace of its dispatch. If it starts at least this many
-    # seconds later, it begins a new trace with a link to that one.
+    # A job's span normally belongs to the trace that dispatched it. A job that starts
+    # at least this many seconds after its dispatch gets a new trace instead, with a
+    # link to the original.
     trace_link_after = _GlobalSettingDescriptor[float]("TRACE_LINK_AFTER")
 
     @property

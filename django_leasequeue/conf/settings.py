@@ -276,19 +276,21 @@ Setting = (
 # --- Keys and defaults
 
 SETTINGS: dict[str, Setting] = {
-    # When a worker disappears, its jobs wait this long before they run again.
-    # Kubernetes waits the same 300 s before it evicts the pods of an unreachable node.
-    # Workers renew a lease after each third of its duration, so it survives one failed
-    # renewal. The low minimum lets tests exercise lease expiry. Below one second, a
-    # busy machine would lose leases despite timely renewals, and jobs would run twice.
+    # How long a job stays reserved for its worker, and so how long it waits to run
+    # again if the worker disappears. The default is the time that Kubernetes waits
+    # before it evicts the pods of an unreachable node. Workers renew a lease after each
+    # third of this time, so one failed renewal does no harm.
+    #
+    # The minimum is low so that tests can let leases expire. Below one second, a busy
+    # machine would lose leases even with timely renewals, and jobs would run twice.
     "LEASE": DurationSetting(300.0, minimum=1.0),
     # A worker stops updating a job this long before its lease expires. The default, a
     # tenth of the default lease, gives the last write time to arrive and commit. It
     # also exceeds any expected clock skew between the nodes of a database cluster.
     "SAFETY_BUFFER": DurationSetting(30.0),
-    # The number of times that a worker may die while running only this job. One crash
-    # may be bad luck and two are suspicious, so the limit is three, as in Sidekiq's
-    # super_fetch.
+    # How often a job is run again after it appears to have crashed its worker, i.e. the
+    # worker died while running no other job. One crash may be bad luck and two are
+    # suspicious, so the limit is three, as in Sidekiq's super_fetch.
     "MAX_RECOVERIES": IntegerSetting(3, minimum=0),
     # The total number of attempts. There are no retries by default, because a failed
     # task may have done half of its work, and only its author knows whether it is safe
@@ -332,10 +334,10 @@ SETTINGS: dict[str, Setting] = {
     # Kubernetes and Heroku kill a process 30 s after SIGTERM. The default leaves the
     # worker 5 s to return its unfinished jobs to the queue.
     "SHUTDOWN_TIMEOUT": DurationSetting(25.0),
-    # A worker that makes no progress for this long counts as stalled. Its own
-    # operations take milliseconds, except for database calls, which are allowed more
-    # time. The default is a tenth of the default lease, so a stall delays jobs far less
-    # than a dead worker does.
+    # A worker that makes no progress for this long is considered stuck. That leaves a
+    # wide margin, because its internal operations take milliseconds, and database calls
+    # get extra time. The default is a tenth of the default lease, so a stuck worker
+    # delays jobs far less than a dead one.
     "STALL_TIMEOUT": TimeLimitSetting(30.0, minimum=1.0),
     # Turn this off behind a transaction pooler, where LISTEN fails because clients share sessions.
     "NOTIFY": BooleanSetting(True),
@@ -356,8 +358,9 @@ SETTINGS: dict[str, Setting] = {
         check_id="E010",
         hint="Use a dotted path, such as 'shop.hooks.in_tenant'.",
     ),
-    # 1 MiB is a sixteenth of MariaDB's default max_allowed_packet, the lowest limit
-    # among the supported databases. The minimums leave room for "[]" and "null".
+    # The default of 1 MiB stays well below the smallest statement size limit of the
+    # supported databases: MariaDB's max_allowed_packet of 16 MiB. The minimums are the
+    # lengths of "[]" and "null".
     "MAX_ARGUMENT_BYTES": IntegerSetting(2**20, minimum=2),
     "MAX_RESULT_BYTES": IntegerSetting(2**20, minimum=4),
     # Each error entry is at most 45 KB, so ten of them stay below half a megabyte per row.
@@ -482,7 +485,8 @@ def _check_retention_keys(
 
 def no_dedup_window_condition() -> Q:
     """Return a Q object for the jobs whose dedup `ttl` doesn't prevent their deletion."""
-    # A job that no longer has its dedup id can be deleted even before `dedup_until`.
+    # A job whose `dedup_id` was cleared no longer blocks duplicates, so it can be
+    # deleted even before `dedup_until`.
     return (
         Q(dedup_id__isnull=True)
         | Q(dedup_until__isnull=True)

@@ -26,7 +26,7 @@ MAX_WORKER_IDS_LENGTH = 4000
 QUEUE_NOT_PAUSED_SQL = (
     f"queue NOT IN (SELECT name FROM {QUEUE_TABLE} WHERE paused_at IS NOT NULL)"
 )
-# SQL condition that is true unless an earlier claim has already started the job.
+# SQL condition that is true if the job has never started, or is running for the first time.
 IS_FIRST_START_SQL = (
     "started_at IS NULL OR (status = 'running' AND started_at = last_attempted_at)"
 )
@@ -42,10 +42,12 @@ QueryParameters = Sequence[Any] | Mapping[str, Any] | None
 class BaseJobStatements(ABC):
     """Builds and executes the raw SQL for one connection and job table.
 
-    The SQL uses named placeholders. A "limited" job has a rate limit or several
-    concurrency keys. Methods with a `limited` argument select only these jobs if it is
-    true, and only the other jobs if it is false. `named_queues` restricts a statement
-    to the queues in its `queues` parameter.
+    The SQL uses named placeholders. Several methods share two arguments:
+
+    - `limited`: if true, select only jobs that have a rate limit or several concurrency
+      keys. If false, select only the other jobs.
+    - `named_queues`: if true, read only the queues that are passed in the `queues`
+      parameter.
     """
 
     # The SQL for the database's current time, which is constant during a statement.
@@ -149,8 +151,9 @@ class BaseJobStatements(ABC):
 
     @abstractmethod
     def record_skipped_duplicate_sql(self) -> str:
-        """Return SQL that adds one to a job's count of skipped duplicates, unless its
-        row is locked.
+        """Return SQL that increments a job's count of skipped duplicates.
+
+        The statement skips the row if it is locked.
         """
 
     # --- Finding the queues and priorities that have jobs. The result rows are claims.LaneRow.
@@ -164,16 +167,20 @@ class BaseJobStatements(ABC):
 
     @abstractmethod
     def limits_summary_sql(self) -> str:
-        """Return SQL for one row that summarizes the jobs with a rate limit or several keys.
+        """Return SQL that summarizes the jobs with a rate limit or several concurrency keys.
 
-        The row reports whether any of them can be claimed, and when waiting ones should
-        next be woken. Its `queue` is NULL, which distinguishes it from the rows of
-        lanes_sql().
+        The result is a single row. It tells a polling worker whether any such job is
+        unblocked, and when the blocked ones should next be checked. Its `queue` column
+        is NULL, so that it can be told apart from the per-queue rows that are fetched
+        with it.
         """
 
     def lanes_and_summary_sql(self, named_queues: bool) -> str:
-        """Return SQL that combines lanes_sql(limited=False) and limits_summary_sql() in
-        one query.
+        """Return a single query for everything that a worker reads when it polls.
+
+        The result has a row for each queue and priority with unblocked pending jobs.
+        Jobs with a rate limit or several concurrency keys are left out of those rows,
+        and get one summary row instead.
         """
         return f"{self.lanes_sql(False, named_queues)} UNION ALL {self.limits_summary_sql()}"
 
@@ -197,7 +204,8 @@ class BaseJobStatements(ABC):
     def lock_due_jobs_sql(self, limited: bool) -> str:
         """Return SQL that locks and selects the next due jobs of a queue and priority.
 
-        The selected columns already have the values that starting the jobs will write.
+        The statement doesn't start the jobs. But it already returns the claim count and
+        the start time that they will have once they are started.
         """
 
     @abstractmethod
@@ -217,7 +225,7 @@ class BaseJobStatements(ABC):
     def mark_succeeded_sql(self) -> str:
         """Return SQL that marks jobs as succeeded and returns their ids.
 
-        Only jobs whose lease is still held are updated. Jobs with a requested rerun are
-        skipped.
+        A job is skipped if the worker has lost its lease, or if a duplicate dispatch
+        has asked for the job to run again.
         """
         raise NotImplementedError("An UPDATE can't return its rows on this database.")

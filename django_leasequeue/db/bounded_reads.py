@@ -81,18 +81,19 @@ def get_earliest_times(
 
 
 def first_match_subquery(rows: QuerySet[Model], outer: str, *order: str) -> Subquery:
-    """Return a subquery for the primary key of the first row that matches an outer column.
+    """Return a subquery for the primary key of the first row that matches the outer query.
 
-    `order` lists the columns of an index, as for order_by(). The first of them is
-    compared with the outer query's column `outer`.
+    A row matches if its column `order[0]` equals the outer query's column `outer`.
+    `order` must list the columns of an index, as for order_by().
 
-    The ordering forces the planner to use that index, because any other plan would need
-    a sort. Otherwise, for a column with few distinct values, it would expect an early
-    match and scan the table once for each outer row.
+    Without the ordering, the planner might ignore the index. If a column has few
+    distinct values, it expects an early match, and scans the table once for each outer
+    row. With the ordering, any plan but the index would need a sort.
     """
     column, value = order[0].removeprefix("-"), OuterRef(outer)
-    # Use a range, since PostgreSQL and SQLite ignore the ordering by a column that is compared
-    # with "=". MySQL and MariaDB would plan the range again for each outer row.
+    # On PostgreSQL and SQLite, write "x = v" as "x >= v AND x <= v". With "=", they
+    # would ignore the ORDER BY that makes them use the index. MySQL and MariaDB keep
+    # "=", because they would plan a range again for each outer row.
     lookups = ["exact"] if connections[rows.db].vendor == "mysql" else ["gte", "lte"]
     matches = rows.filter(**{f"{column}__{lookup}": value for lookup in lookups})
     return Subquery(matches.order_by(*order).values("pk")[:1])
@@ -107,16 +108,17 @@ def _read_index_ranges(
     order: Sequence[str] = (),
     column: str = "pk",
 ) -> Iterator[tuple[int, Any]]:
-    """Read one index range per filter, and yield (position in `filters`, value) pairs.
+    """Select from up to `limit` rows for each filter, reading them through `index`.
 
-    `select_sql` is the SQL that computes the values from each range's `column`, such as
-    "COUNT(*)".
+    `select_sql` is what to select from those rows' `column`, such as "COUNT(*)". Yield
+    a (position of the filter in `filters`, value) pair for each result.
     """
     connection = connections[rows.db]
     quote = connection.ops.quote_name
     [model_index] = [ix for ix in rows.model._meta.indexes if ix.name == index]
     if connection.vendor == "mysql":
-        # MySQL has no partial indexes, so the rows of leasequeue_limited are in leasequeue_claim.
+        # MySQL has no partial indexes. Use the general index leasequeue_claim instead,
+        # which also contains all rows of the partial index leasequeue_limited.
         mysql_index = "leasequeue_claim" if index == "leasequeue_limited" else index
         rows = force_index(rows, mysql_index)
     elif connection.vendor == "sqlite":
@@ -270,13 +272,16 @@ _PK_SEARCH_ROUNDS = 4
 def find_pk_ranges_for_times(
     rows: QuerySet[Model], column: str, instants: Sequence[datetime]
 ) -> list[tuple[int, int]]:
-    """Find where each of `instants` falls in the table, as a (low, high) pair of primary keys.
+    """Find the primary keys at which a time column passes each of `instants`.
 
-    Rows whose `column` is before the instant have keys below `high`. All other rows
-    have keys of `low` or above. Usually there is no key between `low` and `high`, and
-    never many.
+    This lets a query filter by time without an index on `column`, provided that the
+    column increases with the primary key. Return a (low, high) pair of keys for each
+    instant:
 
-    `column` must increase with the primary key, and needs no index. The table is
+    - Rows from before the instant have keys below `high`.
+    - All other rows have keys of `low` or above.
+
+    Usually there is no key between `low` and `high`, and never many. The table is
     sampled at evenly spaced keys, then again between two of those keys, and so on. This
     takes five queries for a table of any size.
     """
@@ -337,8 +342,9 @@ def force_index_scans(using: str) -> Iterator[None]:
         yield
         return
     in_atomic_block = connection.in_atomic_block
-    # If the block raises inside the caller's transaction, the settings are not restored
-    # here. They last only until that transaction ends, which follows the error.
+    # If the block raises inside the caller's transaction, the planner settings are not
+    # restored. That is harmless, because the error ends the transaction, and the
+    # settings end with it.
     block = contextlib.nullcontext() if in_atomic_block else transaction.atomic(using)
     with block, connection.cursor() as cursor:
         read_sql = ", ".join(

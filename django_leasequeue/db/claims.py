@@ -28,13 +28,14 @@ RawTimestamp = float | str | datetime
 class Lane(NamedTuple):
     """All unblocked pending jobs of one queue and priority.
 
-    The jobs of a lane are adjacent in the index and ordered by `run_at`, so claiming
-    them needs no sort. Jobs that can't be claimed cost only one index lookup per lane,
-    however many there are. This applies to jobs that are not due, and to paused or
-    unserved queues.
+    Workers claim from one such "lane" at a time. Its jobs are adjacent in the index and
+    ordered by `run_at`, so no sort is needed. If a lane's jobs aren't due, or its queue
+    is paused or not served, skipping all of them costs one index lookup.
 
-    Two kinds of jobs have separate lanes: those that must run in a process of their
-    own, and "limited" jobs, which have a rate limit or several concurrency keys.
+    Two kinds of jobs are kept in separate lanes:
+
+    - Jobs that must run in a process of their own (`solo`).
+    - Jobs that have a rate limit or several concurrency keys (`limited`).
     """
 
     queue: str
@@ -42,8 +43,9 @@ class Lane(NamedTuple):
     # Seconds until the lane's first job is due. Zero or negative if it is due already.
     due_in_seconds: float
     solo: bool
-    # False only if no claimable job has a concurrency key, in any lane. Always True on MySQL and
-    # MariaDB, where a claim reads its rows before it starts them anyway.
+    # If False, no claimable job in any queue has a concurrency key, so jobs can be
+    # started without reading them first. Always True on MySQL and MariaDB, which have
+    # to read them first anyway.
     may_have_concurrency_keys: bool
     # Whether the lane's jobs have a rate limit or several concurrency keys.
     limited: bool
@@ -56,17 +58,19 @@ class LaneRow(NamedTuple):
     that have a rate limit or several concurrency keys.
     """
 
-    # These columns describe a lane. They are all NULL in the summary row.
+    # The following columns describe one queue and priority. They are NULL in the extra
+    # row that summarizes the jobs with a rate limit or several concurrency keys.
     queue: str | None
     priority: int
     due_in_seconds: float
     suspect: int
     may_have_concurrency_keys: int
     limited: int
-    # Only the summary row has these columns. The first is the lowest `blocked` value
-    # among pending jobs with a rate limit or several concurrency keys. (MySQL and
-    # MariaDB only search for Blocked.NOT_BLOCKED_WITH_LIMITS.) The second is the number of
-    # seconds until waiting jobs should next be woken.
+    # The last two columns are only set in the row that summarizes the pending jobs with
+    # a rate limit or several concurrency keys. `min_blocked_value` is their lowest
+    # `blocked` value, which shows whether any is unblocked. (MySQL and MariaDB only
+    # search for Blocked.NOT_BLOCKED_WITH_LIMITS.) `next_wake_in_seconds` is the time
+    # until the blocked ones should next be checked.
     min_blocked_value: int | None
     next_wake_in_seconds: float | None
 
@@ -156,11 +160,12 @@ def get_pending_lanes(
 def get_lanes_and_wake_delay(
     rows: QuerySet[Job], queues: Sequence[str] | None
 ) -> tuple[list[Lane], float | None]:
-    """Return the queues and priorities that have jobs, and the seconds until the next wake-up.
+    """Return the queues and priorities that have jobs, and when to check blocked jobs.
 
-    The first result is that of get_pending_lanes(). The second is the time until jobs
-    in a waiting line for a rate or concurrency limit should next be woken, or None if
-    there are no such jobs.
+    The first result has a Lane for each queue and priority with unblocked pending jobs.
+    The second is the number of seconds until a worker should try to unblock jobs that
+    wait for a rate limit or for one of several concurrency keys. It is None if no such
+    job is waiting.
     """
     statements = get_job_statements(rows)
     values = {"queues": statements.strings_as_parameter(queues)} if queues else {}
@@ -172,14 +177,15 @@ def get_lanes_and_wake_delay(
 
     lane_rows = fetch(statements.lanes_and_summary_sql(named_queues=bool(queues)))
     [summary] = [row for row in lane_rows if row.queue is None]
-    # Jobs with a rate limit or several concurrency keys need a second query. Skip it if
-    # all of them are blocked, in which case their `blocked` value is higher.
+    # Jobs with a rate limit or several concurrency keys are not in the first query's
+    # list, so they need a second query. Run it only if at least one of them may be
+    # unblocked.
     min_blocked = summary.min_blocked_value
     if min_blocked is not None and min_blocked <= Blocked.NOT_BLOCKED_WITH_LIMITS:
         lane_rows = fetch(statements.all_lanes_sql(named_queues=bool(queues)))
-    # A process that runs release 0.1.0 may have set Blocked.NO on a job with a rate
-    # limit or several concurrency keys. Its limits must still be checked when it is
-    # claimed.
+    # Release 0.1.0 doesn't know about rate limits or multiple concurrency keys. A
+    # process that still runs it may have marked such a job as an ordinary unblocked
+    # one. In that case, make the claim check each job's limits before starting it.
     has_misplaced_job = min_blocked == Blocked.NO
     result = [
         Lane(
@@ -215,10 +221,12 @@ def start_due_jobs(
 def lock_due_jobs(
     rows: QuerySet[Job], target: ClaimTarget, limit: int, unwritable: Iterable[int]
 ) -> list[ClaimedJobRow]:
-    """Lock up to `limit` jobs that match `target`, and return them in the order to start them.
+    """Lock up to `limit` jobs that match `target`, and return them in starting order.
 
-    The returned rows already have the values that start_locked_jobs() will write. Jobs
-    whose ids are in `unwritable` are skipped. Call this inside write_transaction().
+    The jobs are not started yet, but the returned rows already show the claim count and
+    start time that they will get. `unwritable` has the ids of jobs to skip, because the
+    database has recently rejected updates to them. Call this inside
+    write_transaction().
     """
     statements = get_job_statements(rows)
     values = target.as_parameters()

@@ -70,15 +70,18 @@ def delete_jobs(
 ) -> set[int]:
     """Delete the jobs in `ids` that match `condition`, and return the deleted ids.
 
-    Jobs that another session has locked, or that a foreign key protects, are skipped.
-    One transaction is used, unless it fails for some of the jobs; then the batch is
-    split. Related rows follow their `on_delete`, and signals are sent, as with
-    QuerySet.delete(). After a transient error such as a deadlock, a transaction is
-    retried for up to `retry_seconds`.
+    Related rows follow their `on_delete`, and signals are sent, as with
+    QuerySet.delete(). Jobs that another session has locked, or that a foreign key
+    protects, are skipped.
 
-    `keep` is called with the ids of the locked jobs, and returns those that dependent
-    jobs still need. `lock` locks the rows of a values_list() queryset, and returns
-    those that may be deleted.
+    All jobs are deleted in one transaction. If some of them make it fail, each half of
+    the batch is tried separately. After a transient error such as a deadlock, a
+    transaction is retried for up to `retry_seconds`.
+
+    - `keep(ids)` returns the jobs that must not be deleted, because other jobs depend
+      on them.
+    - `lock(queryset)` locks the rows of a values_list() queryset, and returns those
+      that may be deleted.
     """
     try:
         delete_batch = partial(_delete_batch, rows, ids, condition, keep, lock)
@@ -125,9 +128,9 @@ def _delete_batch(
         if not locked_ids:
             return set()
         needs_collector = needs_delete_collector(rows.model)
-        # Most jobs have no dependencies, so first try a DELETE that needs no extra
-        # queries about them. The CASE keeps PostgreSQL from reading a second index for
-        # `condition`, which it would do to run fewer subqueries.
+        # Most jobs have no dependencies, so first try a fast DELETE that only matches
+        # such jobs. `condition` is wrapped in a CASE so that PostgreSQL looks the rows
+        # up by primary key only, and doesn't also read an index for the condition.
         still_matches = Case(When(condition, then=True), default=False)
         independent = exclude_jobs_with_dependencies(
             rows.filter(still_matches, pk__in=locked_ids)
@@ -247,10 +250,10 @@ def _has_delete_receivers(model: type[Model]) -> bool:
 
 
 def can_delete_during_insert_conflict(using: str) -> bool:
-    """Return whether a row can be deleted while another transaction is trying to duplicate it.
+    """Return whether a row can be deleted after another transaction's INSERT collided with it.
 
-    This is false on InnoDB. There, a transaction whose INSERT gets a duplicate key
-    error keeps the existing row's index entry locked until the transaction ends.
+    This is false on MySQL and MariaDB. There, an INSERT that gets a duplicate key error
+    keeps the existing row's index entry locked until its transaction ends.
     """
     return connections[using].vendor != "mysql"
 

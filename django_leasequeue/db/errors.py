@@ -374,8 +374,8 @@ def _is_confirmed_connection_loss(
 ) -> bool:
     """Return whether the error means that the connection is really lost.
 
-    Unlike is_connection_lost(), this is false if psycopg raised the error on a
-    connection that is still open.
+    psycopg raises the same error for a lost connection as for a statement that it can't
+    send. So this also checks that the connection is closed.
     """
     if not is_connection_lost(error, connection):
         return False

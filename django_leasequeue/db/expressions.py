@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import (
@@ -15,9 +15,6 @@ from django.db.models import (
     Value,
 )
 from django.db.models.sql.compiler import SQLCompiler
-
-if TYPE_CHECKING:
-    pass
 
 
 def build_per_row_text_expression(texts: dict[int, str | None]) -> Expression | None:

@@ -27,10 +27,12 @@ def find_job_by_dedup_id(
 ) -> Job | None:
     """Return the job in `queue` whose row has this dedup id, or None.
 
-    The job is returned even if it no longer prevents duplicates. It is annotated with
-    whether its deduplication window is open and whether it has expired. `locking` makes
-    this a locking read, which on InnoDB also sees rows that the transaction's snapshot
-    hides.
+    The job is returned even if it no longer prevents duplicates. It gets two extra
+    attributes: `in_window` (its `dedup_until` time hasn't passed yet) and
+    `has_expired`.
+
+    If `locking` is true, the row is read with FOR UPDATE. On MySQL and MariaDB, this
+    also finds a row that was committed after the transaction's snapshot was taken.
     """
     statements = get_job_statements(rows)
     connection = statements.connection

@@ -34,12 +34,12 @@ def force_index_in_writes(
 ) -> Iterator[None]:
     """Make each UPDATE and DELETE on the queryset's table use this index on MySQL and MariaDB.
 
-    Django builds these statements without a FROM clause that could hold a hint, and
-    delete() builds its own querysets. So an execute wrapper rewrites the start of each
-    statement.
+    Django has no way to add an index hint to these statements, and delete() builds its
+    own querysets. So an execute wrapper rewrites their SQL during the block.
 
-    Warn if the block writes to the table and no statement gets the hint. An error would stop the
-    queue because of a statement that is still correct, and may even be a signal receiver's own.
+    If the block writes to the table but no statement could be rewritten, issue a
+    warning. Raising an error would stop the queue needlessly: the statement is still
+    correct without the hint, and may even come from a signal receiver.
     """
     connection = connections[rows.db]
     if connection.vendor != "mysql":
@@ -95,7 +95,10 @@ def _get_sql_prefixes_with_hint(model: type[Model], index: str) -> dict[str, str
 
 
 def _get_unindexed_column(model: type[Model]) -> str:
-    """Return a column that isn't part of any index that is used to delete the model's rows."""
+    """Return a column that can only be read from the table row, not from a forced index.
+
+    A DELETE mentions this column to keep MySQL from scanning the whole index.
+    """
     # A text column may be stored outside the row, which makes it slow to read.
     columns = [
         str(field.column)

@@ -84,8 +84,9 @@ def insert_row(
         cursor.execute(
             f"{sql}{returning_clause(connection, rows.model)}, created_at", params
         )
-        # Use the last row. MariaDB with Galera retries a conflicting INSERT by itself,
-        # and may return the row of the failed try first.
+        # Use the last row of the result. In a Galera cluster, MariaDB automatically
+        # retries an INSERT that conflicts with another node, and may first return the
+        # row of the failed attempt.
         pk, created_at = cursor.fetchall()[-1]
     return {"id": pk, "created_at": parse_db_datetime(created_at, connection)}
 
@@ -284,9 +285,11 @@ def _should_use_json_table(
     """Return whether to insert these columns through MySQL's JSON_TABLE instead of VALUES.
 
     MySQL parses a VALUES list slowly, so JSON_TABLE is faster for many short JSON
-    strings. But INSERT ... SELECT leaves gaps between ids, and blocks all other inserts
-    unless innodb_autoinc_lock_mode is 2, which is the default of MySQL but not of
-    MariaDB.
+    strings. It needs INSERT ... SELECT, which has two drawbacks:
+
+    - It leaves gaps between ids.
+    - It blocks all other inserts, unless innodb_autoinc_lock_mode is 2. That is the
+      default on MySQL, but not on MariaDB.
     """
     if (
         connection.display_name == "MariaDB"
@@ -294,9 +297,9 @@ def _should_use_json_table(
     ):
         return False
     if not is_read_committed(connection):
-        # At other isolation levels, the binary log may record the statement instead of
-        # its rows. A replica would then number the rows without gaps, and so give the
-        # jobs different ids.
+        # INSERT ... SELECT is only safe for replication at READ COMMITTED. At other
+        # levels, a replica may run the statement again instead of copying its rows, and
+        # could then give the jobs different ids.
         return False
     for column in columns:
         if (
@@ -470,12 +473,16 @@ def fetch_inserted_ids(cursor: CursorWrapper, count: int) -> list[int]:
 def insert_from_select(
     rows: QuerySet[Model], source: QuerySet[Model], new_row: dict[str, Any]
 ) -> int:
-    """Run INSERT ... SELECT with one new row for each row of `source`, and return the count.
+    """Insert a row for each row of `source`, and return how many were inserted.
 
-    This makes an insert conditional on a row of another table. `source` is a queryset
-    of that table, filtered by primary key. Its rows are locked, and those that another
-    session has locked are skipped if the server supports that. `new_row` maps every
-    field except the primary key to a value, or to an expression on the source row.
+    This makes an insert conditional on a row of another table, in a single INSERT ...
+    SELECT.
+
+    - `source` is a queryset of the other table, filtered by primary key. Its rows are
+      locked. Rows that another session has locked are skipped, if the server supports
+      that.
+    - `new_row` maps every field except the primary key to a value, or to an expression
+      on the source row.
     """
     connection = connections[rows.db]
     quote, features = connection.ops.quote_name, connection.features

@@ -1,10 +1,10 @@
-"""Lock rows without locking unrelated ones.
+"""Lock rows without deadlocks, and without locking unrelated rows.
 
-Writes to several jobs lock their rows in ascending primary key order, so they can't
-deadlock with each other. InnoDB (MySQL and MariaDB) locks every row that a statement
-scans, so there the index is forced: filter_by_ids() forces the primary key, and
-force_index() any other index. SQLite has a single lock for the whole file, which
-write_transaction() acquires first.
+- Writes to several jobs lock their rows in ascending primary key order, so they can't
+  deadlock with each other.
+- InnoDB (MySQL and MariaDB) locks every row that a statement scans. So statements name
+  the index to use, through filter_by_ids() or force_index().
+- SQLite has a single lock for the whole file, which write_transaction() acquires first.
 """
 
 from __future__ import annotations
@@ -40,11 +40,12 @@ from django_leasequeue.db.transactions import (
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# Seconds to retry a row lock with NOWAIT on InnoDB before waiting for it. Waiting is
-# avoided because InnoDB then keeps the lock even if the row no longer matches the
-# query. Workers hold their locks for much less time than this. A longer wait means a
-# slow caller or a deadlock, which the server should resolve, as PostgreSQL does after
-# one second.
+# Seconds to keep trying to lock a row with NOWAIT on MySQL and MariaDB, before falling
+# back to a blocking wait. A blocking wait is avoided because it leaves the row locked
+# even if it no longer matches the query. Workers release their locks much sooner than
+# this. If a lock lasts longer, the cause is a slow caller or a deadlock, and the server
+# can only detect a deadlock during a blocking wait. PostgreSQL also checks for one
+# after a second.
 NOWAIT_RETRY_SECONDS = 1.0
 T = TypeVar("T")
 M = TypeVar("M", bound=Model)
@@ -103,10 +104,10 @@ def lock_available_rows(rows: QuerySet[Model, T], index: str = "PRIMARY") -> lis
     If the server doesn't support SKIP LOCKED, wait for them instead. SQLite has no row
     locks; there, the surrounding write_transaction() blocks other writers.
 
-    `index` is the index that matches the queryset's ordering, unless the rows are
-    filtered by primary key. It is forced because InnoDB locks every row that it reads,
-    so a sort would lock all candidates. InnoDB prefers to sort if the table is small or
-    has no statistics yet.
+    Unless the rows are filtered by primary key, pass the `index` that matches the
+    queryset's ordering. Without it, MySQL and MariaDB may sort the rows, especially if
+    the table is small or has no statistics yet. A sort reads every candidate row, and
+    so locks all of them.
     """
     connection = connections[rows.db]
     features = connection.features
@@ -128,8 +129,9 @@ def lock_rows_still_matching(
     these locks by rolling back to a savepoint.
     """
     connection = connections[rows.db]
-    # InnoDB unlocks a row that fails the condition only if it did not have to wait for
-    # the lock, so NOWAIT is tried first below.
+    # Rows that no longer match the condition should not stay locked. InnoDB only
+    # unlocks such a row if it didn't have to wait for the lock, so NOWAIT is tried
+    # first below.
     queryset = rows.filter(
         prevent_index_use(condition, using=rows.db), _PrimaryKeyIn(ids)
     )
@@ -149,12 +151,14 @@ def lock_rows_still_matching(
 
 
 def lock_dedup_index_entries(rows: QuerySet[Job], ids: list[int]) -> list[int]:
-    """Lock these jobs' entries in the unique dedup index, and return the ids that may be deleted.
+    """Lock the jobs' entries in the dedup id index, and return the ids that are safe to delete.
 
-    The jobs' rows must be locked already. A job is left out if another transaction has
-    locked its index entry. This only matters on InnoDB. There, an INSERT that hits a
-    duplicate key locks the index entry and then waits for the row. A DELETE that waited
-    for the entry would deadlock with it.
+    This prevents a deadlock on MySQL and MariaDB. There, an INSERT with a duplicate
+    dedup id locks the existing job's index entry, and then waits for its row. The
+    caller has already locked that row, and its DELETE would wait for the index entry.
+
+    So a job is left out if another transaction has locked its index entry. On other
+    databases, all ids are returned.
     """
     if connections[rows.db].vendor != "mysql" or not ids:
         return ids
@@ -175,11 +179,12 @@ def lock_dedup_index_entries(rows: QuerySet[Job], ids: list[int]) -> list[int]:
 def filter_by_ids(
     rows: QuerySet[M], ids: Iterable[int], **condition: Any
 ) -> QuerySet[M]:
-    """Filter for the rows with these ids that match `condition`, using only the primary key index.
+    """Return the rows with these ids that match `condition`, looked up by primary key only.
 
-    If InnoDB used an index on the condition, it would lock the index entry before the
-    row. All other writes lock the row first, so they could deadlock. update() on the
-    returned queryset therefore forces the primary key.
+    This prevents a deadlock on MySQL and MariaDB. A write that used an index on
+    `condition` would lock the index entry first and the row second, while all other
+    writes lock the row first. So update() on the returned queryset forces the primary
+    key index.
     """
     queryset = rows.filter(
         prevent_index_use(Q(**condition), using=rows.db), _PrimaryKeyIn(ids)

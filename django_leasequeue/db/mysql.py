@@ -1,16 +1,16 @@
 """The SQL that claims and finishes jobs on MySQL and MariaDB. base.py documents each method.
 
-An UPDATE can't return its rows here, so claiming or finishing a job takes a locking
-read followed by an UPDATE.
+It differs from the SQL for other databases in these ways:
 
-InnoDB locks every row that a statement scans, so indexes are forced: a locking read
-uses the index that matches its ordering, and a write uses the primary key. MariaDB with
-innodb_snapshot_isolation would also reject a write that scans rows which other
-transactions have changed.
-
-The driver interpolates parameters, and writes a tuple as `(0, 7)`. MySQL evaluates
-assignments from left to right, so a later expression sees the value that an earlier one
-has written.
+- An UPDATE can't return its rows. So claiming or finishing a job takes a SELECT ... FOR
+  UPDATE followed by an UPDATE.
+- Statements force an index, because InnoDB locks every row that they scan. A SELECT
+  uses the index that matches its ordering, and a write uses the primary key. With
+  innodb_snapshot_isolation, MariaDB would also reject a write that scans rows which
+  other transactions have changed.
+- The driver interpolates parameters, and writes a tuple as `(0, 7)`.
+- Assignments are evaluated from left to right, so each sees the values that earlier
+  ones have written.
 """
 
 from collections.abc import Iterable, Sequence
@@ -63,7 +63,8 @@ class MySQLStatements(BaseJobStatements):
         return f"blocked = {Blocked.NOT_BLOCKED_WITH_LIMITS if limited else Blocked.NO}"
 
     def record_skipped_duplicate_sql(self) -> str:
-        # With a plain subquery, MySQL would treat the row as a constant and wait for its lock, and
+        # Lock the row in a joined derived table, so that a row that is already locked
+        # is skipped. With a plain subquery, MySQL would wait for the lock anyway, and
         # MariaDB would scan the whole table.
         return f"""
             UPDATE (SELECT id FROM {self.table} WHERE id = %(id)s LIMIT 1
@@ -73,15 +74,15 @@ class MySQLStatements(BaseJobStatements):
         """
 
     def lanes_sql(self, limited: bool, named_queues: bool) -> str:
-        # A GROUP BY on the first columns of an index reads one entry per queue and
-        # priority, however many jobs there are. The status is compared as a range,
-        # because MariaDB drops a column that equals a constant from the grouping, which
-        # then no longer matches the index. Both values of `suspect` are listed, so that
-        # the index can seek on `queue`.
+        # The query must read only one index entry per queue and priority, however many
+        # jobs there are. That needs a GROUP BY on the first columns of the index, and
+        # two odd-looking conditions. `status` is compared with >= and <=, because with
+        # "=" MariaDB would drop it from the GROUP BY. `suspect IN (0, 1)` is always
+        # true, but lets the index seek on the next column, `queue`.
         queues = "AND suspect IN (0, 1) AND queue IN %(queues)s" if named_queues else ""
-        # The query always reports that jobs may have concurrency keys. Checking would
-        # save nothing, because on MySQL every claim reads its rows before it starts
-        # them.
+        # `may_have_concurrency_keys` is always TRUE here. On other databases, FALSE
+        # lets a worker start jobs without reading them first, but MySQL always has to
+        # read them first.
         return f"""
             SELECT queue, priority, {_seconds_until_sql("run_at")} AS due_in_seconds, suspect,
                 TRUE AS may_have_concurrency_keys, {limited} AS limited,
@@ -143,8 +144,9 @@ class MySQLStatements(BaseJobStatements):
             WHERE status = 'running' AND processing_token = %(token)s
         """
 
-    # The following methods take comma-separated lists of SQL values, which settles.py
-    # builds. INTERVAL() finds a row's position in the sorted ids by binary search. A
+    # The following methods update many jobs at once, each with its own values. Their
+    # arguments are comma-separated lists of SQL values, sorted by job id.
+    # ELT(INTERVAL(id, ids), values) picks a row's value by binary search, whereas a
     # CASE or a JSON object would be scanned for each row.
 
     def _lease_is_held_condition(self, first_ids: str, tokens: str) -> str:

@@ -19,32 +19,35 @@ from django_leasequeue.db.prepared import is_direct_connection
 from django_leasequeue.private_api.postgresql import uses_psycopg3
 from django_leasequeue.states import NOT_BLOCKED_STATES, Status, to_sql_list
 
-# For this many seconds, SQLite is queried because its file's mtime may not reveal a
-# commit. The first value applies after the file changes, as the write may be committed
-# later. The second applies after a commit is seen, as another write may get the same
-# mtime.
+# An unchanged mtime of the SQLite file normally shows that nothing was committed. In
+# two cases it can't be trusted for a while, and SQLite is queried instead. For
+# _COMMIT_DELAY_SECONDS after the file changes, that write may still be committed. For
+# _MTIME_RESOLUTION_SECONDS after a commit, another write may get the same mtime.
 _COMMIT_DELAY_SECONDS, _MTIME_RESOLUTION_SECONDS = 5.0, 0.05
 _STATEMENT_COUNT_RE = re.compile(r"Questions: (\d+)")
 
 
 class DatabaseWriteDetector:
-    """Detects writes by other connections to a database, by polling a cheap change marker.
+    """Detects cheaply whether another connection may have written to the database.
 
-    The marker is a value that differs after a write. On SQLite it is PRAGMA
-    data_version, which ignores the connection's own writes. On MySQL and MariaDB it is
-    the number of statements that the server has received from all connections,
-    including this one and including reads. Reading the marker doesn't change it.
+    It reads a "change marker", which is a value that differs after a write:
 
-    An instance belongs to one thread, and uses that thread's connection to `using`.
+    - On SQLite, this is PRAGMA data_version. It ignores the connection's own writes.
+    - On MySQL and MariaDB, this is the number of statements that the server has
+      received. It also counts reads, and this connection's own statements.
+
+    Reading the marker doesn't change it. An instance belongs to one thread, and uses
+    that thread's connection to `using`.
     """
 
     def __init__(self, using: str) -> None:
         self._connection: Any = connections[using]
         # Whether this connection's own statements are reported as changes.
         self.counts_own_statements = self._connection.vendor == "mysql"
-        # The server's statement count is read with the driver's stat(). MySQL counts
-        # that call as a statement, but MariaDB doesn't. To correct for this, track the
-        # number of calls and how much each adds to the count (0 or 1).
+        # On MySQL, writes are detected from the server's statement count, which the
+        # driver's stat() returns. MySQL counts each stat() call as a statement too
+        # (MariaDB doesn't), which would look like a write. These two attributes are
+        # used to subtract those calls.
         self._stat_call_count = 0
         self._statements_per_stat_call: int | None = None
         # These attributes are only used on SQLite, to detect writes from the mtime and
@@ -59,8 +62,8 @@ class DatabaseWriteDetector:
     def is_database_file_unchanged(self) -> bool:
         """Return True if the SQLite file's mtime shows that nothing has been written.
 
-        This costs a quarter of read_change_marker(). False means that the marker must
-        be read.
+        This is four times as fast as querying SQLite. False means that there may have
+        been a write, so the caller has to query.
         """
         if self._watched_file_path is None:
             return False
@@ -147,14 +150,16 @@ class DatabaseWriteDetector:
 
 # --- PostgreSQL: a trigger sends NOTIFY, but only while a worker is waiting
 #
-# NOTIFY serializes commits, so sending one for every dispatch would halve the
-# throughput of eight concurrent dispatchers. Instead, waiting workers hold a shared
-# advisory lock. The trigger tests for that lock by taking it exclusively and releasing
-# it within one expression, and notifies only if it can't get the lock.
+# NOTIFY makes commits run one at a time. Sending one for every dispatch would halve the
+# throughput of eight concurrent dispatchers.
 #
-# The lock is in the server's memory and belongs to a session. So the test takes
-# microseconds and doesn't depend on the caller's snapshot, and the lock is released
-# however the worker exits.
+# So a worker holds a shared advisory lock while it waits for jobs. The trigger tries to
+# take the same lock exclusively. If that fails, a worker is waiting, and the trigger
+# notifies it. If it succeeds, the trigger releases the lock immediately.
+#
+# An advisory lock lives in the server's memory, so this test takes microseconds and
+# doesn't depend on the caller's snapshot. The lock also ends with the session, however
+# the worker exits.
 #
 # The lock and the channel are named after the table's OID, which is unique within a
 # database and doesn't change when a table or schema is renamed.

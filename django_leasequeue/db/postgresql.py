@@ -56,8 +56,9 @@ class PostgreSQLStatements(BaseJobStatements):
     def bind_parameters(
         self, sql: str, values: Mapping[str, Any]
     ) -> tuple[str, QueryParameters]:
-        # Execute wrappers such as django-pgtrigger's prepend a statement with a positional
-        # parameter, and psycopg can't mix positional and named ones.
+        # Use positional placeholders, because psycopg can't mix them with named ones.
+        # An execute wrapper, such as django-pgtrigger's, may prepend SQL that has a
+        # positional parameter.
         sql, names = _to_positional_placeholders(sql)
         return sql, [values[name] for name in names]
 
@@ -74,9 +75,9 @@ class PostgreSQLStatements(BaseJobStatements):
         """
 
     def lanes_sql(self, limited: bool, named_queues: bool) -> str:
-        # The subquery that checks for concurrency keys is ordered like its index, which
-        # makes that index the only cheap plan. Paused queues are excluded without a
-        # join, because PostgreSQL might sort for a join.
+        # Two details keep this query fast. The subquery on `concurrency_key` has the
+        # same ordering as its index, so that the planner uses that index. Paused queues
+        # are excluded with NOT IN, because a join might make PostgreSQL sort.
         heads = (
             self._first_jobs_in_named_queues_sql(limited)
             if named_queues
@@ -113,8 +114,9 @@ class PostgreSQLStatements(BaseJobStatements):
         """
 
     def _first_jobs_in_named_queues_sql(self, limited: bool) -> str:
-        """Return SQL that selects the first job of each priority in the queues of the
-        `queues` parameter.
+        """Return SQL that selects the first job of each priority in the given queues.
+
+        The queue names are passed in the `queues` parameter.
         """
         first_lane = "suspect = kinds.suspect AND queue = named.queue"
         next_lane = "suspect = lanes.suspect AND queue = lanes.queue AND priority > lanes.priority"

@@ -1,15 +1,17 @@
 """Use prepared statements on PostgreSQL for the queries that poll for jobs and claim them.
 
-Planning a poll takes PostgreSQL ten times as long as running it, and parsing is half of
-the cost of claiming one job. psycopg prepares frequent statements, but Django turns
-that off, because a connection pooler may send the next statement to another session. A
-worker turns it back on for its own connections once it has checked that there is no
-pooler. The project's connections are never changed.
+Unprepared, a poll takes ten times as long to plan as to run, and half of the cost of
+claiming one job is parsing.
 
-PostgreSQL keeps a plan that it made for a small table until the table is analyzed, even
-if the table has grown a thousandfold. So plans are discarded when a statement is slow.
-The statements that store outcomes are not prepared: they would gain little, and would
-be slow until their plan is discarded.
+psycopg can prepare statements automatically. Django turns that off, because a
+connection pooler may send the next statement to another session. A worker turns it back
+on for its own connections, after checking that there is no pooler. The project's
+connections are never changed.
+
+A cached plan can become slow. PostgreSQL keeps a plan that it made for a small table
+until the table is analyzed, even if it has grown a thousandfold. So a slow statement
+causes the cached plans to be discarded. The statements that store job outcomes are not
+prepared, because they would gain too little to justify this risk.
 """
 
 import contextlib
@@ -89,8 +91,9 @@ def fetch_rows(
 ) -> list[tuple[Any, ...]]:
     """Execute a query and return its rows, as a prepared statement if those are enabled.
 
-    Raise NotSupportedError, once per session, if the result types of a prepared
-    statement have changed.
+    If a migration has changed the type of a result column, the prepared statement
+    raises NotSupportedError. Later calls on that connection don't prepare statements,
+    so a retry succeeds.
     """
     connection.ensure_connection()
     prepared = _prepared_statement_cursors.get(connection)

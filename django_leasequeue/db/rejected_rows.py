@@ -30,8 +30,9 @@ T = TypeVar("T")
 # Seconds to skip a job after the database has rejected an update of its row. It is then
 # tried again, in case the row has been repaired.
 _SKIP_REJECTED_JOB_SECONDS = 60.0
-# If the updates of more jobs than this are rejected, the cause can't be individual
-# rows, so the error is raised.
+# Maximum number of jobs to skip because the database rejected updates to them. Beyond
+# this number the cause is unlikely to be a few bad rows, so the error is raised
+# instead.
 _MAX_REJECTED_JOBS = 1000
 # Maximum number of job ids in one log message.
 _MAX_LOGGED_IDS = 50
@@ -59,11 +60,14 @@ def get_unwritable_job_ids(using: str) -> list[int]:
 def update_in_bulk_or_one_by_one(
     jobs: QuerySet[Job], change: Callable[[QuerySet[Job]], T], limit: int | None = None
 ) -> list[T]:
-    """Call `change` with all of `jobs`. If the database rejects that, call it for each job.
+    """Apply `change` to all of `jobs` at once, or one by one if the database rejects that.
 
-    The calls run in a transaction, and their results are returned as a list. `limit`
-    restricts them to the first jobs of the queryset. Any other error is raised, and
+    This keeps one bad row, such as one that a trigger rejects, from blocking the other
+    jobs. The bad row is skipped. An error that isn't specific to a row is raised, and
     then nothing is changed.
+
+    `change` is called in a transaction, with a queryset of at most `limit` jobs. Return
+    a list with the result of each call.
     """
     rows = jobs.model._base_manager.using(jobs.db)
     if unwritable_ids := get_unwritable_job_ids(jobs.db):

@@ -34,14 +34,14 @@ class BinaryCollatedText(models.Func):
 class PartialIndex(models.Index):
     """An index on the rows that match `where`, with a fallback to a full index.
 
-    `where` is a dict of column values and `column__isnull` lookups. On databases
-    without partial indexes, a full index is created that serves the same queries: it
-    starts with the columns that have a value in `where`, sorted by name.
-    `leading=False` omits these columns, so that updating them doesn't have to write to
-    this index.
+    Django's own `condition` isn't used, because MySQL and MariaDB have no partial
+    indexes. They would get no index at all, and the warning models.W037.
 
-    Django's own `condition` isn't used, because these databases would then get no index
-    and the warning models.W037.
+    `where` is a dict of column values and `column__isnull` lookups. The fallback index
+    puts the columns that are compared with a value in front of `fields`, sorted by
+    name. For example, where={"status": "pending"} with fields=["queue"] becomes an
+    index on (status, queue). Pass `leading=False` to leave out these extra columns, so
+    that updating them doesn't write to the index.
     """
 
     def __init__(

@@ -1,8 +1,11 @@
-"""Reset a database session to the state of a new connection.
+"""Reset a database session, so that one job's changes to it don't affect the next job.
 
-No SQL text is inspected, so it makes no difference how the state was set: by a statement, a
-function, a trigger or the driver's own connection. PostgreSQL, MySQL and MariaDB reset the session
-in the server. SQLite can't, but its parser reports everything that a statement is going to do.
+PostgreSQL, MySQL and MariaDB can reset a session on the server. SQLite can't, so its
+connection is only reused if SQLite's parser has reported no statement that changes the
+session.
+
+No SQL text is inspected. So it doesn't matter whether the session was changed by a
+statement, a function, a trigger or directly through the driver.
 """
 
 import sqlite3
@@ -52,8 +55,9 @@ def create_session_resetter(
         overrides_get_new_connection(connection)
         and get_configured_pool(connection) is None
     ):
-        # A custom get_new_connection() may set session state, which a reset would lose.
-        # It only gets to set that state again if the connection comes from a pool.
+        # A third-party backend's get_new_connection() may configure the session, and a
+        # reset would undo that. So only reset the session if there is a pool, because
+        # that method then runs again each time the connection is reused.
         return None
     if connection.vendor == "postgresql":
         return _PostgreSQLSessionResetter(connection, driver)
@@ -88,9 +92,7 @@ class SessionResetter:
         return self._reset_server_session()
 
     def prepare_for_reuse(self) -> None:
-        """Prepare the reset connection for reuse, by repeating the setup of
-        get_new_connection().
-        """
+        """Repeat the setup that Django does for a new connection, before this one is reused."""
 
     def mark_setup_complete(self) -> None:
         """Record that Django and the connection_created receivers have set up the session."""
@@ -101,9 +103,10 @@ class SessionResetter:
 
 # --- PostgreSQL
 
-# DISCARD ALL is avoided, because it would also drop cached plans and psycopg's prepared
-# statements, which hold no session state. It must also be sent alone, so setting the
-# time zone would take a second round trip.
+# SQL that resets a PostgreSQL session. DISCARD ALL would be shorter, but has two
+# drawbacks. It also drops cached plans and psycopg's prepared statements, which are
+# worth keeping. And it must be sent alone, so setting the time zone would take a second
+# round trip.
 _DISCARD_STATE_SQL = (
     "SET SESSION AUTHORIZATION DEFAULT; RESET ROLE; RESET ALL; UNLISTEN *; "
     "DISCARD TEMP; DISCARD SEQUENCES; "
@@ -171,10 +174,11 @@ class _PostgreSQLSessionResetter(SessionResetter):
             if threshold is None and not has_used_named_cursors(self.connection):
                 cursor.execute(self._reset_sql + _DROP_CURSORS_AND_PREPARED_SQL)
                 return True
-            # Check for leftover cursors and prepared statements instead of dropping
-            # them, although that is slower. psycopg may still use its prepared
-            # statements. The cursor of an unfinished iterator() is closed when it is
-            # garbage collected, and must still exist then.
+            # It isn't safe to drop all cursors and prepared statements here. psycopg
+            # may still use the statements that it has prepared. And an unfinished
+            # iterator() closes its cursor when it is garbage collected, so that cursor
+            # must still exist. So only check whether any are left over, although that
+            # is slower.
             if threshold is not None:
                 # Several statements can't be prepared as one.
                 driver.prepare_threshold = None

@@ -44,14 +44,20 @@ def mark_jobs_succeeded(
 ) -> list[int]:
     """Mark jobs as succeeded, and return the ids of those that were updated.
 
-    `successes` is keyed by job id. A row is updated only if it still has the run's
-    lease token. Jobs that have lost their lease, are locked or have a requested rerun
-    are left unchanged. No job is updated if the results are too long for one statement.
+    `successes` maps each job id to its run. A job is left unchanged if:
 
-    `buffer` is the number of seconds that must remain on each lease. `token_only` skips
-    that check, for a transaction that blocks all other writers. `in_block` means that
-    the current transaction was opened only for this call, so an error may break it. Any
-    other transaction is protected by a savepoint.
+    - this worker has lost its lease, or the lease ends within `buffer` seconds;
+    - another transaction has locked its row;
+    - a duplicate dispatch has asked for it to run again.
+
+    No job is updated if the results are too long for one statement.
+
+    Pass `token_only` on SQLite if the transaction blocks all other writers. The lease
+    may then have expired, as long as no other worker has taken the job over.
+
+    Inside a transaction, a savepoint normally protects the caller from errors. Pass
+    `in_block` if that is unnecessary, because the transaction was opened only for this
+    call.
     """
     statements = get_job_statements(rows)
     connection = statements.connection
@@ -135,9 +141,9 @@ def _format_lease_tokens_for_sql(
 ) -> dict[str, str]:
     """Return the lease tokens of these sorted job ids as two comma-separated lists for SQL.
 
-    Adjacent jobs usually share a token, and a long list is slow to parse. So `tokens`
-    has only one entry for each sequence of jobs with the same token, and `first_ids`
-    has the first id of each sequence.
+    Adjacent jobs usually share a token, and a long list is slow to parse, so repeats
+    are left out. For example, if jobs 1 to 3 have token A and job 4 has token B,
+    `first_ids` is "1,4" and `tokens` is "A,B".
     """
     first_ids, tokens = [], []
     for token, sequence in groupby(ids, lambda pk: successes[pk][0]):

@@ -84,8 +84,9 @@ class SQLiteStatements(BaseJobStatements):
                     (SELECT MIN(queue) FROM {jobs} AND suspect = q.suspect AND queue > q.queue)
                 FROM queues q WHERE q.queue IS NOT NULL
             """
-        # JULIANDAY() is NULL for an invalid time, and for the last half millisecond of
-        # the year 9999. One NULL here would prevent all other jobs from being claimed.
+        # Treat a `run_at` that JULIANDAY() can't convert as the far future. It returns
+        # NULL for an invalid time, and for the last half millisecond of the year 9999.
+        # One such NULL would prevent all other jobs from being claimed.
         due_in = _seconds_until_sql(f"COALESCE(JULIANDAY(run_at), {_MAX_JULIAN_DAY})")
         return f"""
             WITH RECURSIVE kinds(suspect) AS (VALUES (0), (1)),
@@ -124,10 +125,10 @@ class SQLiteStatements(BaseJobStatements):
         """
 
     def all_lanes_sql(self, named_queues: bool) -> str:
-        # SQLite evaluates 'now' again between the rows that it returns, so the jobs in
-        # later rows would seem to have been due for longer. ORDER BY makes SQLite
-        # compute all rows first. A MATERIALIZED CTE only does that from version 3.39
-        # on.
+        # The ORDER BY makes SQLite compute all rows with the same current time.
+        # Otherwise it reads the clock again for each row that it returns, and the jobs
+        # in later rows would seem to have been due for longer. A MATERIALIZED CTE only
+        # has this effect from SQLite 3.39 on.
         return f"SELECT * FROM ({super().all_lanes_sql(named_queues)}) ORDER BY due_in_seconds"
 
     def _mark_running_assignments(self, started_at: str) -> str:

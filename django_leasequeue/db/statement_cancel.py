@@ -38,10 +38,13 @@ def cancel_statement(
 ) -> None:
     """Cancel the running statement, if any, on another thread's connection.
 
-    The caller must keep that thread from closing the connection meanwhile. `session` is
-    the server's session id. It must have been read before the statement began, because
-    mysqlclient rejects calls on a busy connection. `is_thread_idle` means that the
-    thread is known not to be in a driver call. The driver's errors are propagated.
+    The caller must keep that thread from closing the connection meanwhile. The driver's
+    errors are propagated.
+
+    - `session` is the server's id for the connection. Read it before the statement
+      begins, because mysqlclient rejects calls on a busy connection.
+    - `is_thread_idle` is true if the other thread is known not to be inside a call to
+      the database driver.
     """
     driver = connection.connection
     if driver is None:
@@ -82,7 +85,9 @@ def cancel_session_statement(
                 [session, min_age],
             )
             return
-        # MySQL reuses ids only after a restart. Its uptime is in whole seconds.
+        # Don't kill an unrelated session that has been given the same id. MySQL only
+        # reuses ids after a restart, so check that the server has been up for long
+        # enough. Its uptime is rounded down to whole seconds.
         cursor.execute("SHOW GLOBAL STATUS LIKE 'Uptime'")
         if int(cursor.fetchone()[1]) + 1 >= min_age:
             _kill_query(connection, cursor, session)

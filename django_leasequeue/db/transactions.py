@@ -143,11 +143,14 @@ def get_callback_name(call: Callable[..., Any]) -> str:
 def insert_on_commit_callback(
     callback: Callable[[], Any], comes_later: Callable[[object], bool], *, using: str
 ) -> None:
-    """Register a robust on_commit() callback so that it runs before certain others.
+    """Register an on_commit() callback that runs before some already registered ones.
 
-    It is inserted before the first pending callback for which `comes_later` is true.
-    Call this inside an atomic block. In a TestCase the callback is added last, since
-    captureOnCommitCallbacks() finds new callbacks by their position.
+    It is inserted before the first pending callback for which `comes_later(callback)`
+    is true. Its exceptions are logged, as with `robust=True`. Call this inside an
+    atomic block.
+
+    In a TestCase the callback is added last instead, because captureOnCommitCallbacks()
+    assumes that new callbacks are at the end of the list.
     """
     connection = connections[using]
     transaction.on_commit(callback, using=using, robust=True)
@@ -189,8 +192,9 @@ def has_open_transaction(connection: BaseDatabaseWrapper) -> bool:
 
 
 def _mysql_has_open_transaction(connection: BaseDatabaseWrapper) -> bool:
-    # This SET changes nothing, but MySQL rejects it while a transaction is open,
-    # because it applies to the next transaction.
+    # Detect a transaction by running a SET that MySQL rejects while one is open. The
+    # statement sets the next transaction's isolation level to the current one, so it
+    # changes nothing.
     name = isolation_variable_name(connection)
     try:
         with connection.cursor() as cursor:
@@ -210,10 +214,11 @@ def driver_tracks_transactions(connection: BaseDatabaseWrapper) -> bool:
 # --- Lock timeouts
 #
 # By default PostgreSQL waits for a lock forever, so a session that never commits would
-# block others indefinitely. In autocommit mode the timeout needs no extra statement: it
-# is set inside the statement that may wait, and ends with it. MySQL and MariaDB wait
-# for innodb_lock_wait_timeout (50 s by default), and SQLite for the connection's
-# timeout (5 s by default).
+# block others indefinitely. The helpers below set a timeout. In autocommit mode they do
+# so inside the statement that may wait, which saves a round trip.
+#
+# The other databases already have a timeout: innodb_lock_wait_timeout on MySQL and
+# MariaDB (50 s by default), and the connection's timeout on SQLite (5 s by default).
 
 # If the project has set a shorter lock_timeout, keep it.
 _SET_LOCK_TIMEOUT_SQL = """
@@ -277,9 +282,11 @@ class _SetLockTimeout(models.Func):
 
 
 class DatabaseNowSettingLockTimeout(DatabaseNow):
-    """The database's current time, with the side effect of setting a lock timeout of `seconds`.
+    """The database's current time, as an expression that also sets a lock timeout.
 
-    The timeout only applies to PostgreSQL, and lasts until the transaction ends.
+    Using it as a column value limits how long an INSERT waits for a lock, without an
+    extra statement. The timeout of `seconds` only applies to PostgreSQL, and lasts
+    until the transaction ends.
     """
 
     def __init__(self, seconds: float) -> None:

@@ -1,4 +1,5 @@
 """Operations on job rows, with one module per operation.
 
-Each write is guarded by a condition on the row's state, and its row count is checked.
+Other processes may change a job at any time. Each write therefore filters on the state
+that it expects the row to have, and checks how many rows it changed.
 """

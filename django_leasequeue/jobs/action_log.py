@@ -4,13 +4,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection
-from typing import TYPE_CHECKING
 
 from django_leasequeue import db, origins
 from django_leasequeue.loggers import PackageLogger
-
-if TYPE_CHECKING:
-    pass
 
 logger = PackageLogger("django_leasequeue.jobs")
 

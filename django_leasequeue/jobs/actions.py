@@ -1,28 +1,27 @@
-"""Describe the six manual actions on jobs, and how their results are reported.
+"""Define the labels and result messages of the actions that users can take on jobs.
 
-`manage.py jobs` and the admin offer them. The rows are written in `cancel`, `retry` (which also
-makes delayed jobs due), `change`, `lease` (forced release) and `remove`.
+The actions are cancel, retry, run now, change, release and delete. Both the admin and
+`manage.py jobs` offer them. This module only describes them. Methods of `Job.objects`
+perform them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Set
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from django.utils.translation import gettext_noop
 
 from django_leasequeue.states import STATUS_TRANSITIONS
 
-if TYPE_CHECKING:
-    pass
-
 
 class ResultMessages(NamedTuple):
-    """The messages for one field of an action's result, such as `cancelled` or `busy`.
+    """The messages that report one outcome of an action, such as "cancelled" or "busy".
 
-    `message` is printed by `manage.py jobs`. `log_message` is added to the admin log of
-    each job, and is "" if the jobs weren't changed. `json_key` is the key in `--json`
-    output, if that differs from the field's name.
+    - `message` is printed by `manage.py jobs`.
+    - `log_message` is added to each job's admin log. It is "" if the jobs weren't
+      changed.
+    - `json_key` names the outcome in `--json` output, if it has a different name there.
     """
 
     message: str
@@ -108,8 +107,9 @@ CHANGE = Action(
         **_COMMON_RESULT_MESSAGES,
     },
 )
-# The result field `claimed_since` (jobs that were claimed again) needs no message. The
-# command never targets a specific run, and the admin logs nothing for such jobs.
+# A release can also skip jobs that a worker has claimed again in the meantime
+# (`claimed_since`). That outcome needs no message: `manage.py jobs` never produces it,
+# and the admin logs nothing for those jobs.
 RELEASE = Action(
     gettext_noop("Release"),
     "force_release",

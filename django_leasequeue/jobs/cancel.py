@@ -64,8 +64,9 @@ class CancelResult(NamedTuple):
 def cancel(selection: JobSelection) -> CancelResult:
     """Cancel the selected jobs and return a CancelResult.
 
-    Inside the caller's transaction, cancel requests for running jobs are written after
-    the commit, so that a slow caller doesn't keep the row locked and block the worker.
+    A running job is only asked to stop. If the caller is in a transaction, that request
+    is written after the commit. Writing it earlier would keep the job's row locked, and
+    block its worker, until the transaction ends.
     """
     rows = selection.rows
     result = CancelResult(set(), set(), set(), set(), set())
@@ -128,9 +129,9 @@ def _request_cancel(rows: QuerySet[Job], ids: set[int]) -> None:
 
 
 def _write_cancel_requests(rows: QuerySet[Job], ids: list[int]) -> None:
-    # Wait for the row locks instead of skipping locked rows. A job may be moving from
-    # running to pending, or being claimed again, and a read without a lock would miss
-    # it.
+    # Wait for locked rows instead of skipping them. A worker may be requeuing or
+    # claiming one of these jobs right now, and that job would otherwise miss its
+    # cancellation.
     unfinished = Q(status__in=UNFINISHED_STATUSES)
     statuses = rows.values_list("pk", "status", "concurrency_key", DATABASE_NOW)
     keys: Counter[str] = Counter()

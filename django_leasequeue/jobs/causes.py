@@ -29,8 +29,9 @@ from django_leasequeue.time_formats import format_local_time, serialize_datetime
 if TYPE_CHECKING:
     from django_leasequeue.models import Job, Queue, Worker
 
-# Maximum number of live workers to read. With more workers than this, the list is
-# incomplete, so the explanation never claims that a job has no worker.
+# Maximum number of live workers to read when explaining why a job isn't running. If
+# there are more, the explanation never says that the job has no worker, because one of
+# the unread workers might serve it.
 MAX_WORKERS_TO_READ = 1000
 # Maximum number of characters quoted from an error message or a cancel reason.
 _MAX_EXCERPT_LENGTH = 200
@@ -237,7 +238,8 @@ def explain_finished_job(diagnostics: JobDiagnostics) -> list[Cause]:
 def describe_predecessor_failure(failure: dict[str, Any]) -> str:
     """Return a sentence explaining that a job was cancelled because of a job it depends on.
 
-    `failure` is the result of events.get_predecessor_failure().
+    `failure` gives the id and status of that other job, or the name of a group from
+    which a job was deleted.
     """
     if "group" in failure:
         sentence = _(
@@ -311,7 +313,9 @@ def truncate_to_first_line(text: str) -> str:
 
 
 def explain_running_job(diagnostics: JobDiagnostics) -> list[Cause]:
-    """Return causes that describe a running job's worker, lease and pending requests."""
+    """Describe a running job: its worker, its lease, its time limit and any request to
+    cancel it.
+    """
     job = diagnostics.job
     assert job.processing_until is not None
     is_live = job.worker in {name for name, *_rest in diagnostics.live_workers}

@@ -1,11 +1,11 @@
 """Change the priority, queue, due time, maximum attempts or arguments of pending jobs.
 
-The new values are validated like those of a dispatch, before anything is written. New
-arguments have the same effects as a dispatch with `Dedup(replace=True)`: see
-duplicates.get_duplicate_action().
+All new values are validated first, by the same rules as when a job is dispatched.
+Changing a job's arguments has the same effects as dispatching it again with
+`Dedup(replace=True)`.
 
-Locked rows are skipped, so a change never waits for a claim, and a claim never waits
-for a change.
+Rows that another transaction has locked are skipped. A change therefore never waits for
+a worker that is claiming jobs, and a worker never waits for a change.
 """
 
 from __future__ import annotations
@@ -97,13 +97,13 @@ class _PendingJobRow(NamedTuple):
 
 
 class ChangeResult(NamedTuple):
-    """The result of change(), as job ids.
+    """The result of change(): the ids of the selected jobs, grouped by what happened to them.
 
     - `changed`: the jobs have the new values.
     - `unchanged`: the jobs already had these values.
-    - `conflicts`: the jobs weren't changed, because another job holds the dedup id that
-      they would need in the new queue or with the new arguments. Maps each id to that
-      job's id, or to None if the caller's transaction can't see it.
+    - `conflicts`: the change would make each job a duplicate of another job (same queue
+      and dedup id), so it wasn't made. Maps the job's id to the other job's id, or to
+      None if the caller's transaction can't see the other job.
     - `not_waiting`: the jobs are running or have finished.
     - `busy`: another transaction has locked the row or is assigning the dedup id; try
       again.
@@ -174,8 +174,9 @@ class ChangeRequest:
 
     def validate_against_tasks(self, rows: QuerySet[Job], ids: Iterable[int]) -> None:
         """Validate the new arguments and queue against the task of each pending job in `ids`."""
-        # A job can inherit its timeout from its queue, so a new queue can change the
-        # timeout. Only SQLite restricts timeouts, so other databases need no check.
+        # Moving a job to another queue can change its timeout, because queues can set a
+        # default timeout. Only SQLite restricts timeouts, so skip this check on other
+        # databases.
         queue = (
             None if db.has_row_locks(rows) else self._shared_column_values.get("queue")
         )
@@ -271,13 +272,15 @@ class ChangeRequest:
         except (TypeError, ValueError):
             return get_job_limits(job)
         after = task.get_limits_for_args(new_values["args"], new_values["kwargs"])
-        # Map each old limit's key to a list of new limits, because two limits may have
-        # shared a key under the old arguments.
+        # Map the key of each old limit to the limits that replace it. There can be
+        # several, because two limits can have the same key with the old arguments but
+        # different keys with the new ones.
         replacements = defaultdict(list)
         for old, new in zip(before, after, strict=True):
             replacements[old.waiting_line_id].append(new)
-        # If a limit's key is unchanged, keep the limit stored on the job, because the
-        # dispatch may have overridden the task's value.
+        # Replace a limit only if the new arguments change its key. Otherwise keep the
+        # limit stored on the job, because it may have been set for this job alone when
+        # it was dispatched.
         return [
             old if new.waiting_line_id == old.waiting_line_id else new
             for old in get_job_limits(job)
@@ -343,8 +346,8 @@ def _replace_queue_limits(limits: list[Limit], old: str, new: str) -> list[Limit
     """Return a job's limits with the old queue's limits replaced by the new queue's."""
     kept = [existing for existing in limits if existing.key != get_queue_limit_key(old)]
     limit = conf.concurrency(new)
-    # The new queue's concurrency limit applies in two cases: the job has no concurrency
-    # key of its own, or it was already subject to the old queue's limit.
+    # Apply the new queue's concurrency limit if the job was subject to the old queue's
+    # limit, or has no concurrency limit at all.
     keys = [existing.key for existing in limits if existing.per is None]
     if limit is not None and (not keys or get_queue_limit_key(old) in keys):
         kept.append(Limit(get_queue_limit_key(new), limit))
@@ -362,8 +365,8 @@ def change(selection: JobSelection, request: ChangeRequest) -> ChangeResult:
         result.changed.update(part.changed)
         result.unchanged.update(part.unchanged)
         _classify_skipped_jobs(rows, set(batch).difference(*part), result)
-        # Change each job that needs a new dedup id in its own transaction, because it
-        # may have to wait for the id.
+        # Change the jobs that need a new dedup id one per transaction, because each may
+        # have to wait for another transaction that is using that id.
         for pk in sorted(part.needing_dedup_id):
             match dedup_takeover.retry_on_dedup_race(
                 rows, _change_with_new_dedup_id, selection, request, pk
@@ -395,7 +398,9 @@ def _change_batch(
 ) -> _BatchChangeResult:
     """Change a batch of jobs in one transaction.
 
-    If a dedup id is taken or locked, try again without the jobs that need a new one.
+    The transaction fails if a job needs a new dedup id that is already in use or
+    locked. The batch is then tried once more, leaving out the jobs that need a new
+    dedup id.
     """
     rows = selection.rows
     connection = connections[rows.db]
@@ -416,8 +421,9 @@ def _change_batch(
             )
             if not is_taken and not db.is_lock_timeout(error, connection):
                 raise
-    # Both attempts failed, which can happen because InnoDB also locks the gaps between
-    # index entries. The caller reports these jobs as busy.
+    # The second try failed too, although it needed no new dedup ids. That can happen on
+    # InnoDB, which also locks the gaps between index entries. Return an empty result,
+    # so that the caller reports the jobs as busy.
     return _BatchChangeResult(set(), set(), set())
 
 
@@ -524,7 +530,8 @@ def _write_changes(
         job, new = group[0]
         columns = dict(new)
         if job.pk in with_steps:
-            # Start a new round, because the recorded steps belong to the old arguments.
+            # The job's saved step results were computed from the old arguments. Restart
+            # it with fresh attempts, so that they aren't reused.
             columns |= row_updates.build_attempt_reset_columns()
         if _change_unblocks_job(job, new):
             columns["blocked"] = row_updates.unblock_from_limits_expression(
@@ -555,9 +562,10 @@ def _write_changes(
 
 
 def _change_unblocks_job(job: _PendingJobRow, new: dict[str, Any]) -> bool:
-    """Return whether a job that waits for a concurrency or rate limit must be unblocked.
+    """Return whether this change must end the job's wait for a concurrency or rate limit.
 
-    That is necessary if the change gives the job different limits or a later due time.
+    The wait no longer applies if the job gets different limits or a later due time, or
+    moves to another position among the waiting jobs.
     """
     if job.limits is not None and {"queue", "priority", "run_at"} & new.keys():
         # The change alters the job's position among the jobs that wait for the same limit.
@@ -569,7 +577,7 @@ def _change_unblocks_job(job: _PendingJobRow, new: dict[str, Any]) -> bool:
 
 
 def _find_job_ids_with_steps(rows: QuerySet[Job], ids: list[int]) -> set[int]:
-    """Return the ids of the jobs that have recorded steps in their current round."""
+    """Return the ids of the jobs that have saved step results since they were last restarted."""
     if not ids:
         return set()
     jobs = rows.filter(pk__in=ids, steps__round=F("round")).order_by()

@@ -1,49 +1,53 @@
 """Claim due jobs for a worker, which holds a lease on each job while it runs.
 
-A claim has three steps. First, it periodically recovers jobs whose lease has ended and
-cancels expired jobs (recovery.py). Second, it polls for lanes (the jobs of one queue
-and priority) that are due, without taking a lock. Third, it starts jobs lane by lane,
-in claim order.
+A claim has three steps:
 
-Without concurrency or rate limits, the third step is one UPDATE per lane. With limits,
-it locks rows, lets concurrency/admission.py choose among them, and starts the chosen
-jobs. MySQL and MariaDB always take the second path.
+1. From time to time, requeue the jobs whose lease has ended and cancel the jobs that
+   didn't start in time (recovery.py).
+2. Find out, without locking, which lanes have due jobs. A lane is the jobs of one queue
+   and priority.
+3. Mark due jobs as running, one lane after another.
 
-The third step locks rows as it reads them, and skips rows that are already locked (SKIP
-LOCKED; SQLite has one write lock instead). If candidates were read without a lock, all
-workers would compete for the same rows. Jobs whose worker was lost are claimed
-separately, because each must run in a process of its own: see docs/workers.md.
+Without concurrency or rate limits, step 3 is one UPDATE per lane. With limits, it locks
+some rows, lets concurrency/admission.py choose among them, and starts the chosen jobs.
+MySQL and MariaDB always lock the rows first.
 
-A claim skips a job that is due in these cases:
+Step 3 locks rows as it reads them, and skips rows that are already locked (SKIP LOCKED;
+SQLite has one write lock instead). Otherwise all workers would compete for the same
+rows. Jobs whose worker was lost are claimed separately, because each must run in a
+process of its own: see docs/workers.md.
 
-- Its queue is paused (QUEUE_NOT_PAUSED_SQL in db/base.py), or isn't served by the
-  worker (_poll_for_due_jobs).
-- It is blocked by a group, by other jobs, or by a concurrency or rate limit (Blocked in
+A due job is skipped if:
+
+- Its queue is paused (QUEUE_NOT_PAUSED_SQL in db/base.py).
+- The worker doesn't serve its queue (_poll_for_due_jobs).
+- It waits for a group, for other jobs, or for a concurrency or rate limit (Blocked in
   states.py).
 - It has expired (not_expired_condition in db/base.py).
 - It needs a process of its own and the claim is for ordinary jobs, or the reverse
   (JobIsolationPolicy in worker/child/loop.py).
 - The claim already has as many jobs as it requested (Executor in
-  worker/child/executor.py), or stops reading after many jobs that must wait
-  (_start_jobs_within_limits).
-- Another transaction has locked its row, or the database refused to update the row
-  within the last minute (get_unwritable_job_ids in db/), or over 100 refused rows
-  precede it (_start_jobs_one_by_one).
-- Its concurrency key has no free slot, or only one for an earlier job, or another claim
-  has locked the key (concurrency/admission.py).
-- It has a rate limit or several concurrency keys, and one of them is exhausted
+  worker/child/executor.py).
+- The claim gave up after reading many jobs that must wait (_start_jobs_within_limits).
+- Another transaction has locked its row.
+- The database refused to update its row within the last minute (get_unwritable_job_ids
+  in db/), or refused over 100 rows ahead of it (_start_jobs_one_by_one).
+- Its concurrency limit is reached, or leaves room only for an earlier job, or another
+  claim has locked its concurrency key (concurrency/admission.py).
+- It has a rate limit or several concurrency keys, and one of those limits is reached
   (concurrency/waiting_lines.py).
-- It is, or comes after, a job with such limits that the worker couldn't start
-  immediately (_start_with_limits).
-- It has a concurrency key, and was dispatched after this claim's poll had found no job
-  with a key.
-- The response to the previous claim was lost, so only that claim's jobs are returned
-  (find_claimed).
+- It has a rate limit or several concurrency keys and the worker has no free thread for
+  it, or it comes after such a job (_start_with_limits).
+- It has a concurrency key, and was dispatched after step 2 had found no job with a key.
+- The database's response to the previous claim was lost, so only that claim's jobs are
+  returned (find_claimed).
 
-A process sends no claim while it is full or stopping, or once it has reached its share
-of --stop-after or --max-jobs. It also sends none while it runs a job in isolation, or
-waits for its other jobs to end in order to do so (worker/child/loop.py). Nor does it
-while the database or the supervisor is unreachable (worker/child/claimer.py).
+A process doesn't claim at all if:
+
+- It is full or stopping, or has reached its share of --stop-after or --max-jobs.
+- It runs a job that needs the process to itself, or waits for its other jobs to end in
+  order to do so (worker/child/loop.py).
+- The database or the supervisor is unreachable (worker/child/claimer.py).
 """
 
 from __future__ import annotations
@@ -74,12 +78,12 @@ if TYPE_CHECKING:
 
 # Seconds to retry a claim after transient errors. After that, the worker's loop tries again.
 RETRY_SECONDS = 5.0
-# Maximum number of unwritable rows (for example, rejected by a trigger) that one claim
-# skips per lane (queue and priority).
+# The database may refuse to update some job rows, for example because of a trigger.
+# This is the maximum number of such rows that one claim skips per queue and priority.
 _MAX_UNWRITABLE_ROWS = 100
-# If concurrency or rate limits block some of the jobs that a claim has read, it reads
-# further jobs in growing batches. These constants cap the number of reads and their
-# size.
+# Some of the jobs that a claim reads may have to wait for a concurrency or rate limit.
+# The claim then reads more jobs, in growing batches. These constants limit the number
+# and size of those batches.
 _MAX_READS_PER_LANE = 5
 _MIN_REREAD_ROWS, _MAX_REREAD_ROWS = 50, 500
 
@@ -92,8 +96,8 @@ class ClaimRequest:
     limit: int
     token: UUID
     worker: str
-    # If True, claim only jobs that must run in a process of their own because they lost
-    # a worker. If False, claim only ordinary jobs.
+    # A job whose worker died while running it must next run in a process of its own. If
+    # True, claim only such jobs. If False, claim only ordinary jobs.
     solo: bool = False
     # Whether to first recover jobs whose lease has ended, and cancel expired jobs.
     check_overdue: bool = False
@@ -102,9 +106,10 @@ class ClaimRequest:
 
     @property
     def max_jobs_with_limits(self) -> int:
-        """The maximum number of jobs with a rate limit or several concurrency keys to claim.
+        """The maximum number of jobs to claim that have a rate limit or several concurrency keys.
 
-        Such jobs must start immediately, so they aren't prefetched.
+        Other jobs can be prefetched, but these must start as soon as they are claimed,
+        so each needs a free thread.
         """
         return (
             self.limit
@@ -127,8 +132,8 @@ class ClaimResult(NamedTuple):
 
     # The claimed jobs, in the order in which they should run.
     jobs: list[ClaimedJob]
-    # Seconds until the same request would find a due job. It is 0 or less if more jobs
-    # may be due now, and None if no job is waiting.
+    # Seconds until this worker will next have a due job to claim. It is 0 or less if
+    # more jobs may be due now, and None if no job is waiting.
     seconds_until_due: float | None
     # Whether any due job must run in a process of its own.
     has_due_isolated_jobs: bool = False
@@ -146,8 +151,9 @@ class _PollResult(NamedTuple):
 
     # The lanes (queue and priority) that have due jobs, in claim order.
     due_lanes: list[db.Lane]
-    # Seconds until each lane (queue and priority) has a due job. One more entry may
-    # give the seconds until jobs that wait for a limit must be checked again.
+    # For each queue and priority, the seconds until its next job is due. If jobs are
+    # waiting for a rate or concurrency limit, the list also has the seconds until they
+    # must be checked again.
     seconds_until_due: list[float]
     has_due_isolated_jobs: bool
     advanced_waiting_lines: bool
@@ -254,7 +260,8 @@ def _start_due_jobs(
     """
     targets = [request.build_claim_target(lane) for lane in lanes]
     try:
-        # Only _start_with_limits() can skip rows that the database refuses to update.
+        # Take this slower path not only for jobs with limits, but also if the database
+        # has refused to update some rows, because the fast path can't skip those rows.
         if unwritable or any(
             lane.may_have_concurrency_keys or lane.limited for lane in lanes
         ):
@@ -272,7 +279,7 @@ def _start_due_jobs(
 def _start_without_limits(
     rows: QuerySet[Job], request: ClaimRequest, targets: list[db.ClaimTarget]
 ) -> _StartedJobs:
-    """Mark the first due jobs of each target as running, up to `request.limit` jobs in total."""
+    """Mark up to `request.limit` due jobs as running, one queue and priority after another."""
     is_one_statement = len(targets) == 1 and db.can_write_without_transaction(rows)
     started: list[db.ClaimedJobRow] = []
     with nullcontext() if is_one_statement else db.write_transaction(rows):
@@ -293,9 +300,9 @@ def _start_with_limits(
     *,
     marking: bool = True,
 ) -> _StartedJobs:
-    """Start the first due jobs that their concurrency and rate limits allow.
+    """Mark due jobs as running, as far as their concurrency and rate limits allow.
 
-    If `marking` is True, jobs without a free concurrency slot are marked as blocked.
+    If `marking` is True, jobs whose concurrency limit is reached are marked as blocked.
     """
     busy = set[int]() if any(target.is_limited for target in targets) else None
     while True:
@@ -312,13 +319,14 @@ def _start_with_limits(
                     started += _start_jobs_within_limits(
                         rows, target, limit - len(started), admission, unwritable
                     )
-                    # Stop claiming altogether once `max_jobs_with_limits` is reached.
-                    # Otherwise jobs prefetched from lower priorities would take every
-                    # free thread, and jobs with limits would never start.
+                    # Once the worker can take no more jobs with limits, don't go on to
+                    # claim lower-priority jobs. Those would be prefetched and take each
+                    # thread as it becomes free, so the remaining jobs with limits would
+                    # never start.
                     if len(started) >= limit or admission.should_release_locks:
                         break
-        # The first job with a new concurrency key or rate needs a row for that limit.
-        # Create the row and try again.
+        # Each concurrency key and rate limit is tracked in a database row, which is
+        # created on first use. Create the missing rows and try again.
         except MissingSlotRowsError as error:
             slots.create_slot_rows(rows, error.keys)
         except waiting_lines.MissingWaitingLinesError as error:
@@ -400,10 +408,11 @@ def _start_jobs_one_by_one(
 def _cancel_expired_at_queue_front(
     rows: QuerySet[Job], lanes: list[db.Lane], unwritable: list[int]
 ) -> None:
-    """Cancel the expired jobs at the front of these lanes (queue and priority).
+    """Cancel the expired jobs that are first in line for each of these queues and priorities.
 
-    process_overdue_jobs() misses a job that has no Expiry row, such as one loaded from
-    a fixture. That job's lane would otherwise appear due forever.
+    Expired jobs are normally found through the Expiry table, but a job loaded from a
+    fixture, for example, has no row there. It can't be claimed either, so its queue
+    would appear to have due work forever.
     """
     for lane in lanes:
         heads = _get_due_jobs(rows, lane, unwritable).values_list("pk", "expires_at")
@@ -437,10 +446,11 @@ def _get_due_jobs(
 def find_claimed(
     rows: QuerySet[Job], request: ClaimRequest, sent_at: float
 ) -> ClaimResult:
-    """Return the jobs of an earlier claim whose database response was lost, without claiming more.
+    """Return the jobs of an earlier claim whose response from the database was lost.
 
-    Jobs whose lease has ended are left out. `sent_at` is the `clock.now()` reading from
-    when that claim was first sent.
+    That claim may have succeeded, so look up its jobs instead of claiming more. Jobs
+    whose lease has since ended are left out. `sent_at` is the `clock.now()` time at
+    which that claim was first sent.
     """
     claimed = db.retry_transient(
         rows.db, RETRY_SECONDS, db.get_claimed_rows, rows, request.token
@@ -454,11 +464,14 @@ def find_claimed(
 def claim_job(
     rows: QuerySet[Job], pk: int, token: UUID, worker: str
 ) -> ClaimedJob | None:
-    """Start the job with this id if it is pending, due or not, and return it.
+    """Claim one pending job by its id, even if it isn't due, and return it.
 
-    The job is taken even from a paused queue, and ahead of jobs with the same concurrency key that
-    have waited longer. Returns None if it is not pending, has expired, waits for other jobs,
-    exceeds a limit, or is locked by another transaction. Raises errors as claim() does.
+    The job is claimed even if its queue is paused, or if other jobs with its
+    concurrency key have waited longer.
+
+    Return None if the job isn't pending, has expired, waits for other jobs, would
+    exceed a limit, or is locked by another transaction. Raise the database's error if a
+    transient error lasts longer than RETRY_SECONDS.
     """
     request = ClaimRequest(
         selection=QueueSelection(), limit=1, token=token, worker=worker
@@ -493,8 +506,8 @@ def _build_claimed_jobs(
     ranks = {queue: request.selection.get_queue_position(queue) for queue in queues}
     leases = {queue: conf.lease(queue) for queue in queues}
     buffers = {queue: conf.safety_buffer(queue) for queue in queues}
-    # Jobs with a rate or several concurrency keys come first, because they were claimed
-    # for threads that are free now.
+    # Put jobs with a rate limit or several concurrency keys first. They must start
+    # immediately, rather than wait in the worker for a free thread.
     ordered = sorted(
         claimed, key=lambda row: (row.limits is None, ranks[row.queue], row.sort_key)
     )

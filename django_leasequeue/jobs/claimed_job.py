@@ -10,15 +10,12 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
 from django_leasequeue import clock, db
 from django_leasequeue.fields import decode_json_column
 from django_leasequeue.states import Status
-
-if TYPE_CHECKING:
-    pass
 
 # A claimed job's lease duration, safety buffer and time of last renewal, all in seconds.
 LeaseTerms = tuple[float, float, float]
@@ -57,18 +54,20 @@ class ClaimedJob:
     token: UUID
     lease: float
     safety_buffer: float
-    # When the claim, or the latest acknowledged renewal, was sent to the database. The
-    # lease ends no earlier than `lease` seconds after this time.
+    # When the lease was last set: the time at which the claim, or the latest successful
+    # renewal, was sent to the database. The lease lasts at least `lease` seconds from
+    # then.
     renewed_at: float = field(default_factory=clock.now)
     # The time limit passed to the dispatch: see Job.timeout.
     timeout: float | None = None
-    # The job expires at this time, or slightly later, unless its run has begun. None if
-    # the job never expires.
+    # The time by which the job must start, or else it expires. It errs slightly on the
+    # early side. None if the job never expires.
     start_deadline: float | None = None
     # When the database's response to the claim arrived. This is never before `claimed_at`.
     claim_received_at: float = field(default_factory=clock.now)
-    # The job's final status, set just before its row is deleted. If the database's
-    # response is lost, the retry uses this to recognize that the DELETE succeeded.
+    # The job's final status, noted just before its row is deleted. If the response to
+    # the DELETE is lost and the write is retried, this shows that the row is missing
+    # because this worker deleted it.
     status_before_delete: Status | None = None
     # Whether this run has tried to record a step.
     has_steps: bool = False
@@ -80,8 +79,9 @@ class ClaimedJob:
     # field and `trace_context` hold the database driver's raw values.
     due_at: db.RawTimestamp | None = None
     trace_context: str | None = None
-    # `nonce` and `created_at` distinguish the job from another job that reuses its id.
-    # `created_at` is a raw driver value, and is used only if `nonce` is None.
+    # A database can reuse a job's id, for example after a restore, so the random
+    # `nonce` identifies the job too. Older jobs have no nonce and use `created_at`
+    # instead, as returned by the database driver.
     nonce: int | None = None
     created_at: db.RawTimestamp | None = None
     # When the run began and how many seconds it took. Each is None until it is known.
@@ -139,7 +139,11 @@ class ClaimedJob:
 
     @property
     def fence(self) -> tuple[int, int]:
-        """The fencing token (job id, claim count), which increases with every claim of the job."""
+        """The pair (job id, number of claims), which increases each time the job is claimed.
+
+        Other systems can use it as a fencing token, to reject writes from an outdated
+        run.
+        """
         return self.id, self.claims
 
     @property
@@ -157,8 +161,8 @@ class ClaimedJob:
         Never change how it is computed. Workers of different releases may run attempts
         of the same job, and must get the same key.
         """
-        # Include the arguments, because `Dedup(replace=True)` or change() can alter
-        # them without starting a new round of attempts.
+        # Include the arguments, so that a job gets a new key if its arguments are
+        # replaced between attempts.
         parts = [
             self.id_with_nonce,
             self.round,
@@ -170,7 +174,7 @@ class ClaimedJob:
 
     @property
     def has_valid_lease(self) -> bool:
-        """Whether the lease is still valid for writes, judging by this process's clock."""
+        """Whether enough of the lease remains to write to the job, by this process's clock."""
         return clock.now() < self.renewed_at + self.lease - self.safety_buffer
 
     @property
@@ -205,10 +209,11 @@ class ClaimedJob:
         )
 
     def estimate_database_time(self) -> datetime:
-        """Estimate the database's current time from the claim's timestamp, without a query.
+        """Estimate the database's current time without a query.
 
-        The estimate lags by the latency of the claim's response and is never ahead, so
-        it sorts before timestamps that the database generates later.
+        The estimate is the database's time at the claim, plus the time that has passed
+        since the response arrived. It is slightly behind and never ahead, so it sorts
+        before any timestamp that the database generates later.
         """
         elapsed = clock.now() - self.claim_received_at
         return (self.claimed_at + timedelta(seconds=elapsed)).astimezone(UTC)

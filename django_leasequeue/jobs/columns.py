@@ -13,7 +13,7 @@ from django_leasequeue.states import Status
 
 
 class JobColumns(TypedDict, total=False):
-    """Column values for an UPDATE that ends a run, finishes a job or starts a new round."""
+    """Column values for an UPDATE that ends a job's run, or finishes or restarts the job."""
 
     status: Status
     blocked: int | Combinable

@@ -1,18 +1,20 @@
-"""Dispatch jobs that have dedup ids: find the job that holds each id, or insert a new one.
+"""Dispatch jobs that have a dedup id, so that duplicates don't create a second job.
 
-A dispatch looks up the holder of its dedup id without a lock, locks it by primary key,
-checks it again, and applies the rules in duplicates.py. If there is no holder, it
-inserts a job. The unique constraint decides between concurrent dispatches: the loser
-retries and finds the winner.
+A dispatch first looks for an existing job with its dedup id, called the holder:
 
-The holder is the job whose row has the dedup id. Its hold on the id may have ended,
-which dedup.holds_dedup_id() checks. The holder is locked by primary key because a worker's
-writes lock the row first and the index entry second. A locking read through the dedup
-index locks them in the opposite order, which deadlocks on InnoDB.
+- If there is a holder, the dispatch locks it, checks that it still reserves the id, and
+  applies the rules in duplicates.py.
+- If there is none, the dispatch inserts a job. If two dispatches do so concurrently, a
+  unique constraint rejects one. That one retries and finds the other's job.
 
-There is one exception. On InnoDB, an INSERT that loses the race leaves the winner's
-index entry locked, and at REPEATABLE READ only a locking read through that entry can
-see the winner. Code that deletes jobs therefore skips a job whose entry is locked: see
+To avoid deadlocks on InnoDB, the holder is found without a lock and then locked by
+primary key. Workers lock a job's row first and its index entry second. Locking through
+the dedup index would take those locks in the opposite order.
+
+In one case, InnoDB makes the opposite order unavoidable. An INSERT that the unique
+constraint rejects leaves the other job's index entry locked. At REPEATABLE READ, the
+retry can then see that job only by a locking read through the index. Code that deletes
+jobs therefore skips a job whose index entry is locked: see
 db.locks.lock_dedup_index_entries().
 """
 
@@ -51,9 +53,11 @@ JobAndOutcome: TypeAlias = "tuple[Job, DispatchOutcome]"
 class DedupDispatchAttempt:
     """One attempt to dispatch a batch in which some jobs have dedup ids.
 
-    A failed attempt is rolled back and leaves the caller's transaction usable. A batch
-    always runs in a transaction. A single job opens one only when necessary, so a
-    skipped duplicate, or a new job in autocommit mode, costs just two statements.
+    If the attempt fails, it is rolled back and the caller's transaction stays usable.
+
+    A batch always runs in a transaction. A single job opens one only when necessary, so
+    the common cases take just two statements: skipping a duplicate, and inserting a new
+    job in autocommit mode.
     """
 
     def __init__(
@@ -249,17 +253,17 @@ class DedupDispatchAttempt:
 def _may_cancel_duplicated_job(
     batch: list[PreparedJob], found_holders: JobsByDedupKey
 ) -> bool:
-    """Return whether one dispatch in the batch may cancel a job that another one duplicates.
+    """Return whether the jobs in this batch must be dispatched one at a time, in order.
 
-    A dispatch can cancel a job by superseding it or by giving it an expiry in the past.
-    The order of dispatches then matters, so the batch is processed one dispatch at a
-    time.
+    They must if one dispatch may cancel the job that another is a duplicate of, because
+    the result then depends on their order. A dispatch can cancel a job by replacing it
+    (`supersedes=True`), or by giving it an expiry in the past.
     """
     if len(batch) == 1:
         return False
-    # For each concurrency key, collect the dedup keys of the dispatches that cancel
-    # older jobs with that key (`supersedes=True`). None represents a dispatch without a
-    # dedup id.
+    # A dispatch with `supersedes=True` cancels older jobs that have its concurrency
+    # key. Collect the (queue, dedup id) of each such dispatch by concurrency key, using
+    # None if it has no dedup id.
     superseding = defaultdict(set)
     for prepared in batch:
         if prepared.supersedes:
@@ -273,8 +277,9 @@ def _may_cancel_duplicated_job(
             concurrency_keys.add(holder.concurrency_key)
         elif not is_repeated:
             continue
-        # A duplicate dispatch inserts no job and so supersedes nothing. Only dispatches
-        # with a different dedup id can cancel the existing job.
+        # A dispatch cancels older jobs only if it inserts a new one, and a duplicate
+        # inserts nothing. So only a dispatch with a different dedup id can cancel the
+        # existing job.
         for name in concurrency_keys:
             if any(other != key for other in superseding.get(name, ())):
                 return True
@@ -308,15 +313,17 @@ def dispatch_with_dedup(
     is_single_row: bool,
     timeout: float,
 ) -> list[JobAndOutcome]:
-    """Dispatch jobs that have dedup ids, retrying after races. Return (job, outcome) for each.
+    """Dispatch jobs that have dedup ids, and return (job, outcome) for each.
 
-    An attempt is rolled back if a concurrent INSERT takes a dedup id first, if it
-    deadlocks, or if the job holding a dedup id changes before it is locked. The next
-    attempt then finds the job that has the id.
+    The dispatch is rolled back and tried again if:
 
-    Raise DispatchConflict after `timeout` seconds, or if the caller's transaction can't
-    see that job at all. Errors that concern the caller's transaction, and violations of
-    other constraints, are raised unchanged.
+    - A concurrent dispatch inserts a job with one of the dedup ids first.
+    - An existing job with one of the dedup ids changes before it can be locked.
+    - A deadlock occurs.
+
+    Raise DispatchConflict after `timeout` seconds, or if a dedup id belongs to a job
+    that the caller's transaction can't see. Errors that concern the caller's
+    transaction, and violations of other constraints, are raised unchanged.
     """
     connection = connections[rows.db]
     deadline = clock.now() + timeout
@@ -371,15 +378,18 @@ def _needs_locking_read(
     error: IntegrityError,
     has_lost_before: bool,
 ) -> bool:
-    """Return whether a locking read is needed to see the job that won the race for a dedup id.
+    """Return whether the retry of a rejected INSERT must use SELECT ... FOR UPDATE.
 
-    Raise DispatchConflict if not even a locking read can see it.
+    The INSERT was rejected because another job has the dedup id. A transaction that
+    reads from an older snapshot can't see that job with a plain SELECT. Raise
+    DispatchConflict if it can't see the job with FOR UPDATE either.
     """
     locking_read_helps = db.locking_read_bypasses_snapshot(connection)
     if db.reads_see_latest_commits(connection):
-        # MySQL doesn't report an isolation level that was set for a single transaction.
-        # Losing the race twice is taken as a sign that this transaction reads from a
-        # snapshot.
+        # The transaction appears to see the latest commits, but MySQL doesn't report an
+        # isolation level that was set for a single transaction. If the INSERT is
+        # rejected twice in a row, assume that the transaction reads from an older
+        # snapshot after all.
         return has_lost_before and locking_read_helps and db.in_transaction(connection)
     if not locking_read_helps:
         raise _build_conflict_error(

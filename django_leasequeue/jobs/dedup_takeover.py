@@ -1,7 +1,8 @@
-"""Acquire a dedup id for an existing job, during a manual retry or a change.
+"""Give a dedup id to an existing job that is being retried or edited.
 
-The rules are the same as for a dispatch: another job that has the id keeps it while its
-hold lasts, and loses it afterwards.
+Only one job per queue can have a given dedup id. If another job has it, the same rule
+applies as for a new dispatch: the id is taken from that job only if the job no longer
+reserves it.
 """
 
 from __future__ import annotations
@@ -39,10 +40,10 @@ DedupAcquireResult = tuple[DedupAcquireStatus, int | None]
 def retry_on_dedup_race(
     rows: QuerySet[Job], change: Callable[..., DedupAcquireResult], *arguments: Any
 ) -> DedupAcquireResult:
-    """Call `change(rows, *arguments)` in a transaction, retrying if it loses a race for a dedup id.
+    """Call `change(rows, *arguments)` in a transaction, and return its result.
 
-    `change` must lock its job, call acquire_dedup_id(), and update the job if that
-    succeeds. Return the result of `change`.
+    Retry if a concurrent transaction takes the dedup id that the change needs. `change`
+    must lock its job, call acquire_dedup_id(), and update the job if that succeeds.
     """
     connection = connections[rows.db]
     # Stop retrying after RETRY_SECONDS. The same limit applies to waiting for another
@@ -54,8 +55,9 @@ def retry_on_dedup_race(
                 rows.db, RETRY_SECONDS, _call_in_transaction, rows, change, *arguments
             )
         except IntegrityError:
-            # A concurrent transaction took the dedup id first. The next attempt finds
-            # its job, unless this transaction reads from a snapshot.
+            # A concurrent transaction gave the dedup id to another job first. Trying
+            # again will find that job, unless this transaction reads from an older
+            # snapshot and so can never see it.
             if not db.reads_see_latest_commits(connection):
                 return DedupAcquireStatus.HELD_BY_OTHER_JOB, None
             if clock.now() > deadline:
@@ -88,7 +90,8 @@ def acquire_dedup_id(
     if holder is None:
         return DedupAcquireStatus.ACQUIRED, None
     connection = connections[rows.db]
-    # Don't lock a job that certainly still holds the id, because it may be running.
+    # If the other job certainly still reserves the dedup id, don't lock it. It may be
+    # running, and the lock would block its worker.
     if not (dedup.holds_dedup_id(holder) and db.reads_see_latest_commits(connection)):
         holder_row = db.filter_by_ids(rows, [holder.pk], queue=queue, dedup_id=dedup_id)
         locked = db.lock_available_rows(dedup.annotate_dedup_state(holder_row))

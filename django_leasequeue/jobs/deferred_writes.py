@@ -1,15 +1,23 @@
-"""Defer writes to running jobs until the caller's transaction has committed, and keep their order.
+"""Postpone writes to running jobs until the caller's transaction has committed.
 
-A write locks its row until the transaction ends, and a worker can't renew the lease of a locked
-job. So a cancel request, the extension of a dedup window and the mark of a superseded job are
-written right after the commit. Two rules keep them in order with the caller's other calls:
+Writing to a job locks its row until the transaction ends, and a worker can't renew the
+lease of a locked job. A slow transaction could thus make a running job lose its lease.
+These writes therefore wait for the commit:
 
-- A later call in the transaction that locks such a job applies its deferred writes first.
-- The remaining ones run before the project's own on_commit() callbacks, which could otherwise
-  overtake them, or drop them by raising an exception.
+- Asking a running job to stop.
+- Extending the period in which duplicates of the job are skipped.
+- Noting that a newer job replaces it.
 
-The writes are kept in Django's list of on_commit() callbacks, so that the rollback of a savepoint
-discards exactly those that were deferred, or applied early, inside it.
+The writes must still take effect in the order in which they were requested:
+
+- If the transaction later locks such a job anyway, the job's postponed writes are
+  applied first.
+- At commit, postponed writes run before the project's own on_commit() callbacks. Those
+  could otherwise change the job first, or prevent the writes by raising an exception.
+
+The writes are stored as on_commit() callbacks, so rolling back a savepoint discards the
+ones that were added inside it. A write that was applied early inside the savepoint is
+postponed again.
 """
 
 from __future__ import annotations
@@ -42,16 +50,20 @@ class _OrderedCommitCallback:
     def __init__(self, using: str) -> None:
         self.using, self.sequence_number = using, next(_callback_sequence_numbers)
         first = next(iter(_get_ordered_commit_callbacks(using)), None)
-        # For each job id, the sequence number of the last deferred write that was
-        # applied before the commit. All callbacks of a transaction share this dict, and
-        # the _AppliedEarlyMarker callbacks fill it at commit.
+        # A postponed write may be applied before the commit, and must not then be
+        # repeated. This maps each job id to the sequence number up to which its writes
+        # were already applied. All callbacks of a transaction share the dict, which is
+        # filled at commit.
         self.applied_sequence_by_job: dict[int, int] = (
             {} if first is None else first.applied_sequence_by_job
         )
 
 
 class _DeferredWrite(_OrderedCommitCallback):
-    """A write to jobs that runs after the commit, skipping jobs that already received it."""
+    """A write to some jobs that is postponed until the transaction commits.
+
+    It skips the jobs to which it was already applied before the commit.
+    """
 
     def __init__(
         self,
@@ -69,9 +81,9 @@ class _DeferredWrite(_OrderedCommitCallback):
         self.__qualname__ = db.get_callback_name(write)
 
     def __call__(self) -> None:
-        # Django's TestCase leaves executed callbacks in the list, so clear the ids to
-        # avoid applying this write twice. Also skip the jobs covered by
-        # _AppliedEarlyMarker callbacks that haven't run yet.
+        # Avoid writing to a job twice. Clear the ids, because Django's TestCase keeps
+        # callbacks after running them. Also skip the jobs that received this write
+        # before the commit, even if the callback that records this hasn't run yet.
         ids, self.job_ids = self.job_ids.union(self.find_more_ids()), set()
         uncalled = _get_applied_sequence_numbers(
             _get_ordered_commit_callbacks(self.using), ids
@@ -92,7 +104,11 @@ class _DeferredWrite(_OrderedCommitCallback):
 
 
 class _AppliedEarlyMarker(_OrderedCommitCallback):
-    """An on_commit() callback that marks the earlier deferred writes to some jobs as done."""
+    """An on_commit() callback that keeps postponed writes from being applied twice.
+
+    It records that these jobs have already received all the writes that were postponed
+    before it was created.
+    """
 
     def __init__(self, using: str, ids: set[int]) -> None:
         super().__init__(using)
@@ -113,8 +129,9 @@ def defer_until_commit(
 ) -> None:
     """Call `write(ids)` after the current atomic block commits, or now if there will be no commit.
 
-    `find_more_ids` is called after the commit, and returns further job ids that the
-    transaction couldn't see. An error after the commit is logged rather than raised.
+    The transaction may not be able to see every job that needs the write.
+    `find_more_ids` is called after the commit to add the ids of such jobs. An error
+    after the commit is logged rather than raised.
     """
     deferred = _DeferredWrite(rows.db, write, set(ids), find_more_ids)
     if will_commit_on_exit(connections[rows.db]):
@@ -128,7 +145,7 @@ def defer_until_commit(
 
 
 def apply_deferred_writes(rows: QuerySet[Job], locked: Collection[int]) -> bool:
-    """Apply the writes that were waiting for the commit to the `locked` jobs immediately.
+    """Apply the postponed writes to the `locked` jobs now, instead of after the commit.
 
     Return whether there were any.
     """
@@ -136,8 +153,9 @@ def apply_deferred_writes(rows: QuerySet[Job], locked: Collection[int]) -> bool:
     if not callbacks or not locked:
         return False
     outstanding = _get_unapplied_writes(callbacks, set(locked))
-    # Add the marker even if no write is waiting. A write's find_more_ids() may return
-    # these jobs at commit, and must then skip them.
+    # Record these jobs as up to date even if none of them had a postponed write. An
+    # earlier write may look for more jobs at commit and find these, and must then skip
+    # them.
     applied = _AppliedEarlyMarker(rows.db, set(locked))
     db.insert_on_commit_callback(applied, lambda _: True, using=rows.db)
     for write, ids in outstanding:

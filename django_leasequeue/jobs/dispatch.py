@@ -36,10 +36,10 @@ from django_leasequeue.workflows import dependencies
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# Maximum number of seconds for a dispatch, including retries. A lost race is resolved
-# within milliseconds, so this matters only under heavy contention or when a competing
-# transaction doesn't commit. It is below the usual 30-second request timeout of web
-# servers.
+# Maximum number of seconds that a dispatch may take, including retries. It is below the
+# usual 30-second request timeout of web servers. Conflicts between concurrent
+# dispatches normally take milliseconds, so the limit matters only under heavy
+# contention or if another transaction stays open.
 DISPATCH_TIMEOUT_SECONDS = 20.0
 logger = PackageLogger("django_leasequeue.jobs")
 

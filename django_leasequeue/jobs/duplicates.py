@@ -1,8 +1,8 @@
-"""Handle duplicate dispatches: find the job that holds the dedup id, and apply the Dedup rules.
+"""Handle a dispatch whose dedup id already belongs to an existing job, called the holder.
 
-That job is called the holder. Changes to it are decided and written while its row is
-locked. A skipped dispatch only increments a counter on the holder, so it never queues
-for the row lock.
+Depending on the Dedup options, the dispatch either changes the holder or is skipped. A
+change is decided and written while the holder's row is locked. A skipped dispatch only
+increments a counter on the holder, so it never queues for the row lock.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ from django_leasequeue.tasks.job_spec import DedupKey, PreparedJob
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# Seconds that a skipped duplicate waits for a row lock in order to increment the
-# existing job's `suppressed` counter. This is much longer than a dispatch or a worker
-# holds the lock, but too short to slow down a request.
+# When a duplicate dispatch is skipped, a counter on the existing job is incremented.
+# This is how many seconds that UPDATE waits if the job's row is locked: much longer
+# than a dispatch or a worker holds the lock, but too short to slow down a request.
 SKIP_COUNTER_LOCK_WAIT_SECONDS = 0.25
-# A job claimed at least this long before its expiry can't expire while it sits
-# unstarted in a worker, because workers release jobs that they can't start within two
-# seconds.
+# A claimed job can still expire while it waits in the worker for a free thread. Workers
+# release jobs that they can't start within two seconds, so a job is safe if it was
+# claimed at least this long before its expiry.
 _PREFETCH_EXPIRY_MARGIN = timedelta(seconds=10)
 # Maximum number of ids in one IN list. Older SQLite versions allow only 999 parameters.
 MAX_IDS_PER_QUERY = 500
@@ -63,10 +63,11 @@ def group_by_dedup_key(batch: list[PreparedJob]) -> dict[DedupKey, list[Prepared
 def find_jobs_by_dedup_key(
     rows: QuerySet[Job], keys: Collection[DedupKey], *, locking: bool = False
 ) -> JobsByDedupKey:
-    """Return the jobs whose rows have these dedup ids, even if they no longer reserve them.
+    """Return the jobs that have these (queue, dedup id) pairs, keyed by pair.
 
-    If `locking` is True, use a locking read, which on InnoDB sees rows that are hidden
-    from the transaction's snapshot.
+    This includes jobs that no longer block duplicates but still have the id in their
+    row. If `locking` is True, use SELECT ... FOR UPDATE, which on InnoDB also sees rows
+    that are newer than the transaction's snapshot.
     """
     if len(keys) == 1:
         # For one row, building a query with the ORM takes longer than running it.
@@ -90,14 +91,14 @@ def find_jobs_by_dedup_key(
 def lock_existing_jobs(
     rows: QuerySet[Job], holders: list[Job], is_fresh: bool
 ) -> JobsByDedupKey | None:
-    """Lock the jobs that hold dedup ids, in primary key order, and return their current rows.
+    """Lock the jobs in `holders`, and return their current rows by (queue, dedup id).
 
-    `is_fresh` is whether `holders` reflects the latest commits, rather than an older
-    snapshot.
+    The jobs are locked in primary key order. `is_fresh` is False if they may have been
+    read from an outdated snapshot.
 
-    If a job has changed since it was read, roll back the current transaction or
-    savepoint and return None. That leaves no lock on a row that a worker may have
-    claimed.
+    If a job has changed since it was read, a worker may have claimed it, and its row
+    must not stay locked. In that case, roll back the current transaction or savepoint
+    and return None.
     """
     annotated = annotate_dedup_state(rows)
     holders = sorted(holders, key=lambda holder: holder.pk)
@@ -178,10 +179,10 @@ class DuplicateAction(NamedTuple):
 
 
 def get_duplicate_action(prepared: PreparedJob, holder: Job) -> DuplicateAction:
-    """Return the effect of a duplicate dispatch on the existing job, according to its Dedup rules.
+    """Decide how a duplicate dispatch changes the existing job, according to its Dedup options.
 
-    Every rule that applies takes effect. The outcome is the first that applies of
-    RERUN, REPLACED, EXTENDED and SKIPPED.
+    Several options can take effect together, but only one outcome is reported. In order
+    of precedence, it is RERUN, REPLACED, EXTENDED or SKIPPED.
     """
     rules = prepared.required_dedup
     outcome = DispatchOutcome.SKIPPED
@@ -199,7 +200,8 @@ def get_duplicate_action(prepared: PreparedJob, holder: Job) -> DuplicateAction:
         # The job takes over the expiry of the dispatch that supplied its new arguments.
         columns["expires_at"] = prepared.expires_at
         if holder.claims and holder.steps.filter(round=holder.round).exists():
-            # Start a new round, because the recorded steps belong to the old arguments.
+            # The job's saved step results were computed from the old arguments. Restart
+            # it with fresh attempts, so that they aren't reused.
             columns |= row_updates.build_attempt_reset_columns()
         if rules.postpone:
             columns["run_at"] = prepared.run_at or db.DatabaseNow(prepared.delay)
@@ -221,16 +223,17 @@ def get_duplicate_action(prepared: PreparedJob, holder: Job) -> DuplicateAction:
                 "next_kwargs": prepared.values["kwargs"],
             }
     elif holder.expires_at is not None and _may_expire_while_claimed(holder):
-        # The existing job replaces this dispatch, so it must not expire earlier.
+        # The existing job will do the work of this dispatch, so it must not expire
+        # sooner than a new job would have.
         columns["expires_at"] = _later_expiry_expression(prepared)
     return DuplicateAction(outcome, columns)
 
 
 def _may_expire_while_claimed(holder: Job) -> bool:
-    """Return whether the job could expire after being claimed but before its task starts.
+    """Return whether a worker has claimed the job, but it may still expire before its task starts.
 
-    The row doesn't show whether the task has started, so the job keeps its dedup id
-    meanwhile.
+    The row doesn't show whether the task has started. Such a job therefore keeps its
+    dedup id, like any other running job.
     """
     return (
         holder.status == Status.RUNNING
@@ -260,7 +263,8 @@ def _get_changed_limit_columns(prepared: PreparedJob, holder: Job) -> dict[str, 
     columns["limits"] = prepared.limits
     if all(getattr(holder, name) == value for name, value in columns.items()):
         return {}
-    # The job no longer needs to wait for its old limits.
+    # The new arguments give the job different concurrency or rate limits. If it was
+    # blocked by one of the old limits, unblock it.
     return {
         **columns,
         "blocked": row_updates.unblock_from_limits_expression(columns["limits"]),
@@ -270,11 +274,14 @@ def _get_changed_limit_columns(prepared: PreparedJob, holder: Job) -> dict[str, 
 def must_lock_existing_job(
     holder: Job, dispatches: list[PreparedJob], in_caller_transaction: bool
 ) -> bool:
-    """Return whether the existing job must be locked to apply these duplicate dispatches.
+    """Return whether the existing job's row must be locked to handle these duplicates of it.
 
-    Changing the job or taking its dedup id requires the lock, with one exception.
-    Inside the caller's transaction, the dedup window of a running job is extended after
-    the commit, so that its worker can keep renewing the lease.
+    It must be locked if a duplicate changes the job, or if the job no longer reserves
+    its dedup id and a new job will take the id.
+
+    Inside the caller's transaction, a running job isn't locked just to extend the
+    period in which its duplicates are skipped. The lock would keep its worker from
+    renewing the lease, so that change is written after the commit.
     """
     if not dedup.holds_dedup_id(holder):
         return True
@@ -287,8 +294,9 @@ def must_lock_existing_job(
         return bool(columns)
     if holder.status == Status.RUNNING:
         return bool(columns - {"dedup_until"})
-    # Lock a pending job even without a change, so that it can't start before the
-    # caller's writes are committed.
+    # Lock a pending job even if the duplicate doesn't change it. The caller relies on
+    # this job to do the work, so it must not start before the caller's data is
+    # committed.
     return bool(columns) or holder.status not in FINAL
 
 
@@ -316,7 +324,11 @@ def apply_duplicate_to_locked_job(
 
 
 def extend_dedup_window_on_commit(rows: QuerySet[Job], holder: Job) -> None:
-    """Restart a running job's dedup window from now, deferring the write until the commit."""
+    """Restart the period in which duplicates of a running job are skipped.
+
+    The period is counted from now, but is written only after the caller's transaction
+    commits.
+    """
     now, field = db.database_now(rows.db), UTCDateTimeField()
     end = Value(now + holder.dedup_ttl, field)
     columns = _build_skip_counter_columns() | {

@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    pass
-
+from typing import Any
 
 WORKERS_LOST_CLASS_PATH = "django_leasequeue.exceptions.WorkersLost"
 ErrorEntry = dict[str, Any]
@@ -18,9 +14,10 @@ def append_error(
 ) -> list[ErrorEntry]:
     """Return `errors` with `entry` appended, keeping only the newest `max_errors` entries.
 
-    An entry with a "times" counter is merged with the previous entry if that has the
-    same exception class and round. Repeats are thus counted however small `max_errors`
-    is.
+    If `entry` has a "times" counter and repeats the previous error, the two are merged
+    and their counters are added. Repeats can thus be counted even if `max_errors` is
+    small. An error is a repeat if it has the same exception class and the job wasn't
+    restarted in between.
     """
     # Store the new error even if the column was edited manually and is no longer a list.
     earlier = list(errors) if isinstance(errors, list) else []
@@ -30,10 +27,11 @@ def append_error(
 
 
 def with_repeat_counter(entry: ErrorEntry, round: int) -> ErrorEntry:
-    """Return a copy of the error entry with a "times" counter, so that repeats can be merged.
+    """Return a copy of the error entry that counts how often the error occurs in a row.
 
-    This is for errors that don't use up an attempt, and so need a separate limit: see
-    count_consecutive_errors().
+    Some errors, such as a database outage, don't count towards `max_attempts`, so the
+    job could be retried forever. The "times" counter lets the caller give up after too
+    many repeats.
     """
     return {**entry, "round": round, "times": 1}
 

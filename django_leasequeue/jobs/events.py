@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from django.db.models import (
     Expression,
@@ -23,10 +23,6 @@ from django_leasequeue import origins
 from django_leasequeue.db.expressions import build_per_row_text_expression
 from django_leasequeue.jobs.columns import JobColumns
 from django_leasequeue.states import Status
-
-if TYPE_CHECKING:
-    pass
-
 
 # Maximum length of the `events` column, enough for about thirty entries. The oldest
 # text is cut off, possibly in the middle of an entry.
@@ -69,10 +65,10 @@ def build_event_update(kind: str, at: datetime, **details: Any) -> JobColumns:
 def append_event(
     before: Expression | None, kind: str, at: datetime, /, **details: Any
 ) -> JobColumns:
-    """Return the update() keyword that appends an event to the expression `before`.
+    """Return the update() keyword that appends an event to a job's `events` column.
 
-    `before` is a value that the same UPDATE already assigns to `events`, or None to
-    append to the stored value.
+    To add two events in one UPDATE, pass the expression that appends the first as
+    `before`. Otherwise, pass None.
     """
     line = Value(_format_event_line(kind, at, details), output_field=TextField())
     return _append_event_line(line, before)
@@ -148,7 +144,11 @@ def get_self_cancel_reason(events: str | None) -> str | None:
 
 
 def get_result_not_stored_reason(events: str | None, round: int) -> str:
-    """Return why the result of this round wasn't stored, or "" if no event records that."""
+    """Return why the task's return value wasn't stored, or "" if no event gives a reason.
+
+    `round` increases each time the job is restarted. Events of other rounds are
+    ignored.
+    """
     for entry in parse_events(events):
         if entry["kind"] == RESULT_NOT_STORED and entry.get("round") == round:
             return str(entry.get("reason", ""))
@@ -156,9 +156,7 @@ def get_result_not_stored_reason(events: str | None, round: int) -> str:
 
 
 def had_stalled_worker(events: str | None) -> bool:
-    """Return whether the `events` column shows that the job was released due to a
-    stalled worker.
-    """
+    """Return whether an event shows that the job was released from an unresponsive worker."""
     return any(entry.get("why") == WORKER_STALLED for entry in parse_events(events))
 
 
@@ -168,11 +166,14 @@ def ended_by_expiry(events: str | None) -> bool:
 
 
 def get_predecessor_failure(events: str | None) -> dict[str, Any] | None:
-    """Return why a job was cancelled because of a job it depends on, or None if it wasn't.
+    """If the job was cancelled because of a job it depends on, return the details, or else None.
 
-    "job" and "status" describe the job that didn't succeed. "predecessor" is the direct
-    dependency, which may be that same job or one later in the chain. If a member of an
-    awaited group was deleted, "group" names the group and "job" is None.
+    For example, C waits for B, B waits for A, and A fails. In the result for C, "job"
+    and "status" are A's id and status, and "predecessor" is B's id. In the result for
+    B, "job" and "predecessor" are both A's id.
+
+    If the job waited for a group and a member of the group was deleted, "group" is the
+    group's name and "job" is None.
     """
     last = (parse_events(events) or [{}])[-1]
     if last.get("kind") != CANCELLED or not last.keys() & {"predecessor", "group"}:
@@ -197,10 +198,11 @@ def get_cancel_reason(events: str | None) -> str | None:
 
 
 def redact_events(events: str | None, placeholder: str) -> str | None:
-    """Return the `events` column with task-supplied reasons and old arguments replaced
-    by `placeholder`.
+    """Return the `events` column with potentially sensitive values replaced by `placeholder`.
 
-    Invalid lines are dropped, because a truncated line may contain the end of a reason.
+    Those values are the reasons that tasks supplied, and the previous arguments of
+    edited jobs. Invalid lines are dropped, because a truncated line may contain part of
+    a reason.
     """
     entries = parse_events(events)
     for entry in entries:

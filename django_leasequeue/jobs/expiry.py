@@ -1,12 +1,12 @@
 """Cancel expired jobs, which are those that didn't start before their `expires_at`.
 
-Whether a job has expired depends only on its row. Claims and dispatches check that, so
-an expired job neither starts nor holds its dedup id, even when no worker is running.
-This module only updates the job's status to match.
+A job counts as expired as soon as that time passes, even if no worker is running: it
+can't be claimed, and no longer blocks duplicates. This module only updates its status
+to match.
 
-Workers find expired jobs through the Expiry table, whether the jobs wait for their due
-time, a slot, other jobs or a paused queue. Locked rows are skipped, so any number of
-workers can do this concurrently.
+Workers find these jobs through the Expiry table, which records when to check each job.
+That works whatever the job is waiting for, such as a concurrency limit or a paused
+queue. Locked rows are skipped, so any number of workers can check concurrently.
 """
 
 from __future__ import annotations
@@ -40,8 +40,9 @@ _MAX_SWEEP_SECONDS = 0.5
 # How long to wait before checking an expired job again if it couldn't be cancelled,
 # because its row was locked or a worker had claimed it.
 _EXPIRY_RECHECK_DELAY = timedelta(seconds=1)
-# The maximum delay until a job's expiry is checked. Checking also deletes the Expiry
-# rows of jobs that have already run, so the cap keeps those rows from accumulating.
+# Check a job that can expire within this time, even if its expiry is much later. The
+# check deletes the job's Expiry row if the job has already run, which keeps unneeded
+# rows from accumulating.
 _MAX_EXPIRY_CHECK_DELAY = timedelta(days=1)
 _EXPIRED_JOB_FILTER = {
     "status": Status.PENDING,
@@ -78,8 +79,9 @@ def check_due_before_expiry(using: str, batch: list[PreparedJob]) -> None:
 def check_replaced_job_due_before_expiry(
     using: str, holder: Job, prepared: PreparedJob
 ) -> None:
-    """Raise ValueError if replacing a delayed job's arguments would make it expire
-    before it is due.
+    """Raise ValueError if a duplicate dispatch would make the existing job expire before it is due.
+
+    A dispatch that replaces a job's arguments also replaces its expiry.
     """
     if prepared.expires is None or holder.started_at is not None:
         return
@@ -233,10 +235,10 @@ def _lock_and_cancel_jobs(rows: QuerySet[Job], expired: QuerySet[Job]) -> Counte
 def cancel_expired_before_dedup_release(
     rows: QuerySet[Job], holders: Iterable[Any]
 ) -> None:
-    """Cancel the expired jobs among `holders`, before their dedup ids pass to new jobs.
+    """Cancel the expired jobs among `holders`, before new jobs take over their dedup ids.
 
-    The caller must have locked the jobs. Without this, a claim that read the clock just
-    before the expiry could start such a job alongside its replacement.
+    Otherwise, a worker that read the clock just before the expiry could still start the
+    old job, and both jobs would run. The caller must have locked the jobs.
     """
     ids = [
         job.pk for job in holders if job.has_expired and job.status == Status.PENDING

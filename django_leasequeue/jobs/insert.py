@@ -25,9 +25,9 @@ from django_leasequeue.tasks.series import JobSeries
 if TYPE_CHECKING:
     from django_leasequeue.models import GroupWait, Job
 
-# Maximum number of rows, and bytes of arguments, per INSERT. 4 MiB is a quarter of the
-# smallest default max_allowed_packet (MariaDB's 16 MiB), and escaping at most doubles a
-# string's size.
+# Maximum number of rows, and bytes of arguments, per INSERT. A statement must fit in
+# max_allowed_packet, whose smallest default is MariaDB's 16 MiB. 4 MiB fits even if
+# escaping doubles its size.
 MAX_ROWS_PER_INSERT = 1000
 MAX_BYTES_PER_INSERT = 4 * 1024 * 1024
 # Maximum number of GroupWait rows per INSERT.
@@ -58,10 +58,10 @@ def insert(
 def insert_jobs_with_related_rows(
     rows: QuerySet[Job], batch: list[PreparedJob]
 ) -> list[Job]:
-    """Insert jobs along with their GroupWait and Expiry rows, and return them.
+    """Insert jobs and return them, along with the rows that track their expiry or wait for a group.
 
-    Older jobs that they supersede are cancelled. Dependencies on other jobs are left to
-    the caller.
+    A job with `supersedes=True` also cancels the older jobs with its concurrency key.
+    The caller must store any dependencies on other jobs.
     """
     jobs = insert_many(rows, batch)
     create_group_wait_rows(rows, batch, jobs)
@@ -171,8 +171,8 @@ def _reserve_ids_by_insert(
 ) -> list[int]:
     """Reserve ids for these jobs by inserting them without dedup ids and rolling back.
 
-    This is the fallback for a database role that may not call NEXTVAL(). A sequence
-    never reuses an id after a rollback.
+    The ids stay unused, because a rollback doesn't rewind the id sequence. This is the
+    fallback for a database role that isn't allowed to call NEXTVAL().
     """
     drafts: list[dict[str, Any]] = [
         columns | {"dedup_id": None} for columns in new_rows
@@ -231,11 +231,11 @@ def _insert_chunk(rows: QuerySet[Job], new_rows: list[dict[str, Any]]) -> None:
 
 
 def _build_new_row_marker(rows: QuerySet[Job]) -> dict[str, Any]:
-    """Return a unique column value by which newly inserted rows can be found.
+    """Return a unique {column: value} to store in new rows, so that their ids can be queried.
 
-    Return {} if a bulk INSERT returns the ids. Otherwise the ids must be queried: they
-    can't be computed from the first id, because auto_increment_increment may be any
-    value.
+    Some databases report only the first id of a bulk INSERT. The others can't be
+    computed from it, because auto_increment_increment may be any value. Return {} if
+    the database returns all the ids.
     """
     return {} if db.bulk_insert_returns_ids(rows) else {"last_token": uuid4()}
 

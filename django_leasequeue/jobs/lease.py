@@ -44,15 +44,14 @@ RETRY_SECONDS = 5.0
 
 
 class RenewalResult(NamedTuple):
-    """The result of renewing the leases of one claim token, as sets of job ids.
+    """The result of renewing the leases of the jobs from one claim, as sets of job ids.
 
     - `renewed`: the lease was extended.
-    - `lost`: the row still has the token, but the lease has ended or is within the
-      safety buffer.
+    - `lost`: the lease has ended, or is too close to its end to be renewed safely.
     - `busy`: another transaction has locked the row. The lease is still valid, so try
       again soon.
 
-    A job that is in none of the sets is no longer running under the token.
+    A job is in none of the sets if it has finished, was released or was claimed again.
     """
 
     renewed: set[int]
@@ -71,7 +70,7 @@ class _LeaseExpiredDuringRenewal(Exception):
 
 
 def renew(rows: QuerySet[Job], tokens: list[UUID]) -> dict[UUID, RenewalResult]:
-    """Extend the leases of all running jobs with these tokens, and return a Renewal per token.
+    """Extend the leases of all running jobs with these claim tokens. Return a result per token.
 
     Each lease gets the length configured for its queue. The number of queries doesn't
     depend on the number of jobs.
@@ -125,8 +124,9 @@ def _extend_valid_leases(
     rows: QuerySet[Job], valid_filter: dict[str, Any], lease: float, jobs: QuerySet[Job]
 ) -> set[_IdAndToken]:
     """Extend the leases of the unlocked jobs in `jobs`, and return their (id, token) pairs."""
-    # Read the claim token again under the lock. The job may meanwhile have been claimed
-    # again under another of the tokens being renewed.
+    # Read each job's claim token again now that its row is locked. Since the first
+    # read, this worker may have released the job and claimed it again with a different
+    # token.
     locked = set(
         db.lock_available_rows(
             jobs.order_by("pk").values_list("pk", "processing_token")
@@ -150,11 +150,13 @@ def _find_matching_leases(
 
 
 def renew_in_task_transaction(rows: QuerySet[Job], job: ClaimedJob) -> bool:
-    """Renew a job's lease inside its task's transaction. Return whether this run still has the job.
+    """Renew a job's lease from inside its task's transaction.
 
-    The lease is renewed even if it has ended, because the transaction may have blocked
-    the supervisor's renewals. On SQLite the transaction blocks all renewals, so the
-    leases of the other running jobs are renewed too.
+    Return whether the job still belongs to this run.
+
+    The task's transaction may have blocked the regular renewals, so the lease is
+    renewed even if it has already ended. On SQLite, a transaction blocks all other
+    writers, so the leases of other running jobs are renewed too.
     """
     running_filter = {"processing_token": job.token, "status": Status.RUNNING}
     jobs = db.filter_by_ids(rows, [job.id], **running_filter)
@@ -194,19 +196,20 @@ def release(
     solo: bool = False,
     why: str | None = None,
 ) -> set[int]:
-    """Make the running jobs of `token` pending and due again, and return their ids.
+    """Return a worker's running jobs to the queue, due immediately, and return their ids.
 
-    This is called by the worker that holds the token, or by its supervisor.
+    The worker or its supervisor calls this with the `token` under which the jobs were
+    claimed.
 
     - `ids`: release only these jobs.
-    - `death`: how the worker died. It is stored in the jobs' errors and counts as a
-      recovery. Pass None for a shutdown or for jobs that never started, which isn't
-      counted.
+    - `death`: how the worker died, if it did. This is added to each job's errors and
+      counts as a crash.
     - `solo`: whether the dead worker was running only this job.
-    - `why`: the reason for releasing jobs that had started, which is stored in their
-      events.
+    - `why`: the reason for interrupting jobs that had started, such as a shutdown. This
+      is added to each job's events.
 
-    Without `death` and `why`, the jobs count as never started, and can still expire.
+    If neither `death` nor `why` is given, the jobs count as never started, and can
+    still expire.
     """
     return db.retry_transient(
         rows.db, RETRY_SECONDS, _release_jobs, rows, token, ids, death, solo, why
@@ -269,8 +272,9 @@ def _group_rows_by_shared_update(
     groups = defaultdict(list)
     for row in jobs:
         can_share_update = death is None and not any(get_requests_during_run(row))
-        # The release event records when the job was claimed, so group by that time. It
-        # can differ within one claim that took jobs from several queues or priorities.
+        # The event that records a release includes the time of the claim, so only jobs
+        # with the same claim time can share an UPDATE. Jobs that were claimed together
+        # can have different times if their queues or priorities differ.
         claimed_at = None if why is None else row.last_attempted_at
         separate_id = None if can_share_update else row.pk
         groups[conf.safety_buffer(row.queue), claimed_at, separate_id].append(row)
@@ -304,10 +308,10 @@ class ReleaseResult(NamedTuple):
     """The result of force_release(), as sets of job ids.
 
     - `released`: the jobs are pending again and belong to no worker.
-    - `cancelled`: the jobs were cancelled, because they had a cancel request or were
-      superseded.
-    - `claimed_since`: the jobs are running, but in a later run than the caller
-      specified.
+    - `cancelled`: the jobs were cancelled instead, because they had a cancel request or
+      a newer job had replaced them.
+    - `claimed_since`: the run that the caller specified is over, and a worker has
+      claimed the job again.
     - `not_running`: the jobs were pending or had finished.
     - `busy`: another transaction has locked the row; try again.
     - `gone`: the rows no longer exist.
@@ -324,11 +328,11 @@ class ReleaseResult(NamedTuple):
 def force_release(
     selection: JobSelection, claims: Mapping[int, int] | None = None
 ) -> ReleaseResult:
-    """Release the selected running jobs from their workers: see Job.objects.force_release().
+    """Take the selected running jobs from their workers, even if their leases are still valid.
 
-    It doesn't matter whether their leases are still valid. Locked rows are skipped, so
-    this never waits for a worker that is writing an outcome, or the reverse. A rerun
-    that a duplicate dispatch requested still takes place.
+    Locked rows are skipped, so this and a worker that is storing a job's outcome never
+    wait for each other. A job that was asked to run again, by a dispatch with
+    `Dedup(rerun=True)`, still does so.
     """
     result = ReleaseResult(set(), set(), set(), set(), set(), set())
     release = partial(_force_release_batch, selection, claims or {})
@@ -346,8 +350,9 @@ def _force_release_batch(
     with db.write_transaction(rows):
         running = db.filter_by_ids(rows, ids, status=Status.RUNNING).order_by("pk")
         locked = selection.lock(as_running_job_rows(running))
-        # A job whose cancellation is waiting for this transaction's commit may have
-        # become pending again. Lock it so that it can't start before the commit.
+        # This transaction may have cancelled a running job, which takes effect only at
+        # commit. If that job has since become pending again, lock it so that no worker
+        # can start it before then.
         pending_with_writes = db.filter_by_ids(
             rows,
             deferred_writes.ids_with_deferred_writes(rows, ids),

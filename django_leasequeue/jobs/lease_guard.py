@@ -1,4 +1,4 @@
-"""Restrict a run's writes to a row whose lease it holds, and explain why a lease was lost."""
+"""Keep a worker from writing to a job whose lease it has lost, and explain why it was lost."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 def row_with_valid_lease(rows: QuerySet[Job], job: ClaimedJob) -> QuerySet[Job]:
     """Return a queryset that matches the job only while this run holds its lease.
 
-    The time left on the lease must exceed the safety buffer.
+    The lease counts as lost shortly before it ends, once less than `job.safety_buffer`
+    seconds remain.
     """
     return db.filter_by_ids(
         rows,
@@ -69,8 +70,8 @@ def get_lease_loss_reason(
 ) -> str | None:
     """Return why this run has lost the job's lease, or None if it still holds it.
 
-    `row` is the job's entry from read_leases(). `failed_write` completes the message
-    "its lease expired before ...".
+    `row` holds the job's current column values, or is None if the job was deleted.
+    `failed_write` completes the message "its lease expired before ...".
     """
     if row is None:
         return "its row was removed"

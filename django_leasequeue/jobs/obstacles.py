@@ -67,11 +67,11 @@ _BLOCKED_STATE_OBSTACLES = frozenset(
 def get_obstacles(
     job: Job, now: datetime, paused_queues: Container[str] = ()
 ) -> list[Obstacle]:
-    """Return the reasons why workers can't claim the job now, in reporting order.
+    """Return the reasons why workers can't claim the job now, in the order in which to show them.
 
-    `now` is the database's time. The list is empty if the job only waits for a worker,
-    or isn't pending. An exhausted concurrency or rate limit is listed only after a
-    worker has tried to claim the job.
+    The list is empty if the job only needs a free worker, or isn't pending. A
+    concurrency or rate limit is listed only once a worker has tried to claim the job
+    and found the limit reached. `now` is the database's time.
     """
     if job.status != Status.PENDING:
         return []

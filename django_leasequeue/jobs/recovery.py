@@ -51,9 +51,10 @@ def process_overdue_jobs(rows: QuerySet[Job], selection: QueueSelection) -> bool
 
 
 def _recover_lost_jobs(rows: QuerySet[Job], lost: QuerySet[Job]) -> Counter[str]:
-    """Release the `lost` jobs from their workers, in the current transaction.
+    """Release the `lost` jobs, whose leases have ended, in the current transaction.
 
-    Return the number of freed slots per concurrency key.
+    Return how many jobs were released per concurrency key, so that the caller can wake
+    the jobs that wait for those keys.
     """
     freed: Counter[str] = Counter()
     for row in db.lock_available_rows(

@@ -1,12 +1,13 @@
 """Delete jobs, either according to the retention rules (prune) or on request (remove).
 
-Finished jobs with the same status, queue and task share one retention rule, and are
-adjacent in an index, oldest first. Pruning deletes the oldest jobs of each such
-retention group in small batches, up to a cutoff by age or count.
+A retention rule limits the age or number of the finished jobs that are kept for one
+status, queue and task. Pruning deletes the jobs beyond that limit, oldest first, in
+small batches. An index lists the jobs in that order.
 
-Each batch is read without a lock, then deleted by primary key in a short transaction.
-Jobs are skipped if they are locked, were retried, have an open dedup window, or are
-needed by a dependent job. Several processes may prune concurrently.
+Each batch is read without a lock, then deleted by primary key in a short transaction,
+so several processes can prune concurrently. A job is kept if it is locked, was just
+retried, is needed by a job that depends on it, or must block duplicates for a while
+longer.
 """
 
 from __future__ import annotations
@@ -147,7 +148,7 @@ def _get_prune_cutoff(
 def _count_prunable(
     rows: QuerySet[Job], group: _RetentionGroup, cutoff: _PrunePosition
 ) -> Iterator[int]:
-    """Yield the number of rows that _delete_up_to_cutoff() would delete, for a dry run."""
+    """Yield the number of jobs that pruning would delete from this group, for a dry run."""
     finished_at, pk = cutoff
     up_to_cutoff = Q(finished_at__lt=finished_at) | Q(
         finished_at=finished_at, pk__lte=pk
@@ -193,10 +194,13 @@ def _delete_up_to_cutoff(
 def _read_next_batch(
     rows: QuerySet[Job], last: _PrunePosition | None, until: datetime
 ) -> list[tuple[datetime, int, bool]]:
-    """Return the next batch after `last`, as (finished_at, id, has no open dedup window) tuples.
+    """Return the next batch of jobs to consider for deletion, continuing after position `last`.
 
-    The scan continues from `last` instead of restarting, because the start of the index
-    still holds skipped rows and, for a while, the entries of deleted rows.
+    Each job is a tuple (finished_at, id, is_free). `is_free` is False if the job must
+    be kept a while longer to block duplicates.
+
+    Starting from the beginning each time would be slow, because the index still holds
+    the skipped jobs and, for a while, the deleted ones.
     """
     rows = rows.annotate(is_free=no_dedup_window_condition()).order_by(
         "finished_at", "id"
@@ -224,7 +228,8 @@ class RemoveResult(NamedTuple):
 
     - `removed`: this call deleted the rows.
     - `running`: the jobs are running, and were kept.
-    - `in_window`: the jobs' dedup windows are still open, so they were kept.
+    - `in_window`: the jobs were kept, because they must block duplicates until their
+      dedup `ttl` has passed.
     - `busy`: the row is locked, needed by a dependent job, or referenced by another
       app; try again.
     - `gone`: the rows had already been deleted.
@@ -246,8 +251,8 @@ def remove(selection: JobSelection) -> RemoveResult:
     result = RemoveResult(set(), set(), set(), set(), set())
     for batch in sorted_id_batches(selection.ids):
         merge_results(result, _remove_batch(selection, batch))
-    # Try the busy jobs once more, because the dependent jobs that needed them may just
-    # have been deleted.
+    # A job can't be deleted while another job depends on it. That other job may just
+    # have been deleted, so try the skipped jobs once more.
     for batch in sorted_id_batches(result.busy if result.removed else ()):
         result.busy.difference_update(batch)
         merge_results(result, _remove_batch(selection, batch))

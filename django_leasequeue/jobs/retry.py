@@ -1,14 +1,14 @@
 """Manually retry finished jobs, and make delayed jobs due immediately.
 
-A retried job starts a new round of attempts and keeps its dedup id. If another job has
-taken that id over, the retry follows the rules of a dispatch: while the other job holds
-the id, the retry is refused; otherwise the retried job gets the id back.
+A retried job gets a fresh set of attempts and keeps its dedup id. If a newer job has
+taken that id and still reserves it, the retry is refused, because it would create a
+duplicate.
 
-A follower (a job that depends on others) is retried with or after its predecessors (see
-retry_order.py), and is skipped if they are.
+If job B depends on job A and both are retried, B is never retried before A (see
+retry_order.py). If A has to be skipped, so is B.
 
-Both operations skip locked rows, so they never wait for a claim, a dispatch, a prune or
-each other, nor do those wait for them.
+Both operations skip locked rows, so they neither wait for nor block workers,
+dispatches, pruning or each other.
 """
 
 from __future__ import annotations
@@ -45,25 +45,25 @@ if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
 _FINISHED_FILTER = {"status__in": sorted(FINAL)}
-# Why each skipped job wasn't retried, keyed by job id. The job's group label is a key
-# too, so that jobs that depend on the group are also skipped.
+# Maps the id of each job that couldn't be retried to the reason. The name of the job's
+# group is added as a key too, so that jobs that wait for that group are also skipped.
 SkipReasons = MutableMapping[DependencyNode, DedupAcquireResult]
 
 
 class RetryResult(NamedTuple):
-    """The result of retry(), as job ids.
+    """The result of retry(): the ids of the selected jobs, grouped by what happened to them.
 
-    - `retried`: the jobs are pending again, in a new round.
-    - `conflicts`: the jobs weren't retried, because another job holds their dedup id.
-      Maps each id to that job's id, or to None if the caller's transaction can't see
-      it.
+    - `retried`: the jobs are pending again, with fresh attempts.
+    - `conflicts`: the jobs weren't retried, because another job now has their dedup id.
+      Maps each job's id to the other job's id, or to None if the caller's transaction
+      can't see the other job.
     - `unfinished`: the jobs are pending or running.
     - `busy`: another transaction has locked the row or is assigning the dedup id; try
       again.
     - `gone`: the rows no longer exist.
 
-    A finished job that depends on a job in `conflicts` or `busy` is skipped too, and is
-    listed in the same field.
+    If a job is in `conflicts` or `busy`, the finished jobs that depend on it are listed
+    there too.
     """
 
     retried: set[int]
@@ -94,17 +94,19 @@ class RetryResult(NamedTuple):
 def retry(selection: JobSelection, followers: set[int]) -> RetryResult:
     """Make the selected finished jobs pending again, with fresh attempts. Return a RetryResult.
 
-    If several jobs need the same dedup id, it goes to the job that still has it, or
-    else to the newest. Jobs that depend on other jobs wait for them again, and their
-    ids are added to `followers`.
+    Of several jobs with the same dedup id, only one can be retried: the one that still
+    has the id, or else the newest.
+
+    A retried job that depends on other jobs waits for them again. Its id is added to
+    the `followers` set.
     """
     result = _retry_in_order(selection, selection.ids, followers)
     for batch in sorted_id_batches(
         result.unfinished.intersection(selection.ids_with_expiry)
     ):
-        # An expired job can still be pending if a row lock kept it from being
-        # cancelled. Report it as busy rather than unfinished, because a later retry
-        # will work.
+        # Expired jobs are cancelled before a retry, but one whose row was locked is
+        # still pending. Report it as busy rather than unfinished, because trying again
+        # later will work.
         expired = db.filter_by_ids(selection.rows, batch).filter(
             dedup.expired_condition()
         )
@@ -126,8 +128,9 @@ def _retry_in_order(
         plan.get_ids_in_retry_order(), without_id.__contains__
     ):
         if is_without_id:
-            # Retry each of these jobs in its own transaction, because it may have to
-            # wait for its dedup id.
+            # These jobs must get their dedup id back. Retry them one per transaction,
+            # because each may have to wait for another transaction that is using the
+            # id.
             for pk in consecutive_ids:
                 merge_results(
                     result,
@@ -150,8 +153,9 @@ def _retry_in_order(
             merge_results(result, part)
             skipped.update(newly_skipped)
     if plan.ids_needing_dedup_id != without_id:
-        # Some jobs lost their dedup ids after the retry order was planned, which
-        # changes that order. Plan again for the jobs that were skipped.
+        # Other jobs took over some dedup ids while this retry was in progress. That
+        # affects the order in which jobs must be retried, so compute a new order and
+        # try the skipped jobs again.
         skipped_ids = sorted({*result.busy, *result.conflicts})
         result.busy.clear()
         result.conflicts.clear()
@@ -214,7 +218,7 @@ def _retry_batch(
 def _get_predecessor_skip_reason(
     pk: int, plan: RetryPlan, skipped: SkipReasons
 ) -> DedupAcquireResult | None:
-    """Return the reason why a predecessor of this job was skipped, or None if none was."""
+    """If a job that this one depends on couldn't be retried, return the reason, or else None."""
     predecessors = plan.predecessors_by_job_id.get(pk, ())
     return next((skipped[node] for node in predecessors if node in skipped), None)
 
@@ -273,7 +277,10 @@ def _retry_job_without_dedup_id(
     skipped: SkipReasons,
     followers: set[int],
 ) -> RetryResult:
-    """Retry a job that must reacquire its dedup id, unless one of its predecessors was skipped."""
+    """Retry a job whose dedup id was taken by another job, if it can get the id back.
+
+    The job is skipped if a job that it depends on couldn't be retried.
+    """
     rows, result = selection.rows, RetryResult(set(), {}, set(), set(), set())
     change = partial(
         _reacquire_dedup_id_and_retry, selection=selection, followers=followers

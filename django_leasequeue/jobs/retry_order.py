@@ -1,8 +1,8 @@
 """Decide in which order a selection of jobs is retried.
 
-A retry commits in several transactions, and workers check dependent jobs in between. If
-a dependent job became pending before its predecessor, it would be cancelled again or
-would start with the old result.
+Retrying many jobs takes several transactions, and workers keep running in between. If
+job B depends on job A, A must therefore be retried first. Otherwise a worker would
+still see A's old outcome, and either cancel B again or start it with A's old result.
 """
 
 from __future__ import annotations
@@ -71,10 +71,10 @@ class RetryPlan:
         return plan
 
     def get_ids_in_retry_order(self) -> list[int]:
-        """Return the job ids in topological order, so that predecessors come first.
+        """Return the job ids in an order in which each job comes after the jobs that it depends on.
 
-        Where dependencies allow, jobs that must reacquire their dedup id come last,
-        newest first.
+        As far as that allows, jobs that must get their dedup id back from another job
+        come last, newest first.
         """
         awaited = self._build_dependency_graph()
         successors: defaultdict[DependencyNode, list[DependencyNode]] = defaultdict(

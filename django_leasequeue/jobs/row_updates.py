@@ -1,8 +1,8 @@
-"""Build the column values that end a run, release or cancel a job, or start a new round.
+"""Build the column values for UPDATEs that end a run, or release, cancel or restart a job.
 
-MySQL evaluates the assignments of an UPDATE from left to right, so a later expression
-sees the values that earlier ones wrote. Comments point out where the order of columns
-matters.
+The order of the columns can matter. MySQL evaluates the assignments of an UPDATE from
+left to right, so a later expression sees the values that earlier ones wrote. Comments
+point out those places.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ if TYPE_CHECKING:
 
 _UNKNOWN_TASK_CLASS_PATH = "django_leasequeue.exceptions.UnknownTask"
 # Resets a job's crash counters, so that it no longer has to run in a process of its
-# own. Used when the job records an outcome or a step, or starts a new round.
+# own. Used when the job stores an outcome or a step without crashing, or is restarted.
 RESET_CRASH_COUNTERS: JobColumns = {"recoveries": 0, "lost_alone": 0, "suspect": 0}
 # The column values that withdraw a rerun request.
 CLEAR_RERUN_REQUEST: JobColumns = {
@@ -80,9 +80,10 @@ CLEAR_RERUN_REQUEST: JobColumns = {
 
 
 class RequestsDuringRun(NamedTuple):
-    """The rerun, cancel and supersede requests that were made while a job ran.
+    """What was requested for a job while it ran: to run it again, cancel it or replace it.
 
-    `can_delete` is whether the job's row may be deleted when the job finishes.
+    `superseded_by` is the id of the newer job that replaces it. `can_delete` is whether
+    the job's row may be deleted when the job finishes.
     """
 
     rerun_requested: bool
@@ -96,13 +97,13 @@ def build_outcome_columns(
 ) -> JobColumns:
     """Return the columns to write for a run's outcome, considering requests made during the run."""
     columns: JobColumns = _build_base_outcome_columns(job, outcome)
-    # A rerun request takes precedence, because the work of that dispatch must not be
-    # lost. A cancel request that the task didn't check for still cancels the job,
-    # unless the run succeeded.
+    # If the job was dispatched again while it ran, it must run again whatever else was
+    # requested, or that work would be lost. Otherwise, a cancel request cancels the job
+    # unless the run succeeded, even if the task never checked for the request.
     if requests.rerun_requested:
-        # The job starts over, so keep only the outcome's errors and events. The columns
-        # of the new round come first, because MySQL would otherwise read `next_args`
-        # after it was cleared.
+        # The job starts over, so keep only the errors and events of this run. The
+        # columns that restart the job must come first, because MySQL would otherwise
+        # read `next_args` after it was cleared.
         for_outcome, columns = columns, build_restart_columns()
         if "errors" in for_outcome:
             columns["errors"] = for_outcome["errors"]
@@ -193,7 +194,8 @@ def _build_error_columns(
 
 
 def _build_release_event(job: ClaimedJob, why: str) -> JobColumns:
-    # The event omits the claim number, because it can differ between jobs that share an UPDATE.
+    # Leave the job's claim count out of the event. One UPDATE may write this event to
+    # several jobs, and their counts can differ.
     return build_event_update(
         RELEASED, job.estimate_database_time(), worker=job.worker, why=why
     )
@@ -279,7 +281,7 @@ def as_running_job_rows(rows: QuerySet[Job]) -> QuerySet[Job, RunningJobRow]:
 
 
 def get_requests_during_run(row: RunningJobRow) -> tuple[bool, bool, int | None]:
-    """Return a running job's (rerun requested, cancel requested, superseded_by).
+    """Return whether a running job must run again, whether it must stop, and which job replaces it.
 
     Jobs with equal values can be released by the same UPDATE.
     """
@@ -289,22 +291,21 @@ def get_requests_during_run(row: RunningJobRow) -> tuple[bool, bool, int | None]
 def build_release_columns(
     row: RunningJobRow, death: str | None, solo: bool = False, why: str | None = None
 ) -> JobColumns:
-    """Return the columns that release a running job after a shutdown or the loss of its worker.
+    """Return the column values that release a running job whose worker has shut down or died.
 
-    - `death`: how the worker was lost, or None for a shutdown. It is stored in the
-      job's errors, and counts as a recovery unless the job finishes or starts a new
-      round.
-    - `solo`: whether the worker ran no other job. Only then is the job blamed: see
-      docs/workers.md.
-    - `why`: the reason to record in the job's events for a shutdown, or None for no
+    - `death`: how the worker died, or None for a shutdown. It is added to the job's
+      errors. It also counts as a crash, unless the job is now cancelled or restarted.
+    - `solo`: whether the worker was running only this job. Only then is the job blamed
+      for the crash: see docs/workers.md.
+    - `why`: the reason for a shutdown, which is added to the job's events. None adds no
       event.
 
-    A rerun request takes precedence over a cancel request, because its work must not be
-    lost.
+    A job that was asked both to run again and to stop runs again, so that the requested
+    work isn't lost.
     """
     superseded_by = None
     if row.rerun:
-        # A new round resets the counters, so a lost worker isn't counted here.
+        # The job restarts, which resets its crash counters, so don't count a crash here.
         changes: JobColumns = {**build_restart_columns(), "status": Status.PENDING}
     elif row.cancel_requested_at is not None:
         changes = build_cancelled_columns()
@@ -359,10 +360,11 @@ def build_not_started_columns() -> JobColumns:
 
 
 def build_restart_columns() -> JobColumns:
-    """Return the columns that restart a job with fresh attempts (a new round), due now.
+    """Return the column values that restart a job with fresh attempts, due now.
 
-    `next_args` and `next_kwargs`, if set, become the job's arguments. The order
-    matters: MySQL assigns from left to right, and must read them before clearing them.
+    If new arguments were stored for the next run (`next_args`, `next_kwargs`), they
+    become the job's arguments. Keep the order of the keys: MySQL assigns from left to
+    right, and must copy those two columns before clearing them.
     """
     text = TextField()
     return {
@@ -380,10 +382,10 @@ def build_restart_columns() -> JobColumns:
 
 
 def build_attempt_reset_columns() -> JobColumns:
-    """Return the columns that increment `round` and reset the attempts, result and progress.
+    """Return the column values that reset a job's attempts, crash counters, result and progress.
 
-    Crash counters are reset too, but errors are kept. Recorded steps need no change,
-    because each step belongs to one round.
+    Its errors are kept. Incrementing `round` makes the job ignore its saved step
+    results, because each is stored with the round in which it ran.
     """
     return {
         "round": F("round") + 1,
@@ -414,10 +416,11 @@ def unblocked_expression() -> Case:
 
 
 def unblock_from_limits_expression(limits: object) -> Case:
-    """Return an SQL expression for `blocked` that ends a wait for a concurrency or rate limit.
+    """Return an SQL expression for `blocked` that ends a job's wait for a concurrency
+    or rate limit.
 
-    A wait for other jobs or a group is kept. `limits` is the value that the job's
-    `limits` column has after the same UPDATE.
+    A job that waits for other jobs or for a group stays blocked. `limits` must be the
+    value that the job's `limits` column will have after the UPDATE.
     """
     free = Blocked.NO if limits is None else Blocked.NOT_BLOCKED_WITH_LIMITS
     for_group = (

@@ -27,9 +27,9 @@ _ARGUMENT_SEARCH_PATTERN = re.compile(r"(?:kw)?args\.([^\s:]+):\s*(.+)", re.DOTA
 class JobSearch:
     """A search for text in job names and arguments, or for one argument, as in "args.order.id:42".
 
-    The `condition` filter finds candidates in the database, and
-    filter_matches() keeps the real matches. `in_arguments` is whether the user is
-    allowed to search arguments.
+    A search has two steps: filter a queryset by `condition` to find possible matches,
+    then pass their ids to filter_matches() to drop the false ones. `in_arguments` is
+    whether the user is allowed to search arguments.
     """
 
     def __init__(self, text: str, *, in_arguments: bool) -> None:
@@ -100,8 +100,10 @@ class JobSearch:
             remaining = candidates.filter(pk__lt=ids[-1])
 
     def _matches_at_argument_path(self, value: Any) -> bool:
-        """Return whether the searched path in `value` leads to the term, or to a list
-        containing it.
+        """Return whether the searched argument, such as `order.id`, equals the search term.
+
+        `value` holds a job's arguments. If the searched argument is a list, any of its
+        items may match.
         """
         for key in self._argument_path:
             try:

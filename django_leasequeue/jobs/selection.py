@@ -25,8 +25,9 @@ from django_leasequeue.private_api.querysets import (
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# These columns reveal whether a job has changed: every claim, outcome, duplicate
-# dispatch and action modifies at least one of them.
+# Comparing these columns shows whether a job has changed since it was selected. Every
+# operation on a job, whether by a worker, a duplicate dispatch or a user, modifies at
+# least one of them.
 _CHANGE_DETECTION_COLUMNS = (
     "nonce",
     "status",
@@ -71,7 +72,9 @@ class JobSelection:
         primary key.
         """
         if not self._sees_latest_commits:
-            # Filter first: at REPEATABLE READ, InnoDB keeps the lock of every row it reads.
+            # Find the matching ids with a plain read first. At REPEATABLE READ, InnoDB
+            # would otherwise keep a lock on every row that it examines, even those that
+            # don't match.
             candidates = candidates.filter(pk__in=[row[0] for row in candidates])
         locked = db.lock_available_rows(candidates)
         ids = {row[0] for row in locked}
@@ -89,9 +92,9 @@ class JobSelection:
         `locked` is whether the current transaction has locked these jobs.
         """
         read = db.lock_rows if locked and not self._sees_latest_commits else list
-        # Reapply the filter only to jobs that have changed. The filter may refer to
-        # other jobs that earlier batches modified, and would then wrongly exclude
-        # unchanged jobs.
+        # Apply the filter again only to jobs that have changed. A filter can refer to
+        # other jobs, and this bulk action may already have modified those. Unchanged
+        # jobs would then wrongly drop out of the selection.
         current = read(
             db.filter_by_ids(self.rows, ids)
             .order_by()
@@ -110,8 +113,11 @@ class JobSelection:
         )
 
     def record_own_changes(self, jobs: QuerySet[Job]) -> None:
-        """Record the current state of jobs that the action itself changed, so they stay
-        selected.
+        """Keep `jobs` in the selection, although the caller has just modified them.
+
+        A job that changes after it was selected is dropped if it no longer matches the
+        queryset. That is meant for changes by other processes, so record the current
+        state of these jobs as if they had been selected with it.
         """
         for pk, *version in jobs.order_by().values_list(
             "pk", *_CHANGE_DETECTION_COLUMNS

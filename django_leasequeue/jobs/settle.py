@@ -1,12 +1,14 @@
-"""Write the outcomes of runs to the database ("settle" them), while each run holds its lease.
+"""Write the outcomes of finished runs to the database ("settle" them).
 
-A row is changed only if it has the run's claim token and, by the database's clock, its
-lease lasts longer than the safety buffer. A row that isn't retained after the job
-finishes is deleted under the same condition. Id and token are matched as a pair,
-because after a failover that lost commits, two runs in one process can have the same
-job id and even the same claim number.
+A worker that has lost a job's lease must not overwrite the work of the next worker. A
+row is therefore updated or deleted only if:
 
-Simple successes, the most common outcome, are written first with one UPDATE. All other
+- It still has the token under which this run claimed it. The job id and claim count
+  aren't enough, because a failover that loses commits can repeat both, even within one
+  process.
+- By the database's clock, more than a safety margin of its lease remains.
+
+Plain successes, the most common outcome, are written first with one UPDATE. All other
 outcomes are written in one transaction that locks their rows.
 """
 
@@ -98,23 +100,23 @@ def settle(
 ) -> list[SettleResult]:
     """Store the outcomes of finished runs, and return a SettleResult for each, in order.
 
-    `with_writes` is True if the current transaction belongs to an atomic task. If that
-    transaction excludes all other writers (SQLite), only the claim token is checked,
-    because neither a renewal nor another claim could have happened.
+    Pass `with_writes=True` when calling this inside an atomic task's transaction. On
+    SQLite, an ended lease is then accepted. The transaction blocks all other writers,
+    so the lease couldn't be renewed, but no other worker could claim the job either.
 
-    `recognise` decides what happens if an outcome is already stored under the run's
-    token. If True, it is assumed to come from an earlier call whose response was lost,
-    and counts as written. Pass False if another process may have stored it; the run is
-    then reported as lost.
+    A run's outcome may turn out to be stored already. By default, that counts as
+    written, on the assumption that the response to an earlier call was lost. Pass
+    `recognise=False` if another process may have stored it. The run is then reported as
+    lost.
 
     Raise the database's error if a transient error lasts longer than RETRY_SECONDS.
-    That limit applies separately to the UPDATE of simple successes and to the
-    transaction for the other outcomes.
+    Plain successes and other outcomes are written separately, and each write gets that
+    long.
     """
     if with_writes:
-        # The task may have cancelled or superseded its own job, and that write is
-        # waiting for the commit. Apply it first, because it was requested before the
-        # task returned.
+        # The task may have cancelled its own job, or dispatched a newer job that
+        # replaces it. Such a write normally waits for the commit. Apply it now, because
+        # it was requested before the task returned.
         for job, _ in finished:
             if deferred_writes.ids_with_deferred_writes(rows, [job.id]):
                 own = row_with_claim_token(rows, job).values_list("pk", flat=True)
@@ -140,9 +142,10 @@ def _store_all_outcomes(
     token_only = with_writes and db.blocks_other_writers(rows.db)
     written: set[ClaimedJob] = set()
     if recognise or len(finished) == 1:
-        # Store successes separately only if that is safe to repeat. If the other
-        # outcomes then fail, the caller retries the whole batch, and only `recognise`
-        # lets it detect the successes that are already stored.
+        # Successes are faster to store on their own, but if storing the other outcomes
+        # then fails, the caller retries the whole batch. That is safe only if
+        # `recognise` is set, so that the retry accepts outcomes that are already
+        # stored, or if there is just one job.
         written = _store_simple_successes(rows, finished, token_only, with_writes)
     if len(written) == len(finished):
         return [_WRITTEN_RESULT] * len(finished)
@@ -161,14 +164,16 @@ def _store_simple_successes(
 ) -> set[ClaimedJob]:
     """Store plain successes without reading their rows first. Return the jobs that were written.
 
-    This takes one UPDATE per distinct safety buffer. It skips other outcomes, and jobs
-    that lost their lease, are locked, have a rerun request, have progress or an event
-    to store, or must be deleted. If several runs have the same job id, only the last is
-    tried.
+    This is the fast path: usually one UPDATE, or one per distinct `safety_buffer`. It
+    leaves these jobs to the caller:
 
-    If `token_only` is True, the claim token is checked but not the lease's end.
-    `in_block` is True if an error may break the current transaction, so that no
-    savepoint is needed.
+    - Jobs that didn't succeed, have lost their lease or are locked.
+    - Jobs that must run again or be deleted, or have progress or an event to store.
+    - All but the last of several runs with the same job id.
+
+    With `token_only`, a job is written even if its lease has ended, provided that it
+    still has this run's claim token. With `in_block`, no savepoint is used, so an error
+    may break the current transaction.
     """
     by_buffer: defaultdict[float, dict[ClaimedJob, str | None]] = defaultdict(dict)
     for job, outcome in finished:
@@ -262,10 +267,11 @@ def _lock_jobs_and_store_outcomes(
 def _rows_with_valid_leases(
     rows: QuerySet[Job], jobs: list[ClaimedJob], token_only: bool = False
 ) -> QuerySet[Job]:
-    """Return the rows of those `jobs` whose leases are still valid.
+    """Return a queryset of those `jobs` whose leases are still valid.
 
-    All jobs must have the same safety buffer. The filter doesn't pair each id with its
-    own token, so write only to jobs that _lock_jobs() returned.
+    The filter accepts any of the jobs' claim tokens on any of their rows. Before
+    writing through it, lock the rows and check each job's own token, as _lock_jobs()
+    does. All jobs must have the same `safety_buffer`.
     """
     condition: dict[str, Any] = {
         "processing_token__in": list({job.token for job in jobs}),
@@ -279,10 +285,10 @@ def _rows_with_valid_leases(
 def _lock_jobs(
     rows: QuerySet[Job], jobs: list[ClaimedJob], token_only: bool
 ) -> dict[ClaimedJob, RequestsDuringRun]:
-    """Lock the rows that still have these jobs' claim tokens.
+    """Lock the rows of the jobs that this worker still owns.
 
-    Return the rerun, cancel and supersede requests that were made for each job while it
-    ran.
+    For each locked job, return what was requested while it ran: to run it again, cancel
+    it or replace it with a newer job.
     """
     by_buffer = defaultdict(list)
     for job in jobs:
@@ -348,8 +354,8 @@ def _get_shared_update_key(job: ClaimedJob, outcome: Outcome) -> Hashable:
         case Succeeded(problem=None):
             return Succeeded
         case Succeeded():
-            # The job can't share an UPDATE, because its "result not stored" event
-            # includes its round number.
+            # This job needs its own UPDATE. It gets a "result not stored" event that
+            # includes the job's `round`, which can differ between jobs.
             return job
         case _:
             return outcome
@@ -431,8 +437,9 @@ def classify_unwritten_outcomes(
 ) -> dict[ClaimedJob, SettleResult]:
     """Find out why these outcomes weren't stored, and return a SettleResult for each job.
 
-    The row may have been locked, the lease lost, or the outcome already stored by an
-    earlier call. No lock is taken. For `recognise`, see settle().
+    The row may have been locked, the lease may be lost, or an earlier call may already
+    have stored the outcome. The last case counts as written if `recognise` is True, and
+    as lost otherwise. No lock is taken.
     """
     by_buffer = defaultdict(list)
     for job, outcome in missed:
@@ -476,7 +483,8 @@ def _was_cancelled_by_outcome(
     """
     if row["status"] != Status.CANCELLED or row["claims"] != job.claims:
         return False
-    # A cancel request and `superseded_by` are only set on running jobs. If either is
-    # present, it was set before the outcome was stored.
+    # Only a running job can be asked to stop or be marked as replaced by a newer job.
+    # If the row shows either, it happened during the run, so storing the outcome is
+    # what cancelled the job.
     cancel_request = row["cancel_requested_at"] or row["superseded_by"]
     return isinstance(outcome, Cancelled) or cancel_request is not None

@@ -1,8 +1,8 @@
 """Store a running job's progress and completed steps.
 
-Both are written only while the run holds the lease, so a worker that has lost it
-records nothing. Steps are read only while the job has the run's token, so they never
-come from another job with the same id.
+Both are written only while the worker holds the job's lease, so a worker that has lost
+the job records nothing. Reads check the run's claim token too, so they never return the
+steps of another job that has reused the id.
 """
 
 from __future__ import annotations
@@ -67,9 +67,9 @@ def store_progress(rows: QuerySet[Job], job: ClaimedJob, text: str) -> bool:
 
 
 def get_step_names(rows: QuerySet[Job], job: ClaimedJob) -> set[str]:
-    """Return the names of the steps recorded in the job's current round.
+    """Return the names of the steps that the job has completed since it was last restarted.
 
-    Raise JobRunAborted if the job no longer has this run's token.
+    Raise JobRunAborted if the job no longer belongs to this run.
     """
     # The outer join returns one NULL for a job without steps. An empty result therefore
     # means that this run no longer holds the job.
@@ -82,9 +82,9 @@ def get_step_names(rows: QuerySet[Job], job: ClaimedJob) -> set[str]:
 
 
 def get_step_result(rows: QuerySet[Job], job: ClaimedJob, name: str) -> Any:
-    """Return the result of a step recorded in the job's current round.
+    """Return the saved result of a step that the job has completed since it was last restarted.
 
-    Raise JobRunAborted if the job no longer has this run's token.
+    Raise JobRunAborted if the job no longer belongs to this run.
     """
     recorded = row_with_claim_token(rows, job).filter(
         steps__round=job.round, steps__name=name
@@ -107,13 +107,15 @@ def record_step(
 ) -> bool:
     """Record a completed step. Return False if another transaction has locked the job's row.
 
-    `result` is a JSON string, and `seconds` is the step's duration. `first` is True for
-    the first step that this run records. That resets the job's crash counters and
-    deletes the steps of earlier rounds.
+    `result` is a JSON string, and `seconds` is the step's duration. Pass `first=True`
+    for the first step that this run records. This resets the job's crash counters, and
+    deletes the steps from before the job was last restarted.
 
-    Recording the same name again changes nothing, so a call whose response was lost can
-    be repeated. Raise JobRunAborted if this run has lost the lease, or the database's
-    error if a transient error lasts longer than a second.
+    Recording a step twice has no effect, so the call can safely be repeated if the
+    database's response is lost.
+
+    Raise JobRunAborted if this run has lost the lease. Raise the database's error if a
+    transient error lasts longer than a second.
     """
     write = partial(_write_step, rows, job, name, result, seconds, first)
     if db.in_transaction(connections[rows.db]):
@@ -142,8 +144,9 @@ def _write_step(
     seconds: float,
     first: bool,
 ) -> bool:
-    # Only the first step of a later run has cleanup to do: crash counters and steps
-    # left by earlier runs.
+    # Earlier runs may have left crash counters and outdated steps to clean up. Skip
+    # that if this is the job's first run, or if this run's first step has already done
+    # it.
     if not first or job.claims == 1:
         return _insert_step(rows, job, name, result, seconds)
     with db.write_transaction(rows):

@@ -1,9 +1,11 @@
-"""Supersede the older jobs with the same concurrency key, for a dispatch with `supersedes=True`.
+"""Cancel the older jobs that a new job replaces, when it is dispatched with `supersedes=True`.
 
-Pending jobs are cancelled in the dispatch's transaction. Running jobs continue, but
-`superseded_by` is set on them, so that they are cancelled instead of returning to the
-queue. That write is deferred until after the commit, so that a slow caller doesn't
-block the renewal of their leases.
+The new job replaces all unfinished older jobs with the same concurrency key:
+
+- A pending job is cancelled in the dispatch's transaction.
+- A running job continues, but is marked (`superseded_by`) so that it is cancelled
+  instead of being retried or requeued. The mark is written after the commit, so that a
+  slow transaction doesn't keep the worker from renewing the job's lease.
 """
 
 from __future__ import annotations
@@ -28,8 +30,9 @@ from django_leasequeue.workflows.dependencies import UNFINISHED_STATUSES
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
-# Seconds to keep trying to lock an older job after the commit. A worker's writes finish
-# well within this time, and a dispatch shouldn't wait for another caller's transaction.
+# Seconds to keep trying if a job that must be replaced is locked. That is long enough
+# for a worker's write to finish, but avoids waiting for another caller's open
+# transaction.
 MAX_LOCK_WAIT_SECONDS = 0.25
 # Maps each concurrency key to the id of its newest job.
 NewestJobIdByKey = dict[str, int]
@@ -52,7 +55,8 @@ def supersede(rows: QuerySet[Job], batch: list[PreparedJob], jobs: list[Job]) ->
         return
     older = _find_older_unfinished_jobs(rows, newest)
     remaining = set(older)
-    # Lock only pending jobs: at REPEATABLE READ, InnoDB keeps the lock of every row it reads.
+    # Leave running jobs out of the locking query. At REPEATABLE READ, InnoDB keeps a
+    # lock on every row that it examines, which would block their workers.
     for batch_ids in sorted_id_batches(
         pk for pk in older if older[pk] == Status.PENDING
     ):

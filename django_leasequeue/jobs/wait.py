@@ -131,10 +131,14 @@ def all_finished(jobs: QuerySet[Job], rows: QuerySet[Job]) -> bool:
 def _any_unfinished(
     polled: QuerySet[Job], jobs: QuerySet[Job], rows: QuerySet[Job]
 ) -> bool:
-    """Return whether any of the `polled` jobs is pending or running.
+    """Return whether any job in `polled` is still pending or running.
 
-    If one of them has expired, first cancel the expired jobs in `jobs`. Otherwise the
-    wait would last until a worker cancels them.
+    `jobs` is all the jobs being waited for, and `polled` is those that need to be
+    checked. `rows` is the whole job table.
+
+    A job that missed its start deadline (`expires_at`) will never run, but stays
+    pending until a worker cancels it. To avoid waiting for that, cancel all such jobs
+    in `jobs` as soon as one is found.
     """
     has_expired = ExpressionWrapper(expired_condition(), BooleanField())
     states = polled.values_list("pk", "status", has_expired)

@@ -46,13 +46,13 @@ if TYPE_CHECKING:
 # Maximum number of jobs counted ahead of a job in its queue. Beyond this, the
 # explanation says "more than".
 MAX_JOBS_AHEAD = 1000
-# Maximum number of running jobs listed as holding the slots of a concurrency key.
+# Maximum number of running jobs to list when explaining that a concurrency limit is reached.
 MAX_LISTED_RUNNING_JOBS = 10
 # Maximum number of unfinished jobs counted in a group.
 MAX_COUNTED_GROUP_JOBS = 1000
-# The obstacles that don't stop run_job(). It ignores a job's due time and a paused
-# queue. For concurrency and rate limits, it checks current usage instead of the job's
-# `blocked` column.
+# run_job() runs a job even if it isn't due or its queue is paused. It also disregards
+# that a worker marked the job as blocked by a concurrency or rate limit, and checks the
+# limit itself.
 _OBSTACLES_IGNORED_BY_RUN_JOB = frozenset(
     {
         Obstacle.NOT_DUE,
@@ -66,12 +66,12 @@ _OBSTACLES_IGNORED_BY_RUN_JOB = frozenset(
 def why(rows: QuerySet[Job], identity: dict[str, Any]) -> list[Cause]:
     """Return the causes that explain why a job isn't running, or what it is doing instead.
 
-    `identity` is the filter from get_job_lookup_kwargs(). There is at least one cause,
-    and those that currently block the job come first.
+    `identity` holds the filter() keywords that select the job. There is always at least
+    one cause, and those that currently block the job come first.
 
-    This takes at most seven queries, however large the tables are. Each uses an index,
-    and none waits for a lock. A job with rate limits takes one more. A job with several
-    concurrency keys takes two more per key.
+    This takes at most seven queries, plus one if the job has rate limits, plus two per
+    concurrency key if it has several. All of them use an index, and none waits for a
+    lock.
     """
     diagnostics = load_job_diagnostics(rows, identity)
     if diagnostics is None:
@@ -80,10 +80,11 @@ def why(rows: QuerySet[Job], identity: dict[str, Any]) -> list[Cause]:
 
 
 def why_not_runnable(rows: QuerySet[Job], pk: int) -> Cause | None:
-    """Return why run_job() can't claim the job, or None if only a row lock could explain it.
+    """Return why run_job() can't run the job, or None if no reason is found.
 
-    Unlike a worker, run_job() ignores the job's due time, a paused queue, and jobs that have
-    waited longer for the same limit.
+    None leaves one explanation: another transaction had locked a row. Unlike a worker,
+    run_job() ignores the job's due time, a paused queue, and jobs that have waited
+    longer for the same limit.
     """
     diagnostics = load_job_diagnostics(rows, {"pk": pk})
     if diagnostics is None:
@@ -124,10 +125,10 @@ def _explain_missing_job(rows: QuerySet[Job], pk: int) -> Cause:
 
 
 def _explain_outdated_dependency_failure(diagnostics: JobDiagnostics) -> list[Cause]:
-    """Explain a job that was cancelled because a job it depends on didn't succeed.
+    """Explain a cancellation whose cause no longer applies, and advise how to resume the job.
 
-    This applies only if that other job has since been retried or removed. Return []
-    otherwise.
+    For example, job B was cancelled because job A failed, but A has since been retried
+    or deleted. Return [] in all other cases.
     """
     job = diagnostics.job
     failure = events.get_predecessor_failure(job.events)
@@ -270,7 +271,7 @@ def _explain_job_not_due(diagnostics: JobDiagnostics) -> Cause:
 
 
 def _awaits_retry(job: Job, error_at: str) -> bool:
-    """Return whether the latest run in the job's current round ended with an error."""
+    """Return whether the job's latest run ended with an error, and it wasn't restarted since."""
     if not job.claims or not _is_from_latest_run(job, error_at):
         return False
     last = job.errors[-1]
@@ -411,7 +412,7 @@ def _explain_wait_for_group(diagnostics: JobDiagnostics) -> Cause:
 
 
 def _explain_wait_for_predecessors(diagnostics: JobDiagnostics) -> Cause:
-    """Describe the predecessors that the job waits for."""
+    """Describe the jobs that must finish before this job can start."""
     job = diagnostics.job
     [progress] = followers.get_awaited_job_states(
         diagnostics.rows, {job.pk: job.claims}
@@ -492,12 +493,11 @@ def _explain_queue_position(diagnostics: JobDiagnostics) -> Cause:
 
 
 def count_jobs_ahead(diagnostics: JobDiagnostics) -> int:
-    """Return how many due jobs in the queue will be claimed before this one, up to
-    MAX_JOBS_AHEAD + 1.
+    """Return how many due jobs in the queue are ahead of this one, up to MAX_JOBS_AHEAD + 1.
 
-    This takes three queries: the queue's lanes (one per priority), the due jobs with a
-    higher priority, and the earlier jobs with the same priority. It takes three more if
-    jobs with a rate or several concurrency keys are due.
+    This takes three queries: one to list the priorities in use, one to count the jobs
+    with a higher priority, and one to count the earlier jobs with the same priority. It
+    takes three more if jobs with a rate limit or several concurrency keys are due.
     """
     lanes = db.get_pending_lanes(diagnostics.rows, [diagnostics.job.queue])
     count = _count_matching_jobs_ahead(diagnostics, lanes, Q(blocked=Blocked.NO))

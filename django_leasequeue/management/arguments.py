@@ -27,7 +27,12 @@ class StrictOptionsCommand(BaseCommand):
         reject_conflicting_repeated_options(parser)
 
     def execute(self, *args: Any, **options: Any) -> Any:
-        """Validate keywords from call_command(), which bypass the parser, then run the command."""
+        """Validate the options, then run the command.
+
+        Keyword arguments of call_command() bypass argparse, so they are checked here. A
+        flag must be a boolean, and a single string given for a list option is wrapped
+        in a list.
+        """
         options.pop(_SEEN_OPTIONS_ATTR, None)
         if parser := options.pop("parser", None):
             for name, value in options.items():
@@ -45,7 +50,8 @@ class StrictOptionsCommand(BaseCommand):
 def reject_conflicting_repeated_options(parser: ArgumentParser) -> None:
     """Make a parser reject options that are repeated with different values.
 
-    Call this before adding any options. It sets StoreOnceAction as the default action.
+    Call this before adding any options, since it changes the default argparse action
+    that they get.
     """
     parser.register("action", None, StoreOnceAction)
     parser.set_defaults(parser=parser)
@@ -95,8 +101,8 @@ class JoinWithCommasAction(StoreOnceAction):
 class KeepLastValueAction(StoreOnceAction):
     """Keep the last value of a repeated option, and print a warning if the values differ.
 
-    If a wrapper script passes an option such as --threads, its caller can still
-    override it.
+    This lets a user override an option, such as --threads, that a wrapper script
+    already passes.
     """
 
     def merge_repeated_values(self, first: Any, second: Any) -> Any:

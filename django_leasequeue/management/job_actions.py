@@ -38,16 +38,18 @@ from django_leasequeue.workflows import followers
 
 # Maximum number of jobs that one invocation of the command changes.
 MAX_JOBS_PER_ACTION = 10_000
-# Maximum job ids listed in a message, and (task, queue) pairs in the confirmation prompt.
+# Maximum number of entries in a summary: job ids in a result message, or lines of job
+# counts per task in the confirmation prompt.
 _MAX_ITEMS_IN_SUMMARY = 20
 
 
 class ActionSubcommand(NamedTuple):
-    """A subcommand that changes jobs.
+    """A subcommand of `manage.py jobs` that changes jobs, such as `cancel` or `retry`.
 
-    `default_statuses` limits the selection when no ids, --status or --state are given.
-    `options` maps keyword arguments of the action's queryset method to their
-    command-line options.
+    - `default_statuses`: the statuses of the jobs to select if the user gives no ids,
+      --status or --state. For example, `retry` selects failed jobs.
+    - `options`: the subcommand's own options, such as --priority, keyed by the keyword
+      argument that each is passed as.
     """
 
     action: Action
@@ -316,7 +318,7 @@ def _print_action_results(
 def _print_cancelled_dependents(
     context: CommandContext, cancelled: dict[str, list[int]]
 ) -> None:
-    """Print the dependent jobs that are still cancelled after a retry."""
+    """After a retry, print the jobs that stay cancelled because of their dependencies."""
     if ids := cancelled.get("cancelled_again"):
         context.stdout.write_text(
             "Cancelled again, since a job that they follow did not succeed: "

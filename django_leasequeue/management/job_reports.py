@@ -46,7 +46,7 @@ from django_leasequeue.management.job_selection import (
 )
 from django_leasequeue.models import Job, Queue, Step, Worker
 from django_leasequeue.monitoring import (
-    MOST_COUNTED,
+    MAX_JOB_COUNT,
     QueueFigures,
     WorkerFigures,
     figures,
@@ -211,9 +211,10 @@ def _build_note_column(
 def _describe_pending_states(
     context: CommandContext, pending: list[JobWithQueryTime]
 ) -> dict[int, str]:
-    """Return a note on each pending job's state, by job id.
+    """Return a note for each pending job, by job id, such as "ready" or "blocked".
 
-    The note also mentions a concurrency key that blocks the job, and a paused queue.
+    If the job is held back by a concurrency limit, the note names the limit's key. It
+    also says if the job's queue is paused.
     """
     queues = Queue.objects.using(context.database).paused()
     paused = set(queues.values_list("name", flat=True)) if pending else set()
@@ -588,7 +589,7 @@ def _get_failure_count_time_range(context: CommandContext) -> tuple[datetime, da
 def _build_queue_table_row(queue: QueueFigures) -> tuple[Any, ...]:
     oldest = None if queue.oldest_ready is None else format_duration(queue.oldest_ready)
     numbers = [
-        _format_count(min(getattr(queue, name) or 0, MOST_COUNTED), name in queue.more)
+        _format_count(min(getattr(queue, name) or 0, MAX_JOB_COUNT), name in queue.more)
         for name in ("ready", "waiting", "blocked", "running")
     ]
     if queue.ready is None:

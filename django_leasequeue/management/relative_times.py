@@ -1,8 +1,8 @@
-"""Resolve the options of `manage.py jobs` that are relative to now, such as `--until 2h`.
+"""Convert relative times in the options of `manage.py jobs`, such as `--until 2h`.
 
-The parser leaves them as strings. They are resolved only once, using the database's
-clock. The time shown to the user is therefore the time that is applied, even if the
-confirmation takes a while.
+Each is converted to an exact time only once, using the database's clock. The command
+therefore uses the same time that it showed the user, even if they take a while to
+confirm.
 """
 
 import re
@@ -24,9 +24,11 @@ from django_leasequeue.parsing import (
 )
 from django_leasequeue.time_formats import format_duration, format_local_time
 
-# The options that take a time or duration, by argparse destination. Each value is
-# (flag, the flag to use for an absolute time, the prefix of the message that reports
-# the resolved time).
+# The options that take a time or duration, keyed by argparse `dest`. Each value has:
+#
+# - the option's flag,
+# - the flag to suggest if the user seems to mean an exact time,
+# - the opening words of the message that shows the user the resulting time.
 _TIME_OPTIONS = {
     "older_than": ("--older-than", "--until", "Only jobs dispatched before"),
     "since": ("--since", "--since", "Only jobs from"),
@@ -46,8 +48,10 @@ def resolve_time_options(
     """Parse the time options in `arguments` in place, and return a message describing each.
 
     --delay becomes a timedelta, and the other options become datetimes. Raise
-    CommandError for an invalid value. A bare number that looks like a date is an error
-    if `changes_jobs` is true, and only a warning otherwise.
+    CommandError for an invalid value.
+
+    A number such as 20490701 could be a date or a number of seconds. It is an error if
+    the command changes jobs (`changes_jobs`), and only a warning otherwise.
     """
     values = {}
     for name, (flag, time_flag, _) in _TIME_OPTIONS.items():
@@ -92,8 +96,9 @@ def resolve_time_options(
 
 def _describe_time_ambiguity(text: str, flag: str, time_flag: str) -> str | None:
     """Return a message if `text` could be either a time or a number of seconds, else None."""
-    # For --delay, accept a value such as "1.5" as seconds. For the other options, such
-    # a short duration is unlikely, so the user may have meant something else.
+    # A value such as "1.5" is a plausible --delay in seconds, so accept it. For filters
+    # such as --since, so short a duration is unlikely, and the user may have meant
+    # something else.
     if flag == "--delay" and re.fullmatch(r"[0-9]\.[0-9]", text):
         return None
     reading = get_non_duration_meaning(text, may_be_time=flag == time_flag)

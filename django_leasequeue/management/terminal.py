@@ -26,7 +26,8 @@ from rich.text import Text
 from django_leasequeue import db
 from django_leasequeue.worker.log import escape_for_terminal
 
-# The width used when output goes to a file or pipe, so that nothing is truncated or wrapped.
+# The line width when output goes to a file or pipe. It is large so that nothing is
+# truncated or wrapped.
 _PIPED_OUTPUT_WIDTH = 10_000
 # Minimum width, in characters, of a column that wraps.
 _MIN_WRAPPED_COLUMN_WIDTH = 8

@@ -255,17 +255,19 @@ class JobQuerySet(WorkerQuerySetMethods):
 
     @queryset_only
     def retry(self) -> RetryResult:
-        """Make the finished jobs in this queryset pending again, and due now.
+        """Run the finished jobs in this queryset again, by making them pending and due now.
 
-        Each starts a new round: attempts, steps, result and progress are reset; errors
-        are kept. A job is skipped if another job now holds its dedup id. A job that
-        depends on other jobs is retried with or after them, and is skipped if they are.
+        Their attempts, steps, results and progress are reset, but their errors are
+        kept. A job is skipped if another job now holds its dedup id. If job B depends
+        on job A and both are selected, B is retried together with A or after it. If A
+        is skipped, so is B.
+
         Returns a RetryResult that lists the retried jobs, and the skipped ones by
         reason. Available only on a queryset.
 
         Commits in batches of at most 500 jobs. Inside the caller's transaction, all
-        rows stay locked until it ends, and a rollback undoes the retry. A transient
-        database error is raised if it lasts longer than 10 s.
+        rows stay locked until it ends, and a rollback undoes the retry. Transient
+        database errors are retried for 10 s, and then raised.
         """
         selection = self._cancel_expired_and_select()
         followers: set[int] = set()
@@ -311,14 +313,17 @@ class JobQuerySet(WorkerQuerySetMethods):
     ) -> ChangeResult:
         """Change the pending jobs in this queryset. Options that you omit are kept.
 
-        The options are those of dispatch(). `delay` counts from now, so 0 makes a job due.
-        `args` and `kwargs` replace all arguments together: if you pass only one, the other
-        becomes empty. New arguments start a new round for a job with recorded steps. A job is
-        skipped if another job holds its dedup id in the new `queue`.
+        The options are those of dispatch(), with these differences:
 
-        Returns a ChangeResult that lists the changed jobs, and the skipped ones by reason.
-        Raises the same errors as dispatch(), before anything is written: also ValueError if a job
-        would expire before it is due. Available only on a queryset.
+        - `delay` counts from now, so 0 makes a job due.
+        - `args` and `kwargs` are replaced together. If you pass only one, the other
+          becomes empty. A job that has completed steps then starts over.
+        - A job is skipped if another job in the new `queue` holds the same dedup id.
+
+        Returns a ChangeResult that lists the changed jobs, and the skipped ones by
+        reason. Raises the same errors as dispatch(), and ValueError if a job would
+        expire before it is due. These errors are raised before anything is written.
+        Available only on a queryset.
         """
         changes = change.ChangeRequest(
             priority=priority,
@@ -345,16 +350,19 @@ class JobQuerySet(WorkerQuerySetMethods):
     ) -> lease.ReleaseResult:
         """Take the running jobs in this queryset from their workers and make them due again.
 
-        Use this when a worker hangs. The worker can no longer update the job, and finds out at
-        its next renewal, within a third of the lease. Until then the job may have two active runs.
-        The release counts as neither an attempt nor a recovery.
+        Use this when a worker hangs. The old worker can no longer update the job, but
+        only notices when it next renews the lease, within a third of the lease's
+        length. Until then, the job may be running twice. The release doesn't count as
+        an attempt or as a worker crash.
 
-        `claims` maps job ids to the `Job.claims` values that the caller saw. A job that was
-        claimed again since then stays with its worker. Jobs not in `claims` are released
-        regardless.
+        Pass `claims` to avoid releasing a job that has restarted since you inspected
+        it. It maps job ids to the `Job.claims` values that you saw. A job that has been
+        claimed again since then stays with its worker. Jobs that aren't in `claims` are
+        always released.
 
-        Returns a ReleaseResult that lists the released jobs, those cancelled because of an
-        earlier request, and the skipped ones by reason. Available only on a queryset.
+        Returns a ReleaseResult that lists the released jobs, and the skipped ones by
+        reason. A job with a pending cancel request is cancelled instead, and listed
+        separately. Available only on a queryset.
         """
         for pk in claims or ():
             # Keys that come from JSON or a form are strings. They would match no job
@@ -380,10 +388,12 @@ class JobQuerySet(WorkerQuerySetMethods):
     def remove(self) -> RemoveResult:
         """Delete the pending and finished jobs in this queryset, with their steps.
 
-        Unlike delete(), this keeps running jobs and jobs whose dedup window is still open. A
-        job that a worker is claiming is either kept, or deleted without running. Returns a
-        RemoveResult that lists the removed jobs, and the skipped ones by reason. Available only
-        on a queryset.
+        Unlike delete(), this keeps running jobs, and jobs that still block duplicates
+        because their dedup `ttl` hasn't run out. If a worker is claiming a job at the
+        same moment, the job is either kept, or deleted without running.
+
+        Returns a RemoveResult that lists the removed jobs, and the skipped ones by
+        reason. Available only on a queryset.
         """
         selection = self._select_jobs()
         rows, result = selection.rows, remove.remove(selection)
@@ -406,10 +416,13 @@ class JobQuerySet(WorkerQuerySetMethods):
     ) -> Counter[str]:
         """Delete the finished jobs that the retention rules no longer keep.
 
-        `queue`: only jobs in this queue. `dry_run`: only count them. `after_step`:
-        called after each transaction, which removes a few hundred rows; if it returns
-        False, no more are removed. Returns a Counter by status. A task's own retention
-        applies only if the task has been imported.
+        - `queue`: only delete jobs in this queue.
+        - `dry_run`: only count the jobs.
+        - `after_step`: a function that is called after each batch of a few hundred
+          rows. If it returns False, pruning stops.
+
+        Returns a Counter of the jobs by status. A task's own retention option only
+        applies if the task has been imported.
         """
         check_boolean("dry_run", dry_run)
         return remove.prune(self._get_write_queryset(), queue, dry_run, after_step)
@@ -531,9 +544,10 @@ class JobQuerySet(WorkerQuerySetMethods):
         return JobSelection(self._get_unfiltered_queryset(), self)
 
     def _cancel_expired_and_select(self) -> JobSelection:
-        """Return a Selection of these jobs, after cancelling any that have expired.
+        """Cancel the expired jobs in this queryset, and return the jobs as a JobSelection.
 
-        Workers may not have cancelled the expired jobs yet.
+        Workers may not have cancelled them yet, and an action shouldn't treat them as
+        pending.
         """
         selection = self._select_jobs()
         expiry.cancel_expired(selection.rows, selection.ids_with_expiry)
@@ -553,9 +567,9 @@ class JobQuerySet(WorkerQuerySetMethods):
 
 
 if TYPE_CHECKING:
-    # Declare the class that from_queryset() creates in a form that all type checkers
-    # understand. They then infer that filter() returns a manager, although it returns a
-    # JobQuerySet.
+    # Type checkers can't infer the class that from_queryset() creates, so declare it
+    # for them. As a side effect, they think that filter() returns a manager instead of
+    # a JobQuerySet.
     class JobManager(JobQuerySet, models.Manager["Job"]):  # type: ignore[misc]
         """The type of `Job.objects`: a manager with the methods of JobQuerySet."""
 else:

@@ -69,15 +69,15 @@ class WorkerQuerySetMethods(BaseQuerySet["Job"]):
 
     @alters_data
     def start_left_behind(self) -> None:
-        """Unblock jobs whose group has finished, but which workers of version 0.1.0
-        left blocked.
+        """Unblock jobs that still wait for a finished group because an old worker
+        (version 0.1.0) missed them.
         """
         groups.unblock_jobs_left_by_old_workers(self._get_write_queryset())
 
     @alters_data
     def prune_slots(self) -> int:
-        """Delete the Slots and WaitingLine rows of limits that are no longer used;
-        return the count.
+        """Delete the stored state of unused concurrency and rate limits, and return the
+        row count.
         """
         return slots.prune_unused_concurrency_keys(
             self._get_write_queryset()

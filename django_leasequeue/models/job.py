@@ -1,8 +1,10 @@
 """The Job model, and the models that store additional data about jobs.
 
-GroupWait marks a job that waits for a group, Expiry marks a job that may expire, and
-Dependency records the jobs that a job waits for. Slots records which running jobs count
-against a concurrency limit, and Step stores the result of a completed step.
+- GroupWait marks a job that waits for a group of jobs to finish.
+- Expiry marks a job that may expire.
+- Dependency records the jobs that a job waits for.
+- Slots records which running jobs count against a concurrency limit.
+- Step stores the result of a completed step.
 """
 
 from collections.abc import Iterable
@@ -54,10 +56,10 @@ class Job(models.Model):
     methods. All times come from the database's clock and are in UTC.
     """
 
-    # The field order reduces the size of PostgreSQL's write-ahead log, which stores an
-    # updated row from its first changed byte to its last. Columns that change together
-    # are therefore adjacent, near the end: first those that a claim sets, then the
-    # status, then those that are set when a run ends.
+    # The fields are ordered to keep PostgreSQL's write-ahead log small. For each
+    # UPDATE, it logs the row from the first changed byte to the last, so columns that
+    # change together should be adjacent. Near the end come the columns set when a job
+    # starts, then the status, then the columns set when a run ends.
 
     id = models.BigAutoField(primary_key=True)
     queue = ExactCharField(_("queue"), max_length=MAX_QUEUE_NAME_LENGTH)
@@ -80,8 +82,9 @@ class Job(models.Model):
     meta = models.JSONField(_("meta"), default=dict, blank=True)
     created_at = UTCDateTimeField(_("created at"))
 
-    # The id that prevents duplicates of this job. When the id no longer applies to this
-    # job, the next dispatch with the same id moves it to `released_dedup_id`.
+    # The id that prevents duplicates of this job. Once the job no longer needs it, e.g.
+    # because it has finished, a new job can take the id. This job's value then moves to
+    # `released_dedup_id`.
     dedup_id = ExactCharField(_("dedup id"), max_length=MAX_DEDUP_ID_LENGTH, null=True)
     released_dedup_id = ExactCharField(
         _("released dedup id"), max_length=MAX_DEDUP_ID_LENGTH, null=True
@@ -91,14 +94,13 @@ class Job(models.Model):
     # end.
     dedup_ttl = models.DurationField(_("dedup window"), null=True)
     dedup_until = UTCDateTimeField(_("dedup window ends"), null=True)
-    # The Dedup's `until` option: the job keeps its dedup id until it is "finished" or
-    # "removed". "" means that it only keeps the id until `dedup_until`.
+    # How long the job blocks duplicates (the Dedup's `until` option): until it is
+    # "finished", until it is "removed", or "" for only until the time in `dedup_until`.
     dedup_hold = ExactCharField(_("dedup hold"), max_length=8, default="", blank=True)
     # Whether the job must run again after the current run, instead of finishing. Set by
     # a duplicate dispatch while the job is running.
     rerun = models.BooleanField(_("rerun"), default=False)
-    # The number of duplicate dispatches that created no job because this job held their
-    # dedup id, and the time of the latest one.
+    # How many dispatches were skipped as duplicates of this job, and when the latest one was.
     suppressed = models.PositiveIntegerField(_("suppressed dispatches"), default=0)
     last_suppressed_at = UTCDateTimeField(_("last suppressed at"), null=True)
 
@@ -110,31 +112,31 @@ class Job(models.Model):
     )
     concurrency_limit = models.PositiveIntegerField(_("concurrency limit"), null=True)
     # Why a pending job can't start even when it is due, e.g. because it waits for a
-    # concurrency limit or for other jobs. The values are defined by states.Blocked. A
-    # job that isn't pending has one of the NOT_BLOCKED_STATES. Workers don't claim
-    # blocked jobs, and the partial index for claims excludes them.
+    # concurrency limit or for other jobs. Workers don't claim blocked jobs. See
+    # states.Blocked for the values. Running and finished jobs are never blocked.
     #
-    # A BooleanField wouldn't work here: SQLite only uses a partial index if the query
-    # spells the condition the same way, and Django's SQL for booleans changed between
-    # 6.0 and 6.1.
+    # This can't be a BooleanField, because it is in the condition of a partial index.
+    # SQLite only uses such an index if the query spells the condition the same way, and
+    # Django's SQL for booleans changed between 6.0 and 6.1.
     blocked = models.SmallIntegerField(_("blocked"), default=Blocked.NO.value)
     # The name of the schedule that created the job, and the scheduled time that it was
     # created for.
     schedule = ExactCharField(_("schedule"), max_length=255, null=True)
     tick = UTCDateTimeField(_("tick"), null=True)
 
-    # A round is one series of attempts; this is the number of the current one, starting
-    # at 1. A new round begins with a rerun, a manual retry, or a change to the
-    # arguments of a job that has steps.
+    # Starts at 1, and increases each time the job starts over with fresh attempts. That
+    # happens on a manual retry, on a rerun requested by a duplicate dispatch, and when
+    # the arguments of a job with completed steps are changed.
     round = models.PositiveIntegerField(_("round"), default=1)
-    # How many times the job lost its worker in this round since it last recorded something.
+    # How many times in a row the job's worker was lost while running it. Reset to 0
+    # when the job completes a step, is rescheduled after a run, or starts over.
     recoveries = models.PositiveIntegerField(_("recoveries"), default=0)
-    # How many times the job's worker was lost while it was running only this job. The
-    # MAX_RECOVERIES setting limits this number.
+    # How many times a worker was lost while this was its only running job, which makes
+    # the job the likely cause. The MAX_RECOVERIES setting limits this number.
     lost_alone = models.PositiveIntegerField(_("lost alone"), default=0)
-    # 1 if the job may have crashed a worker (`recoveries` > 0), so that it must run in
-    # a process of its own. This is a separate column because the index for claims needs
-    # an equality condition.
+    # 1 if the job may have crashed a worker, and must therefore run in a process of its
+    # own. This repeats `recoveries` > 0 as a separate column, because the index that
+    # workers use to find jobs needs an equality test.
     suspect = models.SmallIntegerField(_("suspect"), default=0)
     # The latest errors (at most MAX_ERRORS), oldest first. They are kept across rounds.
     errors = JSONTextField(_("errors"), default=list)
@@ -149,8 +151,9 @@ class Job(models.Model):
     # The times of the job's first claim and of its latest claim.
     started_at = UTCDateTimeField(_("started at"), null=True)
     last_attempted_at = UTCDateTimeField(_("last attempted at"), null=True)
-    # How many times the job was claimed. External systems can use the job's id and this
-    # number as a fencing token, to reject writes from an outdated run.
+    # How many times the job was claimed. The number grows with each run, so an external
+    # system can use it, together with the job's id, to reject writes from an outdated
+    # run (a fencing token).
     claims = models.PositiveIntegerField(_("claims"), default=0)
     # The lease's expiry time and token. A claim sets both, and they are NULL unless the
     # job is running.
@@ -163,10 +166,10 @@ class Job(models.Model):
     # The number of attempts completed since the job was dispatched or restarted.
     # Crashes, shutdowns and snoozes don't count.
     attempts = models.PositiveIntegerField(_("attempts"), default=0)
-    # The token of the last lease that a worker ended, by releasing the job or storing
-    # its outcome. If the database's response was lost, the worker reads this to find
-    # out whether its write succeeded. Before the first claim, it holds the token of the
-    # bulk insert that created the job.
+    # Lets a worker find out whether its write succeeded, if the database's response was
+    # lost. When a worker releases the job or stores its outcome, it also writes its
+    # lease token here. Before the first claim, this holds the token of the bulk insert
+    # that created the job.
     last_token = TokenField(_("last token"), null=True)
     # The task's return value. NULL until the job succeeds, or if the value isn't
     # JSON-serializable.
@@ -184,10 +187,9 @@ class Job(models.Model):
     # For a job with a rate limit or several concurrency keys, the list of all its
     # limits. See concurrency.Limit.
     limits = JSONTextField(_("limits"), null=True)
-    # When the job last stopped waiting for a limit, a group or other jobs, or NULL if
-    # it never waited. Its wait for a worker is measured from this time. `run_at` can't
-    # be used for that, because updating it would change the job's position in the
-    # queue.
+    # When the job stopped waiting for a limit, a group or other jobs, or NULL if it
+    # never had to. Monitoring measures the job's wait for a worker from this time.
+    # Updating `run_at` instead would cost the job its position in the queue.
     unblocked_at = UTCDateTimeField(_("unblocked at"), null=True)
 
     # The time limit of a run in seconds, if the dispatch set one. 0 means no limit, and
@@ -197,20 +199,22 @@ class Job(models.Model):
     # clears the field.
     expires_at = UTCDateTimeField(_("expires at"), null=True)
 
-    # The start time and duration of the last run whose outcome was stored. They can't
-    # be derived from the other timestamps, because a worker may buffer both claimed
-    # jobs and their outcomes.
+    # The start time and duration of the last run whose outcome was stored.
+    # `last_attempted_at` and `finished_at` aren't precise enough, because a worker may
+    # claim a job some time before running it, and store the outcome some time
+    # afterwards.
     run_started_at = UTCDateTimeField(_("run started at"), null=True)
     run_seconds = models.FloatField(_("run time in seconds"), null=True)
     # The OpenTelemetry propagation headers of the dispatch, or NULL if TRACING is off.
     trace_context = JSONTextField(_("trace context"), null=True)
-    # A random number that distinguishes this job from another job with the same id.
-    # Databases reuse ids after a failover or restore that lost commits, and SQLite does
-    # so after a rollback. The jobs of a batch share one nonce. NULL if an earlier
+    # A random number that tells this job from another job that got the same id. A
+    # database can reuse ids after a failover or restore, and SQLite does so after a
+    # rollback. Jobs dispatched in one batch share the number. NULL if an earlier
     # version of this package dispatched the job.
     nonce = models.BigIntegerField(_("nonce"), null=True)
     # The id of a newer job that was dispatched to replace this one while it was
-    # running. If set, this job is cancelled instead of becoming pending again.
+    # running. If set, this job is cancelled whenever it would otherwise run again, e.g.
+    # for a retry.
     superseded_by = models.BigIntegerField(_("superseded by"), null=True)
 
     objects: ClassVar[JobManager] = JobManager()
@@ -294,18 +298,19 @@ class Job(models.Model):
                 fields=["group", "id"],
             ),
             # Finds the jobs that wait for a concurrency limit, in the order in which
-            # they should start. MySQL has no partial indexes, so there it contains all
-            # jobs. That is cheap, because claiming or finishing a job doesn't change
-            # these columns.
+            # they should start. On MySQL, which has no partial indexes, it covers all
+            # jobs. That costs little, because claiming or finishing a job doesn't
+            # change the indexed columns.
             PartialIndex(
                 name="leasequeue_awaits_slot",
                 where={"blocked": Blocked.AWAITS_SLOT.value},
                 fields=["concurrency_key", "queue", *CLAIM_ORDER],
             ),
-            # Finds the pending jobs with a given concurrency key, to check whether any
-            # can start and which ones a new job replaces. MySQL has no partial indexes,
-            # so there it also contains finished jobs. The status isn't an index column,
-            # so that status changes don't update the index.
+            # Finds the pending jobs with a given concurrency key. It is used to check
+            # whether one of them can start, and to find those that a new job replaces.
+            # On MySQL, which has no partial indexes, it also covers finished jobs. The
+            # status isn't an indexed column, so that status changes don't have to
+            # update the index there.
             PartialIndex(
                 name="leasequeue_keyed",
                 where={
@@ -315,18 +320,21 @@ class Job(models.Model):
                 fields=["blocked", "concurrency_key", "id"],
                 leading=False,
             ),
-            # Workers use this index to find the next due jobs that have `limits`. MySQL
-            # doesn't need it, because there "leasequeue_claim" contains all jobs.
+            # Workers use this index to find the next due jobs that have a rate limit or
+            # several concurrency keys. MySQL doesn't need it, because there the
+            # "leasequeue_claim" index covers all jobs.
             PartialIndex(
                 name="leasequeue_limited",
                 where={"status": Status.PENDING.value, "limits__isnull": False},
                 fields=["blocked", "suspect", "queue", "priority", *LANE_ORDER],
             ),
-            # Finds the oldest finished jobs by status, queue and task, for pruning; see
-            # jobs/remove.py. The status is included so that a search for old successes
-            # doesn't scan a month of failures. In a partial index, a job's entry is
-            # only written when the job finishes. MySQL has no partial indexes, so there
-            # this index makes storing an outcome up to 10% slower.
+            # Finds the oldest finished jobs, so that they can be deleted (see
+            # jobs/remove.py). The status comes first, so that a search for old
+            # successes doesn't scan a month of failures.
+            #
+            # A job is only added to this index when it finishes. On MySQL, which has no
+            # partial indexes, it covers all jobs and makes storing an outcome up to 10%
+            # slower.
             PartialIndex(
                 name="leasequeue_finished",
                 where={"finished_at__isnull": False},
@@ -442,11 +450,11 @@ class Job(models.Model):
         fields: Iterable[str] | None = None,
         from_queryset: Any = None,
     ) -> None:
-        """Reload the instance, by default from the database that jobs are written to.
+        """Reload the job, by default from the primary database, because a replica may lag.
 
-        This avoids a lagging replica. A new job also loads its database-computed
-        columns here. Raises DoesNotExist if the row was deleted, even if another job
-        has reused its id.
+        This also loads the fields that the database computed for a newly dispatched
+        job. Raises DoesNotExist if the row was deleted, even if another job now has the
+        same id.
         """
         if from_queryset is None:
             from_queryset = type(self)._base_manager.all()
@@ -489,7 +497,8 @@ class GroupWait(models.Model):
         db_constraint=False,
         verbose_name=_("job"),
     )
-    # The group that must finish first, or "" if the job waits for its Dependency rows instead.
+    # The group that must finish before the job starts. "" if the job was dispatched
+    # with `after`, in which case the Dependency table lists what it waits for.
     group = ExactCharField(_("group"), max_length=MAX_GROUP_LABEL_LENGTH)
 
     class Meta:
@@ -554,9 +563,10 @@ class Dependency(models.Model):
     group = ExactCharField(_("group"), max_length=MAX_GROUP_LABEL_LENGTH, null=True)
     # Whether the dependent job runs even if the predecessor failed or was cancelled.
     even_if_failed = models.BooleanField(_("even if failed"), default=False)
-    # For a dependency on a group: how many of its jobs have been seen so far, and their
-    # highest id. If the group now has fewer jobs up to that id, some were deleted. NULL
-    # in rows written by older versions of this package.
+    # These fields detect that jobs were deleted from the awaited group. They record how
+    # many of its jobs have been seen so far, and the highest id among them. If fewer
+    # jobs up to that id exist later, some were deleted. NULL in rows written by older
+    # versions of this package.
     member_count = models.PositiveIntegerField(null=True)
     last_member_id = models.BigIntegerField(null=True)
 
@@ -575,23 +585,26 @@ class Dependency(models.Model):
 
 
 class Slots(models.Model):
-    """The running jobs that count against the limit of one concurrency key. Each takes one slot.
+    """The running jobs that count against the limit of one concurrency key.
 
-    The row is created when a job with the key is first claimed. A worker locks the row
-    and adds jobs to it in the transaction that claims them. Slots are never released
-    explicitly, so they can't leak: a slot is free as soon as the job's own row shows
-    that the run has ended or the lease has expired.
+    A key with a limit of 3 has three slots, and each running job takes one. The row is
+    created when a job with the key is first claimed. To claim such a job, a worker
+    locks this row and adds the job to it in the same transaction.
+
+    Slots can't leak, because they don't have to be released. A slot counts as free as
+    soon as the job's own row shows that its run has ended or its lease has expired.
     """
 
     key = ExactCharField(
         _("concurrency key"), max_length=MAX_KEY_LENGTH, primary_key=True
     )
-    # A [job id, claim number] pair for each job that recently took a slot. Some of
-    # these jobs may no longer be running.
+    # The jobs that recently started under this key, as [job id, `Job.claims`] pairs.
+    # Some of them may no longer be running.
     holders = JSONTextField(_("holders"), default=list)
     used_at = UTCDateTimeField(_("used at"))
-    # When recover_missed_wakeups() last unblocked a job that was waiting although this key
-    # had a free slot. Claiming a job with the key resets it to NULL.
+    # A periodic check unblocks jobs that are still waiting although the key is below
+    # its limit. This is when it last did so for this key. Reset to NULL when a job with
+    # the key is claimed.
     called_at = UTCDateTimeField(_("called at"), null=True)
 
     class Meta:

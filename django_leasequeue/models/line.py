@@ -21,10 +21,11 @@ class WaitingLine(models.Model):
     key = ExactCharField(max_length=MAX_KEY_LENGTH)
     # The length of the rate limit's window in seconds, or NULL for a concurrency key.
     per = models.FloatField(null=True)
-    # The start times of the jobs in the rate limit's current time window. See
-    # concurrency/window.py.
+    # For a rate limit, the times at which jobs recently started, as [time, number of
+    # jobs] pairs. See concurrency/window.py.
     starts = JSONTextField(default=list)
-    # The ids of the waiting lines for the limits that all jobs in this line have in common.
+    # A job can have several limits. These are the limits that every job waiting here
+    # has, each given as the id of its WaitingLine.
     shared = JSONTextField(default=list)
     # When a worker should next try to unblock the jobs in this line. NULL if and only
     # if the line is empty.
@@ -53,8 +54,8 @@ class WaitingJob(models.Model):
     """
 
     id = models.BigAutoField(primary_key=True)
-    # These are plain ids instead of foreign keys, to avoid cascading deletes. An entry
-    # may only be deleted by a worker that has locked its WaitingLine.
+    # `line` and `job` are plain ids instead of foreign keys, so that deletes don't
+    # cascade to this row. Only a worker that has locked the WaitingLine may delete it.
     line = models.BigIntegerField()
     job = models.BigIntegerField()
     # The entry's sort key: the job's queue, its negated priority, and its `run_at` in
@@ -62,12 +63,12 @@ class WaitingJob(models.Model):
     queue = ExactCharField(max_length=MAX_QUEUE_NAME_LENGTH)
     rank = models.SmallIntegerField()
     due = models.BigIntegerField()
-    # The job's own value for the limit: the starts per time window, or the number of
-    # concurrent jobs.
+    # The limit that this job was dispatched with: the number of starts per period for a
+    # rate limit, or the number of simultaneous jobs for a concurrency key.
     limit = models.PositiveIntegerField()
-    # A job with several limits has an entry in several lines. This is the id of the
-    # line that will unblock the job. If it differs from `line`, this entry only
-    # reserves the job's position.
+    # The id of the WaitingLine whose limit is currently holding the job back. A job
+    # with several limits can be in several lines at once. Its entries in the other
+    # lines only save its place there.
     awaits = models.BigIntegerField()
 
     class Meta:

@@ -46,9 +46,9 @@ from django_leasequeue.validation import check_storable_string
 
 logger = PackageLogger("django_leasequeue.jobs")
 
-# Workers confirm once a minute that their code still defines a schedule. After this
-# long without a confirmation, the schedule counts as removed from the code. The value
-# allows for one missed confirmation and some delay.
+# Once a minute, workers record which schedules their code still defines. A schedule
+# that no worker has confirmed for this long counts as removed from the code. The value
+# allows for one missed update and some delay.
 CODE_CONFIRMATION_TIMEOUT = timedelta(seconds=150)
 _ALLOWED_PUT_OPTIONS = [
     name
@@ -72,16 +72,23 @@ class ScheduleQuerySet(BaseQuerySet["Schedule"]):
         kwargs: dict[str, Any] | None = None,
         **options: Any,
     ) -> "Schedule":
-        """Create or change the schedule of this name, in the caller's transaction; return it.
+        """Create or update the schedule with this name, and return it.
 
-        `task`: a task, or its registered name. `when`: `cron(...)` or `every(...)`. `args`,
-        `kwargs` and `options` are those of `cron`, and override the values in `when`. A change
-        keeps the schedule's pause, last tick and counts. Repeating the same call writes
+        - `task`: a task, or its registered name.
+        - `when`: `cron(...)` or `every(...)`.
+        - `args`, `kwargs`, `options`: the same as for `cron`. They override the values
+          in `when`.
+
+        Runs in the caller's transaction. An update doesn't resume a paused schedule, or
+        reset its last scheduled time or its counts. Repeating the same call writes
         nothing.
 
-        Raises ValueError for a name that the code declares, and the same errors as a dispatch
-        for an invalid task, argument or option. In that case nothing is stored. A cron line that
-        is probably a mistake, such as "*/90 * * * *", is stored and logged as a warning.
+        Raises ValueError if a schedule with this name is declared in code. An invalid
+        task, argument or option raises the same errors as a dispatch. In both cases
+        nothing is stored.
+
+        A cron expression that is probably a mistake, such as ``*/90 * * * *``, is
+        stored, and a warning is logged.
         """
         schedule = self._put_without_warnings(name, task, when, args, kwargs, **options)
         for warning in schedule.warnings():
@@ -210,10 +217,11 @@ class ScheduleQuerySet(BaseQuerySet["Schedule"]):
         `args` and `kwargs` each replace the schedule's own, for this job only. `by`
         names who requested the run, and is stored in the job's `meta["run_by"]`.
 
-        Returns one Dispatch per schedule, ordered by name. If a schedule's last job
-        hasn't finished, its Dispatch contains that job, unless the schedule's overlap
-        is "allow". Raises the same errors as a dispatch, in which case nothing is
-        stored.
+        If a schedule's previous job hasn't finished, that job is returned instead of a
+        new one, unless the schedule has `overlap="allow"`.
+
+        Returns one Dispatch per schedule, ordered by name. Raises the same errors as a
+        dispatch, in which case nothing is stored.
         """
         rows, ids = self._get_write_queryset_and_ids()
         jobs: models.QuerySet[Job] = models.QuerySet(Job, using=rows.db)
@@ -297,16 +305,19 @@ class Schedule(models.Model):
 
     # Where the schedule is defined: "code", "admin", or "runtime" for put().
     origin = ExactCharField(_("origin"), max_length=8, default=ADMIN)
-    # These fields are for schedules defined with @task(schedule=...). `digest` is a
-    # hash of the definition. `former` lists the hashes of earlier definitions, oldest
-    # first, and the task's previous names (see schedules/renames.py). `seen_at` is when
-    # a worker last confirmed that its code still defines the schedule.
+    # These fields track changes to a schedule defined with @task(schedule=...):
+    # - `digest`: a hash of the current definition.
+    # - `former`: the hashes of earlier definitions, oldest first, and the task's
+    #   previous names (see schedules/renames.py).
+    # - `seen_at`: when a worker last confirmed that its code still defines the
+    #   schedule.
     digest = ExactCharField(_("digest"), max_length=64, default="", blank=True)
     former = JSONTextField(_("former digests"), default=list, blank=True)
     seen_at = UTCDateTimeField(_("seen at"), null=True)
-    # The module that defines the schedule, or NULL until a worker has stored it.
-    # Several projects may share the table, so only a worker that imports tasks from
-    # this module may decide that the schedule was removed from the code.
+    # The module that defines the schedule, or NULL until a worker has stored it. If
+    # several projects share the table, a worker must not mistake another project's
+    # schedule for one removed from its own code. It therefore only judges schedules
+    # from modules in which it looks for tasks.
     module = ExactCharField(_("module"), max_length=255, null=True)
     # False if the schedule was removed from the code or disabled in the admin.
     enabled = models.BooleanField(_("enabled"), default=True)
@@ -400,8 +411,9 @@ class Schedule(models.Model):
 class Declaration(models.Model):
     """The list of schedules that one version of the project's code defines.
 
-    It is only used if there are many schedules. To confirm that they still exist,
-    workers update `seen_at` on this single row instead of on every Schedule.
+    Workers regularly confirm that their code still defines each schedule. If there are
+    many schedules, they save writes by updating `seen_at` on this one row instead of on
+    every Schedule.
     """
 
     id = models.BigAutoField(primary_key=True)
@@ -424,9 +436,10 @@ def schedule_fingerprint(name: str, digest: str) -> str:
 
 
 def get_names_confirmed_in_code(schedules: Sequence[Schedule]) -> set[str]:
-    """Return the names of those schedules that a worker recently confirmed to be in its code.
+    """Return the names of the given schedules that a running worker's code still defines.
 
-    A schedule only counts if the worker's definition matches the stored one.
+    Workers confirm this periodically. A schedule only counts if the confirmation is
+    recent and the worker's definition matches the stored one.
     """
     if not schedules:
         return set()

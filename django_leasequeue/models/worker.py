@@ -12,11 +12,11 @@ from django_leasequeue.fields import ExactCharField, JSONTextField, UTCDateTimeF
 
 
 class Duty(models.Model):
-    """A periodic maintenance task, which one worker at a time performs under a lease.
+    """A periodic maintenance task that only one worker at a time should perform.
 
-    The row is created by the first worker that checks whether the task is due. The
-    lease only avoids duplicate work. Correctness doesn't depend on it, so a lease that
-    expires early is harmless.
+    The first worker that checks whether the task is due creates the row. A worker
+    reserves the task until `held_until`, which only serves to avoid duplicate work. It
+    is harmless if the reservation expires too early.
     """
 
     name = ExactCharField(_("name"), max_length=50, primary_key=True)
@@ -37,11 +37,10 @@ class Duty(models.Model):
 
 
 class Tally(models.Model):
-    """The number of jobs that finished in one minute, by status.
+    """The number of jobs that finished in one minute, by status, for the dashboard's charts.
 
-    A worker creates the row about a minute after that minute ends (see
-    monitoring.trends), and it is deleted after a day. Jobs that were pruned or run
-    again before the count aren't included.
+    A worker counts them about a minute later (see monitoring.trends), so jobs that were
+    deleted or restarted by then are missed. Rows are deleted after a day.
     """
 
     # The start of the minute.
@@ -70,8 +69,10 @@ class RunCount(models.Model):
     """
 
     key = ExactCharField(max_length=36, primary_key=True, default=uuid4)
-    # A row with one worker's counts is inserted as "draft" and then changed to
-    # "report". Rows that sum up those reports are "total", "hour" or "day".
+    # What the row contains:
+    # - "draft": one worker's counts, inserted but not yet confirmed.
+    # - "report": one worker's confirmed counts.
+    # - "total", "hour" or "day": the sum of many workers' reports.
     kind = ExactCharField(max_length=8, default="report")
     # When a worker stored the row or, for a row that sums up a period, the start of that period.
     start = UTCDateTimeField()
@@ -88,7 +89,8 @@ class RunCount(models.Model):
 # A worker counts as live for this many seconds after its last heartbeat, which is six
 # heartbeat intervals.
 HEARTBEAT_TIMEOUT_SECONDS = 60.0
-# When a worker recovers from a stall, its next heartbeat moves `last_seen_at` past `stalled_at`.
+# Matches the workers that have sent no heartbeat since they were found to be stalled
+# (making no progress). A later heartbeat means that the worker has recovered.
 _STALLED_CONDITION = models.Q(
     stalled_at__isnull=False, stalled_at__gte=models.F("last_seen_at")
 )
@@ -158,8 +160,8 @@ class Worker(models.Model):
     versions = JSONTextField(_("versions"), default=dict)
     started_at = UTCDateTimeField(_("started at"))
     last_seen_at = UTCDateTimeField(_("last seen at"), db_index=True)
-    # When the worker was last detected as stalled, or NULL if never. `last_seen_at`
-    # isn't updated during a stall.
+    # When the worker was last found to be making no progress, or NULL if never. It
+    # sends no heartbeats (`last_seen_at`) until it recovers.
     stalled_at = UTCDateTimeField(_("stalled at"), null=True)
 
     objects: ClassVar[WorkerManager] = WorkerManager()

@@ -5,8 +5,8 @@
 """
 
 from django_leasequeue.monitoring.current import (
-    MOST_COUNTED,
-    MOST_RUNNING,
+    MAX_JOB_COUNT,
+    MAX_RUNNING_JOBS,
     Figures,
     QueueFigures,
     RunningJob,
@@ -27,7 +27,13 @@ from django_leasequeue.monitoring.health import (
 )
 from django_leasequeue.monitoring.trends import Bar, History
 
+# The names under which earlier releases exported these limits.
+MOST_COUNTED = MAX_JOB_COUNT
+MOST_RUNNING = MAX_RUNNING_JOBS
+
 __all__ = [
+    "MAX_JOB_COUNT",
+    "MAX_RUNNING_JOBS",
     "MOST_COUNTED",
     "MOST_RUNNING",
     "Bar",

@@ -34,12 +34,12 @@ if TYPE_CHECKING:
 MAX_QUEUES = 100
 # Counting a queue's jobs stops at this number. `QueueFigures.more` lists the counts
 # that exceeded it.
-MOST_COUNTED = 10_000
+MAX_JOB_COUNT = 10_000
 # The maximum number of workers to list, most recently seen first. Live workers are
 # always listed, even beyond this limit.
 MAX_WORKERS = 1000
 # The maximum number of running jobs to read, starting with those whose leases expire first.
-MOST_RUNNING = 1000
+MAX_RUNNING_JOBS = 1000
 # The maximum number of schedules to read.
 MAX_SCHEDULES = 1000
 # A schedule is reported as late if no worker has processed it this many seconds after
@@ -52,7 +52,7 @@ RECENT_STALL_SECONDS = 600.0
 
 @dataclass(frozen=True, slots=True)
 class QueueFigures(AsDictMixin):
-    """The current state of one queue. A count of MOST_COUNTED + 1 means "more than that".
+    """The current state of one queue. A count of MAX_JOB_COUNT + 1 means "more than that".
 
     - `ready`: jobs that are due and only wait for a worker; None if the queue is
       paused.
@@ -131,17 +131,18 @@ class Figures(AsDictMixin):
     """A snapshot of the queues, workers and failures in a database.
 
     - `window`: the number of seconds that `failures` covers.
-    - `more_queues`, `more_workers`: how many entries `queues` and `workers` omit. Only
-      silent workers (those without a recent heartbeat) are omitted.
-    - `more_failures`: whether `failures` skipped some tasks.
-    - `oldest_ready`: how many seconds the oldest ready job has waited in each queue
-      that has one, including omitted queues.
-    - `need_workers`: the queues with ready jobs, plus those where a job with a rate
-      limit or several concurrency keys may be able to start.
-    - `stranded`: the number of running jobs held by each worker that is silent or lets
-      its leases expire.
-    - `held_back`: omitted queues that are paused or have blocked jobs, up to MAX_QUEUES
-      of each.
+    - `more_queues`, `more_workers`: how many entries were left out of `queues` and
+      `workers` to keep them short. Only workers without a recent heartbeat are left
+      out.
+    - `more_failures`: whether some tasks were left out of `failures`.
+    - `oldest_ready`: by queue, the longest time that a ready job has waited for a
+      worker, in seconds. This also covers the queues left out of `queues`.
+    - `need_workers`: the queues that have work for a worker: either ready jobs, or jobs
+      that a rate limit or concurrency key may now allow to start.
+    - `stranded`: the number of running jobs of each worker that seems dead, because its
+      heartbeats have stopped or its leases have expired.
+    - `held_back`: the queues left out of `queues` that are paused or have blocked jobs,
+      up to MAX_QUEUES of each.
     - `takes_writes`: False if the database is read-only, so that no job can be claimed.
     """
 
@@ -219,18 +220,20 @@ def figures(
 
 # --- Queues
 
-# The names of the indexes of unblocked pending jobs: for jobs without `limits` (False),
-# and with them (True).
+# Maps whether a job has `limits` (a rate limit or several concurrency keys) to the name
+# of the index that finds it while it is pending.
 _PENDING_JOB_INDEX_NAMES = {False: "leasequeue_claim", True: "leasequeue_limited"}
 
 
 class QueuesSnapshot(NamedTuple):
     """The state of the queues, as returned by read_queues().
 
-    `omitted_count` is the number of queues that aren't listed in `queues`.
-    `omitted_paused_or_blocked` has the details of those that are paused or have blocked
-    jobs. `running_jobs` has a row with `queue`, `worker` and `lease_past` for each
-    running job.
+    - `omitted_count`: the number of queues that were left out of `queues` to keep it
+      short.
+    - `omitted_paused_or_blocked`: the left-out queues that are paused or have blocked
+      jobs.
+    - `running_jobs`: a row for each running job, with its `queue`, its `worker`, and
+      whether its lease has expired (`lease_past`).
     """
 
     queues: list[QueueFigures]
@@ -270,8 +273,9 @@ def read_queues(
     )
     running = Counter(job.queue for job in running_jobs)
     if line_due_in is not None and line_due_in <= 0:
-        # A job that waits for a rate or concurrency limit doesn't count as ready until
-        # a worker unblocks it, so its queue also needs a worker.
+        # A rate or concurrency limit may now allow a waiting job to start. Such a job
+        # only becomes ready when a worker unblocks it, so its queue needs a worker even
+        # without ready jobs.
         need_workers |= in_lines - paused.keys()
     names = {lane.queue for lane in lanes}.union(paused, running, blocked)
     names = names.intersection(only) if only else names
@@ -293,15 +297,17 @@ def read_queues(
     listed = held_back.union(selected)
     ready = _count_ready_jobs(rows, [lane for lane in due if lane.queue in listed])
     waiting = _count_unblocked_pending_jobs(rows, listed, limited=False)
-    # `lanes` doesn't cover paused queues, so assume that any of them may have jobs with `limits`.
+    # Jobs with a rate limit or several concurrency keys need a second query, so only
+    # run it for queues known to have some. That isn't known for paused queues, so
+    # include them all.
     with_limits = {lane.queue for lane in lanes if lane.limited}.union(paused)
     waiting += _count_unblocked_pending_jobs(rows, listed & with_limits, limited=True)
     queue_figures = [
         QueueFigures(
             name=name,
             paused=name in paused,
-            ready=None if name in paused else min(ready[name], MOST_COUNTED + 1),
-            waiting=min(waiting[name], MOST_COUNTED + 1),
+            ready=None if name in paused else min(ready[name], MAX_JOB_COUNT + 1),
+            waiting=min(waiting[name], MAX_JOB_COUNT + 1),
             blocked=blocked[name],
             running=running[name],
             oldest_ready=oldest.get(name),
@@ -311,11 +317,13 @@ def read_queues(
                 for count_name, count in (
                     ("ready", ready[name]),
                     ("waiting", waiting[name]),
-                    # For `blocked` and `running`, the cap applies to the total over all queues.
+                    # The `blocked` and `running` counts are capped across all queues
+                    # together. If the total exceeds the cap, any queue's count may be
+                    # incomplete.
                     ("blocked", blocked.total()),
                     ("running", running.total()),
                 )
-                if count > MOST_COUNTED
+                if count > MAX_JOB_COUNT
             ),
             **_get_pause_details(paused.get(name)),
         )
@@ -345,14 +353,14 @@ def _read_running_jobs(rows: QuerySet[Job]) -> list[Any]:
     running = running.annotate(lease_past=Q(processing_until__lte=db.DatabaseNow()))
     columns = running.values_list("queue", "worker", "lease_past", named=True)
     columns = db.force_index(columns, "leasequeue_lease")
-    return list(columns[: MOST_COUNTED + 1])
+    return list(columns[: MAX_JOB_COUNT + 1])
 
 
 def _count_blocked_jobs(rows: QuerySet[Job]) -> tuple[Counter[str], set[str]]:
-    """Return the number of blocked jobs per queue, and the queues that have WaitingLine jobs.
+    """Count the blocked jobs in each queue.
 
-    Those are the jobs that wait for a rate limit or for one of several concurrency
-    keys.
+    Return the counts, and the names of the queues in which a job waits for a rate limit
+    or for one of several concurrency keys.
     """
     order = ("concurrency_key", "queue", *CLAIM_ORDER)
     # The redundant condition on `concurrency_key` makes SQLite use an index range scan.
@@ -360,13 +368,13 @@ def _count_blocked_jobs(rows: QuerySet[Job]) -> tuple[Counter[str], set[str]]:
     for_slots = for_slots.order_by(*order)
     for_slots = db.force_index(for_slots, "leasequeue_awaits_slot")
     blocked_by_queue = Counter(
-        for_slots.values_list("queue", flat=True)[: MOST_COUNTED + 1]
+        for_slots.values_list("queue", flat=True)[: MAX_JOB_COUNT + 1]
     )
     limited = rows.filter(
         status=Status.PENDING, limits__isnull=False, blocked=Blocked.AWAITS_TURN_IN_LINE
     ).order_by("blocked")
     limited = db.force_index(limited, "leasequeue_claim")
-    in_lines = list(limited.values_list("queue", flat=True)[: MOST_COUNTED + 1])
+    in_lines = list(limited.values_list("queue", flat=True)[: MAX_JOB_COUNT + 1])
     blocked_by_queue.update(in_lines)
     # Use a subquery instead of a join, for which SQLite would scan the jobs and look up
     # each one's GroupWait.
@@ -377,10 +385,10 @@ def _count_blocked_jobs(rows: QuerySet[Job]) -> tuple[Counter[str], set[str]]:
     for_groups = waits.annotate(queue=Subquery(waiting.values("queue")))
     queues = for_groups.order_by("job_id").values_list("queue", flat=True)
     blocked_by_queue.update(
-        name for name in queues[: MOST_COUNTED + 1] if name is not None
+        name for name in queues[: MAX_JOB_COUNT + 1] if name is not None
     )
     counts = Counter(
-        {name: min(n, MOST_COUNTED + 1) for name, n in blocked_by_queue.items()}
+        {name: min(n, MAX_JOB_COUNT + 1) for name, n in blocked_by_queue.items()}
     )
     return counts, set(in_lines)
 
@@ -410,7 +418,7 @@ def _count_ready_jobs(rows: QuerySet[Job], lanes: list[db.Lane]) -> Counter[str]
     for limited, index in _PENDING_JOB_INDEX_NAMES.items():
         matching_lanes = [lane for lane in lanes if lane.limited == limited]
         counts = db.count_up_to_limit(
-            rows, index, _build_due_job_filters(matching_lanes), MOST_COUNTED + 1
+            rows, index, _build_due_job_filters(matching_lanes), MAX_JOB_COUNT + 1
         )
         for lane, count in zip(matching_lanes, counts, strict=True):
             by_queue[lane.queue] += count
@@ -426,7 +434,7 @@ def _count_unblocked_pending_jobs(
         for solo in (False, True)
     ]
     counts = db.count_up_to_limit(
-        rows, _PENDING_JOB_INDEX_NAMES[limited], filters, MOST_COUNTED + 1
+        rows, _PENDING_JOB_INDEX_NAMES[limited], filters, MAX_JOB_COUNT + 1
     )
     by_queue: Counter[str] = Counter()
     for where, count in zip(filters, counts, strict=True):
@@ -447,7 +455,7 @@ def _iter_longest_wait_times(
     now = db.database_now(rows.db)
     unblocked = When(unblocked_at__gt=F("run_at"), then=F("unblocked_at"))
     ready_since = Case(unblocked, default=F("run_at"))
-    jobs_per_lane = max(2, MOST_COUNTED // max(10, len(lanes)))
+    jobs_per_lane = max(2, MAX_JOB_COUNT // max(10, len(lanes)))
     for limited, index in _PENDING_JOB_INDEX_NAMES.items():
         matching_lanes = [lane for lane in lanes if lane.limited == limited]
         times = db.get_earliest_times(
@@ -541,15 +549,17 @@ def running(using: str) -> tuple[list[RunningJob], bool]:
     columns = ("id", "task", "queue", "worker", "last_attempted_at")
     queryset = db.force_index(queryset, "leasequeue_lease")
     records = list(
-        queryset.values_list(*columns, "processing_until", "now")[: MOST_RUNNING + 1]
+        queryset.values_list(*columns, "processing_until", "now")[
+            : MAX_RUNNING_JOBS + 1
+        ]
     )
     jobs = []
-    for pk, task, queue, worker, claimed_at, until, now in records[:MOST_RUNNING]:
+    for pk, task, queue, worker, claimed_at, until, now in records[:MAX_RUNNING_JOBS]:
         since = claimed_at or now  # Only a manually inserted row can lack a claim time.
         seconds = max(0.0, (now - since).total_seconds())
         jobs.append(RunningJob(pk, task, queue, worker, since, seconds, until <= now))
     jobs.sort(key=lambda job: (job.since, job.job))
-    return jobs, len(records) > MOST_RUNNING
+    return jobs, len(records) > MAX_RUNNING_JOBS
 
 
 # --- Schedules
@@ -599,8 +609,9 @@ def read_schedules(using: str) -> tuple[list[ScheduleFigures], int]:
     records = list(queryset.order_by()[: MAX_SCHEDULES + 1])
     omitted_count = 0
     if len(records) > MAX_SCHEDULES:
-        # Ordering by `next_tick` also puts broken schedules near the top, because
-        # theirs stays at the time that failed.
+        # There are too many schedules to list, so prefer those with the earliest
+        # `next_tick`. That includes broken schedules, because their `next_tick` stays
+        # at the time when they failed.
         ticking = queryset.filter(next_tick__isnull=False).order_by("next_tick")
         ticking = db.force_index(ticking, "leasequeue_next_tick")
         first = {row.pk: row for row in ticking[:MAX_SCHEDULES]}

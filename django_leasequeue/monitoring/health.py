@@ -47,7 +47,7 @@ class Limits:
     """The thresholds of the health check. A threshold of None is not checked.
 
     - `max_age`: how many seconds a ready job may wait for a worker. It also limits how
-      long a job may stay blocked without a reason.
+      long a job may stay blocked after it has nothing left to wait for.
     - `max_late`: how many seconds a schedule may be overdue. Ignored if `queues` is
       set.
     - `max_failures`: how many jobs may have failed permanently in the last `window`
@@ -55,8 +55,8 @@ class Limits:
     - `max_silent`: how many workers may have disappeared without a clean shutdown in
       the last day.
     - `queues`: check only these queues; () means all.
-    - `host`: a host that must have a live worker. Stalled workers are then only
-      warnings.
+    - `host`: a host that must have a live worker. If set, a worker that recently
+      stopped making progress only causes a warning.
     - `need_workers`: whether each queue with ready jobs must have a live worker that
       serves it.
     """
@@ -92,12 +92,17 @@ class Limits:
 
 @dataclass(frozen=True, slots=True)
 class Problem(AsDictMixin):
-    """A problem found by a health check.
+    """A problem or warning found by a health check.
 
-    `kind`: "age", "stuck", "schedule", "failures", "silent", "stalled", "host", "workers" or
-    "read_only". If there are very many of a kind, the last one says in `data["further"]` how many
-    were omitted. The kinds of warnings are "stranded", "no_worker", "paused" and "blocked", and
-    with `Limits.host` also "stalled".
+    `sentence` describes it, and `data` has the details. `kind` is one of:
+
+    - For a problem: "age", "stuck", "schedule", "failures", "silent", "stalled",
+      "host", "workers" or "read_only".
+    - For a warning: "stranded", "no_worker", "paused" or "blocked". If `Limits.host` is
+      set, "stalled" is a warning too.
+
+    If there are very many problems of one kind, only the first ones are listed. A final
+    entry then gives the number of the others in `data["further"]`.
     """
 
     kind: str
@@ -163,10 +168,10 @@ def evaluate_health(snapshot: Figures, limits: Limits) -> Health:
         _check_paused_queues,
         _check_blocked_jobs,
     ]
-    # With `host` set, the check serves as that host's liveness probe, so stalled
-    # workers are only warnings. Otherwise the probe would restart a worker that has
-    # already recovered, or react to a stall on another host. The check still fails if
-    # the host has no live worker.
+    # With `host` set, the check is a liveness probe, and failing it restarts that
+    # host's worker. A recent stall (a worker making no progress) shouldn't cause that,
+    # because the worker may have recovered or be on another host. It is therefore only
+    # a warning. The check still fails if the host has no live worker.
     (checks if limits.host is None else warning_checks).append(_check_stalled_workers)
     return Health(
         snapshot,
@@ -260,7 +265,11 @@ def _check_queue_wait_times(snapshot: Figures, limits: Limits) -> Iterator[Probl
 
 
 def _check_stuck_jobs(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
-    """Yield a problem for each queue with jobs that stay blocked or unrecovered for no reason."""
+    """Yield a problem for each queue with jobs that workers should have made ready, but haven't.
+
+    These are blocked jobs with nothing left to wait for, and running jobs whose worker
+    is gone.
+    """
     max_age = limits.max_age
     if max_age is None:
         return

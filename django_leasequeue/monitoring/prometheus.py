@@ -81,9 +81,7 @@ class _QueueCollector(Collector):
 def _collect_queue_metrics(
     using: str, live_workers: list[current.WorkerFigures], known_queues: set[str]
 ) -> Iterator[Metric]:
-    """Yield the per-queue gauges. Queues in `get_known_queues` that have no jobs are
-    reported as zero.
-    """
+    """Yield the per-queue gauges, with zeros for the `known_queues` that have no jobs."""
     snapshot = current.read_queues(using, live_workers)
     values = {queue.name: queue.as_dict() for queue in snapshot.queues}
     # Only add zeros if the snapshot lists all queues. Otherwise a missing queue may

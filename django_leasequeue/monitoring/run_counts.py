@@ -1,10 +1,14 @@
 """Count runs by queue and task: their outcomes, and histograms of their wait and run times.
 
-Counting job rows wouldn't give monotonic counters, because jobs are deleted and run
-again. Instead, each worker counts in memory and periodically inserts its counts as one
-row, a report. One worker at a time merges the reports into a few aggregate rows and
-deletes them, in one transaction. Readers fetch aggregates and reports in a single
-query, so they see each run exactly once.
+Prometheus needs counters that never decrease. Counting rows in the job table wouldn't
+work, because jobs are deleted and run again. Instead:
+
+1. Each worker counts its runs in memory, and periodically inserts the counts as one
+   row, called a report.
+2. One worker at a time adds the reports to a few rows of totals, and deletes them in
+   the same transaction.
+3. Readers fetch the totals and the remaining reports in a single query, so they see
+   each run exactly once.
 """
 
 from collections import defaultdict
@@ -32,11 +36,13 @@ __all__ = [
 MAX_QUEUE_TASK_PAIRS = 500
 OVERFLOW_LABEL = "(other)"
 _DRAFT, _REPORT, _TOTAL = "draft", "report", "total"
-# A worker inserts its counts as a draft row and then confirms it. A row that is still a
-# draft after this many seconds is deleted, because its worker must have died.
+# Workers store their counts in two steps: they insert a draft row, and then confirm it.
+# A draft that is still unconfirmed after this many seconds is deleted, because its
+# worker must have died.
 _DRAFT_MAX_AGE_SECONDS = 86400
-# For the "hour" and "day" statistics: the total time span, and the part of it that each
-# stored row covers, in seconds.
+# The statistics for the last hour are stored in rows of ten minutes each, and those for
+# the last day in rows of one hour each. The values are (total seconds, seconds per
+# row).
 _WINDOW_AND_PERIOD_SECONDS = {"hour": (3600, 600), "day": (86400, 3600)}
 # The number of worker reports (RunCount rows) that are merged into the totals per transaction.
 _BATCH_SIZE = 500
@@ -49,10 +55,12 @@ StatsByQueueAndTask = dict[tuple[str, str], RunStats]
 class RunCountReport:
     """A batch of one worker's run statistics, to be stored exactly once.
 
-    If the INSERT were simply retried after an error, runs could be counted twice: the
-    first row may have been stored, added to the totals and deleted in the meantime. The
-    row is therefore inserted as a draft, which isn't added to the totals, and then
-    marked as a report.
+    An INSERT can succeed even though the worker sees an error. If that row were added
+    to the totals and deleted before the worker retried, the runs would be counted
+    twice.
+
+    Saving therefore takes two steps, each safe to repeat. The row is first inserted as
+    a draft, which the totals ignore, and then marked as ready to be counted.
     """
 
     def __init__(self, using: str, counts: StatsByQueueAndTask) -> None:
@@ -78,9 +86,10 @@ def read_total_run_stats(using: str) -> StatsByQueueAndTask:
     pairs = {(queue, task) for queue, task, _ in reported}
     all_fit = len(pairs | stats_by_key.keys()) <= MAX_QUEUE_TASK_PAIRS
     for queue, task, stored_stats in reported:
-        # Only MAX_QUEUE_TASK_PAIRS (queue, task) pairs are counted individually. If the
-        # new pairs don't all fit, skip them until merge_worker_reports() has chosen which ones
-        # to keep.
+        # The totals have room for only MAX_QUEUE_TASK_PAIRS (queue, task) pairs, and
+        # further pairs are later merged under "(other)". If the new pairs don't all
+        # fit, leave them out for now, because it isn't known yet which of them will get
+        # their own counters.
         if all_fit or (queue, task) in stats_by_key:
             stats_by_key[queue, task].merge(stored_stats)
     return dict(stats_by_key)

@@ -2,9 +2,10 @@
 
 Workers skip a job that is marked as blocked until another process unblocks it. If that
 never happens, the job never runs, and no other check reports it. This module therefore
-doesn't trust the mark. It reads the other jobs and the state of the concurrency and
-rate limits, to decide whether each job really has a reason to wait. To give workers
-time to react, a job is only stuck if it has had no such reason since a cutoff time.
+checks whether each blocked job really still has a job or a limit to wait for.
+
+Workers need time to react, so a job only counts as stuck if it has had nothing to wait
+for since a given time in the past, called `cutoff`.
 """
 
 from collections import defaultdict
@@ -45,8 +46,8 @@ def find_stuck_jobs(
     if ids := _sample_blocked_jobs(rows):
         overdue = _get_jobs_blocked_since(rows, ids, cutoff)
         candidates = _find_needlessly_blocked_ids(rows, list(overdue), cutoff, now)
-        # Read the candidates again, because one of them may have started during the
-        # previous queries.
+        # Check again that these jobs are blocked, because one of them may have started
+        # while the previous queries ran.
         stuck += _get_jobs_blocked_since(rows, candidates, cutoff) if candidates else ()
     if not stuck:
         return {}
@@ -62,7 +63,7 @@ def find_stuck_jobs(
 
 
 def _find_abandoned_running_jobs(rows: QuerySet[Job], cutoff: datetime) -> list[Any]:
-    """Return the running jobs whose lease expired before the cutoff and whose worker is gone."""
+    """Return the running jobs whose worker is gone and whose lease expired before `cutoff`."""
     expired = rows.filter(status=Status.RUNNING, processing_until__lte=cutoff)
     columns = expired.order_by("processing_until", "id").values_list(
         "pk", "queue", "worker", named=True
@@ -99,9 +100,10 @@ def _sample_blocked_jobs(rows: QuerySet[Job]) -> set[int]:
     ids |= _sample_ids_per_key(
         waits, "group", "job_id", dependencies.PLACEHOLDER_GROUP_LABEL, "gte"
     )
-    # Also sample both ends of the job table, because no index finds a blocked job whose
-    # WaitingJob or GroupWait row is missing. Such a job is at first among the newest
-    # rows. Once the jobs before it are pruned, it is among the oldest.
+    # A blocked job is normally found through its WaitingJob or GroupWait row. If that
+    # row is missing, no index finds the job, so also check the newest and oldest jobs.
+    # Such a job starts out among the newest, and ends up among the oldest once earlier
+    # jobs have been deleted.
     for order in ("pk", "-pk"):
         end = rows.filter(pk__gt=0).order_by(order).values_list("pk", "blocked")
         ids.update(
@@ -144,7 +146,7 @@ def _pending_and_due_condition(at: datetime) -> Q:
 def _get_jobs_blocked_since(
     rows: QuerySet[Job], ids: Iterable[int], cutoff: datetime
 ) -> Any:
-    """Return the given jobs that have been due but blocked ever since the cutoff."""
+    """Return those of the given jobs that have been due but blocked from `cutoff` until now."""
     is_ready = Q(blocked=Blocked.NO) | Q(
         blocked=Blocked.NOT_BLOCKED_WITH_LIMITS, limits__isnull=False
     )
@@ -165,7 +167,7 @@ def _get_jobs_blocked_since(
 def _find_needlessly_blocked_ids(
     rows: QuerySet[Job], jobs: list[Any], cutoff: datetime, now: datetime
 ) -> set[int]:
-    """Return the ids of the blocked jobs that have had no reason to wait since the cutoff."""
+    """Return the ids of the blocked jobs that have had nothing to wait for since `cutoff`."""
     followers = {
         job.pk
         for job in jobs
@@ -195,9 +197,7 @@ def _find_needlessly_blocked_ids(
 def _find_ids_awaiting_dependencies(
     rows: QuerySet[Job], ids: set[int], cutoff: datetime
 ) -> set[int]:
-    """Return the ids of the jobs that depend on a job or group that was unfinished at
-    the cutoff.
-    """
+    """Return the ids of the jobs that wait for a job or group that hadn't finished by `cutoff`."""
     table = dependencies.get_dependency_queryset(rows)
     was_open = Q(predecessor__status__in=UNFINISHED_STATUSES) | Q(
         predecessor__finished_at__gt=cutoff
@@ -229,7 +229,7 @@ def _find_ids_awaiting_dependencies(
 def _find_exhausted_limits(
     rows: QuerySet[Job], limits: set[Limit], cutoff: datetime
 ) -> set[Limit]:
-    """Return the concurrency and rate limits that may have been reached since the cutoff."""
+    """Return the concurrency and rate limits that may have held jobs back at or after `cutoff`."""
     rates = {limit for limit in limits if limit.per is not None}
     keys = limits - rates
     used_up = set()
@@ -244,7 +244,9 @@ def _find_exhausted_limits(
             if per is not None
         }
         for rate in rates:
-            # Job starts after the cutoff also count towards exhausting the rate limit.
+            # Check whether the rate limit would have delayed a job at the time
+            # `cutoff`. Jobs that have started since then are counted against the limit
+            # too.
             if (
                 rate.waiting_line_id in windows
                 and windows[rate.waiting_line_id].get_next_start_time(rate.limit) > at
@@ -268,7 +270,7 @@ def _find_exhausted_limits(
 def _find_ids_running_since(
     rows: QuerySet[Job], ids: set[int], cutoff: datetime
 ) -> set[int]:
-    """Return the ids of the given jobs that were running at some point since the cutoff."""
+    """Return the ids of the given jobs that were running at any time after `cutoff`."""
     columns = ("pk", "status", "finished_at", "run_started_at", "run_seconds")
     running = set()
     for pk, status, ended, started, seconds in db.filter_by_ids(rows, ids).values_list(
@@ -301,10 +303,10 @@ def _find_ids_behind_other_waiters(rows: QuerySet[Job], ids: list[int]) -> set[i
 def _find_ids_awaiting_their_turn(
     rows: QuerySet[Job], ids: list[int], cutoff: datetime, now: datetime
 ) -> set[int]:
-    """Return the ids of the jobs that are still waiting normally for a rate or concurrency limit.
+    """Return the ids of the jobs that are queued for a rate or concurrency limit and aren't stuck.
 
-    Such jobs wait in order, in a WaitingLine. A job is waiting normally if another job
-    is ahead of it, or if workers are due to check its line soon.
+    Jobs queue for such a limit in order, in a WaitingLine. A job isn't stuck if another
+    job is ahead of it, or if workers are due to check that limit soon.
     """
     places = slots.waiting_jobs_queryset(rows)
     same_line = places.filter(line=OuterRef("line"), queue=OuterRef("queue"))
@@ -326,8 +328,9 @@ def _find_ids_awaiting_their_turn(
     next_poll = now + timedelta(microseconds=waiting_lines.MAX_POLL_INTERVAL)
     justified_ids = set()
     for pk, first, first_valid, wake_at in entries:
-        # The entry ahead of this job may belong to a job that no longer waits. Workers
-        # only remove it when they next poll the line, so allow for that delay.
+        # This job may be queued behind a leftover row, e.g. that of a cancelled job.
+        # Workers only delete such rows at their next periodic check of the limit, so
+        # give them until then before calling this job stuck.
         expected_by = now if first == pk else next_poll
         if wake_at and (first_valid != pk or cutoff < wake_at <= expected_by):
             justified_ids.add(pk)

@@ -124,8 +124,9 @@ def start_run_span(job: ClaimedJob) -> "RunSpan | None":
 class RunSpan:
     """The OpenTelemetry span of one run of a job.
 
-    The span's duration is that of the run. Its status depends on whether the run's
-    outcome could be stored, so it is only ended once that is known.
+    The span stays open until the worker has tried to store the run's outcome, because
+    its status depends on whether that worked. Its end time is then backdated to when
+    the task finished.
     """
 
     def __init__(self, job: ClaimedJob) -> None:

@@ -115,8 +115,9 @@ def _build_chart_bars(
 MINUTE = timedelta(minutes=1)
 # Wait this long after a minute ends before counting it, so that writes in progress can commit.
 _COMMIT_GRACE_PERIOD = timedelta(seconds=10)
-# These limit the work of one record_minute_counts() call: the number of recent minutes
-# to count, the (queue, task) pairs per status, and the total number of index lookups.
+# Limits on the work done in one record_minute_counts() call: how many past minutes it
+# counts, how many (queue, task) pairs it counts per status, and how many index lookups
+# it makes in total.
 _MAX_MINUTES_TO_COUNT, _MAX_TASKS_PER_STATUS, _MAX_INDEX_LOOKUPS = 60, 1000, 1000
 # The cap on the count of one queue and task in one minute.
 _MAX_COUNT_PER_MINUTE = 10_000_000
@@ -127,11 +128,13 @@ _MINUTE_COUNTS_RETENTION = timedelta(hours=25)
 
 
 def record_minute_counts(jobs: QuerySet[Job], tallies: QuerySet[Tally]) -> int:
-    """Count the jobs of each past minute that has no Tally row, and return the number of minutes.
+    """Store the job counts for each recent minute that hasn't been counted yet.
 
-    Only the last hour is considered. If older minutes are missing, no worker was
-    running, so hardly any jobs finished then. Concurrent calls are safe: they compute
-    the same counts, and the first inserted row wins.
+    Return the number of minutes counted. Only the last hour is considered. If an older
+    minute is missing, no worker was running then, so hardly any jobs finished in it.
+
+    Concurrent calls are safe, because they compute the same counts and duplicate rows
+    are ignored.
     """
     now = db.database_now(jobs.db)
     minutes = _get_uncounted_minutes(tallies, now)
@@ -173,8 +176,9 @@ def _get_uncounted_minutes(tallies: QuerySet[Tally], now: datetime) -> list[date
     """Return the start times of the minutes that still need counting, oldest first."""
     end = floor_to_minute(now - _COMMIT_GRACE_PERIOD)
     start = end - _MAX_MINUTES_TO_COUNT * MINUTE
-    # Ignore rows for future minutes, written while the server's clock was ahead.
-    # Otherwise nothing would be counted until that time is reached.
+    # Find the last minute that was counted. Ignore rows dated in the future, which are
+    # left behind if the server's clock was ahead. They would stop all counting until
+    # that time.
     counted = tallies.filter(minute__lt=end).order_by("-minute")
     last = counted.values_list("minute", flat=True).first()
     if last is not None:

@@ -38,7 +38,8 @@ def is_execute_wrapper_caller_frame(frame: FrameType) -> bool:
 def get_isolation_level(connection: Any) -> Any:
     """Return the isolation level that Django read from the settings, or None on SQLite."""
     if connection.vendor == "postgresql" and overrides_get_new_connection(connection):
-        # Django sets it in the method that the backend overrides.
+        # Django sets this attribute in get_new_connection(), so it may be missing if a
+        # third-party backend overrides that method.
         return getattr(connection, "isolation_level", None)
     if connection.vendor in ("postgresql", "mysql"):
         return connection.isolation_level

@@ -27,7 +27,10 @@ def get_loaded_user(request: Any) -> Any:
 
 
 def add_lazy_connections(handler: Any) -> None:
-    """Set a lazy connection for each alias of a handler, such as `caches`, that has none yet."""
+    """Give each alias of a handler, such as `caches`, a connection that opens on first use.
+
+    Aliases that already have a connection in the current thread or task are left alone.
+    """
     for alias in handler:
         if not hasattr(handler._connections, alias):
             set_lazy_connection(handler, alias)

@@ -10,7 +10,8 @@ from typing import Any
 
 def get_configured_pool(connection: Any) -> Any:
     """Return the psycopg pool that is configured for the connection, or None."""
-    # A third-party backend may have another vendor name, or a `pool` attribute of its own.
+    # Don't rely on `vendor` or on the `pool` attribute to detect a psycopg pool. A
+    # third-party backend may have another vendor name, or a `pool` of its own.
     has_option = connection.settings_dict["OPTIONS"].get("pool")
     if has_option and connection.Database.__name__ == "psycopg":
         return connection.pool
@@ -67,7 +68,8 @@ def get_notice_and_notify_lists(driver: Any) -> dict[str, list[Any] | deque[Any]
         "notice handlers": driver._notice_handlers,
         "notify handlers": driver._notify_handlers,
     }
-    # Early releases of psycopg 3.2 have no backlog, and it is None while notifies() runs.
+    # psycopg keeps undelivered notifications in `_notifies_backlog`. Early 3.2 releases
+    # lack this attribute, and it is None while notifies() runs.
     if (backlog := getattr(driver, "_notifies_backlog", None)) is not None:
         lists["backlog"] = backlog
     return lists

@@ -23,10 +23,11 @@ def get_atomic_depth(connection: Any) -> AtomicDepth:
 
 
 def roll_back_to_depth(connection: Any, depth: AtomicDepth) -> bool:
-    """Roll back the atomic blocks that were entered after `depth` was recorded, and never left.
+    """Roll back any atomic() blocks that were left open since `depth` was recorded.
 
-    Return whether there were any. If the outermost of them has no savepoint, the
-    surrounding atomic block is marked for rollback instead.
+    Return whether there were any. If the outermost such block has no savepoint, it
+    can't be rolled back on its own. The surrounding atomic block is then marked for
+    rollback instead.
     """
     blocks, savepoints = _get_atomic_blocks(connection), _get_savepoint_ids(connection)
     if len(blocks) <= depth.atomic_block_count:

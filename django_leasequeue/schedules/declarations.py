@@ -1,20 +1,23 @@
-"""Synchronize the schedules that are declared in code with the Schedule table.
+"""Copy the schedules that are declared with @task to the Schedule table.
 
-Any number of processes may do this concurrently, running both old and new code. Each
-schedule's row stores a digest (hash) of its definition, and the digests that it had
-before. A definition with an unknown digest is new and takes effect immediately. A
-definition with a former digest comes from older code, which must not undo the change
-while newer code is running. After a rollback, the older definition takes effect again
-once no worker has declared the newer one for a while.
+During a deployment, workers with old and new code do this concurrently, and the old
+code must not undo the new code's changes. So each row stores a hash (digest) of its
+current definition, and the hashes of its earlier ones. A worker compares the hash of
+the definition in its own code with them:
 
-Similarly, a schedule is disabled once no worker's code declares it. Only workers of the
-project that declared it do this, since other projects that share the database don't
-know it. A schedule's runtime state (pause, last scheduled time, counts) is preserved,
-even when its task is renamed; see schedules/renames.py.
+- An unknown hash means a new definition, which is saved immediately.
+- An earlier hash means that this worker runs older code. Its definition is saved only
+  once no worker has declared the newer one for a while, as happens after a rollback.
 
-Once a minute, workers confirm that their code still declares its schedules. With few
-schedules they update each schedule's row; with many they update a single row in the
+Once a minute, workers record that their code still declares its schedules. If there are
+few, they update each schedule's row. If there are many, they update a single row in the
 Declaration table.
+
+A schedule that no worker declares any more is disabled. Only workers of the project
+that declared it do this, since other projects that share the database don't know it.
+
+Whether a schedule is paused, when it last ran and its counts are always kept, even when
+its task is renamed; see schedules/renames.py.
 """
 
 from __future__ import annotations
@@ -62,8 +65,9 @@ SEEN_AT_REFRESH_INTERVAL = timedelta(seconds=30)
 # rarely run at once.
 MAX_OLD_DEFINITION_HASHES = 20
 RETRY_SECONDS = 10.0
-# How many schedules to synchronize in one step. If the code declares more schedules
-# than this, workers refresh one Declaration row instead of every schedule's row.
+# How many schedules to save to the database in one step. This is also the threshold for
+# a shortcut: with more schedules than this, workers mark them all as still in use by
+# updating one Declaration row, instead of every schedule's row.
 SCHEDULE_SYNC_BATCH_SIZE = 200
 
 
@@ -76,19 +80,18 @@ class _ScheduleDefinition(NamedTuple):
 
     @property
     def is_named_after_task(self) -> bool:
-        """Whether the schedule has the same name as its task, so that renaming the task
-        renames it.
-        """
+        """Whether the schedule uses its task's name, and so is renamed with the task."""
         return self.recurrence.name == self.task.name
 
 
 class Declared(NamedTuple):
-    """The changes made by declare(), as lists of schedule names.
+    """The changes made by declare(). Each field is a list of schedule names.
 
-    `enabled` lists schedules that were previously disabled. `clashing` lists declared
-    schedules that aren't in effect, because the admin or put() created one with the
-    same name. `busy` lists schedules whose rows were locked; they are updated next
-    time.
+    - `added`, `changed`, `disabled`: schedules that were created, updated or disabled.
+    - `enabled`: schedules that had been disabled and are declared again.
+    - `clashing`: declared schedules that are ignored, because one with the same name
+      was created in the admin or with put().
+    - `busy`: schedules whose rows were locked. They are updated next time.
     """
 
     added: list[str]
@@ -100,13 +103,13 @@ class Declared(NamedTuple):
 
 
 def declare(using: str, *, lasting: bool = True) -> Declared:
-    """Store the schedules that the imported tasks declare, and return the changes.
+    """Save the schedules that are declared with @task, and return what changed.
 
-    If `lasting` is True, also disable the schedules that no worker declares any more. A
-    process that has only just started should pass False.
+    If `lasting` is True, also disable stored schedules that are no longer in any
+    worker's code. A process that has only just started should pass False.
 
-    This function never waits for a row lock, because a schedule's row stays locked
-    while `before_schedule` receivers run. Database errors propagate.
+    Locked rows are skipped rather than waited for, because a row stays locked for as
+    long as `before_schedule` receivers run. Database errors propagate.
     """
     declarer = ScheduleSynchronizer(using)
     while (changes := declarer.step(lasting=lasting)) is None:
@@ -131,22 +134,24 @@ class ScheduleSynchronizer:
         # A hash of each schedule's definition, by schedule name.
         self._definition_digests: dict[str, str] = {}
         self._joined_definition_hashes = ""
-        # The number of schedule rows and their latest `seen_at`, as of the last time
-        # that the table matched the code. While both stay the same, the rows needn't be
-        # read again.
+        # Used to skip the sync when nothing has changed: the number of schedule rows
+        # and their latest `seen_at` timestamp, from the last time that the table
+        # matched the code.
         self._table_stats_at_last_sync: dict[str, Any] | None = None
         # The state of the sync in progress: its remaining steps, its changes so far,
         # and whether every row has matched the code.
         self._remaining_steps: Iterator[None] | None = None
         self._sync_report = Declared([], [], [], [], [], [])
         self._table_matches_code = True
-        # The names of schedules whose renaming has to be retried. They must not be
-        # disabled meanwhile.
+        # The old names of schedules that couldn't be renamed yet. The code no longer
+        # declares these names, but the schedules must not be disabled before the rename
+        # is retried.
         self._names_awaiting_rename: set[str] = set()
 
     def step(self, *, lasting: bool) -> Declared | None:
-        """Run the next step of the sync. Return all changes once it is complete, and
-        otherwise None.
+        """Do the next part of copying the declared schedules to the database.
+
+        Returns None while there is more to do, and all the changes after the last step.
         """
         return db.retry_transient(
             self._schedule_rows.db, RETRY_SECONDS, self._run_next_step, lasting
@@ -250,10 +255,10 @@ class ScheduleSynchronizer:
         return definitions
 
     def _has_old_release_workers(self) -> bool:
-        """Return whether any live worker runs an old release that ignores the Declaration table.
+        """Return whether any live worker runs an old release of this package.
 
-        Such a worker disables schedules whose `seen_at` timestamp isn't kept up to
-        date.
+        Old releases don't read the Declaration table. They would disable a schedule as
+        unused unless the `seen_at` timestamp in its own row is kept up to date.
         """
         live = Worker.objects.using(self._schedule_rows.db).live()
         return any(
@@ -262,10 +267,10 @@ class ScheduleSynchronizer:
         )
 
     def _confirm_schedules_in_use(self) -> None:
-        """Record that a running worker still declares these schedules.
+        """Record that this worker's schedules are still in use, so that nobody disables them.
 
-        A single Declaration row covers them all, which avoids updating each schedule's
-        row.
+        One row in the Declaration table covers them all, which avoids updating each
+        schedule's row.
         """
         rows: QuerySet[Declaration] = QuerySet(
             Declaration, using=self._schedule_rows.db
@@ -335,8 +340,8 @@ class ScheduleSynchronizer:
     ) -> tuple[list[ScheduleWithReadTime], list[str]]:
         """Return the rows of the named schedules, and the names that have no row.
 
-        If a schedule is stored under an earlier or later name of its task, its row is
-        renamed first.
+        If a task was renamed, its schedule may still be stored under the old name (or
+        the new one, after a rollback). Such a row is renamed first.
         """
         other_names = {name: self._get_alternative_names(name) for name in names}
         # Read all names in one statement, since another worker may be renaming a row.
@@ -367,9 +372,7 @@ class ScheduleSynchronizer:
         return stored, missing
 
     def _get_alternative_names(self, name: str) -> list[str]:
-        """Return the other names under which this schedule may be stored, if its task
-        was renamed.
-        """
+        """Return the other names that a schedule's row may have because of a task rename."""
         definition = self._definitions[name]
         if not definition.is_named_after_task:
             return []
@@ -381,10 +384,11 @@ class ScheduleSynchronizer:
         ]
 
     def _get_rename_candidates(self) -> list[ScheduleWithReadTime]:
-        """Return the stored schedules that a newer version of the code may have renamed.
+        """Return the stored schedules that may be this code's schedules under a newer name.
 
-        A candidate has the same name as its task, and isn't declared in this process's
-        code.
+        Newer code may have renamed a task, and its schedule with it. So look for
+        schedules that are named after their task, and that this process doesn't
+        declare.
         """
         names = self._enabled_rows_from_code.filter(name=F("task")).values_list(
             "name", flat=True
@@ -399,10 +403,10 @@ class ScheduleSynchronizer:
         current_row: ScheduleWithReadTime | None,
         others: list[ScheduleWithReadTime],
     ) -> list[ScheduleWithReadTime]:
-        """Return the rows of a schedule that must be renamed or merged, or an empty list.
+        """Return the rows to rename or merge after a task was renamed, if any.
 
-        `current_row` is the row with the schedule's name, and `others` are the rows
-        stored under other names of its task.
+        `current_row` is the row that already has the schedule's name. `others` are the
+        rows stored under the task's other names, such as its aliases.
         """
         others = [row for row in others if row.origin == CODE]
         if current_row is None:

@@ -27,8 +27,9 @@ if TYPE_CHECKING:
 
 # The values of Schedule.origin: declared with @task, created in the admin, or created by put().
 CODE, ADMIN, RUNTIME = "code", "admin", "runtime"
-# When one of these columns changes, the schedule restarts from the current time.
-# Earlier scheduled times don't count as missed.
+# The columns that determine when a schedule runs. After a change to one of them, the
+# schedule starts afresh from the current time, so that it doesn't try to catch up on
+# earlier runs.
 _SCHEDULE_TIMING_COLUMNS = {
     "kind",
     "expression",
@@ -63,11 +64,11 @@ def build_schedule(
 def apply_changes(
     schedule: Schedule, columns: dict[str, Any], now: datetime
 ) -> dict[str, Any]:
-    """Set columns on a locked schedule, and return the values to write ({} if none changed).
+    """Modify a locked schedule in memory, and return the column values to save.
 
-    `now` must be the database's time, read after acquiring the lock. While this process
-    waited for the lock, a worker may have run the schedule, and `now` must not precede
-    that run.
+    The result is empty if nothing changed. `now` must be the database's time, read
+    after the lock was acquired. A time read earlier could precede a run that a worker
+    started while this process was waiting for the lock.
     """
     changes = {
         name: value
@@ -134,8 +135,8 @@ def _upsert_schedule(
         guard(locked)
         [schedule] = locked
         if schedule.origin == CODE:
-            # The row is left over from a schedule that was removed from the code, which
-            # disabled it.
+            # A schedule with this name used to be declared in code, and was disabled
+            # when it was removed from there. Enable the row again.
             columns = {**columns, "enabled": True}
         changes = apply_changes(schedule, columns, db.database_now(rows.db))
         db.bulk_update_by_id(rows, {schedule.pk: changes})
@@ -143,8 +144,9 @@ def _upsert_schedule(
 
 
 def _lock_schedule_by_name(rows: QuerySet[Schedule], name: str) -> list[Schedule]:
-    # Lock by primary key, not through the name index. On InnoDB, callers whose INSERT
-    # conflicted hold shared locks on that index entry and would deadlock.
+    # Look up the id first, and lock the row by primary key. Locking it by name could
+    # deadlock on InnoDB: other callers that just failed to insert the same name hold
+    # shared locks on its index entry.
     ids = rows.filter(name=name).values_list("pk", flat=True)
     # The row may have been renamed before it was locked.
     return [

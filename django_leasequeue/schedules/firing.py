@@ -51,13 +51,13 @@ if TYPE_CHECKING:
 RETRY_SECONDS = 5.0
 # How long to retry recording a schedule's problem after transient database errors.
 RECORD_PROBLEM_RETRY_SECONDS = 10.0
-# The time limit for a transaction that catches up on a schedule's missed runs. Any
-# remaining runs get a new transaction, because this one holds a lock (on SQLite, on the
-# whole database) and would be aborted if it took too long.
+# After downtime, a schedule may have many missed runs to create jobs for. After this
+# many seconds, commit and continue in a new transaction. A long transaction would hold
+# its lock (on SQLite, on the whole database) and could be aborted.
 _MAX_TRANSACTION_SECONDS = 0.5
 _MISSED_RUN_MESSAGE = "It was missed, and those are not run."
-# Schedule.former lists both hashes of earlier definitions and earlier task names. This
-# prefix marks the task names.
+# The list in Schedule.former mixes two kinds of strings: hashes of the schedule's
+# earlier definitions, and earlier names of its task. Task names start with this prefix.
 FORMER_TASK_NAME_PREFIX = "task:"
 _VALID_JOB_OPTIONS = (
     "queue",
@@ -95,13 +95,13 @@ class ScheduledTick:
 class ScheduleRunResult(NamedTuple):
     """The jobs that were created for a due schedule.
 
-    If the schedule has many missed runs to catch up on, some may remain, and it is
-    immediately due again.
+    After long downtime, these may cover only some of the missed runs. The schedule then
+    stays due, and the rest are created next time.
     """
 
     schedule: ScheduleWithReadTime
     jobs: list[Job]
-    # Why the most recent skipped occurrence added no job, or "" if none was skipped.
+    # If a scheduled run was skipped, the reason (the latest, if there were several). Otherwise "".
     skipped_why: str
 
 
@@ -177,8 +177,8 @@ def _create_jobs_for_occurrences(
 ) -> tuple[ScheduleRunResult, int]:
     """Create a job for each scheduled time in `ticks`, stopping early if that takes too long.
 
-    The first time is always handled. Returns the result and the number of times that
-    remain.
+    At least one is always processed, to guarantee progress. Returns the result, and how
+    many of `ticks` are left for the next transaction.
     """
     created: list[Job] = []
     skipped = ""
@@ -197,9 +197,10 @@ def _create_jobs_for_occurrences(
 def _update_schedule_stats(
     schedule: ScheduleWithReadTime, tick: datetime, job: Job | None, reason: str
 ) -> ScheduleRunResult:
-    """Update the in-memory schedule after one occurrence, and return the result.
+    """Record one scheduled run on the Schedule instance, without saving it.
 
-    `job` is the occurrence's job, if any, and `reason` says why no new job was added.
+    `job` is the run's job, if it has one. `reason` is "" if a new job was added, and
+    otherwise explains why not.
     """
     if job is not None:
         schedule.fired += 1
@@ -275,9 +276,12 @@ class ScheduleBatchResult(NamedTuple):
     results_by_schedule: dict[int, ScheduleRunResult]
     # The errors of schedules that created no job because their definitions are invalid.
     errors_by_schedule: dict[int, Exception]
-    # Schedules that must be handled individually by create_due_jobs(). Such a schedule
-    # has several jobs to create, shares a dedup id with another in the batch, or would
-    # have to wait for a lock on the job that has its dedup id.
+    # The ids of schedules that the batch left out, and that need a transaction of their
+    # own. This happens if a schedule:
+    #
+    # - has several missed runs to create jobs for;
+    # - uses the same dedup id as another schedule in the batch;
+    # - would duplicate an existing job that another transaction has locked.
     ids_to_handle_individually: list[int]
 
 
@@ -300,8 +304,9 @@ def _create_due_jobs_in_batch(
 ) -> ScheduleBatchResult:
     result = ScheduleBatchResult({}, {}, [])
     changes: dict[int, dict[str, Any]] = {}
-    # The jobs to create, keyed by (queue, dedup id), or by the schedule's id if there
-    # is no dedup id.
+    # The jobs to create. They are keyed by (queue, dedup id), to detect two schedules
+    # that would create duplicates of each other. A job without a dedup id is keyed by
+    # its schedule's id.
     planned: dict[
         DedupKey | int, tuple[ScheduleWithReadTime, datetime, PreparedJob]
     ] = {}
@@ -325,8 +330,9 @@ def _create_due_jobs_in_batch(
                     else None
                 )
             except Error:
-                # A query in the task's `dedup` callable failed, which may have broken
-                # the transaction.
+                # Don't continue with the other schedules after a database error, which
+                # may have broken the transaction. It can come from a query in the
+                # task's `dedup` callable.
                 raise
             except Exception as error:
                 result.errors_by_schedule[row.pk] = error
@@ -436,7 +442,8 @@ def validate_schedule(schedule: Schedule, using: str | None = None) -> None:
     writes.
     """
     if isinstance(dedup := _clean_options(schedule.options).get("dedup"), dict):
-        Dedup(**dedup)  # Validate the flags, which prepare_scheduled_job() doesn't.
+        # Raises for invalid dedup options, some of which the next call would accept.
+        Dedup(**dedup)
     prepared = prepare_scheduled_job(schedule, schedule.args, schedule.kwargs, None, {})
     if prepared.sqlite_timeout_error:
         model = type(schedule)
@@ -460,8 +467,8 @@ def prepare_scheduled_job(
     """
     options = _clean_options(schedule.options)
     dedup = options.pop("dedup", None)
-    # Accept what earlier releases may have stored: dedup flags that aren't booleans,
-    # and any number of seconds as `expires`.
+    # Be lenient with options that were saved by earlier releases. Their dedup flags may
+    # not be booleans, and `expires` may be any number of seconds.
     if isinstance(dedup, dict):
         flags: dict[str, Any] = {
             name: bool(dedup.get(name)) for name in DEDUP_BOOLEAN_OPTIONS
@@ -487,7 +494,8 @@ def prepare_scheduled_job(
     prepared = prepare_job(spec)
     prepared.schedule_columns = {"schedule": schedule.name, "tick": tick}
     if tick is not None:
-        prepared.dispatched_by = None  # The `schedule` column names the origin.
+        # The job already records which schedule created it.
+        prepared.dispatched_by = None
         if isinstance(prepared.expires, timedelta):
             # Measure the expiry from the scheduled time, so that the job of a run that
             # was missed long ago has already expired.
@@ -496,10 +504,10 @@ def prepare_scheduled_job(
 
 
 def _get_overlap_dedup_id(schedule: Schedule) -> str:
-    """Return the dedup id that prevents a schedule's jobs from overlapping.
+    """Return the dedup id that stops a schedule from adding a job while one is unfinished.
 
-    The id contains the schedule's name. After a rename, the old id remains in use until
-    the job that has it finishes.
+    The id is "schedule:<name>". If the schedule was renamed and its last job is still
+    unfinished, return that job's id with the old name, so that the two can't overlap.
     """
     former = [f"schedule:{name}" for name in get_former_task_names(schedule)]
     if former and schedule.last_job is not None:
@@ -540,8 +548,10 @@ def store_scheduled_job(
 ) -> tuple[Job | None, str]:
     """Store a schedule's job in the current transaction, and return (job, reason).
 
-    The reason is "" for a new job, and otherwise explains why none was added. The job
-    is None if this occurrence was skipped.
+    - If a new job was added, the reason is "".
+    - If an existing job with the same dedup id was changed instead, that job is
+      returned with an explanation.
+    - If the run was skipped, the job is None and the reason says why.
     """
     try:
         with transaction.atomic(using=jobs.db):
@@ -595,8 +605,10 @@ def get_next_run_time(schedule: Schedule, now: datetime) -> datetime | None:
 
 
 def get_last_handled_time(schedule: Schedule) -> datetime:
-    """Return the time up to which a schedule is done: its last run or its last restart,
-    if later.
+    """Return the time after which to look for the schedule's next run.
+
+    This is its last scheduled run or the time when it was created, resumed or
+    rescheduled, whichever is later.
     """
     return max(schedule.since, schedule.last_tick or schedule.since)
 
@@ -604,9 +616,9 @@ def get_last_handled_time(schedule: Schedule) -> datetime:
 def store_schedule_error(rows: QuerySet[Schedule], pk: int, problem: str) -> bool:
     """Store why a schedule can't create jobs, and return whether the row was updated.
 
-    Nothing is updated if the same problem is already stored, or if the schedule is no
-    longer due. The latter can happen because the row isn't locked any more: another
-    worker may have created the job, or a user may have changed the schedule.
+    Nothing is written if the same message is already stored, or if the schedule is no
+    longer due. In that case the error is out of date: since it occurred, another worker
+    has created the job or a user has changed the schedule.
     """
     columns = {
         "problem": truncate_for_column(rows, "problem", problem),

@@ -36,8 +36,9 @@ def get_compatible_task_name(
 ) -> str:
     """Return a name for the task that workers with older code can also run.
 
-    This is an alias if some live worker knows the task only by that alias, and
-    otherwise the task's current name.
+    While a rename is being deployed, some live workers know the task only by its old
+    name, which is now an alias. Return that alias until they are gone, and then the
+    current name.
     """
     for alias in task.aliases:
         if any(
@@ -49,7 +50,11 @@ def get_compatible_task_name(
 
 
 def schedule_runs_task(schedule: Schedule, task: TaskOptions) -> bool:
-    """Return whether a schedule runs this task under its current, a former or a newer name."""
+    """Return whether a schedule belongs to this task, allowing for renames.
+
+    The schedule may store the task's name, one of its aliases, or a name that newer
+    code gave to the task and that this process doesn't know.
+    """
     if schedule.task in (task.name, *task.aliases):
         return True
     return task.name in get_former_task_names(schedule) and not registry.find(
@@ -60,11 +65,13 @@ def schedule_runs_task(schedule: Schedule, task: TaskOptions) -> bool:
 def rename_schedule(
     rows: QuerySet[Schedule], schedules: Sequence[Schedule], name: str, task: str
 ) -> bool:
-    """Merge these rows into one schedule with the given name and task, preserving its state.
+    """Rename a stored schedule and its task, keeping its pause and run history.
 
-    `schedules` has several rows if an earlier release stored the schedule under both
-    names. Returns False without changing anything if a row is locked or has changed
-    since it was read.
+    `schedules` is normally one row. If an earlier release stored the schedule under
+    both the old and the new name, the rows are merged into one.
+
+    Returns False without changing anything if a row is locked or has changed since it
+    was read.
     """
     expected = {row.pk: get_change_detection_values(row) for row in schedules}
     with editing.write_transaction(rows):

@@ -36,23 +36,23 @@ from django_leasequeue.worker.threads import BackgroundThread
 
 # The polling intervals when there are active schedules, and when there are none.
 _POLL_SECONDS, _IDLE_POLL_SECONDS = 5.0, 30.0
-# How long to wait before retrying a schedule. If another worker has locked its row, the
-# delay grows from the minimum to the maximum. _BROKEN_RETRY_SECONDS applies after the
-# schedule has raised an error.
+# How long to wait before trying a schedule again. If another worker has locked its row,
+# back off from the first value up to the second. If the schedule raised an error, wait
+# for the third.
 _MIN_LOCK_BACKOFF_SECONDS, _MAX_LOCK_BACKOFF_SECONDS, _BROKEN_RETRY_SECONDS = (
     0.05,
     1.0,
     30.0,
 )
-# How many schedules to read per query. The smaller limit applies when each schedule
-# needs its own transaction.
+# How many schedules to read per query: the first value if their jobs are created in one
+# transaction, and the second if each schedule needs its own.
 _BATCH_SIZE, _UNBATCHED_READ_LIMIT = 100, 20
 # The delay between polls while more work is waiting.
 _MIN_POLL_SECONDS = 0.001
 # The maximum number of schedule names in one log message.
 _MAX_LOGGED_SCHEDULE_NAMES = 20
-# How long a schedule may be overdue before its task is reported as unknown. Until then,
-# a worker with newer code may still run it.
+# If this worker doesn't know a schedule's task, another worker with newer code may. So
+# the error is only reported once the schedule is this much overdue.
 _UNKNOWN_TASK_GRACE_PERIOD = timedelta(minutes=1)
 
 
@@ -68,9 +68,7 @@ class _PolledSchedule(NamedTuple):
 
     @property
     def seconds_until_due(self) -> float:
-        """Seconds from reading the row until the next run; zero or negative if the
-        schedule is due.
-        """
+        """The seconds until the next run, as of the query. Zero or less means due."""
         return (self.next_tick - self.read_at).total_seconds()
 
 
@@ -95,9 +93,10 @@ class Scheduler(BackgroundThread):
         self._failed_schedule_retry_times: dict[int, float] = {}
         # Maps the id of each schedule locked by another worker to its current backoff delay.
         self._lock_backoff_by_schedule: dict[int, float] = {}
-        # The ids of schedules that another worker has locked. While many schedules are
-        # due, polls leave these out in order to reach the others. The set is cleared
-        # after _skip_locked_until, once a poll has found an unlocked schedule.
+        # The ids of schedules that another worker has locked. When more schedules are
+        # due than one query returns, locked ones could fill every result, so they are
+        # excluded for a while. They are tried again once _skip_locked_until has passed
+        # and an unlocked schedule was found.
         self._locked_schedule_ids: set[int] = set()
         self._skip_locked_until = 0.0
         # The names of schedules whose problems have been logged.
@@ -164,7 +163,8 @@ class Scheduler(BackgroundThread):
         )
         was_busy, self._lock_backoff_by_schedule = self._lock_backoff_by_schedule, {}
         if len(due) >= limit:
-            # More schedules are due, so the next poll skips the locked ones to reach them.
+            # More schedules may be due than this query returned. Exclude the locked
+            # ones from the next query, so that it reaches the others.
             self._locked_schedule_ids.update(busy)
             if len(busy) < len(due) and clock.now() > self._skip_locked_until:
                 self._locked_schedule_ids.clear()
@@ -195,10 +195,12 @@ class Scheduler(BackgroundThread):
         return max(_MIN_POLL_SECONDS, min(*pauses, _POLL_SECONDS))
 
     def _read_schedules(self, limit: int) -> list[_PolledSchedule]:
-        """Return up to `limit` active schedules, earliest due time first.
+        """Return the `limit` active schedules that are due first.
 
-        If there is a backlog, the `limit` schedules that became due most recently are
-        put in front. They then run on time, while the oldest ones still make progress.
+        If all of them are already due, there is a backlog, and newly due schedules
+        would have to wait behind it. The `limit` schedules that became due most
+        recently are then added at the front, so that they run on time while the backlog
+        shrinks.
         """
         active = self._schedule_rows.filter(next_tick__isnull=False)
         active = db.exclude_ids(

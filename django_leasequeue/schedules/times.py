@@ -16,8 +16,8 @@ from cronsim import CronSim, CronSimError
 CRON, EVERY = "cron", "every"
 SECOND = timedelta(seconds=1)
 _MICROSECOND = timedelta(microseconds=1)
-# The step size when searching for a change of a zone's UTC offset. The search assumes
-# that a zone never changes its offset and changes it back within one step.
+# To find a DST change, sample the zone's UTC offset at this interval. This assumes that
+# no zone changes its clocks and changes them back in less time.
 _UTC_OFFSET_SEARCH_STEP = timedelta(hours=12)
 # The start date for validating a cron expression. Any date would do, but starting in a
 # leap year finds 29 February quickly.
@@ -79,10 +79,10 @@ class CronTimes:
             )
 
     def _iter_fixed_time_matches(self, last: datetime) -> Iterator[datetime]:
-        """Yield the due times of an expression with a fixed hour and minute.
+        """Yield the due times of an expression with a fixed time, such as "30 2 * * *".
 
-        Each time of day occurs exactly once per matching day, even if a DST change
-        skips or repeats it.
+        It is due exactly once on each matching day, even if a DST change skips or
+        repeats 02:30.
         """
         for wall_time in self._iter_matching_local_times(to_wall_time(last, self.zone)):
             instant = wall_time_to_utc(wall_time, self.zone)
@@ -216,9 +216,9 @@ def wall_time_to_utc(wall_time: datetime, zone: ZoneInfo) -> datetime:
     instant = wall_time.replace(tzinfo=zone, fold=0).astimezone(UTC)
     if to_wall_time(instant, zone) == wall_time:
         return instant
-    # A DST change skipped this local time, so find the moment of the change. It lies
-    # between the two possible conversions to UTC: with the new offset (fold=1) and with
-    # the old one (fold=0).
+    # This local time doesn't exist, because a DST change skipped it. Return the moment
+    # when the clocks changed. Converting the time with the new UTC offset (fold=1) and
+    # with the old one (fold=0) gives a range that contains that moment.
     early = wall_time.replace(tzinfo=zone, fold=1).astimezone(UTC)
     return find_utc_offset_change(early, instant, zone) or instant
 

@@ -75,7 +75,10 @@ def _iter_cron_warnings(expression: str) -> Iterator[str]:
 
 
 def _get_cron_step_warning(term: str, values: range, *, is_weekday: bool) -> str | None:
-    """Return a warning template if a cron step doesn't produce the interval that it suggests."""
+    """Return a warning if a cron step is misleading, or None.
+
+    For example, */45 in the minute field runs at :00 and :45, not every 45 minutes.
+    """
     match = _CRON_STEP_RE.fullmatch(term)
     if match is None or (step := int(match["step"])) <= 1:
         return None

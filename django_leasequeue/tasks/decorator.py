@@ -94,8 +94,9 @@ class Task(Generic[P, R]):
         """Pickle and copy the task by its qualified name, as Python does for functions."""
         path: str = getattr(self, "__qualname__", "")
         resolved: Any = None
-        # The lookup can fail if the task was created by calling task() directly, or
-        # inside a function.
+        # Check whether the task can be imported by that name. It can't if it was
+        # defined inside a function, or by calling task() instead of using it as a
+        # decorator.
         with suppress(AttributeError, ImportError):
             resolved = reduce(getattr, path.split("."), import_module(self.__module__))
         if resolved is self:
@@ -128,11 +129,10 @@ class Task(Generic[P, R]):
         return self.options.name
 
     def using(self, **options: Unpack[TaskUsingKeywords]) -> "BoundTask[P]":
-        """Return the task with options for its dispatches; see `Job.objects.dispatch`.
+        """Set options for dispatching: `task.using(delay=60).dispatch(...)`.
 
-        The additional option `database` is the alias of the database that stores the
-        job. The returned object also has a using() method, which adds further options.
-
+        See `Job.objects.dispatch` for the options. There is one more, `database`: the
+        alias of the database that stores the job. Calls to using() can be chained.
         Raises TypeError for an unknown option.
         """
         return BoundTask(self, **options)

@@ -59,7 +59,8 @@ PredecessorLike: TypeAlias = (
 AfterOption: TypeAlias = (
     "PredecessorLike | Sequence[PredecessorLike] | QuerySet[Job] | None"
 )
-# A job's (queue, dedup id). Only one job at a time can have a given pair.
+# A (queue, dedup id) pair, used to detect duplicate jobs. Only one job at a time can
+# have a given pair.
 DedupKey: TypeAlias = tuple[str, str]
 MAX_GROUP_LABEL_LENGTH = 255
 NO_DELAY = timedelta(0)
@@ -83,11 +84,11 @@ class Group:
 
 @dataclass(frozen=True)
 class ColumnOption:
-    """Marks a JobSpec option whose value is stored in the Job field of the same name.
+    """An annotation for JobSpec options that are saved in the Job field of the same name.
 
-    `clean` takes a value other than None and returns the value to store, or raises
-    TypeError or ValueError. It must copy mutable values, since the caller may modify
-    them later.
+    `clean` validates the option's value (never None) and returns what to save, or
+    raises TypeError or ValueError. It must copy mutable values, since the caller may
+    modify them later.
     """
 
     clean: Callable[[Any], Any]
@@ -161,14 +162,15 @@ class BatchIndex(NamedTuple):
 class Dependencies(NamedTuple):
     """The jobs that a new job must wait for, parsed from its `after` option.
 
-    `predecessors` lists job ids, group labels and indexes into the same batch, in the
-    order given.
+    Each item of `predecessors` is a job id, a group label, or the position of another
+    job in the same dispatch_many() call. The caller's order is kept.
     """
 
     predecessors: list[int | str | BatchIndex]
     even_if_failed: bool
-    # The Job instances that the caller passed, or their identifying fields. They are
-    # used to detect that a job was deleted and its id reused; see jobs/identity.py.
+    # The Job instances that the caller passed as `after`, or dicts of their identifying
+    # fields. An id alone isn't enough: the job may have been deleted and its id reused
+    # by another job. See jobs/identity.py.
     job_instances: Sequence[Any] = ()
 
 
@@ -176,9 +178,9 @@ class Dependencies(NamedTuple):
 class PreparedJob:
     """A validated JobSpec, ready to be inserted."""
 
-    # The job's column values. An option is omitted if neither the dispatch nor the task
-    # sets it. "limits" is kept as a JSON string (or None), so that several jobs can
-    # safely share the value.
+    # The values for the job's row, by column name. Options that neither the dispatch
+    # nor the task sets are left out. The "limits" value is a JSON string (or None)
+    # rather than a list, so that several jobs can share it without one modifying it.
     values: dict[str, Any]
     # The serialized "args" and "kwargs", as they are written to the row.
     arguments_json: dict[str, str]
@@ -188,7 +190,8 @@ class PreparedJob:
     dedup: Dedup | None
     # The length of the job's JSON, which is used to split large batches.
     size: int
-    # The `schedule` and `tick` column values, if a schedule created the job.
+    # If a schedule created the job: the schedule's name and the time at which it was
+    # due, for the `schedule` and `tick` columns.
     schedule_columns: dict[str, Any] | None = None
     # The label of the group whose jobs must finish before this job starts.
     after_group: str | None = None
@@ -206,7 +209,8 @@ class PreparedJob:
     timeout: float | None = None
     # When the job expires. A timedelta is relative to the database's current time.
     expires: datetime | timedelta | None = None
-    # The error message to raise if the database is SQLite and can't run this job safely.
+    # An error message if this job's timeout is too long for SQLite, otherwise None. It
+    # is raised only if the job's database turns out to be SQLite.
     sqlite_timeout_error: str | None = None
     # The value for Job.trace_context. Set by monitoring/tracing.py.
     trace_context: dict[str, Any] | None = None
@@ -248,10 +252,11 @@ class PreparedJob:
 
 
 def prepare_job(spec: JobSpec) -> PreparedJob:
-    """Validate a spec against its task and the limits of all databases, and return a PreparedJob.
+    """Validate a JobSpec and convert it to a PreparedJob, ready to be inserted.
 
-    Raises TypeError or ValueError for an invalid value, and UnknownTask or
-    UndiscoverableTask for an invalid task.
+    The arguments must match the task, and every supported database must be able to
+    store the values. Raises TypeError or ValueError for an invalid value, and
+    UnknownTask or UndiscoverableTask for an invalid task.
     """
     if not isinstance(spec, JobSpec):
         raise TypeError(
@@ -410,12 +415,14 @@ def _get_concurrency_and_rate_columns(
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
 ) -> tuple[dict[str, Any], bool]:
-    """Return the column values for the job's concurrency and rate limits, and a flag.
+    """Work out which concurrency and rate limits apply to a job.
 
-    The flag is True if the job cancels older jobs that have its concurrency key
-    (`supersedes=True`). Concurrency keys come from the dispatch, falling back to the
-    task and then to the queue. Rates come from the dispatch, falling back to the task;
-    the queue's rates always apply in addition.
+    Concurrency limits come from the dispatch, or else the task, or else the queue. Rate
+    limits come from the dispatch or else the task, and the queue's rate limits always
+    apply as well.
+
+    Returns the column values that store the limits, and whether the job cancels older
+    jobs with the same concurrency key (`supersedes=True`).
     """
     keys: Sequence[Concurrency] = ()
     if spec.concurrency is not None:
@@ -491,14 +498,16 @@ def clean_expires(
 def get_sqlite_timeout_error(
     task: TaskOptions, queue: str, job_timeout: float | None
 ) -> str | None:
-    """Return an error message if an atomic task's timeout would be too long on SQLite, or None.
+    """Return an error message if an atomic task's timeout is too long for SQLite, or None.
 
-    The timeout must be shorter than the job's lease, because SQLite can't renew a lease
-    while the task's transaction holds the write lock.
+    An atomic task runs in a transaction, which on SQLite locks the whole database. The
+    worker can't renew the job's lease meanwhile, so the task must time out before the
+    lease expires.
     """
     timeout = task.get_timeout(queue, job_timeout)
     if timeout == task.get_timeout(task.queue):
-        return None  # System check E202 covers the task's default timeout.
+        # A system check (E202) already reports this for the task's own timeout.
+        return None
     limit = conf.lease(queue) - conf.safety_buffer(queue)
     if timeout is not None and timeout < limit:
         return None

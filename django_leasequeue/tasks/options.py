@@ -104,8 +104,9 @@ class TaskOptions:
     max_attempts: int | None = None
     max_recoveries: int | None = None
     backoff: Callable[[int], Any] | None = None
-    # The task's timeout in seconds, or None for no limit. If the option is omitted,
-    # this becomes None and `uses_default_timeout` is set; see get_timeout().
+    # The task's timeout in seconds, or None for no limit. If @task was given no
+    # timeout, this is also None, but `uses_default_timeout` is True and the TIMEOUT
+    # setting applies.
     timeout: float | None = field(default=cast(Any, INHERIT))
     uses_default_timeout: bool = field(default=False, init=False)
     on_timeout: str = "retry"
@@ -300,18 +301,21 @@ class TaskOptions:
     def get_dedup_for_args(
         self, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> Dedup | None:
-        """Return the Dedup that the task's `dedup` option gives for these arguments, or None."""
+        """Return the deduplication settings for a job with these arguments, or None.
+
+        If the task's `dedup` option is a callable, it is called with the arguments.
+        """
         dedup = self.dedup(*args, **kwargs) if callable(self.dedup) else self.dedup
         return as_dedup(dedup)
 
     @cached_property
     def concurrency_keys(self) -> tuple[Concurrency, ...]:
-        """The task's concurrency limits, before the arguments are substituted into their keys."""
+        """The task's concurrency limits. Their keys are still templates, like "user:{id}"."""
         return normalize_concurrency_option(self.concurrency)
 
     @cached_property
     def rates(self) -> tuple[Rate, ...]:
-        """The task's rate limits, before the arguments are substituted into their keys."""
+        """The task's rate limits. Their keys are still templates, like "user:{id}"."""
         return normalize_rate_option(self.rate)
 
     def get_concurrency_for_args(

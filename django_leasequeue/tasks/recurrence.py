@@ -43,7 +43,8 @@ OVERLAP_SKIP, OVERLAP_ALLOW = "skip", "allow"
 OVERLAP_CHOICES = (OVERLAP_SKIP, OVERLAP_ALLOW)
 MISSED_LATEST, MISSED_ALL, MISSED_NONE = "latest", "all", "none"
 MISSED_RUN_POLICIES = (MISSED_LATEST, MISSED_ALL, MISSED_NONE)
-# The default and the maximum for `cap`, which limits how many jobs `missed="all"` creates.
+# After downtime, a schedule with `missed="all"` creates a job for each missed run, up
+# to its `cap` option. These are the default and the maximum for `cap`.
 DEFAULT_CATCH_UP_LIMIT, MAX_CATCH_UP_LIMIT = 100, 1000
 # A scheduled run counts as missed once it is this late. Workers are normally late by
 # milliseconds, or by seconds during a restart.
@@ -298,9 +299,10 @@ def _check_aware_datetime(name: str, value: Any) -> None:
 
 
 class DueOccurrences(NamedTuple):
-    """The past scheduled times for which to create jobs, oldest first.
+    """The overdue runs of a schedule.
 
-    `latest_time` is the most recent scheduled time, even if it is skipped.
+    `ticks` lists the scheduled times that should get a job, oldest first. `latest_time`
+    is the most recent scheduled time, whether or not it gets a job.
     """
 
     ticks: list[datetime]
@@ -312,11 +314,13 @@ class DueOccurrences(NamedTuple):
 def get_due_occurrences(
     ticks: ScheduleTimes, since: datetime, now: datetime, missed_policy: str, cap: int
 ) -> DueOccurrences:
-    """Return the scheduled times after `since` and up to `now` for which to create jobs.
+    """Choose which scheduled times after `since` and up to `now` should get a job.
 
-    `missed_policy` is the schedule's `missed` option. "latest" selects the most recent
-    time, "all" the most recent `cap` times, and "none" the most recent time unless it
-    passed over a minute ago.
+    There may be several, for example after downtime. `missed_policy` decides:
+
+    - "latest": only the most recent time.
+    - "all": the most recent `cap` times.
+    - "none": the most recent time, but only if it is at most a minute old.
     """
     latest = _get_latest_scheduled_times(
         ticks, since, now, cap if missed_policy == MISSED_ALL else 1

@@ -194,7 +194,7 @@ class Redaction:
     def _redact_value(self, name: str, value: Any) -> Any:
         if (
             self._redact_option is None or not name
-        ):  # An unmatched argument has no name.
+        ):  # The name is empty if the argument matches no parameter.
             return REDACTED_PLACEHOLDER
         if isinstance(self._redact_option, tuple):
             return REDACTED_PLACEHOLDER if self._is_sensitive_parameter(name) else value
@@ -209,8 +209,8 @@ class Redaction:
         assert isinstance(self._redact_option, tuple)
         if name in self._redact_option:
             return True
-        # An argument collected by a **kwargs parameter is hidden if that parameter is
-        # listed in `redact`.
+        # If `redact` lists the task's **kwargs parameter, hide every keyword argument
+        # that the parameter collects.
         var_keyword_name = self._parameter_names_by_kind.get(
             inspect.Parameter.VAR_KEYWORD
         )
@@ -253,9 +253,10 @@ def get_arguments_by_name(
 
 
 def _iter_string_forms(value: Any) -> Iterator[str]:
-    """Yield the strings by which an error message could reveal this value.
+    """Yield the strings to search for when removing a secret value from an error message.
 
-    These are the value's strings and numbers, each both raw and escaped.
+    Every string and number nested in the value is yielded as is, and also escaped as
+    repr() and JSON would print it.
     """
     if isinstance(value, dict | list):
         for item in value:

@@ -28,8 +28,9 @@ from django_leasequeue.user_code import convert_exit_to_import_error
 
 # Callbacks that are called with each discovered task module and may register more tasks from it.
 task_module_import_hooks: list[Callable[[ModuleType], None]] = []
-# Task modules that were imported during django.setup(), by a models module or an
-# AppConfig.ready(). Every process imports these, including workers.
+# The names of task modules that were imported during django.setup(), by a models module
+# or an AppConfig.ready(). Workers run django.setup() too, so they will find these tasks
+# even outside a `tasks` module.
 modules_imported_during_setup: set[str] = set()
 _tasks_by_name: dict[str, TaskOptions] = {}
 
@@ -142,10 +143,11 @@ def resolve(task: Any) -> TaskOptions:
 
 
 def get_task_name(task: Any) -> str:
-    """Return a task's registered name, for callers that store only the name.
+    """Return the name under which a task is registered.
 
-    Raises the same errors as resolve(). Also raises TypeError for a django.tasks task
-    whose options were changed with using(), since those changes would be lost.
+    Raises UnknownTask for an unregistered name, and TypeError for an object that isn't
+    a task. A django.tasks task whose options were changed with using() also raises
+    TypeError: callers store only the name, so the changes would be lost.
     """
     options = resolve(task)
     registered = _tasks_by_name.get(options.name, options)
@@ -282,10 +284,11 @@ def get_signature(name: str) -> inspect.Signature | None:
 
 
 def _find_task_for_display(name: str) -> TaskOptions | Redaction | None:
-    """Return the task with this name, importing the task modules if needed, or None if unknown.
+    """Look up a task in order to display one of its jobs, importing task modules if needed.
 
-    If an import fails and the task isn't registered, return REDACT_ALL: its sensitive
-    arguments can't be identified.
+    Returns None if there is no such task. If the task wasn't found because an import
+    failed, nobody knows which of its arguments are sensitive. REDACT_ALL is then
+    returned, which hides all of them.
     """
     if name not in _tasks_by_name:
         # The task's module may not have been imported yet, as is common in a web process.
@@ -366,7 +369,8 @@ def is_discoverable(module: str) -> bool:
     )
 
 
-# The cache for _get_module_prefixes(): (app configs, TASK_MODULES, resulting prefixes).
+# Caches the names of the modules that workers search for tasks. The tuple holds the app
+# configs and TASK_MODULES setting from which they were computed, and then the names.
 _module_prefix_cache: tuple[dict[str, Any], tuple[str, ...], tuple[str, ...]] | None = (
     None
 )

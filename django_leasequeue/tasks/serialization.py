@@ -31,9 +31,9 @@ from django.utils.safestring import SafeString
 
 from django_leasequeue.storable_text import find_unstorable_character
 
-# Size limits for the fast path in try_dump_flat(). Larger values are validated before
-# they are encoded, because a list that repeats one long string is small in memory but
-# huge as JSON.
+# Only small values are encoded by the fast path, try_dump_flat(). Larger ones have
+# their size checked first, because a list that repeats one long string is small in
+# memory but huge as JSON.
 MAX_FAST_PATH_ITEMS = 100
 MAX_FAST_PATH_STRING_LENGTH = 10_000
 # The maximum nesting depth, which is the limit of MySQL's JSON functions. It also keeps
@@ -123,7 +123,11 @@ _json_decoder = json.JSONDecoder(parse_constant=_reject_nan_and_infinity)
 
 
 class _JsonPath(NamedTuple):
-    """The location of a nested value: under `key` in the container located at `parent`."""
+    """Where a value is located in a nested structure, for use in error messages.
+
+    `key` is its dict key or list index, and `parent` is the location of that dict or
+    list.
+    """
 
     parent: "_JsonPath | None"
     key: str | int | None
@@ -145,9 +149,9 @@ def _validate_json_value(
 ) -> None:
     """Raise TypeError or ValueError, with the path of the value, for anything dump() rejects."""
     # Use a loop rather than recursion, so that very deep nesting gets a clear error
-    # message. `size` is a lower bound on the length of the JSON so far. It stops a
-    # value that repeats the same lists many times from being expanded into an enormous
-    # string.
+    # message. Keep a running minimum of the JSON's length in `size`, in order to reject
+    # an oversized value early. A value that repeats the same list many times is small
+    # in memory, but would expand to an enormous string.
     size = 0
     stack: list[_ValueToValidate] = [(root, None, None)]
     while stack:
@@ -172,10 +176,10 @@ def _validate_json_value(
 
 
 def _get_json_type(value_type: type) -> type:
-    """Return the JSON type that this class can be losslessly encoded as, or else the class itself.
+    """Return the plain type to encode a class as, such as list for a tuple.
 
-    Not all subclasses qualify: a QueryDict or a form's ErrorList would lose some of its
-    data.
+    Other classes are returned unchanged. That includes subclasses such as QueryDict or
+    a form's ErrorList, which would lose data as a plain dict or list.
     """
     if value_type is tuple or (
         issubclass(value_type, tuple) and hasattr(value_type, "_fields")
@@ -189,10 +193,10 @@ def _get_json_type(value_type: type) -> type:
 
 
 def _check_scalar(value: Any, value_type: type, integers: range | None) -> int:
-    """Validate a scalar and return a lower bound on the length of its JSON.
+    """Validate a value that isn't a list or dict, and return its minimum length as JSON.
 
-    An error message is an incomplete sentence, to which the caller prepends the value's
-    location.
+    Error messages have no subject ("is nan, ..."), because the caller prepends the
+    value's location ("kwargs.price").
     """
     if value_type is str or value_type is SafeString:
         bad_char = find_unstorable_character(value)

@@ -1,7 +1,8 @@
-"""Prepare the jobs of dispatch_many().
+"""Validate the jobs passed to dispatch_many() and prepare them for insertion.
 
-For speed, consecutive specs with the same task and options are validated once, as a
-JobSeries.
+A large batch usually repeats one task with different arguments. For speed, consecutive
+jobs with the same task and options are grouped into a JobSeries, whose options are
+validated only once.
 """
 
 from collections.abc import Iterable
@@ -76,16 +77,20 @@ class JobSeries(NamedTuple):
 
 
 def prepare_batch(specs: Iterable[JobSpec]) -> tuple[list[JobSpec], list[JobSeries]]:
-    """Validate the specs of dispatch_many(). Return them as a list, and their prepared jobs.
+    """Validate the specs passed to dispatch_many(), and prepare their jobs.
 
-    Consecutive jobs that differ only in their arguments form a JobSeries, whose options
-    are validated once. Each spec is validated before the next is requested, since a
-    generator may modify and reuse its lists and dicts.
+    Returns the specs as a list, and the prepared jobs. Consecutive jobs that differ
+    only in their arguments are grouped into a JobSeries, so that their options are
+    validated only once.
+
+    Each spec is validated before the next one is read, because a generator may modify
+    and reuse the same list or dict for every spec.
     """
     spec_list: list[JobSpec] = []
     batch: list[JobSeries] = []
     max_bytes = conf.max_argument_bytes
-    # The previous spec's task, or None if the next spec can't reuse that spec's prepared job.
+    # The task of the previous spec. If the next spec has the same task and options,
+    # only its arguments need validating. None turns this shortcut off.
     task: TaskOptions | None = None
     options = DEFAULT_OPTION_VALUES
     for spec in specs:
@@ -136,14 +141,17 @@ def prepare_batch(specs: Iterable[JobSpec]) -> tuple[list[JobSpec], list[JobSeri
 def _can_reuse_prepared_job(
     spec: JobSpec, task: TaskOptions, prepared: PreparedJob
 ) -> bool:
-    """Return whether specs with the same task and options may reuse this prepared job.
+    """Return whether a prepared job can be copied for later specs with other arguments.
 
-    A mutable option may have changed by the next spec, and a mutable column value must not be
-    shared between Job instances.
+    Copying saves validating the same task and options again. It is unsafe if:
+
+    - the task derives options, such as a dedup id, from the arguments;
+    - an option is mutable, since it may have changed by the next spec;
+    - a column value is mutable, since Job instances would then share it.
     """
     if task.has_argument_dependent_options:
         return False
-    # Arguments are never shared.
+    # Leave the arguments out of the check, since each job gets its own.
     columns = prepared.values | {"args": None, "kwargs": None}
     values = (*spec[3:], *columns.values())
     return all(isinstance(value, _IMMUTABLE_TYPES) for value in values)

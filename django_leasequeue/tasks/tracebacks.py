@@ -10,8 +10,9 @@ from typing import Any
 from django_leasequeue.storable_text import make_storable_text
 
 # The maximum sizes of a stored error's message and traceback, each as (characters,
-# bytes when encoded as JSON). They fit a message that quotes SQL and a traceback of a
-# hundred frames, yet keep a statement with ten errors below half a megabyte.
+# bytes when encoded as JSON). They are large enough for a message that quotes SQL, and
+# for a traceback of a hundred frames. They are small enough that a query which saves
+# ten errors stays below half a megabyte.
 ERROR_MESSAGE_SIZE_LIMITS = 2_000, 8_000
 TRACEBACK_SIZE_LIMITS = 16_000, 32_000
 MAX_CLASS_OR_WORKER_NAME_LENGTH = 255
@@ -205,7 +206,8 @@ def _format_exception_group(
 
 
 def _dummy_frame_generator() -> Iterator[None]:
-    # Only this generator's frame is needed. It exists without running, and has no caller.
+    # This generator is never run. Calling it is just a way to get a frame object for an
+    # artificial traceback, without any variables or calling frames.
     yield
 
 
@@ -240,7 +242,8 @@ def build_traceback_entry(
         key: module_globals[key] for key in keys if key in module_globals
     }
     frame = FunctionType(frame_code, frame_globals)().gi_frame
-    # Use 0 for tb_lasti, because Django's error reports fail on -1 (unknown instruction).
+    # Pass 0 as the bytecode offset (tb_lasti). -1 would mean "unknown", but Django's
+    # error reports crash on it.
     return TracebackType(tb_next, frame, 0, line)
 
 

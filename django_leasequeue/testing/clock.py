@@ -1,4 +1,4 @@
-"""Let a test advance the database time that this package's SQL sees."""
+"""Let a test move time forward, by shifting the current time in this package's SQL queries."""
 
 import re
 from collections.abc import Iterator
@@ -51,9 +51,9 @@ class Clock:
 def moving_clock(*, using: str | None = None) -> Iterator[Clock]:
     """Yield a clock that you advance with `move(seconds)`, for this thread and this block.
 
-    The clock controls only the queue's due times, leases, dedup windows and stored timestamps.
-    Python's clock and the database's are unchanged. Nested blocks share one clock. `using` is
-    the database alias.
+    The clock only affects the job queue: due times, leases, deduplication periods and
+    stored timestamps. Python's clock and the database's are unchanged. Nested blocks
+    share one clock. `using` is the database alias.
     """
     alias = using or router.db_for_write(Job)
     connection = connections[alias]

@@ -7,8 +7,8 @@ from typing import Any
 from django_leasequeue.tasks import registry
 from django_leasequeue.validation import check_integer
 
-# A fault can be injected at these points of a run, or after a named step: "start" is
-# before the task is called, and "run" is after it has returned.
+# The points of a run at which a fault can be simulated: "start" is before the task is
+# called, and "run" is after it has returned. The name of a step is also a valid point.
 BEFORE_TASK, AFTER_TASK = "start", "run"
 _active_faults: list["Fault"] = []
 
@@ -48,7 +48,7 @@ class Fault:
 
     @property
     def injection_points_summary(self) -> str:
-        """A sentence that lists the injection points reached, for when the fault never happened."""
+        """A sentence for the assertion error that lists the points that the runs did reach."""
         points = ", ".join(map(repr, self._reached_injection_points))
         return f"The runs reached {points}" if points else "There was no matching run"
 

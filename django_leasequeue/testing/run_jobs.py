@@ -92,21 +92,20 @@ def run_jobs(
 ) -> list[Ran]:
     """Run all jobs that are due, and any that they dispatch; return the runs, in order.
 
-    Each job runs in this thread. It is claimed and its outcome is stored with the same
-    SQL that a worker uses, in the current transaction if there is one, as in a
-    TestCase. Arguments and results go through JSON. Each run starts with the default
-    language and time zone, and any context variables that it sets are discarded
-    afterwards.
+    Jobs run in this thread, and in the current transaction if there is one, as in a
+    TestCase. Otherwise they behave as in a worker. The same SQL is used, and arguments
+    and results go through JSON. Each run starts with the default language and time
+    zone, and any context variables that it sets are discarded afterwards.
 
     - `through`: advance the clock by this much (seconds or a timedelta), running
-      retries and delayed jobs as they become due; see also moving_clock().
-    - `schedules`: whether schedules create jobs, both those declared in code and those
-      in the table. Their scheduled times are counted from the first call.
-    - `queues`, `exclude`: as for runjobs, or lists. Raises ValueError if none of
-      `queues` is known.
-    - `raises`: whether to raise JobFailed, with the task's traceback, for the first job
-      that has failed permanently, once all have run.
-    - `limit`: fail after this many runs.
+      retries and delayed jobs as they become due. See also moving_clock().
+    - `schedules`: whether periodic schedules, in code or in the database, create jobs.
+      Their times are counted from the first call.
+    - `queues`, `exclude`: the queues to run and to skip, as lists or in the format of
+      `runjobs`. Raises ValueError if none of `queues` is known.
+    - `raises`: whether to raise JobFailed at the end if a job has failed permanently.
+      It has the traceback of the first such job.
+    - `limit`: fail the test if jobs are still due after this many runs.
     - `using`: the database alias.
     """
     check_boolean("schedules", schedules)
@@ -241,8 +240,9 @@ class InlineWorker:
             begin = partial(self._send_job_started, run)
             job.run_began_at = run.started_at
             if run.task is not None and run.task.atomic:
-                # The job's database needs no savepoint here, since an atomic task runs
-                # in its own atomic block.
+                # Protect the test's transactions from database errors in the task. Skip
+                # the job's own database, where an atomic task already runs in its own
+                # atomic block.
                 with repair_broken_transactions(skip_alias=self._using):
                     outcome, settled = atomic.run_atomic_task(
                         job,
@@ -382,10 +382,10 @@ class InlineStepStore(BaseStepStore):
 
 
 class InlineScheduler:
-    """Stores the schedules declared in code, and creates the jobs of schedules that are due.
+    """Runs periodic schedules in a test, which workers otherwise do in the background.
 
-    Workers do the same in the background. Unlike a worker, this class raises a
-    schedule's errors.
+    It stores the schedules declared in code, and creates the jobs of those that are
+    due. Unlike a worker, it raises a schedule's errors.
     """
 
     def __init__(self, using: str) -> None:
@@ -421,8 +421,9 @@ def simulate_commit() -> Iterator[None]:
     """
     with ExitStack() as earlier, ExitStack() as commits:
         for connection in _connections_in_atomic_block():
-            # Hide the test's earlier on_commit() callbacks during the block. A job's
-            # deferred writes would otherwise reorder them (see jobs/deferred_writes.py).
+            # Hide the on_commit() callbacks that the test registered before this block.
+            # The job could otherwise reorder them, since jobs/deferred_writes.py
+            # rearranges the callback list.
             hooks = get_on_commit_entries(connection)
             earlier.callback(_restore_commit_hooks, connection, hooks.copy())
             hooks.clear()
@@ -437,12 +438,14 @@ def simulate_commit() -> Iterator[None]:
 
 @contextmanager
 def repair_broken_transactions(skip_alias: str | None = None) -> Iterator[None]:
-    """Roll the test's transactions back to the start of the block if the block breaks them.
+    """Keep the test's transactions usable after a database error in the block.
 
-    A database error in a task, a callback or an on_commit() callback breaks the test's
-    transaction. In production it would only undo its own statement, or the task's own
-    transaction. After a rollback the block's on_commit() callbacks are discarded. A
-    transaction that was already broken stays broken. `skip_alias` is a database to
+    In production, such an error only undoes one statement or the task's own
+    transaction. In a TestCase, it would break the transaction around the whole test. So
+    roll that transaction back to the start of the block, and discard the block's
+    on_commit() callbacks.
+
+    A transaction that was already broken stays broken. `skip_alias` is a database to
     leave alone.
     """
     savepoints = [

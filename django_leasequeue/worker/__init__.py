@@ -14,15 +14,18 @@ from django_leasequeue.exceptions import JobNotRunnable
 def run_job(job_id: int, *, using: str | None = None) -> str:
     """Run one pending job in this process, wait for it, and return how the run ended.
 
-    The job runs even if it is not due or its queue is paused. This is a normal attempt: the
-    call claims the job, renews its lease and stores its outcome. Retries are left to workers.
-    The work happens in other threads, so the caller's connections are unaffected. `using` is
-    the database alias.
+    The job runs even if it is not due or its queue is paused. This counts as a normal
+    attempt, and any retries are left to workers. The work happens in other threads, so
+    the caller's connections are unaffected. `using` is the database alias.
 
-    Returns "succeeded", "failed", "to be retried", "snoozed", "cancelled", "lost" (the lease
-    was lost, so the outcome does not count) or "given back" (a signal ended the run). Raises
-    JobNotRunnable if the job is not pending, RuntimeError inside a transaction or with
-    autocommit off, and TypeError if the id is not an int.
+    Returns one of:
+
+    - "succeeded", "failed", "to be retried", "snoozed" or "cancelled".
+    - "lost": the job's lease was lost, so the outcome was discarded.
+    - "given back": a signal ended the run, and the job was released.
+
+    Raises JobNotRunnable if the job is not pending, RuntimeError inside a transaction
+    or with autocommit off, and TypeError if the id is not an int.
     """
     # Imported here because this module may be imported before the models are loaded.
     from django_leasequeue.worker import in_process

@@ -1,4 +1,4 @@
-"""A bounded queue of function calls with its own thread, for code that may block forever."""
+"""A bounded queue that runs function calls in a background thread, in case they hang."""
 
 import contextlib
 import sys

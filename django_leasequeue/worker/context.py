@@ -60,9 +60,9 @@ class JobContext(DjangoContext):
     May be used from any thread. From Django 6.0 on it is a django.tasks.TaskContext.
     """
 
-    # Django's TaskContext is frozen, and compares instances by their task_result. This
-    # class must be mutable and usually has no task_result, so restore the methods of
-    # `object`.
+    # The base class, Django's TaskContext, is immutable and compares instances by their
+    # task_result. This class must be mutable and usually has no task_result, so restore
+    # Python's default behavior.
     __setattr__ = object.__setattr__
     __delattr__ = object.__delattr__
     __eq__ = object.__eq__
@@ -81,7 +81,7 @@ class JobContext(DjangoContext):
     connection: Any = None
     #: Internal: whether the run failed because the job's database was unreachable.
     lost_database = False
-    #: Internal: why the lease was lost, once lose() has been called.
+    #: Internal: why the job's lease was lost, or None if no loss has been noticed yet.
     told_why: str | None = None
     #: Internal: whether the task has ended without success.
     has_ended = False
@@ -154,12 +154,14 @@ class JobContext(DjangoContext):
 
     @property
     def fence(self) -> tuple[int, int]:
-        """A fencing token, (job id, claim number), that increases with every claim of the job.
+        """A fencing token, (job id, claim number), that increases each time a worker takes the job.
 
-        Pass it to external systems that store the highest token they have seen and
-        reject lower ones. This stops a run that has not yet noticed that its lease is
-        lost. After a database failover that lost commits, the same token can be issued
-        again, even for another job.
+        Use it to keep an outdated run from writing to an external system after another
+        worker has taken over. That system should store the highest token it has seen,
+        and reject lower ones.
+
+        If a database failover loses commits, the same token can be issued again, even
+        for another job.
         """
         return self._job.fence
 
@@ -167,9 +169,9 @@ class JobContext(DjangoContext):
     def idempotency_key(self) -> str:
         """A key of 32 hex digits for external services that deduplicate requests.
 
-        The key stays the same when the job is retried automatically or recovered from a
-        lost worker (that is, within one round), as long as the arguments don't change.
-        No other job has the same key, even if the database reuses this job's id.
+        The key stays the same when the job is retried automatically or its worker dies,
+        as long as the arguments don't change. No other job has the same key, even if
+        the database reuses this job's id.
         """
         return self._job.idempotency_key
 
@@ -202,9 +204,9 @@ class JobContext(DjangoContext):
         """The reason why the run has lost its lease, or None while it holds the lease."""
         if self.is_settled:
             return None
-        # Don't rely only on the supervisor to report a lost lease: also check whether
-        # the lease has expired. After a system suspend, or after another thread has
-        # held the GIL, the supervisor's message may not have been read yet.
+        # The supervisor process reports lost leases, but its message may not have been
+        # read yet, for example after the machine was suspended. So also check here
+        # whether the lease has expired.
         is_held = self.told_why is not None or self._job.has_valid_lease
         if not is_held and not transaction_renewal.may_still_own_job(self._job, self):
             self.lose("it could not be renewed in time")
@@ -249,15 +251,18 @@ class JobContext(DjangoContext):
         )
 
     def predecessors(self) -> list[Predecessor]:
-        """Return the `id`, `status` and `result` of the jobs that this job was dispatched after.
+        """Return the `id`, `status` and `result` of the jobs that this job waited for (`after`).
 
-        They are in the order of `after`, and ordered by id within a group. A
-        predecessor may have been changed manually since this job became ready. This
-        method then raises Snooze while the predecessor runs again, or NoResult if it no
-        longer has a result, unless `even_if_failed` was given.
+        They are in the order of `after`, and ordered by id within a group.
 
-        Raises ResultNotStored if a predecessor has succeeded but its return value was
-        dropped, and JobRunAborted if this run no longer owns the job.
+        Raises:
+
+        - Snooze if one of those jobs was retried manually and has not finished again
+          yet.
+        - NoResult if one no longer has a result after a manual change, unless
+          `even_if_failed` was given.
+        - ResultNotStored if one succeeded but its return value could not be stored.
+        - JobRunAborted if this run no longer owns the job.
         """
         model = apps.get_model("leasequeue", "Job")
         using = self.database or router.db_for_write(model)
@@ -287,7 +292,7 @@ class JobContext(DjangoContext):
         return await sync_to_async(self.predecessors)()
 
     def results(self) -> list[Any]:
-        """Return the return values of this job's predecessors. See predecessors()."""
+        """Return the return values of the jobs that this job waited for. See predecessors()."""
         return [predecessor.result for predecessor in self.predecessors()]
 
     async def aresults(self) -> list[Any]:
@@ -325,12 +330,12 @@ class JobContext(DjangoContext):
         cached = self.__dict__.get("_made_steps")
         if cached is None:
             steps = StepRunner(self, self._job, self.step_store)
-            # setdefault() gives concurrent threads the same Steps object.
+            # If two threads get here at once, setdefault() gives both the same StepRunner.
             cached = self.__dict__.setdefault("_made_steps", steps)
         return cached
 
     def end(self) -> StepRunner | None:
-        """Reject further steps, and return the run's Steps, or None if the task used none.
+        """Reject further step() calls, and return the StepRunner, or None if no step was used.
 
         The worker calls this once the task has ended without success. Tasks must not
         call it.

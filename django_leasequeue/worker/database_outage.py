@@ -116,17 +116,18 @@ class DatabaseRetry:
 
 
 class StallReportingRetry(DatabaseRetry):
-    """A DatabaseRetry that reports the process as stalled if it causes the failures itself.
+    """A DatabaseRetry that gets the process replaced if retrying can't fix the failures.
 
-    It is used for claiming jobs and storing outcomes. A database outage ends by itself.
-    But a process must be replaced if it has run out of file descriptors or memory, or
-    if a hook in user code raises for every statement.
+    A database outage ends by itself. But the process may have run out of file
+    descriptors or memory, or a hook in user code may raise for every statement. If such
+    failures last for STALL_TIMEOUT, the process is reported as hung. This class is used
+    for claiming jobs and storing outcomes.
     """
 
     def __init__(self, action: str, database: str) -> None:
         super().__init__(action, database)
-        # How long all attempts have been failing for a reason within this process,
-        # rather than in the database, and the time of the latest such failure.
+        # For failures caused by this process rather than by the database: how long they
+        # have lasted, and when the latest one happened.
         self._local_failure_seconds = 0.0
         self._last_failure_at: float | None = None
 
@@ -137,8 +138,9 @@ class StallReportingRetry(DatabaseRetry):
         else:
             now = clock.now()
             if self._last_failure_at is not None:
-                # Add the time since the previous failure, up to the maximum backoff. A
-                # longer gap means that the thread was not retrying during that time.
+                # Count the time since the previous failure as time spent failing. Cap
+                # it at the longest retry delay, since a longer gap means that the
+                # thread was not retrying.
                 self._local_failure_seconds += min(
                     now - self._last_failure_at, _MAX_BACKOFF_SECONDS
                 )
@@ -158,7 +160,11 @@ class StallReportingRetry(DatabaseRetry):
 
 
 def _can_open_file() -> bool:
-    """Return whether a file descriptor is free. Without one, drivers raise connection errors."""
+    """Return whether the process can still open a file.
+
+    If it has run out of file descriptors, database drivers raise connection errors that
+    look like an outage.
+    """
     try:
         os.close(os.open(os.devnull, os.O_RDONLY))
     except OSError:
@@ -224,21 +230,23 @@ def _has_all_columns(connection: Any) -> bool:
 class DatabaseReachability:
     """Tracks whether the tasks of this process can reach the job database.
 
-    No job is started while it is unreachable, since each would fail. The worker and the
-    tasks use separate connections, so the worker's may still work while a task can't
-    get one.
+    The worker uses this to avoid starting jobs that would only fail. Its own connection
+    may still work while tasks can't open theirs.
 
-    A run or claim that fails with a connection error marks the database as unreachable,
-    and the next successful claim clears that. This class is thread-safe.
+    A connection error in a task, or while claiming jobs, marks the database as
+    unreachable. The next successful claim marks it as reachable again. This class is
+    thread-safe.
     """
 
     def __init__(self, database: str) -> None:
         self._database = database
-        # None while the database is reachable. Each reported outage sets a new object,
-        # so that mark_reachable() can detect an outage that was reported during a
-        # claim.
+        # None while the database is reachable. Otherwise, an object that identifies the
+        # latest report of an outage, so that a new report can be distinguished from an
+        # old one.
         self._outage_marker: object | None = None
-        # The value of `_outage_marker` at the last check_connection().
+        # The outage that was already known before the worker last tried to claim jobs.
+        # A successful claim clears only that outage, not one that was reported in the
+        # meantime.
         self._outage_marker_before_claim: object | None = None
 
     @property
@@ -268,6 +276,9 @@ class DatabaseReachability:
             db.try_to_connect(self._database)
 
     def mark_reachable(self) -> None:
-        """Record a successful claim. An outage reported since check_connection() is not cleared."""
+        """Mark the database as reachable again, after jobs were claimed successfully.
+
+        This does nothing if a new outage was reported while the claim was in progress.
+        """
         if self._outage_marker is self._outage_marker_before_claim:
             self._outage_marker = None

@@ -69,9 +69,9 @@ def redact_error(job: ClaimedJob, error: BaseException) -> BaseException:
 def add_task_frame(name: str, error: BaseException) -> None:
     """Add a frame for the task's function to the error's traceback, unless it has one.
 
-    The frame is missing if the worker created the error, as for a killed run, or if a
-    commit raised it. Error trackers group by frames, and need this one to distinguish
-    the failures of different tasks.
+    Error trackers group errors by their frames. Without this frame, they would merge
+    the failures of different tasks. It is missing if the task didn't raise the error
+    itself, for example if its process was killed or its commit failed.
     """
     try:
         function = inspect.unwrap(registry.get(name).func)

@@ -1,10 +1,14 @@
 """Run jobs in the current process, without a supervisor and child processes.
 
 InProcessWorker implements `runjobs --in-process`, for debuggers and Windows.
-OneJobWorker runs a single job, for `runjobs --job` and run_job(). These workers don't
-survive a job that exits the process or holds the GIL: its lease expires. A job that
-keeps running after its timeout can't be killed, so it runs to completion and is then
-recorded as timed out.
+OneJobWorker runs a single job, for `runjobs --job` and run_job().
+
+These workers have two limitations:
+
+- If a job exits the process or holds the GIL, nothing renews its lease, so the lease
+  expires.
+- A job that keeps running after its timeout can't be killed. It runs to completion and
+  is then recorded as timed out.
 """
 
 import contextlib
@@ -75,9 +79,9 @@ _CLAIM_RETRY_DELAY_SECONDS = 0.05
 class InProcessWorker:
     """A single-process worker. Call `stop.request()` from another thread to stop it.
 
-    There is no supervisor, so this object receives the job loop's reports itself and
-    renews the leases in a separate thread. If `register` is true, the worker has a row
-    in the Worker table.
+    This object also does the work of the supervisor process: it tracks the claimed
+    jobs, and renews their leases in a separate thread. If `register` is true, the
+    worker has a row in the Worker table.
     """
 
     are_jobs_released_on_exit, is_supervised = True, False
@@ -96,7 +100,7 @@ class InProcessWorker:
         self._lease_table = LeaseTable(shortest_lease(options.selection))
         self.name = generate_worker_name()
         self._heartbeat = Heartbeat(options) if register else None
-        # Status attributes for the runjobs command, which treats this worker like a Supervisor.
+        # The runjobs command reads these attributes, which a Supervisor also has.
         self.gave_up_draining, self.is_database_responsive = False, True
         self._lease_keeper = LeaseKeeper(
             options.database, self._lease_table, self, self._heartbeat
@@ -127,7 +131,9 @@ class InProcessWorker:
         return unfinished
 
     def _watch_for_stalls(self) -> contextlib.AbstractContextManager[None]:
-        """Return a context manager that logs stalls and records them in the worker's row."""
+        """Return a context manager that detects hung threads, logs them and flags the
+        Worker row.
+        """
         if self._heartbeat is None:
             return contextlib.nullcontext()
         on_change = partial(self._heartbeat.set_stalled, self.name)
@@ -171,10 +177,7 @@ class InProcessWorker:
             if self.stop.is_requested and not stop_is_shown:
                 stop_is_shown = True
                 runs = self._held_runs.get_unfinished_runs()
-                running = sum(
-                    run_loop_in_thread.started_at is not None
-                    for run_loop_in_thread in runs
-                )
+                running = sum(run.started_at is not None for run in runs)
                 self._drain_progress.report_state_change(
                     f"Worker {self.name} is stopping: {self.stop.reason}.",
                     describe_graceful_stop(self.stop, running, seconds),
@@ -187,7 +190,8 @@ class InProcessWorker:
     def _ignore_event(self, *args: Any, **kwargs: Any) -> None:
         """Ignore a notification that only matters to a worker with a supervisor."""
 
-    # The job loop reports to its supervisor through the following methods (see SupervisorLink).
+    # The job loop calls the following methods to report its activity. In a normal
+    # worker, these reports go to the supervisor process (see SupervisorLink).
 
     report_job_started = report_timed_task_started = report_timed_task_ended = (
         report_stopped_claiming
@@ -258,7 +262,8 @@ class OneJobWorker(InProcessWorker):
         """The label of the run's outcome, one of `log.OUTCOME_LABELS`."""
         return next(iter(self._drain_progress.counts), RELEASED)
 
-    # The job loop calls claim() and close(), as it would on a Claimer.
+    # This worker replaces the default Claimer, so the job loop calls the following
+    # claim() and close() methods to get its job.
 
     def claim(
         self, limit: int, solo: bool = False, free_capacity: int | None = None

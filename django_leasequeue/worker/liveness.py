@@ -1,12 +1,12 @@
-"""Record the progress of the worker's own threads, for the watchdog in child/watchdog.py.
+"""Record the progress of the worker's own threads, so that a watchdog can detect hangs.
 
-A thread has a ThreadWatch while it runs the worker's code, and must then call
-record_progress() regularly. The watch is suspended in a StallDetectionPause block while the
-thread waits for work, and in a UserCodeBlock while it runs user code, which may take
-any length of time.
+A monitored thread has a ThreadWatch, and must call its record_progress() regularly.
+Monitoring is paused while the thread waits for work (StallDetectionPause) or runs user
+code (UserCodeBlock), since both may take any length of time. The watchdog itself is in
+child/watchdog.py.
 
-Nothing here takes a lock or reads a clock: it runs for every job, and must keep working
-when another thread hangs while holding a lock.
+Nothing here takes a lock or reads a clock. This code runs for every job, and must keep
+working when another thread hangs while holding a lock.
 """
 
 import asyncio
@@ -28,10 +28,10 @@ _user_code_running_flag: bytearray | mmap = bytearray(1)
 
 
 class ThreadWatch:
-    """Has the watchdog monitor the current thread for stalls, from start() to stop().
+    """Lets the watchdog detect that the current thread hangs, from start() until stop().
 
-    If the thread dies before it calls stop(), that is reported as a stall. A `with`
-    statement prevents this, since it stops the watch after an exception too.
+    A thread that dies without calling stop() is also reported as hung. Use a `with`
+    statement to stop the watch after an exception too.
 
     `runs` are the job runs that the thread is working on. `task` is the asyncio task
     that does the work, if any.
@@ -44,8 +44,8 @@ class ThreadWatch:
         self.thread = threading.current_thread()
         self.progress_count = 0
         self.is_paused = False
-        # Whether the thread counts as stalled because its database queries keep
-        # failing. See database.StallReportingRetry.
+        # Whether the thread's database queries keep failing for a reason within this
+        # process. The watchdog then treats the thread as hung. See StallReportingRetry.
         self.has_failing_queries = False
         # Seconds that the thread may go without progress in addition to STALL_TIMEOUT.
         self.extra_timeout_seconds = 0.0
@@ -79,8 +79,8 @@ class ThreadWatch:
         """Whether the thread is legitimately waiting, so that no progress is expected."""
         if self.is_paused or not self._asyncio_tasks:
             return self.is_paused
-        # A suspended coroutine counts as waiting, not stalled, since another job may be
-        # blocking the event loop.
+        # A coroutine that is waiting at an `await` doesn't count as hung. It may be
+        # unable to continue only because another job is blocking the event loop.
         return not self._asyncio_tasks[0].done() and not any(
             getattr(task.get_coro(), "cr_running", False)
             for task in self._asyncio_tasks
@@ -88,10 +88,10 @@ class ThreadWatch:
 
 
 class EventLoopWatch(ThreadWatch):
-    """Detects a blocked event loop, unless the user code of a running job is blocking it.
+    """Detects an event loop that is blocked by something other than a running job.
 
-    A finished task may leave behind a coroutine or callback that blocks the loop. No
-    `async def` job could then start or end.
+    For example, a finished task may leave behind a coroutine or callback that blocks
+    the loop. No `async def` job could then start or end.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -101,9 +101,10 @@ class EventLoopWatch(ThreadWatch):
 
     @property
     def is_expected_to_wait(self) -> bool:
-        """Whether the loop has answered the last ping, or a running job may be blocking it.
+        """Whether the event loop is responsive, or has a running job that may be blocking it.
 
-        Reading this property sends the next ping.
+        To test the loop, reading this property schedules a callback on it. The next
+        read checks whether that callback has run.
         """
         if self._has_answered_ping:
             self._has_answered_ping = False
@@ -121,14 +122,14 @@ class EventLoopWatch(ThreadWatch):
 
 
 class StallDetectionPause:
-    """A context manager that suspends stall detection for the current thread."""
+    """A context manager in which the current thread may block without being reported as hung."""
 
     __slots__ = ("_paused_watch",)
 
     def __enter__(self) -> None:
         watched = _current_thread_watch.get()
-        # Compare thread ids, because other threads may run in a copy of the watched
-        # thread's context.
+        # Only pause the watch if it belongs to this thread. Other threads can see it
+        # too, if they run in a copy of this thread's context variables.
         if (
             watched
             and not watched.is_paused
@@ -154,8 +155,9 @@ class StallDetectionPause:
 class UserCodeBlock(StallDetectionPause):
     """A context manager around user code: a task, middleware, a callback or signal receivers.
 
-    User code may hold the GIL and so block all threads. The supervisor must not mistake
-    that for a stall.
+    User code may hold the GIL and so block all threads. This block sets a flag in
+    shared memory, so that the supervisor process doesn't conclude that the worker has
+    hung.
     """
 
     __slots__ = ()
@@ -185,7 +187,7 @@ def get_current_thread_runs() -> Sequence[object]:
 
 
 def set_queries_failing(is_failing: bool) -> None:
-    """Set whether the current thread counts as stalled even though it records progress."""
+    """Set whether this thread's queries keep failing, so that the watchdog treats it as hung."""
     if (watched := _current_thread_watch.get()) is not None:
         watched.has_failing_queries = is_failing
 

@@ -1,12 +1,16 @@
 """Communication between a supervisor and its child processes.
 
-A process that runs jobs uses the SupervisorLink interface to report to the lease
-keeper, the thread that renews its leases. In a child, the implementation is
-PipeToSupervisor; with --in-process, the keeper runs in the same process. Messages are
-JSON objects, one per line, sent over one pipe in each direction. The jobs that a child
-has started are recorded in shared memory (StartedJobsTable), so the supervisor knows them
-however the child dies. A stalled child may be unable to use its pipe, so its watchdog
-reports through a WatchdogFile.
+There are three channels:
+
+- A pipe in each direction carries messages, as one JSON object per line.
+- Shared memory (StartedJobsTable) lists the jobs that a child has started, so that the
+  supervisor knows them however the child dies.
+- A file (WatchdogFile) lets a child report that it is stuck, when it may be unable to
+  use its pipe.
+
+Code that runs jobs reports on them through the SupervisorLink interface, so that their
+leases are renewed. A child uses PipeToSupervisor for that. With --in-process, the
+leases are renewed by a thread of the same process.
 
 If a newer release is installed while a supervisor runs, its next child uses the new
 code. Message names, message keys and the shared memory layout must therefore stay
@@ -102,14 +106,20 @@ class StallReport:
 
 
 class WatchdogFile:
-    """An anonymous file through which a child's watchdog reports to the supervisor without locks.
+    """A temporary file through which a child process tells the supervisor that it is stuck.
 
-    The first two bytes are shared memory. One is a flag that is set while user code
-    runs. The other is a heartbeat counter, which is 0 while the watchdog is inactive.
+    Using the file takes no locks, so it works even when other threads hang. It
+    contains:
 
-    JSON lines follow: first a stall report and then, after every check, the jobs whose
-    outcomes aren't stored yet. When the child receives `get_stack_dump_signal()`,
-    faulthandler appends a stack dump instead.
+    - Byte 0: a flag that is set while the child runs user code.
+    - Byte 1: a heartbeat counter that the child's watchdog thread increments, or 0
+      while the watchdog is inactive.
+    - A JSON line that describes the stuck threads, once there are any.
+    - After that, a JSON line for each check, listing finished jobs whose outcomes
+      aren't stored.
+
+    Both processes map the first two bytes into memory. If the watchdog itself hangs,
+    the supervisor sends a signal that makes faulthandler append a stack dump instead.
     """
 
     _HEADER_SIZE = 2
@@ -228,10 +238,10 @@ class SupervisorLink(Protocol):
     """The interface through which a process reports its jobs so that their leases are renewed."""
 
     def register_claim_token(self, token: UUID) -> bool:
-        """Send the token of an upcoming claim, so that its jobs can be released after a crash.
+        """Send the unique id (token) with which the next claim will mark its jobs.
 
-        Return whether the token was delivered. If it wasn't, the worker must not claim
-        yet.
+        The token lets the supervisor find and release the jobs if this process crashes.
+        Return whether it was delivered. If it wasn't, the worker must not claim yet.
         """
         ...
 
@@ -295,7 +305,8 @@ class SupervisorLink(Protocol):
 
 Message = dict[str, Any]
 # Maximum number of messages buffered while the other process isn't reading. Beyond
-# that, the oldest is dropped, so messages that must not be lost are sent with `wait`.
+# that, the oldest message is dropped. To avoid losing an important message, pass `wait`
+# to send().
 _MAX_BUFFERED_MESSAGES = 10_000
 
 
@@ -329,8 +340,9 @@ class PipeSender:
             and self._has_reader
             and (remaining := deadline - clock.now()) > 0
         ):
-            # Wait without the lock and with stall detection paused, so that a stopped
-            # reader doesn't make this process look stalled.
+            # Wait for room in the pipe. A suspended reader must not make this process
+            # look stuck, so wait with the lock released and the detection of stuck
+            # threads paused.
             with StallDetectionPause():
                 select.select([], [self._descriptor], [], remaining)
             with self._lock:
@@ -397,7 +409,7 @@ _SEND_TIMEOUT_SECONDS = 1.0
 
 
 class PipeToSupervisor:
-    """The SupervisorLink of a child process, which uses a pipe and a StartedJobsTable table."""
+    """Sends a child process's reports to its supervisor, through a pipe and shared memory."""
 
     is_supervised = True
 

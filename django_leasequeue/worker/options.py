@@ -10,14 +10,16 @@ from dataclasses import asdict, dataclass, fields
 from django_leasequeue.conf.settings import WORKER_SETTING_MAXIMUMS
 from django_leasequeue.jobs.queues import QueueSelection
 
-# How a process treats suspect jobs. Such a job was running when a worker died, and must
-# next run with no other job in its process.
+# A "suspect" job is one that was running when a worker died. It may have caused the
+# crash, so it must next run alone in its process. A process handles such jobs in one of
+# three ways:
 #
 # - "leave": leave them to another process.
 # - "only": run only suspect jobs.
 # - "between": run one whenever no other job is running.
 SUSPECT_JOB_POLICIES = ("leave", "only", "between")
-# Maximum number of jobs per claim. A claim keeps their rows locked until it commits.
+# The maximum number of jobs that a worker claims in one transaction. Their rows stay
+# locked until it commits.
 MAX_JOBS_PER_CLAIM = 1000
 _OPTIONAL_LIMIT_FIELDS = ("stop_after", "max_jobs", "max_memory")
 
@@ -100,7 +102,10 @@ class WorkerOptions:
 
     @property
     def max_held_jobs(self) -> int:
-        """The maximum number of claimed jobs, without a stored outcome, that a process may hold."""
+        """The maximum number of jobs that a process may have claimed but not yet finished.
+
+        A job counts as finished once its outcome is stored.
+        """
         return self.threads + self.async_tasks + 4 * MAX_JOBS_PER_CLAIM
 
     def to_json(self) -> str:

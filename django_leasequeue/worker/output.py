@@ -1,14 +1,13 @@
-"""Write a worker's logs, spans and progress in separate threads, since any of them may block.
+"""Write a worker's logs, tracing spans and progress display in background threads.
 
-Inside queued_output() the worker's threads only queue their output. Three threads write
-it:
+Any of this output may block, which must not hold up jobs. So inside queued_output(),
+the worker only queues its output, and three threads write it:
 
-- the log thread calls the project's record factory, filters and handlers;
-- the span thread ends spans, which calls the project's span processors;
-- the console thread shows a drain's progress. It also reports when one of the other two
-  hangs, and copies warnings and errors to stderr if the log thread doesn't write them.
-
-All handlers share one thread because error trackers hook into Logger.callHandlers().
+- The log thread calls the project's log record factory, filters and handlers. All
+  handlers share this thread, because error trackers hook into Logger.callHandlers().
+- The span thread ends tracing spans, which calls the project's span processors.
+- The console thread shows the progress of `runjobs --drain`. It also reports when one
+  of the other two threads hangs, and copies unwritten warnings and errors to stderr.
 """
 
 import atexit
@@ -47,11 +46,13 @@ HANG_THRESHOLD_SECONDS = 10.0
 _MIN_FLUSH_SECONDS = 1.0
 # How long to wait for the final messages on stderr, and for each other cleanup step before exit.
 _EXIT_MESSAGE_TIMEOUT_SECONDS, _EXIT_CLEANUP_TIMEOUT_SECONDS = 0.5, 1.0
-# Before a job starts, it waits up to _MAX_START_DELAY_SECONDS for queued log records to
-# be written. It stops waiting once a single handler call has taken _SLOW_CALL_SECONDS.
+# Before a job starts, it waits for queued log records to be written, so that the log
+# stays in order. It waits for at most _MAX_START_DELAY_SECONDS, or until a single
+# handler call has taken _SLOW_CALL_SECONDS.
 _MAX_START_DELAY_SECONDS, _SLOW_CALL_SECONDS = 0.5, 0.1
-# Limit how many jobs per time window wait for the log thread before they start. Each
-# wait costs two thread switches, which take as long as running an empty job.
+# A job normally waits for queued log records to be written before it starts. That wait
+# takes as long as an empty job, so only this many jobs wait in each period of
+# _WINDOW_SECONDS.
 _MAX_WAITS_PER_WINDOW, _WINDOW_SECONDS = 50, 0.1
 # If more log records or spans than this are queued, every job waits for them before it starts.
 _OUTPUT_BACKLOG_THRESHOLD = 200
@@ -72,7 +73,10 @@ _THIRD_PARTY_LOGGER_NAMES = (
 
 @dataclass(slots=True)
 class _QueuedWarningRecord:
-    """A queued record of level WARNING or above. `line` is None once it has been handled."""
+    """A queued warning or error, kept so that it can go to stderr if the log thread hangs.
+
+    `log_line` is set to None once the log thread has written it.
+    """
 
     log_line: LogCall | None
     queued_at: float
@@ -85,8 +89,8 @@ class _OutputThreads:
         self._pending_warnings: deque[_QueuedWarningRecord] = deque(
             maxlen=2 * MAX_QUEUED_CALLS
         )
-        # Context variables that the log thread overrides before it writes each record.
-        # The other variables are inherited from the code that logged.
+        # The log thread writes each record with the context variables of the code that
+        # logged it, except for the ones stored here.
         self._context_var_overrides = Context()
         self.log_queue = CallQueue("leasequeue-log", _close_connections)
         self.log_queue.put(
@@ -133,7 +137,9 @@ class _OutputThreads:
             self.span_queue.wait(_MAX_START_DELAY_SECONDS, _SLOW_CALL_SECONDS)
 
     def _job_may_wait_for_log(self) -> bool:
-        """Return whether another job may wait for the log in the current time window."""
+        """Return whether a starting job may wait for queued log records. The waits are
+        rate-limited.
+        """
         # No lock is needed: a miscount only adds or skips one wait.
         if (now := clock.now()) >= self._wait_window_ends_at:
             self._wait_window_ends_at, self._log_waits_in_window = (
@@ -183,8 +189,8 @@ class _OutputThreads:
     def _monitor_output_threads(self) -> None:
         """Report hung threads and dropped output. Called in the console thread."""
         if _active_output_threads is not self:
-            # Don't log if these threads are no longer in use. The record would not be
-            # queued, so this thread would call the hung handler itself.
+            # Don't log once output is no longer being queued. This thread would call
+            # the log handlers directly, and could get stuck in one that hangs.
             return
         for queue, culprit, consequence in (
             (
@@ -279,9 +285,9 @@ _lock = threading.Lock()
 # The number of open queued_output() blocks, and the output threads that they share.
 _queued_output_user_count = 0
 _active_output_threads: _OutputThreads | None = None
-# Output threads that were still busy when the last queued_output() block ended. The
-# next block reuses them. Otherwise, while a handler hangs, each run_job() call would
-# start new threads and wait for them again.
+# Output threads that were still busy when the last queued_output() block ended, kept
+# for the next block to reuse. Otherwise, as long as a log handler hangs, every
+# run_job() call would start new threads and wait for those too.
 _leftover_output_threads: _OutputThreads | None = None
 
 
@@ -378,11 +384,13 @@ def _call_ignoring_errors(function: Callable[..., None], *args: Any) -> None:
 
 
 def wait_for_output_backlog() -> None:
-    """Wait briefly for the queued output before a job starts.
+    """Wait briefly for queued log records and spans to be written, before a job starts.
 
-    This keeps fast jobs from filling the queue until log records are dropped. At up to
-    500 jobs a second, it also ensures that the "job starts" record is written before
-    the task runs. That record then precedes the task's own, and survives a crash.
+    Otherwise fast jobs could fill the queue until records are dropped.
+
+    The wait also gets the "job starts" record written before the task runs, so that it
+    precedes the task's own records and survives a crash. This only holds at up to 500
+    jobs a second.
     """
     if (output := _active_output_threads) is not None:
         output.wait_for_output_backlog()

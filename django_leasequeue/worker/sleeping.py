@@ -7,9 +7,9 @@ from queue import Empty, SimpleQueue
 
 from django_leasequeue.worker.liveness import StallDetectionPause
 
-# Bounds of the delay before polling again when jobs are due but this worker claimed
-# none. Another worker may be claiming them, and no notification is sent if that claim
-# fails.
+# If jobs are due but this worker got none, another worker is probably claiming them.
+# That claim may fail without any notification, so poll again soon. The delay grows
+# between these bounds.
 _INITIAL_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS = 0.01, 0.2
 
 
@@ -34,7 +34,8 @@ class Wakeup:
                 self._wakeup_signals.get(timeout=max(seconds, 0))
         except Empty:
             return False
-        # Discard further wakeups: the caller's next poll covers all of them.
+        # Discard any further queued wakeups. The caller is about to poll anyway, and
+        # once is enough.
         while not self._wakeup_signals.empty():
             self._wakeup_signals.get()
         return True

@@ -1,9 +1,11 @@
 """Limit how long the worker's own database calls may take.
 
-After a network failure a driver may wait for hours, since neither side is notified. So
-each call has a timeout well below the shortest lease, after which its socket is shut
-down. The server gets similar timeouts, so that a worker whose machine has vanished does
-not keep rows locked. The connections of tasks are not affected.
+After a network failure, a driver may wait for hours, and the worker's leases would
+expire. So each call has a timeout well below the shortest lease, after which its socket
+is shut down.
+
+The server gets similar timeouts, so that it doesn't keep rows locked for a worker whose
+machine has vanished. The connections of tasks are not affected.
 """
 
 import contextlib
@@ -22,9 +24,9 @@ from django.db.backends.signals import connection_created
 from django_leasequeue import clock, db
 from django_leasequeue.jobs.queues import QueueSelection, shortest_lease
 
-# The statement timeout is the shortest lease divided by this number. If a lease renewal
-# times out, there is then time for a second try. The result is clamped to the bounds
-# below.
+# The worker's statements time out after the shortest lease duration divided by this
+# number, within the bounds below. That leaves time to try again if a lease renewal
+# times out.
 _LEASE_TO_TIMEOUT_RATIO = 6
 _MIN_TIMEOUT_SECONDS, _MAX_TIMEOUT_SECONDS = 1.0, 30.0
 # The server-side statement timeout is this multiple of the client-side timeout. It only
@@ -71,7 +73,8 @@ class StatementTimeout:
         if connection not in _connection_timeouts:
             _configure_timeouts(connection, self._timeout_seconds)
         elif clock.now() - self._last_used_at > self._timeout_seconds:
-            # The server may have closed the idle session by now. See _set_session_timeouts().
+            # Reconnect after a long pause. The worker sets an idle timeout on its
+            # sessions, so the server may have closed this one.
             connection.close()
         _start_watchdog()
         deadline = clock.now() + self._timeout_seconds
@@ -140,8 +143,8 @@ def _configure_timeouts(connection: Any, seconds: float) -> None:
     options.pop("pool", None)
     limits = {"connect_timeout": max(int(seconds), 2)}
     if connection.vendor == "mysql":
-        # The MySQL driver doesn't expose its socket during a statement, so use the
-        # driver's own timeouts.
+        # On MySQL the socket of a hung statement can't be shut down, since the driver
+        # doesn't expose it. Use the driver's own timeouts instead.
         limits |= {"read_timeout": int(seconds), "write_timeout": int(seconds)}
     else:
         limits |= _TCP_KEEPALIVE_OPTIONS
@@ -164,9 +167,10 @@ def _set_session_timeouts(connection: Any, **_: Any) -> None:
                 sql, [int(_IDLE_TIMEOUT_FACTOR * seconds), max(int(seconds), 1)]
             )
     elif not connection.settings_dict.get("DISABLE_SERVER_SIDE_CURSORS"):
-        # Set the timeouts only if the session is not shared with other clients through
-        # a transaction pooler such as PgBouncer. Django requires
-        # DISABLE_SERVER_SIDE_CURSORS for a pooler, so that setting reveals one.
+        # Behind a transaction pooler such as PgBouncer, the session is shared and the
+        # timeouts would affect other clients. Django requires
+        # DISABLE_SERVER_SIDE_CURSORS with a pooler, so only set the timeouts if that
+        # setting is off.
         limits = {
             "lock_timeout": seconds,
             # The server doesn't notice by itself that the client of a running statement has died.

@@ -21,22 +21,23 @@ STOP_SIGNALS = tuple(
 def handle_stop_signals(
     handle: Callable[[signal.Signals], None], wakeup_fd: int | None = None
 ) -> Iterator[Callable[[], None]]:
-    """Call `handle` for each of the STOP_SIGNALS, and restore the previous handlers on exit.
+    """Call `handle` when a stop signal arrives, and restore the previous handlers on exit.
 
     Yield a function that reinstalls the handlers. Call it after importing modules that
     may have installed their own.
 
-    If `wakeup_fd` is given, a byte is written to it for each signal. A main thread that
-    waits without a timeout needs this: Python only runs handlers between that thread's
-    bytecodes, so a signal that arrives just before the wait, or in another thread,
-    would not interrupt it.
+    Pass `wakeup_fd` if the main thread waits without a timeout. A byte is written to it
+    for each signal. Otherwise a signal that arrives just before the wait, or in another
+    thread, would not end the wait.
 
-    SIGINT and SIGHUP stay ignored if they already are, since nohup ignores SIGHUP and a
-    shell ignores SIGINT for background jobs. SIGTERM is how services are stopped, so it
-    is handled even if the parent process ignored or blocked it.
+    Special cases:
 
-    Only the main thread can set handlers. In any other thread nothing is changed, and
-    the caller must stop the worker with `StopState.request()`.
+    - SIGINT and SIGHUP stay ignored if they already are, as in a background job or
+      under nohup.
+    - SIGTERM is handled even if the parent process ignored or blocked it, since it is
+      how services are stopped.
+    - Outside the main thread, no handlers can be set. Stop the worker with
+      `StopState.request()` instead.
     """
     if threading.current_thread() is not threading.main_thread():
         yield lambda: None
@@ -78,10 +79,10 @@ class StopLevel(IntEnum):
 
 
 class StopState:
-    """The shutdown state of a worker, set by a signal, the supervisor or the end of a drain.
+    """Records whether a worker has been asked to stop, how urgently, and why.
 
-    `wake` is called when the level rises. No method takes a lock, so signal handlers
-    may call them.
+    `wake()` is called whenever the request becomes more urgent. No method takes a lock,
+    so signal handlers may call them.
     """
 
     def __init__(self, wake: Callable[[], None]) -> None:
@@ -146,9 +147,10 @@ def create_stop_signal_handler(stop: StopState) -> Callable[[signal.Signals], No
 # Seconds that a process gets to exit after the shutdown timeout or an immediate stop.
 # After that it is killed, or an in-process worker abandons its loop thread.
 EXIT_GRACE_SECONDS = 2.0
-# Seconds that a stopping worker spends on releasing its unfinished jobs, after
-# EXIT_GRACE_SECONDS. It then exits even if the database is unreachable. Kubernetes
-# allows 30 s for the whole shutdown, of which running jobs get 25 s by default.
+# Seconds that a stopping worker spends on releasing its unfinished jobs, before it
+# exits even if the database is unreachable. This is short because Kubernetes allows 30
+# s for the whole shutdown. By default, running jobs get 25 s of that, and
+# EXIT_GRACE_SECONDS follows.
 JOB_RELEASE_TIMEOUT_SECONDS = 2.0
 
 

@@ -32,13 +32,13 @@ def without_tracing() -> Iterator[None]:
 
 
 def call_without_tracing(target: Callable[..., None], *args: Any) -> None:
-    """Call `target` inside without_tracing(). The worker's own threads start here."""
+    """Call `target` without tracing its queries. The worker's own threads start here."""
     with without_tracing():
         target(*args)
 
 
 class BackgroundThread:
-    """Base class that runs `work()` in a daemon thread, from `start()` to `close()`.
+    """Base class that calls `run_until_stopped()` in a daemon thread.
 
     It is meant for housekeeping, which the worker waits for only briefly at exit.
     """

@@ -40,15 +40,16 @@ _DependencyGraphNode = int | str | BatchIndex
 
 
 class _ChainPredecessorList(list[Any]):
-    """The value that chain() assigns to a spec's `after` option.
+    """The list of jobs to wait for that chain() sets as a spec's `after` option.
 
-    This list subclass lets chain() recognize the specs of another chain that is nested
-    in a stage.
+    Unlike a plain list, it shows that the spec came from chain(). That is needed to
+    connect nested chains, as in chain(a, chain(b, c), d).
     """
 
     # The specs in the chain's previous stage, which this spec waits for.
     previous_stage: Sequence[JobSpec] = ()
-    # The specs of which this spec is a copy, one for each level of nested chains.
+    # chain() copies each spec to set its `after` option. These are the specs that this
+    # one was copied from; nested chains copy a spec more than once.
     original_specs: Sequence[JobSpec] = ()
 
 
@@ -56,17 +57,20 @@ def chain(*stages: JobSpec | Sequence[JobSpec]) -> list[JobSpec]:
     """Return specs for `dispatch_many` in which each stage waits for the previous one.
 
     A stage is a spec, or a list of specs whose jobs run in parallel. Empty lists are
-    skipped. A chain nested in a stage is connected through its first and last stages.
+    skipped. Chains can be nested: in `chain(a, chain(b, c), d)`, `b` waits for `a`, and
+    `d` waits for `c`.
     """
     specs: list[JobSpec] = []
     previous: list[JobSpec] = []
-    # Specs are immutable, so chain() copies them to set `after`. This maps id(original)
-    # to its copy, so that references to an original can be pointed to the copy.
+    # Specs are immutable, so setting `after` creates a copy. Other specs may still name
+    # the original in their own `after`, so map id(original) to the copy in order to
+    # update them.
     copies: dict[int, JobSpec] = {}
     for stage in stages:
         current: list[JobSpec] = []
-        # Track by id() the specs in this stage, and those among them that aren't the
-        # end of a nested chain. The next stage needn't wait for the latter directly.
+        # In chain(a, chain(b, c), d), d only needs to wait for c, since c waits for b.
+        # `in_stage` holds the id() of each spec in this stage, and `continued` of
+        # those, like b, that a later spec of a nested chain already waits for.
         in_stage: set[int] = set()
         continued: set[int] = set()
         for spec in _as_list(stage):
@@ -162,19 +166,20 @@ def _sort_topologically(
 def _reject_self_cancelling_workflow(
     prepared: list[PreparedJob], order: list[_DependencyGraphNode]
 ) -> None:
-    """Raise ValueError if a workflow would cancel one of its own jobs through `supersedes=True`.
+    """Raise ValueError if a workflow would cancel one of its own jobs.
 
-    A job with that option cancels older jobs that have the same concurrency key. If
-    some job needs both the older and the newer one to succeed, it could never run.
-    Separate workflows in one batch may still cancel each other.
+    A job with `supersedes=True` cancels older jobs that have the same concurrency key.
+    If B cancels A in this way, a job that needs both A and B to succeed could never
+    run. Unrelated workflows in one batch may still cancel each other.
     """
     superseding = _find_jobs_cancelling_earlier(prepared)
     contested = {prepared[index].values["concurrency_key"] for index in superseding}
     if not contested:
         return
-    # For each job or group, record per concurrency key the batch indexes of two jobs
-    # that it needs: the first with that key, and the last that has `supersedes=True`
-    # (or -1). If the first comes before the last, it would be cancelled.
+    # For each job or group, look at the jobs that it needs to succeed, including
+    # itself. Per concurrency key, record two positions in the batch: the first such
+    # job, and the last that has `supersedes=True` (or -1). If the first position is
+    # lower, the later job would cancel the earlier one.
     spans: defaultdict[_DependencyGraphNode, dict[str, tuple[int, int]]] = defaultdict(
         dict
     )
@@ -205,8 +210,9 @@ def _reject_self_cancelling_workflow(
 
 
 def _find_jobs_cancelling_earlier(prepared: list[PreparedJob]) -> set[int]:
-    """Return the indexes of the jobs that cancel an earlier job in the batch via
-    `supersedes=True`.
+    """Return the positions of jobs that would cancel an earlier job in the same batch.
+
+    Such a job has `supersedes=True` and the same concurrency key as the earlier one.
     """
     indexes, keys, dedup_ids = set(), set(), set()
     for index, job in enumerate(prepared):
@@ -277,8 +283,9 @@ def _evaluate_on_primary_database(
         return list(cached)
     alias = get_explicit_db_alias(jobs)
     if alias != using:
-        # Pass the queryset's database as an instance hint, so that Django keeps using
-        # it if no router chooses a write database.
+        # Ask the routers which database to write to. The dummy instance makes Django
+        # fall back to the queryset's own database, rather than "default", if no router
+        # answers.
         hint = jobs.model()
         hint._state.db = alias
         alias = router.db_for_write(jobs.model, instance=hint)

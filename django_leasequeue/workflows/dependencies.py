@@ -1,13 +1,13 @@
 """Store the dependencies between jobs, and prevent the deletion of jobs that others still need.
 
-A dependent job (or "follower") is one that was dispatched with `after`; the jobs that
-it waits for are its predecessors. followers.py starts or cancels dependent jobs, and
-predecessors.py reads their predecessors' results.
+If job B is dispatched with `after=A`, B is a dependent job (or "follower") and A is its
+predecessor. followers.py starts or cancels B, and predecessors.py reads A's result for
+it.
 
-The cleanup of old jobs must not delete a predecessor while the dependent job's dispatch
-is uncommitted, so the dispatch locks the predecessor's row. Code that deletes a job
-locks it first, and checks for dependent jobs in a later statement. That statement sees
-every dispatch that held the lock earlier.
+Until B's dispatch commits, the cleanup of old jobs can't see that A is needed, and
+might delete it. To prevent this, the dispatch locks A's row. Code that deletes a job
+locks it too, and only then checks for dependent jobs, in a separate statement. By the
+time it gets the lock, the dispatch has committed, so it sees B.
 """
 
 from __future__ import annotations
@@ -32,16 +32,17 @@ from django_leasequeue.workflows import removed_members
 if TYPE_CHECKING:
     from django_leasequeue.models import Dependency, GroupWait, Job
 
-# A job that waits for other jobs (`after`) gets a GroupWait row with this placeholder
-# as its group. No real group has an empty label, and workers of release 0.1.0 ignore
-# such rows.
+# The GroupWait table lists the jobs that are waiting for a group. Jobs that wait for
+# other jobs (`after`) are listed there too, with this empty label as their group. No
+# real group has an empty label, and workers of release 0.1.0 ignore such rows.
 PLACEHOLDER_GROUP_LABEL = ""
 # The status that is reported for an awaited job whose row has been deleted.
 REMOVED_STATUS = "removed"
 UNFINISHED_STATUSES = [Status.PENDING, Status.RUNNING]
-# The assumed maximum duration of a transaction that dispatches a job. If an unfinished
-# job will be retained for longer than this, a dispatch can depend on it without locking
-# it. A lock would block the worker that runs it.
+# Assume that a transaction which dispatches a job lasts at most this long. This saves a
+# lock when the new job depends on an unfinished job: if that job will be kept for at
+# least this long after it finishes, it can't be deleted before the commit. Locking it
+# would block the worker that runs it.
 _MAX_TRANSACTION_SECONDS = 3600
 
 
@@ -66,11 +67,12 @@ def store_dependencies(
     jobs: list[Job],
     inserted_indexes: Iterable[int],
 ) -> None:
-    """Store the dependencies of a batch's new jobs, in the transaction that inserts them.
+    """Save which jobs each new job waits for. Call this in the transaction that inserts them.
 
-    `jobs` has one entry per item of `batch`: the new job, or the existing job that has
-    its dedup id. `inserted_indexes` identifies the jobs that were inserted. Raises
-    JobGone if an awaited job no longer exists or another job has reused its id.
+    `jobs` has one Job for each item of `batch`. For a duplicate, that is the existing
+    job, so `inserted_indexes` gives the positions of the jobs that are really new.
+
+    Raises JobGone if a job to wait for has been deleted, even if its id was reused.
     """
     model, inserted, dependencies = get_dependency_queryset(rows).model, set(), []
     identities: list[dict[str, Any]] = []
@@ -89,7 +91,7 @@ def store_dependencies(
         )
         for item in predecessors:
             if item == pk:
-                raise JobGone(pk)  # The caller named a nonexistent id.
+                raise JobGone(pk)  # The id didn't exist until this job got it.
             target = {"group" if isinstance(item, str) else "predecessor_id": item}
             dependencies.append(
                 model(job_id=pk, even_if_failed=follows.even_if_failed, **target)
@@ -110,10 +112,12 @@ def store_dependencies(
 def _lock_predecessors(
     rows: QuerySet[Job], ids: set[int], groups: set[str], inserted: set[int]
 ) -> dict[str, list[int]]:
-    """Lock the awaited jobs, so that the cleanup of old jobs can't delete them before the commit.
+    """Lock the jobs that new jobs will wait for, so that they aren't deleted meanwhile.
 
-    Jobs that can't be deleted that soon aren't locked. Returns the sorted member ids of
-    each non-empty group.
+    The cleanup of old jobs could otherwise delete them before the dispatch commits.
+    Unfinished jobs with a long retention period are safe, and aren't locked.
+
+    Returns the sorted ids of the jobs in each non-empty group of `groups`.
     """
     columns = rows.order_by().values_list("pk", "status", "task", "queue", "group")
     predecessors = [
@@ -239,11 +243,13 @@ def get_ids_needed_by_dependents(rows: QuerySet[Job], ids: Iterable[int]) -> set
 
 
 def prepare_job_deletion(rows: QuerySet[Job], ids: list[int]) -> set[int]:
-    """Prepare to delete these locked jobs, and return the ids of those that must be kept.
+    """Check locked jobs before they are deleted, and return the ids that must be kept.
 
-    A job must be kept while an unfinished job depends on it. The others are added to
-    their groups' recorded member counts, so that jobs which depend on a group can later
-    detect the deletion.
+    A job must be kept while an unfinished job depends on it.
+
+    A job that waits for a whole group notices deletions by comparing the group's size
+    with a stored count. That count is brought up to date here, so that it includes the
+    jobs that are about to be deleted.
     """
     kept = get_ids_needed_by_dependents(rows, ids)
     to_delete = db.filter_by_ids(rows, set(ids) - kept, group__isnull=False).order_by()

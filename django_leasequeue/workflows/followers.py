@@ -1,14 +1,17 @@
 """Start jobs whose dependencies have all succeeded, and cancel those with a failed dependency.
 
-A dependent job (or "follower") is one that was dispatched with `after`; the jobs that
-it waits for are its predecessors. groups.start_ready_jobs() calls this module after a
-process has committed outcomes. If two processes finish predecessors concurrently, the
-one that checks later sees both. A process only checks the dependents of the jobs that
-it finished, so the cost doesn't grow with the number of waiting jobs. Workers also
-periodically scan all waiting jobs, in case a process died before its check.
+If job B is dispatched with `after=A`, B is a dependent job (or "follower") and A is its
+predecessor.
 
-There are no counters to decrement. Every decision is derived from the predecessors'
-rows, so a crash can't lose one.
+After a process has committed that A finished, it checks the jobs that wait for A,
+through groups.start_ready_jobs(). Because this happens after the commit, nothing is
+missed if two processes finish B's last two predecessors at once: the later check sees
+both. Other waiting jobs aren't read, so the cost doesn't grow with their number.
+Workers also periodically scan all waiting jobs, in case a process died before its
+check.
+
+Each check reads the predecessors' statuses instead of decrementing a counter, so a
+crash can't leave a wrong count behind.
 """
 
 from __future__ import annotations
@@ -42,8 +45,9 @@ if TYPE_CHECKING:
 BATCH_SIZE = 500
 # How long to retry a statement or transaction after transient database errors.
 RETRY_SECONDS = 5.0
-# After a manual retry, report at most this many dependent jobs that are still
-# cancelled. Finding them takes queries for each step of a chain.
+# Retrying a job doesn't retry the jobs that were cancelled because it failed, so the
+# user is told about them. List at most this many, since each step along a chain of jobs
+# costs more queries.
 MAX_REPORTED_CANCELLED_JOBS = 100
 _UNSUCCESSFUL_STATUSES = (Status.FAILED, Status.CANCELLED, REMOVED_STATUS)
 
@@ -107,8 +111,8 @@ def process_dependency_backlog(
         busy.update(locked)
         return len(unblocked)
 
-    # Each iteration handles one batch of each kind of work, so that a scan of all
-    # waiting jobs and a long chain of jobs can't starve each other.
+    # Alternate between following up on finished jobs and scanning all waiting jobs, one
+    # batch at a time, so that neither can hold up the other.
     while (
         backlog.finished_job_ids
         or backlog.dependent_job_ids
@@ -151,9 +155,10 @@ def _get_next_waiting_job_ids(rows: QuerySet[Job], pk: int) -> list[int]:
 def _get_dependent_jobs_to_check(rows: QuerySet[Job], ended: list[int]) -> set[int]:
     """Return the ids of jobs that may be done waiting now that the jobs in `ended` have finished.
 
-    If a dependency succeeded, the waiting job is returned only if its newest dependency
-    has finished too. The newest usually finishes last, so a job with many dependencies
-    isn't fully rechecked after each success.
+    If a job waits for 1,000 others, checking them all after each success would be slow.
+    So after a success, the waiting job is only returned if its newest dependency, which
+    usually finishes last, has finished too. After any other outcome it is always
+    returned.
     """
     table, unordered = dependencies.get_dependency_queryset(rows), rows.order_by()
     jobs = list(db.filter_by_ids(unordered, ended).values_list("pk", "status", "group"))
@@ -192,10 +197,11 @@ def _filter_keys_by_finished_job(
 def get_awaited_job_states(
     rows: QuerySet[Job], claims: dict[int, int]
 ) -> dict[int, AwaitedJobsState]:
-    """Return the state of each given job's dependencies, by job id.
+    """Return, for each job, whether the jobs that it waits for have finished or failed.
 
-    `claims` maps the id of each job to the number of times that a worker has claimed
-    it.
+    The keys of `claims` are the ids of the waiting jobs. Each value is how often a
+    worker has started that job. It matters because a job that has already run isn't
+    cancelled if one of its dependencies was deleted since.
     """
     dependency_rows = list(
         dependencies.get_dependency_queryset(rows)
@@ -226,9 +232,10 @@ def get_awaited_job_states(
         progress = states[pk]
         needs_all = member_count and not even_if_failed and not claims[pk]
         if needs_all and count_removed(group, member_count, last_id):
-            # Some members seem to have been deleted. Check that member_count is still
-            # current, since a concurrent remove() lowers it for jobs that the group may
-            # do without.
+            # The group has fewer jobs than were recorded, which normally cancels the
+            # waiting job. But a concurrent remove() may have deleted a job on purpose
+            # and lowered the recorded count. Read the count again, and keep waiting if
+            # it has changed.
             recorded = dependencies.get_dependency_queryset(rows).filter(
                 job_id=pk, group=group
             )
@@ -263,7 +270,7 @@ _StatusCount = tuple[str, int, int, int]
 
 
 class CancelledDependentJobs(NamedTuple):
-    """The dependent jobs that will still be cancelled after a manual retry."""
+    """The jobs that a manual retry won't get running, because of their dependencies."""
 
     # The ids of cancelled jobs that depend on the retried jobs but weren't retried
     # themselves. At most MAX_REPORTED_CANCELLED_JOBS are listed.
@@ -276,7 +283,11 @@ class CancelledDependentJobs(NamedTuple):
 def get_dependents_still_cancelled(
     rows: QuerySet[Job], retried: Collection[int]
 ) -> CancelledDependentJobs:
-    """Return the dependent jobs that stay cancelled despite a retry of the jobs in `retried`."""
+    """Return the jobs that won't run despite a manual retry of the jobs in `retried`.
+
+    Suppose that B waits for A, and was cancelled because A failed. Retrying only A
+    leaves B cancelled. Retrying only B gets it cancelled again.
+    """
     cancelled_again: set[int] = set()
     for id_batch in sorted_id_batches(retried):
         jobs = db.filter_by_ids(rows, id_batch).filter(
@@ -301,10 +312,11 @@ def _count_deleted_group_members(
     member_count: int,
     last_id: int,
 ) -> int:
-    """Return how many of a group's recorded members have been deleted.
+    """Return how many jobs have been deleted from a group since its size was recorded.
 
-    The result is computed from `counts_by_group`. A query is only needed if jobs were
-    added to the group.
+    At that time, it had `member_count` jobs with ids up to `last_id`. The current
+    counts in `counts_by_group` give the answer without a query, unless newer jobs have
+    joined the group.
     """
     if any(newest > last_id for *_, newest in counts_by_group[group]):
         return removed_members.count_deleted_group_members(
@@ -349,8 +361,9 @@ def _resolve_waiting_jobs(
         rows,
         {pk: claims for pk, blocked, claims in jobs if blocked == Blocked.AWAITS_JOBS},
     )
-    # The result includes jobs that were cancelled or deleted while waiting, because
-    # their GroupWait rows still have to be deleted.
+    # Go on with every job that has nothing left to wait for. This includes jobs that
+    # were cancelled or deleted while waiting, because their GroupWait rows still have
+    # to be deleted.
     resolvable = waiting - {
         pk
         for pk, state in progress.items()
@@ -388,9 +401,9 @@ def _resolve_waiting_jobs(
 def _find_downstream_jobs(rows: QuerySet[Job], failing: set[int]) -> dict[int, int]:
     """Find the jobs that depend, directly or indirectly, on the jobs in `failing`.
 
-    Return a dict that maps each job's id to the id of the job that it waits for,
-    nearest first and limited to one batch. A long chain of jobs can then be cancelled
-    in a single transaction.
+    This allows a long chain of jobs to be cancelled in one transaction. If B waits for
+    the failing job A, and C waits for B, the result is {B: A, C: B}, as ids and in that
+    order. At most one batch of jobs is returned.
     """
     strict = dependencies.get_dependency_queryset(rows).filter(even_if_failed=False)
     pairs = strict.values_list("job_id", "predecessor_id")
@@ -463,12 +476,14 @@ def _start_or_cancel_jobs(
 def _lock_failed_dependencies(
     rows: QuerySet[Job], progress: dict[int, AwaitedJobsState]
 ) -> dict[int, dict[str, Any]]:
-    """Lock the failed dependencies, and return the event data for each job that must be cancelled.
+    """Lock failed jobs before the jobs that wait for them are cancelled.
 
-    The lock prevents a race with a manual retry of the whole chain. That retry could
-    restart the failed job and skip the dependent job, which is still pending; the
-    dependent job would then be cancelled wrongly. If a failed job is already locked,
-    its dependents are left for the next check.
+    Suppose that B waits for A, A has failed, and a user retries both. Without the lock,
+    the retry could restart A and skip B, which is still pending. B would then be
+    cancelled for a failure that no longer applies. If A is already locked, B is left
+    for the next check.
+
+    Returns the details to record in each cancellation event, by the waiting job's id.
     """
     failures = {
         pk: state.failed_dependency
@@ -487,8 +502,8 @@ def _lock_failed_dependencies(
         if status == Status.CANCELLED
         and (failure := events.get_predecessor_failure(text))
     }
-    # A cancelled job records the earlier failure that caused its cancellation. Pass
-    # that cause on, unless the failed job has since been retried.
+    # If A failed and B was cancelled as a result, a job that waits for B should name A
+    # as the cause. Copy the cause from B, unless A has since been retried.
     still_failed = exclude_outdated_failures(rows, inherited)
     group_failures = {
         pk: {
@@ -513,10 +528,10 @@ def _lock_failed_dependencies(
 def exclude_outdated_failures(
     rows: QuerySet[Job], failures: dict[int, dict[str, Any]]
 ) -> dict[int, dict[str, Any]]:
-    """Return the entries of `failures` whose failed job hasn't changed status since,
-    e.g. by a retry.
+    """Drop recorded failures that no longer apply, for example because of a retry.
 
-    Each value is a result of events.get_predecessor_failure().
+    Each value of `failures` is a dict with the id ("job") and "status" of a job that
+    didn't succeed. An entry is kept only if that job still has that status.
     """
     ids = {
         failure["job"]

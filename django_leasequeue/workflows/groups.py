@@ -1,11 +1,13 @@
 """Start jobs that wait for a group, once none of the group's jobs is pending or running.
 
-The transaction that stores a job's outcome doesn't check this. If a group's last two
-jobs finished concurrently, neither transaction would see the other, and groups that
-nobody waits for would cost queries too. Instead, a process checks after it has
-committed outcomes or a new waiting job. Of two concurrent transactions, the one that
-checks later then sees both. Workers also check every few seconds, to cover jobs that
-finished in other ways and processes that died before their check.
+A process checks for this after it commits, whenever it has finished jobs or added a
+waiting job. Checking inside the transaction wouldn't work: if a group's last two jobs
+finished concurrently, each would see the other as still running. It would also cost
+queries for groups that nobody waits for. After the commit, the later of the two checks
+sees both jobs as finished.
+
+Workers also check every few seconds, in case a job finished in some other way or a
+process died before its check.
 
 The same check handles jobs that were dispatched with `after`; see followers.py.
 """
@@ -44,8 +46,9 @@ MAX_GROUPS_PER_CHECK = 500
 BATCH_SIZE = 500
 # How long to retry a statement or transaction after transient database errors.
 RETRY_SECONDS = 5.0
-# How long application code may spend starting or cancelling dependent jobs after its
-# transaction commits. Workers handle any that remain.
+# After a transaction that dispatches or cancels jobs commits, the same process starts
+# or cancels the jobs that depend on them. It may be serving a request, so it stops
+# after this long and leaves the rest to workers.
 MAX_CHECK_SECONDS_AFTER_COMMIT = 1.0
 # The maximum number of waiting jobs listed in a group's summary.
 MAX_DEPENDENT_JOBS_IN_SUMMARY = 100
@@ -60,15 +63,16 @@ class DependencyCheckResult(NamedTuple):
 
 @dataclass(slots=True)
 class DependencyCheckState:
-    """State that a process keeps between its checks for jobs that are done waiting.
+    """What a process remembers between its checks for jobs that can stop waiting.
 
-    `unfinished_job_by_group` maps each group to the id of one of its unfinished jobs.
-    Later checks read just that job, and search the group again only after it has
-    finished.
+    One unfinished job is enough to show that a group isn't done. So
+    `unfinished_job_by_group` stores the id of one for each group, and the group is only
+    searched again once that job has finished.
     """
 
     unfinished_job_by_group: dict[str, int] = field(default_factory=dict)
-    # The last group covered by the previous check, or "" to start from the first group.
+    # Groups are checked in batches, sorted by label. This is the label at which the
+    # previous batch ended, or "" to start from the beginning.
     last_checked_group: str = ""
     # The jobs whose `after` dependencies remain to be checked, and how long one check
     # may spend on them.
@@ -81,12 +85,13 @@ class DependencyCheckState:
 def start_ready_jobs(
     rows: QuerySet[Job], state: DependencyCheckState | None = None
 ) -> DependencyCheckResult:
-    """Unblock the jobs whose awaited group or `after` dependencies have finished.
+    """Unblock waiting jobs whose group or `after` dependencies have finished.
 
-    An empty group counts as finished. If `state` is given, `after` dependencies are
-    only checked for the jobs in its backlog, and otherwise for all jobs. Several
-    processes may call this concurrently; each job is still started only once. Database
-    errors propagate.
+    An empty group counts as finished. Without `state`, all jobs with `after`
+    dependencies are checked. With it, only those queued in `state.backlog` are.
+
+    Several processes may call this concurrently; each job is still started only once.
+    Database errors propagate.
     """
     state = (
         DependencyCheckState(backlog=DependencyCheckBacklog(is_full_scan_running=True))
@@ -127,11 +132,11 @@ def start_ready_jobs(
 def start_ready_jobs_on_commit(
     rows: QuerySet[Job], *, ended: Iterable[int] = (), waiting: Iterable[int] = ()
 ) -> None:
-    """Call start_ready_jobs() after the current transaction commits.
+    """After the current transaction commits, unblock the jobs that can stop waiting.
 
-    `ended` lists the ids of jobs that the caller cancelled or deleted, and `waiting`
-    those of the dependent jobs that it added. If the call fails, workers start the jobs
-    later.
+    `ended` has the ids of jobs that the transaction cancelled or deleted. `waiting` has
+    the ids of jobs that it dispatched with `after`. If this fails, workers unblock the
+    jobs later.
     """
     backlog = DependencyCheckBacklog(
         finished_job_ids=set(ended), dependent_job_ids={*waiting, *ended}
@@ -160,11 +165,11 @@ def _get_next_awaited_groups(
 
 
 def _select_awaited_group_labels(using: str, after: str) -> list[str]:
-    """Return the next sorted batch of labels of the groups that jobs are waiting for.
+    """Return a sorted batch of the group labels that jobs are waiting for, following `after`.
 
-    The list starts with the placeholder "" if any job is waiting for its `after`
-    dependencies. This takes one statement, which reads only one of the placeholder
-    rows, however many there are.
+    Jobs that wait for other jobs rather than for a group are stored with the label "".
+    If there are any, the list starts with "". There may be very many of them, so the
+    query is written to read only one.
     """
     connection = connections[using]
     label = connection.ops.quote_name("group")
@@ -215,9 +220,9 @@ def _start_batch_of_waiting_jobs(
     """
     state.unfinished_job_by_group.pop(group, None)
     group_waits = get_group_wait_queryset(rows).filter(group=group).order_by("job_id")
-    # Read the waiting jobs first, and the group's jobs afterwards. Otherwise a
-    # transaction that adds both could commit in between, and the group would wrongly
-    # appear finished.
+    # Read the waiting jobs before the group's jobs. In the other order, the group could
+    # look finished, and another transaction could then add both a new member and a job
+    # that waits for the group. That job would be started too early.
     ids = list(group_waits.values_list("pk", flat=True)[:BATCH_SIZE])
     pk = _get_newest_unfinished_id(rows, group) if ids else None
     if pk is not None:
@@ -252,9 +257,9 @@ def _unblock_jobs(rows: QuerySet[Job], jobs: QuerySet[Job]) -> tuple[list[int], 
 def unblock_jobs_left_by_old_workers(rows: QuerySet[Job]) -> None:
     """Unblock jobs that a worker of release 0.1.0 left waiting for a finished group.
 
-    This affects jobs that also have a concurrency or rate limit. When the group
-    finishes, the old worker removes the record that the job is waiting, but doesn't
-    reset its `blocked` column.
+    When a group finishes, such a worker deletes the GroupWait rows of the waiting jobs.
+    But if a job also has a concurrency or rate limit, the worker doesn't reset its
+    `blocked` column, so the job would never run.
     """
     still_blocked = rows.filter(
         status=Status.PENDING,
@@ -272,8 +277,8 @@ def unblock_jobs_left_by_old_workers(rows: QuerySet[Job]) -> None:
 
 def _get_deleted_ids(rows: QuerySet[Job], ids: set[int]) -> set[int]:
     """Return the ids among `ids` whose jobs no longer exist."""
-    # Find them with a separate SELECT. On InnoDB, making this a condition of the
-    # caller's DELETE would wait for locked job rows.
+    # This is a separate SELECT because, as a subquery of the caller's DELETE, it would
+    # wait for locked job rows on InnoDB.
     if not ids:
         return ids
     existing = rows.filter(pk__in=ids).order_by().values_list("pk", flat=True)

@@ -91,8 +91,9 @@ def _select_as_text(column: str) -> Expression:
 def _get_group_members(
     rows: QuerySet[Job], group: str
 ) -> QuerySet[Job, tuple[int, str, str | None]]:
-    # Exclude jobs that have never finished. They must have joined the group after the
-    # waiting job was unblocked.
+    # The waiting job started only when the whole group had finished, so leave out
+    # unfinished jobs: they must have joined later. The exception is a job that was
+    # restarted, for example by a manual retry, which raises its `round` above 1.
     members = rows.filter(group=group).exclude(status__in=UNFINISHED_STATUSES, round=1)
     return members.order_by("pk").values_list("pk", "status", _select_as_text("result"))
 

@@ -1,13 +1,14 @@
 """Detect when jobs are deleted from a group that another job depends on.
 
-The dependent job has a single Dependency row for the whole group, so deleting a member
-would leave no trace. The row therefore records the number of members and their highest
-id. If fewer jobs exist up to that id, members were deleted, no matter how.
+A job that waits for a group has one Dependency row for the whole group, so it wouldn't
+notice that a member was deleted. The row therefore stores the number of members and
+their highest id. If fewer members now exist up to that id, some were deleted.
 
-The dispatch records the initial members. Later members are recorded when the dependent
-job stops waiting, and before a job of the group is deleted. If remove() deletes a
-member that hasn't succeeded, it is subtracted from the count: it has no result to lose,
-and the caller wants the group to continue without it.
+The count is first stored at dispatch. To include members that joined later, it is
+updated when the job stops waiting, and before a member is deleted.
+
+If remove() deletes a member that hasn't succeeded, the count is lowered instead. No
+result is lost in that case, and the caller wants the group to continue without the job.
 """
 
 from __future__ import annotations
@@ -60,7 +61,8 @@ def record_group_sizes(rows: QuerySet[Job], dependencies: QuerySet[Dependency]) 
             total=Count("pk"),
             newest=Max("pk"),
         )
-        # Members that were already deleted stay in the count.
+        # Keep counting members that were already deleted, so that their deletion is
+        # still detected.
         new_count = current["total"] + max(0, (count or 0) - current["known"])
         if new_count == (count or 0):
             continue
@@ -81,10 +83,11 @@ def record_group_sizes(rows: QuerySet[Job], dependencies: QuerySet[Dependency]) 
 def subtract_from_group_sizes(
     rows: QuerySet[Job], dependencies: QuerySet[Dependency], ids: set[int]
 ) -> None:
-    """Lower the recorded group sizes for jobs that are about to be removed on purpose.
+    """Prevent the deliberate removal of jobs from cancelling jobs that wait for their group.
 
-    Jobs that depend on these groups then don't treat the removal as a failure. Jobs
-    that succeeded aren't subtracted. The jobs in `ids` must be locked.
+    A waiting job stores its group's size, and treats a missing member as a failure. So
+    subtract the jobs in `ids` from the stored sizes, except those that succeeded, whose
+    results will be lost. The jobs must be locked.
     """
     to_delete = db.filter_by_ids(rows, ids, group__isnull=False).exclude(
         status=Status.SUCCEEDED

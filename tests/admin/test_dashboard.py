@@ -301,8 +301,8 @@ def test_truncated_tables_show_omitted_count(admin_client, monkeypatch):
     monkeypatch.setattr(current, "MAX_QUEUES", 1)
     for name in ("WORKERS", "SCHEDULES", "FAILING"):
         monkeypatch.setattr(dashboard, f"MAX_{name}", 1)
-    monkeypatch.setattr(current, "MOST_COUNTED", 2)
-    monkeypatch.setattr(dashboard, "MOST_COUNTED", 2)
+    monkeypatch.setattr(current, "MAX_JOB_COUNT", 2)
+    monkeypatch.setattr(dashboard, "MAX_JOB_COUNT", 2)
     for name in ("a", "b", "c"):
         JobFactory.create_batch(3, queue=name)
         JobFactory(queue=name, failed=True)

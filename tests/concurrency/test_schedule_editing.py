@@ -107,8 +107,8 @@ def test_overlapping_batches_create_one_job_per_tick():
         second = other.start(fire_batch, b, c)
         second.result(DEADLINE) if HAS_ROW_LOCKS else other.wait_until_sent("BEGIN")
         pause.resume()
-        assert list(first.result(DEADLINE).fired) == [a.pk, b.pk]
-        assert list(second.result(DEADLINE).fired) == [c.pk]
+        assert list(first.result(DEADLINE).results_by_schedule) == [a.pk, b.pk]
+        assert list(second.result(DEADLINE).results_by_schedule) == [c.pk]
     assert sorted(Job.objects.values_list("schedule", flat=True)) == ["a", "b", "c"]
 
 
@@ -121,7 +121,7 @@ def test_locked_job_does_not_block_other_schedules_in_batch():
     with locked([job]):
         result = fire_batch(held, free)
     assert result.ids_to_handle_individually == [held.pk]
-    assert len(result.fired[free.pk].jobs) == 1
+    assert len(result.results_by_schedule[free.pk].jobs) == 1
 
 
 def test_put_leaves_concurrently_renamed_schedule_unchanged():

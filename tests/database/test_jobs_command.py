@@ -711,9 +711,9 @@ def test_stats_count_failures_between_two_times(jobs):
 def test_stats_mark_capped_counts(jobs, monkeypatch):
     """The number of queues, their job counts and the failure counts are all capped."""
     patch_monitoring_limits(
-        monkeypatch, MOST_COUNTED=2, MAX_FAILURE_COUNT=2, MAX_QUEUES=1
+        monkeypatch, MAX_JOB_COUNT=2, MAX_FAILURE_COUNT=2, MAX_QUEUES=1
     )
-    monkeypatch.setattr(job_reports, "MOST_COUNTED", 2)
+    monkeypatch.setattr(job_reports, "MAX_JOB_COUNT", 2)
     JobFactory.create_batch(3, queue="a")
     JobFactory(queue="b")
     JobFactory.create_batch(3, failed=True, task="import")
@@ -755,12 +755,12 @@ def test_schedules(jobs):
     )
     output = jobs("schedules")
     assert "\x1b" not in output.out
-    first, second, trouble = output.lines[1:]
+    first, second, problem = output.lines[1:]
     assert first.startswith("a ") and " active " in first and "every 600 s" in first
     fine.refresh_from_db()
     assert format_local_time(fine.last_tick) in first and first.endswith(" 1")
     assert " broken " in second and "5 4 * * * Europe/Paris" in second
-    assert "No such task." in trouble
+    assert "No such task." in problem
     one, other = jobs("schedules", "--json").json
     assert one["fired"] == 1 and one["last_tick"] == fine.last_tick.isoformat()
     assert other["problem"] == f"No such task.{ESCAPE_SEQUENCES}"

@@ -58,7 +58,7 @@ def test_queue_statistics():
 
 
 def test_counts_are_capped(monkeypatch):
-    monkeypatch.setattr(current, "MOST_COUNTED", 2)
+    monkeypatch.setattr(current, "MAX_JOB_COUNT", 2)
     JobFactory.create_batch(5, queue="mail")
     JobFactory.create_batch(5, queue="mail", priority=3, leased=True)
     mail = get_queue_stats("mail")
@@ -227,7 +227,7 @@ def test_health_check_sees_past_statistics_caps(monkeypatch):
     patch_monitoring_limits(
         monkeypatch,
         MAX_QUEUES=1,
-        MOST_COUNTED=2,
+        MAX_JOB_COUNT=2,
         MAX_FAILURE_COUNT=2,
         MAX_FAILING_TASKS=1,
         MAX_WORKERS=2,

@@ -620,7 +620,7 @@ def test_why(state):
 
 def test_queue_statistics_read_bounded_rows(monkeypatch):
     """Succeeded jobs aren't read, and waiting jobs are only read up to the count limit."""
-    monkeypatch.setattr(current, "MOST_COUNTED", 50)
+    monkeypatch.setattr(current, "MAX_JOB_COUNT", 50)
     with capture_query_plans("other") as seen:
         result = figures("other")
     assert result.failed == 8 * 200 + 8
@@ -636,7 +636,7 @@ def test_queue_statistics_read_bounded_rows(monkeypatch):
 
 def test_overview(monkeypatch):
     """The dashboard's additional queries read little more than the rows it displays."""
-    monkeypatch.setattr(current, "MOST_COUNTED", 50)
+    monkeypatch.setattr(current, "MAX_JOB_COUNT", 50)
     monkeypatch.setattr(stuck, "OLDEST_AND_NEWEST_SAMPLE_SIZE", 50)
     with capture_query_plans("other") as figures_statements:
         figures("other")

@@ -53,8 +53,8 @@ class Command(StrictOptionsCommand):
 
     def handle(self, *args: Any, **arguments: Any) -> None:
         """Prune until no expired jobs remain or a stop signal arrives."""
-        # Let an import error abort the command: the task that failed to import might
-        # have a longer retention, and its jobs would be deleted too early.
+        # Import all tasks, since each may set how long its jobs are kept. Don't catch
+        # import errors: without a task's setting, its jobs might be deleted too early.
         registry.autodiscover()
         stop = StopState(lambda: None)
         jobs = Job.objects.using(get_database_alias(arguments))
@@ -68,8 +68,9 @@ class Command(StrictOptionsCommand):
                 after_step=lambda: not stop.is_requested,
             )
             if not arguments["dry_run"] and not stop.is_requested:
-                # Also merge the statistics that workers have reported. Workers normally
-                # do this periodically, but short-lived ones exit before they get to it.
+                # Also add the statistics that individual workers have saved to the
+                # overall totals. Workers normally do this periodically, but short-lived
+                # ones exit before they get to it.
                 merge_worker_reports(jobs.db)
             queues = [arguments["queue"]] if arguments["queue"] and not counts else []
             if find_unknown_queues(queues, jobs):

@@ -170,8 +170,9 @@ class Command(StrictOptionsCommand):
     def run_from_argv(self, argv: list[str]) -> None:
         """Run the command, and exit with 0 if a stop signal arrives while it is starting up.
 
-        The handler is installed this early because PID 1 in a container doesn't receive
-        signals for which it has no handler.
+        In a container, this process may be PID 1, which ignores signals that have no
+        handler. The handler is installed this early so that the container can be
+        stopped during startup too.
         """
 
         def stop(_: object) -> NoReturn:
@@ -247,8 +248,9 @@ class Command(StrictOptionsCommand):
         if worker.gave_up_draining:
             raise CommandError("The child processes died during startup.", returncode=1)
         failed = progress.failed_count if options.drain else 0
-        # Also force the exit if the database is unresponsive, since a thread that is
-        # blocked on a query would keep the process alive.
+        # Skip the normal shutdown if jobs are still running or the database is
+        # unresponsive. A thread that is stuck in a job or a query would keep the
+        # process alive.
         self._force_exit_if_busy(
             still_running or not worker.is_database_responsive, 1 if failed else 0
         )
@@ -281,8 +283,8 @@ class Command(StrictOptionsCommand):
     def _force_exit_if_busy(self, still_running: int, exit_code: int) -> None:
         """Exit the process immediately if background work is still running.
 
-        Unfinished jobs, callbacks or log handlers would delay a normal exit. Do nothing
-        under call_command().
+        A normal exit would wait for unfinished jobs, callbacks or log handlers. Do
+        nothing under call_command(), since that would end the caller's process.
         """
         if self._called_from_argv and (still_running or not output.flush(0)):
             threads.exit_worker(exit_code)
@@ -350,7 +352,8 @@ def _check_setup_and_build_options(arguments: dict[str, Any]) -> WorkerOptions:
             f"{options.database}' first."
         )
     try:
-        # Fail now if the tasks can't be loaded, or child processes would be restarted endlessly.
+        # Fail now if the tasks are misconfigured. Otherwise, each child process would
+        # crash on the same error and be restarted endlessly.
         registry.load_tasks()
     except ImproperlyConfigured as error:
         raise CommandError(str(error)) from error
@@ -493,8 +496,10 @@ def _format_option_flag(name: str) -> str:
 def warn_about_unknown_queues(options: WorkerOptions) -> None:
     """Warn about names in --queues and --exclude that no task or job uses, as likely typos.
 
-    The tasks must already be imported. Raise CommandError if --drain selects only
-    unknown queues, since it would find no jobs and appear to succeed.
+    With --drain, raise CommandError if all selected queues are unknown. The command
+    would otherwise find no jobs and appear to succeed.
+
+    The tasks must already be imported.
     """
     jobs = Job.objects.using(options.database)
     try:
@@ -503,7 +508,8 @@ def warn_about_unknown_queues(options: WorkerOptions) -> None:
     except Error:
         return  # The worker reports the outage itself, and waits for the database.
     for name in excluded:
-        # Warn only if there is a similar name, since an unused queue may be excluded on purpose.
+        # Excluding an unused queue may be deliberate, so warn only if the name looks
+        # like a typo of a known queue.
         for similar in get_close_matches(name, get_declared_queues(), n=1):
             logger.warning(
                 "--exclude names the queue %r, which no task or job uses. Did you mean %r?",

@@ -125,9 +125,12 @@ class ChildBootstrap:
     ) -> NoReturn:
         """Set up Django in the same way as the parent did, call `callback(None)` and exit.
 
-        The parent's program (usually manage.py) is run again with the same arguments,
-        but only up to its call of django.setup(). If it fails before that call, Django
-        is set up directly and the exception is passed to `callback`.
+        The project may do its own setup in the script that started the worker (usually
+        manage.py). That script is therefore run again with the same arguments, but only
+        up to its call of django.setup().
+
+        If the script fails before that call, Django is set up directly, and `callback`
+        receives the exception instead of None.
         """
         pid, setup, main = os.getpid(), django.setup, sys.modules["__main__"]
 
@@ -142,7 +145,7 @@ class ChildBootstrap:
         def patched_setup(set_prefix: bool = True) -> None:
             django.setup = setup
             setup(set_prefix)
-            # Skip the callback in a process that manage.py forked.
+            # manage.py may have forked. Only the original process may go on to run jobs.
             if os.getpid() == pid:
                 run_callback_and_exit()
 
@@ -184,9 +187,12 @@ def build_child_command(number: int) -> list[str]:
 def _detect_management_script() -> tuple[str, bool, list[str]] | None:
     """Find the script (usually manage.py) that is running the current management command.
 
-    Return (program, is_module, arguments), or None if the command's name isn't on the
-    command line. A script that picks its own commands may have other side effects, so
-    child processes must not run it again.
+    Return (program, is_module, arguments), so that child processes can run the script
+    again.
+
+    Return None if the script can't be found, or if it chose the command itself instead
+    of taking it from the command line. Such a script may have other side effects, which
+    must not be repeated in each child.
     """
     frame = sys._getframe()
     while frame.f_code.co_qualname != "ManagementUtility.execute":
@@ -227,10 +233,10 @@ def main() -> None:
     # and scanning them repeatedly takes a fifth of the startup time.
     bootstrap.thresholds = gc.get_threshold()
     gc.set_threshold(_GC_SUSPENDED_THRESHOLD)
-    # Ignore Ctrl-C and terminal hangups: they reach the whole process group, but only
-    # the supervisor should react. The supervisor blocks both signals while starting a
-    # child, so neither can arrive earlier. SIG_IGN is used because subprocesses of
-    # tasks inherit it, unlike a handler.
+    # Ignore Ctrl-C and terminal hangups. They are sent to the whole process group, but
+    # only the supervisor should react. Use SIG_IGN rather than a handler, so that
+    # subprocesses started by tasks ignore them too. Neither signal can arrive before
+    # this point, because the child starts with both blocked.
     for number in (signal.SIGINT, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     early_signals: list[int] = []

@@ -6,17 +6,12 @@ import traceback
 from collections.abc import Callable, Iterator
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from django.utils.autoreload import iter_all_python_module_files
 
 from django_leasequeue.worker.threads import (
     BackgroundThread,
 )
-
-if TYPE_CHECKING:
-    pass
-
 
 # Seconds between checks for changed files, the same as Django's StatReloader.
 _FILE_POLL_INTERVAL_SECONDS = 1.0

@@ -1,9 +1,13 @@
 """Claim jobs for a child process, and decide how many to claim.
 
-Each claim marks its jobs with a token. The token is announced to the supervisor first,
-so that the supervisor can release the jobs if this process dies. If the database's
-response to a claim is lost, the claim is retried with the same token, which reveals the
-jobs that it had claimed.
+A claim is a query that marks due jobs as taken by this worker. It writes a unique id,
+the claim token, to their rows. The token lets the jobs be found again if something goes
+wrong:
+
+- If this process dies, the supervisor releases the jobs. It is sent each token before
+  the claim.
+- If the database's response is lost, this process retries with the same token, and gets
+  the jobs that the first try had claimed.
 """
 
 from math import inf
@@ -31,10 +35,10 @@ from django_leasequeue.worker.statement_timeout import (
     get_server_statement_timeout,
 )
 
-# Maximum and minimum seconds between checks for expired leases. Each check costs an
-# extra query and isn't urgent; an idle worker should send only about two queries per
-# second. Within these bounds, a worker checks _EXPIRY_CHECKS_PER_LEASE_PERIOD times during its
-# shortest lease.
+# Maximum and minimum seconds between checks for jobs whose lease has expired. The
+# checks are infrequent because each costs a query, and an idle worker should send only
+# about two queries per second. Within these bounds, the interval is the shortest lease
+# divided by _EXPIRY_CHECKS_PER_LEASE_PERIOD.
 _MAX_EXPIRY_CHECK_SECONDS, _MIN_EXPIRY_CHECK_SECONDS = 5.0, 1.0
 _EXPIRY_CHECKS_PER_LEASE_PERIOD = 60
 # If this many claims in a row see due jobs but get none of them, check for expired jobs
@@ -59,8 +63,9 @@ _MOVING_AVERAGE_WEIGHT = 0.2
 # Seconds to wait before trying again to release a failed claim's jobs if a row is locked.
 _LOCKED_ROW_RETRY_SECONDS = 1.0
 
-# Seconds between checks for blocked jobs whose concurrency key has a free slot. The
-# second, longer value applies while no jobs use concurrency keys.
+# Seconds between checks for jobs that are still blocked by a concurrency limit although
+# there is room for them. The idle interval applies while no jobs have concurrency
+# limits.
 _KEY_CHECK_SECONDS, _IDLE_KEY_CHECK_SECONDS = 2.0, 30.0
 
 
@@ -79,8 +84,8 @@ class JobSource(Protocol):
 class Claimer:
     """Claims jobs from the database for one worker, and recovers from failed claims.
 
-    `worker` is the name that is stored in the claimed rows. Claiming pauses while
-    running tasks can't connect to the database, which the `reachability` object tracks.
+    `worker` is the worker's name, which is stored on each claimed job. No jobs are
+    claimed while `reachability` reports that tasks can't connect to the database.
     """
 
     def __init__(
@@ -114,14 +119,14 @@ class Claimer:
         # When to check for expired leases next.
         self._next_expiry_check_at = clock.now()
         self._consecutive_empty_claims = 0
-        # The token for the next claim. The supervisor already knows it, and it has no
-        # known jobs yet.
+        # The token (unique id) with which the next claim will mark its jobs. It has
+        # already been sent to the supervisor. None if a new token is needed.
         self._next_claim_token: UUID | None = None
-        # When a claim was sent that got no response from the database, or None. Retries
-        # don't update it.
+        # If a claim query got no response from the database, the time at which it was
+        # first sent. Otherwise None.
         self._unanswered_claim_sent_at: float | None = None
-        # When the connection broke during an unanswered claim. The server may still
-        # complete the claim.
+        # If the connection broke during a claim query, the time at which it broke. The
+        # database server may still complete that query.
         self._connection_lost_at: float | None = None
 
     def claim(
@@ -178,10 +183,10 @@ class Claimer:
         return claim
 
     def close(self) -> None:
-        """Stop claiming, and release any jobs taken by claims that got no response.
+        """Stop claiming, and release any jobs taken by claim queries that got no response.
 
-        If the server may still complete such a claim, its token stays registered with
-        the supervisor, which releases the jobs later.
+        The database server may still be executing such a query. In that case, leave it
+        to the supervisor to release the jobs later.
         """
         token, lost_at = self._next_claim_token, self._connection_lost_at
         if token is not None and self._unanswered_claim_sent_at is not None:
@@ -193,11 +198,14 @@ class Claimer:
         self._unanswered_claim_tracker.release_jobs()
 
     def _register_claim_token(self) -> UUID | None:
-        """Return an unused token registered with the supervisor, or None if it is unresponsive."""
+        """Return the token for the next claim, after making sure that the supervisor has it.
+
+        Return None if the supervisor isn't reading its messages.
+        """
         token = self._next_claim_token or new_claim_token()
-        # An idle worker reuses its token without sending it to the supervisor again.
-        # With --drain it is sent every time, so that the supervisor can see that a
-        # claim is in progress.
+        # If the last claim found no jobs, its token is reused and the supervisor
+        # already has it. With --drain, send it again anyway, so that the supervisor
+        # knows that this process is claiming and not idle.
         if token == self._next_claim_token and not self._options.drain:
             return token
         if not self._supervisor_link.register_claim_token(token):
@@ -242,8 +250,8 @@ class Claimer:
     def _handle_claim_error(self, error: Exception, sent_at: float) -> float:
         """Record a failed claim and return the seconds to wait before retrying.
 
-        The retry reuses the token. The failed claim may have marked jobs with it, and
-        no other process can run those jobs.
+        The query may have claimed jobs despite the error, and no other process can run
+        them. The retry finds those jobs by using the same claim token.
         """
         self._database_reachability.record_error(error)
         if self._unanswered_claim_sent_at is None:
@@ -255,7 +263,11 @@ class Claimer:
         return self._database_retry.record_failure(error)
 
     def _handle_claim_result(self, token: UUID, claim: ClaimResult) -> None:
-        """Record a claim's result. The token is reused only if it can't have claimed a job."""
+        """Report the claimed jobs to the supervisor, and reset the state kept for retries.
+
+        The next claim gets a new token, unless it is certain that this token is on no
+        job.
+        """
         self._database_reachability.mark_reachable()
         was_unanswered, lost_at = (
             self._unanswered_claim_sent_at is not None,
@@ -263,8 +275,9 @@ class Claimer:
         )
         self._unanswered_claim_sent_at = self._connection_lost_at = None
         if claim.jobs or not was_unanswered:
-            # The retry of an unanswered claim only looks up the jobs that the first try
-            # took. If it finds none, that doesn't prove that claiming works again.
+            # Reset the retry backoff, unless this was a retry that found nothing. A
+            # retry only looks up the jobs that the failed claim took, so an empty
+            # result doesn't prove that claiming works again.
             self._database_retry.record_success()
         if claim.jobs:
             self._next_claim_token = None
@@ -278,12 +291,13 @@ class Claimer:
 
 
 class UnansweredClaimTracker:
-    """Releases the jobs of claim queries that lost their database connection.
+    """Releases jobs that were claimed by a query whose database connection broke.
 
-    After a connection breaks, PostgreSQL may still finish and commit the query,
-    possibly after waiting for a lock. No process would run the jobs claimed that way.
-    Each claim's token is therefore watched until the query must have ended. The
-    supervisor keeps the token as well, in case this process dies.
+    PostgreSQL may still finish and commit such a query, for example after waiting for a
+    lock. The jobs would then be marked as running, but no process would run them.
+
+    This class keeps looking for jobs with the claim's token until the query must have
+    ended. If this process dies meanwhile, the supervisor releases the jobs instead.
     """
 
     def __init__(
@@ -300,7 +314,8 @@ class UnansweredClaimTracker:
         self._database_retry = DatabaseRetry(
             "release the jobs of a failed claim", database
         )
-        # Maps each token to the `clock.now()` time by which the server must have ended its claim.
+        # For each claim token, the `clock.now()` time by which the database server must
+        # have finished or timed out the claim query.
         self._deadlines_by_token: dict[UUID, float] = {}
 
     @property
@@ -318,9 +333,9 @@ class UnansweredClaimTracker:
         self._deadlines_by_token[token] = lost_at + get_server_statement_timeout()
 
     def release_jobs(self) -> None:
-        """Release any jobs taken by the unanswered claims, without counting an attempt.
+        """Release jobs taken by claim queries that got no response from the database.
 
-        Errors are logged, not raised.
+        This doesn't use up one of a job's attempts. Errors are logged, not raised.
         """
         for token, deadline in list(self._deadlines_by_token.items()):
             is_past_deadline = deadline <= clock.now()
@@ -339,7 +354,10 @@ class UnansweredClaimTracker:
                 self._supervisor_link.report_claimed_jobs(token, [])
 
     def _release_jobs_for_token(self, token: UUID, is_past_deadline: bool) -> bool:
-        """Release a token's jobs; return True if it holds none and can't claim any more."""
+        """Release the jobs that were claimed with `token`.
+
+        Return True if none are left and the claim query can no longer take any.
+        """
         jobs = Job.objects.using(self._database)
         if not jobs.release(token) and not is_past_deadline:
             return False
@@ -396,14 +414,16 @@ def _update_moving_average(average: float, new_value: float) -> float:
 
 
 class BlockedJobSweeper:
-    """Periodically unblocks jobs that are still waiting although their concurrency key is free.
+    """Periodically unblocks jobs that should have been unblocked but were missed.
 
-    Normally the worker that finishes a job unblocks the next job with the same key.
-    This check covers the case that the worker dies in between. Each check reads a few
+    A job that is blocked by a concurrency limit is normally unblocked by the worker
+    that finishes the previous job with the same concurrency key. If that worker dies
+    first, the job would stay blocked. Each check looks for such jobs under a few
     hundred keys.
 
-    Less often, it also unblocks jobs with a concurrency or rate limit that a worker of
-    an older release left blocked when their group finished.
+    Less often, it also looks for jobs that are still waiting for a group that has
+    finished. Workers of older releases don't unblock such a job if it has a concurrency
+    or rate limit.
     """
 
     def __init__(self) -> None:

@@ -13,9 +13,10 @@ from django_leasequeue.workflows.groups import DependencyCheckState
 # Seconds between dependency checks while this process finishes no jobs. These checks
 # notice jobs that other workers have finished.
 _FULL_SCAN_INTERVAL_SECONDS = 10.0
-# Seconds between dependency checks while this process is finishing jobs. The short
-# interval is used while any job waits for a group. It is stretched to
-# _CHECK_DURATION_FACTOR times the duration of the last check, if that is longer.
+# How often to check for jobs to unblock while this process is finishing jobs. The
+# normal interval is _CHECK_SECONDS. While any job waits for a group, it is
+# _SHORT_CHECK_SECONDS. To limit the load, that short interval is at least
+# _CHECK_DURATION_FACTOR times as long as the last check took.
 _CHECK_SECONDS, _SHORT_CHECK_SECONDS, _CHECK_DURATION_FACTOR = 1.0, 0.1, 5
 # Maximum seconds that one check spends on dependent jobs (jobs that wait for other
 # jobs). It is short because the worker can't claim jobs meanwhile.
@@ -39,8 +40,9 @@ class DependencyChecker:
         self._check_state = DependencyCheckState()
         # Whether this process has finished any jobs since the last dependency check.
         self.has_newly_finished_jobs = False
-        # When the next check is due. The first time applies if this process has
-        # finished jobs since the last check, and the second if it hasn't.
+        # The next dependency check is due at `_next_check_at` if this process has
+        # finished a job since the last check. Otherwise it is due at
+        # `_next_idle_check_at`.
         self._next_check_at = self._next_idle_check_at = 0.0
         # When to start or resume the periodic scan of all jobs that wait for other jobs.
         self._next_full_scan_at = 0.0
@@ -73,7 +75,8 @@ class DependencyChecker:
         If `thorough` is true, there is no time limit, so a result of 0 means that every
         dependent job was checked.
         """
-        # Reset the flag first, since outcomes stored during this check may need another one.
+        # Reset the flag before the check, not after it. A job that finishes during the
+        # check must trigger another one.
         self.has_newly_finished_jobs = False
         began, state = clock.now(), self._check_state
         state.backlog_time_limit_seconds = (

@@ -115,28 +115,31 @@ class Executor:
             self._run_async_job_with_stall_watch,
             self._on_capacity_freed,
         )
-        # Don't prefetch with --stop-after: it counts jobs when they are claimed, but a
-        # prefetched job may be released without running. Jobs that need a process of
-        # their own aren't prefetched either.
+        # Whether jobs may be claimed before a thread is free to run them (prefetching).
+        # --stop-after rules this out: it counts claimed jobs, and a prefetched job may
+        # be released without running. Jobs that need a process of their own aren't
+        # prefetched either.
         self._can_prefetch = options.stop_after is None and options.suspects != "only"
         self._prefetch_estimator = PrefetchEstimator()
         # The runs whose task is currently executing, in a thread or a coroutine.
         self._active_runs: set[Run] = set()
-        # The maximum number of jobs that this process may hold, and the unused indexes
-        # in the shared memory table of started jobs.
+        # Each started job is recorded in a fixed-size table in shared memory, for the
+        # supervisor to read. The table's size limits how many jobs this process may
+        # hold. The deque lists the table's unused entries.
         self._max_held_jobs = link.max_held_jobs
         self._free_job_table_indexes = deque(range(self._max_held_jobs))
-        # The worker loop is woken once this many jobs could start. The flag prevents
-        # repeated wake-ups.
+        # Wake the worker loop to claim more jobs once the free capacity reaches this
+        # minimum. `_has_woken_loop` prevents waking it repeatedly.
         self._min_free_capacity_to_claim, self._has_woken_loop = 1, False
         # Whether claiming is paused because this process holds too many jobs or pending callbacks.
         self._is_claiming_paused = False
-        # Batches of ids of finished jobs, which the worker loop reads to unblock
-        # dependent jobs. The flag says whether a new batch should wake the loop.
+        # The ids of finished jobs, in batches. The worker loop reads them to unblock
+        # the jobs that depend on them. It sets `should_wake_when_job_finishes` if it
+        # wants to be woken for each new batch.
         self.finished_job_id_batches: deque[list[int]] = deque()
         self.should_wake_when_job_finishes = False
-        # The number of atomic tasks that had committed but were still running their
-        # on_commit() callbacks when the shutdown stopped waiting for them.
+        # At shutdown, the number of tasks with atomic=True that have committed but are
+        # still running their on_commit() callbacks.
         self._runs_in_commit_hooks_count = 0
 
     @property
@@ -155,8 +158,9 @@ class Executor:
             self._is_claiming_paused = True
             return 0
         prefetch = self._get_prefetch_count()
-        # Wait until half of the prefetched jobs have started: a few large claims are
-        # cheaper than many small ones.
+        # Don't claim again until half of the jobs that were claimed in advance have
+        # started. A few large claims are cheaper than many small ones. (The free
+        # capacity is negative while jobs are waiting to start.)
         self._min_free_capacity_to_claim = 1 - prefetch // 2
         free = self.free_capacity
         return (
@@ -222,12 +226,20 @@ class Executor:
             self._outcome_writer.queue_outcome(run, Released())
 
     def queue_callbacks_for_killed_runs(self) -> None:
-        """Queue the callbacks of jobs that timed out in another child process, which was killed."""
+        """Queue callbacks on behalf of other child processes that were killed.
+
+        A process that is killed because a job timed out can't call that job's callbacks
+        itself.
+        """
         for killed in self._held_runs.pop_new_killed_runs():
             self._callback_threads.put(killed)
 
     def recover_from_stall(self, stalled: list[threading.Thread]) -> None:
-        """Replace the outcome writer thread if it has stalled, so finished jobs don't run again."""
+        """Replace the thread that stores job outcomes, if it is one of the stuck threads.
+
+        Otherwise the outcomes of finished jobs would be lost, and the jobs would run
+        again.
+        """
         if self._outcome_writer.thread in stalled:
             self._outcome_writer = self._outcome_writer.create_replacement()
 
@@ -283,7 +295,8 @@ class Executor:
             else _THREAD_JOIN_TIMEOUT_SECONDS
         )
         self.timeout_policy.close()
-        # Warn about killed runs that were reported too late for their callbacks to be called.
+        # The supervisor may have just asked this process to call the callbacks of jobs
+        # whose own process was killed. It is too late for that, so log a warning.
         warn_callbacks_skipped(self._held_runs.pop_new_killed_runs())
         return running_callbacks
 
@@ -321,11 +334,13 @@ class Executor:
         """Mark a run as started; return False if it must be released or cancelled instead."""
         if not self._held_runs.mark_started(run):
             return False
-        # Don't start a job whose lease has expired by the local clock. Unlike for a
-        # running job, the database isn't asked whether this worker still owns it.
+        # Don't start a job if its lease has been lost, or has expired by this process's
+        # clock. The job hasn't started, so it isn't worth asking the database whether
+        # the lease is still valid.
         is_lost = run.context.told_why is not None or not run.job.has_valid_lease
-        # Release a job that is past its start deadline. The database's clock then
-        # decides whether it has expired.
+        # If the deadline for starting the job seems to have passed, put the job back in
+        # the queue. Whether it has really expired is decided there, by the database's
+        # clock.
         is_late = (
             run.job.start_deadline is not None and clock.now() >= run.job.start_deadline
         )
@@ -368,8 +383,9 @@ class Executor:
             self._wake_worker_loop()
 
     def _run_atomic_task(self, run: Run) -> None:
-        """Run a task with atomic=True, storing its success in the same transaction as
-        its writes.
+        """Run a task that has atomic=True.
+
+        The job is marked as succeeded in the same transaction as the task's own writes.
         """
         outcome, settled = atomic.run_atomic_task(
             run.job,
@@ -442,8 +458,9 @@ class Executor:
     def _on_outcomes_stored(self, finished_runs: list[tuple[Run, str]]) -> None:
         """Count finished runs, queue their callbacks and report them to the supervisor.
 
-        `finished_runs` contains (run, outcome label) pairs. Each outcome has been stored, or was
-        refused because the lease was lost.
+        `finished_runs` contains (run, label) pairs, with labels such as "succeeded". It
+        includes runs whose outcome couldn't be stored because this worker had lost the
+        job's lease.
         """
         runs = [run for run, _ in finished_runs]
         self.run_counter.record_runs(runs)
@@ -478,8 +495,9 @@ class Executor:
         if self._is_claiming_paused and not self._holds_too_many_jobs:
             self._is_claiming_paused = False
             self._wake_worker_loop()
-        # The worker loop waits for its jobs to finish when it shuts down, drains the
-        # queue, or is about to run a job in isolation.
+        # The worker loop may be waiting for all of its jobs to finish. It does that at
+        # shutdown, with --drain, and before running a job that needs the process to
+        # itself.
         if self._stop_state.is_requested or not self._held_runs:
             self._wake_worker_loop()
 

@@ -23,9 +23,10 @@ from django_leasequeue.worker.sleeping import SelfPipe, Wakeup
 from django_leasequeue.worker.statement_timeout import StatementTimeout
 from django_leasequeue.worker.threads import call_without_tracing
 
-# Seconds between polls while the worker is also woken by notifications or change
-# detection. Jitter shortens it by up to 20%. These polls catch jobs that cause no
-# wake-up, such as those from a long transaction that began before the sleep.
+# Seconds between polls for a worker that is normally woken as soon as a job is
+# dispatched. It still has to poll because some jobs cause no wake-up, such as those
+# from a long transaction that began before the worker went to sleep. Random jitter
+# shortens the interval by up to 20%.
 FALLBACK_POLL_SECONDS = 1.25
 # Delays, in seconds, of extra polls after a worker has subscribed to notifications. A
 # job that was dispatched just before the subscription sends no notification, and its
@@ -35,9 +36,9 @@ _EXTRA_POLL_DELAYS = (0.02, 0.1)
 # the server closes that session.
 _KEEPALIVE_INTERVAL_SECONDS = 30.0
 _SESSION_IDLE_TIMEOUT_SECONDS = 90
-# A busy worker temporarily turns notifications off, because they slow down dispatching
-# without helping it. It does so after this many notifications arrive while it is awake,
-# or after this many wake-ups in a row find no job.
+# Notifications slow down dispatching and don't help a busy worker, so such a worker
+# turns them off for a while. It does so when _MAX_PENDING_NOTIFICATIONS arrive while it
+# is awake, or when _MAX_EMPTY_WAKEUPS wake-ups in a row find no job.
 _MAX_PENDING_NOTIFICATIONS = 3
 _MAX_EMPTY_WAKEUPS = 20
 # Initial and maximum seconds for which a busy worker turns notifications off. The time
@@ -54,14 +55,14 @@ _THREAD_JOIN_TIMEOUT_SECONDS = 2.0
 _SQLITE_CHANGE_CHECK_SECONDS, _SERVER_CHANGE_CHECK_SECONDS = 0.02, 0.05
 # For a while after finding a job, check SQLite for changes at this shorter interval.
 _SQLITE_FAST_CHANGE_CHECK_SECONDS = 0.008
-# On MySQL and MariaDB, any client's query looks like a change and triggers a poll for
-# jobs. A token bucket with this size and refill rate limits those polls. Finding a job
-# refills the bucket.
+# On MySQL and MariaDB, an idle worker polls for jobs whenever the server's query
+# counter changes, which any client's query causes. These values limit the rate of those
+# polls: an initial burst, and then a steady rate. Finding a job allows a new burst.
 _MAX_POLL_BURST = 100.0
 _POLLS_PER_SECOND = 1.0
-# For this many seconds after finding a job, a worker on MySQL or MariaDB polls at the
-# normal interval. Change detection alone could miss jobs, because each node of a
-# cluster counts only its own queries.
+# For this many seconds after finding a job, a worker on MySQL or MariaDB keeps polling
+# every POLL_INTERVAL. Otherwise it mainly watches the server's query counter, which can
+# miss jobs in a cluster, where each node counts only its own queries.
 _RECENT_JOB_WINDOW_SECONDS = 10.0
 
 
@@ -93,9 +94,9 @@ class IdleSleep:
 def create_idle_sleep(options: WorkerOptions, wakeup: Wakeup) -> IdleSleep:
     """Return the IdleSleep implementation that suits the database."""
     connection = connections[options.database]
-    # Plain polling is enough with --drain, where the worker sleeps only briefly. It is
-    # also enough inside a transaction (as in a test), since the next poll sees the jobs
-    # dispatched in that transaction.
+    # There are two cases in which plain polling is enough. With --drain, the worker
+    # sleeps only briefly. Inside a transaction (as in a test), the next poll sees the
+    # jobs dispatched in that transaction.
     if options.drain or connection.in_atomic_block:
         return IdleSleep(wakeup)
     if connection.vendor != "postgresql":
@@ -131,7 +132,9 @@ class NotificationSleep(IdleSleep):
         self._pending_notifications = self._empty_wakeups = 0
         self._is_worker_asleep = self._is_stopping = False
         self._notification_pause_seconds = _MIN_NOTIFICATION_PAUSE_SECONDS
-        # When the current state began, and the times of the extra polls, as `clock.now()` values.
+        # Both are `clock.now()` times: when the subscription state last changed, and
+        # when to poll for jobs that were dispatched just before notifications were
+        # enabled.
         self._subscription_changed_at = 0.0
         self._extra_poll_times: list[float] = []
         # The first sleep() starts the thread, since a busy worker needs no notifications.
@@ -394,9 +397,10 @@ class ChangeDetectingSleep(IdleSleep):
             self._last_change_marker,
             self._read_change_marker(),
         )
-        # The marker counts queries, so this worker's last poll must have changed it. If
-        # it didn't, a proxy may be answering instead of the server, and the marker
-        # can't be trusted.
+        # On MySQL and MariaDB, changes are detected through the server's query counter.
+        # This worker has just polled, so the counter must have changed. If it hasn't, a
+        # proxy may be answering instead of the server, and the counter can't be
+        # trusted.
         self._is_change_detection_reliable = (
             self._last_change_marker is not None
             and self._last_change_marker != previous

@@ -111,9 +111,10 @@ class WorkerLoop:
                 # Flush the output before sending worker_stopped. A receiver may export
                 # logs and traces, and must see the last of them.
                 output.flush(_TELEMETRY_FLUSH_SECONDS)
-                # Use two nested stall watches, because the inner one is paused while
-                # signal receivers run. The outer one detects a hanging receiver, which
-                # could otherwise keep this process alive forever.
+                # A worker_stopped receiver that hangs could keep this process alive
+                # forever. A ThreadWatch detects a hanging thread, but the innermost one
+                # is paused while receivers run. That is why there are two: the outer
+                # one stays active.
                 with ThreadWatch() as outer, ThreadWatch():
                     outer.extra_timeout_seconds = self._options.shutdown_timeout
                     send_worker_signal(worker_stopped, self._worker_name, using)
@@ -124,7 +125,10 @@ class WorkerLoop:
         return unfinished
 
     def recover_from_stall(self, stalled: list[threading.Thread]) -> None:
-        """Store the outcomes of finished jobs despite a stalled thread. Called by the watchdog."""
+        """Make sure that finished jobs are still recorded after the given threads have got stuck.
+
+        The watchdog thread calls this.
+        """
         self._executor.recover_from_stall(stalled)
 
     def _run_jobs_and_shut_down(self, stall_watch: ThreadWatch) -> int:
@@ -141,9 +145,10 @@ class WorkerLoop:
                 stall_watch.record_progress()
             for thread in self._background_threads:
                 thread.stop()
-            # Tell the supervisor that it can start a replacement process now. That
-            # isn't possible with --stop-after, because the number of jobs left for the
-            # replacement is known only after this process exits.
+            # This process is going to be replaced, so tell the supervisor that it can
+            # start the new one now. With --stop-after it has to wait, because the
+            # number of jobs left for the new process is known only after this one
+            # exits.
             if (
                 self._stop_state.replacement_reason
                 and not self._stop_state.is_requested
@@ -200,8 +205,9 @@ class WorkerLoop:
         if limit < 1 or solo is None:
             self._wakeup.sleep(_HELD_JOB_CHECK_INTERVAL_SECONDS)
             return
-        # Check for running jobs before claiming. One that finishes after the claim may
-        # make another job due, so the worker wouldn't really be idle.
+        # Note whether jobs are running before the claim, not after it. A job that
+        # finishes just after an empty claim may make another job due, and the worker
+        # must not report itself idle then.
         busy = len(self._held_runs) > 0
         claim = self._claimer.claim(
             1 if solo else limit, solo, self._executor.free_capacity
@@ -222,14 +228,16 @@ class WorkerLoop:
                 time.sleep(_LONG_GIL_YIELD_SECONDS if took_all else _GIL_YIELD_SECONDS)
             return
         if claim.advanced_waiting_lines and (claim.seconds_until_due or 0) < 0:
-            # The claim updated the waitlists of concurrency or rate limits, so another
-            # claim may find jobs.
+            # The claim returned no jobs, but it updated which jobs are next in turn
+            # under a concurrency or rate limit. Claim again immediately, since one of
+            # them may now be able to start.
             return
         if (
             self._isolation_policy.should_claim_isolated_job(len(self._held_runs))
             != solo
         ):
-            return  # Switch between isolated and ordinary jobs without sleeping.
+            # Without sleeping, switch between claiming ordinary jobs and jobs that must run alone.
+            return
         if not busy and (
             claim.seconds_until_due is None or claim.seconds_until_due > 0
         ):
@@ -268,10 +276,10 @@ class WorkerLoop:
         self._check_dependencies()
 
     def _check_dependencies(self, *, final: bool = False) -> None:
-        """Unblock jobs whose groups or predecessors have finished, if a check is due.
+        """If a check is due, unblock jobs that were waiting for other jobs or groups to finish.
 
-        If `final` is true, also check when it isn't due but new outcomes have been
-        stored.
+        `final` is for the last call before exiting. It forces a check if any job has
+        finished since the previous one.
         """
         self._forward_finished_job_ids()
         is_due = (
@@ -347,8 +355,8 @@ class JobIsolationPolicy:
             # Wait until the previous outcome is stored, since the next job may crash the process.
             return None if held_job_count else True
         if held_job_count:
-            # Claim nothing while an isolated job is running, or is waiting for other
-            # jobs to finish.
+            # A job that must run alone is either running, or waiting for this process's
+            # other jobs to finish. In both cases, claim nothing more.
             return (
                 None
                 if self._is_isolated_job_running or self._is_isolated_job_due
@@ -358,9 +366,9 @@ class JobIsolationPolicy:
         return self._is_isolated_job_due
 
     def record_claim_result(self, solo: bool, claim: ClaimResult) -> None:
-        """Remember whether a claim returned a job that must run in isolation, or saw one due.
+        """Record whether a job that must run alone was just claimed, or is waiting to be.
 
-        `solo` is whether the claim asked for such a job.
+        `solo` is true if the claim asked for such a job instead of ordinary jobs.
         """
         self._is_isolated_job_running = solo and bool(claim.jobs)
         self._is_isolated_job_due = claim.has_due_isolated_jobs and not (

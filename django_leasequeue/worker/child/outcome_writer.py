@@ -37,15 +37,15 @@ _MAX_BATCH_SIZE = 1000
 # A batch is full once its results total this many characters. After escaping, that
 # stays within MariaDB's default max_allowed_packet of 16 MiB.
 _MAX_BATCH_CHARACTERS = 4 * 2**20
-# While more jobs are waiting to run, sleep this long, up to this many times, to collect
-# a larger batch of outcomes. Even a small write costs as much as two fast jobs. The
-# delay is short because jobs with unwritten outcomes run again if the process is
-# killed.
+# Wait for more outcomes before writing a batch, because even a small write costs as
+# much as two fast jobs. While more jobs are waiting to run, the writer sleeps for
+# _BATCH_WAIT_SECONDS, up to _MAX_BATCH_WAITS times. The wait is short because a job
+# whose outcome isn't written yet runs again if the process is killed.
 _BATCH_WAIT_SECONDS, _MAX_BATCH_WAITS = 0.01, 3
 # Initial and maximum seconds before retrying an outcome whose row is locked. The delay doubles.
 _MIN_LOCKED_RETRY_SECONDS, _MAX_LOCKED_RETRY_SECONDS = 0.02, 1.0
-# If writing an outcome fails this many times while the database is reachable, blame the
-# outcome's content, whatever the error says. For example, MySQL just closes the
+# After this many failed writes while the database is reachable, assume that the
+# outcome's data is the problem. The error doesn't always say so: MySQL just closes the
 # connection when a packet is too large.
 _MAX_UNEXPLAINED_WRITE_FAILURES = 3
 _DETAILS_NOT_STORED_MESSAGE = (
@@ -72,9 +72,11 @@ class PendingOutcome:
 class OutcomeWriter:
     """A thread that writes the outcomes of finished runs to the database in batches.
 
-    `on_settled` is called with (run, outcome label) pairs once the outcomes are stored,
-    or refused because the lease was lost. `has_backlog()` returns whether claimed jobs
-    are waiting to start.
+    `on_outcomes_stored` is called after each write with (run, label) pairs, with labels
+    such as "succeeded". That includes runs whose outcome was discarded because the
+    worker had lost the job's lease.
+
+    `has_backlog()` returns whether claimed jobs are waiting to start.
     """
 
     def __init__(
@@ -113,10 +115,10 @@ class OutcomeWriter:
         self.thread.join(seconds)
 
     def create_replacement(self) -> "OutcomeWriter":
-        """Return a new writer that takes over the queued outcomes after this one has stalled.
+        """Return a new writer that takes over the queued outcomes, because this one is stuck.
 
-        The outcomes being written aren't passed on, since one of them may have caused
-        the stall.
+        The batch that is being written isn't passed on, since it could make the new
+        writer hang too.
         """
         self._shutdown_flush_deadline = 0.0
         waiting, self._pending_outcomes = self._pending_outcomes, []
@@ -256,9 +258,9 @@ class OutcomeWriter:
         return False
 
     def _handle_rejected_outcome(self, entry: PendingOutcome, error: Exception) -> None:
-        """Handle an outcome that the database rejected by storing it without its result or error.
+        """Retry a write that the database rejected, leaving out the job's result or error text.
 
-        If that also fails, retry later.
+        If that also fails, try again later.
         """
         stripped = strip_outcome_details(entry.outcome)
         if stripped is not None:

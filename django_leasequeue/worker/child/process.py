@@ -1,9 +1,11 @@
 """Run a child process after __main__.py has set up the project.
 
 Only a supervisor starts such a process. The main thread handles signals and runs the
-worker loop; a second thread reads the supervisor's messages. The child exits when asked
-to, when it reaches its share of --stop-after or its --max-jobs, or when the
-supervisor's pipe closes, since its leases are then no longer renewed.
+worker loop. A second thread reads the supervisor's messages. The child exits when:
+
+- It is asked to stop.
+- It has run as many jobs as --stop-after or --max-jobs allows it.
+- The supervisor is gone, so that nothing renews the leases of its jobs.
 
 With --reload, this module is imported even if Django couldn't be set up, so modules
 that need models are imported inside functions.
@@ -103,8 +105,8 @@ def _create_supervisor_link(
 def _install_sigterm_handler(stop: StopState) -> None:
     """Make SIGTERM stop this child gracefully, however many times it is received.
 
-    A service manager may signal the whole process group, so only the supervisor treats
-    a second signal as a request to stop immediately.
+    The supervisor treats a second signal as a request to stop immediately. A child must
+    not, because a service manager may send signals to the whole process group.
     """
     signal.signal(
         signal.SIGTERM,
@@ -172,11 +174,12 @@ def _watch_for_stalls(
     loop: "WorkerLoop",
     held_runs: HeldRuns,
 ) -> AbstractContextManager[None]:
-    """Return a context manager that reports this child's stalls to the supervisor."""
+    """Return a context manager that detects stuck threads and reports them to the supervisor."""
     from django_leasequeue.worker.child import watchdog
 
     if bootstrap.watchdog is None:
-        # An older supervisor doesn't replace stalled children, so only log the stall.
+        # The supervisor is an older release that doesn't replace stuck children, so
+        # only log the problem.
         return watchdog.run_watchdog(options.database, watchdog.StallLogger(name))
     file = WatchdogFile(bootstrap.watchdog)
     liveness.share_user_code_flag(file.shared_header)
@@ -226,11 +229,11 @@ def _handle_control_message(
 def wait_for_code_change(
     bootstrap: ChildStartupParameters, error: BaseException
 ) -> None:
-    """Wait for the project's code to be edited after it failed to load. Used with --reload.
+    """With --reload, wait for the project's code to be edited after it failed to load.
 
-    When a file changes, the supervisor kills this child and starts another. A 0.1.0
-    supervisor sends a stop message instead, so exit on that message rather than wait to
-    be killed after the shutdown timeout.
+    When a file changes, the supervisor kills this child and starts another. A
+    supervisor from release 0.1.0 sends a stop message instead. The child exits on that
+    message, or the restart would have to wait for the shutdown timeout.
     """
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     options = WorkerOptions.from_json(bootstrap.options)

@@ -34,20 +34,22 @@ from django_leasequeue.worker.run.connection_threads import (
 )
 from django_leasequeue.worker.threads import create_essential_thread
 
-# Surplus threads are paused (parked) only while more than this many jobs are waiting
-# for a thread. Such a backlog builds up only when jobs are fast.
+# Very fast jobs can run faster on one thread than on several, so the pool may pause
+# ("park") all threads but one. It tries that only while more than this many jobs are
+# waiting for a thread, which only happens when jobs are fast.
 _MIN_BACKLOG_TO_PARK_THREADS = 20
-# While the other threads are parked, the throughput of the one active thread is checked
-# at this interval in seconds, up to this many times.
+# While all job threads but one are paused, check that the remaining thread keeps up.
+# These are the seconds between checks and the maximum number of checks.
 _PARK_CHECK_SECONDS, _MAX_PARK_CHECKS = 0.01, 25
-# Minimum and maximum seconds between attempts to park surplus threads. The interval
-# grows each time parking doesn't improve throughput.
+# Minimum and maximum seconds between attempts to speed up fast jobs by pausing all
+# threads but one. The interval grows each time that doesn't help.
 _MIN_PARK_INTERVAL_SECONDS, _MAX_PARK_INTERVAL_SECONDS = 0.01, 2.0
 # Maximum seconds per job for a fast job, and for a trivial job (one that takes less
 # time than claiming it and storing its outcome).
 _FAST_JOB_SECONDS, _TRIVIAL_JOB_SECONDS = 0.002, 0.0001
-# CPU usage thresholds, in cores. Above the first, jobs rarely wait for I/O. Above the
-# second, jobs run in parallel outside the GIL.
+# Thresholds for this process's CPU usage, in cores. Usage above _BUSY_CORES means that
+# jobs rarely wait for I/O. Usage above _PARALLEL_CORES means that they release the GIL
+# and run in parallel.
 _BUSY_CORES, _PARALLEL_CORES = 0.75, 1.4
 
 
@@ -92,9 +94,10 @@ class Run:
 class KilledRun:
     """A run that timed out and whose process was killed, with the outcome that was stored.
 
-    The supervisor sends it to another child process, which calls the job's callbacks.
-    That process reads the other details from the job's row, which may have been rerun
-    with other arguments by then.
+    The killed process can't call the job's callbacks, so the supervisor sends this
+    object to another child process, which calls them. That child reads the remaining
+    details from the job's row. By then, the job may have been restarted with different
+    arguments.
     """
 
     job_id: int
@@ -190,11 +193,11 @@ class _ThroughputSample(NamedTuple):
 
 
 class ThreadParker:
-    """Pauses (parks) all but one of a pool's threads while a single thread is faster.
+    """Pauses ("parks") all but one of a pool's threads while a single thread is faster.
 
-    This helps with fast jobs that never wait, for which several threads would only
-    contend for the GIL and SQLite's lock. Such jobs are detected by parking the threads
-    and measuring the throughput.
+    When jobs are very short and never wait for I/O, several threads only compete for
+    the GIL and SQLite's lock. To find out whether that is the case, this class pauses
+    the threads now and then, and measures the throughput.
     """
 
     def __init__(self, pool: ThreadPool) -> None:
@@ -207,7 +210,11 @@ class ThreadParker:
         self._sample_after_last_parking = self._take_throughput_sample()
 
     def park_if_due(self) -> None:
-        """Pause the calling thread if it is time to try, for as long as throughput benefits."""
+        """If a trial is due, pause this thread to see whether a single thread is faster.
+
+        The thread stays paused while the one active thread keeps up, for a limited
+        time.
+        """
         if clock.now() < self._next_parking_at:
             return
         # One parked thread measures the throughput while the others block on this lock.
@@ -220,8 +227,9 @@ class ThreadParker:
             start = self._take_throughput_sample()
             kept_up = self._sleep_while_one_thread_suffices()
             end = self._take_throughput_sample()
-            # Compare the throughput with and without parking. CPU usage alone is
-            # misleading: one CPU-bound job hides that the others are waiting for I/O.
+            # Check whether pausing the threads helped, by comparing the time per job
+            # before and during the pause. CPU usage alone would mislead: one CPU-bound
+            # job can keep it high while all other jobs wait for I/O.
             shared_seconds_per_job = _get_seconds_per_job(
                 self._sample_after_last_parking, start
             )
@@ -255,8 +263,9 @@ class ThreadParker:
                 else _TRIVIAL_JOB_SECONDS
             )
             if _get_seconds_per_job(last, now) >= max_seconds:
-                # Passing only the first check proves nothing, since it counts jobs that
-                # other threads had already started.
+                # The single thread is too slow now. It counts as having kept up only if
+                # it passed at least two checks, because the first check includes jobs
+                # that the other threads had already started.
                 return check > 1
             last = now
         return True
@@ -372,17 +381,19 @@ class CoroutinePool:
 
 
 class HeldRuns:
-    """A thread-safe collection of the runs of all jobs that this process holds.
+    """A thread-safe collection of the jobs that this process has claimed and not finished.
 
-    A job that is retried immediately may appear twice, under different tokens.
+    Each job is stored as a Run. A job that is retried immediately may appear twice,
+    once for each time it was claimed.
     """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         # Runs are keyed by token and then by job id, because most calls concern a single token.
         self._runs_by_token: dict[UUID, dict[int, Run]] = {}
-        # Runs from killed child processes whose callbacks this process must call. The
-        # deque holds those whose callbacks haven't been queued yet.
+        # Jobs that timed out in another child process, which was killed. This process
+        # calls their callbacks instead. `_new_killed_runs` has those whose callbacks
+        # aren't queued yet.
         self._killed_runs: set[KilledRun] = set()
         self._new_killed_runs: deque[KilledRun] = deque()
 
@@ -418,7 +429,7 @@ class HeldRuns:
                 held.update({run.job.id: run for run in token_runs})
 
     def remove(self, runs: Iterable[Run]) -> None:
-        """Remove runs whose outcomes were stored, or refused after a lost lease."""
+        """Remove runs that are over: their outcome was stored, or discarded after a lost lease."""
         with self._lock:
             for token, token_runs in groupby(runs, _get_claim_token):
                 held = self._runs_by_token.get(token, {})
@@ -515,7 +526,8 @@ _get_claim_token = attrgetter("job.token")
 
 def _log_lost_lease(run: Run) -> None:
     reason = run.context.lost_why
-    # The reason is None if an atomic task has stored its success in the meantime.
+    # Log each loss only once. There is no loss to log (the reason is None) if a task
+    # with atomic=True has committed its success in the meantime.
     if run.is_lease_loss_logged or reason is None:
         return
     run.is_lease_loss_logged = True

@@ -1,13 +1,13 @@
 """Decide what happens to a child process when one of its jobs times out.
 
-An exception raised at an arbitrary line can leave locks held and shared state half
-updated. A child in which a thread was interrupted therefore retires: it stops claiming,
-finishes its other jobs and is replaced.
+A timeout interrupts the task's thread by raising an exception in it. That can happen at
+any line, and may leave locks held or shared state half updated. The child therefore
+stops claiming jobs, finishes the ones it has, and is replaced.
 
-The supervisor kills a child whose run is still going TIMEOUT_GRACE_SECONDS after its deadline.
-The child postpones that kill, a few seconds at a time, to interrupt the task again and
-to let other jobs finish. If the task never releases the GIL, the child can't postpone
-it and is killed on time.
+If the task is still running TIMEOUT_GRACE_SECONDS after its timeout, the supervisor
+kills the child. The child can ask to delay that, a few seconds at a time, so that it
+can interrupt the task again and let its other jobs finish. If the task never releases
+the GIL, the child can't ask and is killed on time.
 """
 
 import threading
@@ -31,9 +31,10 @@ from django_leasequeue.worker.stopping import StopState
 # child process then starts asking the supervisor to delay killing it.
 _STUCK_AFTER_TIMEOUT_SECONDS = 2.0
 _KILL_DELAY_UPDATE_SECONDS = 1.0
-# This many seconds after a run's timeout, its new SQL statements are rejected, so that
-# none is in progress when the process is killed. The supervisor can't cancel a
-# statement through PgBouncer.
+# If a task is still running this many seconds after its timeout, reject any new SQL
+# statements from it. Its process is about to be killed, and a statement in progress
+# would keep running on the server. The supervisor can't cancel it if the connection
+# goes through PgBouncer.
 _REJECT_SQL_AFTER_SECONDS = 8.0
 # Maximum seconds to delay killing a process with a stuck run so that its other jobs can
 # finish. A limit is needed because those jobs may be waiting for the stuck run.
@@ -86,7 +87,11 @@ def _is_stuck_past_timeout(limit: RunTimeLimit) -> bool:
 
 
 class _SupervisedTimeLimit(RunTimeLimit):
-    """A run's time limit that reports to the supervisor, which kills the process if it hangs."""
+    """A time limit for one run, backed up by the supervisor.
+
+    The supervisor is told the deadline, and kills this process if the task doesn't
+    stop.
+    """
 
     def __init__(
         self,
@@ -149,15 +154,17 @@ class _SupervisedTimeLimit(RunTimeLimit):
         is_blocked = (
             self._interrupter is not None and self._interrupter.is_interrupt_pending
         )
-        # A task that is executing Python code gets a second grace period and is interrupted again.
+        # If the task is executing Python code, another interrupt may still stop it, so
+        # delay the kill by a second grace period. That is pointless if it is blocked
+        # and hasn't even received the last interrupt.
         postponed = (
             self._kill_delay_seconds
             if is_blocked
             else max(self._kill_delay_seconds, TIMEOUT_GRACE_SECONDS)
         )
-        # Don't delay the kill for other jobs beyond the maximum. Don't delay it either
-        # while the stuck run has an open transaction, whose locks could block jobs in
-        # every process.
+        # Normally the kill is delayed further so that this process's other jobs can
+        # finish. Don't do that once the maximum delay is reached, or if the stuck task
+        # has an open transaction, whose locks could block jobs in every process.
         if (
             overdue > MAX_KILL_DELAY_SECONDS
             or self._statement_canceller.has_open_transaction
@@ -171,7 +178,11 @@ class _SupervisedTimeLimit(RunTimeLimit):
         return postponed
 
     def _update_supervisor(self, kill_delay_seconds: float) -> None:
-        """Send the kill delay and the run's database sessions to the supervisor if they changed."""
+        """Tell the supervisor how long to delay killing this process, and the run's sessions.
+
+        The supervisor needs the ids of the database sessions to cancel their queries
+        after a kill. Nothing is sent if neither value has changed.
+        """
         with self._supervisor_update_lock:
             sessions = self._statement_canceller.database_session_ids
             is_unchanged = sessions == self._reported_database_sessions
@@ -186,9 +197,9 @@ class _SupervisedTimeLimit(RunTimeLimit):
             self._send_update_to_supervisor(kill_delay_seconds, sessions)
 
     def _on_database_session_opened(self) -> None:
-        # Let the deadline thread report the new database session to the supervisor.
-        # This thread could be interrupted by the timeout in the middle of writing to
-        # the pipe.
+        # The supervisor must be told about the new database session, but not from the
+        # task's thread: the timeout could interrupt it halfway through the message.
+        # Have the thread that enforces deadlines send it.
         if self._send_update_to_supervisor is not None:
             self._timeout_policy.deadline_thread.add(self, 0.0)
 

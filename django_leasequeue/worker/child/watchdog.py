@@ -1,9 +1,11 @@
 """Detect threads of the worker that have stopped making progress, and describe their stacks.
 
-The watchdog measures time by counting its own periodic checks, and ignores a check that
-comes late. Time therefore doesn't count while the process is stopped, the machine is
-suspended, or a task holds the GIL. If the watchdog's own thread stops,
-supervisor/stalls.py notices.
+A thread must not look stuck merely because it had no chance to run, for example while
+the process was stopped, the machine was suspended or a task held the GIL. So the
+watchdog doesn't go by elapsed time. It counts its own periodic checks, and leaves out
+any check that comes late.
+
+If the watchdog's own thread stops, the supervisor notices (see supervisor/stalls.py).
 """
 
 import gc
@@ -30,11 +32,12 @@ from django_leasequeue.worker.messages import JobKey, StallReport, WatchdogFile
 from django_leasequeue.worker.statement_timeout import get_server_statement_timeout
 from django_leasequeue.worker.threads import BackgroundThread
 
-# If the watchdog wakes up more than this many seconds late, the interval doesn't count
-# towards a stall. The watched threads were probably also starved of CPU time or the
-# GIL.
+# If the watchdog wakes up more than this many seconds late, it doesn't count that
+# interval as time without progress. Whatever delayed it (a lack of CPU time, or the
+# GIL) probably delayed the watched threads too.
 _MAX_CHECK_LATENESS_SECONDS = 0.1
-# One database call may try several hosts or locks, each with its own timeout.
+# A database call is allowed this many times the database's timeout, because it may try
+# several hosts or wait for several locks in turn.
 _DATABASE_TIMEOUTS_PER_CALL = 5
 # The default lock timeout of sqlite3.connect(), in seconds.
 _DEFAULT_SQLITE_TIMEOUT_SECONDS = 5.0
@@ -60,10 +63,11 @@ def get_stall_check_interval(timeout: float) -> float:
 
 @dataclass(slots=True)
 class _NoProgressTimer:
-    """How long a thread has gone without progress, split by whether it was in a database call.
+    """How long a thread has gone without progress, inside and outside database calls.
 
-    Each database call is timed separately. When CPU-bound tasks are running, every call
-    has to wait for the GIL, so a series of calls can legitimately take minutes.
+    The database time restarts with each call. A series of calls can take minutes
+    without being stuck, because each call has to wait for the GIL while CPU-bound tasks
+    are running.
     """
 
     progress_count: int
@@ -86,8 +90,9 @@ class StallDetector:
         self._timers_by_watch: dict[ThreadWatch, _NoProgressTimer] = {}
 
     def find_stalled_threads(self, seconds: float) -> list[ThreadWatch]:
-        """Add `seconds` to the timer of each thread without progress; return the
-        stalled threads.
+        """Return the threads that have gone too long without progress.
+
+        `seconds` is how much time to count as having passed since the previous call.
         """
         before, self._timers_by_watch = self._timers_by_watch, {}
         frames, failing = None, []
@@ -213,7 +218,10 @@ class StallLogger:
 def log_stall(
     worker: str | None, stall: StallReport, remedy: str, **extra: object
 ) -> None:
-    """Log a stall and the thread stacks as one error. `remedy` is a sentence without a period."""
+    """Log an error saying that a worker has stuck threads, with their stack traces.
+
+    `remedy` says what happens next or what to do, e.g. "Restart it", without a period.
+    """
     # Put the stacks in the format string, because line breaks in log arguments are escaped.
     stacks = textwrap.indent(stall.stacks, "  ").replace("%", "%%")
     logger.error(
@@ -226,10 +234,11 @@ def log_stall(
 
 
 class StallReporter:
-    """A watchdog callback that reports a child's first stall to the supervisor through a file.
+    """A watchdog callback that tells the supervisor when threads of this child are stuck.
 
-    `recover(threads)` is called once, to take over work that is queued behind the
-    stalled threads.
+    It writes the report to `file`, only the first time. It then calls
+    `recover(threads)`, so that other threads can take over the work that is waiting for
+    the stuck ones.
     """
 
     def __init__(
@@ -247,8 +256,8 @@ class StallReporter:
 
     def __call__(self, stalled: list[ThreadWatch]) -> None:
         if self._has_reported_stall:
-            # Keep reporting which outcomes are unstored, since the supervisor may now
-            # kill this process at any moment.
+            # The supervisor knows that this process is stuck and may kill it at any
+            # moment. Keep telling it which finished jobs would lose their outcomes.
             self._watchdog_file.write_jobs_with_unstored_outcomes(
                 self._get_jobs_with_unstored_outcomes()
             )
@@ -262,7 +271,8 @@ class StallReporter:
         return {
             (run.job.token, run.job.id)
             for run in self._held_runs.get_runs_without_locking()
-            # Exclude runs abandoned at shutdown. They count as ended, but have lost their lease.
+            # Leave out jobs that were given up on at shutdown. They are marked as ended
+            # and as having lost their lease, although their tasks didn't finish.
             if run.is_outcome_decided
             and run.job_table_index is not None
             and run.context.told_why is None
@@ -310,7 +320,7 @@ def _format_stack(stack: list[FrameType]) -> str:
 
 
 def _get_current_frames() -> dict[int, FrameType]:
-    # Python 3.11 can deadlock if the garbage collector runs during sys._get_current_frames().
+    # Python 3.11 can deadlock if the garbage collector runs during sys._current_frames().
     must_disable_gc = sys.version_info < (3, 12) and gc.isenabled()
     if must_disable_gc:
         gc.disable()

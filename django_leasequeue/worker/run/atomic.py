@@ -57,9 +57,9 @@ from django_leasequeue.worker.run.runner import (
     prepare_task_call,
 )
 
-# If a transient database error rolls back a successful run, the job is retried without
-# using up an attempt. These are the maximum number of such retries in a row, and the
-# maximum delay before each.
+# If a transient database error rolls back a task that had succeeded, the job is retried
+# without using up an attempt. These constants limit the number of such retries in a
+# row, and the delay before each retry.
 _MAX_RETRIES_AFTER_ROLLBACK = 10
 _MAX_RETRY_DELAY_SECONDS = 2.0
 # Bounds of the exponential backoff between attempts to store the outcome while the
@@ -68,11 +68,14 @@ _INITIAL_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS = 0.01, 0.5
 
 
 class AtomicRunResult(NamedTuple):
-    """The outcome of an atomic task's run, and the result of trying to store it.
+    """The outcome of an atomic task's run, and whether that outcome has been stored.
 
-    If `settled` is None, the caller still has to store the outcome. If its status is
-    WRITTEN, the outcome is already stored. If it is LOST, the run no longer owned the
-    job: the task's writes were rolled back, and the outcome must not be stored.
+    `store_result` is one of:
+
+    - None: the caller still has to store the outcome.
+    - A result with the status WRITTEN: the outcome is already stored.
+    - A result with the status LOST: the run no longer owned the job. The task's writes
+      were rolled back, and the outcome must not be stored.
     """
 
     outcome: Outcome
@@ -87,11 +90,11 @@ def run_atomic_task(
     settle: Callable[[ClaimedJob, Outcome], SettleResult],
     begin: Callable[[], None] | None = None,
 ) -> AtomicRunResult:
-    """Run an atomic task, and store its success in the same transaction. Never raises.
+    """Run an atomic task, and mark its job as succeeded in the same transaction. Never raises.
 
-    `using` is the alias of the job's database. `settle(job, outcome)` must write the
-    outcome to that database in the current thread, and may raise database errors.
-    `begin()` is called just before the task, as in runner.run_task().
+    `using` is the alias of the job's database. `settle(job, outcome)` is the function
+    that stores the outcome. It must write to that database in the current thread, and
+    may raise database errors. `begin()` is called just before the task.
     """
     try:
         call = prepare_task_call(job, context)
@@ -145,14 +148,15 @@ class _AtomicTaskRun:
     def run(self) -> AtomicRunResult:
         """Call the task, then store its success and commit, or else roll back."""
         try:
-            # Enter ForkBarrier outside the transaction, since the task's on_commit()
-            # callbacks may fork too.
+            # ForkBarrier exits any process that the task forks. It must enclose the
+            # whole transaction, since the task's on_commit() callbacks may fork too.
             with (
                 ForkBarrier(),
                 origins.dispatched_by(origins.format_job_origin(self.job.id)),
                 read_committed_transaction(self.using),
-                # Stall detection ends before the commit, since the commit runs triggers
-                # and on_commit() callbacks, which may take any length of time.
+                # Watch for a hung thread only until just before the commit. The commit
+                # runs triggers and on_commit() callbacks, which may take any length of
+                # time.
                 ThreadWatch(get_current_thread_runs()),
             ):
                 self._call_task_and_store_success()
@@ -164,9 +168,9 @@ class _AtomicTaskRun:
         return AtomicRunResult(self.outcome, self.store_result)
 
     def _call_task_and_store_success(self) -> None:
-        # Register this callback before the task can register its own. It then runs
-        # first, so a failed commit can be distinguished from a failing callback of the
-        # task.
+        # An error at commit time may come from the commit itself or from one of the
+        # task's on_commit() callbacks. To distinguish the two, register a callback that
+        # runs before the task's and records that the commit succeeded.
         transaction.on_commit(self._on_commit, using=self.using)
         self.outcome = execute_task(
             self.middleware, self.job, self.context, self.task_call
@@ -174,9 +178,9 @@ class _AtomicTaskRun:
         if isinstance(self.outcome, Succeeded):
             self.store_result = self._store_success()
             if self.store_result.write_status is SettleStatus.WRITTEN:
-                # Set the flag before the commit. Once the job is committed as
-                # succeeded, a lease renewal no longer finds it, and would report the
-                # lease as lost.
+                # Record that the run no longer needs its lease, and do so before the
+                # commit. After the commit, a lease renewal would find no running job
+                # and wrongly report the lease as lost.
                 self.context.is_settled = True
                 return
         raise _RollbackRequested
@@ -185,7 +189,7 @@ class _AtomicTaskRun:
         self.context.committed_outcome = self.outcome
 
     def _store_success(self) -> SettleResult:
-        """Store the success, retrying while another transaction has the job's row locked."""
+        """Mark the job as succeeded, retrying while another transaction has its row locked."""
         transaction_renewal.renew_lease_if_due(self.job, self.context)
         pause = _INITIAL_BACKOFF_SECONDS
         while True:
@@ -220,11 +224,11 @@ class _AtomicTaskRun:
             self.outcome = self._get_outcome_after_rollback(error)
 
     def _job_row_shows_commit(self) -> bool:
-        """Return whether the transaction committed, judging by the job's row.
+        """Read the job's row to find out whether the transaction committed.
 
-        This is needed when _on_commit() was not called. The response to COMMIT may
-        have been lost, or one of this package's on_commit() callbacks may have raised
-        first.
+        An on_commit() callback normally records the commit, but it is skipped in two
+        cases: the server's response to COMMIT was lost, or an earlier on_commit()
+        callback of this package raised.
         """
         if not self.context.is_settled:
             return False

@@ -1,10 +1,11 @@
 """Send the signals of a run and call the task's callbacks.
 
 job_started is sent before the task. Once the outcome is stored, job_settled is sent,
-and then the task's `on_success`, `on_failure` or `on_retry` is called. This happens at
-most once, in the process that stored the outcome. It uses separate threads, so that a
-slow callback delays neither other outcomes nor jobs. Exceptions from receivers and
-callbacks are logged and don't affect the job.
+and then the task's `on_success`, `on_failure` or `on_retry` is called.
+
+job_settled and the callback are triggered at most once, in the process that stored the
+outcome. They run in separate threads, so that a slow callback doesn't delay other jobs.
+Exceptions from receivers and callbacks are logged and don't affect the job.
 """
 
 import threading
@@ -104,9 +105,11 @@ def _send_job_started_and_close_connections(
 
 
 def record_run_end(run: Run, outcome: Outcome, result: SettleResult) -> str:
-    """Log the end of a run and update `run`, given the `result` of storing its outcome.
+    """Log how a run ended and end its tracing span. Return a label such as "succeeded".
 
-    Return the outcome label, one of `log.OUTCOME_LABELS`.
+    `result` says whether the outcome was stored. If it was, it is saved in
+    `run.stored_outcome`. If it wasn't, the run has lost its lease and the label is
+    "lost".
     """
     job = run.job
     if result.write_status is not SettleStatus.WRITTEN:
@@ -156,7 +159,7 @@ class CallbackThreadPool(QueueThreadPool[Run | KilledRun]):
         )
 
     def queue_callbacks(self, runs: list[Run]) -> list[Run]:
-        """Queue the runs that have callbacks, and return those that have none. Never blocks."""
+        """Queue the callbacks of these runs, and return the runs that have none. Never blocks."""
         # Most jobs have no callbacks, so this check must be very cheap.
         has_signal_receivers = has_receivers(job_settled, Job)
         selected = [
@@ -205,8 +208,8 @@ class CallbackThreadPool(QueueThreadPool[Run | KilledRun]):
         """
         super().close(seconds)
         self._log_unfinished_callbacks()
-        # _log_unfinished_callbacks() emptied the queue, which also removed the None
-        # items that tell busy threads to exit. Calling close() again puts them back.
+        # A thread exits when it reads None from the queue. Emptying the queue above
+        # also removed those None items, so call close() again to put them back.
         return super().close(0)
 
     def _on_item_done(self, item: Run | KilledRun) -> None:
@@ -310,8 +313,8 @@ def run_callbacks(
     if callback is None:
         return
     try:
-        # JobConnections rolls back any transaction left open, so it can't affect the
-        # next callback.
+        # If the callback leaves a transaction open, JobConnections rolls it back so
+        # that it can't affect the next callback.
         with (
             JobConnections(),
             ForkBarrier(),
@@ -342,8 +345,9 @@ def _call_callback(callback: Callback, ended: EndedRun) -> None:
 
 async def _await_callback(awaitable: Any) -> None:
     try:
-        # If the callback forks, the new process has only the event loop's thread. It
-        # never reaches the ForkBarrier in the caller's thread, so it needs one here.
+        # If the callback forks, the new process must exit rather than continue as a
+        # worker. It has only the event loop's thread, so it never reaches the
+        # ForkBarrier in the caller's thread and needs its own.
         with ForkBarrier():
             await awaitable
     except (SystemExit, KeyboardInterrupt) as error:
@@ -455,9 +459,11 @@ def _send_signal_and_log_errors(
 ) -> None:
     """Send a signal by calling `call()`, and log the exceptions of its receivers."""
     try:
-        # JobConnections rolls back any transaction that a receiver leaves open, so the
-        # job doesn't run inside it. mark_worker_thread() queues the records that Django logs
-        # here, so that a slow log handler can't block the job.
+        # JobConnections rolls back any transaction that a receiver leaves open, so that
+        # the job doesn't run inside it.
+        #
+        # mark_worker_thread() passes Django's log records to a background thread, so
+        # that a slow log handler can't block the job.
         job_connections = JobConnections(
             before_task=name in ("job_started", "task_started")
         )

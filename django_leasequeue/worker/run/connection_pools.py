@@ -1,7 +1,10 @@
 """Helpers for Django's PostgreSQL connection pool, which `"pool"` in OPTIONS turns on.
 
-The pool is shared by all threads. It does not test or reset its connections unless asked to,
-counts those that are checked out, and knows nothing of forks.
+The pool is shared by all threads, and needs special care for three reasons:
+
+- It does not test or reset its connections unless asked to.
+- It counts the connections that are checked out, so even a broken one must be returned.
+- It does not notice when the process forks.
 """
 
 import weakref
@@ -19,16 +22,16 @@ from django_leasequeue.private_api.postgresql import get_owning_pool
 _last_checkout_times: weakref.WeakKeyDictionary[Any, float] = (
     weakref.WeakKeyDictionary()
 )
-#: The pooled driver connections that have been used since their last reset.
+#: The pooled connections that have been used since their database session was last reset.
 connections_needing_reset: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def enable_pool_health_checks(needs_check: Callable[[float], bool]) -> None:
-    """Make connection pools test a connection at checkout if it may be dead.
+    """Make connection pools test possibly dead connections before handing them out.
 
-    This only affects pools that are opened later. `needs_check(since)` returns whether
-    to test a connection that was last checked out at the time `since`. The test is an
-    empty statement, as with CONN_HEALTH_CHECKS.
+    `needs_check(since)` decides whether to test a connection, given the time of its
+    last checkout. The test is an empty statement, as with CONN_HEALTH_CHECKS. Pools
+    that are already open are not affected.
     """
     for alias, entry in connections.settings.items():
         pool = entry["OPTIONS"].get("pool")

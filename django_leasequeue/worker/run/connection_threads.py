@@ -1,11 +1,9 @@
-"""The threads in which tasks and callbacks run and use Django's connections.
+"""Threads that keep their database connections and cache clients from one job to the next.
 
-The threads keep their database connections and cache clients from one run to the next.
-
-A Django connection belongs to one thread, so asgiref runs all database calls of a
-coroutine in the thread of its ThreadSensitiveContext. Here an async run gets such a
-thread when it first uses the database. The next run can reuse the thread and its
-connections, as sync tasks do.
+Sync tasks and callbacks run in such threads. Async tasks need one too, because a Django
+connection belongs to one thread and asgiref sends all of a coroutine's database calls
+to that thread. An async task gets its thread when it first uses the database.
+Afterwards the next task can reuse the thread and its connections.
 """
 
 import asyncio
@@ -46,12 +44,12 @@ Item = TypeVar("Item")
 
 
 def share_cache_and_backend_clients() -> None:
-    """Make all runs in this thread share the clients of caches and task backends.
+    """Make the jobs in this thread share their cache clients and task backend clients.
 
-    Django stores these clients in context variables, and each run has its own context.
-    A client created by a run would be discarded with it, and the next run would have to
-    reconnect. Clients are still created lazily. Call this in the context from which the
-    runs' contexts are copied.
+    Otherwise every job would have to reconnect: Django stores these clients in context
+    variables, and each job runs in its own copy of the context, which is then
+    discarded. Call this in the context from which those copies are made. Clients are
+    still created lazily.
     """
     handlers: tuple[Any, ...] = (caches, task_backends)
     for handler in filter(None, handlers):
@@ -112,10 +110,10 @@ class QueueThreadPool(Generic[Item]):
 
 
 class DatabaseThreadPool:
-    """A pool of reusable threads for the database calls of the async runs of one event loop.
+    """A pool of reusable threads in which async tasks make their database calls.
 
-    The pool never has more threads than the peak number of runs that used the database
-    concurrently.
+    Each event loop has its own pool. A thread is only added when all existing ones are
+    in use.
     """
 
     def __init__(self) -> None:
@@ -164,9 +162,10 @@ class DatabaseThreadPool:
 
 
 class EventLoopExecutor(ThreadPoolExecutor):
-    """The event loop's default executor, which gives each call its own database sessions.
+    """The event loop's default executor, which cleans up database connections after each call.
 
-    It runs asyncio.to_thread() and sync_to_async(thread_sensitive=False) for all async tasks.
+    It runs asyncio.to_thread() and sync_to_async(thread_sensitive=False) for all async
+    tasks. The cleanup keeps one call from seeing the session state of another.
     """
 
     def __init__(self) -> None:
@@ -195,7 +194,11 @@ def _call_and_clean_up_connections(call: Callable[[], Any]) -> Any:
 
 
 def _call_with_stall_detection(function: Callable[[], object]) -> None:
-    """Call worker code with stall detection, in a thread that otherwise runs task code."""
+    """Call `function`, and have the watchdog report this thread if the call hangs.
+
+    This is for the worker's own code in a thread that otherwise runs task code, which
+    is not watched.
+    """
     with ThreadWatch(get_current_thread_runs()):
         function()
 
@@ -203,7 +206,8 @@ def _call_with_stall_detection(function: Callable[[], object]) -> None:
 class AsyncTaskConnections(Executor):
     """An async context manager that manages the database connections of an `async def` task.
 
-    It acts as asgiref's thread-sensitive executor for the task.
+    Inside the block, asgiref passes the task's sync_to_async() calls to this executor.
+    It runs them all in one thread, and cleans up that thread's connections on exit.
     """
 
     def __init__(self, threads: DatabaseThreadPool) -> None:
@@ -221,8 +225,8 @@ class AsyncTaskConnections(Executor):
         """Run `call` in the task's database thread, which is acquired on first use."""
         if self._database_thread is None:
             self._database_thread = self._thread_pool.acquire()
-            # Run the setup in a copy of the current context variables. They identify
-            # the job whose lease the thread's transactions must renew.
+            # Copy the context variables into the database thread. They identify the
+            # current job, so that the thread's transactions can renew that job's lease.
             self._database_thread.submit(
                 copy_context().run,
                 _call_with_stall_detection,

@@ -35,25 +35,27 @@ from django_leasequeue.worker.run import (
 _Item = TypeVar("_Item")
 # Interval at which a thread refreshes its cached list of Django's connections.
 _CONNECTION_LIST_REFRESH_SECONDS = 10.0
-# Thread-local state. `connections` is the cached list of Django's connections, `block`
-# is the outermost open JobConnections, and `reuse_connections` is whether to reuse
-# connections even if CONN_MAX_AGE is 0.
+# Per-thread state, with these attributes:
+#
+# - `connections`: the cached list of Django's connections.
+# - `block`: the outermost JobConnections context manager that is currently open.
+# - `reuse_connections`: whether to reuse connections even if CONN_MAX_AGE is 0.
 _thread_state = threading.local()
 
 
 class JobConnections:
     """A context manager that cleans up this thread's database connections around a job.
 
-    A transaction that is already open on entry is left alone, so that a job can run
-    inside one. Neither entering nor exiting raises.
+    On exit, it rolls back any transaction that the job left open, and resets or closes
+    the connections. A transaction that was already open on entry is left alone, so that
+    a job can run inside one. Neither entering nor exiting raises.
 
-    Blocks may be nested: for example, the block around a task is inside the block
-    around its middleware. Nested blocks share their database sessions, which end with
-    the outermost block.
+    Blocks may be nested, such as a task's block inside its middleware's block. Only the
+    outermost block resets the connections.
 
-    Pass `before_task=True` if the task runs next in this thread. Connection attributes
-    and execute wrappers that are set in the block then stay in place until the task has
-    finished.
+    Pass `before_task=True` for code that runs just before the task in the same thread.
+    Any connection attributes and execute wrappers that this code sets are then kept for
+    the task.
     """
 
     def __init__(self, *, before_task: bool = False) -> None:
@@ -80,8 +82,9 @@ class JobConnections:
                     continue
             if self._is_outermost_block:
                 if connection.connection is not None:
-                    # The connection was opened between jobs, for example by a log
-                    # handler. End that session, so that the job gets a fresh one.
+                    # Something opened this connection between jobs, such as a log
+                    # handler. Reset or close it, so that the job starts with a clean
+                    # database session.
                     _drop_connection_on_error(connection, _end_session)
                 sessions.get_session_manager(connection).begin_job(
                     keep=getattr(_thread_state, "reuse_connections", False)
@@ -140,9 +143,10 @@ def enable_connection_reuse() -> None:
 
 
 def wait_for_queue_item(queue: SimpleQueue[_Item]) -> _Item:
-    """Wait for the next item of the queue, in a thread that reuses its connections.
+    """Wait for the next item of the queue and return it.
 
-    If no item arrives soon, close the connections whose CONN_MAX_AGE is 0.
+    An idle thread should not hold on to its database connections. So if no item arrives
+    soon, close the thread's connections whose CONN_MAX_AGE is 0.
     """
     try:
         return queue.get_nowait()
@@ -189,12 +193,12 @@ def close_connections_outside_atomic() -> None:
 
 
 def _get_thread_connections() -> Sequence[Any]:
-    """Return this thread's connections that may be open.
+    """Return this thread's connections that may be open, from a cached list.
 
-    connections.all() checks every alias, which takes longer than all other work around
-    a job that uses no connection. So the list is cached, and the connection_created
-    receiver adds new connections. The cache is refreshed periodically, because that
-    signal isn't sent if the last step of connecting fails.
+    The list is cached because connections.all() checks every alias, which is slow
+    compared with a trivial job. New connections are added when connection_created is
+    sent. That signal isn't sent if the last step of connecting fails, so the list is
+    also rebuilt periodically.
     """
     now = clock.now()
     if (
@@ -288,8 +292,8 @@ def _roll_back_and_discard(connection: Any) -> None:
 
 def _discard_connection(connection: Any) -> None:
     """Close a connection so that no other job can reuse it."""
-    # close() would only return a pooled connection to the pool, which would reuse it
-    # without a reset.
+    # close() would only return a pooled connection to the pool, and the next job would
+    # get it with its session state intact. So disconnect it instead.
     is_pooled = connection_pools.is_pooled(connection, connection.connection)
     _drop_connection_on_error(
         connection, _drop_connection if is_pooled else _close_connection
@@ -330,9 +334,10 @@ _connection_hooks_installed = False
 
 
 def install_connection_hooks() -> None:
-    """Install the hooks that track connections, protect them from forks and test pooled ones.
+    """Install the worker's hooks for database connections. Further calls do nothing.
 
-    The hooks apply to connections opened after this call. Further calls do nothing.
+    The hooks track each new connection, keep forked processes from using it, and test
+    pooled connections at checkout. Connections that are already open are not affected.
     """
     global _connection_hooks_installed
     if not _connection_hooks_installed:

@@ -1,9 +1,9 @@
 """Protect the worker from processes that a task forks.
 
-A forked process must neither use the worker's connections nor continue as a worker. It
-inherits the sockets of every thread, and querying or closing one breaks the connection
-for the worker too. Even the automatic close at interpreter exit does so: on MySQL, a
-single os.fork() followed by sys.exit() disconnects every thread of the worker.
+A forked process must not continue as a second worker, or touch the worker's database
+connections. It inherits their sockets, so querying or closing a connection breaks it
+for the worker too. This even happens when the forked process just exits: on MySQL,
+os.fork() followed by sys.exit() disconnects every thread of the worker.
 """
 
 import contextlib
@@ -29,7 +29,7 @@ def track_connection(connection: Any) -> None:
 
 
 def register_fork_handler() -> None:
-    """Make every process forked from now on abandon the tracked connections."""
+    """Make processes that are forked from now on stop using the worker's database connections."""
     if hasattr(os, "register_at_fork"):  # Windows cannot fork.
         os.register_at_fork(after_in_child=_abandon_inherited_connections)
 
@@ -60,8 +60,8 @@ class ForkBarrier(UserCodeBlock):
 
 
 def _abandon_inherited_connections() -> None:
-    # Inherited pools hold the worker's sockets and have lost their threads, so make
-    # Django open new pools.
+    # An inherited connection pool is unusable: its sockets belong to the worker, and
+    # its background threads didn't survive the fork. Make Django open new pools.
     by_alias = get_pools_by_alias()
     _inherited_connections.append(dict(by_alias))
     by_alias.clear()

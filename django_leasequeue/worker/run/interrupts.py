@@ -30,10 +30,11 @@ _timeout_errors_by_thread: dict[int, JobTimeout | None] = {}
 
 
 class _RecordingJobTimeout(JobTimeout):
-    """A JobTimeout subclass whose constructor returns a plain JobTimeout and saves a reference.
+    """A helper that records the JobTimeout instance that is raised in an interrupted thread.
 
-    _raise_in_thread() accepts only an exception class, so this is the way to get hold
-    of the instance that the interrupted thread receives.
+    Python can only raise an exception in another thread if it is given the class, and
+    then creates the instance itself. So this class's constructor creates a plain
+    JobTimeout, saves a reference to it, and returns it.
     """
 
     def __new__(cls, created: JobTimeout | None = None) -> JobTimeout:  # type: ignore[misc]
@@ -45,9 +46,11 @@ class _RecordingJobTimeout(JobTimeout):
 
 
 class ThreadInterrupter:
-    """Raises JobTimeout in the thread that created this object, while that thread is in call().
+    """Lets another thread interrupt a function by raising JobTimeout in it.
 
-    `on_interrupt()` is called in the interrupting thread before each exception.
+    Create this object in the task's thread, and run the function with call(). Another
+    thread can then call interrupt(), which calls `on_interrupt()` just before it sends
+    the exception.
     """
 
     def __init__(self, on_interrupt: Callable[[], None]) -> None:
@@ -65,9 +68,10 @@ class ThreadInterrupter:
             self._can_be_interrupted = True
             return function()
         finally:
-            # This assignment must come first and involve no call, because Python only
-            # raises a pending exception at calls and loop ends. After this line at most
-            # one more exception can arrive.
+            # Stop further interrupts before doing anything else. Python only delivers
+            # an exception from another thread at a function call or at the end of a
+            # loop, so this plain assignment can't be interrupted. After it, at most one
+            # more JobTimeout can arrive.
             self._can_be_interrupted = False
             with self._interrupt_lock:
                 if self.has_interrupted:
@@ -78,8 +82,9 @@ class ThreadInterrupter:
 
         Call this after `call()`.
         """
-        # call() normally clears this flag. Under a debugger, however, JobTimeout can be
-        # raised in the trace function before any line of call(), and skip that step.
+        # call() normally clears this flag in its `finally` block. Under a debugger,
+        # however, JobTimeout can be raised before any line, so that assignment may have
+        # been skipped.
         self._can_be_interrupted = False
         if self.has_interrupted:
             _timeout_errors_by_thread.pop(self._thread_id, None)
@@ -95,10 +100,11 @@ class ThreadInterrupter:
         )
 
     def should_interrupt(self, is_grace_over: bool) -> bool:
-        """Return whether to interrupt the task now, given that its deadline has passed.
+        """Return whether to raise JobTimeout in a task that is past its deadline.
 
-        The task is not interrupted again while it handles JobTimeout, or during the
-        grace period.
+        The first interrupt is sent immediately. It is repeated only if the task is
+        still running after the grace period, or if the standard library swallowed the
+        exception. A task that is still handling a JobTimeout is not interrupted.
         """
         if not self._can_be_interrupted:
             return False
@@ -128,10 +134,11 @@ class ThreadInterrupter:
 
 
 def _discard_pending_timeout_error(thread: int) -> None:
-    """Clear any pending JobTimeout in this thread by raising and catching one in its place.
+    """Discard a JobTimeout that was sent to this thread but has not been raised yet.
 
-    Clearing it through the C API would make Python 3.11 and 3.12 check for it at every
-    later call, which halves their speed.
+    This is done by replacing it with a new JobTimeout and catching that. Clearing it
+    through the C API would make Python 3.11 and 3.12 check for it at every later call,
+    which halves their speed.
     """
     with contextlib.suppress(JobTimeout):
         _raise_in_thread(thread, JobTimeout)
@@ -139,10 +146,11 @@ def _discard_pending_timeout_error(thread: int) -> None:
 
 
 def _spin_until_interrupted() -> None:
-    """Loop until the pending exception is raised.
+    """Loop until Python raises the exception that was sent to this thread.
 
-    This is a separate function because Python 3.12 and 3.13 don't cover the jump at the
-    end of a loop with the surrounding `with` or `try`.
+    This must be a separate function because of a bug in Python 3.12 and 3.13. An
+    exception raised at the end of a loop iteration escapes a `with` or `try` in the
+    same function.
     """
     while True:
         pass
@@ -163,10 +171,11 @@ def _is_handling_timeout(thread: int) -> bool:
 
 
 def _was_swallowed_by_stdlib(error: JobTimeout | None) -> bool:
-    """Return whether the standard library caught the exception, so that the task never saw it.
+    """Return whether the standard library caught the JobTimeout, so that the task never saw it.
 
-    This is common in a task that logs: a thread is interrupted where it last released
-    the GIL, and Handler.emit() writes inside `except Exception`.
+    This is common in a task that logs. The interrupt tends to arrive during I/O, when
+    the thread has released the GIL, and logging's Handler.emit() does its I/O inside
+    `except Exception`.
     """
     if error is None or error.__traceback__ is None:
         return False
@@ -176,10 +185,10 @@ def _was_swallowed_by_stdlib(error: JobTimeout | None) -> bool:
 
 
 def _release_logging_locks() -> None:
-    """Release the locks of `logging` that this thread still owns.
+    """Release any `logging` locks that this thread still holds after being interrupted.
 
-    Every other thread would hang at its next log line. Only the owner can release an RLock, so
-    the locks of other threads are safe.
+    Otherwise every other thread would hang the next time it logs. Locks held by other
+    threads are not affected, since only its owner can release an RLock.
     """
     handlers = [reference() for reference in list(getattr(logging, "_handlerList", ()))]
     locks = [getattr(handler, "lock", None) for handler in handlers]

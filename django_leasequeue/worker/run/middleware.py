@@ -1,13 +1,13 @@
-"""Run the project's job middleware, which are context managers, around each run.
+"""Run the project's job middleware around each run of a task.
 
-The MIDDLEWARE setting lists callables that take the run's context and return a context
-manager. The context managers are entered in order and exited in reverse order, with the
-task's exception, if any. Middleware can't change the outcome by raising or suppressing
-an exception.
+The MIDDLEWARE setting lists callables that take the JobContext and return a context
+manager. The context managers are entered in order. They are exited in reverse order,
+and receive the task's exception, if any. Middleware can't change the outcome by raising
+or suppressing an exception.
 
-If middleware leaves a transaction open, the transaction is rolled back and logged. An
-`async def` task shares its connections with its middleware, and they are only checked
-at the end. There the open transaction is blamed on the task, and the job fails.
+If middleware leaves a transaction open, the transaction is rolled back and an error is
+logged. For an `async def` task the job also fails, because the worker can't tell
+whether the task or its middleware left the transaction open.
 """
 
 import asyncio
@@ -54,8 +54,8 @@ def get_middleware_stack(
 class MiddlewareStack:
     """A sync and async context manager that applies all middleware to one run.
 
-    It never raises, with one exception: `async with` propagates the CancelledError with
-    which the worker aborts a run before its task is called.
+    Exceptions from middleware are logged, not raised. However, if the worker cancels an
+    async run while its middleware is being entered, the CancelledError propagates.
     """
 
     __slots__ = (

@@ -1,25 +1,25 @@
 """Convert a task's return value or exception into the outcome to store in the job's row.
 
-The first matching rule below applies to an exception. An exception group is treated
-like a member that is one of this package's control exceptions, if it has one.
+The first matching rule applies:
 
-- JobRunAborted after the lease is lost: the outcome is Released. Storing it is refused,
-  or releases the job if the worker still held the lease after all.
+- JobRunAborted after the lease is lost: the job is released, unless it no longer
+  belongs to this worker.
 - JobCancelled after cancellation was requested: the job is cancelled.
-- Any error caused by an outage of the job database, except Snooze, Discard and Cancel:
-  the job runs again without counting an attempt, up to MAX_RECOVERIES times in a row.
-  This doesn't apply once the task has been interrupted at its timeout.
-- Any exception or return value after the task's timeout: an attempt is counted. The job
-  is retried after its backoff if attempts remain, unless `on_timeout` is "fail".
-- Snooze: the job runs again later without counting an attempt.
-- Cancel: the job is cancelled without counting an attempt.
-- Retry: an attempt is counted, and the job is retried after the delay if attempts
-  remain.
-- Discard, UnsupportedResult, or a class in `discard_on`: the job fails even if attempts
-  remain.
-- Any class not in `retry_on`, if that is not empty: the job also fails.
-- Everything else, including SystemExit with any code and KeyboardInterrupt: an attempt
-  is counted, and the job is retried after its backoff if attempts remain.
+- An error caused by an outage of the job database: the job runs again without using up
+  an attempt, up to MAX_RECOVERIES times in a row. This rule is skipped for Snooze,
+  Discard and Cancel, and if a timeout interrupted the task.
+- Any exception or return value after the timeout: a failed attempt. With
+  `on_timeout="fail"`, the job fails permanently.
+- Snooze: the job runs again later without using up an attempt.
+- Cancel: the job is cancelled without using up an attempt.
+- Retry: a failed attempt, which is retried after the requested delay.
+- Discard, UnsupportedResult, or a class in `discard_on`: the job fails permanently.
+- A class that is not in `retry_on`, if that option is set: the job fails permanently.
+- Everything else, including SystemExit and KeyboardInterrupt: a failed attempt.
+
+After a failed attempt, the job is retried with backoff if it has attempts left. If an
+exception group contains an exception such as Retry or Cancel, the rule for that
+exception applies.
 """
 
 from collections.abc import Iterator
@@ -70,8 +70,8 @@ from django_leasequeue.worker.error_redaction import (
 )
 from django_leasequeue.worker.log import log_job_message, logger, plural
 
-# A job with an unknown task is retried for five minutes, by which time a deploy should
-# have reached every worker.
+# If a worker doesn't know a job's task, a deploy may be in progress. So the job is
+# retried for five minutes, by which time the new code should have reached every worker.
 UNKNOWN_TASK_RETRY_DELAY = timedelta(seconds=30)
 MAX_UNKNOWN_TASK_TRIES = 10
 
@@ -84,9 +84,11 @@ _CONTROL_FLOW_EXCEPTIONS = (JobRunAborted, JobCancelled, Cancel, Discard, Snooze
 def get_outcome_for_return_value(
     job: ClaimedJob, task: TaskOptions, context: JobContext, value: Any
 ) -> Outcome:
-    """Return the outcome of a run whose task returned `value`. A late return is a timeout.
+    """Return the outcome of a run whose task returned `value`.
 
-    A value that can't be stored is dropped, with a warning and an event on the job.
+    If the task returned after its deadline, the run counts as timed out. If the value
+    can't be stored, the job succeeds without a result, and a warning is logged and
+    recorded on the job.
     """
     if context.limit.is_exceeded:
         return timeout_outcome(job, task, None)
@@ -116,8 +118,8 @@ def get_outcome_for_exception(
         case Snooze() | Discard() | Cancel() | UnsupportedResult():
             pass
         case _ if context.limit.was_interrupted:
-            # The timeout's interrupt can break the connection, which must not be
-            # mistaken for an outage.
+            # Skip the check for a database outage. Interrupting a timed-out task can
+            # break its connection, which would look like an outage.
             pass
         case _ if outage_retry := get_outage_retry_outcome(job, task, context, error):
             return outage_retry
@@ -176,8 +178,9 @@ def permanent_failure_outcome(
 def strip_traceback_locals(outcome: Outcome) -> Outcome:
     """Clear the local variables in the traceback of the outcome's exception; return the outcome.
 
-    The outcome may wait a long time for the database and should not keep those objects
-    alive. This can't be done earlier, because middleware must see the intact exception.
+    This frees the task's objects, since the outcome may stay in memory for a long time
+    before it can be stored. Call this only after the middleware has exited, because
+    middleware must see the intact exception.
     """
     if isinstance(outcome, Failed) and outcome.exception is not None:
         clear_traceback_locals(outcome.exception)
@@ -189,9 +192,9 @@ def get_outage_retry_outcome(
 ) -> RetryLater | None:
     """Return a retry outcome if the run failed because the job database was unreachable.
 
-    Such a retry doesn't use up an attempt. The first one is due immediately, since this
-    process starts no job until the database is back. Later ones are delayed, because
-    other processes may not have noticed the outage yet.
+    Such a retry doesn't use up an attempt. The first retry has no delay, since this
+    process starts no job until the database is back. Further retries are delayed,
+    because other processes may not have noticed the outage yet.
 
     Return None if the error is not an outage. Also return None after too many outages
     in a row, since the task itself may be breaking its connection.
@@ -311,7 +314,7 @@ def unknown_task_outcome(job: ClaimedJob, error: UnknownTask) -> Outcome:
 
 
 def too_many_crashes_outcome(job: ClaimedJob, limit: int) -> Failed:
-    """Return the failure of a job that was running in too many workers that died."""
+    """Return the outcome that fails a job because too many workers died while running it."""
     lost = plural(
         job.recoveries,
         "worker was lost while it ran",

@@ -81,9 +81,10 @@ class ProgressWriter:
                 with self._statement_timeout:
                     jobs = Job.objects.using(self._database)
                     is_held = jobs.progress(run.job, text)
-                    # The write fails if the lease has expired, but the run may still
-                    # own the job: the task's own transaction can renew the lease when
-                    # it commits.
+                    # A rejected write doesn't prove that the job was taken away. The
+                    # lease may only have expired while the task has a long transaction
+                    # open, which renews the lease when it commits. So check whether the
+                    # row still belongs to this run.
                     owns_job = is_held or row_with_claim_token(jobs, run.job).exists()
             except Exception as error:
                 logger.debug("Could not store progress: %s", error)

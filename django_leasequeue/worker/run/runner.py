@@ -129,9 +129,9 @@ def prepare_task_call(job: ClaimedJob, context: JobContext) -> TaskCall | Outcom
         return unknown_task_outcome(job, error)
     if job.recoveries or job.lost_alone:
         limit = get_max_recoveries(job, task)
-        # Fail a job that has crashed too many workers. Only crashes in which it ran
-        # alone count, since otherwise another job may be at fault. The exception is a
-        # limit of 0, with which any crash counts.
+        # Fail a job that keeps crashing its workers. A crash only counts if no other
+        # job was running in the process, since the other job may have caused it. If the
+        # limit is 0, however, every crash counts.
         if max(job.lost_alone, min(job.recoveries, 1)) > limit:
             return too_many_crashes_outcome(job, limit)
     try:
@@ -167,7 +167,7 @@ def _parse_arguments(text: str, field_name: str, expected_type: type) -> Any:
 def execute_with_middleware(
     job: ClaimedJob, context: JobContext, call: TaskCall
 ) -> Outcome:
-    """Call the task in this thread, inside its middleware. See execute_task()."""
+    """Call the task in this thread, inside its middleware, and return the outcome."""
     middleware = get_middleware_stack(job, context)
     # The middleware of an async task is entered in the event loop.
     with nullcontext() if middleware is None or call.task.is_async else middleware:
@@ -183,10 +183,11 @@ def execute_task(
     context: JobContext,
     call: TaskCall,
 ) -> Outcome:
-    """Call the task in this thread, and clean up its connections afterwards.
+    """Call the task in this thread, clean up its database connections, and return the outcome.
 
-    The caller has already entered `middleware`, unless the task is `async def`. The
-    caller must also end the time limit.
+    For a sync task, the caller must already have entered `middleware`. For an `async
+    def` task, it is entered here. The caller must call `context.limit.end()`
+    afterwards.
     """
     with JobConnections() as job_connections:
         with context.limit.track_connections():
@@ -211,7 +212,7 @@ def execute_task(
 
 
 class _TimeLimitedConnections(AsyncTaskConnections):
-    """The connections of an async task, whose statements are cancelled at its deadline."""
+    """Manages an async task's database connections, and cancels its queries if it times out."""
 
     def __init__(self, threads: DatabaseThreadPool, limit: RunTimeLimit) -> None:
         super().__init__(threads)
@@ -233,8 +234,9 @@ async def _execute_in_event_loop(
     """Await an `async def` task in the current event loop. See arun_task()."""
     middleware = get_middleware_stack(job, context)
     async with _TimeLimitedConnections(threads, context.limit) as job_connections:
-        # Run the job in a separate asyncio.Task. A job that cancels itself can then be
-        # distinguished from the worker cancelling this coroutine.
+        # Run the job in its own asyncio.Task, so that two kinds of CancelledError can
+        # be distinguished: the job cancelling itself (a failure), and the worker
+        # cancelling this coroutine.
         running = asyncio.create_task(
             _await_async_task(middleware, job, context, call, asyncio.current_task())
         )
@@ -256,8 +258,9 @@ def _call_sync_task(
 ) -> Outcome:
     """Call a sync task under its time limit, and return the outcome.
 
-    If the task doesn't succeed, wait for any steps that it is still running in other
-    threads. They must end before the job can be retried.
+    The task may have started steps (`context.step()` calls) in other threads. If it
+    doesn't succeed, wait for those steps, so that they can't overlap with a retry of
+    the job.
     """
     limit = context.limit
     previous_origin = origins.set_dispatch_origin(origins.format_job_origin(job.id))
@@ -327,11 +330,11 @@ async def _await_async_task(
 
 
 def _end_time_limit_unless_exceeded(limit: RunTimeLimit) -> None:
-    """End the time limit, unless the run has timed out.
+    """Stop enforcing the time limit, unless the run has timed out.
 
-    After a timeout the limit stays active until the run's connections are closed.
-    Closing can hang on a lock that the interrupt left held, or on a sync_to_async()
-    call that outlasts its coroutine.
+    A timed-out run still has to close its database connections, and that can hang, so
+    the limit stays active until then. For example, the interrupted task may have left a
+    lock held, or one of its sync_to_async() calls may still be running.
     """
     if not limit.is_exceeded:
         limit.end()
@@ -340,20 +343,23 @@ def _end_time_limit_unless_exceeded(limit: RunTimeLimit) -> None:
 def _get_deadline_for_running_steps(
     context: JobContext, outcome: Outcome
 ) -> float | None:
-    """Return until when to wait for steps that are still running after their task has ended.
+    """Return the time at which to stop waiting for the steps of a task that has ended.
 
-    None means no limit: if a step exceeds the timeout, the process is killed and the
-    job runs again. A failed or cancelled job must not run again, so it only waits until
-    its deadline.
+    A task can end while its `context.step()` calls are still running in other threads.
+    If the job will run again anyway, return None to wait indefinitely. At worst, a step
+    then exceeds the task's timeout, and the process is killed.
+
+    If the job has failed or been cancelled, killing the process would wrongly make the
+    job run again. In that case, return the time at which the task times out.
     """
     return context.limit.deadline if isinstance(outcome, Failed | Cancelled) else None
 
 
 def prepare_return_value(call: TaskCall, value: Any) -> Any:
-    """Return the task's return value, converted by the django.tasks adapter if it has one.
+    """Check a task's return value and return it, converted if the task is from django.tasks.
 
-    Raises UnsupportedResult, or TypeError for a coroutine or generator that has not
-    run.
+    Raises TypeError if the value is a coroutine or generator, since its code has not
+    run. Raises UnsupportedResult if the conversion fails.
     """
     if type(value) in _LAZY_RESULT_TYPES:
         description = _LAZY_RESULT_TYPES[type(value)]

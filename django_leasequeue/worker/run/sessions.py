@@ -1,15 +1,17 @@
 """Give each job a fresh database session without opening a new connection for it.
 
-Opening a connection takes longer than most jobs. So after a job the session is reset on
-the server (db/session_reset.py), and the driver connection is detached from Django's
-DatabaseWrapper, which then appears closed. The next connect() gets that driver
-connection back, as if from a pool: Django initializes it and sends connection_created.
-If the wrapper is still closed after a job, the job didn't use it, and no reset is
-needed.
+Opening a connection takes longer than most jobs, so connections are reused like this:
 
-Third-party packages also keep state on the wrapper, such as the tenant of
-django-tenants. So the wrapper's attributes and execute wrappers are restored after each
-job.
+- After a job, the session is reset on the server (db/session_reset.py).
+- The driver's connection is detached from Django's connection object, which then
+  appears closed.
+- The next connect() gets the same driver connection back, as if from a pool. Django
+  initializes it and sends connection_created.
+
+If a job never connects, there is nothing to reset.
+
+Third-party packages also keep state on Django's connection object, such as the tenant
+of django-tenants. So its attributes and execute wrappers are restored after each job.
 """
 
 import contextlib
@@ -34,15 +36,15 @@ from django_leasequeue.private_api.connections import (
 from django_leasequeue.private_api.transactions import clear_transaction_state
 from django_leasequeue.worker.run import connection_pools
 
-# A connection that has been idle for this many seconds is closed. If it has to stay
-# open, because a job is running or CONN_MAX_AGE says so, it is tested before its next
-# use. Servers and firewalls drop idle connections, and that must not fail a job.
+# Servers and firewalls drop idle connections, and that must not fail a job. So a
+# connection is closed once it has been idle for this many seconds. If it has to stay
+# open (during a job, or due to CONN_MAX_AGE), it is tested before its next use instead.
 CONNECTION_IDLE_SECONDS = 1.0
 # If CONN_MAX_AGE is 0, a busy thread reconnects after this many seconds. That is cheap,
 # and frees the memory that the session has accumulated on the server.
 _MAX_CONNECTION_AGE_SECONDS = 60.0
-# The time of the last invalidate_idle_sessions() call. Connections that were idle at
-# that time are not reused.
+# The time at which all idle connections were last declared unusable, as after a
+# database outage. Connections that were idle then are not reused.
 _sessions_invalidated_at = -1.0
 
 
@@ -65,7 +67,7 @@ def get_driver_connection(connection: Any) -> Any:
 
 
 def invalidate_idle_sessions() -> None:
-    """Make all currently idle connections be closed instead of reused."""
+    """Prevent the reuse of all connections that are idle right now."""
     global _sessions_invalidated_at
     _sessions_invalidated_at = clock.now()
 
@@ -103,9 +105,9 @@ class SessionManager:
         self._reuse_connections = False
         # The attributes of the Django connection before the current job, or None between jobs.
         self._attributes_before_job: _AttributeSnapshot | None = None
-        # The state of the driver connection: how to reset it (None if it can't be
-        # reused), its connection parameters, when it expires, and when it was last
-        # reset.
+        # Information about the current driver connection: the object that resets its
+        # session (None if it can't be reused), the parameters it was opened with, when
+        # it expires, and since when it has been idle.
         self._session_resetter: SessionResetter | None = None
         self._connection_params: dict[str, Any] = {}
         self._connection_expires_at = self._connection_idle_since = 0.0
@@ -126,7 +128,7 @@ class SessionManager:
             attributes.restore(self._connection)
 
     def on_connected(self) -> None:
-        """Record that the session's setup, by Django and connection_created receivers, is done."""
+        """Record that Django and the connection_created receivers have set up a new session."""
         if self._session_resetter is None:
             return
         self._session_resetter.mark_setup_complete()
@@ -203,8 +205,8 @@ class SessionManager:
 
     def _reuse_or_open_connection(self, params: dict[str, Any]) -> Any:
         """Return the idle driver connection, or open a new one. Django's connect() calls this."""
-        # Clear the attribute first. If JobTimeout interrupts the following lines, the
-        # partly prepared connection is then not reused.
+        # Clear the attribute first. If the task's timeout interrupts the following
+        # lines, the half-prepared connection must not be reused by the next job.
         idle_driver, self.idle_driver_connection = self.idle_driver_connection, None
         if idle_driver is not None:
             with contextlib.suppress(*self._database_error_classes):
@@ -222,10 +224,11 @@ class SessionManager:
         return driver
 
     def _reset_pooled_connection_if_used(self, driver: Any) -> bool:
-        """Reset a pooled connection that was last used outside a job; return False on failure.
+        """Reset a pooled connection if it still has session state from its previous user.
 
-        Web requests and threads started by tasks return their connections to the pool
-        without a reset.
+        Jobs reset their connections before returning them to the pool, but web requests
+        and threads started by tasks don't. Return False if a reset was needed and
+        failed.
         """
         if (
             not connection_pools.is_pooled(self._connection, driver)
@@ -317,9 +320,9 @@ class _AttributeSnapshot:
         """Restore the connection's attributes and execute wrappers from this snapshot."""
         values, saved = vars(connection), self._attribute_values
         if values["connection"] is not saved["connection"]:
-            # Skip a connection that is still open, since its attributes describe the
-            # live session. Django never closes the connection to an in-memory SQLite
-            # database.
+            # Don't restore the attributes of a connection that is still open, since
+            # they describe its live session. This happens with in-memory SQLite
+            # databases, which Django never closes.
             return
         values.update(saved)
         get_execute_wrappers(connection)[:] = self._execute_wrappers

@@ -1,18 +1,18 @@
-"""Track the database connections of a run with a time limit, and cancel their statements.
+"""Cancel the SQL statements of a task that has timed out.
 
-A thread that waits for the database can't be interrupted, and a server finishes a
-statement even after its client has died. So a timeout has to cancel the statement too.
+Raising JobTimeout in the task is not enough. A thread that waits for the database can't
+be interrupted, and the server finishes a statement even after its client has died.
 
-A cancel request hits whichever statement is running when it arrives. Until the server
-has confirmed the request, the run therefore must not send another statement, return the
-connection to a pool, or pass its thread to the next job.
+Three things need care:
 
-An exception inside the driver leaves a result unread, and the connection then rejects
-the statements of the task's cleanup code. So the interrupt waits until the thread has
-left the driver.
-
-JobTimeout can be raised at any line that the task's thread executes here, so those
-lines take no lock.
+- A cancel request hits whichever statement is running when it arrives. So until the
+  server confirms the request, the connection must not run another statement, return to
+  a pool or be used by the next job.
+- Raising JobTimeout inside the database driver would leave a result unread, and the
+  task's cleanup code could no longer use the connection. So the exception is delayed
+  until the driver returns.
+- JobTimeout can be raised at any line that the task executes in this module, so those
+  lines take no lock.
 """
 
 import contextlib
@@ -42,8 +42,8 @@ _INTERRUPT_DELAY_SECONDS = 0.05
 # Maximum time to wait for a cancelled statement to return before raising JobTimeout in
 # the task anyway.
 _MAX_STATEMENT_WAIT_SECONDS = 1.0
-# Delay before the cancel request is sent to the database. It allows time to find out
-# that a thread is not executing a statement, so that the request can be skipped. That
+# Wait this long before asking the database to cancel a statement. The connection may
+# turn out to be idle in that time, and the request can then be skipped. Skipping it
 # saves opening a connection on MySQL, and keeps open cursors intact on SQLite.
 _CANCEL_DELAY_SECONDS = 0.05
 # Maximum time that a run waits for a cancel request to complete. Older drivers send the
@@ -53,8 +53,9 @@ _POLL_INTERVAL_SECONDS = 0.005
 
 
 class _ThreadState(threading.local):
-    # While this thread works for a run with a time limit, a function that registers
-    # each new connection with that run.
+    # A function that is called with each connection that this thread opens, so that its
+    # statements can be cancelled on a timeout. None unless the thread is running a task
+    # with a time limit.
     register_connection: Callable[[Any], None] | None = None
 
 
@@ -79,12 +80,11 @@ class StatementCanceller:
         # The connections of each thread that is inside track_connections(), by thread id.
         self._connections_by_thread: dict[int, list[Any]] = {}
         # Keeps cancel() from running at the same time as the cleanup in
-        # track_connections(). A lock is safe there, since JobTimeout can't be raised in
-        # either place.
+        # track_connections(). JobTimeout can't be raised in either place, so it can't
+        # leave this lock held.
         self._lock = threading.Lock()
         self._is_cancel_in_progress = self._rejects_new_statements = False
-        #: Whether the cancelling thread still has to call the `interrupt` function
-        #: passed to cancel().
+        #: Whether cancel() has put off interrupting the task, to let a statement return first.
         self.is_interrupt_delayed = False
         # Connections whose threads are waiting for the current cancel request, and so
         # are not executing a statement.
@@ -96,9 +96,10 @@ class StatementCanceller:
 
     @contextlib.contextmanager
     def track_connections(self) -> Iterator[None]:
-        """Track this thread's connections as part of the run until the `with` block exits."""
+        """Make this thread's statements cancellable by cancel() for the duration of the block."""
         if _thread_state.register_connection is not None:
-            # The thread is already tracked, as for a step in the task's own thread.
+            # An enclosing block already tracks this thread, as when a task calls
+            # `context.step()` directly.
             yield
             return
         connection_created.connect(_register_new_connection)
@@ -140,17 +141,19 @@ class StatementCanceller:
         )
 
     def cancel(self, interrupt: Callable[[], None] | None = None) -> None:
-        """Cancel the running statements from a new thread. Never waits for the database.
+        """Cancel the task's running SQL statements in the background, without blocking.
 
-        New statements and the driver's errors are delayed until `interrupt()` has been
-        called, so that the task sees JobTimeout rather than a database error.
+        `interrupt()`, if given, is called to interrupt the task itself. The task should
+        see JobTimeout rather than a database error. So until that call, its new
+        statements and any errors from the driver are held back.
         """
         with self._lock:
             targets = self._get_open_connections()
             for connection in targets:
                 self._patch_connection_close(connection)
             if self._is_cancel_in_progress:
-                # A cancel is in progress, and is still blocking new statements.
+                # An earlier cancel request is still in progress and blocks new
+                # statements, so there is nothing new to cancel.
                 targets = []
             elif targets:
                 self._is_cancel_in_progress, self._connections_awaiting_cancel = (

@@ -1,7 +1,7 @@
-"""Read and record the steps of running tasks from a separate thread.
+"""Read and store the results of `context.step()` calls in a separate thread.
 
-The thread has its own connection, so a task's transactions do not affect its steps, and a coroutine
-never waits for the database.
+The thread has its own connection, so a rollback in the task can't undo a stored result,
+and an async task never blocks on the database.
 """
 
 import queue
@@ -20,10 +20,10 @@ from django_leasequeue.worker.threads import create_essential_thread
 
 
 class StepStore(BaseStepStore):
-    """Reads and records steps in a separate thread, which starts on first use.
+    """Reads and stores step results in a separate thread, which starts on first use.
 
-    If a query may succeed on a retry, its Future fails with StepStoreUnavailable, whose
-    cause is the database error.
+    Each query returns a Future. After a database error that is worth retrying, the
+    Future raises StepStoreUnavailable, with the original error as its cause.
     """
 
     def __init__(self, database: str) -> None:
@@ -77,7 +77,9 @@ class StepStore(BaseStepStore):
             future.set_result(result)
 
     def _wrap_retryable_error(self, error: Exception) -> Exception:
-        """Return the exception to raise in the run: StepStoreUnavailable if a retry may succeed."""
+        """Wrap a database error in StepStoreUnavailable if a retry may help, or else
+        return it as is.
+        """
         if not isinstance(error, Error) or isinstance(
             error, (DataError, IntegrityError)
         ):

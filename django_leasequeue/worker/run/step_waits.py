@@ -1,7 +1,8 @@
-"""Helpers with which steps wait for database queries and for functions in other threads.
+"""Helpers that let `context.step()` and `context.astep()` share one implementation.
 
-The step logic is written as generators that yield the futures to wait for, so that the
-same code works in a thread and in an event loop.
+A step has to wait for database queries and for functions in other threads. Its logic is
+written as generators that yield each future to wait for. The helpers here run such a
+generator either in a thread or in an event loop.
 """
 
 import asyncio
@@ -39,11 +40,11 @@ async def run_generator_async(
     cancel_grace_seconds: float = 0.0,
     cancel: asyncio.CancelledError | None = None,
 ) -> Any:
-    """Run a WaitGenerator to completion without blocking the event loop; return its result.
+    """Run the generator to completion, awaiting each future that it yields; return its result.
 
-    If this coroutine is cancelled, it continues for up to `cancel_grace_seconds` before
-    it raises the CancelledError. `cancel` is a CancelledError that the caller has
-    already caught.
+    If this coroutine is cancelled, the generator gets up to `cancel_grace_seconds` to
+    finish before the CancelledError is raised. If the caller has already caught a
+    CancelledError, pass it as `cancel` to get the same behavior.
     """
     deadline = clock.now() + cancel_grace_seconds
     while True:
@@ -66,11 +67,12 @@ async def run_generator_async(
 async def call_in_thread(
     function: Callable[..., Any], *args: Any
 ) -> tuple[Any, asyncio.CancelledError | None]:
-    """Call a sync function in a thread; return its result and any CancelledError received.
+    """Call a sync function in a thread, without losing its result if the caller is cancelled.
 
-    A cancellation before the function starts prevents the call. Once the function has
-    started, this waits for it despite a cancellation, so that its result can be
-    recorded.
+    Return (result, None) normally. If the caller is cancelled while the function is
+    running, wait for it anyway and return (result, the CancelledError). The caller can
+    then record the result before re-raising. If the caller is cancelled before the
+    function starts, it is not called.
     """
     future: Future[Any] = Future()
 

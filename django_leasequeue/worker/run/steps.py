@@ -1,8 +1,8 @@
 """Run the durable steps of a task, whose results are stored so that later runs skip them.
 
-A step's result is recorded before the task continues. When the job is retried or
-recovered within the same round, the step returns that result instead of running again.
-See docs/steps.md.
+A step's result is stored before the task continues. If the job is retried automatically
+or its worker dies, the next run gets the stored result instead of calling the step's
+function again. See docs/steps.md.
 """
 
 import asyncio
@@ -78,7 +78,7 @@ class BaseStepStore:
     database: str
 
     def read_step_names(self, job: ClaimedJob) -> Future[Any]:
-        """Read the names of the job's recorded steps, in its current round of attempts."""
+        """Read the names of the steps that the job's earlier attempts have completed."""
         return self._submit_query(lambda: get_step_names(self._get_job_queryset(), job))
 
     def read_step_result(self, job: ClaimedJob, name: str) -> Future[Any]:
@@ -121,8 +121,8 @@ class StepRunner:
         self._lock = threading.Lock()
         # The names of the steps that this run has started.
         self._started_step_names: set[str] = set()
-        # For each running step, a future that completes when it ends, mapped to the id
-        # of its thread.
+        # The steps that are currently running. Each key is a future that completes when
+        # the step ends, and its value is the id of the step's thread.
         self._running_steps: dict[Future[None], int] = {}
         # The unfinished asyncio tasks that have started steps.
         self._asyncio_tasks_with_steps: set[asyncio.Task[Any]] = set()
@@ -196,14 +196,17 @@ class StepRunner:
     def wait_for_running_steps(self, deadline: float | None) -> None:
         """Wait for the steps running in other threads, after the task has ended without success.
 
-        No new step can start by then (see JobContext.end()). `deadline` is the
-        `clock.now()` time at which to give up, or None to wait indefinitely.
+        No new step can start at this point. `deadline` is the `clock.now()` time at
+        which to give up, or None to wait indefinitely.
         """
         with StallDetectionPause():
             run_generator_blocking(self._wait_for_other_threads(deadline))
 
     async def await_running_steps(self, deadline: float | None) -> None:
-        """Async version of finish(), which first cancels other coroutines that have run steps."""
+        """Async version of wait_for_running_steps().
+
+        It first cancels the task's other coroutines that have started steps.
+        """
         current_task, loop = asyncio.current_task(), asyncio.get_running_loop()
         others = [
             task
@@ -283,7 +286,12 @@ class StepRunner:
             ended.set_result(None)
 
     def _check_step_is_durable(self, name: str) -> None:
-        """Raise StepRefused if the step's effects could be rolled back after it is recorded."""
+        """Raise StepRefused if a step can't safely run here.
+
+        Inside a transaction or an atomic task, the step's writes could be rolled back
+        after it was recorded as done. Steps are also refused in a process that the task
+        has forked.
+        """
         reason = None
         if self._context.task is not None and self._context.task.atomic:
             reason = "the task is atomic, so a rollback would undo the step too"
@@ -305,7 +313,8 @@ class StepRunner:
         if self._context.has_ended:
             raise JobRunAborted(self._job.id, "its task has ended")
         if self._recorded_step_names is None:
-            # On the job's first claim no step can have been recorded yet, so skip the query.
+            # If this is the job's first run, no step can have been recorded yet, so
+            # skip the query.
             recorded_names: set[str] = set()
             if self._job.claims > 1:
                 recorded_names = yield from self._query_with_retries(
@@ -367,8 +376,7 @@ class StepRunner:
             yield from self._sleep_and_check_lease(pause)
 
     def _sleep_and_check_lease(self, seconds: float) -> WaitGenerator:
-        # Sleep in short intervals, since JobTimeout can only be raised in this thread
-        # between them.
+        # Sleep in short intervals, since the task's timeout can't interrupt a sleep in progress.
         deadline = clock.now() + seconds
         while (remaining := deadline - clock.now()) > 0:
             self._raise_if_lease_lost()
@@ -395,7 +403,11 @@ def _validate_step_name(name: Any) -> None:
 
 
 def _serialize_result(name: str, value: Any) -> tuple[Any, str]:
-    """Return a step's result as later runs will load it, together with its JSON string."""
+    """Serialize a step's result, and return (value, JSON string).
+
+    If the result had to be converted for JSON, `value` is the converted form. The task
+    then sees the same value now as when a retry loads it.
+    """
     dump = partial(
         serialization.dump,
         value,

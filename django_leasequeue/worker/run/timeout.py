@@ -22,9 +22,9 @@ from django_leasequeue.worker.sleeping import Wakeup
 TIMEOUT_GRACE_SECONDS = 5.0
 # Seconds between two checks of a run that is past its deadline.
 _OVERDUE_POLL_SECONDS = 0.05
-# The maximum sleep of the thread that enforces deadlines. Time in which the machine is
-# suspended counts toward a deadline but not toward a sleep, so a long sleep could
-# overshoot.
+# The thread that enforces deadlines sleeps for at most this long. If the machine is
+# suspended, a sleep is paused but deadlines are not, so a long sleep could end far too
+# late.
 _MAX_SLEEP_SECONDS = 5.0
 _NULL_CONTEXT = nullcontext()
 
@@ -75,16 +75,17 @@ class DeadlineThread:
 
     def _run_timers(self) -> None:
         while not self._is_closed:
-            # While the timers are scanned, set the wakeup time to infinity. A
-            # concurrent add() then always wakes this thread, so its timer is not
-            # missed.
+            # Another thread may add a timer during the scan below. add() only wakes
+            # this thread if the timer is due before the next wakeup, so set that to
+            # infinity to make sure that the timer is not missed.
             self._next_wakeup_at = float("inf")
             now = clock.now()
             for timer, due_at in self._due_times_by_timer.copy().items():
                 if due_at <= now:
                     self._due_times_by_timer.pop(timer, None)
                     if (next_check_at := timer.check()) is not None:
-                        # setdefault() keeps the due time of a concurrent add().
+                        # If another thread has rescheduled this timer in the meantime,
+                        # keep its due time.
                         self._due_times_by_timer.setdefault(timer, next_check_at)
             self._next_wakeup_at = min(
                 [now + _MAX_SLEEP_SECONDS, *self._due_times_by_timer.copy().values()]
@@ -93,14 +94,18 @@ class DeadlineThread:
 
 
 class RunTimeLimit:
-    """The time limit of one run, active from `start()` to `end()`.
+    """Enforces the timeout of one run of a task.
 
-    After `start()`, call the task through `call_with_timeout()`, or await it inside
-    `cancel_coroutine_at_deadline()`. Call `record_task_end()` as soon as the task returns or
-    raises, and `end()` after the run's cleanup.
+    Use it in this order:
 
-    `seconds` is None for no limit. `deadlines` is the thread that enforces the limit.
-    Without it nothing interrupts the task, which then has to check the deadline itself.
+    - Call `start()`.
+    - Call the task through `call_with_timeout()`, or await it inside
+      `cancel_coroutine_at_deadline()`.
+    - Call `record_task_end()` as soon as the task returns or raises.
+    - Call `end()` after the run's cleanup.
+
+    `seconds` is the timeout, or None for no limit. `deadlines` is the thread that
+    interrupts the task. Without that thread, the task has to check the deadline itself.
     """
 
     def __init__(
@@ -170,12 +175,13 @@ class RunTimeLimit:
         self._has_run_ended = True
         self._deadline_thread.discard(self)
         if clock.now() >= self.deadline and not self._has_cancelled_statements:
-            # Cancel any statements of steps in other threads, which may outlast the run.
+            # The task may have left `context.step()` calls running in other threads.
+            # Cancel their SQL statements too.
             self._statement_canceller.cancel()
         self._on_run_ended()
 
     def check(self) -> float | None:
-        """Interrupt the task if necessary, and return the time of the next check. See Timer."""
+        """Interrupt the task if it is past its deadline. Return when to check again, or None."""
         if self._has_run_ended or self.deadline is None:
             return None
         now, interrupter = clock.now(), self._interrupter

@@ -1,9 +1,9 @@
-"""Renew a run's lease inside the task's own transactions, just before they commit.
+"""Renew a job's lease inside the task's own transactions, just before they commit.
 
-A task's transaction can block the supervisor's lease renewals: on SQLite a write
-transaction blocks all other writers, and on other databases a task may lock its job's
-row. No other worker can take the job during the transaction, but the lease could be
-expired by the time it commits.
+The supervisor process normally renews leases, but a task's transaction can block it. On
+SQLite a write transaction blocks all other writers, and on other databases a task may
+lock its own job's row. No other worker can take the job during such a transaction. But
+without this module, the lease could have expired by the time it commits.
 """
 
 import contextlib
@@ -43,8 +43,9 @@ class _RunProtocol(Protocol):
     def context(self) -> _JobContextProtocol: ...
 
 
-# A task's transaction renews the lease once this fraction of the lease has passed. The
-# supervisor normally renews after a third, so by then it has missed a renewal.
+# The supervisor process normally renews a lease after a third of its duration. If this
+# larger fraction has passed, it has missed a renewal, and the task's own transaction
+# renews the lease instead.
 _RENEW_AFTER_LEASE_FRACTION = 0.5
 # The run that this thread or coroutine belongs to.
 _current_run: ContextVar[_RunProtocol | None] = ContextVar(
@@ -98,8 +99,9 @@ def _execute_and_renew_lease(
     try:
         return execute(sql, params, many, context)
     finally:
-        # Don't renew after a statement that returns rows, since it may still be
-        # running. Don't renew after BEGIN either, since the renewal itself sends BEGIN.
+        # Skip the renewal in two cases. A statement that returns rows may still be
+        # running. And the renewal itself sends BEGIN, so renewing after BEGIN would
+        # recurse.
         if context["cursor"].description is None and not sql.startswith("BEGIN"):
             _renew_lease_in_new_transaction(context["connection"])
 
@@ -140,15 +142,19 @@ def renew_lease_if_due(job: ClaimedJob, context: _JobContextProtocol) -> bool:
         connection = connections[context.database]
         if not needs_rollback(connection):
             return False
-        # The server has rolled back the whole transaction, as after a deadlock, and not
-        # only the renewal. Raise, so that the task doesn't assume that it has
-        # committed.
+        # The error rolled back the task's whole transaction, not only the lease
+        # renewal, as a deadlock does. Re-raise it, or the task would assume that its
+        # writes were committed.
         set_needs_rollback(connection, connection.in_atomic_block)
         raise
 
 
 def may_still_own_job(job: ClaimedJob, context: _JobContextProtocol) -> bool:
-    """Return whether the run may still own its job, although its lease has expired by the clock."""
+    """Return whether the run may still own its job, although its lease appears to have expired.
+
+    The task's own transaction can block lease renewals. In that case it has also kept
+    other workers from taking the job.
+    """
     if context.database is None:
         return False
     thread_connection, task_connection = (
@@ -156,9 +162,9 @@ def may_still_own_job(job: ClaimedJob, context: _JobContextProtocol) -> bool:
         context.connection,
     )
     if not thread_connection.features.has_select_for_update:
-        # SQLite: if a transaction blocked the lease renewal, it also kept other workers
-        # from claiming the job. So check whether the row still has this run's claim
-        # token.
+        # On SQLite, a transaction that blocked the lease renewal also kept other
+        # workers from claiming the job. So check whether the job's row still belongs to
+        # this run.
         try:
             return row_with_claim_token(
                 _get_job_queryset(context.database), job
@@ -174,8 +180,9 @@ def may_still_own_job(job: ClaimedJob, context: _JobContextProtocol) -> bool:
     ):
         return False
     if task_connection is not thread_connection:
-        # The task's open transaction may have the job's row locked. Only the thread
-        # that owns that transaction can check, so assume that it does.
+        # The task has a transaction open in another thread. If it has the job's row
+        # locked, no other worker can have taken the job. Only that thread can check, so
+        # assume that the run still owns the job.
         return True
     try:
         return _renew_lease(job, context.database)

@@ -20,10 +20,10 @@ _MIN_RESTART_DELAY_SECONDS = 0.5
 _MAX_RESTART_DELAY_SECONDS = 30.0
 # A child that ran for this many seconds resets the count of consecutive crashes.
 _STABLE_UPTIME_SECONDS = 60.0
-# After a job times out, its process is replaced but may keep running to finish its
-# other jobs. This limits the number of such processes per slot. A limit of one would
-# let a few long jobs leave the slot idle; with no limit, a burst of timeouts would
-# exhaust memory.
+# When a job times out, its process is replaced, but keeps running until its other jobs
+# finish. This is how many such old processes may exist for each of --processes. With
+# only one, a few long jobs could hold up the next replacement, and no jobs would be
+# claimed. With no limit, a burst of timeouts could exhaust memory.
 MAX_RETIRING_CHILDREN_AFTER_TIMEOUTS = 4
 
 
@@ -64,7 +64,11 @@ class ChildSlot:
         self.consecutive_crashes = self.consecutive_failed_starts = 0
 
     def on_jobs_released(self, is_stopping: bool) -> None:
-        """Schedule the next child, if one is needed, after the last child's jobs are released."""
+        """Schedule the next child process, if one is needed.
+
+        This is called once the unfinished jobs of the previous child are back in the
+        queue.
+        """
         if self.child is not None or self.next_child_start_at is not None:
             return  # The next child is already running or scheduled.
         unwanted = self.is_for_isolated_jobs and not self.has_due_isolated_jobs
@@ -111,10 +115,11 @@ class ChildSlot:
         )
 
     def can_retire_another_child(self, *, after_timeout: bool) -> bool:
-        """Return whether one more replaced child may keep running to finish its jobs.
+        """Return whether another child may be replaced while it is still finishing its jobs.
 
-        Children replaced after a timeout are counted separately, so that they don't
-        hold up replacements for --max-jobs and --max-memory.
+        The number of such old processes is limited. Those replaced after a timeout have
+        a limit of their own, so that they don't hold up replacements for --max-jobs and
+        --max-memory.
         """
         count = sum(
             child.is_replaced_due_to_timeout == after_timeout
@@ -178,8 +183,9 @@ class ChildPool:
             )
             self._slots.append(self._isolated_job_slot)
         else:
-            # With --stop-after, the regular children run isolated jobs between their
-            # other jobs. An extra child's jobs wouldn't count towards the limit.
+            # With --stop-after, there is no extra child for jobs that must run alone,
+            # because its jobs wouldn't count towards the limit. The regular children
+            # run such jobs between their other jobs.
             self._options = replace(options, suspects="between")
 
     def get_running_children(self) -> list[tuple[ChildSlot, ChildProcess]]:
@@ -197,7 +203,7 @@ class ChildPool:
 
     @property
     def active_slot_count(self) -> int:
-        """The number of slots that have a child or will get one."""
+        """The number of positions in the pool that have a child process or will get one."""
         return sum(
             not slot.needs_no_more_children or bool(slot.retiring_children)
             for slot in self._slots
@@ -238,7 +244,7 @@ class ChildPool:
 
     @property
     def is_crash_looping(self) -> bool:
-        """Whether the children of some slot repeatedly die before starting a job."""
+        """Whether a child and its replacements keep dying before they start any job."""
         return any(
             slot.consecutive_failed_starts >= _MAX_FAILED_STARTS for slot in self._slots
         )

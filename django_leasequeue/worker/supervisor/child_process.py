@@ -41,7 +41,8 @@ _PROC_STATE_STOPPED, _PROC_STATE_TRACED = "T", "t"
 class ChildProcess:
     """A running child process. `on_exit(self)` is called in another thread when it exits.
 
-    Only `send()` and `is_process_suspended()` may be called outside the supervisor's main thread.
+    Only `send()` and `is_suspended()` may be called outside the supervisor's main
+    thread.
     """
 
     def __init__(
@@ -56,13 +57,15 @@ class ChildProcess:
         self.worker_name: str | None = None
         # The names of the registered tasks that the child has reported so far.
         self.task_names: list[str] = []
-        # Three flags: the child has reported that it found no jobs; it has been asked
-        # to stop claiming; it has reported that it is exiting.
+        # `is_idle`: the child has reported that it found no jobs. `stop_requested`: it
+        # has been asked to stop claiming jobs. `is_exiting`: it has reported that it is
+        # exiting.
         self.is_idle = self.stop_requested = self.is_exiting = False
-        # Whether the child was stopped by a signal at the last is_process_suspended() call.
+        # Whether the child was stopped by a signal at the last is_suspended() call.
         self._was_suspended = False
-        # Three flags: the child has finished at least one job; it has stopped claiming;
-        # its replacement has been scheduled.
+        # A child "is retiring" once it has stopped claiming and is only finishing its
+        # jobs. It "was replaced" once the start of a new child has been scheduled in
+        # its place.
         self.has_finished_any_job = self.is_retiring = self.was_replaced = False
         # Whether the child is being replaced because one of its jobs timed out.
         self.is_replaced_due_to_timeout = False
@@ -122,7 +125,10 @@ class ChildProcess:
         )
 
     def get_started_jobs(self) -> set[tuple[UUID, int]]:
-        """Return (token, job id) for the child's current and recent jobs; see StartedJobsTable."""
+        """Return (claim token, job id) for the jobs that the child has started.
+
+        The result may include jobs that have since finished.
+        """
         return self._started_jobs.read()
 
     def read_messages(self) -> list[Message]:
@@ -164,9 +170,10 @@ class ChildProcess:
         return self.stall_report
 
     def has_work_to_finish(self, held: set[JobKey]) -> bool:
-        """Return whether a stalled child is still running a healthy job or other user code.
+        """Return whether a child with stuck threads is still doing useful work in other threads.
 
-        `held` contains the unfinished jobs as (token, job id).
+        That means running a job that isn't stuck, or other user code such as a
+        callback. `held` contains the worker's unfinished jobs as (claim token, job id).
         """
         assert self.stall_report is not None
         if self.stall_report.jobs is None:
@@ -175,10 +182,11 @@ class ChildProcess:
         return bool(unaffected) or self._watchdog_file.is_running_user_code
 
     def get_stalled_jobs(self) -> set[JobKey] | None:
-        """Return the jobs to treat as crashed because the child stalled, or None if it didn't.
+        """Return the jobs that may have made this child hang, or None if it didn't hang.
 
-        The child's other jobs were still running their tasks, so they didn't cause the
-        stall.
+        They are treated as if they had crashed the process. They are the jobs that the
+        stuck threads were working on, and finished jobs whose outcome wasn't stored. If
+        the child couldn't report those, all of its started jobs are returned.
         """
         if self.stall_report is None:
             return None
@@ -232,7 +240,11 @@ class ChildProcess:
         )
 
     def record_stuck_runs(self) -> None:
-        """Record the runs that had overrun their timeout and grace period when the child exited."""
+        """After the child has exited, record which of its jobs count as timed out.
+
+        Those are the jobs that were still running after their timeout and its grace
+        period.
+        """
         now = clock.now()
         self.timed_out_runs = [
             TimedOutRun(

@@ -45,11 +45,15 @@ class Heartbeat:
     """Maintains a Worker row for each running worker and refreshes its `last_seen_at`.
 
     The rows are only for monitoring; no lease depends on them. A multi-process worker
-    has one row per child. While a worker is stalled, `stalled_at` is refreshed instead,
-    and the row is kept after the worker exits so that health checks see the stall.
+    has one row per child.
 
-    `register()`, `unregister()` and `set_stalled()` may be called in any thread.
-    Only the lease keeper thread may call the other methods, which use the database.
+    If a worker stalls (its threads stop making progress), its `stalled_at` is refreshed
+    instead. Its row is then kept after it exits, so that health checks can report the
+    problem.
+
+    `register()`, `unregister()` and `set_stalled()` may be called in any thread. The
+    other methods use the database, and may only be called in the thread that renews
+    leases.
     """
 
     def __init__(self, options: WorkerOptions) -> None:
@@ -162,8 +166,8 @@ class Heartbeat:
                 "python": platform.python_version(),
                 "django": django.get_version(),
                 "django_leasequeue": _get_package_version(),
-                # The protocol version tells other workers that this one reads
-                # schedules' Declaration rows.
+                # This tells other workers that this release supports the Declaration
+                # table, in which schedules are recorded.
                 "protocol": 1,
             },
         }

@@ -97,7 +97,10 @@ class RunWithTimeout:
 
 @dataclass(slots=True)
 class TimedOutRun:
-    """A run that was past its timeout when its process ended, after running for `seconds`."""
+    """A run that was past its timeout when its process ended.
+
+    `elapsed_seconds` is how long it had been running by then.
+    """
 
     run: RunWithTimeout
     elapsed_seconds: float
@@ -112,10 +115,14 @@ class TimedOutRun:
     ) -> tuple[SettleStatus, KilledRun | None]:
         """Store the timeout as the job's outcome, on behalf of the dead child process.
 
-        Return a SettleStatus, and a KilledRun if the outcome was stored. LOST means
-        that the child stored an outcome at the last moment or that another worker now
-        holds the job. BUSY means that the caller should retry later. Database errors
-        are propagated.
+        Return a (status, killed run) pair. The status is one of:
+
+        - WRITTEN: the outcome was stored. Only in this case is the killed run not None.
+        - LOST: the child stored its own outcome at the last moment, or another worker
+          has the job.
+        - BUSY: the caller should try again later.
+
+        Database errors are propagated.
         """
         if not self._cancel_sql_statements():
             return SettleStatus.BUSY, None
@@ -129,8 +136,9 @@ class TimedOutRun:
             self.run.deadline - self.run.timeout, job.claim_received_at
         )
         job.run_seconds = self.elapsed_seconds
-        # The child may have stored its own outcome under the same token just before it
-        # died. Don't mistake that for an earlier write of this timeout.
+        # The child may have stored the job's real outcome just before it died.
+        # recognise=False stops settle() from mistaking that for this timeout having
+        # been stored already.
         [settled] = jobs.settle([(job, outcome)], recognise=False)
         if settled.write_status is not SettleStatus.WRITTEN:
             return settled.write_status, None
@@ -147,10 +155,11 @@ class TimedOutRun:
         )
 
     def _cancel_sql_statements(self) -> bool:
-        """Start cancelling the run's SQL statements; return True once finished or timed out.
+        """Start cancelling the SQL statements that the killed job left running.
 
-        This uses a thread, so that an unreachable database doesn't delay lease
-        renewals.
+        Call this repeatedly until it returns True, which means that cancelling has
+        finished or has taken too long. The work is done in a thread, so that an
+        unreachable database doesn't delay lease renewals.
         """
         if not self.run.database_sessions:
             return True

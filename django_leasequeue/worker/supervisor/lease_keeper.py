@@ -1,8 +1,8 @@
 """Renew the leases of running jobs, in a thread of the supervisor.
 
-The jobs of one claim share a token and are renewed together, after a third of their
-shortest lease. During a database outage, renewals are retried frequently. The process
-that runs the jobs notices by itself when a lease expires.
+Jobs that were claimed together are renewed together, once a third of their shortest
+lease has passed. During a database outage, renewals are retried frequently. If a lease
+expires meanwhile, the process that runs the job notices by itself.
 
 This is the supervisor's only long-lived thread that uses the database, so it also
 releases the jobs of exited children, polls for cancel requests and writes heartbeats.
@@ -34,7 +34,7 @@ from django_leasequeue.worker.threads import create_essential_thread
 # Maximum seconds to sleep at a time. A sleep doesn't advance while the machine is
 # suspended, so a longer one could miss the renewal of a lease.
 _MAX_SLEEP_SECONDS = 5.0
-# Maximum number of tokens renewed in one batch.
+# Maximum number of claims (sets of jobs claimed together) whose leases are renewed in one batch.
 _RENEWAL_BATCH_SIZE = 500
 # Seconds between polls for cancel requests. A poll is one small indexed query, made
 # only while jobs are running.
@@ -67,7 +67,10 @@ class LeaseKeeperListener(Protocol):
 
 
 class LeaseKeeper:
-    """A thread that renews leases and releases orphaned jobs, from `start()` to `close()`."""
+    """A thread that renews the leases of running jobs, from `start()` to `close()`.
+
+    It also releases the jobs that a child process leaves unfinished when it exits.
+    """
 
     def __init__(
         self,
@@ -222,7 +225,8 @@ class LeaseKeeper:
                     failure = error
                     break
                 if len(batch) > 1:
-                    # Retry the tokens one by one, since only one may have caused the error.
+                    # Retry each claim on its own, since just one of them may have
+                    # caused the error.
                     batches += [[claim] for claim in batch]
                 else:
                     failure = error
@@ -250,7 +254,8 @@ class LeaseKeeper:
                 self._listener.on_leases_renewed(
                     claim.child, claim.token, renewed, sent_at
                 )
-            # An overdue lease isn't lost yet: the run's own transaction may still renew it.
+            # Don't count overdue leases or locked rows as lost. A lease that is overdue
+            # may still be renewed by the job's own open transaction.
             lost = self._lease_table.pop_lost_job_ids(
                 claim, ids - renewed - overdue - busy
             )
@@ -260,7 +265,10 @@ class LeaseKeeper:
                 )
 
     def _group_by_loss_reason(self, lost: set[int]) -> dict[str, set[int]]:
-        """Group lost jobs by the reason for the loss, according to their current rows."""
+        """Group the ids of jobs whose lease was lost by a message that explains why.
+
+        The message is based on the job's current row, e.g. "its row was removed".
+        """
         if not lost:
             return {}
         rows = Job.objects.using(self._database).filter(pk__in=lost).order_by()

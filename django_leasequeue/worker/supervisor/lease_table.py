@@ -1,8 +1,9 @@
 """Track which leases a supervisor renews, and for which child process.
 
-Leases are grouped by token; each claim has one token and any number of jobs. A token is
-added before its claim is sent, and removed when its last job finishes or its child
-exits. With `--in-process`, the child is None.
+A child claims several jobs with one query, and marks them with a unique id, the claim
+token. Leases are grouped by that token. A token is added before the query is sent, and
+removed when its last job finishes or its child exits. With `--in-process`, the child is
+None.
 """
 
 import threading
@@ -22,8 +23,9 @@ _RENEWAL_RETRY_DELAY_SECONDS = 1.0
 
 @dataclass(slots=True)
 class JobLease:
-    """The lease of one job: its duration and safety buffer in seconds, and its last
-    renewal time.
+    """The lease of one job: how long it lasts and when it was last renewed.
+
+    The worker stops relying on the lease `safety_buffer_seconds` before it really ends.
     """
 
     lease_seconds: float
@@ -32,13 +34,18 @@ class JobLease:
 
     @property
     def expires_at(self) -> float:
-        """The time after which the worker may no longer write: the lease's end minus the buffer."""
+        """The time at which the worker treats the lease as expired, a little before its
+        real end.
+        """
         return self.renewed_at + self.lease_seconds - self.safety_buffer_seconds
 
 
 @dataclass(slots=True, eq=False)
 class HeldClaim:
-    """A claim token, the child that owns it, and the leases of the jobs claimed with it."""
+    """Jobs that a child process claimed together, and their leases.
+
+    `token` is the unique id that the claim wrote to the jobs' rows.
+    """
 
     token: UUID
     child: Any
@@ -49,10 +56,14 @@ class HeldClaim:
 
 
 class LeaseTable:
-    """A thread-safe registry of claim tokens and the leases of their jobs.
+    """A thread-safe record of the jobs whose leases must be renewed, and when.
 
-    All times are `clock.now()` values. `shortest_lease` is the lease, in seconds, that
-    is assumed until a token's jobs are known.
+    Jobs that were claimed together are grouped under the unique id of that claim, its
+    token. A token is registered before its jobs and their lease durations are known.
+    Until they are, its renewal is scheduled as if the lease lasted `shortest_lease`
+    seconds.
+
+    All times are `clock.now()` values.
     """
 
     def __init__(self, shortest_lease: float) -> None:
@@ -120,7 +131,10 @@ class LeaseTable:
     # Methods that query the held jobs.
 
     def get_children_by_token(self) -> dict[UUID, Any]:
-        """Return a dict that maps each token that has jobs to its child."""
+        """Return a dict that maps each claim token to the child process that claimed with it.
+
+        Tokens without any known jobs are left out.
+        """
         with self._lock:
             return {
                 claim.token: claim.child
@@ -201,8 +215,10 @@ class LeaseTable:
                 claim.next_renewal_at = clock.now() + _RENEWAL_RETRY_DELAY_SECONDS
 
     def pop_lost_job_ids(self, claim: HeldClaim, ids: set[int]) -> set[int]:
-        """Remove the jobs in `ids`, whose leases were lost; return those that were
-        still running.
+        """Stop tracking the jobs in `ids`, because their leases were lost.
+
+        Return the ids that were still tracked. The other jobs have finished in the
+        meantime.
         """
         with self._lock:
             terms = claim.leases_by_job_id or {}

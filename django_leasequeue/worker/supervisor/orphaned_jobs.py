@@ -21,24 +21,28 @@ _MAX_RETRY_DELAY_SECONDS = 1.0
 # If a child died during a claim, look for its jobs again after this many seconds. The
 # claim may commit after the child has died.
 _LATE_CLAIM_RECHECK_SECONDS = 0.3
-# Seconds to keep trying to release a claim's jobs if the child never reported their leases.
+# If a child exits before reporting what it claimed, the leases of those jobs are
+# unknown. Keep trying to release the jobs for this many seconds.
 _ASSUMED_LEASE_SECONDS = 60.0
 # The crash reason recorded in job errors and in the log when a child has stalled.
 _STALL_CRASH_REASON = "stalled and was replaced"
 
 
 class OrphanedJobs:
-    """The jobs that an exited child process still held, tracked until they are released.
+    """The unfinished jobs of a child process that has exited, tracked until they are released.
 
-    - `crash_reason`: how the child crashed, or None if it was asked to stop or the
-      supervisor killed it. A crash is counted against each job that the child had
-      started.
-    - `timed_out_runs`: the runs that got the child killed. They are recorded as
-      timeouts. The other jobs weren't at fault and are released as in a shutdown.
-    - `started_jobs`: the jobs that the child had started, as (token, job id).
-    - `stalled_jobs`: if the child had stalled, the jobs to treat as crashed. Another
-      started job is treated as crashed only if a stall has interrupted it before, so
-      that no job is repeated forever.
+    How a job is treated depends on why the child exited:
+
+    - It crashed, as described by `crash_reason`. The crash is counted against each job
+      in `started_jobs`. `crash_reason` is None if the child was asked to stop or the
+      supervisor killed it.
+    - It was killed because the jobs in `timed_out_runs` didn't stop. Those are recorded
+      as timeouts. The other jobs weren't at fault, and are released as in a shutdown.
+    - It hung. The jobs in `stalled_jobs` may be the cause, and are treated as crashed.
+      Any other started job is treated as crashed only if it has been in a hung process
+      before, so that no job is repeated forever.
+
+    `started_jobs` and `stalled_jobs` contain (claim token, job id) pairs.
     """
 
     def __init__(
@@ -60,7 +64,8 @@ class OrphanedJobs:
         # The ids of the jobs released so far, and of those that were cancelled by the release.
         self.released_job_ids: set[int] = set()
         self.cancelled_job_ids: set[int] = set()
-        # Killed runs whose outcomes have been stored, but not yet reported to the supervisor.
+        # Jobs that have been recorded as timed out, but not yet passed to the
+        # supervisor, which has their callbacks called.
         self._unreported_killed_runs: list[KilledRun] = []
         self._timed_out_runs = list(timed_out_runs)
         self._was_killed_for_timeout = any(
@@ -131,7 +136,9 @@ class OrphanedJobs:
         jobs, remaining, failure = Job.objects.using(database), [], None
         for claim in self._unreleased_claims:
             if any(timed_out.run.token == claim.token for timed_out in busy):
-                # Skip this token for now: releasing it would also release the timed-out job.
+                # A timed-out job from this claim hasn't had its outcome stored yet.
+                # Releasing the claim's jobs now would release that job too, so try
+                # again later.
                 remaining.append(claim)
                 continue
             try:
@@ -174,9 +181,9 @@ class OrphanedJobs:
                 alone=was_solo,
                 why=self._job_history_reason,
             )
-            # Release the jobs that never started. A started job that was skipped
-            # because its row is locked must stay, so that a later try records its
-            # crash.
+            # Now release the jobs that never started. Leave out started jobs: one may
+            # have been skipped above because its row was locked, and the next attempt
+            # must still count the crash against it.
             others = held_rows.exclude(pk__in=started).values_list("pk", flat=True)
             self.released_job_ids |= jobs.release(token, list(others))
         else:
@@ -190,7 +197,11 @@ class OrphanedJobs:
     def _get_jobs_not_blamed_for_stall(
         self, rows: JobQuerySet, token: UUID, started: set[int]
     ) -> set[int]:
-        """Return the started jobs for which the child's stall doesn't count as a crash."""
+        """If the child hung, return the ids of the started jobs that weren't at fault.
+
+        Those jobs are released without a crash being counted against them. A job that
+        has been in a hung process before doesn't qualify.
+        """
         if self._stalled_jobs is None:
             return set()
         ids = [pk for pk in started if (token, pk) not in self._stalled_jobs]

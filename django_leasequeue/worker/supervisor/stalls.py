@@ -1,9 +1,11 @@
-"""Detect, in the supervisor, that a child process has stalled.
+"""Detect, in the supervisor, that a child process has stalled (stopped making progress).
 
-Usually the child's own watchdog thread reports a stall. If the child no longer runs any
-Python code, the watchdog's heartbeat counter stops, and the supervisor has faulthandler
-dump the stacks instead. Missed heartbeats are ignored while the child runs user code,
-since a task may hold the GIL indefinitely.
+Usually the child's own watchdog thread reports this. But the watchdog can't if the
+child no longer runs any Python code. The supervisor then notices that the watchdog's
+heartbeat has stopped, and signals the child to dump its stacks with faulthandler.
+
+Missed heartbeats are ignored while the child runs user code, since a task may hold the
+GIL for any length of time.
 """
 
 import contextlib

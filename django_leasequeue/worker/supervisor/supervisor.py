@@ -123,9 +123,9 @@ class Supervisor:
                 ):
                     self._start_next_child()
                     self._wait_and_handle_events()
-                    # Send the killed runs to a child first. The calls below may ask the
-                    # children to stop, and a stopping child can't be relied on to call
-                    # callbacks.
+                    # If a child was killed after a job timed out, another child must
+                    # call that job's callbacks. Ask it now, before the calls below may
+                    # tell the children to stop. A stopping child might never call them.
                     self._send_killed_runs_to_child()
                     self._check_drain_finished()
                     self._child_pool.stop_idle_isolated_child()
@@ -219,8 +219,9 @@ class Supervisor:
         if slot.can_replace_child:
             slot.replace_child()
         elif slot.is_for_isolated_jobs:
-            # More isolated jobs may be due, so start another child to check before
-            # --drain can end.
+            # This child ran the jobs that need a process of their own, and more of them
+            # may be due. Have another child check for them, or --drain could end too
+            # early.
             slot.has_due_isolated_jobs = True
         elif child.is_replaced_due_to_timeout:
             logger.warning(
@@ -232,7 +233,11 @@ class Supervisor:
             )
 
     def _check_for_stalls(self) -> None:
-        """Replace stalled children, and kill them once they have no work they can finish."""
+        """Look for child processes with stuck threads, and start replacements for them.
+
+        A stuck child isn't killed right away, because its other threads may still be
+        running jobs. A later call kills it once none of them is.
+        """
         timeout = conf.stall_timeout
         if timeout is None or self._next_stall_check_at > clock.now():
             return
@@ -249,9 +254,9 @@ class Supervisor:
     def _replace_stalled_child(
         self, slot: ChildSlot, child: ChildProcess, stall: StallReport
     ) -> None:
-        """Stop a stalled child and start a replacement.
+        """Ask a child with stuck threads to stop, and start a replacement.
 
-        The child's healthy jobs may run until the shutdown timeout.
+        Its jobs that aren't stuck may keep running until the shutdown timeout.
         """
         # A child that stalls right after starting may not have reported its name yet.
         if child.worker_name is not None:
@@ -269,9 +274,10 @@ class Supervisor:
         # Count the stall as a crash, so that --drain gives up if children keep stalling
         # before their first job.
         slot.record_crash(child, child.has_started_any_job)
-        # Usually the replacement starts right away. It must wait for this child to exit
-        # if it runs isolated jobs, which must not overlap, or with --stop-after, where
-        # the number of jobs left isn't known yet.
+        # Start the replacement now, unless it has to wait for this child to exit. That
+        # is so if the child runs jobs that must run one at a time, each alone in a
+        # process. It is also so with --stop-after, where the number of jobs left isn't
+        # known yet.
         if not (
             self.stop.is_requested
             or slot.is_for_isolated_jobs
@@ -391,8 +397,9 @@ class Supervisor:
         child.close()
         if child.worker_name is not None:
             self._heartbeat.unregister(child.worker_name)
-        # Timed-out jobs count against the --stop-after quota only once their outcomes
-        # are stored. Until then, it isn't known whether another child is needed.
+        # With --stop-after, it may be too early to tell whether another child is
+        # needed. Jobs that timed out count towards the limit only once their outcomes
+        # are stored.
         is_quota_undecided = slot.remaining_job_quota is not None and (
             child.timed_out_runs or slot.remaining_job_quota == 0
         )
@@ -405,8 +412,8 @@ class Supervisor:
             or is_quota_undecided
             or slot.is_for_isolated_jobs
         ):
-            # Start the next child only after the jobs are released; see
-            # ChildSlot.on_jobs_released().
+            # Only note the delay here. ChildSlot.on_jobs_released() schedules the next
+            # child, once this child's unfinished jobs are back in the queue.
             slot.restart_delay = pause
         else:
             # Don't wait for the jobs to be released: a locked row can delay that for a
@@ -435,16 +442,17 @@ class Supervisor:
                 return
 
     def _on_jobs_released(self, child: ChildProcess, ids: set[int]) -> None:
-        """Update a child's slot after its jobs are released, so that the next child can start."""
+        """Let the next child start, now that an exited child's jobs are back in the queue."""
         if (child.crash_reason or child.stall_report) and ids:
-            # The crashed child's jobs may now have to run in isolation, so start a
-            # process for them right away.
+            # A job that may have crashed its process may have to run alone next time.
+            # Start the process for such jobs right away.
             self._request_child_for_isolated_jobs()
         slot = self._child_pool.get_slot(child)
         if child.was_replaced:
             slot.children_awaiting_job_release -= 1
             if slot.child is not None:
-                # The current child isn't idle until it has polled for the released jobs.
+                # The exited child's jobs are back in the queue, so its replacement
+                # can't count as idle until it has polled again.
                 slot.child.is_idle = False
         else:
             slot.on_jobs_released(self.stop.is_requested)
@@ -491,7 +499,7 @@ class Supervisor:
     def _count_finished_jobs(
         self, slot: ChildSlot, outcome_label: str, number: int = 1
     ) -> None:
-        """Count finished jobs under an outcome label, and deduct them from the slot's quota."""
+        """Add finished jobs to the progress counts, and deduct them from the --stop-after limit."""
         self._drain_progress.add(outcome_label, number)
         if slot.remaining_job_quota is not None and outcome_label != RELEASED:
             slot.remaining_job_quota = max(slot.remaining_job_quota - number, 0)
