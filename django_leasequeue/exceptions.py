@@ -9,10 +9,11 @@ class LeaseQueueError(Exception):
     def __reduce__(self) -> tuple[Any, ...]:
         # By default, pickle and copy would call __init__() with the formatted message
         # instead of the original arguments.
-        return _rebuild_exception, (type(self), self.args, vars(self))
+        return _rebuilt, (type(self), self.args, vars(self))
 
 
-def _rebuild_exception(
+# Pickled exceptions refer to this function by name, so it must not be renamed.
+def _rebuilt(
     error_class: type[BaseException], args: tuple[Any, ...], attributes: dict[str, Any]
 ) -> BaseException:
     """Recreate a pickled or copied exception without calling its __init__()."""

@@ -16,7 +16,7 @@ from django_leasequeue.monitoring.current import (
     running,
     workers,
 )
-from django_leasequeue.monitoring.failure_counts import Failures, LastFailure, failures
+from django_leasequeue.monitoring.failure_counts import failures
 from django_leasequeue.monitoring.health import (
     Health,
     Limits,
@@ -25,7 +25,7 @@ from django_leasequeue.monitoring.health import (
     health,
     overview,
 )
-from django_leasequeue.monitoring.trends import Bar, History
+from django_leasequeue.monitoring.trends import Bar, Failures, History, LastFailure
 
 # The names under which earlier releases exported these limits.
 MOST_COUNTED = MAX_JOB_COUNT

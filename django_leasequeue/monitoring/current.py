@@ -22,7 +22,8 @@ from django_leasequeue.models import Job, Queue, Schedule, Worker
 from django_leasequeue.models.job import GroupWait
 from django_leasequeue.models.worker import HEARTBEAT_TIMEOUT_SECONDS, get_worker_state
 from django_leasequeue.monitoring.as_dict import AsDictMixin
-from django_leasequeue.monitoring.failure_counts import Failures, read_failures
+from django_leasequeue.monitoring.failure_counts import read_failures
+from django_leasequeue.monitoring.trends import Failures
 from django_leasequeue.schedules import firing
 from django_leasequeue.states import AWAITING_GROUP_STATES, Blocked, Status
 from django_leasequeue.validation import as_name_tuple

@@ -26,12 +26,11 @@ from django_leasequeue.monitoring.current import (
 )
 from django_leasequeue.monitoring.failure_counts import (
     MAX_FAILURE_COUNT,
-    LastFailure,
     count_failed_jobs,
     read_last_failures,
 )
 from django_leasequeue.monitoring.stuck import find_stuck_jobs
-from django_leasequeue.monitoring.trends import History, read_chart_history
+from django_leasequeue.monitoring.trends import History, LastFailure, read_chart_history
 from django_leasequeue.schedules import firing
 from django_leasequeue.time_formats import format_duration
 from django_leasequeue.validation import as_name_tuple, check_boolean, check_queue_name

@@ -26,6 +26,37 @@ HOUR_CHART_BARS, DAY_CHART_BARS = 60, 96
 _MAX_COUNTING_DELAY = timedelta(minutes=3)
 
 
+# Failures and LastFailure are used by failure_counts.py. They are defined here because
+# pickles name the module, and releases may share a cached result of figures().
+@dataclass(frozen=True, slots=True)
+class Failures(AsDictMixin):
+    """The number of permanently failed jobs of one task in one queue.
+
+    `count` is capped at 1,000, and `more` is whether there are more.
+    """
+
+    queue: str
+    task: str
+    count: int
+    more: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class LastFailure(AsDictMixin):
+    """The most recently failed job of a queue and task. `ago` is the seconds since it failed.
+
+    `exception_class` is "" if the error is unknown. The error message is omitted,
+    because it may contain arguments that not every user is allowed to see.
+    """
+
+    queue: str
+    task: str
+    job: int
+    at: datetime
+    ago: float
+    exception_class: str
+
+
 @dataclass(frozen=True, slots=True)
 class Bar(AsDictMixin):
     """The job counts for one bar of a chart, whose period begins at `start`.

@@ -1,11 +1,14 @@
 """Tests that the public API is backwards compatible with every earlier release."""
 
 import json
+import pickle
 import pkgutil
 
 import django
 import pytest
 
+from django_leasequeue import Snooze
+from django_leasequeue.jobs.causes import CauseKind
 from tests.released.snapshot import NEED_DJANGO_TASKS, taken
 from tests.support.processes import ROOT
 
@@ -25,15 +28,27 @@ def current_api():
         "concurrency.Concurrency",
         "concurrency.Rate",
         "dedup.Dedup",
+        "monitoring.trends.Failures",
+        "monitoring.trends.LastFailure",
         "tasks.job_spec.Group",
         "tasks.recurrence.Recurrence",
     ],
 )
-def test_pickled_option_classes_keep_their_module(path):
-    """A pickled TaskResult contains its task's options, and another release may load it."""
+def test_pickled_classes_keep_their_module(path):
+    """Another release may load a cached TaskResult, with its options, or cached figures."""
     path = f"django_leasequeue.{path}"
     cls = pkgutil.resolve_name(path)
     assert f"{cls.__module__}.{cls.__name__}" == path
+
+
+def test_pickled_exceptions_name_the_released_function():
+    pickled = pickle.dumps(Snooze(3), protocol=0)
+    assert pickled.startswith(b"cdjango_leasequeue.exceptions\n_rebuilt\n")
+
+
+def test_released_pickle_of_cause_kind_loads():
+    pickled = b"cdjango_leasequeue.jobs.causes\nKind\n(Vgone\ntR."
+    assert pickle.loads(pickled) is CauseKind.JOB_NOT_FOUND
 
 
 def api_incompatibilities(promised, current, prefix=""):
