@@ -89,7 +89,7 @@ class JobContext(DjangoContext):
     #: succeeded. The run no longer needs its lease after that.
     is_settled = False
     #: Internal: the outcome of an atomic task, once its transaction has committed.
-    committed_outcome: Outcome | None = None
+    committed: Outcome | None = None
     _cancel_requested = False
 
     def __init__(

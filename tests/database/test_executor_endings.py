@@ -129,7 +129,7 @@ def test_error_in_earlier_on_commit_callback_is_not_failed_commit(retention, set
 
     ended, context = run_atomic(book)
     assert ended.store_result is not None
-    assert ended.outcome is context.committed_outcome
+    assert ended.outcome is context.committed
 
 
 def test_lease_can_be_lost_again_after_failed_commit():

@@ -30,7 +30,7 @@ WORKER_ONLY_ATTRIBUTES = {
     "end",
     "has_ended",
     "is_settled",
-    "committed_outcome",
+    "committed",
     "told_why",
     "connection",
     "cancel",

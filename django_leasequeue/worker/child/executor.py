@@ -257,7 +257,7 @@ class Executor:
         for run in unfinished:
             # The run's thread can't be stopped, so notify the task that it has lost its lease.
             run.context.lose("the worker stopped")
-            if (success := run.context.committed_outcome) is not None:
+            if (success := run.context.committed) is not None:
                 self._runs_in_commit_hooks_count += 1
                 written = SettleResult(SettleStatus.WRITTEN)
                 self._on_outcomes_stored(

@@ -186,7 +186,7 @@ class _AtomicTaskRun:
         raise _RollbackRequested
 
     def _on_commit(self) -> None:
-        self.context.committed_outcome = self.outcome
+        self.context.committed = self.outcome
 
     def _store_success(self) -> SettleResult:
         """Mark the job as succeeded, retrying while another transaction has its row locked."""
@@ -206,11 +206,11 @@ class _AtomicTaskRun:
         The error comes from BEGIN, storing the outcome, COMMIT or an on_commit()
         callback.
         """
-        if self.context.committed_outcome is None and self._job_row_shows_commit():
+        if self.context.committed is None and self._job_row_shows_commit():
             self._on_commit()
             if db.is_connection_lost(error, connections[self.using]):
                 return  # The commit succeeded, and only the server's response was lost.
-        if self.context.committed_outcome is not None:
+        if self.context.committed is not None:
             log_job_message(
                 logger.error,
                 self.job,
