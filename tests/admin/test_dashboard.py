@@ -299,8 +299,8 @@ def test_charts(admin_client):
 
 def test_truncated_tables_show_omitted_count(admin_client, monkeypatch):
     monkeypatch.setattr(current, "MAX_QUEUES", 1)
-    for name in ("WORKERS", "SCHEDULES", "FAILING"):
-        monkeypatch.setattr(dashboard, f"MAX_{name}", 1)
+    for name in ("WORKERS", "SCHEDULES", "FAILING_TASKS"):
+        monkeypatch.setattr(dashboard, f"MAX_SHOWN_{name}", 1)
     monkeypatch.setattr(current, "MAX_JOB_COUNT", 2)
     monkeypatch.setattr(dashboard, "MAX_JOB_COUNT", 2)
     for name in ("a", "b", "c"):
