@@ -232,7 +232,9 @@ def test_e203_callbacks_that_cannot_be_called():
 
 
 def test_e204_middleware_that_cannot_be_imported(settings):
-    settings.LEASEQUEUE = {"MIDDLEWARE": [f"{__name__}.valid_callback", f"{__name__}.missing"]}
+    settings.LEASEQUEUE = {
+        "MIDDLEWARE": [f"{__name__}.valid_callback", f"{__name__}.missing"]
+    }
     [found] = tasks.check_callbacks_and_middleware()
     assert check_ids([found]) == ["E204"]
     assert ".missing" in found.msg
