@@ -6,7 +6,7 @@ each have a subclass. claims.py, settles.py and holders.py execute the statement
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, ClassVar
 
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -37,6 +37,23 @@ UNBLOCK_JOB_SQL = (
 )
 
 QueryParameters = Sequence[Any] | Mapping[str, Any] | None
+
+
+def claimed_job_columns_sql(
+    seconds_until_expiry_sql: str, timestamp_sql: Callable[[str], str] = str
+) -> str:
+    """Return the SELECT list for a ClaimedJobRow, without its last two columns.
+
+    Each statement appends those two, `claims` and `claimed_at`. `timestamp_sql(column)`
+    returns the SQL that reads a datetime column.
+    """
+    return f"""
+        priority, {timestamp_sql("run_at")}, concurrency_limit, limits, timeout,
+        {seconds_until_expiry_sql}, {timestamp_sql("unblocked_at")}, trace_context, nonce,
+        CASE WHEN nonce IS NULL THEN {timestamp_sql("created_at")} END,
+        id, queue, task, args, kwargs,
+        meta, errors, attempts, max_attempts, recoveries, lost_alone, round, concurrency_key
+    """
 
 
 class BaseJobStatements(ABC):

@@ -18,6 +18,7 @@ from django_leasequeue.db.base import (
     UNBLOCK_JOB_SQL,
     BaseJobStatements,
     QueryParameters,
+    claimed_job_columns_sql,
 )
 from django_leasequeue.states import Blocked
 
@@ -31,15 +32,11 @@ _SECONDS_UNTIL_EXPIRY_SQL = (
     f"CASE WHEN {IS_FIRST_START_SQL} "
     f"THEN DATE_PART('epoch', expires_at - {_NOW_SQL}) END"
 )
-# The SELECT list for a ClaimedJobRow. Each statement appends the last two columns,
-# `claims` and `claimed_at`. Times are read as numbers or strings, since Django makes
-# the driver build each datetime in Python, which is slow.
-_CLAIMED_JOB_COLUMNS = f"""
-    priority, DATE_PART('epoch', run_at), concurrency_limit, limits, timeout,
-    {_SECONDS_UNTIL_EXPIRY_SQL}, DATE_PART('epoch', unblocked_at), trace_context, nonce,
-    CASE WHEN nonce IS NULL THEN DATE_PART('epoch', created_at) END, id, queue, task, args, kwargs,
-    meta, errors, attempts, max_attempts, recoveries, lost_alone, round, concurrency_key
-"""
+# Times are read as numbers or strings, since Django makes the driver build each
+# datetime in Python, which is slow.
+_CLAIMED_JOB_COLUMNS = claimed_job_columns_sql(
+    _SECONDS_UNTIL_EXPIRY_SQL, lambda column: f"DATE_PART('epoch', {column})"
+)
 
 
 @lru_cache

@@ -16,6 +16,7 @@ from django_leasequeue.db.base import (
     QUEUE_NOT_PAUSED_SQL,
     UNBLOCK_JOB_SQL,
     BaseJobStatements,
+    claimed_job_columns_sql,
 )
 from django_leasequeue.states import Blocked
 
@@ -35,14 +36,7 @@ _SECONDS_UNTIL_EXPIRY_SQL = (
     f"CASE WHEN {IS_FIRST_START_SQL} "
     f"THEN {_seconds_until_sql('JULIANDAY(expires_at)')} END"
 )
-# The SELECT list for a ClaimedJobRow. Each statement appends the last two columns,
-# `claims` and `claimed_at`.
-_CLAIMED_JOB_COLUMNS = f"""
-    priority, run_at, concurrency_limit, limits, timeout, {_SECONDS_UNTIL_EXPIRY_SQL},
-    unblocked_at, trace_context, nonce, CASE WHEN nonce IS NULL THEN created_at END,
-    id, queue, task, args, kwargs,
-    meta, errors, attempts, max_attempts, recoveries, lost_alone, round, concurrency_key
-"""
+_CLAIMED_JOB_COLUMNS = claimed_job_columns_sql(_SECONDS_UNTIL_EXPIRY_SQL)
 
 
 class SQLiteStatements(BaseJobStatements):
