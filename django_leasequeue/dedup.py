@@ -123,6 +123,17 @@ def annotate_dedup_state(rows: models.QuerySet[Job]) -> models.QuerySet[Job]:
     )
 
 
+def no_dedup_window_condition() -> Q:
+    """Return a Q object for the jobs whose dedup `ttl` doesn't prevent their deletion."""
+    # A job whose `dedup_id` was cleared no longer blocks duplicates, so it can be
+    # deleted even before `dedup_until`.
+    return (
+        Q(dedup_id__isnull=True)
+        | Q(dedup_until__isnull=True)
+        | Q(dedup_until__lte=db.DatabaseNow())
+    )
+
+
 def expired_condition() -> Q:
     """Return a Q object for jobs that expired before starting, even if not yet cancelled."""
     end = Coalesce("finished_at", db.DatabaseNow(), output_field=models.DateTimeField())

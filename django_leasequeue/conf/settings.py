@@ -11,9 +11,8 @@ from importlib import import_module
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
-from django.db.models import Q
 
-from django_leasequeue import backoff, db
+from django_leasequeue import backoff
 from django_leasequeue.backoff import Exponential
 from django_leasequeue.clock import to_seconds
 from django_leasequeue.concurrency import MAX_LIMITS_PER_OPTION, MIN_RATE_WINDOW_SECONDS
@@ -481,14 +480,3 @@ def _check_retention_keys(
             raise UnknownRetentionKey(
                 f"{label} has the unknown key {str(key)[:60]!r}. {hint}"
             )
-
-
-def no_dedup_window_condition() -> Q:
-    """Return a Q object for the jobs whose dedup `ttl` doesn't prevent their deletion."""
-    # A job whose `dedup_id` was cleared no longer blocks duplicates, so it can be
-    # deleted even before `dedup_until`.
-    return (
-        Q(dedup_id__isnull=True)
-        | Q(dedup_until__isnull=True)
-        | Q(dedup_until__lte=db.DatabaseNow())
-    )

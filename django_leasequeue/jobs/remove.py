@@ -22,7 +22,8 @@ from django.db.models import Q, QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.concurrency import slots
-from django_leasequeue.conf.settings import RetentionRule, no_dedup_window_condition
+from django_leasequeue.conf.settings import RetentionRule
+from django_leasequeue.dedup import no_dedup_window_condition
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs.batching import (
     RETRY_SECONDS,

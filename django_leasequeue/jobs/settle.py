@@ -27,7 +27,8 @@ from django.db.models import Q, QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.concurrency import get_concurrency_keys, slots
-from django_leasequeue.conf.settings import RetentionRule, no_dedup_window_condition
+from django_leasequeue.conf.settings import RetentionRule
+from django_leasequeue.dedup import no_dedup_window_condition
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.jobs import deferred_writes
 from django_leasequeue.jobs.claimed_job import ClaimedJob

@@ -12,7 +12,7 @@ from django.db.backends.signals import connection_created
 from django_leasequeue.db.session_reset import SessionResetter
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.signals import job_started
-from django_leasequeue.worker.child.runs import ThreadPool
+from django_leasequeue.worker.child.thread_pool import ThreadPool
 from django_leasequeue.worker.run import callbacks, sessions
 from django_leasequeue.worker.run import connections as connections_module
 from django_leasequeue.worker.run.connections import (

@@ -5,8 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from django_leasequeue.worker.child import runs
-from django_leasequeue.worker.child.runs import ThreadParker, ThreadPool, TooManyThreads
+from django_leasequeue.worker.child import thread_pool
+from django_leasequeue.worker.child.thread_pool import (
+    ThreadParker,
+    ThreadPool,
+    TooManyThreads,
+)
 
 
 def test_thread_start_failure_raises_and_stops_the_started_threads(monkeypatch):
@@ -43,8 +47,8 @@ class SimulatedPool:
         clocks = SimpleNamespace(
             now=lambda: self.at, process_time=lambda: self.used, sleep=self.work
         )
-        monkeypatch.setattr(runs, "clock", clocks)
-        monkeypatch.setattr(runs, "time", clocks)
+        monkeypatch.setattr(thread_pool, "clock", clocks)
+        monkeypatch.setattr(thread_pool, "time", clocks)
         self.rest = ThreadParker(self)
 
     def work(self, seconds):
@@ -56,15 +60,15 @@ class SimulatedPool:
     def count_checks_while_parked(self):
         start = self.at
         self.rest.park_if_due()
-        return round((self.at - start) / runs._PARK_CHECK_SECONDS)
+        return round((self.at - start) / thread_pool._PARK_CHECK_SECONDS)
 
 
 @pytest.mark.parametrize(
-    ("per_job", "cores", "looks"),
+    ("per_job", "cores", "checks"),
     [
-        pytest.param(0.0005, 1, runs._MAX_PARK_CHECKS, id="quick"),
+        pytest.param(0.0005, 1, thread_pool._MAX_PARK_CHECKS, id="quick"),
         pytest.param(
-            0.00005, 0.5, runs._MAX_PARK_CHECKS, id="empty, on a busy machine"
+            0.00005, 0.5, thread_pool._MAX_PARK_CHECKS, id="empty, on a busy machine"
         ),
         pytest.param(0.0005, 0.5, 1, id="waiting for a server"),
         pytest.param(1, 1, 1, id="slow"),
@@ -72,11 +76,11 @@ class SimulatedPool:
     ],
 )
 def test_threads_are_parked_only_while_one_thread_is_enough(
-    monkeypatch, per_job, cores, looks
+    monkeypatch, per_job, cores, checks
 ):
     pool = SimulatedPool(monkeypatch, per_job, cores)
     pool.work(1)
-    assert pool.count_checks_while_parked() == looks
+    assert pool.count_checks_while_parked() == checks
 
 
 def test_parking_ends_when_the_backlog_is_empty(monkeypatch):
@@ -86,29 +90,29 @@ def test_parking_ends_when_the_backlog_is_empty(monkeypatch):
 
 
 def test_parking_becomes_rare_if_it_does_not_help(monkeypatch):
-    pool, looks = SimulatedPool(monkeypatch, 0.0005, 0.5), 0
+    pool, checks = SimulatedPool(monkeypatch, 0.0005, 0.5), 0
     for _ in range(1000):
-        pool.work(runs._PARK_CHECK_SECONDS)
-        looks += pool.count_checks_while_parked()
-    assert 5 < looks < 10
+        pool.work(thread_pool._PARK_CHECK_SECONDS)
+        checks += pool.count_checks_while_parked()
+    assert 5 < checks < 10
 
 
 def test_parking_becomes_rare_if_another_job_keeps_the_cpu_busy(monkeypatch):
     """The fast jobs wait for a server, so four threads have four times the throughput."""
-    pool, looks = SimulatedPool(monkeypatch, 0.001, 1), 0
+    pool, checks = SimulatedPool(monkeypatch, 0.001, 1), 0
     for _ in range(1000):
         pool.free_capacity, pool.per_job = -1000, 0.00025
-        pool.work(runs._PARK_CHECK_SECONDS)
+        pool.work(thread_pool._PARK_CHECK_SECONDS)
         pool.per_job = 0.001
-        looks += pool.count_checks_while_parked()
-    assert looks < 10 * runs._MAX_PARK_CHECKS
+        checks += pool.count_checks_while_parked()
+    assert checks < 10 * thread_pool._MAX_PARK_CHECKS
 
 
 def test_parking_is_repeated_while_it_helps(monkeypatch):
     pool = SimulatedPool(monkeypatch, 0.0005, 1)
     for _ in range(3):
-        pool.work(2 * runs._MIN_PARK_INTERVAL_SECONDS)
-        assert pool.count_checks_while_parked() == runs._MAX_PARK_CHECKS
+        pool.work(2 * thread_pool._MIN_PARK_INTERVAL_SECONDS)
+        assert pool.count_checks_while_parked() == thread_pool._MAX_PARK_CHECKS
 
 
 def test_parked_threads_resume_for_jobs_that_need_them_all(monkeypatch):

@@ -37,7 +37,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
 from django_leasequeue.user_code import StoppedBySignal
 from django_leasequeue.worker import log, output, threads
-from django_leasequeue.worker.child.runs import TooManyThreads
+from django_leasequeue.worker.child.thread_pool import TooManyThreads
 from django_leasequeue.worker.database_outage import (
     IN_TRANSACTION_ERROR_MESSAGE,
     get_unapplied_migrations,

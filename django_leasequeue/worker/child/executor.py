@@ -28,15 +28,11 @@ from django_leasequeue.worker.child.claimer import (
     PREFETCH_SECONDS,
     PrefetchEstimator,
 )
+from django_leasequeue.worker.child.coroutine_pool import CoroutinePool
 from django_leasequeue.worker.child.outcome_writer import OutcomeWriter
 from django_leasequeue.worker.child.run_counter import RunCounter
-from django_leasequeue.worker.child.runs import (
-    CoroutinePool,
-    HeldRuns,
-    KilledRun,
-    Run,
-    ThreadPool,
-)
+from django_leasequeue.worker.child.runs import HeldRuns, KilledRun, Run
+from django_leasequeue.worker.child.thread_pool import ThreadPool
 from django_leasequeue.worker.child.timeout_policy import TimeoutPolicy
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.database_outage import DatabaseReachability

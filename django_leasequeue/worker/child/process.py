@@ -20,7 +20,8 @@ from uuid import UUID
 
 from django_leasequeue.worker import liveness, log, output
 from django_leasequeue.worker.child.autoreload import FileWatcher
-from django_leasequeue.worker.child.runs import HeldRuns, KilledRun, TooManyThreads
+from django_leasequeue.worker.child.runs import HeldRuns, KilledRun
+from django_leasequeue.worker.child.thread_pool import TooManyThreads
 from django_leasequeue.worker.messages import (
     Message,
     PipeReceiver,

@@ -1,60 +1,28 @@
-"""The jobs that a child process holds, and the thread and coroutine pools that run them.
+"""The jobs that a child process holds.
 
 A job is held from its claim until its outcome is stored and its callbacks have
 finished.
 """
 
-import asyncio
 import threading
-import time
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable, Iterator
-from contextvars import Context
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import timedelta
 from itertools import chain, groupby
-from math import inf
 from operator import attrgetter
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
-
-from django.db import connections
 
 from django_leasequeue import clock
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, RetryLater
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.context import JobContext
-from django_leasequeue.worker.liveness import EventLoopWatch
 from django_leasequeue.worker.log import log_job_message, logger
-from django_leasequeue.worker.run.connection_threads import (
-    DatabaseThreadPool,
-    EventLoopExecutor,
-    QueueThreadPool,
-)
-from django_leasequeue.worker.threads import create_essential_thread
 
-# Very fast jobs can run faster on one thread than on several, so the pool may pause
-# ("park") all threads but one. It tries that only while more than this many jobs are
-# waiting for a thread, which only happens when jobs are fast.
-_MIN_BACKLOG_TO_PARK_THREADS = 20
-# While all job threads but one are paused, check that the remaining thread keeps up.
-# These are the seconds between checks and the maximum number of checks.
-_PARK_CHECK_SECONDS, _MAX_PARK_CHECKS = 0.01, 25
-# Minimum and maximum seconds between attempts to speed up fast jobs by pausing all
-# threads but one. The interval grows each time that doesn't help.
-_MIN_PARK_INTERVAL_SECONDS, _MAX_PARK_INTERVAL_SECONDS = 0.01, 2.0
-# Maximum seconds per job for a fast job, and for a trivial job (one that takes less
-# time than claiming it and storing its outcome).
-_FAST_JOB_SECONDS, _TRIVIAL_JOB_SECONDS = 0.002, 0.0001
-# Thresholds for this process's CPU usage, in cores. Usage above _BUSY_CORES means that
-# jobs rarely wait for I/O. Usage above _PARALLEL_CORES means that they release the GIL
-# and run in parallel.
-_BUSY_CORES, _PARALLEL_CORES = 0.75, 1.4
-
-
-class TooManyThreads(RuntimeError):
-    """Raised when the operating system can't start the requested number of job threads."""
+if TYPE_CHECKING:
+    from django_leasequeue.monitoring.tracing import RunSpan
 
 
 @dataclass(slots=True, eq=False)
@@ -76,8 +44,8 @@ class Run:
     is_lease_loss_logged: bool = False
     # The run's outcome, once it has been written to the database.
     stored_outcome: Outcome | None = None
-    # The run's tracing.RunSpan, if the TRACING setting is enabled.
-    tracing_span: Any = None
+    # Only set if the TRACING setting is enabled.
+    tracing_span: "RunSpan | None" = None
 
     @property
     def needs_lease(self) -> bool:
@@ -132,252 +100,6 @@ class KilledRun:
         elif error is not None:
             outcome = Failed(error)
         return cls(message["id"], message["round"], outcome, message.get("identity"))
-
-
-class ThreadPool(QueueThreadPool[Run]):
-    """A fixed number of threads, each of which runs one job at a time.
-
-    `run_job(run)` runs a job and must not raise. `on_freed()` is called when a job has
-    ended.
-    """
-
-    def __init__(
-        self,
-        capacity: int,
-        run_job: Callable[[Run], None],
-        on_freed: Callable[[], None],
-    ) -> None:
-        super().__init__("leasequeue", run_job)
-        self._on_capacity_freed = on_freed
-        self._lock = threading.Lock()
-        self.capacity = capacity
-        # The number of idle threads; negative while jobs are queued for a thread.
-        self.free_capacity = capacity
-        # The total number of jobs that this pool has finished.
-        self.finished_job_count = 0
-        self._thread_parker = ThreadParker(self)
-        for started in range(capacity):
-            try:
-                self.start_thread()
-            except RuntimeError as error:
-                self.close(0)
-                raise TooManyThreads(
-                    f"Only {started} of {capacity} job threads could be started."
-                ) from error
-
-    def start(self, runs: list[Run]) -> None:
-        """Queue jobs to be run, in order, by the next free threads."""
-        with self._lock:
-            self.free_capacity -= len(runs)
-        for run in runs:
-            self.queue.put(run)
-
-    def _on_item_done(self, item: Run) -> None:
-        with self._lock:
-            self.free_capacity += 1
-            self.finished_job_count += 1
-        self._on_capacity_freed()
-        if (
-            self.free_capacity < -_MIN_BACKLOG_TO_PARK_THREADS
-            and threading.current_thread() is not self.threads[0]
-        ):
-            self._thread_parker.park_if_due()
-
-
-class _ThroughputSample(NamedTuple):
-    """A sample of the clock, this process's CPU time, and the number of finished jobs."""
-
-    taken_at: float
-    cpu_seconds: float
-    finished_job_count: int
-
-
-class ThreadParker:
-    """Pauses ("parks") all but one of a pool's threads while a single thread is faster.
-
-    When jobs are very short and never wait for I/O, several threads only compete for
-    the GIL and SQLite's lock. To find out whether that is the case, this class pauses
-    the threads now and then, and measures the throughput.
-    """
-
-    def __init__(self, pool: ThreadPool) -> None:
-        self._pool = pool
-        self._lock = threading.Lock()
-        self._parking_interval_seconds, self._next_parking_at = (
-            _MIN_PARK_INTERVAL_SECONDS,
-            0.0,
-        )
-        self._sample_after_last_parking = self._take_throughput_sample()
-
-    def park_if_due(self) -> None:
-        """If a trial is due, pause this thread to see whether a single thread is faster.
-
-        The thread stays paused while the one active thread keeps up, for a limited
-        time.
-        """
-        if clock.now() < self._next_parking_at:
-            return
-        # One parked thread measures the throughput while the others block on this lock.
-        with self._lock:
-            if clock.now() < self._next_parking_at:
-                return
-            longer_interval = min(
-                self._parking_interval_seconds * 4, _MAX_PARK_INTERVAL_SECONDS
-            )
-            start = self._take_throughput_sample()
-            kept_up = self._sleep_while_one_thread_suffices()
-            end = self._take_throughput_sample()
-            # Check whether pausing the threads helped, by comparing the time per job
-            # before and during the pause. CPU usage alone would mislead: one CPU-bound
-            # job can keep it high while all other jobs wait for I/O.
-            shared_seconds_per_job = _get_seconds_per_job(
-                self._sample_after_last_parking, start
-            )
-            has_helped = kept_up and _get_seconds_per_job(start, end) <= max(
-                2 * shared_seconds_per_job, _TRIVIAL_JOB_SECONDS
-            )
-            self._parking_interval_seconds = (
-                _MIN_PARK_INTERVAL_SECONDS if has_helped else longer_interval
-            )
-            self._sample_after_last_parking, self._next_parking_at = (
-                end,
-                end.taken_at + self._parking_interval_seconds,
-            )
-
-    def _sleep_while_one_thread_suffices(self) -> bool:
-        """Sleep while jobs are queued and the one active thread runs them fast enough.
-
-        Return whether a single thread proved fast enough.
-        """
-        first = last = self._take_throughput_sample()
-        if _exceeds_cpu_usage(_PARALLEL_CORES, self._sample_after_last_parking, first):
-            return False
-        for check in range(_MAX_PARK_CHECKS):
-            time.sleep(_PARK_CHECK_SECONDS)
-            if self._pool.free_capacity >= 0:
-                break
-            now = self._take_throughput_sample()
-            max_seconds = (
-                _FAST_JOB_SECONDS
-                if _exceeds_cpu_usage(_BUSY_CORES, first, now)
-                else _TRIVIAL_JOB_SECONDS
-            )
-            if _get_seconds_per_job(last, now) >= max_seconds:
-                # The single thread is too slow now. It counts as having kept up only if
-                # it passed at least two checks, because the first check includes jobs
-                # that the other threads had already started.
-                return check > 1
-            last = now
-        return True
-
-    def _take_throughput_sample(self) -> _ThroughputSample:
-        return _ThroughputSample(
-            clock.now(), time.process_time(), self._pool.finished_job_count
-        )
-
-
-def _get_seconds_per_job(start: _ThroughputSample, end: _ThroughputSample) -> float:
-    done = end.finished_job_count - start.finished_job_count
-    return (end.taken_at - start.taken_at) / done if done else inf
-
-
-def _exceeds_cpu_usage(
-    cores: float, start: _ThroughputSample, end: _ThroughputSample
-) -> bool:
-    return end.cpu_seconds - start.cpu_seconds > cores * (end.taken_at - start.taken_at)
-
-
-class CoroutinePool:
-    """A thread with an event loop that runs up to `capacity` async jobs concurrently.
-
-    The thread is started by the first job. `run_job(run)` runs a job and must not
-    raise. `on_freed()` is called when a job has ended.
-    """
-
-    def __init__(
-        self,
-        capacity: int,
-        run_job: Callable[[Run], Coroutine[Any, Any, None]],
-        on_freed: Callable[[], None],
-    ) -> None:
-        self._run_job, self._on_capacity_freed = run_job, on_freed
-        self._lock = threading.Lock()
-        self.capacity = capacity
-        # The number of jobs that could start immediately; negative while jobs are queued.
-        self.free_capacity = capacity
-        self._event_loop: asyncio.AbstractEventLoop | None = None
-        self._event_loop_thread: threading.Thread | None = None
-        self._is_closed = False
-        self._queued_runs: deque[Run] = deque()
-        #: The threads in which async tasks use Django's database connections.
-        self.connection_threads = DatabaseThreadPool()
-        self._asyncio_tasks: set[asyncio.Task[None]] = set()
-
-    def start(self, runs: list[Run]) -> None:
-        """Queue jobs to be run, in order, as capacity becomes available."""
-        with self._lock:
-            self.free_capacity -= len(runs)
-        if self._event_loop is None:
-            self._event_loop = asyncio.new_event_loop()
-            self._event_loop.set_default_executor(EventLoopExecutor())
-            self._event_loop_thread = create_essential_thread(
-                self._run_event_loop, name="leasequeue-async"
-            )
-            self._event_loop_thread.start()
-        self._queued_runs.extend(runs)
-        # Pass an empty Context, or every job would inherit this thread's context variables.
-        self._event_loop.call_soon_threadsafe(
-            self._start_queued_runs, context=Context()
-        )
-
-    def close(self, seconds: float) -> None:
-        """Cancel the running jobs, and stop the event loop and its thread."""
-        if self._event_loop is None or self._event_loop_thread is None:
-            return
-        asyncio.run_coroutine_threadsafe(
-            self._cancel_tasks_and_stop_loop(seconds), self._event_loop
-        )
-        self._event_loop_thread.join(seconds + 1)
-
-    def _start_queued_runs(self) -> None:
-        assert self._event_loop is not None
-        while self._queued_runs and len(self._asyncio_tasks) < self.capacity:
-            task = self._event_loop.create_task(
-                self._run_job(self._queued_runs.popleft())
-            )
-            # Keep a strong reference, since the event loop only keeps weak ones to its tasks.
-            self._asyncio_tasks.add(task)
-            task.add_done_callback(self._on_task_done)
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        self._asyncio_tasks.discard(task)
-        with self._lock:
-            self.free_capacity += 1
-        self._on_capacity_freed()
-        self._start_queued_runs()
-
-    def _run_event_loop(self) -> None:
-        assert self._event_loop is not None
-        asyncio.set_event_loop(self._event_loop)
-        try:
-            with EventLoopWatch(self._event_loop):
-                # Restart the event loop if a task stops it, since other jobs still need it.
-                while not self._is_closed:
-                    self._event_loop.run_forever()
-        finally:
-            connections.close_all()
-            self.connection_threads.close()
-            self._event_loop.close()
-
-    async def _cancel_tasks_and_stop_loop(self, seconds: float) -> None:
-        assert self._event_loop is not None
-        self._queued_runs.clear()
-        for task in self._asyncio_tasks:
-            task.cancel()
-        if self._asyncio_tasks:
-            await asyncio.wait(self._asyncio_tasks, timeout=seconds)
-        self._is_closed = True
-        self._event_loop.stop()
 
 
 class HeldRuns:

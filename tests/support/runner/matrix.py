@@ -86,7 +86,7 @@ SQL_TESTS = _test_paths(
     "retry",
     "run_now",
     "runner",
-    "runs",
+    "run_counter",
     "schedule_editing",
     "schedule_plans",
     "settle",
