@@ -154,7 +154,7 @@ def try_settle(job):
     """Try to store the job's success, and return whether it was written."""
     (result,) = Job.objects.settle([(job, Succeeded("3"))])
     if result.write_status is SettleStatus.LOST:
-        raise AssertionError(f"Job {job.id} was lost: {result.why}")
+        raise AssertionError(f"Job {job.id} was lost: {result.lease_loss_reason}")
     return result.write_status is SettleStatus.WRITTEN
 
 

@@ -112,14 +112,17 @@ def as_dedup(value: str | Dedup | None) -> Dedup | None:
     return Dedup(value)
 
 
-def annotate_dedup_state(rows: models.QuerySet[Job]) -> models.QuerySet[Job]:
+def annotate_dedup_window_and_expiry(
+    rows: models.QuerySet[Job],
+) -> models.QuerySet[Job]:
     """Annotate jobs with the two flags that decide whether they still block duplicates.
 
-    `in_window` is true until the `ttl` of the job's dedup id runs out. `has_expired` is
+    `in_window` is true until the `ttl` of the job's dedup id runs out. `job_has_expired` is
     true if the job didn't start before its `expires_at`.
     """
     return rows.annotate(
-        in_window=Q(dedup_until__gt=db.DatabaseNow()), has_expired=expired_condition()
+        in_window=Q(dedup_until__gt=db.DatabaseNow()),
+        has_expired=expired_job_condition(),
     )
 
 
@@ -134,16 +137,16 @@ def no_dedup_window_condition() -> Q:
     )
 
 
-def expired_condition() -> Q:
+def expired_job_condition() -> Q:
     """Return a Q object for jobs that expired before starting, even if not yet cancelled."""
     end = Coalesce("finished_at", db.DatabaseNow(), output_field=models.DateTimeField())
     return Q(started_at__isnull=True, expires_at__isnull=False, expires_at__lte=end)
 
 
-def has_expired(job: Job, now: datetime) -> bool:
+def job_has_expired(job: Job, now: datetime) -> bool:
     """Return whether the job expired before starting. `now` is the database's time.
 
-    This is the Python equivalent of expired_condition().
+    This is the Python equivalent of expired_job_condition().
     """
     if job.expires_at is None or job.started_at is not None:
         return False
@@ -153,7 +156,7 @@ def has_expired(job: Job, now: datetime) -> bool:
 def holds_dedup_id(job: Any) -> bool:
     """Return whether the job's dedup id still prevents duplicate jobs from being created.
 
-    `job` must have the annotations added by annotate_dedup_state().
+    `job` must have the annotations added by annotate_dedup_window_and_expiry().
     """
     if job.has_expired:
         return False
@@ -162,7 +165,7 @@ def holds_dedup_id(job: Any) -> bool:
     return job.dedup_hold == "finished" and job.status not in FINAL
 
 
-def release_dedup_id_values() -> dict[str, Any]:
+def get_values_to_release_dedup_id() -> dict[str, Any]:
     """Return the update() arguments that free a job's dedup id for use by another job.
 
     The old value is kept in `released_dedup_id`. That key must come first, because
@@ -171,6 +174,6 @@ def release_dedup_id_values() -> dict[str, Any]:
     return {"released_dedup_id": F("dedup_id"), "dedup_id": None}
 
 
-def restore_dedup_id_values() -> dict[str, Any]:
+def get_values_to_restore_dedup_id() -> dict[str, Any]:
     """Return the update() arguments that move `released_dedup_id` back to `dedup_id`."""
     return {"dedup_id": F("released_dedup_id"), "released_dedup_id": None}

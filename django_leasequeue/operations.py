@@ -21,7 +21,7 @@ class _JobTableOperation(Operation):
     """
 
     reversible = True
-    _name_fragment: str
+    _migration_name_suffix: str
 
     def __init__(self, model: str = "leasequeue.job") -> None:
         self.model = model
@@ -29,7 +29,7 @@ class _JobTableOperation(Operation):
     @property
     def migration_name_fragment(self) -> str:
         """Return the name that makemigrations uses for a migration with this operation."""
-        return self._name_fragment
+        return self._migration_name_suffix
 
     def state_forwards(self, app_label: str, state: Any) -> None:
         """Do nothing, because the model's fields don't change."""
@@ -60,7 +60,7 @@ class LatestKeepsDedupId(_JobTableOperation):
     """
 
     reduces_to_sql = False
-    _name_fragment = "latest_keeps_dedup_id"
+    _migration_name_suffix = "latest_keeps_dedup_id"
 
     def database_forwards(
         self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any
@@ -143,7 +143,7 @@ class NotifyWorkers(_SQLOperation):
         db.create_notify_triggers_sql,
         db.drop_notify_triggers_sql,
     )
-    _name_fragment = "notify_workers"
+    _migration_name_suffix = "notify_workers"
 
     def describe(self) -> str:
         return f"Create the PostgreSQL NOTIFY trigger on {self.model}"
@@ -156,7 +156,7 @@ class ForgetWorkers(NotifyWorkers):
         db.drop_notify_triggers_sql,
         db.create_notify_triggers_sql,
     )
-    _name_fragment = "forget_workers"
+    _migration_name_suffix = "forget_workers"
 
     def describe(self) -> str:
         return f"Drop the PostgreSQL NOTIFY trigger on {self.model}"
@@ -175,7 +175,7 @@ class LeaveRoom(_SQLOperation):
         db.set_storage_parameters_sql,
         db.reset_storage_parameters_sql,
     )
-    _name_fragment = "leave_room"
+    _migration_name_suffix = "leave_room"
 
     def describe(self) -> str:
         return f"Lower the PostgreSQL fillfactor of {self.model}"

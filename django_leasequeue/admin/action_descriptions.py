@@ -47,7 +47,7 @@ class JobAction:
     # If True, skip a job that a worker has started again while the confirmation page
     # was open, since the user confirmed the action for the earlier run. A restart is
     # detected by comparing the number of times that the job has been claimed.
-    skips_jobs_claimed_again: bool = False
+    skips_jobs_restarted_since_page_load: bool = False
     # The form class, if the action needs input from the user. The entered values are
     # passed to the action as keyword arguments.
     form: type[JobChangeForm] | None = None
@@ -289,7 +289,7 @@ RELEASE_ACTION = JobAction(
         ),
         **_COMMON_RESULT_MESSAGES,
     },
-    skips_jobs_claimed_again=True,
+    skips_jobs_restarted_since_page_load=True,
 )
 REMOVE_ACTION = JobAction(
     name="remove",

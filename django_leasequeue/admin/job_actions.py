@@ -394,8 +394,10 @@ class JobActionsAdmin(ReadOnlyAdmin):
         results: JobIdsByOutcome = {}
         alias = router.db_for_write(Job)
         options = {} if form is None else form.changes
-        if job_action.skips_jobs_claimed_again:
-            options["claims"] = parse_claim_counts(request.POST.get("runs", ""))
+        if job_action.skips_jobs_restarted_since_page_load:
+            options["claims"] = parse_claim_count_by_job_id(
+                request.POST.get("runs", "")
+            )
         table = Job.objects.using(alias)
         id_batches = (
             retry.split_into_retry_batches(table, ids)
@@ -495,7 +497,7 @@ def _build_claim_counts_hidden_field(
     If a job's count is higher by the time the user confirms, a worker has started the
     job again, and the action skips it. Return {} for actions that don't check this.
     """
-    if not job_action.skips_jobs_claimed_again:
+    if not job_action.skips_jobs_restarted_since_page_load:
         return {}
     return {"runs": ",".join(f"{pk}:{number}" for pk, number in claims.items())}
 
@@ -536,7 +538,7 @@ def parse_job_ids(text: str, limit: int) -> list[int]:
     return ids
 
 
-def parse_claim_counts(text: str) -> dict[int, int]:
+def parse_claim_count_by_job_id(text: str) -> dict[int, int]:
     """Parse "id:count,id:count,..." into {job id: number of times it was claimed}.
 
     Raise BadRequest if the string is malformed.

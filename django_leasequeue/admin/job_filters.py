@@ -18,7 +18,7 @@ from django.utils.translation import gettext_lazy as _
 from django_leasequeue.admin.job_range import get_queue_names, parse_url_datetime
 from django_leasequeue.jobs.obstacles import (
     PendingState,
-    pending_state_condition,
+    get_filter_for_pending_state,
 )
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.tasks import registry
@@ -126,7 +126,7 @@ class PendingStateFilter(admin.SimpleListFilter):
             return queryset
         if state not in PendingState.values:
             raise IncorrectLookupParameters(f"{state!r} is not a valid state.")
-        return queryset.filter(pending_state_condition(state))
+        return queryset.filter(get_filter_for_pending_state(state))
 
 
 class FinishedAtFilter(admin.SimpleListFilter):

@@ -177,7 +177,7 @@ class JobChangeList(OnlyListedFieldsChangeList):
         has_no_other_filters = has_no_other_filters and filter_count == len(
             self.get_filters_params()
         )
-        self.search_scope = job_range.plan_search(
+        self.search_scope = job_range.build_search_scope(
             jobs, index_filters, self.id_range, has_no_other_filters
         )
         if not search_term.strip():

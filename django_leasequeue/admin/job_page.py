@@ -31,7 +31,11 @@ from django_leasequeue.admin.display import (
 )
 from django_leasequeue.admin.hidden_data import redact_job_explanation
 from django_leasequeue.concurrency import slots
-from django_leasequeue.dedup import annotate_dedup_state, has_expired, holds_dedup_id
+from django_leasequeue.dedup import (
+    annotate_dedup_window_and_expiry,
+    holds_dedup_id,
+    job_has_expired,
+)
 from django_leasequeue.history import MAX_STEP_RESULT_CHARS, get_run_duration
 from django_leasequeue.jobs.causes import get_last_error, summarize_error
 from django_leasequeue.jobs.obstacles import (
@@ -39,7 +43,7 @@ from django_leasequeue.jobs.obstacles import (
     PendingState,
     get_obstacles,
     get_pending_state,
-    ready_since,
+    get_time_job_became_ready,
 )
 from django_leasequeue.models import GroupWait, Job, Queue, Step, Worker
 from django_leasequeue.states import FINAL, Status
@@ -191,7 +195,7 @@ def render_wait_or_run_time(job: AnnotatedJob) -> Any:
     expired.
     """
     now = job.read_at
-    if job.expires_at is not None and has_expired(job, now):
+    if job.expires_at is not None and job_has_expired(job, now):
         return _render_time_tag(
             job.expires_at, _("expired"), format_local_time(job.expires_at)
         )
@@ -229,7 +233,7 @@ def _render_wait_time(job: AnnotatedJob, now: datetime) -> Any:
         }
     else:
         text = _("waiting for %(span)s") % {
-            "span": _format_interval(ready_since(job), now)
+            "span": _format_interval(get_time_job_became_ready(job), now)
         }
     return _render_time_tag(due, text, title)
 
@@ -405,7 +409,7 @@ def _render_changelist_link(site: str, model: str, text: str, **filters: str) ->
 
 
 @admin.display(description=gettext_lazy("timeline"))
-def timeline(job: AnnotatedJob) -> str:
+def render_timeline(job: AnnotatedJob) -> str:
     """Render all events of the job in chronological order."""
     events = history.build_timeline(
         job, get_recent_steps(job), partial(get_step_result_preview, job)
@@ -429,7 +433,7 @@ def timeline(job: AnnotatedJob) -> str:
 
 
 @admin.display(description=gettext_lazy("steps"))
-def steps(job: AnnotatedJob) -> Any:
+def render_steps(job: AnnotatedJob) -> Any:
     """Render the job's steps (parts of the task whose results are stored) as a table.
 
     The oldest step comes first. Steps from before the job was last rerun or manually
@@ -564,7 +568,7 @@ def describe_job_holding_dedup_id(job: AnnotatedJob, site: str) -> str:
         return EMPTY_VALUE_DISPLAY
     jobs = Job.objects.using(job._state.db).order_by()
     same_dedup_id = jobs.filter(queue=job.queue, dedup_id=job.released_dedup_id)
-    other = annotate_dedup_state(same_dedup_id).first()
+    other = annotate_dedup_window_and_expiry(same_dedup_id).first()
     if other is None or not holds_dedup_id(other):
         return _get_dedup_id_free_message()
     url = reverse(f"{site}:leasequeue_job_change", args=[other.pk])
@@ -573,7 +577,7 @@ def describe_job_holding_dedup_id(job: AnnotatedJob, site: str) -> str:
 
 def _describe_dedup_duration(job: AnnotatedJob) -> str:
     """Describe how long the job keeps blocking duplicates, or return "" if it no longer does."""
-    if has_expired(job, job.read_at):
+    if job_has_expired(job, job.read_at):
         return ""
     if job.dedup_hold == "removed":
         return _("this job, as long as its row exists")

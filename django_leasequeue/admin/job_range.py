@@ -1,7 +1,7 @@
 """Decide which rows of the job table to read for a filtered job list.
 
 The whole table is never scanned. If possible, an index is used to find the matching
-jobs. Otherwise, a limited number of consecutive rows is scanned. See plan_search().
+jobs. Otherwise, a limited number of consecutive rows is scanned. See build_search_scope().
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -18,7 +18,7 @@ from django_leasequeue.admin import base
 from django_leasequeue.db.bounded_reads import get_distinct_values
 from django_leasequeue.jobs.obstacles import (
     PendingState,
-    pending_state_condition,
+    get_filter_for_pending_state,
 )
 from django_leasequeue.models import GroupWait, Job
 from django_leasequeue.parsing import parse_time
@@ -143,7 +143,7 @@ class SearchScope:
         return self.id_range.filter_and_sort(matches)[: limit + 1]
 
 
-def plan_search(
+def build_search_scope(
     jobs: QuerySet[Job],
     filters: IndexableJobFilters,
     id_range: IdRange,
@@ -161,7 +161,9 @@ def plan_search(
     matched, candidates = set[int](), set[int]()
     for lookup in lookups:
         (
-            matched if lookup.all_match_filters and has_no_other_filters else candidates
+            matched
+            if lookup.all_ids_match_filters and has_no_other_filters
+            else candidates
         ).update(lookup.ids)
     ids = id_range.filter_and_sort(candidates)
     if all(lookup.is_complete for lookup in lookups):
@@ -221,12 +223,12 @@ def get_next_id_range_to_scan(
 class JobIdsFromDatabaseIndex(NamedTuple):
     """The job ids found by querying one database index of the job table.
 
-    `all_match_filters` is False if the ids are only candidates that still have to be
+    `all_ids_match_filters` is False if the ids are only candidates that still have to be
     checked. `is_complete` is False if the index has more entries than were read.
     """
 
     ids: set[int]
-    all_match_filters: bool
+    all_ids_match_filters: bool
     is_complete: bool
 
 
@@ -320,7 +322,7 @@ def _find_pending_job_ids(
     jobs_in_state = (
         jobs
         if filters.state is None
-        else jobs.filter(pending_state_condition(filters.state))
+        else jobs.filter(get_filter_for_pending_state(filters.state))
     )
     limited = jobs_in_state.filter(
         status=Status.PENDING,

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from django.tasks import Task
 
     from django_leasequeue.clock import ExpiresOption, TimeoutOption
-    from django_leasequeue.concurrency import Concurrencies, Rates
+    from django_leasequeue.concurrency import ConcurrencyOption, RateOption
     from django_leasequeue.dedup import Dedup
     from django_leasequeue.tasks.keywords import DjangoTaskKeywords, PerJobKeywords
     from django_leasequeue.tasks.options import TaskOptions
@@ -45,8 +45,8 @@ if TYPE_CHECKING:
             max_attempts: int | None = None,
             timeout: TimeoutOption = ...,
             expires: ExpiresOption = ...,
-            concurrency: Concurrencies | None = None,
-            rate: Rates | None = None,
+            concurrency: ConcurrencyOption | None = None,
+            rate: RateOption | None = None,
             **options: Unpack[PerJobKeywords],
         ) -> "LeaseTask[P, R]":
             """Return a copy of the task with the given options changed; see backend/task.py."""

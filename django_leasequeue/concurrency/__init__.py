@@ -99,8 +99,8 @@ class Rate:
 
 
 #: The types that the `concurrency` and `rate` options accept.
-Concurrencies: TypeAlias = str | Concurrency | Sequence[str | Concurrency]
-Rates: TypeAlias = Rate | Sequence[Rate]
+ConcurrencyOption: TypeAlias = str | Concurrency | Sequence[str | Concurrency]
+RateOption: TypeAlias = Rate | Sequence[Rate]
 _ConcurrencyOrRate = TypeVar("_ConcurrencyOrRate", Concurrency, Rate)
 
 
@@ -112,7 +112,7 @@ def limit_option_from_json(option_class: type[_ConcurrencyOrRate], value: Any) -
 
 
 def normalize_concurrency_option(
-    value: Concurrencies | None,
+    value: ConcurrencyOption | None,
 ) -> tuple[Concurrency, ...]:
     """Normalize the `concurrency` option to a tuple. Raise TypeError or ValueError if invalid."""
     if isinstance(cast(object, value), int):
@@ -130,7 +130,7 @@ def normalize_concurrency_option(
     return options
 
 
-def normalize_rate_option(value: Rates | None) -> tuple[Rate, ...]:
+def normalize_rate_option(value: RateOption | None) -> tuple[Rate, ...]:
     """Normalize the `rate` option to a tuple. Raise TypeError or ValueError if it is invalid."""
     rates = _option_as_tuple("rate", value)
     for rate in rates:

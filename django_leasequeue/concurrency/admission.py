@@ -12,12 +12,12 @@ from django_leasequeue.claim_order import CLAIM_ORDER, claim_sort_key
 from django_leasequeue.concurrency import Limit, get_waiting_line_id, parse_limits
 from django_leasequeue.concurrency.slots import (
     AWAITS_SLOT_INDEX_NAME,
-    PENDING_FILTER,
+    PENDING_JOBS_FILTER,
     SlotHolder,
     first_waiting_job_subquery,
     get_running_slot_holders,
     ignore_database_errors,
-    iter_lock_attempts,
+    iter_slot_row_lock_attempts,
     parse_slot_holders,
     slots_queryset,
     wake_jobs,
@@ -103,7 +103,7 @@ class LimitEnforcer:
             contended is None,
             set() if contended is None else contended,
         )
-        self._initial_contended_limit_count = len(self._contended_limit_ids)
+        self._contended_limit_count_at_start = len(self._contended_limit_ids)
         self._job_queryset, self._should_block_and_wake_jobs = rows, manage_waiting
         # The state of each concurrency key whose database row this transaction has locked.
         self._locked_slots_by_key: dict[str, _ConcurrencyKeyState] = {}
@@ -127,7 +127,7 @@ class LimitEnforcer:
     @property
     def should_release_locks(self) -> bool:
         """Whether the transaction should end now, to release its locks to a competing claim."""
-        return len(self._contended_limit_ids) > self._initial_contended_limit_count
+        return len(self._contended_limit_ids) > self._contended_limit_count_at_start
 
     def select_startable_jobs(
         self, jobs: list[db.ClaimedJobRow], max_jobs: int
@@ -289,7 +289,7 @@ class LimitEnforcer:
                 if job.concurrency_key is not None
             }
             to_block = db.filter_by_ids(
-                self._job_queryset, [job.id for job in waiting], **PENDING_FILTER
+                self._job_queryset, [job.id for job in waiting], **PENDING_JOBS_FILTER
             )
             to_block.update(blocked=Blocked.AWAITS_SLOT)
         return admitted, bool(waiting or woken)
@@ -318,7 +318,7 @@ class LimitEnforcer:
         # claim.
         held: dict[str, tuple[object, bool]] = {}
         remaining = keys - self._locked_slots_by_key.keys()
-        for _ in iter_lock_attempts() if remaining else ():
+        for _ in iter_slot_row_lock_attempts() if remaining else ():
             queryset = slots.filter(key__in=sorted(remaining)).order_by("key")
             locked = {
                 key: (holders, woken_at is not None)

@@ -53,7 +53,7 @@ _CONCURRENCY_LIMIT_OR_DEFAULT = Coalesce("concurrency_limit", Value(1))
 AWAITS_SLOT_INDEX_NAME = "leasequeue_awaits_slot"
 # Every UPDATE that blocks or wakes jobs uses this filter, because it must only change
 # pending jobs.
-PENDING_FILTER = {"status": Status.PENDING}
+PENDING_JOBS_FILTER = {"status": Status.PENDING}
 # A run that counts towards a concurrency limit, as (job id, the job's claim count). The
 # claim count distinguishes this run from later runs of the same job.
 SlotHolder = tuple[int, int]
@@ -140,7 +140,7 @@ def waiting_jobs_queryset(rows: QuerySet[Job]) -> QuerySet[WaitingJob]:
     return QuerySet(db.get_model_from_same_app(rows.model, "WaitingJob"), using=rows.db)
 
 
-def iter_lock_attempts() -> Iterator[None]:
+def iter_slot_row_lock_attempts() -> Iterator[None]:
     """Yield once per attempt to lock a contended row, with a short random pause in between."""
     for attempt in range(_LOCK_ATTEMPTS):
         if attempt:
@@ -401,7 +401,7 @@ def _wake_unlocked_jobs(
     """Unblock the jobs in the queryset that are not locked, and return their ids."""
     locked_ids = set(db.lock_available_rows(jobs.values_list("pk", flat=True), index))
     if locked_ids:
-        db.filter_by_ids(rows, locked_ids, **PENDING_FILTER).update(
+        db.filter_by_ids(rows, locked_ids, **PENDING_JOBS_FILTER).update(
             blocked=Blocked.NO, unblocked_at=db.DatabaseNow()
         )
     return locked_ids

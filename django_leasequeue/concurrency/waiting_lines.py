@@ -100,15 +100,15 @@ class _WaitingLineState:
 
     pk: int
     key: str
-    per: float | None
+    rate_period_seconds: float | None
     # The rate limit's sliding window. None if the line belongs to a concurrency key.
     rate_window: RateWindow | None
-    common_limit_ids: set[int]
+    limit_ids_shared_by_all_waiting_jobs: set[int]
     has_waiting_jobs: bool
     used_at: int
     # The number of jobs that have stopped waiting for this limit during this
     # transaction, because they now wait for another of their limits.
-    moved_job_count: int = 0
+    jobs_moved_to_other_lines: int = 0
     # A cache of the line's first entries, keyed by queue and then by job id.
     first_entries_by_queue: dict[str, dict[int, _WaitingJobEntry]] = field(
         default_factory=dict
@@ -260,17 +260,25 @@ class LockedWaitingLines:
             # place if every job in A's line also has limit B. Otherwise all those jobs
             # would move to B's line one by one, and move back after each start.
             if limit != blocking_limit and not (
-                had_entry and blocking_limit.waiting_line_id in line.common_limit_ids
+                had_entry
+                and blocking_limit.waiting_line_id
+                in line.limit_ids_shared_by_all_waiting_jobs
             ):
-                line.moved_job_count += had_entry
+                line.jobs_moved_to_other_lines += had_entry
                 continue
             if not line.has_waiting_jobs:
-                line.has_waiting_jobs, line.common_limit_ids, line.used_at = (
+                (
+                    line.has_waiting_jobs,
+                    line.limit_ids_shared_by_all_waiting_jobs,
+                    line.used_at,
+                ) = (
                     True,
                     needed,
                     self._now_micros,
                 )
-            line.common_limit_ids = line.common_limit_ids & needed
+            line.limit_ids_shared_by_all_waiting_jobs = (
+                line.limit_ids_shared_by_all_waiting_jobs & needed
+            )
             entry = self._entry_queryset.model(
                 line=line.pk,
                 queue=job.queue,
@@ -313,14 +321,14 @@ class LockedWaitingLines:
             if times and line.rate_window is None:
                 self.used_slots_by_key[line.key] = self._count_used_slots(line.key)
             retention = (
-                round((line.per or 0) * MICROS_PER_SECOND)
+                round((line.rate_period_seconds or 0) * MICROS_PER_SECOND)
                 + _EMPTY_LINE_RETENTION_MICROS
             )
             db.filter_by_ids(
                 waiting_lines_queryset(self._job_queryset), [line.pk]
             ).update(
-                starts=line.rate_window.starts_to_save if line.rate_window else [],
-                shared=sorted(line.common_limit_ids),
+                starts=line.rate_window.job_starts_to_save if line.rate_window else [],
+                shared=sorted(line.limit_ids_shared_by_all_waiting_jobs),
                 wake_at=micros_to_datetime(min(times)) if times else None,
                 used_at=micros_to_datetime(line.used_at),
                 kept_until=micros_to_datetime(line.used_at + retention),
@@ -339,7 +347,9 @@ class LockedWaitingLines:
         # ones probably will be too. So unblock more jobs than this limit has room for.
         # Otherwise, a job that could start might wait a long time behind thousands that
         # can't.
-        candidates = front[: capacity + 2 * line.moved_job_count] if capacity else []
+        candidates = (
+            front[: capacity + 2 * line.jobs_moved_to_other_lines] if capacity else []
+        )
         blocked, stale = self._find_blocked_and_stale_job_ids(
             line, front[: len(candidates) + 1], queue
         )
@@ -352,7 +362,9 @@ class LockedWaitingLines:
         # unblock such a job.
         dropped_ids = stale - (blocked - woken)
         dropped_ids |= {
-            entry.job for entry in front if entry.awaits not in line.common_limit_ids
+            entry.job
+            for entry in front
+            if entry.awaits not in line.limit_ids_shared_by_all_waiting_jobs
         }
         self._delete_entries([entry.pk for entry in front if entry.job in dropped_ids])
         if woken:
@@ -415,7 +427,8 @@ class LockedWaitingLines:
                 job.queue == queue
                 and not job.expired
                 and self._get_job_sort_key(job.priority, job.due, job.pk) == entry[:3]
-                and Limit(line.key, entry.limit, line.per) in parse_limits(job.limits)
+                and Limit(line.key, entry.limit, line.rate_period_seconds)
+                in parse_limits(job.limits)
             ):
                 stale.remove(job.pk)
         return blocked, stale

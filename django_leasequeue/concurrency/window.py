@@ -40,8 +40,8 @@ class RateWindow:
         # The start times to save in the database. Times that are too old to count are
         # kept until a new start is recorded, because they would count again if the
         # clock were set back.
-        self.starts_to_save = stored
-        self.start_count: int = sum(count for _, count in self.recent_starts)
+        self.job_starts_to_save = stored
+        self.job_starts_in_window: int = sum(count for _, count in self.recent_starts)
 
     def get_next_start_time(self, limit: int) -> int:
         """Return the earliest time, now or later, at which `limit` allows another job to start."""
@@ -53,7 +53,7 @@ class RateWindow:
             if self.recent_starts
             else self._now_micros
         )
-        remaining = self.start_count
+        remaining = self.job_starts_in_window
         for timestamp, count in self.recent_starts:
             if remaining < limit:
                 break
@@ -63,7 +63,7 @@ class RateWindow:
 
     def record_job_start(self) -> None:
         """Record a job start at the current time."""
-        self.start_count += 1
+        self.job_starts_in_window += 1
         count = 1
         # To keep the list short, merge starts that are close together into one item
         # with the later time. The earlier starts then count towards the limit for
@@ -80,4 +80,4 @@ class RateWindow:
         ):
             count += self.recent_starts.pop()[1]
         self.recent_starts.append([self._now_micros, count])
-        self.starts_to_save = self.recent_starts
+        self.job_starts_to_save = self.recent_starts

@@ -183,7 +183,7 @@ class BaseJobStatements(ABC):
         """
 
     @abstractmethod
-    def limits_summary_sql(self) -> str:
+    def limited_jobs_summary_sql(self) -> str:
         """Return SQL that summarizes the jobs with a rate limit or several concurrency keys.
 
         The result is a single row. It tells a polling worker whether any such job is
@@ -199,7 +199,7 @@ class BaseJobStatements(ABC):
         Jobs with a rate limit or several concurrency keys are left out of those rows,
         and get one summary row instead.
         """
-        return f"{self.lanes_sql(False, named_queues)} UNION ALL {self.limits_summary_sql()}"
+        return f"{self.lanes_sql(False, named_queues)} UNION ALL {self.limited_jobs_summary_sql()}"
 
     def all_lanes_sql(self, named_queues: bool) -> str:
         """Return SQL that lists all lanes (queue and priority), whatever limits their jobs have."""

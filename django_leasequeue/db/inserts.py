@@ -36,7 +36,10 @@ _MIN_JSON_TABLE_ROWS = 100
 # exceed the packet size (they are escaped twice) or the server's sort buffer.
 _MAX_JSON_TABLE_LENGTH = 1000
 # For each Python type, the field class that stores its values without conversion.
-_NO_CONVERSION_FIELDS_BY_TYPE = {str: models.CharField, int: models.IntegerField}
+_FIELDS_NEEDING_NO_CONVERSION_BY_TYPE = {
+    str: models.CharField,
+    int: models.IntegerField,
+}
 # Matches strings that are safe to inline in SQL between quotes, without escaping.
 _SAFE_LITERAL_RE = re.compile(r"[\w\[\]{}.:-]*", re.ASCII)
 # An SQL fragment and its parameters.
@@ -407,7 +410,7 @@ def to_db_value(
     """Prepare a field's value for use as a query parameter."""
     # Skip get_db_prep_save(): it is slow and leaves these types unchanged.
     if value is None or isinstance(
-        field, _NO_CONVERSION_FIELDS_BY_TYPE.get(type(value), ())
+        field, _FIELDS_NEEDING_NO_CONVERSION_BY_TYPE.get(type(value), ())
     ):
         return value
     return field.get_db_prep_save(value, connection)
@@ -421,7 +424,7 @@ def to_sql_and_params(
 ) -> tuple[str, list[Any]]:
     """Return the SQL (usually a placeholder) and the parameters for a field's value."""
     if is_encoded or isinstance(
-        field, _NO_CONVERSION_FIELDS_BY_TYPE.get(type(value), ())
+        field, _FIELDS_NEEDING_NO_CONVERSION_BY_TYPE.get(type(value), ())
     ):
         return "%s", [value]
     if hasattr(value, "resolve_expression"):

@@ -133,7 +133,7 @@ def lock_rows_still_matching(
     # unlocks such a row if it didn't have to wait for the lock, so NOWAIT is tried
     # first below.
     queryset = rows.filter(
-        prevent_index_use(condition, using=rows.db), _PrimaryKeyIn(ids)
+        prevent_index_use(condition, using=rows.db), _PrimaryKeyInLookup(ids)
     )
     if connection.vendor != "mysql":
         return lock_rows(queryset)
@@ -187,7 +187,7 @@ def filter_by_ids(
     key index.
     """
     queryset = rows.filter(
-        prevent_index_use(Q(**condition), using=rows.db), _PrimaryKeyIn(ids)
+        prevent_index_use(Q(**condition), using=rows.db), _PrimaryKeyInLookup(ids)
     )
     return _ForcePrimaryKeyQuerySet(queryset.model, queryset.query, queryset.db)
 
@@ -216,7 +216,7 @@ def bulk_update_by_id(rows: QuerySet[Model], changes: dict[int, dict[str, Any]])
 
 def exclude_ids(rows: QuerySet[M], ids: Iterable[int]) -> QuerySet[M]:
     """Exclude the rows with these ids. Unlike filter_by_ids(), this allows any index to be used."""
-    return rows.filter(~Q(_PrimaryKeyIn(ids)))
+    return rows.filter(~Q(_PrimaryKeyInLookup(ids)))
 
 
 class _ForcePrimaryKeyQuerySet(QuerySet[M]):
@@ -227,7 +227,7 @@ class _ForcePrimaryKeyQuerySet(QuerySet[M]):
             return super().update(**changes)
 
 
-class _PrimaryKeyIn(Lookup):
+class _PrimaryKeyInLookup(Lookup):
     """The condition `pk IN (...)`, with the integer ids inlined in the SQL.
 
     With hundreds of ids as parameters, the driver would take longer than the server.

@@ -92,7 +92,7 @@ class MySQLStatements(BaseJobStatements):
             WHERE {QUEUE_NOT_PAUSED_SQL}
         """
 
-    def limits_summary_sql(self) -> str:
+    def limited_jobs_summary_sql(self) -> str:
         first_wake = "(SELECT MIN(wake_at) FROM leasequeue_waitingline)"
         return f"""
             SELECT NULL, NULL, NULL, NULL, NULL, NULL,

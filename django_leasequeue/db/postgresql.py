@@ -136,7 +136,7 @@ class PostgreSQLStatements(BaseJobStatements):
             ORDER BY {_CLAIM_INDEX_ORDER_SQL} LIMIT 1
         """
 
-    def limits_summary_sql(self) -> str:
+    def limited_jobs_summary_sql(self) -> str:
         return f"""
             SELECT NULL, NULL, NULL, NULL, NULL, NULL,
                 (SELECT blocked FROM {self.table} WHERE status = 'pending' AND limits IS NOT NULL

@@ -109,7 +109,7 @@ class SQLiteStatements(BaseJobStatements):
             FROM heads WHERE run_at IS NOT NULL AND {QUEUE_NOT_PAUSED_SQL}
         """
 
-    def limits_summary_sql(self) -> str:
+    def limited_jobs_summary_sql(self) -> str:
         first_wake = "JULIANDAY((SELECT MIN(wake_at) FROM leasequeue_waitingline))"
         return f"""
             SELECT NULL, NULL, NULL, NULL, NULL, NULL,

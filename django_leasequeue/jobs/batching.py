@@ -43,13 +43,13 @@ def apply_in_batches(
     after transient errors.
     """
     for batch in sorted_id_batches(ids):
-        merge_results(
+        merge_batch_results(
             result, db.retry_transient(rows.db, RETRY_SECONDS, change, rows, batch)
         )
     return result
 
 
-def merge_results(result: ResultT, part: ResultT) -> None:
+def merge_batch_results(result: ResultT, part: ResultT) -> None:
     """Add the job ids in each field of `part` to the same field of `result`."""
     for ids, new_ids in zip(result, part, strict=True):
         ids.update(new_ids)  # type: ignore[arg-type]

@@ -367,7 +367,7 @@ def change(selection: JobSelection, request: ChangeRequest) -> ChangeResult:
         _classify_skipped_jobs(rows, set(batch).difference(*part), result)
         # Change the jobs that need a new dedup id one per transaction, because each may
         # have to wait for another transaction that is using that id.
-        for pk in sorted(part.needing_dedup_id):
+        for pk in sorted(part.ids_needing_new_dedup_id):
             match dedup_takeover.retry_on_dedup_race(
                 rows, _change_with_new_dedup_id, selection, request, pk
             ):
@@ -385,12 +385,12 @@ def change(selection: JobSelection, request: ChangeRequest) -> ChangeResult:
 class _BatchChangeResult(NamedTuple):
     """The ids of the jobs in one batch, grouped by whether they were changed.
 
-    Jobs in `needing_dedup_id` must first acquire a new dedup id, and are changed later.
+    Jobs in `ids_needing_new_dedup_id` must first acquire a new dedup id, and are changed later.
     """
 
     changed: set[int]
     unchanged: set[int]
-    needing_dedup_id: set[int]
+    ids_needing_new_dedup_id: set[int]
 
 
 def _change_batch(
@@ -436,7 +436,7 @@ def _change_unlocked_jobs(
     """Change the pending jobs in `ids` that aren't locked.
 
     With `postpone_dedup`, skip the jobs that need a new dedup id and return them as
-    `needing_dedup_id`.
+    `ids_needing_new_dedup_id`.
     """
     rows, postponed = selection.rows, set[int]()
     with (

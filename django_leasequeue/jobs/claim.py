@@ -40,7 +40,7 @@ A due job is skipped if:
   it, or it comes after such a job (_start_with_limits).
 - It has a concurrency key, and was dispatched after step 2 had found no job with a key.
 - The database's response to the previous claim was lost, so only that claim's jobs are
-  returned (find_claimed).
+  returned (find_jobs_claimed_with_token).
 
 A process doesn't claim at all if:
 
@@ -100,7 +100,7 @@ class ClaimRequest:
     # True, claim only such jobs. If False, claim only ordinary jobs.
     solo: bool = False
     # Whether to first recover jobs whose lease has ended, and cancel expired jobs.
-    check_overdue: bool = False
+    should_process_overdue_jobs: bool = False
     # How many jobs the worker can start immediately. None means as many as it claims.
     free_threads: int | None = None
 
@@ -136,14 +136,14 @@ class ClaimResult(NamedTuple):
     # more jobs may be due now, and None if no job is waiting.
     seconds_until_due: float | None
     # Whether any due job must run in a process of its own.
-    has_due_isolated_jobs: bool = False
+    has_jobs_needing_own_process: bool = False
     # Whether jobs with a concurrency key were due.
-    saw_concurrency_keys: bool = False
+    found_jobs_with_concurrency_key: bool = False
     # Whether more expired jobs may remain, so that the next claim should check again.
     may_have_more_expired_jobs: bool = False
     # Whether the claim processed jobs that were waiting for a rate or concurrency
     # limit. If so, another claim may find more jobs.
-    advanced_waiting_lines: bool = False
+    processed_jobs_waiting_for_limits: bool = False
 
 
 class _PollResult(NamedTuple):
@@ -155,16 +155,16 @@ class _PollResult(NamedTuple):
     # waiting for a rate or concurrency limit, the list also has the seconds until they
     # must be checked again.
     seconds_until_due: list[float]
-    has_due_isolated_jobs: bool
-    advanced_waiting_lines: bool
+    has_jobs_needing_own_process: bool
+    processed_jobs_waiting_for_limits: bool
 
 
 class _StartedJobs(NamedTuple):
     """The rows that a claim marked as running, and whether it encountered jobs with limits."""
 
     rows: list[db.ClaimedJobRow]
-    saw_concurrency_keys: bool = False
-    advanced_waiting_lines: bool = False
+    found_jobs_with_concurrency_key: bool = False
+    processed_jobs_waiting_for_limits: bool = False
 
 
 def claim(rows: QuerySet[Job], request: ClaimRequest) -> ClaimResult:
@@ -176,7 +176,7 @@ def claim(rows: QuerySet[Job], request: ClaimRequest) -> ClaimResult:
 
 
 def _claim_due_jobs(rows: QuerySet[Job], request: ClaimRequest) -> ClaimResult:
-    more_expired = request.check_overdue and process_overdue_jobs(
+    more_expired = request.should_process_overdue_jobs and process_overdue_jobs(
         rows, request.selection
     )
     sent_at = clock.now()
@@ -188,8 +188,8 @@ def _claim_due_jobs(rows: QuerySet[Job], request: ClaimRequest) -> ClaimResult:
         started = _start_due_jobs(rows, request, poll.due_lanes, unwritable)
         if (
             not started.rows
-            and request.check_overdue
-            and not started.saw_concurrency_keys
+            and request.should_process_overdue_jobs
+            and not started.found_jobs_with_concurrency_key
         ):
             _cancel_expired_at_queue_front(rows, poll.due_lanes, unwritable)
         if not started.rows and unwritable:
@@ -204,11 +204,11 @@ def _claim_due_jobs(rows: QuerySet[Job], request: ClaimRequest) -> ClaimResult:
     return ClaimResult(
         jobs=_build_claimed_jobs(started.rows, request, sent_at),
         seconds_until_due=0.0 if more_expired else min(waits, default=None),
-        has_due_isolated_jobs=poll.has_due_isolated_jobs,
-        saw_concurrency_keys=started.saw_concurrency_keys,
+        has_jobs_needing_own_process=poll.has_jobs_needing_own_process,
+        found_jobs_with_concurrency_key=started.found_jobs_with_concurrency_key,
         may_have_more_expired_jobs=more_expired,
-        advanced_waiting_lines=poll.advanced_waiting_lines
-        or started.advanced_waiting_lines,
+        processed_jobs_waiting_for_limits=poll.processed_jobs_waiting_for_limits
+        or started.processed_jobs_waiting_for_limits,
     )
 
 
@@ -240,10 +240,10 @@ def _poll_for_due_jobs(rows: QuerySet[Job], request: ClaimRequest) -> _PollResul
     return _PollResult(
         due_lanes=[lane for lane in requested if lane.due_in_seconds <= 0],
         seconds_until_due=waits,
-        has_due_isolated_jobs=any(
+        has_jobs_needing_own_process=any(
             lane.solo and lane.due_in_seconds <= 0 for lane in lanes
         ),
-        advanced_waiting_lines=moved,
+        processed_jobs_waiting_for_limits=moved,
     )
 
 
@@ -443,7 +443,7 @@ def _get_due_jobs(
 # --- Other ways to get claimed jobs
 
 
-def find_claimed(
+def find_jobs_claimed_with_token(
     rows: QuerySet[Job], request: ClaimRequest, sent_at: float
 ) -> ClaimResult:
     """Return the jobs of an earlier claim whose response from the database was lost.

@@ -18,7 +18,7 @@ from django_leasequeue.fields import decode_json_column
 from django_leasequeue.states import Status
 
 # A claimed job's lease duration, safety buffer and time of last renewal, all in seconds.
-LeaseTerms = tuple[float, float, float]
+LeaseAndSafetyBuffer = tuple[float, float, float]
 # This datetime is naive because MySQL and SQLite return naive datetimes in UTC.
 _EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001
 
@@ -197,7 +197,7 @@ class ClaimedJob:
         if self.run_began_at is not None and self.run_seconds is None:
             self.run_seconds = clock.now() - self.run_began_at
 
-    def run_times_micros(self) -> tuple[int, int] | None:
+    def start_delay_and_duration_micros(self) -> tuple[int, int] | None:
         """Return (delay from claim to start, run duration) in microseconds.
 
         Return None if the job didn't run.
@@ -231,7 +231,9 @@ def _to_timestamp(at: db.RawTimestamp | None) -> float | None:
     return at
 
 
-def group_by_lease_terms(jobs: list[ClaimedJob]) -> dict[LeaseTerms, list[int]]:
+def group_by_lease_and_safety_buffer(
+    jobs: list[ClaimedJob],
+) -> dict[LeaseAndSafetyBuffer, list[int]]:
     """Group the ids of claimed jobs by lease duration, safety buffer and time of last renewal."""
     terms = defaultdict(list)
     for job in jobs:

@@ -38,7 +38,7 @@ from django_leasequeue.jobs.insert import (
     insert,
     insert_jobs_with_related_rows,
 )
-from django_leasequeue.tasks.job_spec import BatchIndex, DedupKey, PreparedJob
+from django_leasequeue.tasks.job_spec import DedupKey, JobPositionInBatch, PreparedJob
 from django_leasequeue.workflows import dependencies
 
 if TYPE_CHECKING:
@@ -297,7 +297,7 @@ def _get_predecessor_dedup_keys(batch: list[PreparedJob]) -> set[DedupKey | None
         for prepared in batch
         if prepared.dependencies
         for predecessor in prepared.dependencies.predecessors
-        if isinstance(predecessor, BatchIndex)
+        if isinstance(predecessor, JobPositionInBatch)
     }
 
 

@@ -94,9 +94,13 @@ def acquire_dedup_id(
     # running, and the lock would block its worker.
     if not (dedup.holds_dedup_id(holder) and db.reads_see_latest_commits(connection)):
         holder_row = db.filter_by_ids(rows, [holder.pk], queue=queue, dedup_id=dedup_id)
-        locked = db.lock_available_rows(dedup.annotate_dedup_state(holder_row))
+        locked = db.lock_available_rows(
+            dedup.annotate_dedup_window_and_expiry(holder_row)
+        )
         if locked and deferred_writes.apply_deferred_writes(rows, [holder.pk]):
-            locked = db.lock_available_rows(dedup.annotate_dedup_state(holder_row))
+            locked = db.lock_available_rows(
+                dedup.annotate_dedup_window_and_expiry(holder_row)
+            )
         if not locked:
             return DedupAcquireStatus.ROW_LOCKED, None
         holder = locked[0]

@@ -54,8 +54,8 @@ class _OrderedCommitCallback:
         # repeated. This maps each job id to the sequence number up to which its writes
         # were already applied. All callbacks of a transaction share the dict, which is
         # filled at commit.
-        self.applied_sequence_by_job: dict[int, int] = (
-            {} if first is None else first.applied_sequence_by_job
+        self.last_applied_write_number_by_job_id: dict[int, int] = (
+            {} if first is None else first.last_applied_write_number_by_job_id
         )
 
 
@@ -85,12 +85,15 @@ class _DeferredWrite(_OrderedCommitCallback):
         # callbacks after running them. Also skip the jobs that received this write
         # before the commit, even if the callback that records this hasn't run yet.
         ids, self.job_ids = self.job_ids.union(self.find_more_ids()), set()
-        uncalled = _get_applied_sequence_numbers(
+        uncalled = _get_last_applied_write_numbers(
             _get_ordered_commit_callbacks(self.using), ids
         )
         self.apply(
             self.get_unwritten_job_ids(
-                self.get_unwritten_job_ids(ids, self.applied_sequence_by_job), uncalled
+                self.get_unwritten_job_ids(
+                    ids, self.last_applied_write_number_by_job_id
+                ),
+                uncalled,
             )
         )
 
@@ -103,7 +106,7 @@ class _DeferredWrite(_OrderedCommitCallback):
             self.caller_context.run(self.write, ids)
 
 
-class _AppliedEarlyMarker(_OrderedCommitCallback):
+class _WriteAlreadyAppliedMarker(_OrderedCommitCallback):
     """An on_commit() callback that keeps postponed writes from being applied twice.
 
     It records that these jobs have already received all the writes that were postponed
@@ -116,8 +119,9 @@ class _AppliedEarlyMarker(_OrderedCommitCallback):
 
     def __call__(self) -> None:
         for pk in self.job_ids:
-            self.applied_sequence_by_job[pk] = max(
-                self.sequence_number, self.applied_sequence_by_job.get(pk, 0)
+            self.last_applied_write_number_by_job_id[pk] = max(
+                self.sequence_number,
+                self.last_applied_write_number_by_job_id.get(pk, 0),
             )
 
 
@@ -156,7 +160,7 @@ def apply_deferred_writes(rows: QuerySet[Job], locked: Collection[int]) -> bool:
     # Record these jobs as up to date even if none of them had a postponed write. An
     # earlier write may look for more jobs at commit and find these, and must then skip
     # them.
-    applied = _AppliedEarlyMarker(rows.db, set(locked))
+    applied = _WriteAlreadyAppliedMarker(rows.db, set(locked))
     db.insert_on_commit_callback(applied, lambda _: True, using=rows.db)
     for write, ids in outstanding:
         write.apply(ids)
@@ -185,7 +189,7 @@ def _get_unapplied_writes(
         for callback in callbacks
         if isinstance(callback, _DeferredWrite) and not callback.job_ids.isdisjoint(ids)
     ]
-    applied = _get_applied_sequence_numbers(callbacks, ids) if writes else {}
+    applied = _get_last_applied_write_numbers(callbacks, ids) if writes else {}
     outstanding = [
         (callback, callback.get_unwritten_job_ids(callback.job_ids & ids, applied))
         for callback in writes
@@ -193,13 +197,13 @@ def _get_unapplied_writes(
     return [(write, job_ids) for write, job_ids in outstanding if job_ids]
 
 
-def _get_applied_sequence_numbers(
+def _get_last_applied_write_numbers(
     callbacks: list[_OrderedCommitCallback], ids: set[int]
 ) -> dict[int, int]:
     """Return, for each job id, the sequence number up to which deferred writes were applied."""
     applied: dict[int, int] = {}
     for callback in callbacks:
-        if isinstance(callback, _AppliedEarlyMarker):
+        if isinstance(callback, _WriteAlreadyAppliedMarker):
             for pk in callback.job_ids & ids:
                 applied[pk] = max(callback.sequence_number, applied.get(pk, 0))
     return applied

@@ -20,8 +20,8 @@ from django_leasequeue import db, dedup
 from django_leasequeue.concurrency import slots
 from django_leasequeue.dedup import (
     DispatchOutcome,
-    annotate_dedup_state,
-    release_dedup_id_values,
+    annotate_dedup_window_and_expiry,
+    get_values_to_release_dedup_id,
 )
 from django_leasequeue.exceptions import DedupConflict, UnknownTask
 from django_leasequeue.fields import UTCDateTimeField
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 # When a duplicate dispatch is skipped, a counter on the existing job is incremented.
 # This is how many seconds that UPDATE waits if the job's row is locked: much longer
 # than a dispatch or a worker holds the lock, but too short to slow down a request.
-SKIP_COUNTER_LOCK_WAIT_SECONDS = 0.25
+DUPLICATE_COUNT_LOCK_WAIT_SECONDS = 0.25
 # A claimed job can still expire while it waits in the worker for a free thread. Workers
 # release jobs that they can't start within two seconds, so a job is safe if it was
 # claimed at least this long before its expiry.
@@ -81,7 +81,7 @@ def find_jobs_by_dedup_key(
     for queue, ids in ids_by_queue.items():
         for start in range(0, len(ids), MAX_IDS_PER_QUERY):
             chunk = ids[start : start + MAX_IDS_PER_QUERY]
-            query = annotate_dedup_state(
+            query = annotate_dedup_window_and_expiry(
                 rows.filter(queue=queue, dedup_id__in=chunk)
             ).order_by()
             holders += query.select_for_update() if locking else query
@@ -100,7 +100,7 @@ def lock_existing_jobs(
     must not stay locked. In that case, roll back the current transaction or savepoint
     and return None.
     """
-    annotated = annotate_dedup_state(rows)
+    annotated = annotate_dedup_window_and_expiry(rows)
     holders = sorted(holders, key=lambda holder: holder.pk)
     locked: list[Job] = []
     for start in range(0, len(holders), MAX_IDS_PER_QUERY):
@@ -316,11 +316,11 @@ def apply_duplicate_to_locked_job(
         # Other jobs with the same concurrency key may be blocked behind this one, so wake them.
         slots.wake_waiting_jobs_on_commit(rows, {holder.concurrency_key: 1})
     db.filter_by_ids(rows, [holder.pk]).update(
-        **action.columns, **_build_skip_counter_columns()
+        **action.columns, **_build_duplicate_count_columns()
     )
     if "expires_at" in action.columns and prepared.expires is not None:
         expiry.schedule_expiry_checks(rows, {holder.pk: prepared.expires})
-    _update_job_instance(holder, action.columns | _build_skip_counter_columns())
+    _update_job_instance(holder, action.columns | _build_duplicate_count_columns())
 
 
 def extend_dedup_window_on_commit(rows: QuerySet[Job], holder: Job) -> None:
@@ -331,7 +331,7 @@ def extend_dedup_window_on_commit(rows: QuerySet[Job], holder: Job) -> None:
     """
     now, field = db.database_now(rows.db), UTCDateTimeField()
     end = Value(now + holder.dedup_ttl, field)
-    columns = _build_skip_counter_columns() | {
+    columns = _build_duplicate_count_columns() | {
         "last_suppressed_at": Value(now, field),
         # Another dispatch may extend the window further before this write runs, so
         # never shorten it.
@@ -355,10 +355,10 @@ def extend_dedup_window_on_commit(rows: QuerySet[Job], holder: Job) -> None:
 
 def record_skipped_duplicates_now(rows: QuerySet[Job], skipped: Counter[Job]) -> None:
     """Add the skipped dispatches to the `suppressed` counters of jobs that are already locked."""
-    for times, ids in _group_ids_by_skip_count(skipped).items():
-        db.filter_by_ids(rows, ids).update(**_build_skip_counter_columns(times))
+    for times, ids in _group_ids_by_duplicate_count(skipped).items():
+        db.filter_by_ids(rows, ids).update(**_build_duplicate_count_columns(times))
     for holder in skipped:
-        _update_job_instance(holder, _build_skip_counter_columns())
+        _update_job_instance(holder, _build_duplicate_count_columns())
 
 
 def record_skipped_duplicates_on_commit(
@@ -372,7 +372,7 @@ def record_skipped_duplicates_on_commit(
         return
     # Read the ids now, because the caller may delete an instance before the commit,
     # which clears its pk.
-    ids_by_count = _group_ids_by_skip_count(skipped)
+    ids_by_count = _group_ids_by_duplicate_count(skipped)
 
     def write_counts() -> None:
         if skipped.total() == 1:
@@ -380,7 +380,7 @@ def record_skipped_duplicates_on_commit(
             # needs a transaction.
             [pk] = ids_by_count[1]
             if not db.record_skipped_duplicate(
-                rows, pk, SKIP_COUNTER_LOCK_WAIT_SECONDS
+                rows, pk, DUPLICATE_COUNT_LOCK_WAIT_SECONDS
             ):
                 return
         else:
@@ -388,11 +388,11 @@ def record_skipped_duplicates_on_commit(
                 db.update_when_unlocked(
                     rows,
                     ids,
-                    _build_skip_counter_columns(times),
-                    SKIP_COUNTER_LOCK_WAIT_SECONDS,
+                    _build_duplicate_count_columns(times),
+                    DUPLICATE_COUNT_LOCK_WAIT_SECONDS,
                 )
         for holder in skipped:
-            _update_job_instance(holder, _build_skip_counter_columns())
+            _update_job_instance(holder, _build_duplicate_count_columns())
 
     if connections[rows.db].in_atomic_block:
         db.on_commit(write_counts, using=rows.db)
@@ -400,14 +400,14 @@ def record_skipped_duplicates_on_commit(
         write_counts()
 
 
-def _group_ids_by_skip_count(skipped: Counter[Job]) -> dict[int, list[int]]:
+def _group_ids_by_duplicate_count(skipped: Counter[Job]) -> dict[int, list[int]]:
     ids_by_count = defaultdict(list)
     for holder, times in skipped.items():
         ids_by_count[times].append(holder.pk)
     return ids_by_count
 
 
-def _build_skip_counter_columns(times: int = 1) -> dict[str, Any]:
+def _build_duplicate_count_columns(times: int = 1) -> dict[str, Any]:
     return {
         "suppressed": F("suppressed") + times,
         "last_suppressed_at": db.DatabaseNow(),
@@ -430,5 +430,5 @@ def release_dedup_ids(rows: QuerySet[Job], holders: list[Job]) -> None:
     """
     expiry.cancel_expired_before_dedup_release(rows, holders)
     db.filter_by_ids(rows, [holder.pk for holder in holders]).update(
-        **release_dedup_id_values()
+        **get_values_to_release_dedup_id()
     )

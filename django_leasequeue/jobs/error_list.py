@@ -26,7 +26,7 @@ def append_error(
     return [*earlier, entry][-max_errors:] if max_errors else []
 
 
-def with_repeat_counter(entry: ErrorEntry, round: int) -> ErrorEntry:
+def add_repeat_count_to_error(entry: ErrorEntry, round: int) -> ErrorEntry:
     """Return a copy of the error entry that counts how often the error occurs in a row.
 
     Some errors, such as a database outage, don't count towards `max_attempts`, so the

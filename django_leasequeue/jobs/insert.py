@@ -148,7 +148,9 @@ def _insert_similar_jobs(
 
 def _insert_in_chunks(rows: QuerySet[Job], batch: list[PreparedJob]) -> list[Job]:
     jobs = []
-    for start, end in _split_into_chunk_ranges([prepared.size for prepared in batch]):
+    for start, end in _split_into_chunk_ranges(
+        [prepared.json_length for prepared in batch]
+    ):
         chunk = batch[start:end]
         new_rows = list(map(partial(_build_new_job_columns, _new_nonce()), chunk))
         _insert_chunk(rows, new_rows)
@@ -162,7 +164,9 @@ def _insert_in_chunks(rows: QuerySet[Job], batch: list[PreparedJob]) -> list[Job
 def _insert_in_order(
     rows: QuerySet[Job], batch: list[PreparedJob], new_rows: list[dict[str, Any]]
 ) -> None:
-    for start, end in _split_into_chunk_ranges([prepared.size for prepared in batch]):
+    for start, end in _split_into_chunk_ranges(
+        [prepared.json_length for prepared in batch]
+    ):
         _insert_chunk(rows, new_rows[start:end])
 
 

@@ -252,7 +252,7 @@ def _release_skipping_locked(
     """Release the unlocked jobs in `jobs`, and return their rows."""
     released: set[int] = set()
     locked = db.lock_available_rows(as_running_job_rows(jobs.order_by("pk")))
-    for (buffer, *_), group in _group_rows_by_shared_update(locked, death, why):
+    for (buffer, *_), group in _group_rows_needing_same_update(locked, death, why):
         changes = build_release_columns(group[0], death, solo, why)
         if death is None and why is None:
             changes |= build_not_started_columns()
@@ -265,7 +265,7 @@ def _running_with_token_filter(token: UUID) -> dict[str, Any]:
     return {"processing_token": token, "status": Status.RUNNING}
 
 
-def _group_rows_by_shared_update(
+def _group_rows_needing_same_update(
     jobs: Iterable[RunningJobRow], death: str | None, why: str | None
 ) -> Iterable[tuple[tuple[float, datetime | None, int | None], list[RunningJobRow]]]:
     """Group the rows that can be released by the same UPDATE. There is usually only one group."""

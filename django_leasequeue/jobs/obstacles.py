@@ -1,7 +1,7 @@
 """Determine why a pending job can't start.
 
 `why()`, run_job(), the admin and `manage.py jobs` all rely on get_obstacles(). It runs
-no query, so a list can call it for each row. pending_state_condition() applies the same
+no query, so a list can call it for each row. get_filter_for_pending_state() applies the same
 rules in SQL.
 """
 
@@ -16,7 +16,7 @@ from django.db.models import Q, TextChoices
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
-from django_leasequeue.dedup import has_expired
+from django_leasequeue.dedup import job_has_expired
 from django_leasequeue.states import NOT_BLOCKED_STATES, Blocked, Status
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ class PendingState(TextChoices):
     BLOCKED = "blocked", _("Blocked")
 
 
-_OBSTACLE_BY_BLOCKED_VALUE: dict[int, Obstacle] = {
+_OBSTACLE_BY_BLOCKED_COLUMN_VALUE: dict[int, Obstacle] = {
     Blocked.AWAITS_SLOT: Obstacle.NO_FREE_SLOT,
     Blocked.AWAITS_TURN_IN_LINE: Obstacle.AWAITS_LIMIT,
     Blocked.AWAITS_GROUP: Obstacle.AWAITS_GROUP,
@@ -60,7 +60,7 @@ _OBSTACLE_BY_BLOCKED_VALUE: dict[int, Obstacle] = {
     Blocked.AWAITS_JOBS: Obstacle.AWAITS_PREDECESSORS,
 }
 _BLOCKED_STATE_OBSTACLES = frozenset(
-    {*_OBSTACLE_BY_BLOCKED_VALUE.values(), Obstacle.UNKNOWN}
+    {*_OBSTACLE_BY_BLOCKED_COLUMN_VALUE.values(), Obstacle.UNKNOWN}
 )
 
 
@@ -76,14 +76,16 @@ def get_obstacles(
     if job.status != Status.PENDING:
         return []
     obstacles = []
-    if has_expired(job, now):
+    if job_has_expired(job, now):
         obstacles.append(Obstacle.EXPIRED)
     if job.run_at > now:
         obstacles.append(Obstacle.NOT_DUE)
     if job.queue in paused_queues:
         obstacles.append(Obstacle.QUEUE_PAUSED)
     if job.blocked not in NOT_BLOCKED_STATES:
-        obstacles.append(_OBSTACLE_BY_BLOCKED_VALUE.get(job.blocked, Obstacle.UNKNOWN))
+        obstacles.append(
+            _OBSTACLE_BY_BLOCKED_COLUMN_VALUE.get(job.blocked, Obstacle.UNKNOWN)
+        )
     return obstacles
 
 
@@ -99,12 +101,12 @@ def get_pending_state(job: Job, now: datetime) -> PendingState | None:
     return PendingState.RETRYING if job.attempts else PendingState.SCHEDULED
 
 
-def pending_state_condition(state: str) -> Q:
+def get_filter_for_pending_state(state: str) -> Q:
     """Return a filter for the jobs in the given state."""
     pending = Q(status=Status.PENDING)
     if state == PendingState.BLOCKED:
         # List the values instead of negating NOT_BLOCKED_STATES, so that an index can be used.
-        return pending & Q(blocked__in=sorted(_OBSTACLE_BY_BLOCKED_VALUE))
+        return pending & Q(blocked__in=sorted(_OBSTACLE_BY_BLOCKED_COLUMN_VALUE))
     not_blocked = pending & Q(blocked__in=NOT_BLOCKED_STATES)
     if state == PendingState.READY:
         return not_blocked & Q(run_at__lte=db.DatabaseNow())
@@ -112,6 +114,6 @@ def pending_state_condition(state: str) -> Q:
     return not_blocked & attempts & Q(run_at__gt=db.DatabaseNow())
 
 
-def ready_since(job: Job) -> datetime:
+def get_time_job_became_ready(job: Job) -> datetime:
     """Return when a ready job began to wait for a worker. Time spent blocked doesn't count."""
     return max(job.run_at, job.unblocked_at or job.run_at)

@@ -27,7 +27,7 @@ from django_leasequeue.dedup import no_dedup_window_condition
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs.batching import (
     RETRY_SECONDS,
-    merge_results,
+    merge_batch_results,
     sorted_id_batches,
 )
 from django_leasequeue.jobs.selection import JobSelection
@@ -251,12 +251,12 @@ def remove(selection: JobSelection) -> RemoveResult:
     """
     result = RemoveResult(set(), set(), set(), set(), set())
     for batch in sorted_id_batches(selection.ids):
-        merge_results(result, _remove_batch(selection, batch))
+        merge_batch_results(result, _remove_batch(selection, batch))
     # A job can't be deleted while another job depends on it. That other job may just
     # have been deleted, so try the skipped jobs once more.
     for batch in sorted_id_batches(result.busy if result.removed else ()):
         result.busy.difference_update(batch)
-        merge_results(result, _remove_batch(selection, batch))
+        merge_batch_results(result, _remove_batch(selection, batch))
     return result
 
 

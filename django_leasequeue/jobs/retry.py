@@ -29,7 +29,7 @@ from django_leasequeue.jobs import dedup_takeover, events, row_updates
 from django_leasequeue.jobs.batching import (
     RETRY_SECONDS,
     apply_in_batches,
-    merge_results,
+    merge_batch_results,
     sorted_id_batches,
     split_into_batches,
 )
@@ -108,7 +108,7 @@ def retry(selection: JobSelection, followers: set[int]) -> RetryResult:
         # still pending. Report it as busy rather than unfinished, because trying again
         # later will work.
         expired = db.filter_by_ids(selection.rows, batch).filter(
-            dedup.expired_condition()
+            dedup.expired_job_condition()
         )
         busy = set(expired.order_by().values_list("pk", flat=True))
         result.unfinished.difference_update(busy)
@@ -132,7 +132,7 @@ def _retry_in_order(
             # because each may have to wait for another transaction that is using the
             # id.
             for pk in consecutive_ids:
-                merge_results(
+                merge_batch_results(
                     result,
                     _retry_job_without_dedup_id(
                         selection, pk, plan, skipped, followers
@@ -150,7 +150,7 @@ def _retry_in_order(
                 skipped,
                 followers,
             )
-            merge_results(result, part)
+            merge_batch_results(result, part)
             skipped.update(newly_skipped)
     if plan.ids_needing_dedup_id != without_id:
         # Other jobs took over some dedup ids while this retry was in progress. That
@@ -159,7 +159,7 @@ def _retry_in_order(
         skipped_ids = sorted({*result.busy, *result.conflicts})
         result.busy.clear()
         result.conflicts.clear()
-        merge_results(result, _retry_in_order(selection, skipped_ids, followers))
+        merge_batch_results(result, _retry_in_order(selection, skipped_ids, followers))
     return result
 
 
@@ -250,7 +250,7 @@ def _build_retry_columns(now: datetime) -> JobColumns:
         **events.build_user_event_update(events.RETRIED, now),
         # Recompute `blocked`, because release 0.1.0 sets it to 0 on cancel even for a
         # job with limits.
-        "blocked": row_updates.unblocked_expression(),
+        "blocked": row_updates.unblocked_state_expression(),
         "finished_at": None,
         "status": Status.PENDING,
     }
@@ -323,7 +323,7 @@ def _reacquire_dedup_id_and_retry(
         )
         if takeover_status is not DedupAcquireStatus.ACQUIRED:
             return takeover_status, holder
-        regained = dedup.restore_dedup_id_values()
+        regained = dedup.get_values_to_restore_dedup_id()
     job_row.update(**regained, **_build_retry_columns(now))
     if follows:
         dependencies.block_retried_dependent_jobs(rows, {pk})

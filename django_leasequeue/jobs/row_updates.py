@@ -238,7 +238,7 @@ def build_run_timing_columns(group: list[tuple[ClaimedJob, Outcome]]) -> JobColu
     """Return the columns for each job's run start time and duration, or {} if none of them ran."""
     starts, durations = {}, {}
     for job, _ in group:
-        if times := job.run_times_micros():
+        if times := job.start_delay_and_duration_micros():
             starts[job.id] = job.claimed_at + timedelta(microseconds=times[0])
             durations[job.id] = times[1] / 1e6
     if not starts:
@@ -400,13 +400,13 @@ def build_cancelled_columns() -> JobColumns:
     """Return the columns that mark a job as cancelled."""
     return {
         **CLEAR_RERUN_REQUEST,
-        "blocked": unblocked_expression(),
+        "blocked": unblocked_state_expression(),
         "finished_at": db.DatabaseNow(),
         "status": Status.CANCELLED,
     }
 
 
-def unblocked_expression() -> Case:
+def unblocked_state_expression() -> Case:
     """Return an expression for `blocked` that marks a job as not blocked."""
     return Case(
         When(limits__isnull=True, then=Value(Blocked.NO)),

@@ -74,13 +74,13 @@ class SettleResult(NamedTuple):
     """The result of storing one run's outcome.
 
     If the lease was lost, `current_worker` is the worker now recorded on the job, and
-    `why` is the reason. `cancelled` is whether the job ended as cancelled, even if the
-    outcome would have requeued it.
+    `lease_loss_reason` says why. `cancelled` is whether the job ended as cancelled, even if
+    the outcome would have requeued it.
     """
 
     write_status: SettleStatus
     current_worker: str | None = None
-    why: str = ""
+    lease_loss_reason: str = ""
     cancelled: bool = False
 
 
@@ -193,7 +193,11 @@ def _store_simple_successes(
         for token, token_jobs in groupby(jobs.values(), attrgetter("token")):
             token_hex = token.hex
             for job in token_jobs:
-                successes[job.id] = token_hex, results[job], job.run_times_micros()
+                successes[job.id] = (
+                    token_hex,
+                    results[job],
+                    job.start_delay_and_duration_micros(),
+                )
         if successes:
             ids = db.retry_transient(
                 rows.db,
@@ -248,7 +252,7 @@ def _lock_jobs_and_store_outcomes(
     results_by_job: dict[ClaimedJob, SettleResult] = {}
     with db.write_transaction(rows):
         held = _lock_jobs(rows, [job for job, _ in finished], token_only)
-        for columns, jobs in _group_jobs_by_shared_update(finished, held):
+        for columns, jobs in _group_jobs_needing_same_update(finished, held):
             removable = [job for job in jobs if allow_delete and held[job].can_delete]
             status = columns["status"]  # pyright: ignore[reportTypedDictNotRequiredAccess]
             to_delete = jobs_to_delete_immediately(rows, removable, status)
@@ -317,7 +321,7 @@ def _lock_jobs(
     return held
 
 
-def _group_jobs_by_shared_update(
+def _group_jobs_needing_same_update(
     finished: _FinishedRuns, held: dict[ClaimedJob, RequestsDuringRun]
 ) -> Iterator[tuple[JobColumns, list[ClaimedJob]]]:
     """Yield (columns, jobs) for each group of jobs that can share one UPDATE."""
@@ -331,7 +335,7 @@ def _group_jobs_by_shared_update(
                 job.safety_buffer,
                 held[job],
                 has_progress,
-                _get_shared_update_key(job, outcome),
+                _get_update_grouping_key(job, outcome),
             )
             groups[group_key].append((job, outcome))
     for (_, requests, has_progress, _), group in groups.items():
@@ -347,7 +351,7 @@ def _group_jobs_by_shared_update(
         yield columns, [job for job, _ in group]
 
 
-def _get_shared_update_key(job: ClaimedJob, outcome: Outcome) -> Hashable:
+def _get_update_grouping_key(job: ClaimedJob, outcome: Outcome) -> Hashable:
     """Return a grouping key that is equal for outcomes that can share one UPDATE."""
     match outcome:
         case Failed() | RetryLater():

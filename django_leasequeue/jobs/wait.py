@@ -16,7 +16,7 @@ from django.db.models import BooleanField, ExpressionWrapper, QuerySet
 
 from django_leasequeue import clock, db
 from django_leasequeue.clock import Duration, to_seconds
-from django_leasequeue.dedup import expired_condition
+from django_leasequeue.dedup import expired_job_condition
 from django_leasequeue.exceptions import (
     JobFailed,
     JobGone,
@@ -140,7 +140,7 @@ def _any_unfinished(
     pending until a worker cancels it. To avoid waiting for that, cancel all such jobs
     in `jobs` as soon as one is found.
     """
-    has_expired = ExpressionWrapper(expired_condition(), BooleanField())
+    has_expired = ExpressionWrapper(expired_job_condition(), BooleanField())
     states = polled.values_list("pk", "status", has_expired)
     expired_flags = [flag for _, status, flag in states if status not in FINAL]
     if not any(expired_flags):

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 # Maximum number of jobs counted ahead of a job in its queue. Beyond this, the
 # explanation says "more than".
-MAX_JOBS_AHEAD = 1000
+MAX_COUNTED_JOBS_AHEAD = 1000
 # Maximum number of running jobs to list when explaining that a concurrency limit is reached.
 MAX_LISTED_RUNNING_JOBS = 10
 # Maximum number of unfinished jobs counted in a group.
@@ -466,12 +466,12 @@ def _explain_queue_position(diagnostics: JobDiagnostics) -> Cause:
     count = count_jobs_ahead(diagnostics)
     workers = sorted(worker.name for worker in diagnostics.workers_serving_queue)
     data = {
-        "ahead": min(count, MAX_JOBS_AHEAD),
-        "more": count > MAX_JOBS_AHEAD,
+        "ahead": min(count, MAX_COUNTED_JOBS_AHEAD),
+        "more": count > MAX_COUNTED_JOBS_AHEAD,
         "workers": workers[:50],
     }
-    params = {"count": min(count, MAX_JOBS_AHEAD), "workers": len(workers)}
-    if count > MAX_JOBS_AHEAD:
+    params = {"count": min(count, MAX_COUNTED_JOBS_AHEAD), "workers": len(workers)}
+    if count > MAX_COUNTED_JOBS_AHEAD:
         sentence = _("It is waiting behind more than %(count)d jobs of its queue.")
         return Cause(CauseKind.BEHIND_OTHER_JOBS, sentence % params, data)
     if count:
@@ -493,7 +493,9 @@ def _explain_queue_position(diagnostics: JobDiagnostics) -> Cause:
 
 
 def count_jobs_ahead(diagnostics: JobDiagnostics) -> int:
-    """Return how many due jobs in the queue are ahead of this one, up to MAX_JOBS_AHEAD + 1.
+    """Return how many due jobs in the queue are ahead of this one.
+
+    Counting stops at MAX_COUNTED_JOBS_AHEAD + 1.
 
     This takes three queries: one to list the priorities in use, one to count the jobs
     with a higher priority, and one to count the earlier jobs with the same priority. It
@@ -507,7 +509,7 @@ def count_jobs_ahead(diagnostics: JobDiagnostics) -> int:
             lanes,
             Q(blocked=Blocked.NOT_BLOCKED_WITH_LIMITS, limits__isnull=False),
         )
-    return min(count, MAX_JOBS_AHEAD + 1)
+    return min(count, MAX_COUNTED_JOBS_AHEAD + 1)
 
 
 def _count_matching_jobs_ahead(
@@ -528,7 +530,7 @@ def _count_matching_jobs_ahead(
             blocked_filter
             & Q(priority__in=higher_priorities, run_at__lte=db.DatabaseNow()),
         )
-    if count > MAX_JOBS_AHEAD:
+    if count > MAX_COUNTED_JOBS_AHEAD:
         return count
     earlier = due_earlier_condition(job.run_at, job.pk)
     return count + _count_pending_jobs_in_queue(
@@ -541,4 +543,4 @@ def _count_pending_jobs_in_queue(diagnostics: JobDiagnostics, condition: Q) -> i
     waiting = rows.filter(status=Status.PENDING, suspect=job.suspect, queue=job.queue)
     waiting = db.force_index(waiting, "leasequeue_claim")
     ids = waiting.filter(condition).order_by().values_list("pk", flat=True)
-    return len(ids[: MAX_JOBS_AHEAD + 1])
+    return len(ids[: MAX_COUNTED_JOBS_AHEAD + 1])

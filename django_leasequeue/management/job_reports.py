@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, cast
 from django.db.models import QuerySet
 
 from django_leasequeue import db, history
-from django_leasequeue.dedup import has_expired
+from django_leasequeue.dedup import job_has_expired
 from django_leasequeue.fields import DATABASE_NOW, BrokenJSON
 from django_leasequeue.history import Event
 from django_leasequeue.jobs.batching import sorted_id_batches
@@ -26,7 +26,7 @@ from django_leasequeue.jobs.obstacles import (
     PendingState,
     get_obstacles,
     get_pending_state,
-    ready_since,
+    get_time_job_became_ready,
 )
 from django_leasequeue.jobs.search import JobSearch
 from django_leasequeue.management.arguments import (
@@ -249,7 +249,7 @@ def _describe_timing(job: JobWithQueryTime) -> str:
     def since(at: datetime | None) -> str:
         return "-" if at is None else format_duration((job.now - at).total_seconds())
 
-    if has_expired(job, job.now):
+    if job_has_expired(job, job.now):
         return f"expired {since(job.expires_at)} ago"
     if job.status in FINAL:
         return f"{since(job.finished_at)} ago"
@@ -258,8 +258,8 @@ def _describe_timing(job: JobWithQueryTime) -> str:
     obstacles = get_obstacles(job, job.now)
     if Obstacle.NOT_DUE in obstacles:
         return f"in {format_duration((job.run_at - job.now).total_seconds())}"
-    if not obstacles and ready_since(job) > job.run_at:
-        return f"ready for {since(ready_since(job))}"
+    if not obstacles and get_time_job_became_ready(job) > job.run_at:
+        return f"ready for {since(get_time_job_became_ready(job))}"
     return f"due for {since(job.run_at)}"
 
 

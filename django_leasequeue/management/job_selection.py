@@ -17,7 +17,7 @@ from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs.obstacles import (
     PendingState,
-    pending_state_condition,
+    get_filter_for_pending_state,
 )
 from django_leasequeue.jobs.queues import find_unknown_queues, unknown_queue_message
 from django_leasequeue.management.arguments import (
@@ -94,7 +94,10 @@ def filter_jobs(
     """
     arguments, jobs = context.arguments, context.jobs.order_by("-pk")
     if arguments["state"] is not None:
-        jobs, statuses = jobs.filter(pending_state_condition(arguments["state"])), None
+        jobs, statuses = (
+            jobs.filter(get_filter_for_pending_state(arguments["state"])),
+            None,
+        )
     statuses = arguments["status"] or statuses
     if statuses:
         jobs = jobs.filter(status__in=statuses)

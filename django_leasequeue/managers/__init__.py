@@ -18,7 +18,7 @@ from django.db.models import QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.clock import Duration
-from django_leasequeue.dedup import DispatchOutcome, expired_condition
+from django_leasequeue.dedup import DispatchOutcome, expired_job_condition
 from django_leasequeue.exceptions import WaitTimeout
 from django_leasequeue.jobs import (
     cancel,
@@ -163,9 +163,9 @@ class JobQuerySet(WorkerQuerySetMethods):
         with db.add_migration_hint(rows):
             result = Dispatch(*dispatch.dispatch(rows, prepared))
             if spec.after_group is not None and result.added:
-                groups.start_ready_jobs_on_commit(rows)
+                groups.unblock_dependent_jobs_on_commit(rows)
             if prepared.dependencies is not None and result.added:
-                groups.start_ready_jobs_on_commit(rows, waiting=[result.job.pk])
+                groups.unblock_dependent_jobs_on_commit(rows, waiting=[result.job.pk])
         if result.added:
             run_if_immediate([result.job], rows.db)
         return result
@@ -215,7 +215,7 @@ class JobQuerySet(WorkerQuerySetMethods):
         with db.add_migration_hint(rows):
             result = dispatch.dispatch_many(rows, prepared)
             if any(item.after_group or item.dependencies for item in prepared):
-                groups.start_ready_jobs_on_commit(
+                groups.unblock_dependent_jobs_on_commit(
                     rows, waiting=[job.pk for job, _ in result]
                 )
         dispatches = list(map(Dispatch._make, result))
@@ -245,7 +245,7 @@ class JobQuerySet(WorkerQuerySetMethods):
             rows.db, cancelled=result.cancelled, cancel_requested=result.requested
         )
         if result.cancelled:
-            groups.start_ready_jobs_on_commit(rows, ended=result.cancelled)
+            groups.unblock_dependent_jobs_on_commit(rows, ended=result.cancelled)
         return result
 
     @queryset_only
@@ -274,7 +274,7 @@ class JobQuerySet(WorkerQuerySetMethods):
         rows, result = selection.rows, retry.retry(selection, followers)
         log_job_changes(rows.db, retried=result.retried)
         if followers:
-            groups.start_ready_jobs_on_commit(rows, waiting=followers)
+            groups.unblock_dependent_jobs_on_commit(rows, waiting=followers)
         return result
 
     @queryset_only
@@ -374,7 +374,7 @@ class JobQuerySet(WorkerQuerySetMethods):
         rows, result = selection.rows, lease.force_release(selection, claims)
         log_job_changes(rows.db, released=result.released, cancelled=result.cancelled)
         if result.cancelled:
-            groups.start_ready_jobs_on_commit(rows, ended=result.cancelled)
+            groups.unblock_dependent_jobs_on_commit(rows, ended=result.cancelled)
         return result
 
     @queryset_only
@@ -398,7 +398,7 @@ class JobQuerySet(WorkerQuerySetMethods):
         selection = self._select_jobs()
         rows, result = selection.rows, remove.remove(selection)
         if result.removed:
-            groups.start_ready_jobs_on_commit(rows, ended=result.removed)
+            groups.unblock_dependent_jobs_on_commit(rows, ended=result.removed)
         return result
 
     @queryset_only
@@ -553,7 +553,7 @@ class JobQuerySet(WorkerQuerySetMethods):
         expiry.cancel_expired(selection.rows, selection.ids_with_expiry)
         for batch in sorted_id_batches(selection.ids_with_expiry):
             selection.record_own_changes(
-                db.filter_by_ids(selection.rows, batch).filter(expired_condition())
+                db.filter_by_ids(selection.rows, batch).filter(expired_job_condition())
             )
         return selection
 

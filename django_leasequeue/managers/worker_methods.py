@@ -50,11 +50,13 @@ class WorkerQuerySetMethods(BaseQuerySet["Job"]):
             token=token,
             worker=worker,
             solo=alone,
-            check_overdue=expired,
+            should_process_overdue_jobs=expired,
             free_threads=at_once,
         )
         if since is not None:
-            return claim.find_claimed(self._get_write_queryset(), request, since)
+            return claim.find_jobs_claimed_with_token(
+                self._get_write_queryset(), request, since
+            )
         return claim.claim(self._get_write_queryset(), request)
 
     @alters_data
@@ -149,4 +151,6 @@ class WorkerQuerySetMethods(BaseQuerySet["Job"]):
         """Unblock the jobs that were waiting for a group or for other jobs that have
         now finished.
         """
-        return groups.start_ready_jobs(self._get_write_queryset(), seen)
+        return groups.unblock_jobs_with_finished_dependencies(
+            self._get_write_queryset(), seen
+        )

@@ -190,7 +190,7 @@ def _find_needlessly_blocked_ids(
     if ids := [job.pk for job in free if job.blocked == Blocked.AWAITS_SLOT]:
         justified_ids |= _find_ids_behind_other_waiters(rows, ids)
     if ids := [job.pk for job in free if job.blocked == Blocked.AWAITS_TURN_IN_LINE]:
-        justified_ids |= _find_ids_awaiting_their_turn(rows, ids, cutoff, now)
+        justified_ids |= _find_ids_queued_for_limits(rows, ids, cutoff, now)
     return {job.pk for job in jobs} - justified_ids
 
 
@@ -300,7 +300,7 @@ def _find_ids_behind_other_waiters(rows: QuerySet[Job], ids: list[int]) -> set[i
     return {pk for pk, first_pk in pairs if first_pk not in (pk, None)}
 
 
-def _find_ids_awaiting_their_turn(
+def _find_ids_queued_for_limits(
     rows: QuerySet[Job], ids: list[int], cutoff: datetime, now: datetime
 ) -> set[int]:
     """Return the ids of the jobs that are queued for a rate or concurrency limit and aren't stuck.

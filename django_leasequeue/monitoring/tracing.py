@@ -70,7 +70,7 @@ def trace_dispatch(
             size = len(json.dumps(stored))
             for prepared in batch:
                 prepared.trace_context = stored
-                prepared.size += size
+                prepared.json_length += size
         try:
             results = store()
         except Exception as error:

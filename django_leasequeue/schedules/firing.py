@@ -138,20 +138,22 @@ def _create_due_jobs(
         now = schedule.read_at
         if schedule.next_tick is None or schedule.next_tick > now:
             return None
-        due_ticks = _get_due_occurrences(schedule)
-        if due_ticks.latest_time is None:
+        due = _get_due_occurrences(schedule)
+        if due.latest_time is None:
             unchanged = rows.filter(pk=pk, next_tick=schedule.next_tick)
             unchanged.update(next_tick=get_next_run_time(schedule, now))
             return ScheduleRunResult(schedule, [], "")
-        fired, remaining = _create_jobs_for_occurrences(schedule, jobs, due_ticks.ticks)
+        fired, remaining = _create_jobs_for_occurrences(
+            schedule, jobs, due.scheduled_times
+        )
         if remaining:
-            last = due_ticks.ticks[-remaining - 1]
+            last = due.scheduled_times[-remaining - 1]
             _advance_schedule(rows, schedule, fired, last)
             return fired
-        if due_ticks.missed:
+        if due.missed:
             fired = fired._replace(skipped_why=_MISSED_RUN_MESSAGE)
-            schedule.skipped_tick = due_ticks.latest_time
-        _advance_schedule(rows, schedule, fired, due_ticks.latest_time)
+            schedule.skipped_tick = due.latest_time
+        _advance_schedule(rows, schedule, fired, due.latest_time)
         return fired
 
 

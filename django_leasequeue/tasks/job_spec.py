@@ -16,11 +16,11 @@ from django_leasequeue.clock import (
     delay_to_seconds,
 )
 from django_leasequeue.concurrency import (
-    Concurrencies,
     Concurrency,
+    ConcurrencyOption,
     Limit,
     Rate,
-    Rates,
+    RateOption,
     build_queue_concurrency_limit,
     limits_to_column_values,
     normalize_concurrency_option,
@@ -64,7 +64,7 @@ AfterOption: TypeAlias = (
 DedupKey: TypeAlias = tuple[str, str]
 MAX_GROUP_LABEL_LENGTH = 255
 NO_DELAY = timedelta(0)
-_UNLIMITED_JOB_COLUMNS = limits_to_column_values([])
+_COLUMN_VALUES_WITHOUT_LIMITS = limits_to_column_values([])
 # The range of integers that a JSON column stores unchanged on every database. MySQL
 # converts larger ones to floats or rejects them.
 _JSON_INTEGER_RANGE = range(-(2**63), 2**64)
@@ -131,12 +131,12 @@ class JobSpec(NamedTuple):
     meta: Annotated[Mapping[str, Any] | None, ColumnOption(_clean_meta)] = None
     dedup: str | Dedup | None = None
     after_group: str | None = None
-    concurrency: Concurrencies | None = None
+    concurrency: ConcurrencyOption | None = None
     timeout: TimeoutOption = INHERIT
     expires: ExpiresOption = INHERIT
     after: AfterOption = None
     even_if_failed: bool | None = None
-    rate: Rates | None = None
+    rate: RateOption | None = None
 
 
 # The names of the dispatch options.
@@ -153,7 +153,7 @@ DEFAULT_OPTION_VALUES = JobSpec("")[3:]
 _USING_METHOD_OPTIONS = DISPATCH_OPTION_NAMES | {"database"}
 
 
-class BatchIndex(NamedTuple):
+class JobPositionInBatch(NamedTuple):
     """A reference, by index, to a job in the same batch that has no id yet."""
 
     position: int
@@ -166,7 +166,7 @@ class Dependencies(NamedTuple):
     job in the same dispatch_many() call. The caller's order is kept.
     """
 
-    predecessors: list[int | str | BatchIndex]
+    predecessors: list[int | str | JobPositionInBatch]
     even_if_failed: bool
     # The Job instances that the caller passed as `after`, or dicts of their identifying
     # fields. An id alone isn't enough: the job may have been deleted and its id reused
@@ -189,7 +189,7 @@ class PreparedJob:
     run_at: datetime | None
     dedup: Dedup | None
     # The length of the job's JSON, which is used to split large batches.
-    size: int
+    json_length: int
     # If a schedule created the job: the schedule's name and the time at which it was
     # due, for the `schedule` and `tick` columns.
     schedule_columns: dict[str, Any] | None = None
@@ -438,7 +438,7 @@ def _get_concurrency_and_rate_columns(
         rates = task.get_rates_for_args(args, kwargs)
     queue_rates = conf.rates(queue)
     if not (keys or rates or queue_rates):
-        return _UNLIMITED_JOB_COLUMNS, False
+        return _COLUMN_VALUES_WITHOUT_LIMITS, False
     limits = [
         *map(Limit.from_option, keys),
         *map(Limit.from_option, rates),

@@ -12,7 +12,7 @@ from difflib import get_close_matches
 from typing import Any, Literal, TypedDict, TypeVar
 
 from django_leasequeue.clock import Duration, ExpiresOption, TimeoutOption
-from django_leasequeue.concurrency import Concurrencies, Rates
+from django_leasequeue.concurrency import ConcurrencyOption, RateOption
 from django_leasequeue.dedup import Dedup
 from django_leasequeue.hooks import Callback
 from django_leasequeue.tasks.job_spec import DISPATCH_OPTION_NAMES, AfterOption, JobSpec
@@ -33,8 +33,8 @@ class TaskExecutionKeywords(TypedDict, total=False):
     expires: Duration | None
     atomic: bool
     dedup: str | Dedup | Callable[..., str | Dedup | None] | None
-    concurrency: Concurrencies | None
-    rate: Rates | None
+    concurrency: ConcurrencyOption | None
+    rate: RateOption | None
     schedule: Recurrence | Sequence[Recurrence] | None
     retention: Any
     aliases: str | Sequence[str]
@@ -83,10 +83,10 @@ class DispatchKeywords(PerJobKeywords, total=False):
     run_at: datetime | None
     max_attempts: int | None
     dedup: str | Dedup | None
-    concurrency: Concurrencies | None
+    concurrency: ConcurrencyOption | None
     timeout: TimeoutOption
     expires: ExpiresOption
-    rate: Rates | None
+    rate: RateOption | None
 
 
 class TaskUsingKeywords(DispatchKeywords, total=False):

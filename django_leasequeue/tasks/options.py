@@ -21,11 +21,11 @@ from django_leasequeue.clock import (
     check_time_limit,
 )
 from django_leasequeue.concurrency import (
-    Concurrencies,
     Concurrency,
+    ConcurrencyOption,
     Limit,
     Rate,
-    Rates,
+    RateOption,
     normalize_concurrency_option,
     normalize_rate_option,
     validate_key_format,
@@ -117,10 +117,10 @@ class TaskOptions:
     dedup: str | Dedup | Callable[..., str | Dedup | None] | None = None
     # Limits on how many jobs with the same key run at once. Each key is a format string
     # that is filled in with the task's arguments. A plain string implies a limit of 1.
-    concurrency: Concurrencies | None = None
+    concurrency: ConcurrencyOption | None = None
     # Limits on how many jobs start in a period. Each key is a format string that is
     # filled in with the task's arguments.
-    rate: Rates | None = None
+    rate: RateOption | None = None
     # The task's cron() and every() rules, normalized to a tuple of named Recurrence objects.
     schedule: Any = ()
     # How long to keep finished jobs, in the format of the RETENTION setting. The

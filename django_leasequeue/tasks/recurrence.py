@@ -15,10 +15,10 @@ from django.conf import settings
 
 from django_leasequeue.clock import INHERIT, Duration, Inherit, check_time_limit
 from django_leasequeue.concurrency import (
-    Concurrencies,
     Concurrency,
+    ConcurrencyOption,
     Rate,
-    Rates,
+    RateOption,
     limit_option_from_json,
     normalize_concurrency_option,
     normalize_rate_option,
@@ -74,8 +74,8 @@ class Recurrence:
     group: str | None = None
     meta: dict[str, Any] | None = field(default=None, hash=False)
     dedup: str | Dedup | None = None
-    concurrency: Concurrencies | None = None
-    rate: Rates | None = None
+    concurrency: ConcurrencyOption | None = None
+    rate: RateOption | None = None
     missed: str = MISSED_LATEST
     cap: int = DEFAULT_CATCH_UP_LIMIT
     overlap: str = OVERLAP_SKIP
@@ -301,11 +301,11 @@ def _check_aware_datetime(name: str, value: Any) -> None:
 class DueOccurrences(NamedTuple):
     """The overdue runs of a schedule.
 
-    `ticks` lists the scheduled times that should get a job, oldest first. `latest_time`
+    `scheduled_times` lists the times that should get a job, oldest first. `latest_time`
     is the most recent scheduled time, whether or not it gets a job.
     """
 
-    ticks: list[datetime]
+    scheduled_times: list[datetime]
     latest_time: datetime | None
     # True if the most recent scheduled time is skipped because it passed too long ago.
     missed: bool

@@ -72,7 +72,7 @@ class JobSeries(NamedTuple):
         )  # Faster than replace().
         job.values = job.values | {"args": args, "kwargs": kwargs}
         job.arguments_json = {"args": args_text, "kwargs": kwargs_text}
-        job.size = len(args_text) + len(kwargs_text)
+        job.json_length = len(args_text) + len(kwargs_text)
         return job
 
 

@@ -180,7 +180,7 @@ class InlineWorker:
                     self._jobs.all()
                 ):
                     pass
-                moved |= claim.advanced_waiting_lines
+                moved |= claim.processed_jobs_waiting_for_limits
                 if claim.seconds_until_due is not None:
                     delays.append(claim.seconds_until_due)
             if moved or self._jobs.start_after_groups().started:

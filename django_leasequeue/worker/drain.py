@@ -10,7 +10,7 @@ from typing import Any, TextIO
 from django.db.models import Count, Min, Q, QuerySet
 
 from django_leasequeue import clock
-from django_leasequeue.jobs.obstacles import PendingState, pending_state_condition
+from django_leasequeue.jobs.obstacles import PendingState, get_filter_for_pending_state
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.time_formats import format_local_time
@@ -197,7 +197,7 @@ def format_outcome_counts(counts: Counter[str]) -> str:
 def count_due_jobs(options: WorkerOptions) -> int:
     """Return the number of due jobs in the unpaused queues that the worker serves."""
     jobs: QuerySet[Job] = Job.objects.using(options.database).filter(
-        pending_state_condition(PendingState.READY)
+        get_filter_for_pending_state(PendingState.READY)
     )
     return jobs.filter(
         _selected_queues_filter(options.selection) & ~_paused_queues_filter(options)
@@ -209,10 +209,10 @@ def describe_pending_jobs(options: WorkerOptions) -> str:
     selected = _selected_queues_filter(options.selection)
     paused = selected & _paused_queues_filter(options)
     active = selected & ~paused
-    ready = pending_state_condition(PendingState.READY)
-    later = pending_state_condition(PendingState.SCHEDULED) | pending_state_condition(
-        PendingState.RETRYING
-    )
+    ready = get_filter_for_pending_state(PendingState.READY)
+    later = get_filter_for_pending_state(
+        PendingState.SCHEDULED
+    ) | get_filter_for_pending_state(PendingState.RETRYING)
     pending: QuerySet[Job] = Job.objects.using(options.database).pending()
     counts = pending.aggregate(
         due=Count("pk", filter=active & ready),

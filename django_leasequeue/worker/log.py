@@ -58,11 +58,11 @@ class _WorkerLogger(PackageLogger):
     job's thread. A hung log handler therefore can't block jobs.
     """
 
-    def write(self, line: LogCall) -> None:
+    def write(self, log_call: LogCall) -> None:
         if (enqueue := loggers.enqueue_log_call) is not None:
-            enqueue(line)
+            enqueue(log_call)
         else:
-            write_log_safely(line.write)
+            write_log_safely(log_call.write)
 
 
 def write_log_safely(write: Callable[[], None]) -> None:

@@ -105,7 +105,7 @@ class _OutputThreads:
         self._hung_queues: set[CallQueue] = set()
         self._reported_drop_counts = {self.log_queue: 0, self.span_queue: 0}
         self._next_drop_warning_at = self._wait_window_ends_at = 0.0
-        self._log_waits_in_window = 0
+        self._recent_log_wait_count = 0
         self._last_flush_completed = True
         self.console_queue = CallQueue(
             "leasequeue-console", self._monitor_output_threads
@@ -142,12 +142,12 @@ class _OutputThreads:
         """
         # No lock is needed: a miscount only adds or skips one wait.
         if (now := clock.now()) >= self._wait_window_ends_at:
-            self._wait_window_ends_at, self._log_waits_in_window = (
+            self._wait_window_ends_at, self._recent_log_wait_count = (
                 now + _WINDOW_SECONDS,
                 0,
             )
-        self._log_waits_in_window += 1
-        return self._log_waits_in_window <= _MAX_WAITS_PER_WINDOW
+        self._recent_log_wait_count += 1
+        return self._recent_log_wait_count <= _MAX_WAITS_PER_WINDOW
 
     def flush(self, seconds: float) -> bool:
         # Wait at least _MIN_FLUSH_SECONDS, unless the previous flush timed out. A

@@ -21,9 +21,9 @@ from django_leasequeue.private_api.querysets import (
 )
 from django_leasequeue.tasks.job_spec import (
     AfterOption,
-    BatchIndex,
     Dependencies,
     Group,
+    JobPositionInBatch,
     JobSpec,
     PreparedJob,
 )
@@ -36,7 +36,7 @@ _JOB_ID_RANGE = range(1, 2**63)
 
 # A node in a batch's dependency graph: an existing job's id, a group label, or the
 # index of a new job in the batch.
-_DependencyGraphNode = int | str | BatchIndex
+_DependencyGraphNode = int | str | JobPositionInBatch
 
 
 class _ChainPredecessorList(list[Any]):
@@ -119,7 +119,7 @@ def resolve_batch_dependencies(
     ValueError.
     """
     # Keyed by id(), because two equal specs are still two jobs.
-    earlier_specs: defaultdict[int, list[BatchIndex]] = defaultdict(list)
+    earlier_specs: defaultdict[int, list[JobPositionInBatch]] = defaultdict(list)
     # Evaluate each queryset only once, since many specs may pass the same one as `after`.
     evaluate_queryset = cache(partial(_evaluate_on_primary_database, using=using))
     for index, (spec, job) in enumerate(zip(specs, prepared, strict=True)):
@@ -131,7 +131,7 @@ def resolve_batch_dependencies(
             if len(specs) > 1:
                 error.add_note(f"In spec {index} of dispatch_many; nothing was stored.")
             raise
-        earlier_specs[id(spec)].append(BatchIndex(index))
+        earlier_specs[id(spec)].append(JobPositionInBatch(index))
     _reject_self_cancelling_workflow(prepared, _sort_topologically(specs, prepared))
 
 
@@ -143,16 +143,16 @@ def _sort_topologically(
     Raises ValueError for a dependency cycle, which can only arise through groups.
     """
     if all(spec.group is None for spec in specs):
-        return list(map(BatchIndex, range(len(specs))))
+        return list(map(JobPositionInBatch, range(len(specs))))
     sorter: TopologicalSorter[_DependencyGraphNode] = TopologicalSorter()
     for index, (spec, job) in enumerate(zip(specs, prepared, strict=True)):
-        sorter.add(BatchIndex(index))
+        sorter.add(JobPositionInBatch(index))
         if spec.group is not None:
-            sorter.add(spec.group, BatchIndex(index))
+            sorter.add(spec.group, JobPositionInBatch(index))
         if job.after_group is not None:
-            sorter.add(BatchIndex(index), job.after_group)
+            sorter.add(JobPositionInBatch(index), job.after_group)
         if job.dependencies is not None:
-            sorter.add(BatchIndex(index), *job.dependencies.predecessors)
+            sorter.add(JobPositionInBatch(index), *job.dependencies.predecessors)
     try:
         return list(sorter.static_order())
     except CycleError as error:
@@ -191,7 +191,7 @@ def _reject_self_cancelling_workflow(
             span = spans[node].get(key, (first, last))
             spans[node][key] = min(first, span[0]), max(last, span[1])
 
-    for job_node in (item for item in order if isinstance(item, BatchIndex)):
+    for job_node in (item for item in order if isinstance(item, JobPositionInBatch)):
         job, index = prepared[job_node.position], job_node.position
         if (key := job.values["concurrency_key"]) in contested:
             extend(job_node, {key: (index, index if index in superseding else -1)})
@@ -228,7 +228,7 @@ def _find_jobs_cancelling_earlier(prepared: list[PreparedJob]) -> set[int]:
 def _resolve_after_option(
     spec: JobSpec,
     after: AfterOption,
-    earlier_specs: dict[int, list[BatchIndex]],
+    earlier_specs: dict[int, list[JobPositionInBatch]],
     evaluate_queryset: Callable[[QuerySet[Job, object]], list[object]],
     using: str,
 ) -> Dependencies | None:
@@ -238,7 +238,7 @@ def _resolve_after_option(
             "Pass after or after_group, not both. after=[job, Group(label)] waits for a "
             "job and a group."
         )
-    predecessors: list[int | str | BatchIndex] = []
+    predecessors: list[int | str | JobPositionInBatch] = []
     instances = []
     items: list[object] = []
     for item in _as_list(after):

@@ -26,7 +26,7 @@ from django_leasequeue.jobs.batching import BATCH_SIZE, RETRY_SECONDS, sorted_id
 from django_leasequeue.jobs.identity import get_job_lookup_kwargs
 from django_leasequeue.states import FINAL, Blocked, Status
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.job_spec import BatchIndex, PreparedJob
+from django_leasequeue.tasks.job_spec import JobPositionInBatch, PreparedJob
 from django_leasequeue.workflows import removed_members
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ def store_dependencies(
             for item in follows.job_instances
         )
         predecessors = dict.fromkeys(
-            jobs[item.position].pk if isinstance(item, BatchIndex) else item
+            jobs[item.position].pk if isinstance(item, JobPositionInBatch) else item
             for item in follows.predecessors
         )
         for item in predecessors:

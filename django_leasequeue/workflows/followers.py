@@ -4,9 +4,10 @@ If job B is dispatched with `after=A`, B is a dependent job (or "follower") and 
 predecessor.
 
 After a process has committed that A finished, it checks the jobs that wait for A,
-through groups.start_ready_jobs(). Because this happens after the commit, nothing is
-missed if two processes finish B's last two predecessors at once: the later check sees
-both. Other waiting jobs aren't read, so the cost doesn't grow with their number.
+through groups.unblock_jobs_with_finished_dependencies(). Because this happens after the
+commit, nothing is missed if two processes finish B's last two predecessors at once: the
+later check sees both. Other waiting jobs aren't read, so the cost doesn't grow with
+their number.
 Workers also periodically scan all waiting jobs, in case a process died before its
 check.
 
@@ -455,7 +456,7 @@ def _start_or_cancel_jobs(
     if ready:
         event = events.build_event_update(events.UNBLOCKED, locked[0][-1])
         changes: JobColumns = {
-            "blocked": row_updates.unblocked_expression(),
+            "blocked": row_updates.unblocked_state_expression(),
             "unblocked_at": db.DatabaseNow(),
             **event,
         }

@@ -25,7 +25,7 @@ from django.db import connections
 from django.db.models import Count, Max, Min, QuerySet
 
 from django_leasequeue import db
-from django_leasequeue.jobs.row_updates import unblocked_expression
+from django_leasequeue.jobs.row_updates import unblocked_state_expression
 from django_leasequeue.states import AWAITING_GROUP_STATES, FINAL, Blocked, Status
 from django_leasequeue.tasks.job_spec import MAX_GROUP_LABEL_LENGTH
 from django_leasequeue.validation import check_storable_string
@@ -82,7 +82,7 @@ class DependencyCheckState:
     has_dependent_jobs: bool = False
 
 
-def start_ready_jobs(
+def unblock_jobs_with_finished_dependencies(
     rows: QuerySet[Job], state: DependencyCheckState | None = None
 ) -> DependencyCheckResult:
     """Unblock waiting jobs whose group or `after` dependencies have finished.
@@ -129,7 +129,7 @@ def start_ready_jobs(
     )
 
 
-def start_ready_jobs_on_commit(
+def unblock_dependent_jobs_on_commit(
     rows: QuerySet[Job], *, ended: Iterable[int] = (), waiting: Iterable[int] = ()
 ) -> None:
     """After the current transaction commits, unblock the jobs that can stop waiting.
@@ -144,7 +144,9 @@ def start_ready_jobs_on_commit(
     state = DependencyCheckState(
         backlog=backlog, backlog_time_limit_seconds=MAX_CHECK_SECONDS_AFTER_COMMIT
     )
-    db.on_commit(partial(start_ready_jobs, rows, state), using=rows.db)
+    db.on_commit(
+        partial(unblock_jobs_with_finished_dependencies, rows, state), using=rows.db
+    )
 
 
 def _get_next_awaited_groups(
@@ -250,7 +252,7 @@ def _unblock_jobs(rows: QuerySet[Job], jobs: QuerySet[Job]) -> tuple[list[int], 
         return locked, 0
     waiting = {"blocked__in": AWAITING_GROUP_STATES, "status": Status.PENDING}
     return locked, db.filter_by_ids(rows, locked, **waiting).update(
-        blocked=unblocked_expression(), unblocked_at=db.DatabaseNow()
+        blocked=unblocked_state_expression(), unblocked_at=db.DatabaseNow()
     )
 
 

@@ -18,7 +18,7 @@ from django_leasequeue import Dedup, time_formats
 from django_leasequeue.admin import JobAdmin, WorkerAdmin, display, job_page
 from django_leasequeue.concurrency import slots
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.dedup import annotate_dedup_state, holds_dedup_id
+from django_leasequeue.dedup import annotate_dedup_window_and_expiry, holds_dedup_id
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.outcomes import Succeeded
 from tests.admin.pages import (
@@ -214,7 +214,7 @@ def test_dedup_holder_description(admin_client, dedup, end, expected_text):
     until = job.dedup_until and time_formats.format_local_time(job.dedup_until)
     assert field_text(html, "dedup_holder") == expected_text.format(end=until)
     assert (field_text(html, "dedup_id"), field_text(html, "suppressed")) == ("k", "0")
-    annotated_job = annotate_dedup_state(Job.objects.all()).get()
+    annotated_job = annotate_dedup_window_and_expiry(Job.objects.all()).get()
     assert holds_dedup_id(annotated_job) is not expected_text.startswith("no job")
 
 

@@ -95,7 +95,7 @@ def test_every_interleaving_is_serializable(
 ):
     """A dispatch races with another call that uses the same dedup id or its job."""
     # Don't let a caller time out while the test holds the other one paused.
-    monkeypatch.setattr(duplicates, "SKIP_COUNTER_LOCK_WAIT_SECONDS", 60)
+    monkeypatch.setattr(duplicates, "DUPLICATE_COUNT_LOCK_WAIT_SECONDS", 60)
     settings.LEASEQUEUE = {"RETENTION": 0}
 
     def prepare():

@@ -88,7 +88,7 @@ def test_lease_expires_during_settle(settings):
         create_claimed_job, lambda job: settle(job, late)
     )
     assert settled.write_status is SettleStatus.LOST
-    assert "lease expired" in settled.why
+    assert "lease expired" in settled.lease_loss_reason
     [again] = claim()
     assert (again.id, again.recoveries) == (job.id, 1)
 

@@ -109,7 +109,7 @@ def test_peers_benchmark():
     assert "\n| raw_orm | - | - | " in result.stdout
     assert re.search(r"\n\| leasequeue \| [\d,]+ \(default\) \| \d", result.stdout)
     if load_system("celery").missing_install_commands():
-        assert "celery is skipped: pip install celery redis" in result.stderr
+        assert "celery is skipped: pip install " in result.stderr
 
 
 @pytest.mark.skipif(

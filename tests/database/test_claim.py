@@ -419,13 +419,13 @@ def test_suspect_jobs_are_claimed_separately():
     lost, due = JobFactory.create_batch(2, expired=True), JobFactory()
     urgent = JobFactory(suspect=1, recoveries=1, priority=9)
     first = claim_all()
-    assert (ids(first.jobs), first.has_due_isolated_jobs) == ([due.pk], True)
+    assert (ids(first.jobs), first.has_jobs_needing_own_process) == ([due.pk], True)
     assert claim_all().jobs == []
     alone = claim_all(alone=True)
     assert ids(alone.jobs) == [urgent.pk, *ids(lost)]
     assert (
-        alone.has_due_isolated_jobs,
-        claim_all(alone=True).has_due_isolated_jobs,
+        alone.has_jobs_needing_own_process,
+        claim_all(alone=True).has_jobs_needing_own_process,
     ) == (True, False)
 
 

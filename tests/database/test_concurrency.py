@@ -532,11 +532,11 @@ def test_keyed_job_is_never_claimed_without_slot_check(monkeypatch):
 def test_claim_result_reports_keyed_jobs():
     JobFactory()
     one = Job.objects.claim(QueueSelection(), 5, uuid.uuid4(), WORKER)
-    assert not one.saw_concurrency_keys
+    assert not one.found_jobs_with_concurrency_key
     create_keyed_job()
     assert Job.objects.claim(
         QueueSelection(), 5, uuid.uuid4(), WORKER
-    ).saw_concurrency_keys
+    ).found_jobs_with_concurrency_key
 
 
 # --- Corrupt rows

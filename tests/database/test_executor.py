@@ -241,14 +241,14 @@ def test_job_keeps_shared_memory_entry_until_outcome_is_stored(working):
     eventually(
         lambda: (
             len(working.executor._free_job_table_indexes)
-            == working.executor._max_held_jobs
+            == working.executor._max_claimed_jobs
         )
     )
 
 
 def test_no_claims_while_too_many_outcomes_are_unstored(request):
     """The supervisor sets the limit on how many jobs a child may hold."""
-    working = ExecutorHarness(max_held_jobs=options.MAX_JOBS_PER_CLAIM + 1)
+    working = ExecutorHarness(max_claimed_jobs=options.MAX_JOBS_PER_CLAIM + 1)
     request.addfinalizer(lambda: working.executor.close(60, 0))
     with paused(JobQuerySet, "settle") as pause:
         jobs = [tasks.add.dispatch(1, number).job for number in range(2)]

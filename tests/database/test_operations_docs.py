@@ -140,7 +140,9 @@ def test_documented_causes_are_complete():
     assert documented_names(TROUBLESHOOTING_PAGE, "Causes") == [
         kind.value for kind in CauseKind
     ]
-    assert f"the first {why.MAX_JOBS_AHEAD:,} are counted" in TROUBLESHOOTING_PAGE
+    assert (
+        f"the first {why.MAX_COUNTED_JOBS_AHEAD:,} are counted" in TROUBLESHOOTING_PAGE
+    )
 
 
 def test_timeline_example(capsys):

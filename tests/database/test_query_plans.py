@@ -615,7 +615,7 @@ def test_why(state):
     assert causes
     for statement in seen:
         assert not statement.has_full_scan, statement
-        assert statement.rows_read <= why.MAX_JOBS_AHEAD * 2, statement
+        assert statement.rows_read <= why.MAX_COUNTED_JOBS_AHEAD * 2, statement
 
 
 def test_queue_statistics_read_bounded_rows(monkeypatch):

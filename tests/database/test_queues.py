@@ -190,7 +190,7 @@ def test_due_in_ignores_paused_queues():
     assert result.jobs == []
     assert 3000 < result.seconds_until_due <= 3600
     Queue.objects.resume("mail")
-    assert claim_once().has_due_isolated_jobs
+    assert claim_once().has_jobs_needing_own_process
 
 
 def test_dispatch_to_paused_queue_waits_for_resume():

@@ -450,7 +450,7 @@ def test_lease_expired_or_within_safety_buffer(outcome, seconds_left):
         SettleStatus.LOST,
         job.worker,
     )
-    assert "lease expired" in settled.why
+    assert "lease expired" in settled.lease_loss_reason
     assert row(job) == before
 
 
@@ -467,7 +467,7 @@ def test_job_claimed_by_another_worker(outcome):
         SettleStatus.LOST,
         "host:2",
     )
-    assert "another worker has claimed it" in settled.why
+    assert "another worker has claimed it" in settled.lease_loss_reason
     assert row(job) == before
     assert settle(again, outcome).write_status is SettleStatus.WRITTEN
 
@@ -496,7 +496,7 @@ def test_job_released_before_settle():
     before = row(job)
     settled = settle(job, Succeeded())
     assert settled.write_status is SettleStatus.LOST
-    assert "released and is now pending" in settled.why
+    assert "released and is now pending" in settled.lease_loss_reason
     assert row(job) == before
 
 

@@ -85,7 +85,9 @@ def test_token_of_another_job_does_not_validate_lost_outcome(
         SettleStatus.LOST,
         SettleStatus.WRITTEN,
     )
-    assert refused.why == "its row was removed, and another job has its id"
+    assert (
+        refused.lease_loss_reason == "its row was removed, and another job has its id"
+    )
     assert row(new) == before
 
 

@@ -261,7 +261,7 @@ def test_snooze_is_not_reported_as_retry(worker):
 def test_unknown_task(worker):
     def unknown(claimed):
         entry = build_error(claimed, exception_class="…exceptions.UnknownTask")
-        counted_entry = error_list.with_repeat_counter(entry, claimed.round)
+        counted_entry = error_list.add_repeat_count_to_error(entry, claimed.round)
         return RetryLater(timedelta(seconds=30), counted_entry, counted=False)
 
     cause = get_only_cause(run_with_outcome(unknown), CauseKind.UNKNOWN_TASK)
@@ -402,7 +402,7 @@ def test_behind_earlier_jobs(worker):
 
 
 def test_count_of_jobs_ahead_is_capped(worker, monkeypatch):
-    monkeypatch.setattr(why, "MAX_JOBS_AHEAD", 3)
+    monkeypatch.setattr(why, "MAX_COUNTED_JOBS_AHEAD", 3)
     JobFactory.create_batch(4)
     cause = get_only_cause(JobFactory(), CauseKind.BEHIND_OTHER_JOBS)
     assert cause.data["more"] and cause.data["ahead"] == 3

@@ -5,10 +5,10 @@ from datetime import UTC, datetime
 import pytest
 
 from django_leasequeue.jobs.error_list import (
+    add_repeat_count_to_error,
     append_error,
     build_worker_lost_entry,
     count_consecutive_errors,
-    with_repeat_counter,
 )
 
 
@@ -44,29 +44,33 @@ def test_identical_errors_are_not_merged():
 def test_repeatable_errors_are_merged_and_counted(cap):
     errors = []
     for at in ("first", "second", "third"):
-        new = with_repeat_counter(error_entry("unknown", at=at), round=1)
+        new = add_repeat_count_to_error(error_entry("unknown", at=at), round=1)
         errors = append_error(errors, new, cap)
     assert errors == [error_entry("unknown", at="third", round=1, times=3)]
     assert count_consecutive_errors(errors, new) == 3
 
 
 def test_different_error_resets_the_repeat_count():
-    unknown = with_repeat_counter(error_entry("unknown"), round=1)
+    unknown = add_repeat_count_to_error(error_entry("unknown"), round=1)
     errors = append_error([unknown], error_entry(), 10)
     assert count_consecutive_errors(errors, unknown) == 0
     assert [e.get("times") for e in append_error(errors, unknown, 10)] == [1, None, 1]
 
 
 def test_new_round_resets_the_repeat_count():
-    errors = [with_repeat_counter(error_entry("unknown"), round=1)]
-    new = with_repeat_counter(error_entry("unknown"), round=2)
+    errors = [add_repeat_count_to_error(error_entry("unknown"), round=1)]
+    new = add_repeat_count_to_error(error_entry("unknown"), round=2)
     assert count_consecutive_errors(errors, new) == 0
     assert len(append_error(errors, new, 10)) == 2
 
 
 def test_ordinary_error_is_not_merged_into_a_repeatable_one():
     assert (
-        len(append_error([with_repeat_counter(error_entry(), 1)], error_entry(), 10))
+        len(
+            append_error(
+                [add_repeat_count_to_error(error_entry(), 1)], error_entry(), 10
+            )
+        )
         == 2
     )
 
@@ -75,7 +79,7 @@ def test_ordinary_error_is_not_merged_into_a_repeatable_one():
     "broken", [None, {}, "text", [None], ["text"], [{"times": "x"}]], ids=repr
 )
 def test_error_is_appended_to_a_corrupted_list(broken):
-    new = with_repeat_counter(error_entry(), 1)
+    new = add_repeat_count_to_error(error_entry(), 1)
     assert append_error(broken, new, 10)[-1] == new
     assert count_consecutive_errors(broken, new) == 0
 

@@ -244,10 +244,10 @@ def test_oversized_arguments_and_meta_are_rejected(settings):
 
 def test_size_counts_all_json():
     """Batches are split by the size of the data sent, so `meta` counts as arguments do."""
-    small = prepare_test_job().size
-    assert prepare_test_job("x" * 1000).size > small + 1000
-    assert prepare_test_job(kwargs={"a": "x" * 1000}).size > small + 1000
-    assert prepare_test_job(meta={"a": "x" * 1000}).size > small + 1000
+    small = prepare_test_job().json_length
+    assert prepare_test_job("x" * 1000).json_length > small + 1000
+    assert prepare_test_job(kwargs={"a": "x" * 1000}).json_length > small + 1000
+    assert prepare_test_job(meta={"a": "x" * 1000}).json_length > small + 1000
 
 
 @pytest.mark.parametrize(

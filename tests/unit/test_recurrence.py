@@ -289,12 +289,14 @@ def test_missed_latest_returns_only_the_last_tick():
 
 def test_missed_all_returns_ticks_up_to_the_cap():
     found = get_due_occurrences(interval_ticks(60), NOON, NOON + 3 * HOUR, "all", 5)
-    assert found.ticks == [NOON + 3 * HOUR - n * MINUTE for n in (4, 3, 2, 1, 0)]
+    assert found.scheduled_times == [
+        NOON + 3 * HOUR - n * MINUTE for n in (4, 3, 2, 1, 0)
+    ]
     assert (
         len(
             get_due_occurrences(
                 interval_ticks(60), NOON, NOON + 4 * MINUTE, "all", 5
-            ).ticks
+            ).scheduled_times
         )
         == 4
     )
@@ -302,9 +304,9 @@ def test_missed_all_returns_ticks_up_to_the_cap():
 
 def test_missed_none_skips_late_ticks():
     ticks = interval_ticks(3600)
-    assert get_due_occurrences(ticks, NOON, NOON + HOUR + MINUTE, "none", 5).ticks == [
-        NOON + HOUR
-    ]
+    assert get_due_occurrences(
+        ticks, NOON, NOON + HOUR + MINUTE, "none", 5
+    ).scheduled_times == [NOON + HOUR]
     late = get_due_occurrences(ticks, NOON, NOON + HOUR + 61 * SECOND, "none", 5)
     assert late == ([], NOON + HOUR, True)
 
@@ -327,7 +329,11 @@ def test_years_of_missed_ticks_are_not_all_computed():
                 yield tick
 
     assert (
-        len(get_due_occurrences(Counted(), utc(2006, 1, 1), NOON, "all", 100).ticks)
+        len(
+            get_due_occurrences(
+                Counted(), utc(2006, 1, 1), NOON, "all", 100
+            ).scheduled_times
+        )
         == 100
     )
     assert len(computed) < 1000

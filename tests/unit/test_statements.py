@@ -69,7 +69,7 @@ def test_lanes_select_the_fields_of_lane_row(statements_class):
     summary_columns = (
         r"SELECT( NULL,){6}\s+\(SELECT .*AS min_blocked_value,.*AS next_wake_in_seconds"
     )
-    assert re.search(summary_columns, statements.limits_summary_sql(), re.DOTALL)
+    assert re.search(summary_columns, statements.limited_jobs_summary_sql(), re.DOTALL)
 
 
 # The names in the statements that no model defines: aliases, types and the columns of JSON_EACH().

@@ -222,7 +222,9 @@ def test_ids_and_claims_of_an_admin_form_round_trip(claims, junk):
     ids = ",".join(map(str, claims))
     assert job_actions.parse_job_ids(ids, len(claims)) == sorted(claims)
     assert (
-        job_actions.parse_claim_counts(",".join(f"{a}:{b}" for a, b in claims.items()))
+        job_actions.parse_claim_count_by_job_id(
+            ",".join(f"{a}:{b}" for a, b in claims.items())
+        )
         == claims
     )
     with pytest.raises(BadRequest):

@@ -170,8 +170,8 @@ class Claimer:
             or self._consecutive_empty_claims == _MAX_CONSECUTIVE_EMPTY_CLAIMS
         ):
             self._next_expiry_check_at = now
-        if claim.saw_concurrency_keys:
-            self._blocked_job_sweeper.record_concurrency_keys_seen()
+        if claim.found_jobs_with_concurrency_key:
+            self._blocked_job_sweeper.record_jobs_with_concurrency_key()
         release_in = self._unanswered_claim_tracker.seconds_until_next_release
         if release_in is not None:
             due_in = (
@@ -431,7 +431,7 @@ class BlockedJobSweeper:
         # The last concurrency key checked, or "" to start from the first.
         self._last_checked_key = ""
 
-    def record_concurrency_keys_seen(self) -> None:
+    def record_jobs_with_concurrency_key(self) -> None:
         """Switch to frequent checks, because a claim has seen jobs with concurrency keys."""
         self._next_check_at = min(self._next_check_at, clock.now() + _KEY_CHECK_SECONDS)
 

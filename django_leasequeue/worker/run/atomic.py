@@ -258,7 +258,7 @@ class _AtomicTaskRun:
         if any(is_cause(error, connection) for is_cause in database_causes):
             # The task is not at fault and all its writes were rolled back, so don't
             # count the attempt.
-            entry = error_list.with_repeat_counter(
+            entry = error_list.add_repeat_count_to_error(
                 build_error_entry(self.job, error), self.job.round
             )
             if (

@@ -113,10 +113,12 @@ def record_run_end(run: Run, outcome: Outcome, result: SettleResult) -> str:
     """
     job = run.job
     if result.write_status is not SettleStatus.WRITTEN:
-        run.context.lose(result.why)
-        log_discarded_outcome(job, outcome, result.current_worker, result.why)
+        run.context.lose(result.lease_loss_reason)
+        log_discarded_outcome(
+            job, outcome, result.current_worker, result.lease_loss_reason
+        )
         if run.tracing_span is not None:
-            run.tracing_span.end_with_lost_lease(result.why)
+            run.tracing_span.end_with_lost_lease(result.lease_loss_reason)
         return LOST
     original_outcome = outcome
     if result.cancelled and not isinstance(outcome, Cancelled):

@@ -59,7 +59,7 @@ class JobConnections:
     """
 
     def __init__(self, *, before_task: bool = False) -> None:
-        self._task_runs_next = before_task
+        self._is_before_task_call = before_task
         #: The aliases on which a transaction was left open. Set when the block exits.
         self.open_transaction_aliases: list[str] = []
         self._close_connections_on_exit = False
@@ -106,7 +106,7 @@ class JobConnections:
                         connection, _UNOPENED_CONNECTION_STATE
                     ),
                 )
-            if self._is_outermost_block and not self._task_runs_next:
+            if self._is_outermost_block and not self._is_before_task_call:
                 sessions.get_session_manager(connection).end_job()
 
     def _clean_up_connection(

@@ -202,7 +202,9 @@ def get_outage_retry_outcome(
     if context.database is None or not db.is_caused_by_outage(error, context.database):
         return None
     context.lost_database = True
-    entry = error_list.with_repeat_counter(build_error_entry(job, error), job.round)
+    entry = error_list.add_repeat_count_to_error(
+        build_error_entry(job, error), job.round
+    )
     times = error_list.count_consecutive_errors(job.errors, entry)
     if times >= get_max_recoveries(job, task):
         return None
@@ -304,7 +306,9 @@ def unknown_task_outcome(job: ClaimedJob, error: UnknownTask) -> Outcome:
     The job is retried a limited number of times, since another process may have the
     task, or will have it after a deploy.
     """
-    entry = error_list.with_repeat_counter(build_error_entry(job, error), job.round)
+    entry = error_list.add_repeat_count_to_error(
+        build_error_entry(job, error), job.round
+    )
     entry["message"] += (
         " A worker keeps running the code that it started with: restart it after a deploy."
     )

@@ -87,7 +87,7 @@ class OrphanedJobs:
         if any(claim.leases_by_job_id is None for claim in claims):
             expiry_times.append(clock.now() + _ASSUMED_LEASE_SECONDS)
         self._leases_expire_at = max(expiry_times, default=0.0)
-        self._are_all_claims_complete = all(
+        self._are_all_claimed_jobs_known = all(
             claim.leases_by_job_id is not None for claim in claims
         )
         self._retry_delay = _MIN_RETRY_DELAY_SECONDS
@@ -146,7 +146,7 @@ class OrphanedJobs:
             except Exception as error:
                 held, failure = True, error
             if held or (
-                claim.leases_by_job_id is None and not self._are_all_claims_complete
+                claim.leases_by_job_id is None and not self._are_all_claimed_jobs_known
             ):
                 remaining.append(claim)
         if failure is not None:
@@ -154,10 +154,10 @@ class OrphanedJobs:
             raise failure
         pause = (
             self._retry_delay
-            if self._are_all_claims_complete
+            if self._are_all_claimed_jobs_known
             else _LATE_CLAIM_RECHECK_SECONDS
         )
-        self._unreleased_claims, self._are_all_claims_complete = remaining, True
+        self._unreleased_claims, self._are_all_claimed_jobs_known = remaining, True
         self._retry_delay = min(self._retry_delay * 2, _MAX_RETRY_DELAY_SECONDS)
         self.next_release_attempt_at = clock.now() + pause
 

@@ -222,7 +222,7 @@ class Supervisor:
             # This child ran the jobs that need a process of their own, and more of them
             # may be due. Have another child check for them, or --drain could end too
             # early.
-            slot.has_due_isolated_jobs = True
+            slot.has_jobs_needing_own_process = True
         elif child.is_replaced_due_to_timeout:
             logger.warning(
                 "Child %s is not replaced yet, so it claims no jobs: it and %s earlier children "
