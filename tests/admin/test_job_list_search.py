@@ -92,7 +92,7 @@ def test_search_by_argument(admin_client):
         assert list(search_results(admin_client, term)) == jobs, term
 
 
-@pytest.mark.skipif(connection.vendor != "postgresql", reason="an index of PostgreSQL")
+@pytest.mark.skipif(connection.vendor != "postgresql", reason="PostgreSQL only")
 def test_documented_trigram_index_finds_jobs_of_any_age(admin_client, monkeypatch):
     [sql] = documents.blocks("sql", (ROOT / "docs/admin.md").read_text())
     with connection.cursor() as cursor:

@@ -13,7 +13,7 @@ from tests.support.databases.server_programs import ServerMissing
 def chrome():
     """Yield the browser's driver, or skip the test if no browser is installed."""
     if settings.DATABASE != "sqlite":
-        pytest.skip("pages are alike on every database: see SQLite")
+        pytest.skip("Doesn't depend on the database, so it runs on SQLite only")
     try:
         browser_programs = programs.find()
     except ServerMissing as missing:

@@ -18,7 +18,7 @@ BATCH, BATCHES, RENEWALS = 250, 8, 2
 @pytest.fixture(autouse=True)
 def require_postgresql():
     if connection.vendor != "postgresql":
-        pytest.skip("elsewhere old versions are kept apart from the new ones")
+        pytest.skip("Only PostgreSQL keeps dead rows in the table")
 
 
 @contextlib.contextmanager

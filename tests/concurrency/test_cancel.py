@@ -13,7 +13,7 @@ from tests.support.helpers import DEADLINE, in_thread, paused
 from tests.support.job_rows import claim, locked, row
 
 requires_row_locks = pytest.mark.skipif(
-    settings.DATABASE == "sqlite", reason="one lock for the whole file"
+    settings.DATABASE == "sqlite", reason="SQLite has no row locks"
 )
 
 

@@ -37,11 +37,12 @@ from tests.support.job_rows import (
 from tests.tasks import add
 
 requires_no_row_locks = pytest.mark.skipif(
-    "connection.features.has_select_for_update", reason="each row has a lock of its own"
+    "connection.features.has_select_for_update",
+    reason="Requires SQLite's database-wide write lock",
 )
 requires_row_locks = pytest.mark.skipif(
     "not connection.features.has_select_for_update",
-    reason="one lock for the whole file",
+    reason="SQLite has no row locks",
 )
 
 

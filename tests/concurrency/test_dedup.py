@@ -28,7 +28,7 @@ from tests.support.job_rows import claim, pause_during_claim, row
 from tests.tasks import add
 
 requires_row_locks = pytest.mark.skipif(
-    settings.DATABASE == "sqlite", reason="no row locks: a writer is alone"
+    settings.DATABASE == "sqlite", reason="SQLite has no row locks"
 )
 
 
@@ -347,7 +347,7 @@ DEDUP_VARIANTS = [
 def test_dispatch_is_not_lost_if_holder_finishes_before_update(asked, inside):
     """If the holder finishes after it was read as running, a new job is added."""
     if inside and not connection.features.has_select_for_update:
-        pytest.skip("the caller keeps everybody out")
+        pytest.skip("SQLite allows one writer at a time")
     former = dispatch(Dedup("k", ttl=600, until="finished")).job
     Job.objects.update(dedup_until=DatabaseNow(-1))
     (job,) = claim()
@@ -445,7 +445,7 @@ def test_holder_deleted_between_read_and_takeover():
     assert [job.pk for job in Job.objects.all()] == [done.job.pk]
 
 
-@pytest.mark.skipif(connection.vendor != "mysql", reason="InnoDB's own")
+@pytest.mark.skipif(connection.vendor != "mysql", reason="Requires InnoDB")
 @pytest.mark.parametrize("broken", [False, True], ids=["by key", "by dedup index"])
 def test_locking_holder_by_primary_key_avoids_deadlock(broken, monkeypatch):
     """A DELETE locks the row, then its dedup index entry; the opposite order deadlocks."""

@@ -27,7 +27,8 @@ from tests.support.job_rows import claim
 from tests.tasks import add
 
 pytestmark = pytest.mark.skipif(
-    settings.DATABASE not in ("postgres", "mysql"), reason="two databases are enough"
+    settings.DATABASE not in ("postgres", "mysql"),
+    reason="Runs on PostgreSQL and MySQL only, to save time",
 )
 
 # By default each scenario runs a few random interleavings. If REPEAT_FACTOR isn't 1, it runs

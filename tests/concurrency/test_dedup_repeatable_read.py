@@ -23,7 +23,7 @@ from tests.support.job_rows import claim
 from tests.tasks import add
 
 pytestmark = pytest.mark.skipif(
-    settings.DATABASE not in ("mysql", "mariadb"), reason="InnoDB's own"
+    settings.DATABASE not in ("mysql", "mariadb"), reason="Requires InnoDB"
 )
 
 REMOVALS = {

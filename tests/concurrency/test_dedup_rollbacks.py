@@ -13,7 +13,7 @@ from tests.support.helpers import DEADLINE, REPEAT_FACTOR, together
 from tests.tasks import add
 
 pytestmark = pytest.mark.skipif(
-    settings.DATABASE == "sqlite", reason="no row locks: a writer is alone"
+    settings.DATABASE == "sqlite", reason="SQLite has no row locks"
 )
 
 CALLERS, IDS = 64, 100 * REPEAT_FACTOR

@@ -12,7 +12,7 @@ from tests.support.job_rows import claim, row
 from tests.tasks import add
 
 pytestmark = pytest.mark.skipif(
-    settings.DATABASE == "sqlite", reason="no row locks: a writer is alone"
+    settings.DATABASE == "sqlite", reason="SQLite has no row locks"
 )
 
 EXTENDING_DEDUP = Dedup("k", ttl=600, extend=True)

@@ -98,7 +98,9 @@ def test_worker_never_claims_job_before_commit():
     assert seen == [number for number in range(30) if number % 3]
 
 
-@pytest.mark.skipif("connection.vendor == 'sqlite'", reason="has one isolation level")
+@pytest.mark.skipif(
+    "connection.vendor == 'sqlite'", reason="SQLite has only one isolation level"
+)
 @pytest.mark.parametrize("many", [False, True])
 def test_holder_hidden_by_callers_snapshot(many):
     """At REPEATABLE READ, the caller can't see a holder added after its snapshot.

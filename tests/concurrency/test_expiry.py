@@ -98,7 +98,7 @@ def test_job_started_during_sweep_is_not_cancelled():
     assert row(job)["status"] == "running"
 
 
-@pytest.mark.skipif(connection.vendor == "sqlite", reason="one lock for the whole file")
+@pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite has no row locks")
 def test_locked_job_is_expired_by_later_sweep():
     held, free = (dispatch(key, expires=HOUR).job for key in "ab")
     with locked([held]):

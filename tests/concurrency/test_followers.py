@@ -18,7 +18,7 @@ from tests.support.job_rows import claim, ids, locked, row, settle_with_retry
 from tests.tasks import add
 
 requires_row_locks = pytest.mark.skipif(
-    connection.vendor == "sqlite", reason="SQLite has one writer at a time"
+    connection.vendor == "sqlite", reason="SQLite allows one writer at a time"
 )
 by_id_or_group = pytest.mark.parametrize(
     "group", [None, Group("g")], ids=["id", "group"]

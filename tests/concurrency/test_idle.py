@@ -124,7 +124,7 @@ def test_resuming_queue_wakes_worker(start_idle_worker):
 @pytest.mark.slow
 def test_without_notify_no_worker_listens(worker_process):
     if connection.vendor != "postgresql":
-        pytest.skip("no other database tells")
+        pytest.skip("Requires PostgreSQL's LISTEN/NOTIFY")
     off = {**SETTINGS, "NOTIFY": False, "POLL_INTERVAL": 0.05}
     process = worker_process("--processes=1", settings=off)
     for number in range(3):
@@ -140,7 +140,7 @@ def test_without_notify_no_worker_listens(worker_process):
 
 def test_disconnected_listener_reconnects(start_idle_worker):
     if connection.vendor != "postgresql":
-        pytest.skip("no other database tells")
+        pytest.skip("Requires PostgreSQL's LISTEN/NOTIFY")
     process = start_idle_worker()
     [former] = eventually(listener_pids)
     with connection.cursor() as cursor:
@@ -153,7 +153,7 @@ def test_disconnected_listener_reconnects(start_idle_worker):
 def test_killed_worker_no_longer_counts_as_listening(start_idle_worker):
     """The worker's lock belongs to its database session, which ends with the process."""
     if connection.vendor != "postgresql":
-        pytest.skip("no other database tells")
+        pytest.skip("Requires PostgreSQL's LISTEN/NOTIFY")
     process = start_idle_worker("--in-process")
     assert len(eventually(listener_pids)) == 1
     os.kill(process.pid, signal.SIGKILL)

@@ -15,7 +15,7 @@ from tests.support.helpers import in_thread, paused, together
 from tests.support.job_rows import claim, ids, locked, row
 
 requires_row_locks = pytest.mark.skipif(
-    settings.DATABASE == "sqlite", reason="one lock for the whole file"
+    settings.DATABASE == "sqlite", reason="SQLite has no row locks"
 )
 
 SUCCEEDED = Succeeded("3")

@@ -17,7 +17,7 @@ from tests.support.job_rows import claim, expire_lease_during, ids, locked, row
 
 requires_row_locks = pytest.mark.skipif(
     "not connection.features.has_select_for_update",
-    reason="one lock for the whole file",
+    reason="SQLite has no row locks",
 )
 ROUNDS = 15
 NO_IDS = set()

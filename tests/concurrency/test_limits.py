@@ -23,7 +23,7 @@ from tests.support.workers import expire_leases
 
 requires_row_locks = pytest.mark.skipif(
     "not __import__('django').db.connection.features.has_select_for_update",
-    reason="a writer to SQLite is alone",
+    reason="SQLite has no row locks",
 )
 
 

@@ -17,7 +17,7 @@ from tests.support.job_rows import claim, ids
 from tests.tasks import add
 
 requires_row_locks = pytest.mark.skipif(
-    connection.vendor == "sqlite", reason="a writer to SQLite is alone"
+    connection.vendor == "sqlite", reason="SQLite has no row locks"
 )
 
 

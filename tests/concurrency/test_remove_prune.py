@@ -20,7 +20,7 @@ from tests.tasks import add
 
 requires_row_locks = pytest.mark.skipif(
     "not connection.features.has_select_for_update",
-    reason="one lock for the whole file",
+    reason="SQLite has no row locks",
 )
 DAY = 24 * 3600
 TASK_AND_QUEUE = {"task": add.name, "queue": "default"}
@@ -272,9 +272,7 @@ def test_locked_rows_are_skipped():
     assert not table().keys() & {first.pk, last.pk}
 
 
-@pytest.mark.skipif(
-    "connection.vendor != 'mysql'", reason="elsewhere an entry of an index has no lock"
-)
+@pytest.mark.skipif("connection.vendor != 'mysql'", reason="Requires InnoDB")
 def test_row_with_locked_dedup_index_entry_is_skipped():
     """InnoDB locks the index entry of a duplicate until commit; only that row is kept."""
     create_old_job(dedup_id="a", dedup_hold="finished")

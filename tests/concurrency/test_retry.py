@@ -31,7 +31,7 @@ from tests.tasks import add
 
 requires_row_locks = pytest.mark.skipif(
     "not connection.features.has_select_for_update",
-    reason="one lock for the whole file",
+    reason="SQLite has no row locks",
 )
 DEDUP_JOB_FIELDS = {"task": add.name, "dedup_hold": "finished"}
 
@@ -241,7 +241,8 @@ def test_holder_hidden_by_callers_snapshot():
 
 
 @pytest.mark.skipif(
-    "connection.vendor != 'mysql'", reason="elsewhere a snapshot refuses the write"
+    "connection.vendor != 'mysql'",
+    reason="Other databases reject a write to a row that changed after the snapshot",
 )
 def test_holder_finished_after_callers_snapshot():
     """The locking read shows that the holder has finished, although the snapshot doesn't."""
@@ -327,7 +328,7 @@ def test_transient_error_is_retried(match):
 def test_lock_wait_timeout_is_reported_as_busy(monkeypatch):
     monkeypatch.setattr(dedup_takeover, "RETRY_SECONDS", 0.0)
     if connection.vendor == "sqlite":
-        pytest.skip("no lock waits")
+        pytest.skip("SQLite has no row locks")
     job = create_job_with_released_dedup_id()
     taking = f"SET {connection.ops.quote_name('dedup_id')}"
     with failing_statements(lock_timeout_error, match=taking, times=99) as refused:

@@ -15,7 +15,7 @@ def run_now(*jobs):
     return {kind: ids for kind, ids in result._asdict().items() if ids}
 
 
-@pytest.mark.skipif(settings.DATABASE == "sqlite", reason="one lock for the whole file")
+@pytest.mark.skipif(settings.DATABASE == "sqlite", reason="SQLite has no row locks")
 def test_locked_row_does_not_block_other_rows():
     """run_now() reports a locked row as busy instead of waiting for it."""
     held, *others = JobFactory.create_batch(3, scheduled=True)

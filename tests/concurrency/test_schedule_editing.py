@@ -112,7 +112,7 @@ def test_overlapping_batches_create_one_job_per_tick():
     assert sorted(Job.objects.values_list("schedule", flat=True)) == ["a", "b", "c"]
 
 
-@pytest.mark.skipif(not HAS_ROW_LOCKS, reason="one lock for the whole file")
+@pytest.mark.skipif(not HAS_ROW_LOCKS, reason="SQLite has no row locks")
 def test_locked_job_does_not_block_other_schedules_in_batch():
     held, free = (
         create_schedule(name=name, ago=INTERVAL + HALF_INTERVAL) for name in "ab"

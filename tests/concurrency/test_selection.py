@@ -118,9 +118,7 @@ def test_filter_depending_on_jobs_of_earlier_batch(monkeypatch):
     assert result.cancelled == {job.pk for job in jobs}
 
 
-@pytest.mark.skipif(
-    connection.vendor != "mysql", reason="InnoDB locks past its snapshot"
-)
+@pytest.mark.skipif(connection.vendor != "mysql", reason="Requires InnoDB")
 @pytest.mark.parametrize("still_matches", [False, True])
 def test_change_hidden_by_callers_snapshot(still_matches):
     job = JobFactory(failed=True)
@@ -139,7 +137,7 @@ def test_change_hidden_by_callers_snapshot(still_matches):
     assert (row(job) is None) is still_matches
 
 
-@pytest.mark.skipif(connection.vendor != "postgresql", reason="DISTINCT ON")
+@pytest.mark.skipif(connection.vendor != "postgresql", reason="PostgreSQL only")
 def test_ordering_determines_distinct_on_selection():
     *_, last = JobFactory.create_batch(3)
     newest = Job.objects.order_by("task", "-pk").distinct("task")
@@ -152,7 +150,7 @@ def test_job_cancelled_as_expired_by_action_stays_selected():
     assert Job.objects.pending().retry().retried == {job.pk}
 
 
-@pytest.mark.skipif(connection.vendor == "sqlite", reason="no row locks")
+@pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite has no row locks")
 def test_locked_expired_job_is_busy():
     job = JobFactory()
     expire(job)

@@ -28,7 +28,7 @@ from tests.tasks import add
 
 requires_row_locks = pytest.mark.skipif(
     "not connection.features.has_select_for_update",
-    reason="one lock for the whole file",
+    reason="SQLite has no row locks",
 )
 ROUNDS = 15
 

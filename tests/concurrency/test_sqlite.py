@@ -22,7 +22,7 @@ from tests.support.processes import ROOT
 from tests.tasks import add
 
 pytestmark = pytest.mark.skipif(
-    "connection.vendor != 'sqlite'", reason="about SQLite's one lock"
+    "connection.vendor != 'sqlite'", reason="Requires SQLite's database-wide write lock"
 )
 PROCESSES = 4
 JOBS = 150

@@ -24,7 +24,7 @@ def step_names(job):
 def test_no_step_is_recorded_after_takeover(first):
     """Right after its claim, the new worker sees every step of the previous run."""
     if not connection.features.has_select_for_update:
-        pytest.skip("a writer is alone")
+        pytest.skip("SQLite has no row locks")
     JobFactory(claims=1, recoveries=1, suspect=1)
     [job] = claim()
     taken, seen = threading.Event(), []

@@ -90,7 +90,7 @@ def test_two_processes_of_four_threads_run_400_jobs_once_each(worker_process, tm
 def test_eight_processes_run_thousands_of_jobs_once_each(worker_process, tmp_path):
     """While the gate is closed, all processes hold jobs at the same time."""
     if not connection.features.has_select_for_update:
-        pytest.skip("one write lock for all is not shared evenly by eight processes")
+        pytest.skip("SQLite doesn't share its write lock evenly among eight processes")
     runs, held = run_all(worker_process, tmp_path, JOB_COUNT, processes=8, threads=16)
     assert_each_ran_once(runs, JOB_COUNT, processes=8)
     assert len(held) == 8

@@ -24,7 +24,7 @@ def disposable_server_process():
 def disposable_server(request):
     """Connect to the private database server; yield (server, environment variables for workers)."""
     if connection.vendor == "sqlite":
-        pytest.skip("a file has no server")
+        pytest.skip("SQLite has no server")
     server = request.getfixturevalue("disposable_server_process")
     with private_server.use_as_default_database(server) as environment:
         yield server, environment

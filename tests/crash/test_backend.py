@@ -2,7 +2,7 @@
 
 import pytest
 
-pytest.importorskip("django.tasks", reason="came with Django 6.0")
+pytest.importorskip("django.tasks", reason="Requires Django 6.0")
 
 from tests import tasks as own
 from tests.support.tasks import django_tasks as tasks

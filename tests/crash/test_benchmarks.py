@@ -50,7 +50,10 @@ def test_speed_benchmark(tmp_path):
         assert f"| {name} |" in result.stdout
 
 
-@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="it compares two commits")
+@pytest.mark.skipif(
+    not (ROOT / ".git").exists(),
+    reason="Requires a Git checkout, to compare two commits",
+)
 def test_sessions_benchmark():
     options = ["--n", "20", "--turns", "1", "--against", "HEAD", "--only", "one update"]
     result = run_benchmark("sessions", "--db", settings.DATABASE, *options)
@@ -67,7 +70,7 @@ def test_limits_benchmark_with_killed_workers():
 
 @pytest.mark.skipif(
     settings.DATABASE in ("mariadb", "mysql"),
-    reason="SQLite and PostgreSQL tell whether it runs",
+    reason="Runs on SQLite and PostgreSQL only, to save time",
 )
 def test_long_drain_benchmark():
     result = run_benchmark("long_drain", "--db", settings.DATABASE, "--n", "300")
@@ -76,7 +79,7 @@ def test_long_drain_benchmark():
 
 @pytest.mark.skipif(
     settings.DATABASE in ("sqlite", "mysql"),
-    reason="a file counts no statements, MySQL does as MariaDB",
+    reason="Runs on PostgreSQL and MariaDB only: SQLite has no statement counter",
 )
 def test_idle_worker_benchmark():
     # Five seconds is enough for the worker to send a statement even on a busy machine.
@@ -89,7 +92,8 @@ def test_idle_worker_benchmark():
 
 
 @pytest.mark.skipif(
-    settings.DATABASE != "postgres", reason="they are all on PostgreSQL"
+    settings.DATABASE != "postgres",
+    reason="The other queues are compared on PostgreSQL",
 )
 def test_peers_benchmark():
     """Other queue systems that aren't installed are skipped, with a hint on how to install them."""
@@ -113,7 +117,8 @@ def test_peers_benchmark():
 
 
 @pytest.mark.skipif(
-    settings.DATABASE != "sqlite", reason="tests/admin look at each database's plans"
+    settings.DATABASE != "sqlite",
+    reason="Runs on SQLite only; tests/admin checks each database's query plans",
 )
 def test_admin_benchmark():
     """Admin pages are timed with a small and a larger number of jobs, and one table shows both."""
@@ -124,7 +129,9 @@ def test_admin_benchmark():
     ), result.stdout
 
 
-@pytest.mark.skipif(settings.DATABASE == "sqlite", reason="one writer at a time")
+@pytest.mark.skipif(
+    settings.DATABASE == "sqlite", reason="SQLite allows one writer at a time"
+)
 def test_dedup_storm_benchmark():
     option_values = {"--added": 10, "--lost": 1, "--dispatchers": 2, "--workers": 1}
     options = [str(part) for pair in option_values.items() for part in pair]

@@ -27,7 +27,7 @@ TERMINATE_SESSION_SQL = {
 @pytest.fixture(autouse=True)
 def skip_on_sqlite():
     if connection.vendor not in TERMINATE_SESSION_SQL:
-        pytest.skip("a file has no connection to lose")
+        pytest.skip("SQLite has no connection to lose")
 
 
 def terminate_other_sessions():

@@ -14,7 +14,8 @@ from tests.tasks import add
 
 pytestmark = [
     pytest.mark.skipif(
-        settings.DATABASE != "sqlite", reason="The same on each database"
+        settings.DATABASE != "sqlite",
+        reason="Doesn't depend on the database, so it runs on SQLite only",
     ),
     pytest.mark.django_db(transaction=True),
 ]

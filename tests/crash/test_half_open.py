@@ -25,7 +25,7 @@ SHORT_STATEMENT_TIMEOUT_SETTINGS = {**SETTINGS, "QUEUES": {"short": SHORT_LEASE}
 @pytest.fixture(autouse=True)
 def register_tasks():
     if connection.vendor == "sqlite":
-        pytest.skip("a file has no line to spoil")
+        pytest.skip("SQLite has no connection to lose")
     with with_worker_tasks():
         yield
 

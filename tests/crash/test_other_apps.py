@@ -17,7 +17,7 @@ from tests.support.processes import ROOT
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(
-        not find_spec("cachalot"), reason="Needs the `other-apps` extra"
+        not find_spec("cachalot"), reason="Requires the `other-apps` extra"
     ),
 ]
 

@@ -60,7 +60,10 @@ def test_windows_rejects_options_that_need_child_processes(monkeypatch, option):
         call_command("runjobs", option, "--skip-checks")
 
 
-@pytest.mark.skipif("connection.vendor != 'sqlite'", reason="no database code differs")
+@pytest.mark.skipif(
+    "connection.vendor != 'sqlite'",
+    reason="Doesn't depend on the database, so it runs on SQLite only",
+)
 def test_macos_lease_expires_during_system_sleep(worker_process, tmp_path):
     """The task is notified of the lost lease immediately, although no renewal is due yet."""
     slept_seconds_file, lease = tmp_path / "slept", 100 * DEADLINE

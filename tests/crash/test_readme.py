@@ -15,7 +15,7 @@ from tests.support.processes import ROOT
 
 pytestmark = pytest.mark.skipif(
     settings.DATABASE != "sqlite",
-    reason="Its project is on SQLite; its code runs on each database in database/",
+    reason="The README's project uses SQLite; tests/database runs its code on every database",
 )
 
 

@@ -143,7 +143,7 @@ def test_task_is_notified_of_shutdown(worker, announcement):
     process.send(signal.SIGTERM)
     assert announcement.wait() == "stopping"
     assert process.wait() == 0
-    assert row(job)["result"] == "told"
+    assert row(job)["result"] == "saw stopping"
 
 
 @pytest.mark.parametrize("mode", ["--processes=1", "--in-process"])

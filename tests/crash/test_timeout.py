@@ -245,7 +245,7 @@ def test_run_with_postponed_kill_counts_as_timed_out_at_shutdown(
 def test_a_killed_child_leaves_no_statement_running(worker, announcement):
     """The task holds the GIL, so the child can't cancel the statement itself."""
     if connection.vendor == "sqlite":
-        pytest.skip("a statement of SQLite ends with its process")
+        pytest.skip("On SQLite, a statement ends with its process")
     task = timeout_tasks.update_effects_while_gil_is_held
     with SlowStatement() as slow:
         job = task.dispatch(announcement.path).job

@@ -25,7 +25,7 @@ def test_job_locking_its_own_row_past_its_lease_runs_once(worker_process, announ
     workers = [worker_process("--processes=1", settings=short) for _ in range(2)]
     for worker in workers:
         worker.wait_for("is ready as worker")
-    job = worker_tasks.lock_own_job.dispatch(announcement.path, "looks").job
+    job = worker_tasks.lock_own_job.dispatch(announcement.path, "checks").job
     announcement.wait()
     announcement.release()
     announcement.wait()

@@ -26,7 +26,7 @@ from tests.support.helpers import DEADLINE, eventually
 from tests.support.processes import ROOT
 
 pytestmark = pytest.mark.skipif(
-    settings.DATABASE != "sqlite", reason="Its project is on SQLite"
+    settings.DATABASE != "sqlite", reason="The tutorial's project uses SQLite"
 )
 PAGE = (ROOT / "docs/tutorial.md").read_text()
 # Matches the commands that run until they are stopped, each in a separate terminal.

@@ -201,9 +201,7 @@ def test_task_without_writes_stores_result():
 # --- Isolation and locking
 
 
-@pytest.mark.skipif(
-    not HAS_ROW_LOCKS, reason="one writer at a time: no keeper can renew"
-)
+@pytest.mark.skipif(not HAS_ROW_LOCKS, reason="SQLite allows one writer at a time")
 def test_lease_renewal_during_task_does_not_block_settle(second_connection):
     level = "TRANSACTION ISOLATION LEVEL REPEATABLE READ"
     if connection.vendor == "postgresql":
@@ -226,7 +224,7 @@ def test_lease_renewal_during_task_does_not_block_settle(second_connection):
     assert result.store_result.write_status is SettleStatus.WRITTEN
 
 
-@pytest.mark.skipif(HAS_ROW_LOCKS, reason="there is one lock for all only on SQLite")
+@pytest.mark.skipif(HAS_ROW_LOCKS, reason="Requires SQLite's database-wide write lock")
 @pytest.mark.parametrize("mode", [None, "DEFERRED", "IMMEDIATE", "EXCLUSIVE"])
 def test_sqlite_write_lock_is_taken_before_task_starts(mode, monkeypatch):
     """Without the lock, a task that reads first couldn't write once another connection
@@ -256,7 +254,7 @@ def test_sqlite_write_lock_is_taken_before_task_starts(mode, monkeypatch):
 # --- Database errors while settling or committing
 
 
-@pytest.mark.skipif(not HAS_ROW_LOCKS, reason="no rows are locked on SQLite")
+@pytest.mark.skipif(not HAS_ROW_LOCKS, reason="SQLite has no row locks")
 def test_settle_waits_for_locked_job_row(monkeypatch):
     seen = []
 
@@ -383,9 +381,11 @@ def test_commit_lost_with_connection_does_not_count_as_attempt(monkeypatch):
 def test_unverifiable_commit_does_not_count_as_attempt(monkeypatch):
     job = create_claimed_job()
     fail_next_commit(monkeypatch, connection_lost_error())
-    with failing_statements(connection_lost_error(), match="lasts", times=9) as looks:
+    with failing_statements(
+        connection_lost_error(), match="has_valid_lease", times=9
+    ) as lease_reads:
         result = run(create_effect, job=job)
-    assert looks
+    assert lease_reads
     assert_attempt_not_counted(job, result)
 
 
@@ -559,7 +559,7 @@ def test_internal_worker_error_is_failed_attempt(monkeypatch, caplog):
 
 def test_locked_database_at_begin_does_not_count_as_attempt():
     if HAS_ROW_LOCKS:
-        pytest.skip("only SQLite takes a lock at the start")
+        pytest.skip("Requires SQLite's database-wide write lock")
     job = create_claimed_job()
     with failing_statements(OperationalError("database is locked"), match="BEGIN"):
         result = run(create_effect, job=job, settle=refuse)

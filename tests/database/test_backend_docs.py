@@ -7,7 +7,7 @@ from unittest import mock
 import django
 import pytest
 
-pytest.importorskip("django.tasks", reason="came with Django 6.0")
+pytest.importorskip("django.tasks", reason="Requires Django 6.0")
 
 from django.tasks import task_backends
 

@@ -12,7 +12,7 @@ from unittest import mock
 import django
 import pytest
 
-pytest.importorskip("django.tasks", reason="came with Django 6.0")
+pytest.importorskip("django.tasks", reason="Requires Django 6.0")
 
 from django.db import connections
 from django.tasks import default_task_backend, task, task_backends
@@ -31,7 +31,7 @@ from tests.support.tasks import django_tasks as tasks
 LEASEQUEUE_BACKEND = "django_leasequeue.backend.LeaseQueueBackend"
 # The @task decorator doesn't accept backend-specific options on Django 6.0.
 requires_decorator_options = pytest.mark.skipif(
-    django.VERSION < (6, 1), reason="new in Django 6.1"
+    django.VERSION < (6, 1), reason="Requires Django 6.1"
 )
 
 
@@ -393,7 +393,8 @@ def test_database_option_selects_alias(settings):
 
 
 @pytest.mark.skipif(
-    connections["default"].vendor != "sqlite", reason="the same on every database"
+    connections["default"].vendor != "sqlite",
+    reason="Doesn't depend on the database, so it runs on SQLite only",
 )
 def test_naive_datetimes_without_use_tz(settings):
     """With USE_TZ off, datetimes are naive and in TIME_ZONE, as for Django's fields."""

@@ -9,7 +9,7 @@ from datetime import timedelta
 
 import pytest
 
-pytest.importorskip("django.tasks", reason="came with Django 6.0")
+pytest.importorskip("django.tasks", reason="Requires Django 6.0")
 
 from asgiref.sync import async_to_sync
 from django.core.management import CommandError, call_command

@@ -11,7 +11,7 @@ import django
 import pytest
 from asgiref.sync import async_to_sync
 
-pytest.importorskip("django.tasks", reason="came with Django 6.0")
+pytest.importorskip("django.tasks", reason="Requires Django 6.0")
 
 from django.db import connection, transaction
 from django.tasks import Task, default_task_backend, task, task_backends
@@ -117,7 +117,7 @@ def test_takes_context_requires_parameter():
         task(takes_context=True)(tasks.answer.func)
 
 
-@pytest.mark.skipif(django.VERSION < (6, 1), reason="new in Django 6.1")
+@pytest.mark.skipif(django.VERSION < (6, 1), reason="Requires Django 6.1")
 def test_decorator_rejects_run_after():
     with pytest.raises(TypeError, match="run_after"):
         task(run_after=timezone.now())(tasks.answer.func)
@@ -197,7 +197,7 @@ def test_call_runs_the_function():
 # --- Pickle
 
 
-@pytest.mark.skipif(django.VERSION < (6, 1), reason="new in Django 6.1")
+@pytest.mark.skipif(django.VERSION < (6, 1), reason="Requires Django 6.1")
 def test_pickled_tasks():
     for one in (tasks.answer, tasks.answer.using(priority=3, dedup="x", meta={"a": 1})):
         again = pickle.loads(pickle.dumps(one))
@@ -205,14 +205,14 @@ def test_pickled_tasks():
         assert (again.dedup, again.meta) == (one.dedup, one.meta)
 
 
-@pytest.mark.skipif(django.VERSION < (6, 1), reason="new in Django 6.1")
+@pytest.mark.skipif(django.VERSION < (6, 1), reason="Requires Django 6.1")
 @pytest.mark.parametrize("path", ["no.such.module.task", "builtins.any"])
 def test_unpickling_non_task_path_fails(path):
     with pytest.raises(ValueError, match=path):
         LeaseTask._reconstruct({"func": path})
 
 
-@pytest.mark.skipif(django.VERSION < (6, 1), reason="new in Django 6.1")
+@pytest.mark.skipif(django.VERSION < (6, 1), reason="Requires Django 6.1")
 def test_pickled_results():
     result = tasks.answer.enqueue()
     again = pickle.loads(pickle.dumps(result))

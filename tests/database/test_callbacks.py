@@ -298,7 +298,7 @@ async def async_failing_callback(ended):
         (raising_callback(SystemExit(3)), "SystemExit"),
         (async_failing_callback, "ValueError"),
         (async_exit_callback, "RuntimeError"),
-        ("surely_not_installed.tell", "ModuleNotFoundError"),
+        ("surely_not_installed.notify", "ModuleNotFoundError"),
     ],
     ids=["error", "exit", "async", "async exit", "not there"],
 )

@@ -15,7 +15,7 @@ from tests.tasks import add
 pytestmark = [
     pytest.mark.django_db(transaction=True, databases=["default", "other"]),
     pytest.mark.skipif(
-        settings.DATABASE not in ("mariadb", "mysql"), reason="MySQL, MariaDB"
+        settings.DATABASE not in ("mariadb", "mysql"), reason="MySQL and MariaDB only"
     ),
 ]
 

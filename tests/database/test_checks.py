@@ -30,9 +30,11 @@ from tests.support.processes import ROOT
 # The name of this app's last migration.
 LAST_MIGRATION = max(f.stem for f in ROOT.glob("django_leasequeue/migrations/0*.py"))
 
-mysql_only = pytest.mark.skipif("connection.vendor != 'mysql'", reason="MySQL, MariaDB")
+mysql_only = pytest.mark.skipif(
+    "connection.vendor != 'mysql'", reason="MySQL and MariaDB only"
+)
 requires_row_locks = pytest.mark.skipif(
-    "not connection.features.has_select_for_update", reason="no row locks"
+    "not connection.features.has_select_for_update", reason="SQLite has no row locks"
 )
 
 

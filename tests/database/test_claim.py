@@ -419,13 +419,13 @@ def test_suspect_jobs_are_claimed_separately():
     lost, due = JobFactory.create_batch(2, expired=True), JobFactory()
     urgent = JobFactory(suspect=1, recoveries=1, priority=9)
     first = claim_all()
-    assert (ids(first.jobs), first.has_jobs_needing_own_process) == ([due.pk], True)
+    assert (ids(first.jobs), first.has_due_isolated_jobs) == ([due.pk], True)
     assert claim_all().jobs == []
     alone = claim_all(alone=True)
     assert ids(alone.jobs) == [urgent.pk, *ids(lost)]
     assert (
-        alone.has_jobs_needing_own_process,
-        claim_all(alone=True).has_jobs_needing_own_process,
+        alone.has_due_isolated_jobs,
+        claim_all(alone=True).has_due_isolated_jobs,
     ) == (True, False)
 
 
@@ -609,7 +609,8 @@ def test_other_database():
 
 
 @pytest.mark.skipif(
-    "not getattr(connection, 'mysql_is_mariadb', False)", reason="only it has had both"
+    "not getattr(connection, 'mysql_is_mariadb', False)",
+    reason="Only MariaDB has had both char(32) and native UUID columns",
 )
 @pytest.mark.django_db(transaction=True)
 def test_tokens_work_with_char32_uuid_columns_on_mariadb():
@@ -662,7 +663,9 @@ def test_claim_with_keyed_jobs_present_writes_same_columns():
     assert alike[0] == alike[1]
 
 
-@pytest.mark.skipif(connection.vendor != "sqlite", reason="others keep to types")
+@pytest.mark.skipif(
+    connection.vendor != "sqlite", reason="Other databases enforce column types"
+)
 def test_bytes_in_row_do_not_break_large_claim():
     jobs = JobFactory.create_batch(3)
     with connection.cursor() as cursor:

@@ -151,11 +151,11 @@ def test_drain_checks_expired_leases_before_finding_nothing(leases, fake_wakeup)
     claimer._next_expiry_check_at = inf  # no periodic check is due
     due, lost = JobFactory(queue="default"), JobFactory(expired=True)
     result = claimer.claim(4)
-    assert ([job.id for job in result.jobs], result.has_jobs_needing_own_process) == (
+    assert ([job.id for job in result.jobs], result.has_due_isolated_jobs) == (
         [due.id],
         False,
     )
-    assert claimer.claim(4).has_jobs_needing_own_process
+    assert claimer.claim(4).has_due_isolated_jobs
     assert [job.id for job in claimer.claim(1, solo=True).jobs] == [lost.id]
 
 

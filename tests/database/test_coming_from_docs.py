@@ -18,7 +18,8 @@ from tests.support.processes import ROOT
 pytestmark = [
     pytest.mark.django_db,
     pytest.mark.skipif(
-        settings.DATABASE != "sqlite", reason="Meets no more than rows that are stored"
+        settings.DATABASE != "sqlite",
+        reason="Doesn't depend on the database, so it runs on SQLite only",
     ),
 ]
 DOC_TEXT = (ROOT / "docs/coming_from.md").read_text()
@@ -40,7 +41,7 @@ def run_after_example(monkeypatch):
 
     def run(title):
         called = []
-        names = ["log_retry", "mail_invoice", "mail_reminders", "tell"]
+        names = ["log_retry", "mail_invoice", "mail_reminders", "notify"]
         namespace = {"__name__": "tests.tasks", "timedelta": timedelta}
         for name in names:
             namespace[name] = lambda *args, name=name: called.append((name, *args))
@@ -107,7 +108,7 @@ def test_celery_retry_example(run_after_example):
 def test_django_q_hook_and_schedule_example(run_after_example):
     namespace, called = run_after_example("django-q2")
     [run] = run_jobs()
-    assert [name for name, *_ in called] == ["mail_invoice", "tell"]
+    assert [name for name, *_ in called] == ["mail_invoice", "notify"]
     assert run.job.group == "invoices"
     [schedule] = namespace["send_reminders"].options.schedule
     assert schedule.text == "0 8 * * *"

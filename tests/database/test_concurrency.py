@@ -509,7 +509,10 @@ def test_claim_without_keys_takes_two_statements():
     assert len(sent) == (3 if connection.vendor == "mysql" else 2), sent
 
 
-@pytest.mark.skipif(connection.vendor == "mysql", reason="always looks at keys")
+@pytest.mark.skipif(
+    connection.vendor == "mysql",
+    reason="Claims on MySQL and MariaDB always read the concurrency keys",
+)
 def test_keyed_job_is_never_claimed_without_slot_check(monkeypatch):
     """This simulates a keyed job that arrives just after the query that found none."""
     get_lanes = db.get_pending_lanes

@@ -349,7 +349,7 @@ CONNECTION_ERRORS = (OperationalError, InterfaceError, DatabaseError)
 
 def test_connection_lost_while_idle_does_not_fail_job(monkeypatch):
     if connection.vendor == "sqlite":
-        pytest.skip("no server")
+        pytest.skip("SQLite has no server")
     monkeypatch.setattr(sessions, "CONNECTION_IDLE_SECONDS", -1)
     assert run(write, "a") == Succeeded("null")
     end(int(run(lambda: get_connection_id(connection)).result))

@@ -144,7 +144,7 @@ def test_replace_does_not_change_finished_jobs():
 # --- An old job returns to pending after a newer job has taken its dedup id
 
 
-@pytest.mark.parametrize("end", ["retry", "lease ends", "worker dies", "given back"])
+@pytest.mark.parametrize("end", ["retry", "lease ends", "worker dies", "released"])
 def test_old_job_is_requeued_after_newer_job_took_its_id(end):
     """The old job runs without its dedup id, and no other job is affected."""
     old = dispatch(dedup=Dedup("k", ttl=600), max_attempts=3).job

@@ -26,9 +26,9 @@ pytestmark = pytest.mark.django_db(transaction=True)
 DATABASE = settings.DATABASE
 # LEVELS maps (isolation level, innodb_snapshot_isolation) to the allowed results in two
 # cases: another connection added a job, or it changed the job that the caller saw.
-# "right" means that the dispatch returns the correct result. KEPT_OUT means that the
+# "right" means that the dispatch returns the correct result. BLOCKED means that the
 # caller's read blocks other writers, although on InnoDB the two can deadlock.
-KEPT_OUT = {"kept out"} if DATABASE == "sqlite" else {"kept out", "1213"}
+BLOCKED = {"blocked"} if DATABASE == "sqlite" else {"blocked", "1213"}
 RIGHT = {"right"}
 LEVELS = {
     "postgres": {
@@ -39,17 +39,17 @@ LEVELS = {
     "mysql": {
         ("READ COMMITTED", None): (RIGHT, RIGHT),
         ("REPEATABLE READ", None): (RIGHT, RIGHT),
-        ("SERIALIZABLE", None): (KEPT_OUT, KEPT_OUT),
+        ("SERIALIZABLE", None): (BLOCKED, BLOCKED),
     },
     "mariadb": {
         ("READ COMMITTED", None): (RIGHT, RIGHT),
         ("REPEATABLE READ", "OFF"): (RIGHT, RIGHT),
         ("REPEATABLE READ", "ON"): ({"1020", "right"}, {"1020", "right"}),
-        ("SERIALIZABLE", None): (KEPT_OUT, KEPT_OUT),
+        ("SERIALIZABLE", None): (BLOCKED, BLOCKED),
     },
     "sqlite": {
         ("DEFERRED", None): ({"database is locked"}, {"database is locked"}),
-        ("IMMEDIATE", None): (KEPT_OUT, KEPT_OUT),
+        ("IMMEDIATE", None): (BLOCKED, BLOCKED),
     },
 }[DATABASE]
 
@@ -136,7 +136,7 @@ def test_dispatch_after_concurrent_change(dispatch, level, snapshot, event, flag
     with caller_at_level(level, snapshot) as other:
         other.begin()
         assert other.do(Job.objects.filter(dedup_id="k").count) == before
-        if allowed is KEPT_OUT:
+        if allowed is BLOCKED:
             # The caller's read (on SQLite, its BEGIN) has locked the row, or the gap
             # where it would be.
             result = other.do(dispatch, requested, 3, 4)
@@ -210,12 +210,15 @@ def test_documented_isolation_table_matches():
     assert shown == LEVELS
 
 
-@pytest.mark.skipif(DATABASE not in ("mysql", "sqlite", "mariadb"), reason="see above")
+@pytest.mark.skipif(
+    DATABASE not in ("mysql", "sqlite", "mariadb"),
+    reason="On PostgreSQL, a read never blocks a dispatch",
+)
 @for_each_level
 def test_concurrent_dispatch_is_blocked_by_caller_read(level, snapshot):
     """A concurrent dispatch waits for the caller's transaction, or one of them deadlocks."""
-    if LEVELS[level, snapshot][0] is not KEPT_OUT:
-        pytest.skip("no reader is")
+    if LEVELS[level, snapshot][0] is not BLOCKED:
+        pytest.skip("A read doesn't block a dispatch at this isolation level")
     with caller_at_level(level, snapshot) as other, caller() as rival:
         other.begin()
         assert not other.do(Job.objects.filter(dedup_id="k").count)
@@ -233,7 +236,10 @@ def test_concurrent_dispatch_is_blocked_by_caller_read(level, snapshot):
     assert Job.objects.count() == 1
 
 
-@pytest.mark.skipif(DATABASE != "postgres", reason="elsewhere the holder is found")
+@pytest.mark.skipif(
+    DATABASE != "postgres",
+    reason="On other databases, the dispatch finds the job that holds the dedup id",
+)
 @single_and_batch
 def test_invisible_holder_leaves_transaction_usable(dispatch):
     """DispatchConflict explains the fix, and the caller can continue without the job."""
@@ -250,7 +256,7 @@ def test_invisible_holder_leaves_transaction_usable(dispatch):
     assert Job.objects.count() == 1
 
 
-@pytest.mark.skipif(DATABASE not in ("mysql", "mariadb"), reason="InnoDB's own")
+@pytest.mark.skipif(DATABASE not in ("mysql", "mariadb"), reason="Requires InnoDB")
 @single_and_batch
 def test_isolation_level_set_for_single_transaction(dispatch):
     """The session doesn't report such a level, but a holder hidden by it is still found."""
@@ -300,7 +306,7 @@ def test_isolation_level_is_irrelevant_outside_transaction(
     assert sum(one.added for of_caller in results for one in of_caller) == rounds
 
 
-@pytest.mark.skipif(DATABASE != "sqlite", reason="SQLite's own")
+@pytest.mark.skipif(DATABASE != "sqlite", reason="SQLite only")
 @single_and_batch
 def test_a_deferred_transaction_that_begins_with_a_dispatch(dispatch):
     """It takes the write lock before it looks, so that no other writer comes between."""

@@ -45,9 +45,11 @@ from tests.tasks import add, record_run
 pytestmark = pytest.mark.django_db(transaction=True)
 
 DATABASE = settings.DATABASE
-requires_row_locks = pytest.mark.skipif(DATABASE == "sqlite", reason="no row locks")
-postgres_only = pytest.mark.skipif(DATABASE != "postgres", reason="PostgreSQL's own")
-sqlite_only = pytest.mark.skipif(DATABASE != "sqlite", reason="SQLite's own")
+requires_row_locks = pytest.mark.skipif(
+    DATABASE == "sqlite", reason="SQLite has no row locks"
+)
+postgres_only = pytest.mark.skipif(DATABASE != "postgres", reason="PostgreSQL only")
+sqlite_only = pytest.mark.skipif(DATABASE != "sqlite", reason="SQLite only")
 
 
 def dispatch_single(dedup="k", *args, task=add):

@@ -79,7 +79,7 @@ def test_ten_thousand_jobs():
 def test_auto_increment_step_greater_than_one(step, small_chunks):
     """Ids are correct when the server leaves gaps between them, as clusters do."""
     if connection.features.can_return_rows_from_bulk_insert:
-        pytest.skip("the insert itself returns the ids")
+        pytest.skip("The INSERT returns the ids on this database")
     with connection.cursor() as cursor:
         cursor.execute(f"SET SESSION auto_increment_increment = {step}")
         try:
@@ -238,7 +238,7 @@ def test_long_series_stores_arguments_intact(length):
     assert any("JSON_TABLE" in sql for sql in seen) == (is_mysql and length == 996)
 
 
-@pytest.mark.skipif(connection.vendor != "mysql", reason="InnoDB's lock")
+@pytest.mark.skipif(connection.vendor != "mysql", reason="Requires InnoDB")
 def test_no_json_table_if_autoinc_lock_would_block_inserts():
     def in_mode_1(execute, sql, *rest):
         return execute(sql.replace("@@innodb_autoinc_lock_mode", "1"), *rest)
@@ -248,7 +248,7 @@ def test_no_json_table_if_autoinc_lock_would_block_inserts():
     assert not any("JSON_TABLE" in sql for sql in seen)
 
 
-@pytest.mark.skipif(connection.vendor != "mysql", reason="MySQL's binary log")
+@pytest.mark.skipif(connection.vendor != "mysql", reason="MySQL and MariaDB only")
 @pytest.mark.django_db(transaction=True)
 def test_no_json_table_if_replica_could_assign_other_ids():
     with (
@@ -302,7 +302,7 @@ def test_error_while_building_instances_stores_nothing(monkeypatch):
     assert not Job.objects.exists()
 
 
-@pytest.mark.skipif(connection.vendor != "postgresql", reason="PostgreSQL's sequence")
+@pytest.mark.skipif(connection.vendor != "postgresql", reason="PostgreSQL only")
 def test_stale_sequence_error_names_fix_and_keeps_transaction():
     kept = JobFactory()
     with connection.cursor() as cursor:

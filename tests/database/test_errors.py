@@ -81,7 +81,7 @@ READ_ONLY = {
 def test_read_only_error_is_unwritable():
     """This uses a read-only transaction. test_read_only covers read-only servers."""
     if is_vendor("mysql"):
-        pytest.skip("there it can't be said in a transaction")
+        pytest.skip("MySQL and MariaDB can't become read-only inside a transaction")
     with capture_db_error() as errors_raised:
         run(READ_ONLY[connection.vendor])
         try:
@@ -98,7 +98,7 @@ def test_read_only_error_is_unwritable():
 )
 def test_errors_of_isolated_galera_node(number, expected):
     """An isolated node rejects every statement, or reports a COMMIT with an unknown outcome."""
-    skip_unless(is_vendor("mysql"), "not on this database")
+    skip_unless(is_vendor("mysql"), "MySQL and MariaDB only")
     with capture_db_error(OperationalError) as errors_raised:
         run("SIGNAL SQLSTATE '08S01' SET MYSQL_ERRNO = %s", [number])
     assert categories(errors_raised[0]) == expected
@@ -107,7 +107,7 @@ def test_errors_of_isolated_galera_node(number, expected):
 @transactional
 def test_galera_node_not_ready_is_retried():
     """The error is retried outside a transaction, and raised inside the caller's."""
-    skip_unless(is_vendor("mysql"), "not on this database")
+    skip_unless(is_vendor("mysql"), "MySQL and MariaDB only")
     tries = []
 
     def ask():
@@ -209,7 +209,10 @@ LANGUAGES = [
 
 def test_violation_in_any_server_language():
     """MySQL and MariaDB name the constraint only in the message, which may be localized."""
-    skip_unless(is_vendor("mysql"), "only they tell it in words alone")
+    skip_unless(
+        is_vendor("mysql"),
+        "Only MySQL and MariaDB name the violated constraint just in the message",
+    )
     text = "' for key 'leasequeue_tick'"
     job = JobFactory(queue="q", dedup_id=text, schedule="' 'leasequeue_dedup'")
     Job.objects.update(tick=DatabaseNow())
@@ -239,7 +242,7 @@ def test_violation_in_any_server_language():
 @transactional
 def test_real_deadlock():
     """Two transactions lock two rows in opposite order, and one gets a transient error."""
-    skip_unless(connection.features.has_select_for_update, "no row locks")
+    skip_unless(connection.features.has_select_for_update, "SQLite has no row locks")
     jobs = JobFactory.create_batch(2)
     both_have_one = threading.Barrier(2)
 
@@ -282,7 +285,10 @@ def test_real_lock_wait_timeout(second_connection):
 @transactional
 def test_real_nowait_error(second_connection):
     """A NOWAIT failure is classified like a lock wait timeout."""
-    skip_unless(connection.features.has_select_for_update_nowait, "no NOWAIT")
+    skip_unless(
+        connection.features.has_select_for_update_nowait,
+        "The database doesn't support NOWAIT",
+    )
     job = JobFactory()
     lock_sql = "SELECT id FROM leasequeue_job WHERE id = %s FOR UPDATE NOWAIT"
     with transaction.atomic():
@@ -306,10 +312,14 @@ def test_real_serialization_failure(second_connection):
     run(isolate[connection.vendor], conn=second_connection)
     if is_vendor("sqlite"):
         skip_unless(
-            run("PRAGMA journal_mode") == [("wal",)], "readers keep writers out"
+            run("PRAGMA journal_mode") == [("wal",)],
+            "Without WAL, a reader blocks writers",
         )
     if is_vendor("mysql"):
-        skip_unless(connection.mysql_is_mariadb, "MySQL lets the newer row be changed")
+        skip_unless(
+            connection.mysql_is_mariadb,
+            "MySQL allows updating a row that changed after the snapshot",
+        )
         run("SET SESSION innodb_snapshot_isolation = ON", conn=second_connection)
     run("BEGIN", conn=second_connection)
     run("SELECT priority FROM leasequeue_job", conn=second_connection)
@@ -362,7 +372,7 @@ def kill(pid):
 @transactional
 def test_killed_connection(second_connection):
     """Both the next statement and the one after it report a lost connection."""
-    skip_unless(not is_vendor("sqlite"), "a file has no connection to lose")
+    skip_unless(not is_vendor("sqlite"), "SQLite has no connection to lose")
     kill(server_id(second_connection))
     for _ in range(2):
         with pytest.raises(DatabaseError) as info:
@@ -372,7 +382,7 @@ def test_killed_connection(second_connection):
 
 @transactional
 def test_connection_killed_in_transaction(second_connection):
-    skip_unless(not is_vendor("sqlite"), "a file has no connection to lose")
+    skip_unless(not is_vendor("sqlite"), "SQLite has no connection to lose")
     job = JobFactory()
     second_connection.set_autocommit(False)
     run("UPDATE leasequeue_job SET priority = 1", conn=second_connection)
@@ -387,7 +397,7 @@ def test_connection_killed_in_transaction(second_connection):
 @transactional
 def test_connection_killed_during_statement():
     """The client gets the error while it's waiting for the result."""
-    skip_unless(not is_vendor("sqlite"), "a file has no connection to lose")
+    skip_unless(not is_vendor("sqlite"), "SQLite has no connection to lose")
     sleep = "SELECT pg_sleep(300)" if is_vendor("postgresql") else "SELECT SLEEP(300)"
     running = {
         "postgresql": "SELECT 1 FROM pg_stat_activity WHERE query = %s",
@@ -419,9 +429,9 @@ def test_connection_killed_during_statement():
     ],
 )
 def test_connection_ended_by_server_timeout(second_connection, limit, begin):
-    skip_unless(is_vendor("postgresql"), "it has these limits")
+    skip_unless(is_vendor("postgresql"), "PostgreSQL only")
     known = run("SELECT 1 FROM pg_settings WHERE name = %s", [limit])
-    skip_unless(known, "a newer server has it")
+    skip_unless(known, "This timeout setting requires a newer server")
     pid = server_id(second_connection)
     session_sql = "SELECT 1 FROM pg_stat_activity WHERE pid = %s"
     # Any of these statements may raise, depending on when the server ends the session.
@@ -440,7 +450,7 @@ def test_connection_ended_by_server_timeout(second_connection, limit, begin):
 )
 def test_fatal_severity_means_lost_connection(code, severity, expected):
     """The error is built manually, since the driver may see the disconnect before the message."""
-    skip_unless(is_vendor("postgresql"), "others have no severity")
+    skip_unless(is_vendor("postgresql"), "Only PostgreSQL's errors have a severity")
     from psycopg import errors, pq
 
     diagnostics = dict.fromkeys(pq.DiagnosticField)
@@ -454,7 +464,7 @@ def test_fatal_severity_means_lost_connection(code, severity, expected):
 @transactional
 def test_unreachable_server():
     """A refused connection counts as a lost one, so that workers wait for the server."""
-    skip_unless(not is_vendor("sqlite"), "a file has no server")
+    skip_unless(not is_vendor("sqlite"), "SQLite has no server")
     with new_connection() as nowhere:
         nowhere.settings_dict = {**nowhere.settings_dict, "PORT": "1"}
         with pytest.raises(DatabaseError) as info:
@@ -567,7 +577,7 @@ def test_retry_if_uses_custom_predicate():
 # --- psycopg2
 
 
-@pytest.mark.skipif(not is_vendor("postgresql"), reason="a driver for PostgreSQL")
+@pytest.mark.skipif(not is_vendor("postgresql"), reason="PostgreSQL only")
 @pytest.mark.parametrize(
     ("code", "severity", "expected"),
     [

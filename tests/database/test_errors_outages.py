@@ -28,7 +28,7 @@ def wrapped(error):
 def connection_refused_error(monkeypatch):
     """Return the error raised by connecting to a server that isn't listening."""
     if connection.vendor == "sqlite":
-        pytest.skip("a file refuses no connection")
+        pytest.skip("SQLite has no server")
     with new_connection() as other:
         other.settings_dict.update(HOST="127.0.0.1", PORT="1")
         return capture_error(other.ensure_connection)

@@ -108,14 +108,16 @@ def test_no_job_starts_while_database_is_unreachable(working, announcement):
 
 
 @pytest.mark.parametrize(
-    "ending", ["commits", "looks", "looks, rolls back", "is atomic"]
+    "ending", ["commits", "checks", "checks, rolls back", "is atomic"]
 )
 def test_run_that_locks_own_job_past_lease_keeps_it(working, announcement, ending):
     """While the row is locked, neither a renewal nor another worker can change it."""
     task = worker_tasks.lock_own_job
     if ending == "is atomic":
         if connection.vendor == "sqlite":
-            pytest.skip("there its transaction has the only lock from the start")
+            pytest.skip(
+                "On SQLite, the task's transaction holds the write lock from the start"
+            )
         task = worker_tasks.lock_own_job_atomically
     job = task.dispatch(announcement.path, ending).job
     working.start_all()
@@ -139,7 +141,9 @@ def test_run_that_locks_own_job_past_lease_keeps_it(working, announcement, endin
     assert set(Job.objects.expired().values_list("pk", flat=True)) == expired
 
 
-@pytest.mark.skipif(connection.vendor != "sqlite", reason="There rows are locked")
+@pytest.mark.skipif(
+    connection.vendor != "sqlite", reason="Requires SQLite's database-wide write lock"
+)
 def test_run_whose_statement_outlasts_lease_keeps_job(working, announcement):
     """On SQLite a single statement is a transaction that blocks all other writers."""
     Effect.objects.create(name="kept")
@@ -241,14 +245,14 @@ def test_job_keeps_shared_memory_entry_until_outcome_is_stored(working):
     eventually(
         lambda: (
             len(working.executor._free_job_table_indexes)
-            == working.executor._max_claimed_jobs
+            == working.executor._max_held_jobs
         )
     )
 
 
 def test_no_claims_while_too_many_outcomes_are_unstored(request):
     """The supervisor sets the limit on how many jobs a child may hold."""
-    working = ExecutorHarness(max_claimed_jobs=options.MAX_JOBS_PER_CLAIM + 1)
+    working = ExecutorHarness(max_held_jobs=options.MAX_JOBS_PER_CLAIM + 1)
     request.addfinalizer(lambda: working.executor.close(60, 0))
     with paused(JobQuerySet, "settle") as pause:
         jobs = [tasks.add.dispatch(1, number).job for number in range(2)]

@@ -9,7 +9,7 @@ from django.db import IntegrityError, connection, transaction
 from django_leasequeue import Discard, Snooze
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobTimeout
-from django_leasequeue.jobs.claimed_job import group_by_lease_and_safety_buffer
+from django_leasequeue.jobs.claimed_job import group_by_lease_terms
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled
 from django_leasequeue.signals import job_settled
@@ -236,7 +236,7 @@ def test_release_that_cancels_is_not_logged_as_rerun(asked, caplog):
     Job.objects.filter(pk=ended.id).update(**CANCEL_REQUESTS[asked])
     keeper = InProcessWorker(options(), DrainProgress(), register=False)._lease_keeper
     keeper.register_claim_token(kept.token, None)
-    keeper.add_claimed_jobs(kept.token, group_by_lease_and_safety_buffer(jobs))
+    keeper.add_claimed_jobs(kept.token, group_by_lease_terms(jobs))
     keeper.release_jobs(None, None)
     keeper.start()
     assert keeper.close(DEADLINE)

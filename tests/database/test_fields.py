@@ -112,7 +112,7 @@ def database_now():
 def test_mariadb_server_time_zone_is_not_utc():
     """The tests below are meaningful on MariaDB only if its time zone isn't UTC."""
     if django_settings.DATABASE != "mariadb":
-        pytest.skip("only the tests' MariaDB is hours off")
+        pytest.skip("Only the MariaDB test server has a time zone other than UTC")
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT ROUND(TIMESTAMPDIFF(MINUTE, UTC_TIMESTAMP(), NOW()) / 60)"

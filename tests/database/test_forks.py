@@ -32,7 +32,7 @@ from tests.support.task_runs import (
 pytestmark = [
     pytest.mark.django_db(transaction=True),
     pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning"),
-    pytest.mark.skipif(not hasattr(os, "fork"), reason="nothing forks here"),
+    pytest.mark.skipif(not hasattr(os, "fork"), reason="Requires os.fork()"),
 ]
 
 # The exit codes of the forked processes.

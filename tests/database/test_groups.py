@@ -217,7 +217,7 @@ def test_deleted_job_leaves_no_wait():
 
 def test_locked_job_is_unblocked_by_next_check():
     if not connection.features.has_select_for_update:
-        pytest.skip("one lock for the whole file")
+        pytest.skip("SQLite has no row locks")
     other = create_member()
     held, free = dispatch_after_group(), dispatch_after_group()
     with locked([held]):

@@ -51,10 +51,10 @@ OPERATIONS = {
     "renew": lambda job: Job.objects.renew(job.token),
     "release": lambda job: Job.objects.release(job.token),
     "release one": lambda job: Job.objects.release(job.token, [job.id]),
-    "tell progress": lambda job: Job.objects.progress(job, "1"),
+    "report progress": lambda job: Job.objects.progress(job, "1"),
     "record a step": lambda job: record_step(job, first=False),
     "record a run's first step": lambda job: record_step(job, first=True),
-    "tell a death": lambda job: Job.objects.release(job.token, death="killed"),
+    "report a crash": lambda job: Job.objects.release(job.token, death="killed"),
     **{
         f"settle {outcome}": (
             lambda job, outcome=outcome: Job.objects.settle([(job, outcome)])

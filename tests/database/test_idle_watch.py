@@ -21,8 +21,11 @@ from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True)
 VERY_LONG_SECONDS = 10 * DEADLINE
-HAS_MARK = connection.vendor != "postgresql"
-needs_mark = pytest.mark.skipif(not HAS_MARK, reason="this database tells")
+HAS_CHANGE_MARKER = connection.vendor != "postgresql"
+requires_change_marker = pytest.mark.skipif(
+    not HAS_CHANGE_MARKER,
+    reason="PostgreSQL uses LISTEN/NOTIFY instead of a change marker",
+)
 
 
 @pytest.fixture
@@ -44,11 +47,11 @@ def catch_up(watched):
     poll()
 
 
-def unchanged_mark(marks, looks=2):
-    """Return a mark that is stable over `looks` reads, since others may use the server."""
+def get_stable_marker(marks, read_count=2):
+    """Return a marker that is stable over `read_count` reads, as others may use the server."""
 
     def one():
-        seen = {marks.read_change_marker() for _ in range(looks)}
+        seen = {marks.read_change_marker() for _ in range(read_count)}
         return seen if len(seen) == 1 else None
 
     [mark] = eventually(one)
@@ -60,22 +63,22 @@ def dispatch_elsewhere():
         background.result()
 
 
-@needs_mark
+@requires_change_marker
 def test_mark_changes_after_other_session_writes(second_connection):
     marks = db.DatabaseWriteDetector("default")
-    previous = unchanged_mark(marks)
+    previous = get_stable_marker(marks)
     with second_connection.cursor() as cursor:
         cursor.execute("INSERT INTO tests_effect (name, pid) VALUES ('a', 1)")
     assert marks.read_change_marker() != previous
 
 
-@needs_mark
+@requires_change_marker
 def test_reading_mark_does_not_change_it():
     """The mark is stable even though MySQL's statement counter includes the read."""
-    unchanged_mark(db.DatabaseWriteDetector("default"), looks=10)
+    get_stable_marker(db.DatabaseWriteDetector("default"), read_count=10)
 
 
-@needs_mark
+@requires_change_marker
 def test_marks_of_two_connections_differ():
     marks = db.DatabaseWriteDetector("default")
     previous = marks.read_change_marker()
@@ -97,7 +100,7 @@ def wait_until_unchanged(marks):
 def file_detector(monkeypatch):
     """Return a DatabaseWriteDetector for a SQLite file that wasn't written to recently."""
     if connection.vendor != "sqlite":
-        pytest.skip("a server has no file to look at")
+        pytest.skip("Only SQLite has a database file to watch")
     monkeypatch.setattr(notify, "_COMMIT_DELAY_SECONDS", 0.1)
     marks = db.DatabaseWriteDetector("default")
     wait_until_unchanged(marks)
@@ -131,30 +134,30 @@ def test_file_is_queried_until_write_is_committed(file_detector, monkeypatch):
     wait_until_unchanged(file_detector)
 
 
-@needs_mark
+@requires_change_marker
 def test_dispatch_ends_sleep(watcher):
     catch_up(watcher)
     with in_thread(dispatch_elsewhere):
         watcher.sleep(VERY_LONG_SECONDS)
 
 
-@needs_mark
+@requires_change_marker
 def test_write_between_poll_and_sleep_is_detected(watcher):
     """The write precedes the sleep, so only comparing with the earlier mark detects it."""
     if connection.vendor != "sqlite":
         pytest.skip(
-            "there the look itself changes the mark; the next poll finds the job"
+            "On a server, the poll itself changes the marker, so the next poll finds the job"
         )
     catch_up(watcher)
     dispatch_elsewhere()
     watcher.sleep(VERY_LONG_SECONDS)
 
 
-@needs_mark
+@requires_change_marker
 def test_server_is_polled_twice_after_change(watcher):
     """The server's statement counter rises before the statement is committed."""
     if connection.vendor == "sqlite":
-        pytest.skip("there only commits count")
+        pytest.skip("On SQLite, only commits change the marker")
     catch_up(watcher)
     with in_thread(dispatch_elsewhere):
         watcher.sleep(VERY_LONG_SECONDS)
@@ -162,10 +165,10 @@ def test_server_is_polled_twice_after_change(watcher):
     watcher.sleep(VERY_LONG_SECONDS)
 
 
-@needs_mark
+@requires_change_marker
 def test_polls_caused_by_unrelated_statements_are_rate_limited(watcher, monkeypatch):
     if connection.vendor == "sqlite":
-        pytest.skip("its mark changes by writes alone")
+        pytest.skip("On SQLite, only commits change the marker")
     now = clock.now()
     monkeypatch.setattr(clock, "now", lambda: now)
     watcher.record_jobs_found()
@@ -181,13 +184,13 @@ def test_polls_caused_by_unrelated_statements_are_rate_limited(watcher, monkeypa
     assert watcher._acquire_poll_rate_token()
 
 
-@needs_mark
+@requires_change_marker
 @pytest.mark.parametrize("mark", [None, 7])
 def test_falls_back_to_polling_without_reliable_mark(watcher, monkeypatch, mark):
     """The driver may provide no mark, or a proxy may return a constant one."""
     monkeypatch.setattr(watcher._change_detector, "read_change_marker", lambda: mark)
     if connection.vendor == "sqlite" and mark == 7:
-        pytest.skip("there is no proxy before a file")
+        pytest.skip("SQLite has no server")
     watcher._last_job_found_at = clock.now() - VERY_LONG_SECONDS
     assert watcher.poll_interval == idle.FALLBACK_POLL_SECONDS
     watcher.sleep(0)
@@ -195,7 +198,7 @@ def test_falls_back_to_polling_without_reliable_mark(watcher, monkeypatch, mark)
     assert watcher.poll_interval == conf.poll_interval
 
 
-@needs_mark
+@requires_change_marker
 def test_database_error_ends_sleep(watcher, monkeypatch):
     """The poll that follows handles the error."""
 
@@ -214,9 +217,13 @@ def test_database_error_ends_sleep(watcher, monkeypatch):
 @pytest.mark.parametrize(
     ("changes", "settings_", "expected"),
     [
-        ({}, {}, "ChangeDetectingSleep" if HAS_MARK else "NotificationSleep"),
+        ({}, {}, "ChangeDetectingSleep" if HAS_CHANGE_MARKER else "NotificationSleep"),
         ({"drain": True}, {}, "IdleSleep"),
-        ({}, {"NOTIFY": False}, "ChangeDetectingSleep" if HAS_MARK else "IdleSleep"),
+        (
+            {},
+            {"NOTIFY": False},
+            "ChangeDetectingSleep" if HAS_CHANGE_MARKER else "IdleSleep",
+        ),
     ],
 )
 def test_idle_strategy_for_each_database(settings, changes, settings_, expected):
@@ -235,8 +242,8 @@ def test_plain_sleep_is_used_inside_caller_transaction():
 
 
 def test_listen_is_disabled_behind_pooler_and_with_psycopg2(monkeypatch):
-    if HAS_MARK:
-        pytest.skip("nothing to listen to")
+    if HAS_CHANGE_MARKER:
+        pytest.skip("Requires PostgreSQL's LISTEN/NOTIFY")
     monkeypatch.setitem(connection.settings_dict, "DISABLE_SERVER_SIDE_CURSORS", True)
     assert not db.can_listen(connection)
     monkeypatch.undo()
@@ -248,7 +255,7 @@ def test_listen_is_disabled_behind_pooler_and_with_psycopg2(monkeypatch):
 def test_busy_server_does_not_skew_calibration():
     """Other statements between the first reads must not be attributed to those reads."""
     if connection.vendor != "mysql":
-        pytest.skip("no other database counts statements")
+        pytest.skip("Only MySQL and MariaDB have a statement counter")
     marks = db.DatabaseWriteDetector("default")
     ask = marks._read_raw_statement_count
 

@@ -48,7 +48,7 @@ def test_job_deleted_on_completion_reports_status(settings):
     assert statuses() == []
 
 
-@pytest.mark.skipif(django.VERSION < (6, 0), reason="has no django.tasks")
+@pytest.mark.skipif(django.VERSION < (6, 0), reason="Requires Django 6.0")
 @pytest.mark.django_db(transaction=True)
 def test_django_task_result_is_successful(settings):
     from tests.support.tasks.django_tasks import SETTINGS, answer

@@ -161,7 +161,7 @@ def test_missing_job_is_rejected():
 def test_row_locked_by_other_session(monkeypatch):
     """The claim is retried for a limited time."""
     if not connection.features.has_select_for_update:
-        pytest.skip("no row locks")
+        pytest.skip("SQLite has no row locks")
     job = JobFactory()
     monkeypatch.setattr(in_process, "_CLAIM_RETRY_SECONDS", 0.1)
     with locked([job]), pytest.raises(JobNotRunnable, match="has locked the job"):
@@ -282,7 +282,7 @@ def test_each_job_is_claimed_once_by_id_or_by_worker():
 
 
 def test_run_job_creates_no_worker_row(announcement):
-    """The lease is still renewed during the run, which test_keeper.py covers."""
+    """The lease is still renewed during the run, which test_lease_keeper.py covers."""
     job = tasks.announce_then_wait.dispatch(announcement.path).job
     with in_thread(lambda: run_job(job.pk)) as running:
         announcement.wait()
@@ -309,9 +309,14 @@ def test_sigterm_releases_job(worker_process, announcement):
 def test_signal_that_does_not_interrupt_wait_is_handled():
     """A signal sent to another thread simulates one that arrives just before the wait."""
 
-    def be_told(context):
+    def wait_for_notice(context):
         signal.pthread_kill(threading.get_ident(), signal.SIGTERM)
         eventually(lambda: context.stopping)
 
-    with registered_task(be_told, name="tests.is_told", takes_context=True):
-        assert run_job(JobFactory(task="tests.is_told", args=[]).pk) == "succeeded"
+    with registered_task(
+        wait_for_notice, name="tests.waits_for_notice", takes_context=True
+    ):
+        assert (
+            run_job(JobFactory(task="tests.waits_for_notice", args=[]).pk)
+            == "succeeded"
+        )

@@ -146,7 +146,7 @@ def test_insert_is_split_at_parameter_limit(monkeypatch):
         )
 
 
-@pytest.mark.skipif(connection.vendor != "sqlite", reason="SQLite's own limit")
+@pytest.mark.skipif(connection.vendor != "sqlite", reason="SQLite only")
 def test_sqlite_parameter_limit_is_read_from_connection():
     """A batch with more values than SQLite's limit is still inserted."""
     import sqlite3

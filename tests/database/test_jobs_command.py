@@ -563,7 +563,7 @@ JOB_TRAITS_BY_ACTION = {
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.skipif(settings.DATABASE == "sqlite", reason="locks no rows")
+@pytest.mark.skipif(settings.DATABASE == "sqlite", reason="SQLite has no row locks")
 @pytest.mark.parametrize("verb", JOB_TRAITS_BY_ACTION)
 def test_locked_row_does_not_stop_action(jobs, verb):
     """The other jobs are changed, and the locked job is reported."""

@@ -46,7 +46,7 @@ class RecordedEvents:
         self.entries.append(("settled", child, killed.job_id))
 
     def on_child_jobs_released(self, child, ids):
-        self.entries.append(("given back", child, ids))
+        self.entries.append(("released", child, ids))
 
     def of_kind(self, kind):
         return [entry for entry in self.entries if entry[0] == kind]
@@ -151,7 +151,7 @@ def test_failing_release_blocks_no_renewal_or_other_release(
     eventually(lambda: len(harness.events.of_kind("renewed")) > renewals + 3)
     assert row(stuck)["status"] == Status.RUNNING
     unreleasable_tokens.clear()
-    eventually(lambda: harness.events.of_kind("given back"))
+    eventually(lambda: harness.events.of_kind("released"))
 
 
 def test_failing_renewal_does_not_block_others(harness, monkeypatch):
@@ -217,8 +217,8 @@ def test_dead_child_jobs_are_released_and_siblings_keep_theirs(harness):
         (orphaned.processing_token, orphaned.id + 10),
     }
     harness.keeper.release_jobs("child", "killed by SIGKILL", started_jobs=ran)
-    assert eventually(lambda: harness.events.of_kind("given back")) == [
-        ("given back", "child", {orphaned.id})
+    assert eventually(lambda: harness.events.of_kind("released")) == [
+        ("released", "child", {orphaned.id})
     ]
     orphaned.refresh_from_db()
     assert (orphaned.status, orphaned.recoveries, orphaned.attempts) == (
@@ -234,7 +234,7 @@ def test_release_on_stop_counts_no_recovery(harness):
     job = JobFactory(leased=True)
     harness.hold(job)
     harness.keeper.release_jobs("child", None)
-    eventually(lambda: harness.events.of_kind("given back"))
+    eventually(lambda: harness.events.of_kind("released"))
     job.refresh_from_db()
     assert (job.status, job.recoveries, job.errors) == (Status.PENDING, 0, [])
 
@@ -250,9 +250,9 @@ def test_killed_run_is_reported_as_soon_as_it_is_settled(harness, unreleasable_t
     reported = [("settled", "child", late.id)]
     assert eventually(lambda: harness.events.of_kind("settled")) == reported
     assert row(late)["status"] == Status.FAILED
-    assert harness.events.of_kind("given back") == []
+    assert harness.events.of_kind("released") == []
     unreleasable_tokens.clear()
-    eventually(lambda: harness.events.of_kind("given back"))
+    eventually(lambda: harness.events.of_kind("released"))
     assert harness.events.of_kind("settled") == reported
 
 
@@ -261,13 +261,13 @@ def test_release_is_retried_after_database_error(harness, failures):
     failures.extend([connection_refused(), connection_refused()])
     harness.hold(job)
     harness.keeper.release_jobs("child", None)
-    eventually(lambda: harness.events.of_kind("given back"))
+    eventually(lambda: harness.events.of_kind("released"))
     assert row(job)["status"] == Status.PENDING
 
 
 def test_release_is_retried_while_row_is_locked(harness, second_connection):
     if not second_connection.features.has_select_for_update:
-        pytest.skip("rows can't be locked here")
+        pytest.skip("SQLite has no row locks")
     job = JobFactory(leased=True)
     harness.hold(job)
     with transaction.atomic():
@@ -275,8 +275,8 @@ def test_release_is_retried_while_row_is_locked(harness, second_connection):
         with paused(Job.objects.all().__class__, "release", after=True) as release:
             harness.keeper.release_jobs("child", None)
             release.wait()
-        assert harness.events.of_kind("given back") == []
-    eventually(lambda: harness.events.of_kind("given back"))
+        assert harness.events.of_kind("released") == []
+    eventually(lambda: harness.events.of_kind("released"))
     assert row(job)["status"] == Status.PENDING
 
 
@@ -287,8 +287,8 @@ def test_release_is_abandoned_after_leases_expire(
     failures.extend(connection_refused() for _ in range(10_000))
     harness.hold(job, lease=0.4, buffer=0.1)
     harness.keeper.release_jobs("child", None)
-    assert eventually(lambda: harness.events.of_kind("given back")) == [
-        ("given back", "child", set())
+    assert eventually(lambda: harness.events.of_kind("released")) == [
+        ("released", "child", set())
     ]
     levels = [record.levelno for record in caplog.records]
     assert logging.ERROR in levels
@@ -307,15 +307,15 @@ def test_claim_committed_after_child_death_is_released(harness, monkeypatch):
         values = {name: getattr(taken, name) for name in fields}
         Job.objects.filter(pk=job.pk).update(processing_token=token, **values)
     eventually(lambda: row(job)["status"] == Status.PENDING)
-    eventually(lambda: harness.events.of_kind("given back"))
+    eventually(lambda: harness.events.of_kind("released"))
     # The job hadn't started, so the death doesn't count against it.
     assert row(job)["recoveries"] == 0
 
 
 def test_child_without_jobs_is_reported_immediately(harness):
     harness.keeper.release_jobs("child", "killed by SIGKILL")
-    assert eventually(lambda: harness.events.of_kind("given back")) == [
-        ("given back", "child", set())
+    assert eventually(lambda: harness.events.of_kind("released")) == [
+        ("released", "child", set())
     ]
 
 

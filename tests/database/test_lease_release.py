@@ -261,7 +261,7 @@ def test_special_cases_in_large_release(settings):
 def test_locked_rows_are_skipped():
     """The release doesn't wait for another worker's locked row either."""
     if connection.vendor == "sqlite":
-        pytest.skip("it locks the file")
+        pytest.skip("SQLite has no row locks")
     other_job = JobFactory(leased=True)
     jobs = create_claimed_jobs(5)
     with locked([jobs[2], other_job]):

@@ -23,7 +23,7 @@ transactional = pytest.mark.django_db(transaction=True)
 @pytest.fixture
 def row_locks(db):
     if not connection.features.has_select_for_update:
-        pytest.skip("no row locks")
+        pytest.skip("SQLite has no row locks")
 
 
 def rows():
@@ -157,7 +157,7 @@ def test_lock_rows_waits_for_locked_row(row_locks, second_connection):
 def test_write_transaction_blocks_other_writers_on_sqlite(second_connection):
     """The write lock is taken at the start, so rows can't change between read and write."""
     if connection.features.has_select_for_update:
-        pytest.skip("only where there is one lock for all")
+        pytest.skip("Requires SQLite's database-wide write lock")
     JobFactory()
     execute_sql("PRAGMA busy_timeout = 0", second_connection)
     with db.write_transaction(rows()):

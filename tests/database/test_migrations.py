@@ -87,7 +87,7 @@ def test_no_missing_migrations():
 def test_no_missing_migrations_with_other_project_settings(tmp_path, auto):
     """A project's DEFAULT_AUTO_FIELD doesn't affect this app."""
     if connections["default"].vendor != "sqlite":
-        pytest.skip("no database has a say in it: see SQLite")
+        pytest.skip("Doesn't depend on the database, so it runs on SQLite only")
     settings = tmp_path / "project_of_other_keys.py"
     settings.write_text(
         "from tests.settings import *\n"
@@ -105,7 +105,7 @@ def test_no_missing_migrations_with_other_project_settings(tmp_path, auto):
 def test_system_checks_report_no_issues():
     """There is no models.W036, models.W037, mysql.W003 or message from this app's checks."""
     if os.environ.get("LEASEQUEUE_TEST_SQLITE") == "plain":
-        pytest.skip("there it has something to say")
+        pytest.skip("Plain SQLite settings cause warnings")
     messages = checks.run_checks(databases=["default"])
     ours = {Job, Worker, *Job._meta.concrete_fields, *Worker._meta.concrete_fields}
     assert not [
@@ -181,7 +181,7 @@ def test_partial_indexes(name):
 def test_index_conditions_have_same_sql_in_all_django_versions():
     """SQLite only uses a partial index if the query spells the condition the same way."""
     if connections["default"].vendor != "sqlite":
-        pytest.skip("others compare meanings")
+        pytest.skip("Only SQLite compares index conditions as text")
     index_sql = dict(
         query("default", "SELECT name, sql FROM sqlite_master WHERE type = 'index'")
     )

@@ -402,7 +402,7 @@ def test_too_long_dedup_id_is_rejected(using):
     """Truncating instead could make two different dedup ids equal."""
     job = JobFactory(using=using)
     if connections[using].vendor == "sqlite":
-        pytest.skip("SQLite keeps texts of any length")
+        pytest.skip("SQLite doesn't enforce max_length")
     with pytest.raises(DataError), transaction.atomic(using=using):
         Job.objects.using(using).filter(pk=job.pk).update(dedup_id="x" * 511)
 

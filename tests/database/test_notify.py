@@ -14,7 +14,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.operations import ForgetWorkers, NotifyWorkers
 from django_leasequeue.outcomes import RetryLater, Succeeded
 from django_leasequeue.worker.child import idle
-from django_leasequeue.worker.child.idle import NotificationSleep, SubscriptionState
+from django_leasequeue.worker.child.idle import NotificationSleep, NotifyListenerState
 from django_leasequeue.worker.sleeping import Wakeup
 from django_leasequeue.worker.statement_timeout import StatementTimeout
 from tests.support.helpers import DEADLINE, eventually, in_thread, new_connection
@@ -30,7 +30,7 @@ FOREVER_SECONDS = 10 * DEADLINE
 @pytest.fixture(autouse=True)
 def require_postgresql():
     if connection.vendor != "postgresql":
-        pytest.skip("no other database tells")
+        pytest.skip("Requires PostgreSQL's LISTEN/NOTIFY")
 
 
 @pytest.fixture
@@ -250,7 +250,7 @@ def listener():
 def sleep_until_waiting(listener):
     """Call sleep() as the worker does, until only a notification can end the next sleep."""
     while (
-        listener._subscription_state is not SubscriptionState.WAITING
+        listener._subscription_state is not NotifyListenerState.WAITING
         or listener._extra_poll_times
     ):
         listener.sleep(FOREVER_SECONDS)
@@ -300,7 +300,9 @@ def test_listener_backs_off_after_too_many_notifications(listener):
         listener._notification_pause_seconds = FOREVER_SECONDS
         for _ in range(idle._MAX_PENDING_NOTIFICATIONS):
             add.dispatch(1, 2)
-        eventually(lambda: listener._subscription_state is SubscriptionState.SUSPENDED)
+        eventually(
+            lambda: listener._subscription_state is NotifyListenerState.SUSPENDED
+        )
         assert listener_pids() == set()
         # While it backs off, the worker still finds jobs by polling at a short interval.
         assert listener.poll_interval <= 0.2

@@ -180,7 +180,7 @@ def test_jobs_that_lost_dedup_id_still_run(old_table):
 def test_ids_are_compared_exactly_in_case_insensitive_column(old_table):
     """Similar ids stay distinct even if the column doesn't have an exact collation yet."""
     if connections["other"].vendor != "mysql":
-        pytest.skip("columns are compared exactly by default")
+        pytest.skip("Other databases compare strings exactly by default")
     with connections["other"].cursor() as cursor:
         cursor.execute(
             "ALTER TABLE leasequeue_job MODIFY dedup_id varchar(510) "

@@ -275,7 +275,7 @@ def test_transient_error_is_retried(settling, run, fail_settle, log_lines):
 
 def test_locked_row_is_retried(settling, run, second_connection):
     if not second_connection.features.has_select_for_update:
-        pytest.skip("rows can't be locked here")
+        pytest.skip("SQLite has no row locks")
     with transaction.atomic():
         Job.objects.select_for_update().get(pk=run.job.id)
         with paused(QUERYSET, "settle", after=True) as tried:
@@ -287,7 +287,7 @@ def test_locked_row_is_retried(settling, run, second_connection):
 
 def test_outcome_survives_connection_loss(settling, run, fail_settle):
     if _is_sqlite():
-        pytest.skip("a file has no connection to lose")
+        pytest.skip("SQLite has no connection to lose")
     batch_sizes = fail_settle(connection_lost_error, first_calls(2))
     settling.put(run, Succeeded())
     assert settling.wait_for_label(run) == "succeeded"
@@ -296,7 +296,7 @@ def test_outcome_survives_connection_loss(settling, run, fail_settle):
 
 def test_result_that_always_breaks_the_connection_is_dropped(settling, fail_settle):
     if _is_sqlite():
-        pytest.skip("a file has no connection to lose")
+        pytest.skip("SQLite has no connection to lose")
     good, bad = create_runs(2)
 
     def has_bad(pairs):

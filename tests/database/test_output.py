@@ -181,7 +181,7 @@ def test_blocked_logging_of_receiver_errors_does_not_block_worker(signal, blocke
 
 
 def test_blocked_django_tasks_logging_does_not_block_worker(blocker, settings, caplog):
-    pytest.importorskip("django.tasks", reason="came with Django 6.0")
+    pytest.importorskip("django.tasks", reason="Requires Django 6.0")
     from tests.support.tasks import django_tasks
 
     settings.LEASEQUEUE = django_tasks.SETTINGS

@@ -35,7 +35,7 @@ def call_in_thread(call):
 @pytest.fixture(autouse=True)
 def require_psycopg_pool():
     if connection.vendor != "postgresql":
-        pytest.skip("PostgreSQL has pools")
+        pytest.skip("Requires PostgreSQL's connection pool")
     pytest.importorskip("psycopg_pool")
 
 

@@ -22,7 +22,7 @@ from django_leasequeue.private_api import postgresql
 from tests.support.helpers import together
 
 on_postgresql = pytest.mark.skipif(
-    connection.vendor != "postgresql", reason="PostgreSQL's backend"
+    connection.vendor != "postgresql", reason="PostgreSQL only"
 )
 on_servers = pytest.mark.skipif(
     connection.vendor == "sqlite", reason="SQLite has no server"

@@ -45,7 +45,7 @@ from django_leasequeue.private_api.task_results import (
 from tests import urls
 
 with_django_tasks = pytest.mark.skipif(
-    django.VERSION < (6, 0), reason="needs django.tasks"
+    django.VERSION < (6, 0), reason="Requires Django 6.0"
 )
 
 

@@ -20,7 +20,7 @@ from tests.support.task_runs import make_context
 from tests.support.tasks import worker_tasks
 from tests.support.workers import SETTINGS, expire_leases, with_worker_tasks
 
-TASKS = ["tell_progress", "tell_progress_atomically", "atell_progress"]
+TASKS = ["report_progress", "report_progress_atomically", "atell_progress"]
 
 
 @pytest.fixture
@@ -136,7 +136,7 @@ def test_writer_continues_after_failed_write(run, writer, monkeypatch):
 def test_progress_is_visible_while_the_task_runs(worker_process, announcement, name):
     """This includes atomic tasks, whose own writes aren't visible to other connections yet."""
     if "atomically" in name and connection.vendor == "sqlite":
-        pytest.skip("nothing can be written beside it")
+        pytest.skip("SQLite allows one writer at a time")
     with with_worker_tasks():
         job = getattr(worker_tasks, name).dispatch(announcement.path).job
     process = worker_process(settings=SETTINGS)

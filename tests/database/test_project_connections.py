@@ -21,7 +21,7 @@ from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True)
 on_postgres = pytest.mark.skipif(
-    connection.vendor != "postgresql", reason="an option or a feature of PostgreSQL"
+    connection.vendor != "postgresql", reason="PostgreSQL only"
 )
 
 
@@ -144,7 +144,10 @@ def test_dispatch_is_only_prepared_if_django_options_enable_it(options, prepared
     assert sorted({sql.split()[0] for (sql,) in rows}) == prepared
 
 
-@pytest.mark.skipif(connection.vendor != "mysql", reason="other drivers need no probe")
+@pytest.mark.skipif(
+    connection.vendor != "mysql",
+    reason="Other drivers report an open transaction without a query",
+)
 def test_open_transaction_check_preserves_isolation_level():
     level = "SET SESSION TRANSACTION ISOLATION LEVEL READ UNCOMMITTED"
     with override_connection_options(isolation_level=None, init_command=level):

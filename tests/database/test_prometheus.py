@@ -98,7 +98,7 @@ def test_documented_metrics_match_exported_metrics(text):
 
 
 @pytest.mark.skipif(
-    not find_promtool(), reason="No promtool here; --matrix installs it"
+    not find_promtool(), reason="Requires promtool, which --matrix installs"
 )
 def test_promtool_accepts_metrics_config_rules_and_queries(text, tmp_path):
     panels = json.loads(DASHBOARD.replace("$__rate_interval", "5m"))["panels"]
@@ -122,7 +122,7 @@ def test_promtool_accepts_metrics_config_rules_and_queries(text, tmp_path):
 def test_dashboard_matches_grafana_schema():
     """The SDK's models are generated from Grafana's schema and drop unknown keys."""
     pytest.importorskip(
-        "grafana_foundation_sdk", reason="Comes with the `deployment` extra"
+        "grafana_foundation_sdk", reason="Requires the `deployment` extra"
     )
     from grafana_foundation_sdk.cog.encoder import JSONEncoder
     from grafana_foundation_sdk.cog.plugins import register_default_plugins

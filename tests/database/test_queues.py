@@ -164,7 +164,7 @@ def test_claim_skips_paused_queue(queues, exclude, taken):
 def test_uncommitted_pause_does_not_affect_claim(second_connection):
     """A claim neither waits for the uncommitted pause nor obeys it."""
     if second_connection.vendor == "sqlite":
-        pytest.skip("no other connection can write there")
+        pytest.skip("SQLite allows one writer at a time")
     JobFactory(queue="mail")
     with second_connection.cursor() as cursor:
         second_connection.set_autocommit(False)
@@ -190,7 +190,7 @@ def test_due_in_ignores_paused_queues():
     assert result.jobs == []
     assert 3000 < result.seconds_until_due <= 3600
     Queue.objects.resume("mail")
-    assert claim_once().has_jobs_needing_own_process
+    assert claim_once().has_due_isolated_jobs
 
 
 def test_dispatch_to_paused_queue_waits_for_resume():

@@ -98,7 +98,7 @@ def test_backlog_delays_neither_newest_nor_oldest_tick(ticker, monkeypatch):
     ) <= 6
 
 
-@pytest.mark.skipif(connection.vendor == "sqlite", reason="has no row locks")
+@pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite has no row locks")
 def test_locked_schedules_do_not_block_others(ticker, monkeypatch):
     monkeypatch.setattr(scheduler, "_BATCH_SIZE", 2)
     create_schedules(5, "early", ago=INTERVAL + DUE)

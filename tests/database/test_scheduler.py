@@ -125,7 +125,7 @@ def locked_schedule(name):
 
 
 @pytest.mark.skipif(
-    not connection.features.has_select_for_update, reason="has no row locks"
+    not connection.features.has_select_for_update, reason="SQLite has no row locks"
 )
 def test_no_worker_waits_for_a_locked_schedule(default_scheduler, monkeypatch):
     """The worker waits neither to confirm that the schedule is declared nor to update it."""
@@ -152,7 +152,7 @@ def test_no_worker_waits_for_a_locked_schedule(default_scheduler, monkeypatch):
 
 
 @pytest.mark.skipif(
-    not connection.features.has_select_for_update, reason="has no row locks"
+    not connection.features.has_select_for_update, reason="SQLite has no row locks"
 )
 def test_polling_backs_off_while_a_schedule_is_locked(default_scheduler, monkeypatch):
     monkeypatch.setattr(scheduler.random, "uniform", lambda low, high: high)

@@ -26,7 +26,9 @@ def run_operation(direction):
         getattr(LeaveRoom(), direction)("leasequeue", editor, state, state)
 
 
-@pytest.mark.skipif(connection.vendor != "postgresql", reason="only PostgreSQL has it")
+@pytest.mark.skipif(
+    connection.vendor != "postgresql", reason="Only PostgreSQL has a fillfactor"
+)
 def test_fillfactor_is_set_and_reversible():
     """Pages keep free space for the UPDATEs of a claim and a settle. The operation is
     idempotent.
@@ -42,7 +44,9 @@ def test_fillfactor_is_set_and_reversible():
         assert get_table_options() == expected
 
 
-@pytest.mark.skipif(connection.vendor == "postgresql", reason="there it does something")
+@pytest.mark.skipif(
+    connection.vendor == "postgresql", reason="The operation runs SQL on PostgreSQL"
+)
 def test_no_sql_on_other_databases():
     state = MigrationExecutor(connection).loader.project_state()
     editor = connection.schema_editor(collect_sql=True)

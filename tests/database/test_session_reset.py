@@ -163,7 +163,9 @@ def test_a_transaction_begun_through_the_driver_fails_the_job():
     assert not Effect.objects.exists()
 
 
-@pytest.mark.skipif(VENDOR == "sqlite", reason="its functions set no state")
+@pytest.mark.skipif(
+    VENDOR == "sqlite", reason="SQLite's functions don't change the session"
+)
 def test_state_set_by_a_trigger_or_in_an_expression():
     if VENDOR == "postgresql":
         expression = "set_config('app.tenant', '7', FALSE)"
@@ -355,7 +357,9 @@ def test_backend_with_custom_get_new_connection_is_not_reused(monkeypatch):
     assert first is not second
 
 
-@pytest.mark.skipif(not IS_RESET, reason="no statement is sent")
+@pytest.mark.skipif(
+    not IS_RESET, reason="This database's session is reset without a statement"
+)
 def test_a_connection_whose_reset_fails_is_closed():
     def change():
         execute(SET_TENANT)

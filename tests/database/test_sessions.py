@@ -130,7 +130,9 @@ def test_connection_is_reused_after_atomic_task():
 def test_isolation_level_of_atomic_task_does_not_leak(monkeypatch):
     """The task runs no query, so no transaction has consumed the level that was set for it."""
     if connection.vendor != "mysql":
-        pytest.skip("nothing is sent for it")
+        pytest.skip(
+            "Only MySQL and MariaDB set the isolation level with a separate statement"
+        )
     options = connection.settings_dict["OPTIONS"]
     monkeypatch.setitem(options, "isolation_level", "repeatable read")
 
@@ -339,7 +341,7 @@ def test_connection_past_max_age_is_not_reused(monkeypatch):
 def test_connection_closed_by_server_between_jobs_is_replaced():
     """The connection was used too recently to get a health-check query."""
     if connection.vendor == "sqlite":
-        pytest.skip("no server")
+        pytest.skip("SQLite has no server")
 
     def work():
         assert run(write) == Succeeded("null")
@@ -360,7 +362,7 @@ def test_connection_closed_by_server_between_jobs_is_replaced():
 def test_connection_closed_by_server_before_first_use_is_replaced(monkeypatch):
     """For example, a job may wait minutes for another service before it stores the response."""
     if connection.vendor == "sqlite":
-        pytest.skip("no server")
+        pytest.skip("SQLite has no server")
 
     def work():
         connection_id = []

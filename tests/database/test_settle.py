@@ -533,7 +533,10 @@ def test_lease_ends_between_lock_and_update(monkeypatch):
     assert len(passes) == 2
 
 
-@pytest.mark.skipif("connection.vendor != 'mysql'", reason="one statement does both")
+@pytest.mark.skipif(
+    "connection.vendor != 'mysql'",
+    reason="Other databases lock and update in one statement",
+)
 def test_lease_of_a_success_ends_between_lock_and_update():
     """The batch is also checked again on MySQL, where a success is locked and then updated."""
     JobFactory.create_batch(2)

@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 
 pytestmark = [
     pytest.mark.skipif(
-        sys.version_info < (3, 14), reason="annotations are evaluated at once"
+        sys.version_info < (3, 14),
+        reason="Requires the lazy annotations of Python 3.14",
     ),
     pytest.mark.django_db(transaction=True),
 ]
@@ -40,7 +41,7 @@ def test_task_with_unresolvable_annotations_runs(takes_context):
     def fulfil_by(context: JobContext, order: Order) -> Order:
         return order
 
-    def tell(ended: EndedRun) -> Order:
+    def notify(ended: EndedRun) -> Order:
         called.append(ended.result)
 
     def redact(name: str, value: Order) -> Order:
@@ -51,7 +52,7 @@ def test_task_with_unresolvable_annotations_runs(takes_context):
         name="shop.fulfil",
         takes_context=takes_context,
         concurrency="order:{order}",
-        on_success=tell,
+        on_success=notify,
         redact=redact,
     ) as task:
         job = task.dispatch(order=7).job

@@ -44,7 +44,7 @@ def slow_statement():
 @pytest.fixture
 def skip_on_sqlite():
     if connection.vendor == "sqlite":
-        pytest.skip("a statement of SQLite ends with its process")
+        pytest.skip("On SQLite, a statement ends with its process")
 
 
 def run_plain(task, limit, run_function=run):
@@ -123,7 +123,7 @@ def test_cancel_on_already_open_connection_of_another_alias(limit):
 
 def test_cancel_with_exhausted_connection_pool(limit, slow_statement):
     if connection.vendor != "postgresql":
-        pytest.skip("PostgreSQL has pools")
+        pytest.skip("Requires PostgreSQL's connection pool")
     pool = {"pool": {"min_size": 1, "max_size": 1}}
 
     def run_pooled():

@@ -30,7 +30,7 @@ SESSION_SETTINGS_SQL = {
 @pytest.fixture(autouse=True)
 def short_lease_on_server(settings):
     if connection.vendor == "sqlite":
-        pytest.skip("a file always answers")
+        pytest.skip("SQLite has no server")
     settings.LEASEQUEUE = {"LEASE": 6, "SAFETY_BUFFER": 1}
 
 

@@ -126,7 +126,7 @@ def test_transient_error_is_retried(job):
 @pytest.mark.parametrize("first", [True, False])
 def test_a_locked_row_is_busy_not_lost(first):
     if not connection.features.has_select_for_update:
-        pytest.skip("no row locks")
+        pytest.skip("SQLite has no row locks")
     JobFactory(claims=1, recoveries=1, suspect=1)
     [job] = claim()
     with locked([job]):

@@ -320,7 +320,7 @@ def test_several_runs_may_time_out_together():
 
 def test_locked_timed_out_job_is_not_released_with_the_others():
     if not connection.features.has_select_for_update:
-        pytest.skip("rows can't be locked here")
+        pytest.skip("SQLite has no row locks")
     late, other_job = JobFactory(leased=True), JobFactory(leased=True)
     release = orphaned_jobs(late, other_job, late=[late])
     with locked([late]) as unlock:

@@ -142,7 +142,7 @@ def test_interrupt_retires_the_process_and_releases_unstarted_jobs(child):
         "given back",
     )
     assert (
-        child.stop.replacement_reason
+        child.stop.process_replacement_reason
         == f"job {timed.job.id} was interrupted at its timeout"
     )
     assert not child.stop.is_requested
@@ -156,7 +156,7 @@ def test_a_cancelled_coroutine_does_not_retire_the_process(child, monkeypatch):
     timed = child.start(child.wait_in_loop, timeout=3600)
     child.time_out(timed)
     assert child.wait_for_outcome(timed.job) == "failed"
-    assert not child.stop.replacement_reason
+    assert not child.stop.process_replacement_reason
 
 
 def test_without_a_supervisor_the_process_warns_and_continues(child, caplog):
@@ -165,7 +165,7 @@ def test_without_a_supervisor_the_process_warns_and_continues(child, caplog):
     child.time_out(timed)
     assert child.wait_for_outcome(timed.job) == "failed"
     eventually(lambda: "no supervisor to replace this process" in caplog.text)
-    assert not child.stop.replacement_reason
+    assert not child.stop.process_replacement_reason
     child.start(child.run_python)
 
 
@@ -293,7 +293,7 @@ def test_coroutines_of_a_blocked_event_loop_do_not_postpone_the_kill(child):
     timed = child.start(block, timeout=3600)
     assert child.postponement(timed, 20) == 0
     assert (
-        child.stop.replacement_reason
+        child.stop.process_replacement_reason
         == f"job {timed.job.id} did not stop at its timeout"
     )
 

@@ -145,7 +145,9 @@ def test_retries_are_a_stall_if_the_process_is_the_cause(
 ):
     settings.LEASEQUEUE = {"STALL_TIMEOUT": 10}
     retry = database_outage.StallReportingRetry("claim jobs", "default")
-    monkeypatch.setattr(database_outage, "_can_open_file", lambda: has_descriptors)
+    monkeypatch.setattr(
+        database_outage, "_has_free_file_descriptor", lambda: has_descriptors
+    )
 
     def fail_at(seconds):
         monkeypatch.setattr(

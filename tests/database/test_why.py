@@ -421,7 +421,7 @@ def test_read_only(worker):
         "sqlite": "PRAGMA query_only = 1",
     }.get(connection.vendor)
     if switch is None:
-        pytest.skip("the whole server would have to be read-only, at which others work")
+        pytest.skip("The test would have to make the shared server read-only")
     job = JobFactory()
     with connection.cursor() as cursor:
         cursor.execute(switch)

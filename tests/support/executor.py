@@ -16,13 +16,13 @@ class ExecutorHarness:
 
     is_supervised = False
 
-    def __init__(self, max_claimed_jobs=None, **worker_options):
+    def __init__(self, max_held_jobs=None, **worker_options):
         self.outcomes, self.lines, self.running, self.wakeups = {}, {}, HeldRuns(), []
         self.stop = StopState(lambda: None)
         worker_options = options(**{"threads": 1, "async_tasks": 1, **worker_options})
         self.reach = DatabaseReachability("default")
         wake = partial(self.wakeups.append, 1)
-        self.max_claimed_jobs = max_claimed_jobs or worker_options.max_claimed_jobs
+        self.max_held_jobs = max_held_jobs or worker_options.max_held_jobs
         self.executor = Executor(
             worker_options, self, self.running, self.stop, wake, self.reach
         )

@@ -35,7 +35,7 @@ def claim(limit=100, queues="*", exclude="", *, token=None, using="default", **o
     jobs, selection = Job.objects.using(using), QueueSelection.parse(queues, exclude)
     result = jobs.claim(selection, limit, token, WORKER, **options)
     remaining = limit - len(result.jobs)
-    if result.has_jobs_needing_own_process and remaining:
+    if result.has_due_isolated_jobs and remaining:
         solo_result = jobs.claim(selection, remaining, token, WORKER, alone=True)
         return result.jobs + solo_result.jobs
     return result.jobs

@@ -89,7 +89,7 @@ def claim(limit=1):
     """
     result = Job.objects.claim(QueueSelection(), limit, uuid.uuid4(), WORKER)
     jobs = result.jobs
-    if result.has_jobs_needing_own_process and not jobs:
+    if result.has_due_isolated_jobs and not jobs:
         jobs = Job.objects.claim(
             QueueSelection(), limit, uuid.uuid4(), WORKER, alone=True
         ).jobs

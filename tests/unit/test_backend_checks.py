@@ -10,7 +10,7 @@ from django.core import checks as django_checks
 from tests.support.processes import ROOT
 
 BACKEND_PATH = "django_leasequeue.backend.LeaseQueueBackend"
-NEEDS_TASKS = pytest.mark.skipif(django.VERSION < (6, 0), reason="came with Django 6.0")
+NEEDS_TASKS = pytest.mark.skipif(django.VERSION < (6, 0), reason="Requires Django 6.0")
 
 
 @pytest.fixture
@@ -113,7 +113,9 @@ def test_backend_checks_are_run_by_manage_check(settings):
     assert [message.id for message in check()] == ["leasequeue.E405"]
 
 
-@pytest.mark.skipif(django.VERSION >= (6, 0), reason="has django.tasks")
+@pytest.mark.skipif(
+    django.VERSION >= (6, 0), reason="Requires a Django without django.tasks"
+)
 def test_backend_import_fails_without_django_tasks():
     """Before Django 6.0, importing the backend raises an ImportError that explains why."""
     with pytest.raises(ImportError, match=r"needs Django 6\.0.*this is Django 5\.2"):

@@ -284,7 +284,7 @@ def test_e010_middleware_is_dotted_paths(settings, path):
 
 @pytest.mark.parametrize("value", [{"days": 1}, {"failed": {"max": 1}}])
 def test_e009_retention_by_age_count_and_status(settings, value):
-    """Keys other than "age", "count" or a status are reported. See test_prune_rules.py."""
+    """Keys other than "age", "count" or a status are reported. See test_conf_retention.py."""
     assert problem_ids(settings, {"RETENTION": value}) == ["E009"]
 
 

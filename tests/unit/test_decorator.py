@@ -124,19 +124,19 @@ def test_async_task_is_detected_as_a_coroutine_function():
 
     @receiver(sold)
     @task
-    async def tell(sender, **kwargs):
+    async def notify(sender, **kwargs):
         senders.append(sender)
 
     class Teller:
         async def __call__(self, sender):
             senders.append(sender)
 
-    teller = task(name="teller")(Teller())
+    notify_task = task(name="notify_task")(Teller())
     sold.send("a")
-    async_to_sync(tell)("b")
-    async_to_sync(teller)("c")
+    async_to_sync(notify)("b")
+    async_to_sync(notify_task)("c")
     assert senders == ["a", "b", "c"]
-    assert task(name="again")(tell).options.is_async and teller.options.is_async
+    assert task(name="again")(notify).options.is_async and notify_task.options.is_async
     assert not iscoroutinefunction(add)
 
 

@@ -31,18 +31,18 @@ def checker(clock, monkeypatch):
     Each check returns the next item of `found`, or raises it if it's an exception.
     `made` counts the checks.
     """
-    looks = DependencyChecker("default")
-    looks.found, looks.made = [], 0
+    checker = DependencyChecker("default")
+    checker.found, checker.made = [], 0
 
     class Jobs:
         def using(self, alias):
             return self
 
         def start_after_groups(self, seen):
-            looks.made += 1
+            checker.made += 1
             answer = (
-                looks.found.pop(0)
-                if looks.found
+                checker.found.pop(0)
+                if checker.found
                 else DependencyCheckResult(0, has_waiting_jobs=False)
             )
             if isinstance(answer, Exception):
@@ -53,7 +53,7 @@ def checker(clock, monkeypatch):
         objects = Jobs()
 
     monkeypatch.setattr(dependency_checker, "Job", Model)
-    return looks
+    return checker
 
 
 def test_checks_at_startup_and_then_periodically(checker, clock):

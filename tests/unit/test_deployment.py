@@ -40,7 +40,9 @@ def test_systemd_unit_allows_graceful_shutdown():
     assert unit["Service"]["OOMPolicy"] == "continue"
 
 
-@pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="No systemd here")
+@pytest.mark.skipif(
+    not shutil.which("systemd-analyze"), reason="Requires systemd-analyze"
+)
 def test_systemd_unit_is_valid(tmp_path):
     [text] = documents.blocks("ini", PAGE)
     file = tmp_path / "jobs.service"

@@ -15,7 +15,7 @@ class CallableObject:
         """Accept an EndedRun and do nothing."""
 
 
-async def tell(ended):
+async def send_alert(ended):
     """An async callback."""
 
 
@@ -28,7 +28,7 @@ async def tell(ended):
         lambda ended, more=1: None,
         functools.partial(lambda more, ended: None, 1),
         CallableObject(),
-        tell,
+        send_alert,
         print,
         "shop.hooks.notify",
     ],
@@ -41,9 +41,9 @@ def test_valid_callbacks(callback):
     ("callback", "why"),
     [
         (3, "must be a function or its dotted path, not int"),
-        ([tell], "not list"),
-        ("tell", "such as 'shop.hooks.notify'; 'tell' is neither"),
-        ("shop.hooks:tell", "is neither"),
+        ([send_alert], "not list"),
+        ("send_alert", "such as 'shop.hooks.notify'; 'send_alert' is neither"),
+        ("shop.hooks:send_alert", "is neither"),
         ("", "is neither"),
         (lambda: None, "is called with one argument, the EndedRun"),
         (lambda ended, more: None, "missing a required argument: 'more'"),
@@ -60,8 +60,8 @@ def test_invalid_callback_is_rejected_by_the_decorator(option, callback, why):
 
 
 def test_dotted_path_is_imported_lazily():
-    with temporary_task(lambda: None, on_failure="surely_not_installed.tell"):
+    with temporary_task(lambda: None, on_failure="surely_not_installed.send_alert"):
         pass
-    assert import_callable(f"{__name__}.tell") is tell
+    assert import_callable(f"{__name__}.send_alert") is send_alert
     with pytest.raises(TypeError, match="is a tuple, not a function"):
         import_callable("django_leasequeue.hooks.CALLBACK_OPTIONS")

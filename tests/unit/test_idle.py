@@ -14,7 +14,7 @@ def test_listener_polls_immediately_and_again_when_it_starts_waiting(monkeypatch
     wakeup, line = Wakeup(), mock.Mock()
     listener = idle.NotificationSleep("default", wakeup)
     listener._subscription_state, listener._is_worker_asleep = (
-        idle.SubscriptionState.READY,
+        idle.NotifyListenerState.READY,
         True,
     )
     listener._update_subscription(line)

@@ -6,7 +6,7 @@ from django_leasequeue.jobs.claim import ClaimResult
 from django_leasequeue.worker.child.loop import JobIsolationPolicy
 
 EMPTY_CLAIM = ClaimResult([], None)
-SOLO_DUE = ClaimResult([], None, has_jobs_needing_own_process=True)
+SOLO_DUE = ClaimResult([], None, has_due_isolated_jobs=True)
 SINGLE_JOB_CLAIM = ClaimResult([object()], None)
 
 

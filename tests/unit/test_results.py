@@ -14,7 +14,7 @@ def poll_times(monkeypatch):
     now = [0.0]
     monkeypatch.setattr(clock, "now", lambda: now[0])
 
-    def looks(timeout, lasting=0.0):
+    def simulate_wait(timeout, lasting=0.0):
         seen = []
 
         def is_over():
@@ -30,7 +30,7 @@ def poll_times(monkeypatch):
         assert wait.Poller(is_over, timeout).wait() is False
         return seen
 
-    return looks
+    return simulate_wait
 
 
 def test_polling_interval_grows_with_the_wait(poll_times):

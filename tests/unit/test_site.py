@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.processes import ROOT
 
-pytest.importorskip("sphinx", reason="Not among the `docs` that are installed here")
+pytest.importorskip("sphinx", reason="Requires the `docs` extra")
 
 BROKEN_LINKS = {
     "[a page](nowhere.md)": "nowhere.md",

@@ -582,7 +582,7 @@ def test_an_earlier_deadline_shortens_the_sleep(deadlines, monkeypatch):
         assert item.checked.wait(DEADLINE)
 
 
-# --- What the supervisor is told about time limits
+# --- Reporting time limits to the supervisor
 
 
 class FakeReportPipe:

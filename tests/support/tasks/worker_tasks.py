@@ -88,7 +88,7 @@ def wait_for_shutdown(context, path):
     while not context.stopping:
         time.sleep(0.01)
     _append_line(path, "stopping")
-    return "told"
+    return "saw stopping"
 
 
 @task(takes_context=True)
@@ -113,14 +113,14 @@ def wait_for_cancel_request(context, path, obey):
 
 
 @task(takes_context=True, atomic=True, timeout=250)
-def tell_progress_atomically(context, path):
-    """Report progress in an atomic task, announce '<pid> told' and wait to be released."""
+def report_progress_atomically(context, path):
+    """Report progress in an atomic task, announce '<pid> reported' and wait to be released."""
     _report_progress(context, path)
 
 
 @task(takes_context=True)
-def tell_progress(context, path):
-    """Report progress outside a transaction, announce '<pid> told' and wait to be released."""
+def report_progress(context, path):
+    """Report progress outside a transaction, announce '<pid> reported' and wait to be released."""
     _report_progress(context, path)
 
 
@@ -134,7 +134,7 @@ def _report_progress(context, path):
     for done in range(100):
         context.progress(done, 100, "rows")
     context.progress(50, 100, "half")
-    _append_line(path, f"{os.getpid()} told")
+    _append_line(path, f"{os.getpid()} reported")
     with open(f"{path}.go", "rb", buffering=0) as go:
         go.read(1)
 

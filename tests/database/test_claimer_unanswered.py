@@ -53,7 +53,7 @@ class NoSleepWakeup(Wakeup):
 @pytest.fixture(autouse=True)
 def skip_on_sqlite():
     if connection.vendor == "sqlite":
-        pytest.skip("no line to a file breaks")
+        pytest.skip("SQLite has no connection to lose")
 
 
 @pytest.fixture
@@ -147,7 +147,8 @@ def test_no_extra_query_without_lost_claim(claimer):
 
 
 @pytest.mark.skipif(
-    connection.vendor != "postgresql", reason="others roll back when the line breaks"
+    connection.vendor != "postgresql",
+    reason="Other databases roll back when the connection is lost",
 )
 def test_connection_breaks_while_claim_waits_for_lock(leases):
     """PostgreSQL doesn't notice the disconnect, and commits once it gets the lock."""
