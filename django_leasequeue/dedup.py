@@ -117,7 +117,7 @@ def annotate_dedup_window_and_expiry(
 ) -> models.QuerySet[Job]:
     """Annotate jobs with the two flags that decide whether they still block duplicates.
 
-    `in_window` is true until the `ttl` of the job's dedup id runs out. `job_has_expired` is
+    `in_window` is true until the `ttl` of the job's dedup id runs out. `has_expired` is
     true if the job didn't start before its `expires_at`.
     """
     return rows.annotate(

@@ -409,7 +409,7 @@ def _render_changelist_link(site: str, model: str, text: str, **filters: str) ->
 
 
 @admin.display(description=gettext_lazy("timeline"))
-def render_timeline(job: AnnotatedJob) -> str:
+def timeline(job: AnnotatedJob) -> str:
     """Render all events of the job in chronological order."""
     events = history.build_timeline(
         job, get_recent_steps(job), partial(get_step_result_preview, job)
@@ -433,7 +433,7 @@ def render_timeline(job: AnnotatedJob) -> str:
 
 
 @admin.display(description=gettext_lazy("steps"))
-def render_steps(job: AnnotatedJob) -> Any:
+def steps(job: AnnotatedJob) -> Any:
     """Render the job's steps (parts of the task whose results are stored) as a table.
 
     The oldest step comes first. Steps from before the job was last rerun or manually

@@ -34,10 +34,10 @@ from django_leasequeue.admin.job_page import (
     describe_job_holding_dedup_id,
     get_current_round_steps,
     render_errors,
-    render_steps,
-    render_timeline,
     render_wait_or_run_time,
     render_why_not_running,
+    steps,
+    timeline,
 )
 from django_leasequeue.models import Job
 from django_leasequeue.workflows import dependencies
@@ -47,8 +47,8 @@ TASK_FIELD = display.make_field_display(Job, "task", display.truncate_name)
 DEDUP_ID_FIELD = display.make_field_display(Job, "dedup_id", display.truncate_name)
 ERRORS_FIELD = display.make_field_display(Job, "errors", render_errors)
 EVENTS_FIELD = display.make_field_display(Job, "events", job_page.render_events)
-STEPS_FIELD: Any = render_steps
-TIMELINE_FIELD: Any = render_timeline
+STEPS_FIELD: Any = steps
+TIMELINE_FIELD: Any = timeline
 _DEDUP_ID_COLUMNS = ("dedup_id", "released_dedup_id")
 # Fields that are empty for most jobs, and are left off a job's page when they are. Each
 # field name maps to the model columns that decide this: the field is shown if any of

@@ -37,9 +37,9 @@ if TYPE_CHECKING:
 # Seconds to retry a write after transient errors. This can be short, because a periodic
 # check soon wakes any jobs that a failed write has left blocked.
 RETRY_SECONDS = 5.0
-# After the periodic check has unblocked a job for a concurrency key, it leaves that key
-# alone for this many seconds. The job may not have started only because all workers are
-# busy, and then unblocking another wouldn't help.
+# Minimum interval at which the periodic check unblocks jobs of the same concurrency
+# key. The job that it unblocked last may still be waiting for a free worker, and then
+# unblocking another wouldn't help.
 _MIN_WAKE_INTERVAL_SECONDS = 10.0
 # Seconds for which a concurrency key must be unused before its row is deleted.
 _PRUNE_AFTER_SECONDS = 3600.0

@@ -463,9 +463,9 @@ def returning_clause(connection: BaseDatabaseWrapper, model: type[models.Model])
 def fetch_inserted_ids(cursor: CursorWrapper, count: int) -> list[int]:
     """Return the ids from the RETURNING clause of an INSERT of `count` rows.
 
-    If there are too many ids, the last ones are valid. MariaDB in a Galera cluster
-    automatically retries a statement that conflicts with another node, after it has
-    already sent the ids of the first try.
+    MariaDB in a Galera cluster automatically retries a statement that conflicts with
+    another node. The result then contains the ids of the failed try too, followed by the
+    valid ones, so only the last `count` ids are returned.
     """
     return [pk for (pk,) in cursor.fetchall()][-count:]
 

@@ -136,7 +136,7 @@ class ClaimResult(NamedTuple):
     # more jobs may be due now, and None if no job is waiting.
     seconds_until_due: float | None
     # Whether any due job must run in a process of its own.
-    has_jobs_needing_own_process: bool = False
+    has_due_isolated_jobs: bool = False
     # Whether jobs with a concurrency key were due.
     found_jobs_with_concurrency_key: bool = False
     # Whether more expired jobs may remain, so that the next claim should check again.
@@ -155,7 +155,7 @@ class _PollResult(NamedTuple):
     # waiting for a rate or concurrency limit, the list also has the seconds until they
     # must be checked again.
     seconds_until_due: list[float]
-    has_jobs_needing_own_process: bool
+    has_due_isolated_jobs: bool
     processed_jobs_waiting_for_limits: bool
 
 
@@ -204,7 +204,7 @@ def _claim_due_jobs(rows: QuerySet[Job], request: ClaimRequest) -> ClaimResult:
     return ClaimResult(
         jobs=_build_claimed_jobs(started.rows, request, sent_at),
         seconds_until_due=0.0 if more_expired else min(waits, default=None),
-        has_jobs_needing_own_process=poll.has_jobs_needing_own_process,
+        has_due_isolated_jobs=poll.has_due_isolated_jobs,
         found_jobs_with_concurrency_key=started.found_jobs_with_concurrency_key,
         may_have_more_expired_jobs=more_expired,
         processed_jobs_waiting_for_limits=poll.processed_jobs_waiting_for_limits
@@ -240,7 +240,7 @@ def _poll_for_due_jobs(rows: QuerySet[Job], request: ClaimRequest) -> _PollResul
     return _PollResult(
         due_lanes=[lane for lane in requested if lane.due_in_seconds <= 0],
         seconds_until_due=waits,
-        has_jobs_needing_own_process=any(
+        has_due_isolated_jobs=any(
             lane.solo and lane.due_in_seconds <= 0 for lane in lanes
         ),
         processed_jobs_waiting_for_limits=moved,

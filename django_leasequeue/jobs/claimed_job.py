@@ -18,7 +18,7 @@ from django_leasequeue.fields import decode_json_column
 from django_leasequeue.states import Status
 
 # A claimed job's lease duration, safety buffer and time of last renewal, all in seconds.
-LeaseAndSafetyBuffer = tuple[float, float, float]
+LeaseTerms = tuple[float, float, float]
 # This datetime is naive because MySQL and SQLite return naive datetimes in UTC.
 _EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001
 
@@ -231,9 +231,9 @@ def _to_timestamp(at: db.RawTimestamp | None) -> float | None:
     return at
 
 
-def group_by_lease_and_safety_buffer(
+def group_by_lease_terms(
     jobs: list[ClaimedJob],
-) -> dict[LeaseAndSafetyBuffer, list[int]]:
+) -> dict[LeaseTerms, list[int]]:
     """Group the ids of claimed jobs by lease duration, safety buffer and time of last renewal."""
     terms = defaultdict(list)
     for job in jobs:

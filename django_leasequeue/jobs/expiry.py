@@ -40,7 +40,7 @@ _MAX_SWEEP_SECONDS = 0.5
 # How long to wait before checking an expired job again if it couldn't be cancelled,
 # because its row was locked or a worker had claimed it.
 _EXPIRY_RECHECK_DELAY = timedelta(seconds=1)
-# Check a job that can expire within this time, even if its expiry is much later. The
+# Maximum time until a job's next expiry check, even if the job expires much later. The
 # check deletes the job's Expiry row if the job has already run, which keeps unneeded
 # rows from accumulating.
 _MAX_EXPIRY_CHECK_DELAY = timedelta(days=1)

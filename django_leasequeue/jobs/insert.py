@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 MAX_ROWS_PER_INSERT = 1000
 MAX_BYTES_PER_INSERT = 4 * 1024 * 1024
 # Maximum number of GroupWait rows per INSERT.
-_GROUP_WAIT_BATCH_SIZE = 500
+_MAX_GROUP_WAIT_ROWS_PER_INSERT = 500
 # Columns whose values are already encoded as JSON strings.
 JSON_ENCODED_COLUMNS = ("args", "kwargs")
 _NOW = db.DatabaseNow()
@@ -346,7 +346,7 @@ def create_group_wait_rows(
         model: type[GroupWait] = db.get_model_from_same_app(rows.model, "GroupWait")
         model._base_manager.using(rows.db).bulk_create(
             [model(job_id=pk, group=group) for pk, group in waiting],
-            batch_size=_GROUP_WAIT_BATCH_SIZE,
+            batch_size=_MAX_GROUP_WAIT_ROWS_PER_INSERT,
         )
 
 

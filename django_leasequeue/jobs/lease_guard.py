@@ -47,7 +47,7 @@ _LEASE_COLUMNS = (
     "cancel_requested_at",
     "superseded_by",
     "worker",
-    "lasts",
+    "has_valid_lease",
 )
 
 
@@ -56,12 +56,12 @@ def read_leases(
 ) -> dict[int, dict[str, Any]]:
     """Read the current lease columns of these jobs without locking, and return them by job id.
 
-    Each row's "lasts" value is True if more than `buffer` seconds of its lease remain.
+    "has_valid_lease" is True if more than `buffer` seconds of the lease remain.
     """
     # Check the lease in the same query as the other columns, because the row could
     # change between two queries.
-    lasts = Q(processing_until__gt=db.DatabaseNow(buffer))
-    jobs = rows.filter(pk__in=ids).annotate(lasts=lasts)
+    has_valid_lease = Q(processing_until__gt=db.DatabaseNow(buffer))
+    jobs = rows.filter(pk__in=ids).annotate(has_valid_lease=has_valid_lease)
     return {row["pk"]: row for row in jobs.values(*_LEASE_COLUMNS)}
 
 
@@ -81,7 +81,9 @@ def get_lease_loss_reason(
         return "another worker has claimed it since"
     if row["status"] != Status.RUNNING or row["processing_token"] != job.token:
         return f"it was released and is now {row['status']}"
-    return None if row["lasts"] else f"its lease expired before {failed_write}"
+    return (
+        None if row["has_valid_lease"] else f"its lease expired before {failed_write}"
+    )
 
 
 def check_claim_token(rows: QuerySet[Job], job: ClaimedJob) -> None:

@@ -45,8 +45,8 @@ if TYPE_CHECKING:
     from django_leasequeue.models import Job
 
 _FINISHED_FILTER = {"status__in": sorted(FINAL)}
-# Maps the id of each job that couldn't be retried to the reason. The name of the job's
-# group is added as a key too, so that jobs that wait for that group are also skipped.
+# The reasons why jobs couldn't be retried, keyed by job id. Each reason is also stored
+# under the name of the job's group, so that the jobs that wait for the group are skipped.
 SkipReasons = MutableMapping[DependencyNode, DedupAcquireResult]
 
 

@@ -275,7 +275,8 @@ def _awaits_retry(job: Job, error_at: str) -> bool:
     if not job.claims or not _is_from_latest_run(job, error_at):
         return False
     last = job.errors[-1]
-    # An entry with "times" is an error that doesn't use up an attempt, such as an unknown task.
+    # Errors that don't use up an attempt, such as an unknown task, are stored with a
+    # repeat count under the key "times".
     if "times" in last:
         return bool(last.get("round", job.round) == job.round)
     return job.attempts > 0 and "death" not in last

@@ -340,9 +340,9 @@ class JobQuerySet(WorkerQuerySetMethods):
         return result
 
     @queryset_only
-    async def achange(self, **wanted: Unpack[ChangeKeywords]) -> ChangeResult:
+    async def achange(self, **changes: Unpack[ChangeKeywords]) -> ChangeResult:
         """See change()."""
-        return await sync_to_async(self.change)(**wanted)
+        return await sync_to_async(self.change)(**changes)
 
     @queryset_only
     def force_release(

@@ -23,7 +23,7 @@ QUARTER_HOUR = timedelta(minutes=15)
 HOUR_CHART_BARS, DAY_CHART_BARS = 60, 96
 # Workers normally store the job counts for a minute within this time after it ends. If
 # they take longer, the chart shows the missing minutes as a gap.
-_MAX_COUNTING_DELAY = timedelta(minutes=3)
+_MAX_MINUTE_COUNTS_LAG = timedelta(minutes=3)
 
 
 # Failures and LastFailure are used by failure_counts.py. They are defined here because
@@ -103,7 +103,7 @@ def read_chart_history(using: str) -> History:
     )
     until = records[-1][0] + MINUTE if records else None
     end = floor_to_minute(now)
-    if until is not None and end - until <= _MAX_COUNTING_DELAY:
+    if until is not None and end - until <= _MAX_MINUTE_COUNTS_LAG:
         end = until
     last_quarter = end - (end - datetime.min.replace(tzinfo=end.tzinfo)) % QUARTER_HOUR
     if last_quarter == end:
@@ -154,7 +154,8 @@ _MAX_MINUTES_TO_COUNT, _MAX_TASKS_PER_STATUS, _MAX_INDEX_LOOKUPS = 60, 1000, 100
 _MAX_COUNT_PER_MINUTE = 10_000_000
 # The maximum number of jobs to scan when counting dispatches. Beyond it, the count is left NULL.
 _MAX_DISPATCHES_SCANNED = 500_000
-# Tally rows are kept for a day, plus a margin because the day chart may start slightly earlier.
+# How long the per-minute job counts are kept: a day, plus a margin because the first
+# bar of the dashboard's chart may begin slightly more than a day ago.
 _MINUTE_COUNTS_RETENTION = timedelta(hours=25)
 
 

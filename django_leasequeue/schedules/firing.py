@@ -191,12 +191,12 @@ def _create_jobs_for_occurrences(
         if index and clock.now() > deadline:
             return ScheduleRunResult(schedule, created, skipped), len(ticks) - index
         job, reason = _create_job_for_occurrence(schedule, jobs, tick)
-        created += _update_schedule_stats(schedule, tick, job, reason).jobs
+        created += _record_run_on_schedule(schedule, tick, job, reason).jobs
         skipped = reason or skipped
     return ScheduleRunResult(schedule, created, skipped), 0
 
 
-def _update_schedule_stats(
+def _record_run_on_schedule(
     schedule: ScheduleWithReadTime, tick: datetime, job: Job | None, reason: str
 ) -> ScheduleRunResult:
     """Record one scheduled run on the Schedule instance, without saving it.
@@ -316,7 +316,7 @@ def _create_due_jobs_in_batch(
     def record(
         schedule: ScheduleWithReadTime, tick: datetime, job: Job | None, reason: str
     ) -> None:
-        fired = result.results_by_schedule[schedule.pk] = _update_schedule_stats(
+        fired = result.results_by_schedule[schedule.pk] = _record_run_on_schedule(
             schedule, tick, job, reason
         )
         changes[schedule.pk] = _get_columns_after_run(rows, fired, tick)

@@ -26,8 +26,8 @@ from django_leasequeue.tasks.job_spec import (
 )
 from django_leasequeue.tasks.options import TaskOptions
 
-# Jobs may share an option or column value only if it has one of these types. Any other
-# type is assumed to be mutable.
+# The jobs of a batch may refer to the same Python object for an option or column only if
+# it has one of these types. Any other type is assumed to be mutable.
 _IMMUTABLE_TYPES = (
     NoneType,
     int,

@@ -133,7 +133,10 @@ class StallReportingRetry(DatabaseRetry):
 
     def record_failure(self, error: Exception) -> float:
         connection: Any = connections[self.database]
-        if isinstance(error, Error | connection.Database.Error) and _can_open_file():
+        if (
+            isinstance(error, Error | connection.Database.Error)
+            and _has_free_file_descriptor()
+        ):
             self._reset_local_failures()
         else:
             now = clock.now()
@@ -159,7 +162,7 @@ class StallReportingRetry(DatabaseRetry):
             liveness.set_queries_failing(False)
 
 
-def _can_open_file() -> bool:
+def _has_free_file_descriptor() -> bool:
     """Return whether the process can still open a file.
 
     If it has run out of file descriptors, database drivers raise connection errors that

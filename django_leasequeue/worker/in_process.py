@@ -32,7 +32,7 @@ from django_leasequeue.exceptions import JobNotRunnable
 from django_leasequeue.jobs.claim import ClaimResult
 from django_leasequeue.jobs.claimed_job import (
     ClaimedJob,
-    group_by_lease_and_safety_buffer,
+    group_by_lease_terms,
     new_claim_token,
 )
 from django_leasequeue.jobs.queues import shortest_lease
@@ -92,7 +92,7 @@ class InProcessWorker:
         self, options: WorkerOptions, progress: DrainProgress, register: bool = True
     ) -> None:
         self._options = replace(options, suspects="between")
-        self.max_claimed_jobs = options.max_claimed_jobs
+        self.max_held_jobs = options.max_held_jobs
         self._drain_progress = progress
         self._loop_wakeup = Wakeup()
         self.stop = StopState(self._loop_wakeup.wake)
@@ -203,9 +203,7 @@ class InProcessWorker:
 
     def report_claimed_jobs(self, token: UUID, jobs: list[ClaimedJob]) -> None:
         if jobs:
-            self._lease_keeper.add_claimed_jobs(
-                token, group_by_lease_and_safety_buffer(jobs)
-            )
+            self._lease_keeper.add_claimed_jobs(token, group_by_lease_terms(jobs))
         else:
             self._lease_table.remove_token(token)
 

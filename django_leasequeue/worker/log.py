@@ -31,7 +31,8 @@ from django_leasequeue.tasks.tracebacks import (
     safe_str,
 )
 
-# Outcome labels, which are used in log messages and to count runs.
+# Outcome labels, which are used in log messages and to count runs. run_job() returns
+# them too, so their values must not change.
 SUCCEEDED = "succeeded"
 FAILED = "failed"
 RETRIED = "to be retried"

@@ -35,7 +35,7 @@ from uuid import UUID
 from django_leasequeue import clock
 from django_leasequeue.jobs.claimed_job import (
     ClaimedJob,
-    group_by_lease_and_safety_buffer,
+    group_by_lease_terms,
 )
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.liveness import StallDetectionPause
@@ -254,7 +254,7 @@ class SupervisorLink(Protocol):
     def report_job_started(self, job: ClaimedJob, index: int) -> None:
         """Report that a job is about to run, so that a crash can be attributed to it.
 
-        `index` is a number below `max_claimed_jobs`, reserved for the job until its
+        `index` is a number below `max_held_jobs`, reserved for the job until its
         outcome is stored.
         """
 
@@ -289,7 +289,7 @@ class SupervisorLink(Protocol):
         """Report that there are due jobs that must run in isolation, in a process of their own."""
 
     @property
-    def max_claimed_jobs(self) -> int:
+    def max_held_jobs(self) -> int:
         """The maximum number of jobs that this process may hold at a time."""
         ...
 
@@ -428,7 +428,7 @@ class PipeToSupervisor:
         self.are_jobs_released_on_exit = True
 
     @property
-    def max_claimed_jobs(self) -> int:
+    def max_held_jobs(self) -> int:
         return self._started_jobs.capacity
 
     def register_claim_token(self, token: UUID) -> bool:
@@ -437,7 +437,7 @@ class PipeToSupervisor:
         )
 
     def report_claimed_jobs(self, token: UUID, jobs: list[ClaimedJob]) -> None:
-        for term, ids in group_by_lease_and_safety_buffer(jobs).items():
+        for term, ids in group_by_lease_terms(jobs).items():
             self._sender.send(
                 {"do": "claimed", "token": token.hex, "term": term, "ids": ids}
             )

@@ -101,7 +101,7 @@ class WorkerOptions:
         return QueueSelection.parse(self.queues, self.exclude)
 
     @property
-    def max_claimed_jobs(self) -> int:
+    def max_held_jobs(self) -> int:
         """The maximum number of jobs that a process may have claimed but not yet finished.
 
         A job counts as finished once its outcome is stored.

@@ -54,7 +54,8 @@ _MAX_START_DELAY_SECONDS, _SLOW_CALL_SECONDS = 0.5, 0.1
 # takes as long as an empty job, so only this many jobs wait in each period of
 # _WINDOW_SECONDS.
 _MAX_WAITS_PER_WINDOW, _WINDOW_SECONDS = 50, 0.1
-# If more log records or spans than this are queued, every job waits for them before it starts.
+# If more log records or spans than this are queued, each job waits for the backlog to
+# be written before it starts.
 _OUTPUT_BACKLOG_THRESHOLD = 200
 # Minimum interval between two warnings about dropped output.
 _DROP_WARNING_INTERVAL_SECONDS = 60.0

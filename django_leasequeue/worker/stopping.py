@@ -92,7 +92,7 @@ class StopState:
         self.requested_at = 0.0
         self._immediate_stop_requested_at = 0.0
         # The reason why this process is to be replaced, or "" if it is not.
-        self.replacement_reason = ""
+        self.process_replacement_reason = ""
         self._wake_callback = wake
 
     def request(self, level: StopLevel, reason: str) -> None:
@@ -108,7 +108,7 @@ class StopState:
 
     def retire(self, reason: str) -> None:
         """Make the process stop claiming and exit once its jobs finish, however long they take."""
-        self.replacement_reason = reason
+        self.process_replacement_reason = reason
         self._wake_callback()
 
     def get_deadline(self, seconds: float) -> float:

@@ -69,8 +69,8 @@ def chain(*stages: JobSpec | Sequence[JobSpec]) -> list[JobSpec]:
     for stage in stages:
         current: list[JobSpec] = []
         # In chain(a, chain(b, c), d), d only needs to wait for c, since c waits for b.
-        # `in_stage` holds the id() of each spec in this stage, and `continued` of
-        # those, like b, that a later spec of a nested chain already waits for.
+        # `in_stage` holds the id() of each JobSpec in this stage. `continued` holds the
+        # id() of each one that, like b, has a successor in a nested chain.
         in_stage: set[int] = set()
         continued: set[int] = set()
         for spec in _as_list(stage):

@@ -126,7 +126,7 @@ def _lock_predecessors(
         for row in columns.filter(pk__in=id_batch)
     ]
     predecessors += [row for group in groups for row in columns.filter(group=group)]
-    has_long_retention = cache(_has_long_retention)
+    has_long_retention = cache(_retention_outlasts_transaction)
     protected = inserted | {
         pk
         for pk, status, task, queue, _ in predecessors
@@ -170,7 +170,7 @@ def _check_job_ids_not_reused(
         raise JobGone(min(pk for pk, _ in missing))
 
 
-def _has_long_retention(task: str, queue: str) -> bool:
+def _retention_outlasts_transaction(task: str, queue: str) -> bool:
     """Return whether the task's finished jobs are kept for longer than a transaction can last."""
     try:
         registry.get(task)

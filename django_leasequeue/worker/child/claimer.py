@@ -356,7 +356,8 @@ class UnansweredClaimTracker:
     def _release_jobs_for_token(self, token: UUID, is_past_deadline: bool) -> bool:
         """Release the jobs that were claimed with `token`.
 
-        Return True if none are left and the claim query can no longer take any.
+        Return True if no job has the token any more, and the claim query is known to
+        have ended.
         """
         jobs = Job.objects.using(self._database)
         if not jobs.release(token) and not is_past_deadline:

@@ -122,8 +122,8 @@ class Executor:
         # Each started job is recorded in a fixed-size table in shared memory, for the
         # supervisor to read. The table's size limits how many jobs this process may
         # hold. The deque lists the table's unused entries.
-        self._max_claimed_jobs = link.max_claimed_jobs
-        self._free_job_table_indexes = deque(range(self._max_claimed_jobs))
+        self._max_held_jobs = link.max_held_jobs
+        self._free_job_table_indexes = deque(range(self._max_held_jobs))
         # Wake the worker loop to claim more jobs once the free capacity reaches this
         # minimum. `_has_woken_loop` prevents waking it repeatedly.
         self._min_free_capacity_to_claim, self._has_woken_loop = 1, False
@@ -150,7 +150,7 @@ class Executor:
         when there is room again.
         """
         self._has_woken_loop = False
-        if self._has_too_many_claimed_jobs:
+        if self._holds_too_many_jobs:
             self._is_claiming_paused = True
             return 0
         prefetch = self._get_prefetch_count()
@@ -166,12 +166,12 @@ class Executor:
         )
 
     @property
-    def _has_too_many_claimed_jobs(self) -> bool:
+    def _holds_too_many_jobs(self) -> bool:
         """Whether this process holds too many jobs or pending callbacks to claim more."""
         held = len(self._held_runs)
         return (
             self._callback_threads.is_full
-            or held > self._max_claimed_jobs - MAX_JOBS_PER_CLAIM
+            or held > self._max_held_jobs - MAX_JOBS_PER_CLAIM
         )
 
     @property
@@ -334,9 +334,8 @@ class Executor:
         # clock. The job hasn't started, so it isn't worth asking the database whether
         # the lease is still valid.
         is_lost = run.context.told_why is not None or not run.job.has_valid_lease
-        # If the deadline for starting the job seems to have passed, put the job back in
-        # the queue. Whether it has really expired is decided there, by the database's
-        # clock.
+        # If the job has expired according to the local clock, release it instead of
+        # starting it. The database's clock then decides whether it has really expired.
         is_late = (
             run.job.start_deadline is not None and clock.now() >= run.job.start_deadline
         )
@@ -488,7 +487,7 @@ class Executor:
 
     def _wake_loop_if_waiting(self) -> None:
         """Wake the loop if it is waiting for the number of held jobs to drop."""
-        if self._is_claiming_paused and not self._has_too_many_claimed_jobs:
+        if self._is_claiming_paused and not self._holds_too_many_jobs:
             self._is_claiming_paused = False
             self._wake_worker_loop()
         # The worker loop may be waiting for all of its jobs to finish. It does that at

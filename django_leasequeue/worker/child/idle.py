@@ -106,7 +106,7 @@ def create_idle_sleep(options: WorkerOptions, wakeup: Wakeup) -> IdleSleep:
     return NotificationSleep(options.database, wakeup)
 
 
-class SubscriptionState(Enum):
+class NotifyListenerState(Enum):
     """The state of a worker's subscription to PostgreSQL notifications about new jobs."""
 
     DISCONNECTED = "no connection"
@@ -126,7 +126,7 @@ class NotificationSleep(IdleSleep):
         self._database = database
         self._listener_wakeup_pipe = SelfPipe()
         self._lock = threading.Lock()
-        self._subscription_state = SubscriptionState.DISCONNECTED
+        self._subscription_state = NotifyListenerState.DISCONNECTED
         # Notifications received since the loop last woke up, and wake-ups since it last
         # found a job.
         self._pending_notifications = self._empty_wakeups = 0
@@ -149,9 +149,9 @@ class NotificationSleep(IdleSleep):
 
     @property
     def poll_interval(self) -> float:
-        if self._subscription_state is SubscriptionState.DISCONNECTED:
+        if self._subscription_state is NotifyListenerState.DISCONNECTED:
             return conf.poll_interval
-        if self._subscription_state is SubscriptionState.SUSPENDED:
+        if self._subscription_state is NotifyListenerState.SUSPENDED:
             return min(
                 self._notification_pause_seconds / _POLLS_PER_NOTIFICATION_PAUSE,
                 conf.poll_interval,
@@ -170,7 +170,7 @@ class NotificationSleep(IdleSleep):
             self._pending_notifications = 0
             if not self._is_worker_asleep:
                 return
-            must_register = self._subscription_state is SubscriptionState.READY
+            must_register = self._subscription_state is NotifyListenerState.READY
         if must_register:
             self._listener_wakeup_pipe.wake()
         self._wakeup.sleep(seconds)
@@ -212,11 +212,11 @@ class NotificationSleep(IdleSleep):
                     error,
                     extra={"database": self._database},
                 )
-                self._set_subscription_state(SubscriptionState.DISCONNECTED)
+                self._set_subscription_state(NotifyListenerState.DISCONNECTED)
                 break
             except Exception as error:
                 pause = retry.record_failure(error)
-                self._set_subscription_state(SubscriptionState.DISCONNECTED)
+                self._set_subscription_state(NotifyListenerState.DISCONNECTED)
                 # Wake the worker loop so that it polls. It may be in a long sleep,
                 # waiting for notifications that can no longer arrive.
                 self._wakeup.wake()
@@ -227,7 +227,7 @@ class NotificationSleep(IdleSleep):
     def _listen_for_notifications(self, listener: db.NotifyListener) -> None:
         """Listen for notifications until close() is called. Database errors are propagated."""
         checked_at = clock.now()
-        self._set_subscription_state(SubscriptionState.READY)
+        self._set_subscription_state(NotifyListenerState.READY)
         # Notifications are enabled when the worker loop next goes to sleep.
         self._wakeup.wake()
         with DefaultSelector() as selector:
@@ -256,19 +256,19 @@ class NotificationSleep(IdleSleep):
                 self._check_notification_overload(),
             )
         if (
-            self._subscription_state is SubscriptionState.SUSPENDED
+            self._subscription_state is NotifyListenerState.SUSPENDED
             and now >= self._subscription_changed_at + self._notification_pause_seconds
         ):
-            self._set_subscription_state(SubscriptionState.READY)
+            self._set_subscription_state(NotifyListenerState.READY)
         match self._subscription_state:
-            case SubscriptionState.READY if asleep:
+            case NotifyListenerState.READY if asleep:
                 with StatementTimeout(self._database):
                     listener.start_waiting()
-                self._set_subscription_state(SubscriptionState.WAITING)
+                self._set_subscription_state(NotifyListenerState.WAITING)
                 self._extra_poll_times = [
                     now + seconds for seconds in (0.0, *_EXTRA_POLL_DELAYS)
                 ]
-            case SubscriptionState.WAITING if is_overloaded:
+            case NotifyListenerState.WAITING if is_overloaded:
                 lasted = now - self._subscription_changed_at
                 with StatementTimeout(self._database):
                     listener.stop_waiting()
@@ -278,7 +278,7 @@ class NotificationSleep(IdleSleep):
                 )
                 if lasted > self._notification_pause_seconds:
                     self._notification_pause_seconds = _MIN_NOTIFICATION_PAUSE_SECONDS
-                self._set_subscription_state(SubscriptionState.SUSPENDED)
+                self._set_subscription_state(NotifyListenerState.SUSPENDED)
                 self._extra_poll_times = []
                 # Without notifications, the worker loop must poll more often.
                 self._wakeup.wake()
@@ -302,14 +302,14 @@ class NotificationSleep(IdleSleep):
         if wakes:
             self._wakeup.wake()
 
-    def _set_subscription_state(self, state: SubscriptionState) -> None:
+    def _set_subscription_state(self, state: NotifyListenerState) -> None:
         with self._lock:
             self._subscription_state, self._subscription_changed_at = state, clock.now()
 
     def _get_next_wakeup_time(self, latest_time: float) -> float:
         if self._extra_poll_times:
             latest_time = min(latest_time, self._extra_poll_times[0])
-        if self._subscription_state is SubscriptionState.SUSPENDED:
+        if self._subscription_state is NotifyListenerState.SUSPENDED:
             latest_time = min(
                 latest_time,
                 self._subscription_changed_at + self._notification_pause_seconds,

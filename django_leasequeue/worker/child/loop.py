@@ -35,7 +35,7 @@ from django_leasequeue.worker.stopping import StopLevel, StopState
 from django_leasequeue.worker.threads import without_tracing
 
 # Seconds between checks for expired leases and for prefetched jobs that haven't started.
-_CLAIMED_JOB_CHECK_INTERVAL_SECONDS = 0.5
+_HELD_JOB_CHECK_INTERVAL_SECONDS = 0.5
 # Seconds allowed for storing the last outcomes in a graceful and in an immediate
 # shutdown. Jobs whose outcomes aren't stored by then run again.
 _OUTCOME_FLUSH_SECONDS, _IMMEDIATE_OUTCOME_FLUSH_SECONDS = 5.0, 1.0
@@ -80,8 +80,8 @@ class WorkerLoop:
         self._jobs_until_stop = options.stop_after
         self._jobs_until_process_restart = options.max_jobs
         # The `clock.now()` time of the next check on running and prefetched jobs.
-        self._next_claimed_job_check_at = 0.0
-        self._own_process_policy = JobIsolationPolicy(options.suspects)
+        self._next_held_job_check_at = 0.0
+        self._isolation_policy = JobIsolationPolicy(options.suspects)
         reachability = DatabaseReachability(options.database)
         self._claimer = claimer or Claimer(options, worker, link, wakeup, reachability)
         self._executor = Executor(
@@ -139,7 +139,7 @@ class WorkerLoop:
             while (
                 not self._stop_state.is_requested
                 and self._jobs_until_stop != 0
-                and not self._stop_state.replacement_reason
+                and not self._stop_state.process_replacement_reason
             ):
                 self._claim_and_start_jobs()
                 stall_watch.record_progress()
@@ -150,7 +150,7 @@ class WorkerLoop:
             # number of jobs left for the new process is known only after this one
             # exits.
             if (
-                self._stop_state.replacement_reason
+                self._stop_state.process_replacement_reason
                 and not self._stop_state.is_requested
                 and self._jobs_until_stop is None
             ):
@@ -196,14 +196,14 @@ class WorkerLoop:
 
     def _claim_and_start_jobs(self) -> None:
         """Claim once, then start the claimed jobs or sleep until there may be new ones."""
-        self._check_claimed_jobs()
+        self._check_held_jobs()
         self._executor.queue_callbacks_for_killed_runs()
         limit = self._executor.get_max_jobs_to_claim()
         for remaining in (self._jobs_until_stop, self._jobs_until_process_restart):
             limit = limit if remaining is None else min(limit, remaining)
-        solo = self._own_process_policy.should_claim_isolated_job(len(self._held_runs))
+        solo = self._isolation_policy.should_claim_isolated_job(len(self._held_runs))
         if limit < 1 or solo is None:
-            self._wakeup.sleep(_CLAIMED_JOB_CHECK_INTERVAL_SECONDS)
+            self._wakeup.sleep(_HELD_JOB_CHECK_INTERVAL_SECONDS)
             return
         # Note whether jobs are running before the claim, not after it. A job that
         # finishes just after an empty claim may make another job due, and the worker
@@ -214,8 +214,8 @@ class WorkerLoop:
         )
         if claim is None:
             return
-        self._own_process_policy.record_claim_result(solo, claim)
-        if self._own_process_policy.needs_isolated_child_process(claim):
+        self._isolation_policy.record_claim_result(solo, claim)
+        if self._isolation_policy.needs_isolated_child_process(claim):
             self._supervisor_link.report_isolated_jobs_due()
         if claim.jobs:
             self._executor.start_jobs(claim.jobs)
@@ -236,7 +236,7 @@ class WorkerLoop:
             # them may now be able to start.
             return
         if (
-            self._own_process_policy.should_claim_isolated_job(len(self._held_runs))
+            self._isolation_policy.should_claim_isolated_job(len(self._held_runs))
             != solo
         ):
             # Without sleeping, switch between claiming ordinary jobs and jobs that must run alone.
@@ -252,7 +252,7 @@ class WorkerLoop:
         pause = self._poll_backoff.next_delay(
             claim.seconds_until_due, self._idle_sleep.poll_interval
         )
-        max_sleep = _CLAIMED_JOB_CHECK_INTERVAL_SECONDS if self._held_runs else inf
+        max_sleep = _HELD_JOB_CHECK_INTERVAL_SECONDS if self._held_runs else inf
         self._idle_sleep.sleep(
             min(pause, max_sleep, max(self._dependency_checker.seconds_until_check, 0))
         )
@@ -268,11 +268,11 @@ class WorkerLoop:
             if self._jobs_until_process_restart == 0:
                 self._stop_state.retire(f"it has run {self._options.max_jobs} jobs")
 
-    def _check_claimed_jobs(self) -> None:
+    def _check_held_jobs(self) -> None:
         """Detect expired leases, release jobs that haven't started, and check dependencies."""
-        if clock.now() >= self._next_claimed_job_check_at:
-            self._next_claimed_job_check_at = (
-                clock.now() + _CLAIMED_JOB_CHECK_INTERVAL_SECONDS
+        if clock.now() >= self._next_held_job_check_at:
+            self._next_held_job_check_at = (
+                clock.now() + _HELD_JOB_CHECK_INTERVAL_SECONDS
             )
             self._held_runs.log_expired_leases()
             self._executor.release_unstarted_jobs()
@@ -311,7 +311,7 @@ class WorkerLoop:
             "Worker %s stopped claiming jobs: %s.",
             self._worker_name,
             self._stop_state.reason
-            or self._stop_state.replacement_reason
+            or self._stop_state.process_replacement_reason
             or "it has run its share of --stop-after",
             extra={"worker": self._worker_name},
         )
@@ -321,7 +321,7 @@ class WorkerLoop:
         while (
             len(self._held_runs) and self._stop_state.level is not StopLevel.IMMEDIATE
         ):
-            self._check_claimed_jobs()
+            self._check_held_jobs()
             self._executor.queue_callbacks_for_killed_runs()
             remaining = (
                 self._stop_state.get_deadline(self._options.shutdown_timeout)
@@ -329,7 +329,7 @@ class WorkerLoop:
             )
             if remaining <= 0:
                 return
-            self._wakeup.sleep(min(remaining, _CLAIMED_JOB_CHECK_INTERVAL_SECONDS))
+            self._wakeup.sleep(min(remaining, _HELD_JOB_CHECK_INTERVAL_SECONDS))
 
 
 class JobIsolationPolicy:
@@ -374,10 +374,10 @@ class JobIsolationPolicy:
         `solo` is true if the claim asked for such a job instead of ordinary jobs.
         """
         self._is_isolated_job_running = solo and bool(claim.jobs)
-        self._is_isolated_job_due = claim.has_jobs_needing_own_process and not (
+        self._is_isolated_job_due = claim.has_due_isolated_jobs and not (
             solo and not claim.jobs
         )
 
     def needs_isolated_child_process(self, claim: ClaimResult) -> bool:
         """Return whether the claim saw due jobs that another process must run in isolation."""
-        return claim.has_jobs_needing_own_process and self._isolation_mode == "leave"
+        return claim.has_due_isolated_jobs and self._isolation_mode == "leave"

@@ -39,7 +39,7 @@ from django_leasequeue.worker.liveness import (
 from django_leasequeue.worker.log import log_job_message, logger
 from django_leasequeue.worker.run import transaction_renewal
 from django_leasequeue.worker.run.connections import JobConnections
-from django_leasequeue.worker.run.forks import ForkBarrier
+from django_leasequeue.worker.run.forks import ExitForkedProcesses
 from django_leasequeue.worker.run.middleware import (
     MiddlewareStack,
     get_middleware_stack,
@@ -148,10 +148,10 @@ class _AtomicTaskRun:
     def run(self) -> AtomicRunResult:
         """Call the task, then store its success and commit, or else roll back."""
         try:
-            # ForkBarrier exits any process that the task forks. It must enclose the
+            # ExitForkedProcesses exits any process that the task forks. It must enclose the
             # whole transaction, since the task's on_commit() callbacks may fork too.
             with (
-                ForkBarrier(),
+                ExitForkedProcesses(),
                 origins.dispatched_by(origins.format_job_origin(self.job.id)),
                 read_committed_transaction(self.using),
                 # Watch for a hung thread only until just before the commit. The commit

@@ -46,7 +46,7 @@ from django_leasequeue.worker.run.connections import (
     JobConnections,
     close_thread_connections,
 )
-from django_leasequeue.worker.run.forks import ForkBarrier
+from django_leasequeue.worker.run.forks import ExitForkedProcesses
 from django_leasequeue.worker.supervisor.killed_runs import load_killed_run
 
 # The process stops claiming jobs while this many runs have unfinished callbacks.
@@ -319,7 +319,7 @@ def run_callbacks(
         # that it can't affect the next callback.
         with (
             JobConnections(),
-            ForkBarrier(),
+            ExitForkedProcesses(),
             origins.dispatched_by(origins.format_job_origin(job.id)),
         ):
             _call_callback(callback, build_ended_run(job, outcome))
@@ -349,8 +349,8 @@ async def _await_callback(awaitable: Any) -> None:
     try:
         # If the callback forks, the new process must exit rather than continue as a
         # worker. It has only the event loop's thread, so it never reaches the
-        # ForkBarrier in the caller's thread and needs its own.
-        with ForkBarrier():
+        # ExitForkedProcesses in the caller's thread and needs its own.
+        with ExitForkedProcesses():
             await awaitable
     except (SystemExit, KeyboardInterrupt) as error:
         # These exceptions would stop the event loop if they propagated.
@@ -436,7 +436,7 @@ def send_worker_signal(signal: Signal, worker: str, using: str) -> None:
     if not has_receivers(signal, Worker):
         return
     try:
-        with JobConnections(), ForkBarrier(), mark_worker_thread():
+        with JobConnections(), ExitForkedProcesses(), mark_worker_thread():
             responses = signal.send_robust(Worker, worker=worker, using=using)
         errors: list[BaseException] = [
             response for _, response in responses if isinstance(response, Exception)
@@ -469,7 +469,7 @@ def _send_signal_and_log_errors(
         job_connections = JobConnections(
             before_task=name in ("job_started", "task_started")
         )
-        with job_connections, ForkBarrier(), mark_worker_thread():
+        with job_connections, ExitForkedProcesses(), mark_worker_thread():
             responses = call()
     except BaseException as error:  # A receiver may raise anything, even SystemExit.
         _log_receiver_error(name, job, "a receiver, the last that was called", error)

@@ -34,7 +34,7 @@ def register_fork_handler() -> None:
         os.register_at_fork(after_in_child=_abandon_inherited_connections)
 
 
-class ForkBarrier(UserCodeBlock):
+class ExitForkedProcesses(UserCodeBlock):
     """A context manager around user code that exits any process forked inside the block.
 
     Otherwise the forked process would continue as a second worker with the same jobs.

@@ -25,7 +25,7 @@ from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.error_redaction import redact_error
 from django_leasequeue.worker.log import log_job_message, logger
 from django_leasequeue.worker.run.connections import JobConnections
-from django_leasequeue.worker.run.forks import ForkBarrier
+from django_leasequeue.worker.run.forks import ExitForkedProcesses
 
 
 @lru_cache(maxsize=1)
@@ -81,7 +81,7 @@ class MiddlewareStack:
                 self._job_connections = JobConnections()
                 self._job_connections.__enter__()
             try:
-                with ForkBarrier():
+                with ExitForkedProcesses():
                     manager = factory(self._context)
                     exit_method = manager.__exit__
                     manager.__enter__()
@@ -94,7 +94,7 @@ class MiddlewareStack:
     def __exit__(self, *_: object) -> None:
         for path, exit_method in reversed(self._middleware_exit_methods):
             try:
-                with ForkBarrier():
+                with ExitForkedProcesses():
                     exit_method(*self._get_task_exc_info())
             except BaseException as error:
                 self._log_error(path, error)
@@ -112,7 +112,7 @@ class MiddlewareStack:
     async def __aenter__(self) -> "MiddlewareStack":
         for path, factory in load_middleware():
             try:
-                with ForkBarrier():
+                with ExitForkedProcesses():
                     manager = factory(self._context)
                     if hasattr(manager, "__aenter__"):
                         exit_method = manager.__aexit__
@@ -135,7 +135,7 @@ class MiddlewareStack:
     async def __aexit__(self, *_: object) -> None:
         for path, exit_method in reversed(self._middleware_exit_methods):
             try:
-                with ForkBarrier():
+                with ExitForkedProcesses():
                     result = exit_method(*self._get_task_exc_info())
                     if hasattr(result, "__await__"):
                         await result

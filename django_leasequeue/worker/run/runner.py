@@ -30,7 +30,7 @@ from django_leasequeue.worker.run.connection_threads import (
     DatabaseThreadPool,
 )
 from django_leasequeue.worker.run.connections import JobConnections
-from django_leasequeue.worker.run.forks import ForkBarrier
+from django_leasequeue.worker.run.forks import ExitForkedProcesses
 from django_leasequeue.worker.run.middleware import (
     MiddlewareStack,
     get_middleware_stack,
@@ -267,7 +267,7 @@ def _call_sync_task(
     limit.start()
     try:
         try:
-            with ForkBarrier():
+            with ExitForkedProcesses():
                 value = limit.call_with_timeout(call.function)
             value = prepare_return_value(call, value)
         except BaseException as error:
@@ -305,7 +305,7 @@ async def _await_async_task(
         limit.start()
         try:
             try:
-                with ForkBarrier(), limit.cancel_coroutine_at_deadline():
+                with ExitForkedProcesses(), limit.cancel_coroutine_at_deadline():
                     value = await call.function()
                 value = prepare_return_value(call, value)
             except BaseException as error:

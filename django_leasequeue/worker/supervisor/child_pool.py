@@ -41,7 +41,7 @@ class ChildSlot:
         self.number, self.remaining_job_quota = number, quota
         # Whether this slot is reserved for jobs that must run in isolation, and whether
         # any are due.
-        self.is_for_isolated_jobs, self.has_jobs_needing_own_process = (
+        self.is_for_isolated_jobs, self.has_due_isolated_jobs = (
             is_for_isolated_jobs,
             False,
         )
@@ -71,7 +71,7 @@ class ChildSlot:
         """
         if self.child is not None or self.next_child_start_at is not None:
             return  # The next child is already running or scheduled.
-        unwanted = self.is_for_isolated_jobs and not self.has_jobs_needing_own_process
+        unwanted = self.is_for_isolated_jobs and not self.has_due_isolated_jobs
         # With --drain, the next child starts only after the previous child's jobs are
         # released, so that it finds them in the queue.
         if is_stopping or self.remaining_job_quota == 0 or unwanted:
@@ -269,7 +269,7 @@ class ChildPool:
     def start_child_for_isolated_jobs(self) -> None:
         """Schedule a child process for jobs that must run in isolation, unless one exists."""
         if self._isolated_job_slot is not None:
-            self._isolated_job_slot.has_jobs_needing_own_process = True
+            self._isolated_job_slot.has_due_isolated_jobs = True
             if self._isolated_job_slot.needs_no_more_children:
                 (
                     self._isolated_job_slot.needs_no_more_children,
@@ -287,7 +287,7 @@ class ChildPool:
             and child.is_idle
             and not child.stop_requested
         ):
-            self._isolated_job_slot.has_jobs_needing_own_process = False
+            self._isolated_job_slot.has_due_isolated_jobs = False
             child.stop_requested = True
             child.send(
                 {"do": "stop", "why": "no more jobs need a process of their own"}
@@ -300,7 +300,7 @@ class ChildPool:
             slot.child, slot.retiring_children = None, []
 
     def _start_child(self, slot: ChildSlot) -> ChildProcess | None:
-        slot.has_jobs_needing_own_process = False
+        slot.has_due_isolated_jobs = False
         try:
             options = slot.build_child_options(self._options)
             child = ChildProcess(slot.number, options, self._on_child_exit)

@@ -298,7 +298,7 @@ class ChildProcess:
                 PipeSender(control_out),
             )
             self._started_jobs, started_jobs_fd = StartedJobsTable.create(
-                options.max_claimed_jobs
+                options.max_held_jobs
             )
             parent_cleanup.callback(self._started_jobs.close)
             child_cleanup.callback(os.close, started_jobs_fd)

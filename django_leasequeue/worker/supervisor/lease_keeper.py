@@ -17,7 +17,7 @@ from uuid import UUID
 from django.db import connections
 
 from django_leasequeue import clock, db
-from django_leasequeue.jobs.claimed_job import LeaseAndSafetyBuffer
+from django_leasequeue.jobs.claimed_job import LeaseTerms
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.worker.child.runs import KilledRun
@@ -112,7 +112,7 @@ class LeaseKeeper:
         self._wakeup.wake()
 
     def add_claimed_jobs(
-        self, token: UUID, terms: Mapping[LeaseAndSafetyBuffer, list[int]]
+        self, token: UUID, terms: Mapping[LeaseTerms, list[int]]
     ) -> None:
         """Start renewing the leases of claimed jobs. See LeaseTable.add_jobs()."""
         self._lease_table.add_jobs(token, terms)

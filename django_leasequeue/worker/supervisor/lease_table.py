@@ -13,7 +13,7 @@ from typing import Any
 from uuid import UUID
 
 from django_leasequeue import clock
-from django_leasequeue.jobs.claimed_job import LeaseAndSafetyBuffer
+from django_leasequeue.jobs.claimed_job import LeaseTerms
 
 # A lease is renewed this many times per lease period, so that it survives failed renewals.
 _RENEWALS_PER_LEASE_PERIOD = 3
@@ -84,9 +84,7 @@ class LeaseTable:
         with self._lock:
             self._claims_by_token.setdefault(token, claim)
 
-    def add_jobs(
-        self, token: UUID, terms: Mapping[LeaseAndSafetyBuffer, list[int]]
-    ) -> None:
+    def add_jobs(self, token: UUID, terms: Mapping[LeaseTerms, list[int]]) -> None:
         """Add the jobs claimed with a token.
 
         `terms` maps (lease seconds, safety buffer, renewal time) to the ids of the

@@ -222,7 +222,7 @@ class Supervisor:
             # This child ran the jobs that need a process of their own, and more of them
             # may be due. Have another child check for them, or --drain could end too
             # early.
-            slot.has_jobs_needing_own_process = True
+            slot.has_due_isolated_jobs = True
         elif child.is_replaced_due_to_timeout:
             logger.warning(
                 "Child %s is not replaced yet, so it claims no jobs: it and %s earlier children "
@@ -444,15 +444,15 @@ class Supervisor:
     def _on_jobs_released(self, child: ChildProcess, ids: set[int]) -> None:
         """Let the next child start, now that an exited child's jobs are back in the queue."""
         if (child.crash_reason or child.stall_report) and ids:
-            # A job that may have crashed its process may have to run alone next time.
-            # Start the process for such jobs right away.
+            # One of the released jobs may have caused the crash. Such jobs are retried
+            # in a process of their own, so start that process now.
             self._request_child_for_isolated_jobs()
         slot = self._child_pool.get_slot(child)
         if child.was_replaced:
             slot.children_awaiting_job_release -= 1
             if slot.child is not None:
-                # The exited child's jobs are back in the queue, so its replacement
-                # can't count as idle until it has polled again.
+                # The replacement may have found the queue empty before these jobs were
+                # released. It only counts as idle again after its next poll.
                 slot.child.is_idle = False
         else:
             slot.on_jobs_released(self.stop.is_requested)
