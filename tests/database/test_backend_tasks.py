@@ -260,7 +260,9 @@ def test_new_result_needs_no_further_queries(
         transaction.set_rollback(True)
     with django_assert_num_queries(0):
         assert repr(stored.enqueued_at) in repr(result)
-        assert pickle.loads(pickle.dumps(result)).enqueued_at == stored.enqueued_at
+        # Django's tasks can't be pickled before 6.1.
+        if django.VERSION >= (6, 1):
+            assert pickle.loads(pickle.dumps(result)).enqueued_at == stored.enqueued_at
 
 
 def test_enqueued_at_is_none_if_new_job_was_deleted():
