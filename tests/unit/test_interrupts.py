@@ -182,6 +182,33 @@ def test_a_call_does_not_end_while_an_interrupt_is_being_sent():
         worker.result()
 
 
+def test_a_call_ends_if_a_finalizer_swallows_the_last_interrupt(monkeypatch):
+    """The garbage collector can run a finalizer at any point, and ignores its exceptions."""
+    raise_in_thread, ignored, results = interrupts._raise_in_thread, [], []
+
+    class Garbage:
+        def __del__(self):
+            raise_in_thread(threading.get_ident(), JobTimeout)
+            execute_bytecode()
+
+    def collect_garbage(thread, exception_class):
+        Garbage()
+
+    monkeypatch.setattr(interrupts, "_raise_in_thread", collect_garbage)
+    monkeypatch.setattr(sys, "unraisablehook", lambda e: ignored.append(e.exc_type))
+
+    def call():
+        interrupter = ThreadInterrupter(lambda: None)
+        results.append(interrupter.call(interrupter.interrupt))
+
+    thread = threading.Thread(target=call, daemon=True)
+    thread.start()
+    thread.join(DEADLINE)
+    assert results == [None]
+    # The first was meant for the task, and the second was sent to replace the first.
+    assert ignored == [JobTimeout, JobTimeout]
+
+
 def test_an_interrupt_after_the_call_does_nothing():
     interrupted = []
     interrupter = ThreadInterrupter(lambda: interrupted.append(True))

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import json
 import sys
 import threading
@@ -368,7 +369,11 @@ def frequent_thread_switches():
     """Switch threads very often, so that an interrupt can arrive at almost any line."""
     original_interval = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
+    # An interrupt that arrives in a finalizer or a callback of the garbage collector is
+    # ignored with a warning, which would fail the test.
+    gc.disable()
     yield
+    gc.enable()
     sys.setswitchinterval(original_interval)
 
 

@@ -152,7 +152,10 @@ def _spin_until_interrupted() -> None:
     exception raised at the end of a loop iteration escapes a `with` or `try` in the
     same function.
     """
-    while True:
+    # Python raises the exception in the first iteration at the latest. The loop must end
+    # by itself, though: if the garbage collector runs first, the exception may be raised
+    # in a finalizer, where it is ignored.
+    for _ in range(100):
         pass
 
 
