@@ -103,7 +103,8 @@ class _WaitingLineState:
     rate_period_seconds: float | None
     # The rate limit's sliding window. None if the line belongs to a concurrency key.
     rate_window: RateWindow | None
-    limit_ids_shared_by_all_waiting_jobs: set[int]
+    # The ids of the limits that all jobs in this line have.
+    shared_limit_ids: set[int]
     has_waiting_jobs: bool
     used_at: int
     # The number of jobs that have stopped waiting for this limit during this
@@ -260,25 +261,21 @@ class LockedWaitingLines:
             # place if every job in A's line also has limit B. Otherwise all those jobs
             # would move to B's line one by one, and move back after each start.
             if limit != blocking_limit and not (
-                had_entry
-                and blocking_limit.waiting_line_id
-                in line.limit_ids_shared_by_all_waiting_jobs
+                had_entry and blocking_limit.waiting_line_id in line.shared_limit_ids
             ):
                 line.jobs_moved_to_other_lines += had_entry
                 continue
             if not line.has_waiting_jobs:
                 (
                     line.has_waiting_jobs,
-                    line.limit_ids_shared_by_all_waiting_jobs,
+                    line.shared_limit_ids,
                     line.used_at,
                 ) = (
                     True,
                     needed,
                     self._now_micros,
                 )
-            line.limit_ids_shared_by_all_waiting_jobs = (
-                line.limit_ids_shared_by_all_waiting_jobs & needed
-            )
+            line.shared_limit_ids = line.shared_limit_ids & needed
             entry = self._entry_queryset.model(
                 line=line.pk,
                 queue=job.queue,
@@ -328,7 +325,7 @@ class LockedWaitingLines:
                 waiting_lines_queryset(self._job_queryset), [line.pk]
             ).update(
                 starts=line.rate_window.job_starts_to_save if line.rate_window else [],
-                shared=sorted(line.limit_ids_shared_by_all_waiting_jobs),
+                shared=sorted(line.shared_limit_ids),
                 wake_at=micros_to_datetime(min(times)) if times else None,
                 used_at=micros_to_datetime(line.used_at),
                 kept_until=micros_to_datetime(line.used_at + retention),
@@ -362,9 +359,7 @@ class LockedWaitingLines:
         # unblock such a job.
         dropped_ids = stale - (blocked - woken)
         dropped_ids |= {
-            entry.job
-            for entry in front
-            if entry.awaits not in line.limit_ids_shared_by_all_waiting_jobs
+            entry.job for entry in front if entry.awaits not in line.shared_limit_ids
         }
         self._delete_entries([entry.pk for entry in front if entry.job in dropped_ids])
         if woken:

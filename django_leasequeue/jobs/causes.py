@@ -44,8 +44,8 @@ _LARGE_COLUMNS = {
     "meta",
     "result",
     "progress",
+    "worker_ids",
 }
-_LARGE_COLUMNS |= {"worker_ids"}
 
 
 class CauseKind(StrEnum):

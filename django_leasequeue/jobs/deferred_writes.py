@@ -54,8 +54,8 @@ class _OrderedCommitCallback:
         # repeated. This maps each job id to the sequence number up to which its writes
         # were already applied. All callbacks of a transaction share the dict, which is
         # filled at commit.
-        self.last_applied_write_number_by_job_id: dict[int, int] = (
-            {} if first is None else first.last_applied_write_number_by_job_id
+        self.applied_sequence_by_job_id: dict[int, int] = (
+            {} if first is None else first.applied_sequence_by_job_id
         )
 
 
@@ -85,14 +85,12 @@ class _DeferredWrite(_OrderedCommitCallback):
         # callbacks after running them. Also skip the jobs that received this write
         # before the commit, even if the callback that records this hasn't run yet.
         ids, self.job_ids = self.job_ids.union(self.find_more_ids()), set()
-        uncalled = _get_last_applied_write_numbers(
+        uncalled = _get_applied_sequence_numbers(
             _get_ordered_commit_callbacks(self.using), ids
         )
         self.apply(
             self.get_unwritten_job_ids(
-                self.get_unwritten_job_ids(
-                    ids, self.last_applied_write_number_by_job_id
-                ),
+                self.get_unwritten_job_ids(ids, self.applied_sequence_by_job_id),
                 uncalled,
             )
         )
@@ -119,9 +117,9 @@ class _WriteAlreadyAppliedMarker(_OrderedCommitCallback):
 
     def __call__(self) -> None:
         for pk in self.job_ids:
-            self.last_applied_write_number_by_job_id[pk] = max(
+            self.applied_sequence_by_job_id[pk] = max(
                 self.sequence_number,
-                self.last_applied_write_number_by_job_id.get(pk, 0),
+                self.applied_sequence_by_job_id.get(pk, 0),
             )
 
 
@@ -189,7 +187,7 @@ def _get_unapplied_writes(
         for callback in callbacks
         if isinstance(callback, _DeferredWrite) and not callback.job_ids.isdisjoint(ids)
     ]
-    applied = _get_last_applied_write_numbers(callbacks, ids) if writes else {}
+    applied = _get_applied_sequence_numbers(callbacks, ids) if writes else {}
     outstanding = [
         (callback, callback.get_unwritten_job_ids(callback.job_ids & ids, applied))
         for callback in writes
@@ -197,7 +195,7 @@ def _get_unapplied_writes(
     return [(write, job_ids) for write, job_ids in outstanding if job_ids]
 
 
-def _get_last_applied_write_numbers(
+def _get_applied_sequence_numbers(
     callbacks: list[_OrderedCommitCallback], ids: set[int]
 ) -> dict[int, int]:
     """Return, for each job id, the sequence number up to which deferred writes were applied."""
