@@ -195,13 +195,7 @@ def wake_waiting_jobs(rows: QuerySet[Job], counts: Mapping[str, int]) -> None:
     """
     if counts:
         with ignore_database_errors():
-            db.retry_transient(
-                rows.db,
-                RETRY_SECONDS,
-                _wake_jobs_per_concurrency_key,
-                rows,
-                counts,
-            )
+            _wake_jobs_with_retries(rows, counts)
 
 
 def wake_waiting_jobs_on_commit(rows: QuerySet[Job], counts: Mapping[str, int]) -> None:
@@ -269,13 +263,7 @@ def wake_jobs_for_free_slots(
         )
         counts = {key: counts[key] for key in recorded_keys}
     if counts:
-        db.retry_transient(
-            rows.db,
-            RETRY_SECONDS,
-            _wake_jobs_per_concurrency_key,
-            rows,
-            counts,
-        )
+        _wake_jobs_with_retries(rows, counts)
 
 
 def _record_wake_time(rows: QuerySet[Job], key_filter: Q, keys: set[str]) -> set[str]:
@@ -296,6 +284,12 @@ def _record_wake_time(rows: QuerySet[Job], key_filter: Q, keys: set[str]) -> set
                     called_at=db.DatabaseNow()
                 )
     return locked_keys
+
+
+def _wake_jobs_with_retries(rows: QuerySet[Job], counts: Mapping[str, int]) -> None:
+    db.retry_transient(
+        rows.db, RETRY_SECONDS, _wake_jobs_per_concurrency_key, rows, counts
+    )
 
 
 def _wake_jobs_per_concurrency_key(
