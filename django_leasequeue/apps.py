@@ -34,15 +34,23 @@ class LeaseQueueConfig(AppConfig):
         from django_leasequeue import worker
         from django_leasequeue.checks import databases, other_apps, tasks  # noqa: F401
         from django_leasequeue.db.transactions import save_original_database_settings
-        from django_leasequeue.jobs import dispatch
+        from django_leasequeue.jobs import immediate
 
-        dispatch.immediate_job_runner = worker.run_immediately
+        immediate.immediate_job_runner = worker.run_immediately
+        immediate.eager_job_runner = _run_eagerly
         save_original_database_settings()
         if django.VERSION >= (6, 0) and _is_task_backend_configured():
             # Import this package's django.tasks backend now. Django only checks task
             # backends once django.tasks is imported, and workers need the backend to
             # discover django.tasks tasks.
             import django_leasequeue.backend  # noqa: F401
+
+
+def _run_eagerly(jobs: list[Any], using: str) -> None:
+    # Import lazily, so that only processes in eager mode load django.test.
+    from django_leasequeue.testing.eager import run_eagerly
+
+    run_eagerly(jobs, using)
 
 
 def _exclude_from_orm_caches(label: str) -> None:

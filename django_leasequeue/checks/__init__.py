@@ -13,6 +13,7 @@ from typing import Any
 
 from django.apps import apps
 from django.conf import settings
+from django.core import mail
 from django.core.checks import CheckMessage, Error, Warning, register
 from django.core.exceptions import ImproperlyConfigured, ObjectDoesNotExist
 from django.core.management import find_commands, get_commands
@@ -45,13 +46,16 @@ def check_immediate_setting(**kwargs: Any) -> list[CheckMessage]:
     """Warn if IMMEDIATE, which runs jobs inside the request, is on while DEBUG is False."""
     # check_settings() reports invalid settings.
     with contextlib.suppress(ImproperlyConfigured):
-        if conf.immediate and not settings.DEBUG:
-            message = "LEASEQUEUE['IMMEDIATE'] is True while DEBUG is False: a request waits for "
+        # Test runners turn DEBUG off. They also create mail.outbox.
+        is_eager_test = conf.immediate == "eager" and hasattr(mail, "outbox")
+        if conf.immediate and not settings.DEBUG and not is_eager_test:
             return [
                 make_check_message(
                     "W011",
-                    f"{message}each job that it dispatches.",
-                    "IMMEDIATE is meant for development. Remove it and run 'manage.py runjobs'.",
+                    f"LEASEQUEUE['IMMEDIATE'] is {conf.immediate!r} while DEBUG is False: a "
+                    "request waits for each job that it dispatches.",
+                    "True is meant for development, and 'eager' for tests. In production, "
+                    "remove the setting and run 'manage.py runjobs'.",
                 )
             ]
     return []

@@ -117,8 +117,11 @@ class Conf:
     max_result_bytes = _GlobalSettingDescriptor[int]("MAX_RESULT_BYTES")
     # The number of most recent errors that are kept per job.
     max_errors = _GlobalSettingDescriptor[int]("MAX_ERRORS")
-    # Whether a dispatch runs its job immediately in the calling process, for development.
-    immediate = _GlobalSettingDescriptor[bool]("IMMEDIATE")
+    # Whether a dispatch runs its job immediately in the calling process: True for
+    # development, or "eager" for tests.
+    immediate = _GlobalSettingDescriptor[bool | str]("IMMEDIATE")
+    # Whether a dispatch in eager mode raises the exception of a job that has failed.
+    eager_propagates = _GlobalSettingDescriptor[bool]("EAGER_PROPAGATES")
     # Whether dispatches and runs create OpenTelemetry spans.
     tracing = _GlobalSettingDescriptor[bool]("TRACING")
     # A job's span normally belongs to the trace that dispatched it. A job that starts

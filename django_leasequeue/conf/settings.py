@@ -144,6 +144,19 @@ class RateSetting:
 
 
 @dataclass(frozen=True, slots=True)
+class ImmediateSetting:
+    """The IMMEDIATE setting: True, False or "eager"."""
+
+    default: bool = False
+
+    def parse(self, setting_path: str, value: Any) -> bool | str:
+        if not isinstance(value, bool) and value != "eager":
+            message = f"{setting_path} must be True, False or 'eager', not {value!r}."
+            raise InvalidSetting("E003", message)
+        return value
+
+
+@dataclass(frozen=True, slots=True)
 class BooleanSetting:
     """A setting that must be True or False."""
 
@@ -265,6 +278,7 @@ Setting = (
     | OptionalIntegerSetting
     | RateSetting
     | BooleanSetting
+    | ImmediateSetting
     | TracingSetting
     | BackoffSetting
     | DottedNamesSetting
@@ -369,8 +383,10 @@ SETTINGS: dict[str, Setting] = {
     "TRACING": TracingSetting(),
     # Traces that span more than a few minutes are hard to read, and some backends split them.
     "TRACE_LINK_AFTER": DurationSetting(300.0),
-    # This is for development only, because every dispatch blocks until its job has run.
-    "IMMEDIATE": BooleanSetting(False),
+    # This is for development and tests only, because every dispatch blocks until its job has run.
+    "IMMEDIATE": ImmediateSetting(),
+    # A test must not pass unnoticed although a job has failed. run_jobs() raises by default too.
+    "EAGER_PROPAGATES": BooleanSetting(True),
 }
 # The keys that LEASEQUEUE["QUEUES"] can override per queue.
 PER_QUEUE_KEYS = frozenset(

@@ -1,4 +1,4 @@
-"""Dispatch jobs: store them as pending, send job_dispatched, and run them if IMMEDIATE is set.
+"""Dispatch jobs: store them as pending, and send job_dispatched.
 
 Dispatches with dedup ids are handled in dedup_pass.py.
 """
@@ -6,13 +6,10 @@ Dispatches with dedup ids are handled in dedup_pass.py.
 from __future__ import annotations
 
 import logging
-from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from django.core.exceptions import ObjectDoesNotExist
-from django.db import connections, transaction
 from django.db.models import QuerySet
 
 from django_leasequeue import db
@@ -28,7 +25,6 @@ from django_leasequeue.jobs.insert import (
 from django_leasequeue.loggers import PackageLogger
 from django_leasequeue.private_api.framework import has_receivers
 from django_leasequeue.signals import job_dispatched
-from django_leasequeue.states import Blocked
 from django_leasequeue.tasks.job_spec import PreparedJob
 from django_leasequeue.tasks.series import JobSeries
 from django_leasequeue.workflows import dependencies
@@ -178,54 +174,3 @@ def _store_jobs_and_notify(
     if by_origin and not db.on_commit(log_and_send_signal, using=rows.db):
         log_and_send_signal()
     return results
-
-
-# The IMMEDIATE setting, for development
-
-#: A function that runs a job immediately, given its id and database alias. It returns
-#: the job's resulting status, or None if the job wasn't run. The app config sets it,
-#: because this layer must not import the worker.
-immediate_job_runner: Callable[[int, str], str | None] | None = None
-
-
-def run_if_immediate(jobs: Iterable[Job], using: str) -> None:
-    """Run newly dispatched jobs in this process if the IMMEDIATE setting is enabled.
-
-    The jobs run when the caller's transaction commits, or immediately outside a
-    transaction. The instances are then refreshed from the database.
-    """
-    if not conf.immediate:
-        return
-    connection = connections[using]
-    # on_commit() isn't available under manual transaction management.
-    if connection.in_atomic_block or connection.get_autocommit():
-        transaction.on_commit(partial(_run_immediately, list(jobs), using), using=using)
-
-
-def _run_immediately(jobs: list[Job], using: str) -> None:
-    """Run the jobs, and then any dependent jobs that they unblock."""
-    remaining = deque(jobs)
-    while remaining:
-        job = remaining.popleft()
-        status = (
-            None
-            if immediate_job_runner is None
-            else immediate_job_runner(job.pk, using)
-        )
-        # This call didn't run the job. A job that depends on other jobs still needs a
-        # refresh, because it may have been run or cancelled when they finished.
-        if status is None and job.blocked != Blocked.AWAITS_JOBS:
-            continue
-        try:
-            job.refresh_from_db(using=using)
-        except ObjectDoesNotExist:
-            # The row was deleted as soon as the job finished.
-            job.status = status or job.status
-        if status is not None:
-            rows: QuerySet[Job] = QuerySet(type(job), using=using)
-            ids = dependencies.get_dependent_job_ids(rows, job.pk, job.group)
-            remaining += (
-                db.filter_by_ids(rows, ids)
-                .exclude(blocked=Blocked.AWAITS_JOBS)
-                .order_by("pk")
-            )

@@ -35,7 +35,8 @@ from django_leasequeue.jobs.action_log import log_job_changes
 from django_leasequeue.jobs.batching import sorted_id_batches
 from django_leasequeue.jobs.cancel import CancelResult
 from django_leasequeue.jobs.change import ChangeKeywords, ChangeResult
-from django_leasequeue.jobs.dispatch import can_dispatch_as_series, run_if_immediate
+from django_leasequeue.jobs.dispatch import can_dispatch_as_series
+from django_leasequeue.jobs.immediate import run_if_immediate
 from django_leasequeue.jobs.remove import RemoveResult
 from django_leasequeue.jobs.retry import RetryResult, RunNowResult
 from django_leasequeue.jobs.selection import JobSelection
@@ -166,8 +167,7 @@ class JobQuerySet(WorkerQuerySetMethods):
                 groups.unblock_dependent_jobs_on_commit(rows)
             if prepared.dependencies is not None and result.added:
                 groups.unblock_dependent_jobs_on_commit(rows, waiting=[result.job.pk])
-        if result.added:
-            run_if_immediate([result.job], rows.db)
+        run_if_immediate([result], rows.db)
         return result
 
     @alters_data
@@ -205,7 +205,7 @@ class JobQuerySet(WorkerQuerySetMethods):
             del spec_list
             with db.add_migration_hint(rows):
                 new_jobs = dispatch.dispatch_series(rows, batch[0])
-            run_if_immediate(new_jobs, rows.db)
+            run_if_immediate(zip(new_jobs, repeat(DispatchOutcome.ADDED)), rows.db)
             # This is equivalent to Dispatch._make(), but avoids a Python-level call per job.
             pairs = zip(new_jobs, repeat(DispatchOutcome.ADDED))
             return list(map(tuple.__new__, repeat(Dispatch), pairs))
@@ -219,7 +219,7 @@ class JobQuerySet(WorkerQuerySetMethods):
                     rows, waiting=[job.pk for job, _ in result]
                 )
         dispatches = list(map(Dispatch._make, result))
-        run_if_immediate((item.job for item in dispatches if item.added), rows.db)
+        run_if_immediate(dispatches, rows.db)
         return dispatches
 
     @alters_data

@@ -86,6 +86,11 @@ def is_test_case_atomic_block(connection: Any, index: int) -> bool:
     return bool(blocks) and blocks[index]._from_testcase
 
 
+def mark_as_test_case_atomic_block(connection: Any) -> None:
+    """Make the innermost atomic block count as a TestCase's, in which durable blocks may start."""
+    set_existing_attributes(_get_atomic_blocks(connection)[-1], _from_testcase=True)
+
+
 def get_on_commit_entries(connection: Any) -> list[Any]:
     """Return Django's mutable list of (savepoint ids, callback, robust) for on_commit() calls.
 

@@ -10,13 +10,14 @@ from django.core import mail
 from django.db import connections, models, router
 from django.test import TestCase
 
+from django_leasequeue.jobs.immediate import suppress_test_case_warning
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.jobs.wait import get_result_or_raise
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.testing.faults import simulate_crash
-from django_leasequeue.testing.run_jobs import InlineWorker
+from django_leasequeue.testing.run_jobs import InlineWorker, postpone_eager_jobs
 from django_leasequeue.validation import as_name_tuple, check_boolean, check_integer
 
 
@@ -38,7 +39,10 @@ def capture_jobs(
     alias = using or router.db_for_write(Job)
     jobs, captured = Job.objects.using(alias), CapturedJobs()
     before = set(jobs.values_list("pk", flat=True))
-    with TestCase.captureOnCommitCallbacks(using=alias, execute=on_commit):
+    with (
+        suppress_test_case_warning(),
+        TestCase.captureOnCommitCallbacks(using=alias, execute=on_commit),
+    ):
         yield captured
     captured += [job for job in jobs.order_by("pk") if job.pk not in before]
 
@@ -165,14 +169,15 @@ def assert_idempotent(
     """
     alias = using or router.db_for_write(Job)
     ignored = frozenset(as_name_tuple(ignore))
-    pk = Job.objects.using(alias).dispatch(task, args, kwargs).job.pk
-    options = registry.resolve(task)
     worker = InlineWorker(alias, QueueSelection())
-    before = _take_database_snapshot(ignored)
-    with simulate_crash(after="run", task=task):
+    with postpone_eager_jobs():
+        pk = Job.objects.using(alias).dispatch(task, args, kwargs).job.pk
+        before = _take_database_snapshot(ignored)
+        with simulate_crash(after="run", task=task):
+            worker.run(worker.claim(pk))
+        after_first_run = _take_database_snapshot(ignored)
         worker.run(worker.claim(pk))
-    after_first_run = _take_database_snapshot(ignored)
-    worker.run(worker.claim(pk))
+    options = registry.resolve(task)
     job = Job.objects.using(alias).get(pk=pk)
     if worker.runs[-1].word != "succeeded":
         get_result_or_raise(job)

@@ -1,15 +1,15 @@
 """Run jobs in a test's own thread: claim each, call its task and store its outcome.
 
-In a TestCase all of this happens inside the test's transaction. The helpers at the end
-of this module therefore run the on_commit() callbacks of tasks, and repair the
+In a TestCase all of this happens inside the test's transaction. The helpers in
+transactions.py therefore run the on_commit() callbacks of tasks, and repair the
 transaction after a database error.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from concurrent.futures import Future
-from contextlib import ExitStack, contextmanager
-from contextvars import copy_context
+from contextlib import contextmanager
+from contextvars import ContextVar, copy_context
 from datetime import timedelta
 from functools import partial
 from threading import Event
@@ -17,9 +17,8 @@ from typing import Any, NamedTuple, ParamSpec, TypeVar
 from uuid import uuid4
 
 from asgiref.sync import sync_to_async
-from django.db import DatabaseError, connections, router
+from django.db import router
 from django.db.models import QuerySet
-from django.test import TestCase
 from django.utils import timezone, translation
 
 from django_leasequeue.clock import Duration, now, to_seconds
@@ -27,6 +26,7 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobFailed, UnknownTask
 from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.immediate import suppress_test_case_warning
 from django_leasequeue.jobs.lease_guard import row_with_claim_token
 from django_leasequeue.jobs.queues import (
     QueueSelection,
@@ -37,17 +37,16 @@ from django_leasequeue.jobs.settle import SettleResult
 from django_leasequeue.jobs.wait import get_result_or_raise
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.outcomes import Outcome
-from django_leasequeue.private_api.transactions import (
-    get_on_commit_entries,
-    needs_rollback,
-    set_needs_rollback,
-)
 from django_leasequeue.schedules import firing
 from django_leasequeue.schedules.declarations import declare
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing import faults
 from django_leasequeue.testing.clock import Clock, moving_clock
+from django_leasequeue.testing.transactions import (
+    repair_broken_transactions,
+    simulate_commit,
+)
 from django_leasequeue.validation import check_boolean
 from django_leasequeue.worker.child.runs import Run
 from django_leasequeue.worker.context import JobContext
@@ -64,6 +63,10 @@ T = TypeVar("T")
 WORKER_NAME = "test"
 #: The outcome label of a simulated crash, in addition to the labels in worker.log.
 CRASHED = "crashed"
+#: The list of the innermost postpone_eager_jobs() block, or None outside of one.
+postponed_eager_jobs: ContextVar[list[tuple[str, int]] | None] = ContextVar(
+    "leasequeue_postponed_eager_jobs", default=None
+)
 
 
 class Ran(NamedTuple):
@@ -117,7 +120,7 @@ def run_jobs(
     )
     _check_queues_exist(selection, alias)
     worker = InlineWorker(alias, selection)
-    with moving_clock(using=alias) as clock:
+    with moving_clock(using=alias) as clock, postpone_eager_jobs():
         max_offset = clock.ahead + timedelta(
             seconds=to_seconds(through, label="through")
         )
@@ -134,6 +137,21 @@ def run_jobs(
     if raises and failed:
         _raise_job_failure(failed[0])
     return worker.runs
+
+
+@contextmanager
+def postpone_eager_jobs() -> Iterator[list[tuple[str, int]]]:
+    """Keep dispatches in this block from running their jobs, because the caller runs jobs itself.
+
+    In eager mode, each job's (database alias, id) is added to the list that is yielded.
+    """
+    jobs: list[tuple[str, int]] = []
+    token = postponed_eager_jobs.set(jobs)
+    try:
+        with suppress_test_case_warning():
+            yield jobs
+    finally:
+        postponed_eager_jobs.reset(token)
 
 
 def _join_queue_names(names: str | Iterable[str]) -> str:
@@ -203,8 +221,11 @@ class InlineWorker:
             raise AssertionError(f"Job {pk} is not pending, so it can't be run.")
         return job
 
-    def run(self, job: ClaimedJob) -> None:
-        """Run a claimed job, store its outcome and call its callbacks."""
+    def run(self, job: ClaimedJob) -> Outcome | None:
+        """Run a claimed job, store its outcome and call its callbacks.
+
+        Return the stored outcome, or None if the run crashed or lost its lease.
+        """
         try:
             task = registry.get(job.task)
         except UnknownTask:
@@ -218,6 +239,7 @@ class InlineWorker:
             call_in_isolated_context(self._run_callbacks, run, run.stored_outcome)
         row = self._jobs.filter(pk=job.id).first()
         self.runs.append(Ran(job.id, job.task, label, row))
+        return run.stored_outcome
 
     def _store_progress(self, job: ClaimedJob, text: str) -> None:
         self._jobs.progress(job, text)
@@ -407,73 +429,3 @@ class InlineScheduler:
                 return wait
             firing.create_due_jobs(self._schedules, self._jobs, first.pk)
         return None
-
-
-# --- Helpers for the test's open transactions
-
-
-@contextmanager
-def simulate_commit() -> Iterator[None]:
-    """Run the block's on_commit() callbacks when it exits, as a real commit would.
-
-    This applies to databases on which the test has an open transaction. Each callback
-    runs only once: a captureOnCommitCallbacks() around the block does not see it.
-    """
-    with ExitStack() as earlier, ExitStack() as commits:
-        for connection in _connections_in_atomic_block():
-            # Hide the on_commit() callbacks that the test registered before this block.
-            # The job could otherwise reorder them, since jobs/deferred_writes.py
-            # rearranges the callback list.
-            hooks = get_on_commit_entries(connection)
-            earlier.callback(_restore_commit_hooks, connection, hooks.copy())
-            hooks.clear()
-            captured = TestCase.captureOnCommitCallbacks(
-                using=connection.alias, execute=True
-            )
-            commits.enter_context(captured)
-        yield
-        with repair_broken_transactions():
-            commits.close()
-
-
-@contextmanager
-def repair_broken_transactions(skip_alias: str | None = None) -> Iterator[None]:
-    """Keep the test's transactions usable after a database error in the block.
-
-    In production, such an error only undoes one statement or the task's own
-    transaction. In a TestCase, it would break the transaction around the whole test. So
-    roll that transaction back to the start of the block, and discard the block's
-    on_commit() callbacks.
-
-    A transaction that was already broken stays broken. `skip_alias` is a database to
-    leave alone.
-    """
-    savepoints = [
-        (conn, conn.savepoint(), len(get_on_commit_entries(conn)))
-        for conn in _connections_in_atomic_block()
-        if conn.alias != skip_alias and not needs_rollback(conn)
-    ]
-    yield
-    for connection, savepoint_id, hook_count in savepoints:
-        if not needs_rollback(connection):
-            try:
-                connection.savepoint_commit(savepoint_id)
-                continue
-            except DatabaseError:
-                # PostgreSQL aborted the transaction after an error that Django didn't see.
-                pass
-        set_needs_rollback(connection, False)
-        connection.savepoint_rollback(savepoint_id)
-        del get_on_commit_entries(connection)[hook_count:]
-
-
-def _restore_commit_hooks(connection: Any, hooks: list[Any]) -> None:
-    get_on_commit_entries(connection)[:] = hooks
-
-
-def _connections_in_atomic_block() -> list[Any]:
-    return [
-        connection
-        for connection in connections.all(initialized_only=True)
-        if connection.in_atomic_block
-    ]

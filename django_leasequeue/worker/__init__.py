@@ -37,7 +37,7 @@ def run_immediately(job_id: int, using: str) -> str | None:
     """Run a newly dispatched job if it is due. This implements the IMMEDIATE setting.
 
     Return the outcome label, as run_job() does. Return None if the job was not run, for
-    example because a transaction is still open, as in a TestCase.
+    example because a transaction is still open.
     """
     from django_leasequeue.models import Job
 

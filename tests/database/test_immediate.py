@@ -114,3 +114,14 @@ def test_nothing_runs_inside_test_case_transaction():
     assert CALLS == []
     run_jobs()
     assert CALLS == ["x"]
+
+
+@pytest.mark.django_db
+def test_dispatch_inside_test_case_transaction_warns():
+    with pytest.warns(RuntimeWarning, match="'eager'.*run_jobs") as caught:
+        job = testing_tasks.dispatch_more.dispatch(1).job
+    assert [warning.filename for warning in caught] == [__file__]
+    assert (CALLS, job.status) == ([], "pending")
+    # The dispatch inside the task doesn't warn, because run_jobs() runs its job.
+    run_jobs()
+    assert CALLS == [1, 0]

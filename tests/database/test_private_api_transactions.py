@@ -113,6 +113,9 @@ def test_blocks_of_a_test_case_are_recognized(fresh):
     with transaction.atomic():
         assert transactions.is_test_case_atomic_block(connection, 0)
         assert not transactions.is_test_case_atomic_block(connection, -1)
+        transactions.mark_as_test_case_atomic_block(connection)
+        with transaction.atomic(durable=True):
+            pass
 
 
 def test_commit_hooks_decide_which_callbacks_run(fresh):

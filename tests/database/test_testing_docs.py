@@ -35,12 +35,12 @@ def module(monkeypatch, settings):
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("name", ["OrderTests", "FulfilTests"])
+@pytest.mark.parametrize("name", ["OrderTests", "EagerTests", "FulfilTests"])
 def test_testcase_examples(module, name):
     suite = unittest.defaultTestLoader.loadTestsFromTestCase(getattr(module, name))
     result = unittest.TestResult()
     suite.run(result)
-    assert result.testsRun == suite.countTestCases() > 1
+    assert result.testsRun == suite.countTestCases() > 0
     assert result.errors == result.failures == []
 
 

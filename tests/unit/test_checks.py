@@ -582,6 +582,13 @@ def test_databases_are_not_queried_unless_named():
     assert check_database_servers() == check_database_servers(databases=[]) == []
 
 
+def test_w011_eager_mode_is_for_tests(settings, monkeypatch):
+    settings.LEASEQUEUE = {"IMMEDIATE": "eager"}
+    assert check_immediate_setting() == []
+    monkeypatch.delattr("django.core.mail.outbox")
+    assert check_ids(check_immediate_setting()) == ["W011"]
+
+
 def test_w011_immediate_is_for_development(settings):
     settings.LEASEQUEUE = {"IMMEDIATE": True}
     assert check_ids(check_immediate_setting()) == ["W011"]

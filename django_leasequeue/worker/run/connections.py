@@ -7,7 +7,7 @@ sessions.py). No statement is sent for a job that uses no connection.
 
 import contextlib
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from queue import Empty, SimpleQueue
 from typing import Any, Self, TypeVar
 
@@ -121,6 +121,24 @@ class JobConnections:
                 connection,
                 _end_session if self._is_outermost_block else _discard_if_broken,
             )
+
+
+@contextlib.contextmanager
+def keep_caller_sessions() -> Iterator[None]:
+    """Keep the jobs in this block from resetting or closing this thread's connections.
+
+    This is for jobs that run in the middle of other code, which may have an open cursor.
+    """
+    outer_block = getattr(_thread_state, "block", None)
+    _thread_state.block = outer_block or JobConnections()
+    try:
+        yield
+    finally:
+        _thread_state.block = outer_block
+        if outer_block is None:
+            # _on_connection_created() has begun a job on each new connection.
+            for connection in _get_thread_connections():
+                sessions.get_session_manager(connection).end_job()
 
 
 def enable_connection_reuse() -> None:

@@ -1,0 +1,151 @@
+"""Eager mode, `IMMEDIATE = "eager"`: a dispatch runs its jobs to their end before it returns.
+
+The jobs run as in run_jobs(), but never wait for a time: delays, backoffs and rate
+limits are skipped. A job that a task dispatches runs after that task, not inside it.
+The task may hold the job's concurrency key, or roll the dispatch back.
+"""
+
+from collections import deque
+from typing import NamedTuple
+from uuid import uuid4
+
+from django.db.models import QuerySet
+
+from django_leasequeue.conf import conf
+from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.queues import QueueSelection
+from django_leasequeue.models import Job
+from django_leasequeue.models.line import WaitingLine
+from django_leasequeue.outcomes import Failed
+from django_leasequeue.states import AWAITING_GROUP_STATES, Blocked, Status
+from django_leasequeue.tasks import registry
+from django_leasequeue.testing.run_jobs import (
+    WORKER_NAME,
+    InlineWorker,
+    postpone_eager_jobs,
+    postponed_eager_jobs,
+)
+from django_leasequeue.testing.transactions import hide_caller_transactions
+from django_leasequeue.worker.run.connections import keep_caller_sessions
+
+# The maximum number of runs in a row that each cause the next one, by a dispatch, a
+# retry or a snooze. Without a limit, a task that reschedules itself would hang the test.
+MAX_DEPTH = 1000
+_AWAITING_DEPENDENCY_STATES = (Blocked.AWAITS_JOBS, *AWAITING_GROUP_STATES)
+
+
+class _QueuedJob(NamedTuple):
+    using: str
+    pk: int
+    # The number of runs in a row that have led to this job's next run.
+    depth: int
+
+
+def run_eagerly(jobs: list[Job], using: str) -> None:
+    """Run the jobs of a dispatch and all that they lead to, and refresh the instances.
+
+    If EAGER_PROPAGATES is on, raise the exception of the first job that has failed
+    permanently.
+    """
+    if (postponed := postponed_eager_jobs.get()) is not None:
+        postponed += [(using, job.pk) for job in jobs]
+        return
+    registry.autodiscover()
+    runner = _EagerRunner()
+    with keep_caller_sessions(), hide_caller_transactions():
+        runner.run([_QueuedJob(using, job.pk, 0) for job in jobs])
+    for job in jobs:
+        try:
+            job.refresh_from_db(using=using)
+        except Job.DoesNotExist:
+            # The row was deleted as soon as the job finished.
+            job.status = runner.last_statuses.get((using, job.pk), Status.CANCELLED)
+    if runner.first_error is not None and conf.eager_propagates:
+        raise runner.first_error
+
+
+class _EagerRunner:
+    """Runs jobs in the order of their dispatch, until none that they have led to is left."""
+
+    def __init__(self) -> None:
+        self.first_error: BaseException | None = None
+        #: The outcome of each job's last run, by (database alias, id).
+        self.last_statuses: dict[tuple[str, int], str] = {}
+        self._queue: deque[_QueuedJob] = deque()
+        # The ids of the jobs that were seen waiting for other jobs, by database alias.
+        self._dependent_job_ids: dict[str, set[int]] = {}
+        self._max_depth_reached = 0
+
+    def run(self, jobs: list[_QueuedJob]) -> None:
+        self._queue += jobs
+        while self._queue:
+            for using in {job.using for job in self._queue}:
+                self._record_dependent_jobs(using)
+            # Take one generation at a time, since each may add dependent jobs.
+            for _ in range(len(self._queue)):
+                self._run_job(self._queue.popleft())
+            if not self._queue:
+                self._queue_unblocked_jobs()
+
+    def _record_dependent_jobs(self, using: str) -> None:
+        ids = _get_dependent_job_ids(using)
+        self._dependent_job_ids.setdefault(using, set()).update(ids)
+
+    def _queue_unblocked_jobs(self) -> None:
+        for using, ids in self._dependent_job_ids.items():
+            if ids:
+                Job.objects.using(using).start_after_groups()
+                unblocked = ids - _get_dependent_job_ids(using)
+                ids -= unblocked
+                self._queue += (
+                    _QueuedJob(using, pk, self._max_depth_reached)
+                    for pk in sorted(unblocked)
+                )
+
+    def _run_job(self, queued: _QueuedJob) -> None:
+        using, pk, depth = queued
+        job = _claim(using, pk)
+        if job is None:
+            return
+        self._max_depth_reached = max(self._max_depth_reached, depth)
+        worker = InlineWorker(using, QueueSelection())
+        with postpone_eager_jobs() as next_jobs:
+            outcome = worker.run(job)
+        [ran] = worker.runs
+        self.last_statuses[using, pk] = ran.word
+        if isinstance(outcome, Failed) and self.first_error is None:
+            self.first_error = outcome.exception
+        if ran.word == "lost":
+            # A worker would recover the job once its lease has expired.
+            Job.objects.using(using).filter(pk=pk).force_release()
+        if ran.word == "lost" or (ran.job and ran.job.status == Status.PENDING):
+            next_jobs.append((using, pk))
+        if next_jobs and depth + 1 >= MAX_DEPTH:
+            raise AssertionError(
+                f"Jobs are still pending after {MAX_DEPTH} runs in a row, the last of "
+                f"{job.task}. Eager mode skips delays, so a task that always retries, snoozes "
+                "or dispatches itself never ends. Test it with IMMEDIATE off and "
+                "run_jobs(through=...)."
+            )
+        self._queue += (_QueuedJob(*key, depth + 1) for key in next_jobs)
+
+
+def _claim(using: str, pk: int) -> ClaimedJob | None:
+    """Claim a job even if it isn't due or has reached a rate limit.
+
+    Return None if the job isn't pending, has expired, or waits for other jobs.
+    """
+    jobs = Job.objects.using(using)
+    job = jobs.claim_job(pk, uuid4(), WORKER_NAME)
+    if job is None and jobs.pending().filter(pk=pk, limits__isnull=False).exists():
+        # Forget the recent starts that the rate limits have counted.
+        QuerySet(WaitingLine, using=using).filter(per__isnull=False).update(starts=[])
+        job = jobs.claim_job(pk, uuid4(), WORKER_NAME)
+    return job
+
+
+def _get_dependent_job_ids(using: str) -> set[int]:
+    """Return the ids of the pending jobs that wait for other jobs or for a group."""
+    jobs = Job.objects.using(using).pending()
+    waiting = jobs.filter(blocked__in=_AWAITING_DEPENDENCY_STATES)
+    return set(waiting.values_list("pk", flat=True))
