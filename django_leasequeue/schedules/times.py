@@ -64,6 +64,11 @@ class CronTimes:
 
     def __init__(self, text: str, zone: str) -> None:
         self.text, self.zone = text, get_time_zone(zone)
+        *fields, weekday = text.split() or [""]
+        # cronsim rejects the "+", so a release without this syntax reports the schedule as
+        # broken instead of firing it on other days.
+        self._requires_both_days = weekday.startswith("+")
+        self._cronsim_text = " ".join([*fields, weekday.removeprefix("+")])
         self._validate_expression()
         minute, hour = text.split()[-5:-3]
         self._has_wildcard_time = minute.startswith("*") or hour.startswith("*")
@@ -113,14 +118,14 @@ class CronTimes:
             wall_time = change.replace(tzinfo=None) + offset - SECOND
 
     def _iter_matching_local_times(self, wall_time: datetime) -> Iterator[datetime]:
-        return CronSim(self.text, wall_time)
+        matches = CronSim(self._cronsim_text, wall_time)
+        matches.day_and |= self._requires_both_days
+        return matches
 
     def _validate_expression(self) -> None:
         try:
-            if (
-                next(iter(CronSim(self.text, _CRON_VALIDATION_START_DATE)), None)
-                is not None
-            ):
+            matches = self._iter_matching_local_times(_CRON_VALIDATION_START_DATE)
+            if next(matches, None) is not None:
                 return
             problem = "it matches no day in fifty years"
         except CronSimError as error:

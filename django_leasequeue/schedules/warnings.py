@@ -52,7 +52,7 @@ def _iter_cron_warnings(expression: str) -> Iterator[str]:
     if len(fields) != 6:
         return
     for index, field in enumerate(fields):
-        for term in field.split(","):
+        for term in field.removeprefix("+").split(","):
             if text := _get_cron_step_warning(
                 term, _CRON_FIELD_RANGES[index], is_weekday=index == 5
             ):

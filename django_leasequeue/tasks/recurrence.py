@@ -191,7 +191,8 @@ def cron(text: str, tz: str | None = None, **options: Any) -> Recurrence:
     """Run a task on a cron schedule: `cron("30 2 * * MON-FRI", tz="Europe/Paris")`.
 
     - `text`: minute, hour, day of month, month and day of week, as in crontab(5). Names, `L`,
-      `LW` and `MON#2` are supported. With six fields, the seconds come first.
+      `LW` and `MON#2` are supported. With six fields, the seconds come first. With `+` before
+      the day of week, both day fields must match.
     - `tz`: an IANA time zone name, by default the project's TIME_ZONE.
     - `name`: the schedule's name, by default the task's.
     - `args`, `kwargs`: JSON values, the same for each run. To vary them, use

@@ -5,6 +5,7 @@ from itertools import islice, pairwise
 from zoneinfo import ZoneInfo
 
 import pytest
+from cronsim import CronSim, CronSimError
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -41,6 +42,30 @@ def local_ticks(text, tz, start, count):
         for tick in islice(CronTimes(text, tz).after(start), count)
     ]
     return [local_tick.strftime("%d %H:%M %z") for local_tick in ticks]
+
+
+def test_plus_requires_both_day_fields():
+    start = utc(2026, 1, 1)
+    for text in ("0 0 13 * +FRI", "0 0 0 13 * +5"):
+        ticks = islice(CronTimes(text, "UTC").after(start), 4)
+        assert [f"{tick:%F}" for tick in ticks] == [
+            "2026-02-13",
+            "2026-03-13",
+            "2026-11-13",
+            "2027-08-13",
+        ]
+        # Earlier releases pass the expression to cronsim, and must not fire it at all.
+        with pytest.raises(CronSimError):
+            CronSim(text, start)
+    assert next(CronTimes("0 0 13 * FRI", "UTC").after(start)) == utc(2026, 1, 2)
+
+
+@pytest.mark.parametrize(
+    "text", ["0 0 1 * +", "0 0 1 * ++1", "0 0 +1 * 1", "0 0 1 * 1,+2", "0 0 30 2 +MON"]
+)
+def test_misplaced_or_impossible_plus_is_rejected(text):
+    with pytest.raises(ValueError, match="is not a valid cron line"):
+        cron(text)
 
 
 # --- Clock changes
