@@ -61,6 +61,7 @@ FIELDS_OMITTED_WHEN_EMPTY = {
         "progress",
         "lost_alone",
         "suspect",
+        "redelivered",
         "cancel_requested_at",
         "expires_at",
         "unblocked_at",
@@ -211,7 +212,7 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, JobActionsAdmin):
         fieldset(
             _("Attempts"),
             ("attempts_made", "recoveries", "round", "claims"),
-            ("lost_alone", "suspect"),
+            ("lost_alone", "suspect", "redelivered"),
             EVENTS_FIELD,
         ),
         fieldset(

@@ -95,6 +95,8 @@ class Conf:
     # The number of `async def` jobs that each process runs concurrently, in addition to
     # its threads.
     async_tasks = _GlobalSettingDescriptor[int]("ASYNC_TASKS")
+    # Whether a process may claim jobs in advance, and before its last outcomes are stored.
+    prefetch = _GlobalSettingDescriptor[bool]("PREFETCH")
     # Whether a thread keeps its database connections open between consecutive jobs,
     # even if CONN_MAX_AGE is 0.
     keep_connections = _GlobalSettingDescriptor[bool]("KEEP_CONNECTIONS")

@@ -340,6 +340,8 @@ SETTINGS: dict[str, Setting] = {
     "ASYNC_TASKS": IntegerSetting(
         50, minimum=1, maximum=WORKER_SETTING_MAXIMUMS["ASYNC_TASKS"]
     ),
+    # Prefetching is the default, because it lets quick jobs share claims and commits.
+    "PREFETCH": BooleanSetting(True),
     # Connections are kept by default, because connecting (2 to 5 ms on PostgreSQL)
     # takes longer than most jobs do. Turn this off if tasks leave session state behind
     # that db/session_reset.py doesn't reset.

@@ -52,7 +52,8 @@ def claimed_job_columns_sql(
         {seconds_until_expiry_sql}, {timestamp_sql("unblocked_at")}, trace_context, nonce,
         CASE WHEN nonce IS NULL THEN {timestamp_sql("created_at")} END,
         id, queue, task, args, kwargs,
-        meta, errors, attempts, max_attempts, recoveries, lost_alone, round, concurrency_key
+        meta, errors, attempts, max_attempts, recoveries, lost_alone, round, concurrency_key,
+        redelivered
     """
 
 

@@ -138,6 +138,7 @@ class ClaimedJobRow(NamedTuple):
     lost_alone: int
     round: int
     concurrency_key: str | None
+    redelivered: int | None
     claims: int
     claimed_at: datetime
 

@@ -84,6 +84,8 @@ class ClaimedJob:
     # instead, as returned by the database driver.
     nonce: int | None = None
     created_at: db.RawTimestamp | None = None
+    # See JobContext.redelivered.
+    redelivered: bool = False
     # When the run began and how many seconds it took. Each is None until it is known.
     run_began_at: float | None = None
     run_seconds: float | None = None
@@ -130,6 +132,8 @@ class ClaimedJob:
             trace_context=row.trace_context,
             nonce=row.nonce,
             created_at=row.created_at,
+            # A worker of an earlier release counts a crash without setting `redelivered`.
+            redelivered=bool(row.redelivered or row.recoveries),
         )
 
     @property

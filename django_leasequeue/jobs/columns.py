@@ -22,6 +22,7 @@ class JobColumns(TypedDict, total=False):
     recoveries: int | Combinable
     lost_alone: int | Combinable
     suspect: int
+    redelivered: bool | None
     rerun: bool
     superseded_by: int | None
 

@@ -148,15 +148,16 @@ def _build_base_outcome_columns(job: ClaimedJob, outcome: Outcome) -> JobColumns
             return {
                 **_build_error_columns(job, error, False),
                 **build_not_started_columns(),
-                **_build_reschedule_columns(delay),
+                **_build_reschedule_columns(delay, job.redelivered),
             }
         case RetryLater(delay, error, counted):
+            # An uncounted retry repeats a run that a database error has interrupted.
             return {
                 **_build_error_columns(job, error, counted),
-                **_build_reschedule_columns(delay),
+                **_build_reschedule_columns(delay, redelivered=not counted),
             }
         case Snoozed(delay):
-            return _build_reschedule_columns(delay)
+            return _build_reschedule_columns(delay, redelivered=False)
         case Cancelled(reason=None):
             return build_cancelled_columns()
         case Cancelled(reason):
@@ -174,10 +175,15 @@ def _build_base_outcome_columns(job: ClaimedJob, outcome: Outcome) -> JobColumns
             return {
                 **_build_release_event(job, LEASE_LOST),
                 **lost,
+                "redelivered": True,
                 "status": Status.PENDING,
             }
         case Released(why=str(why)):
-            return {**_build_release_event(job, why), "status": Status.PENDING}
+            return {
+                **_build_release_event(job, why),
+                "redelivered": True,
+                "status": Status.PENDING,
+            }
         case Released():
             return {**build_not_started_columns(), "status": Status.PENDING}
         case _:
@@ -205,10 +211,11 @@ def _build_finished_columns(status: Status) -> JobColumns:
     return {"finished_at": db.DatabaseNow(), "status": status}
 
 
-def _build_reschedule_columns(delay: timedelta) -> JobColumns:
+def _build_reschedule_columns(delay: timedelta, redelivered: bool) -> JobColumns:
     return {
         "run_at": db.DatabaseNow(delay),
         **RESET_CRASH_COUNTERS,
+        "redelivered": redelivered or None,
         "status": Status.PENDING,
     }
 
@@ -314,6 +321,8 @@ def build_release_columns(
         superseded_by = row.superseded_by
     else:
         changes = {"status": Status.PENDING}
+        if death is not None or why is not None:
+            changes["redelivered"] = True
         if death is not None:
             changes["recoveries"] = F("recoveries") + 1
             changes["lost_alone"] = F("lost_alone") + int(solo)
@@ -391,6 +400,7 @@ def build_attempt_reset_columns() -> JobColumns:
         "round": F("round") + 1,
         "attempts": 0,
         **RESET_CRASH_COUNTERS,
+        "redelivered": None,
         "result": None,
         "progress": None,
     }

@@ -216,6 +216,9 @@ class Job(models.Model):
     # running. If set, this job is cancelled whenever it would otherwise run again, e.g.
     # for a retry.
     superseded_by = models.BigIntegerField(_("superseded by"), null=True)
+    # True if a run of the current attempt was interrupted after its task may have been
+    # called, and otherwise NULL. See JobContext.redelivered.
+    redelivered = models.BooleanField(_("redelivered"), null=True)
 
     objects: ClassVar[JobManager] = JobManager()
     if TYPE_CHECKING:

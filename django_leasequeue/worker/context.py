@@ -153,6 +153,15 @@ class JobContext(DjangoContext):
         return self._job.recoveries
 
     @property
+    def redelivered(self) -> bool:
+        """Whether an earlier run of this attempt may have called the task, and was interrupted.
+
+        The cause can be a crash, a lost lease, a database outage, or a release, such as
+        at a shutdown. A retry or a snooze resets the value to False.
+        """
+        return self._job.redelivered
+
+    @property
     def fence(self) -> tuple[int, int]:
         """A fencing token, (job id, claim number), that increases each time a worker takes the job.
 

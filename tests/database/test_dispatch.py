@@ -69,6 +69,7 @@ def test_new_job_columns():
         "recoveries": 0,
         "lost_alone": 0,
         "suspect": 0,
+        "redelivered": None,
         "claims": 0,
         "worker": "",
         "worker_ids": "",

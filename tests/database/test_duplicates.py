@@ -285,6 +285,7 @@ DEFAULTS = {
     "recoveries": 0,
     "lost_alone": 0,
     "suspect": 0,
+    "redelivered": None,
     "claims": 0,
     "processing_until": None,
     "processing_token": None,

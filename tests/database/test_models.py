@@ -70,6 +70,7 @@ def test_job_defaults():
         "recoveries": 0,
         "lost_alone": 0,
         "suspect": 0,
+        "redelivered": None,
         "claims": 0,
         "processing_until": None,
         "processing_token": None,

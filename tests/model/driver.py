@@ -457,7 +457,7 @@ _COLUMNS = [
     *("task", "queue", "priority", "max_attempts", "group", "meta", "timeout"),
     *("status", "round", "attempts", "claims", "result", "progress", "after_group"),
     *("dedup_id", "released_dedup_id", "dedup_hold", "suppressed", "rerun"),
-    *("concurrency_key", "recoveries", "lost_alone", "suspect"),
+    *("concurrency_key", "recoveries", "lost_alone", "suspect", "redelivered"),
 ]
 _TIME_COLUMNS = ["run_at", "expires_at", "finished_at", "dedup_until"]
 _CONVERTED_FIELDS = [
@@ -482,7 +482,7 @@ def _normalize_row(row):
     if row["status"] not in reference.UNFINISHED_STATUSES:
         # The docs don't specify whether a lost worker is counted if the loss finishes
         # the job. A retry resets these fields anyway.
-        del row["recoveries"], row["lost_alone"], row["suspect"]
+        del row["recoveries"], row["lost_alone"], row["suspect"], row["redelivered"]
     return row
 
 

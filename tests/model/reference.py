@@ -138,6 +138,8 @@ class Job:
     recoveries: int = 0
     lost_alone: int = 0
     suspect: bool = False
+    # True if a run of the current attempt was interrupted, and otherwise None.
+    redelivered: bool | None = None
 
     @property
     def concurrency_key(self):
@@ -518,6 +520,7 @@ class Model:
                 return "not_running"
             if (claims or {}).get(job.name, job.claims) != job.claims:
                 return "claimed_since"
+            job.redelivered = True
             self._end_run(job, "pending")
             return "released" if job.status == "pending" else "cancelled"
 
@@ -833,7 +836,9 @@ class Model:
             job.result = value
         if outcome in ("RetryLater", "Snoozed"):
             _reset_crash_tracking(job)
-            job.awaits_retry = outcome == "RetryLater"
+            job.awaits_retry, job.redelivered = outcome == "RetryLater", None
+        if outcome == "Released" and value != "unstarted":
+            job.redelivered = True
         if outcome == "Released" and value == "unstarted":
             job.has_started = not job.is_first_run
         if outcome == "Released" and value == "lost":
@@ -876,6 +881,8 @@ class Model:
         for job in jobs:
             if how == "unstarted":
                 job.has_started = not job.is_first_run
+            else:
+                job.redelivered = True
             if how.startswith("died"):
                 self._recover_from_lost_worker(job, alone=how == "died alone")
             else:
@@ -887,6 +894,7 @@ class Model:
         job.errors += 1
         job.recoveries, job.suspect = job.recoveries + 1, True
         job.lost_alone += alone
+        job.redelivered = True
         self._end_run(job, "pending")
 
     def _end_run(self, job, status, delay=None):
@@ -1039,7 +1047,7 @@ class Model:
 
     def _reset_round(self, job):
         job.round, job.attempts, job.steps = job.round + 1, 0, set()
-        job.result = job.progress = None
+        job.result = job.progress = job.redelivered = None
         job.awaits_retry = False
         _reset_crash_tracking(job)
 

@@ -260,9 +260,8 @@ class Executor:
                     [(run, callbacks.record_run_end(run, success, written))]
                 )
             elif release:
-                self._outcome_writer.queue_outcome(
-                    run, Released(why=events.WORKER_SHUTDOWN)
-                )
+                why = None if run.started_at is None else events.WORKER_SHUTDOWN
+                self._outcome_writer.queue_outcome(run, Released(why=why))
             elif run.tracing_span is not None:
                 run.tracing_span.end(Released())
         return len(unfinished) - self._runs_in_commit_hooks_count

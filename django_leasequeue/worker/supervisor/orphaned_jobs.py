@@ -71,11 +71,12 @@ class OrphanedJobs:
         self._was_killed_for_timeout = any(
             timed_out.caused_process_kill for timed_out in timed_out_runs
         )
-        # A crash counts only for jobs that were started and are still held, i.e. unfinished.
+        # `started_jobs` includes finished jobs, which are no longer held.
+        self._started_jobs = started_jobs
         held = {held_claim.token: held_claim.leases_by_job_id for held_claim in claims}
-        self._started_jobs = {
-            (token, pk) for token, pk in started_jobs if pk in (held.get(token) or ())
-        }
+        self._was_solo = (
+            sum(pk in (held.get(token) or ()) for token, pk in started_jobs) == 1
+        )
         # The `clock.now()` time of the next release attempt.
         self.next_release_attempt_at = 0.0
         self._unreleased_claims = claims
@@ -165,9 +166,8 @@ class OrphanedJobs:
         """Release the jobs of a token; return whether it still holds any."""
         held_rows = jobs.running().filter(processing_token=token).order_by()
         before = set(self.released_job_ids)
-        if self._started_jobs:
-            was_solo = len(self._started_jobs) == 1
-            started = {pk for job_token, pk in self._started_jobs if job_token == token}
+        started = {pk for job_token, pk in self._started_jobs if job_token == token}
+        if started:
             if blameless := self._get_jobs_not_blamed_for_stall(
                 held_rows, token, started
             ):
@@ -178,7 +178,7 @@ class OrphanedJobs:
                 token,
                 started - blameless,
                 self.crash_reason,
-                alone=was_solo,
+                alone=self._was_solo,
                 why=self._job_history_reason,
             )
             # Now release the jobs that never started. Leave out started jobs: one may
@@ -187,7 +187,7 @@ class OrphanedJobs:
             others = held_rows.exclude(pk__in=started).values_list("pk", flat=True)
             self.released_job_ids |= jobs.release(token, list(others))
         else:
-            self.released_job_ids |= jobs.release(token, why=self._job_history_reason)
+            self.released_job_ids |= jobs.release(token)
         ended = jobs.filter(
             pk__in=self.released_job_ids - before, status=Status.CANCELLED
         )

@@ -1,0 +1,16 @@
+from django.db import migrations, models
+
+
+class Migration(migrations.Migration):
+
+    dependencies = [
+        ('leasequeue', '0027_worker_stalled_at'),
+    ]
+
+    operations = [
+        migrations.AddField(
+            model_name='job',
+            name='redelivered',
+            field=models.BooleanField(null=True, verbose_name='redelivered'),
+        ),
+    ]
