@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Set
 from contextlib import suppress
-from difflib import get_close_matches
 from functools import reduce, update_wrapper
 from importlib import import_module
 from typing import (
@@ -21,6 +20,11 @@ from asgiref.sync import markcoroutinefunction
 from django.apps import apps
 
 from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.hints import (
+    TASK_OPTION_NAMES,
+    build_attribute_error,
+    get_option_hint,
+)
 from django_leasequeue.tasks.job_spec import (
     DEFAULT_OPTION_VALUES,
     DISPATCH_OPTION_NAMES,
@@ -33,38 +37,8 @@ from django_leasequeue.user_code import get_definition_site
 if TYPE_CHECKING:
     from django_leasequeue.managers import Dispatch, JobQuerySet
 
-_VALID_TASK_OPTIONS = TaskOptions.__dataclass_fields__.keys() - {
-    "name",
-    "func",
-    "module",
-    "definition_site",
-    "framework_adapter",
-    "uses_default_timeout",
-}
 # These options are mutually exclusive: a dispatch may set only one of them.
 _START_TIME_OPTIONS = frozenset({"delay", "run_at"})
-
-# Task methods of other job queues (Celery, RQ, ...), mapped to the hint that is added
-# to the AttributeError when someone calls them here.
-_OTHER_LIBRARY_METHOD_HINTS = dict.fromkeys(
-    ("adelay", "aenqueue", "delay", "delay_on_commit", "enqueue", "send"),
-    "Its dispatch() stores a job with these arguments.",
-) | dict.fromkeys(
-    ("apply_async", "configure", "enqueue_at", "enqueue_in", "schedule"),
-    "using(delay=60, queue='mail').dispatch(...) stores a job with options.",
-)
-# Task options of other job queues, mapped to their equivalents here for "Did you mean" hints.
-_OTHER_LIBRARY_OPTION_NAMES = {
-    "autoretry_for": "retry_on",
-    "bind": "takes_context",
-    "countdown": "delay",
-    "depends_on": "after",
-    "eta": "run_at",
-    "max_retries": "max_attempts",  # Unlike retries, this counts the first run.
-    "rate_limit": "rate",
-    "retries": "max_attempts",
-    "time_limit": "timeout",
-}
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -112,13 +86,7 @@ class Task(Generic[P, R]):
             try:
                 return getattr(options.func, name)
             except AttributeError:
-                hint = (
-                    f" {_OTHER_LIBRARY_METHOD_HINTS[name]}"
-                    if name in _OTHER_LIBRARY_METHOD_HINTS
-                    else ""
-                )
-                message = f"A task has no attribute {name!r}.{hint}"
-                raise AttributeError(message) from None
+                raise build_attribute_error("A task", name) from None
 
     def __repr__(self) -> str:
         return f"<Task {self.name}>"
@@ -200,6 +168,12 @@ class BoundTask(Generic[P]):
 
     def __repr__(self) -> str:
         return f"{self._task.name}.using(...)"
+
+    # Hide __getattr__() from type checkers, which would accept any attribute.
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> Any:
+            raise build_attribute_error("The result of using()", name)
 
     def using(self, **options: Unpack[TaskUsingKeywords]) -> "BoundTask[P]":
         """Return a copy with these options added, replacing earlier options of the same name.
@@ -289,7 +263,7 @@ def task(
         raise TypeError(
             f"@task takes its options by name, such as @task(queue='mail'), not {function!r}."
         )
-    _reject_unknown_options("@task has no option", options, _VALID_TASK_OPTIONS)
+    _reject_unknown_options("@task has no option", options, TASK_OPTION_NAMES)
 
     def decorate(func: Callable[..., Any]) -> Task[..., Any]:
         if name is None and not hasattr(func, "__qualname__"):
@@ -317,17 +291,6 @@ def _reject_unknown_options(
 ) -> None:
     """Raise TypeError, with a suggestion, if an option isn't in `valid_names`."""
     for option in options.keys() - valid_names:
-        equivalent = _OTHER_LIBRARY_OPTION_NAMES.get(option)
-        suggestions = (
-            [equivalent]
-            if equivalent in valid_names
-            else get_close_matches(option, valid_names, n=1)
-        )
-        hint = (
-            f"Did you mean {suggestions[0]!r}?"
-            if suggestions
-            else f"Valid choices are {', '.join(sorted(valid_names))}."
-        )
-        if equivalent in suggestions and equivalent == "max_attempts":
-            hint += " It includes the first run."
+        choices = f"Valid choices are {', '.join(sorted(valid_names))}."
+        hint = get_option_hint(option, valid_names) or choices
         raise TypeError(f"{message_prefix} {option}. {hint}")

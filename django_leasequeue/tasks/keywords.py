@@ -8,13 +8,13 @@ test_keywords.py checks that the two match.
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
-from difflib import get_close_matches
 from typing import Any, Literal, TypedDict, TypeVar
 
 from django_leasequeue.clock import Duration, ExpiresOption, TimeoutOption
 from django_leasequeue.concurrency import ConcurrencyOption, RateOption
 from django_leasequeue.dedup import Dedup
 from django_leasequeue.hooks import Callback
+from django_leasequeue.tasks.hints import get_option_hint
 from django_leasequeue.tasks.job_spec import DISPATCH_OPTION_NAMES, AfterOption, JobSpec
 from django_leasequeue.tasks.recurrence import Recurrence
 
@@ -115,6 +115,6 @@ def unexpected_option_error(function_name: str, names: Iterable[str]) -> TypeErr
     """Return the TypeError that Python would raise for the first unknown option in `names`."""
     name = next(name for name in names if name not in DISPATCH_OPTION_NAMES)
     message = f"{function_name}() got an unexpected keyword argument {name!r}"
-    if matches := get_close_matches(name, JobSpec._fields, n=1):
-        message += f". Did you mean {matches[0]!r}?"
+    if hint := get_option_hint(name, set(JobSpec._fields)):
+        message += f". {hint}"
     return TypeError(message)

@@ -236,25 +236,3 @@ def test_misspelled_option_gets_a_suggestion():
         TypeError, match=r"no dispatch option dely. Did you mean 'delay'"
     ):
         add.using(dely=3)
-
-
-def test_celery_option_name_suggests_the_equivalent():
-    """By spelling alone, `max_retries` would wrongly suggest `max_recoveries`."""
-    with pytest.raises(
-        TypeError, match=r"Did you mean 'max_attempts'\? It includes the"
-    ):
-        task(max_retries=3)
-    with pytest.raises(TypeError, match=r"Did you mean 'takes_context'\?$"):
-        task(bind=True)
-    with pytest.raises(TypeError, match=r"Did you mean 'delay'\?$"):
-        add.using(countdown=3)
-    with pytest.raises(TypeError, match=r"no option countdown. Valid choices are ali"):
-        task(countdown=3)
-
-
-def test_celery_method_name_suggests_the_equivalent():
-    with pytest.raises(AttributeError, match=r"no attribute 'delay'. Its dispatch\(\)"):
-        add.delay(1, 2)
-    with pytest.raises(AttributeError, match=r"'apply_async'. using\(delay=60"):
-        add.apply_async((1, 2))
-    assert not hasattr(add, "anything")

@@ -9,14 +9,15 @@ from django_leasequeue.clock import INHERIT
 from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
 from django_leasequeue.pytest_fixtures import CaptureJobs, RunJobs
-from django_leasequeue.tasks import decorator, keywords
+from django_leasequeue.tasks import keywords
+from django_leasequeue.tasks.hints import TASK_OPTION_NAMES
 from django_leasequeue.tasks.job_spec import DISPATCH_OPTION_NAMES, JobSpec
 from django_leasequeue.testing import capture_jobs, run_jobs
 
 
 def test_task_keywords_match_the_decorator_options():
     declared = keywords.TaskKeywords.__annotations__.keys()
-    assert {*declared, "takes_context"} == {*decorator._VALID_TASK_OPTIONS, "name"}
+    assert {*declared, "takes_context"} == TASK_OPTION_NAMES
 
 
 def test_dispatch_keywords_have_the_names_and_types_of_job_spec():
