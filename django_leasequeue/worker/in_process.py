@@ -123,7 +123,12 @@ class InProcessWorker:
                 with self._watch_for_stalls():
                     unfinished = self._run_job_loop()
             finally:
-                self._lease_keeper.release_jobs(None, None)
+                started_jobs = {
+                    (run.job.token, run.job.id)
+                    for run in self._held_runs.get_runs_without_locking()
+                    if run.job.run_began_at is not None
+                }
+                self._lease_keeper.release_jobs(None, None, started_jobs=started_jobs)
                 self.is_database_responsive = self._lease_keeper.close(
                     JOB_RELEASE_TIMEOUT_SECONDS
                 )

@@ -303,6 +303,7 @@ def test_sigterm_releases_job(worker_process, announcement):
     assert process.wait() == 1
     values = row(job)
     assert (values["status"], values["attempts"]) == (Status.PENDING, 0)
+    assert values["redelivered"] is True
     announcement.release()
 
 
