@@ -1,6 +1,8 @@
 """The Django app configuration."""
 
 import contextlib
+from importlib import import_module
+from importlib.util import find_spec
 from typing import Any
 
 import django
@@ -39,11 +41,12 @@ class LeaseQueueConfig(AppConfig):
         immediate.immediate_job_runner = worker.run_immediately
         immediate.eager_job_runner = _run_eagerly
         save_original_database_settings()
-        if django.VERSION >= (6, 0) and _is_task_backend_configured():
+        has_framework = django.VERSION >= (6, 0) or find_spec("django_tasks")
+        if has_framework and _is_task_backend_configured():
             # Import this package's django.tasks backend now. Django only checks task
             # backends once django.tasks is imported, and workers need the backend to
             # discover django.tasks tasks.
-            import django_leasequeue.backend  # noqa: F401
+            import_module("django_leasequeue.backend")
 
 
 def _run_eagerly(jobs: list[Any], using: str) -> None:

@@ -2,17 +2,9 @@
 
     TASKS = {"default": {"BACKEND": "django_leasequeue.backend.LeaseQueueBackend"}}
 
-An enqueued task becomes an ordinary job, stored in the same table and run by the same
-workers.
+On Django 5.2 it serves the backport, `django_tasks`. An enqueued task becomes an ordinary
+job, stored in the same table and run by the same workers.
 """
-
-import django
-
-if django.VERSION < (6, 0):
-    raise ImportError(
-        "django_leasequeue.backend needs Django 6.0 or newer, which introduced django.tasks; "
-        f"this is Django {django.get_version()}. Use the decorator django_leasequeue.task."
-    )
 
 from django_leasequeue.backend.lease_queue import (
     LeaseQueueBackend,

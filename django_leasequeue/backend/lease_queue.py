@@ -12,17 +12,20 @@ from typing import TYPE_CHECKING, Any
 from asgiref.sync import sync_to_async
 from django.core.checks import CheckMessage
 from django.db import router
-from django.tasks import Task, task_backends
-from django.tasks.backends.base import BaseTaskBackend
-from django.tasks.exceptions import (
+
+from django_leasequeue.backend import framework, results
+from django_leasequeue.backend.framework import (
+    BaseTaskBackend,
     InvalidTask,
     InvalidTaskBackend,
+    Task,
     TaskResultDoesNotExist,
+    get_task_classes,
+    task_backends,
+    task_enqueued,
+    task_finished,
+    task_started,
 )
-from django.tasks.signals import task_enqueued, task_finished, task_started
-from django.utils.json import normalize_json
-
-from django_leasequeue.backend import results
 from django_leasequeue.backend.task import (
     DISPATCH_ONLY_OPTIONS,
     OPTIONS_WITH_BACKEND_DEFAULTS,
@@ -241,7 +244,10 @@ def register_tasks_of_other_backends(module: ModuleType) -> None:
     workers must know it.
     """
     # Use type(), because isinstance() would force lazy objects to be evaluated.
-    tasks = [value for value in vars(module).values() if issubclass(type(value), Task)]
+    classes = get_task_classes()
+    tasks = [
+        value for value in vars(module).values() if issubclass(type(value), classes)
+    ]
     unregistered = [task for task in tasks if _get_registered_options(task) is None]
     if not unregistered:
         return
@@ -331,7 +337,7 @@ def to_json_types(value: Any) -> Any:
 
     Raises TypeError or ValueError for an unsupported value.
     """
-    return _to_base_types(normalize_json(value))
+    return _to_base_types(framework.normalize_json(value))
 
 
 _BASE_TYPE_CONVERTERS: tuple[tuple[type, Any], ...] = (

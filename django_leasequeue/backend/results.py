@@ -8,12 +8,16 @@ from typing import Any
 
 from django.conf import settings
 from django.db import Error
-from django.tasks import Task, TaskResult, TaskResultStatus
-from django.tasks.base import TaskError
-from django.tasks.exceptions import TaskResultDoesNotExist
 from django.utils import timezone
 
 from django_leasequeue import db
+from django_leasequeue.backend.framework import (
+    Task,
+    TaskError,
+    TaskResult,
+    TaskResultDoesNotExist,
+    TaskResultStatus,
+)
 from django_leasequeue.backend.task import build_django_task, copy_task
 from django_leasequeue.exceptions import JobCancelled, JobWasCancelled
 from django_leasequeue.jobs import events

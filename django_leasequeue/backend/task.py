@@ -10,9 +10,8 @@ from typing import TYPE_CHECKING, Any, Self
 from django.apps import apps
 from django.core.checks import CheckMessage, Error
 from django.db import connections, router
-from django.tasks import Task
-from django.tasks.exceptions import InvalidTask
 
+from django_leasequeue.backend.framework import InvalidTask, Task
 from django_leasequeue.clock import INHERIT, check_time_limit
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import DISPATCH_OPTION_NAMES, clean_expires
@@ -63,8 +62,8 @@ else:
 class LeaseTask(_TaskWithJobOptions):  # type: ignore[type-arg]
     """The task class that `@django.tasks.task` creates for a LeaseQueueBackend.
 
-    On Django 6.1 and later, `@task(max_attempts=5, timeout=30)` accepts the same
-    options as `django_leasequeue.task`. The options in PER_JOB_OPTIONS can also be
+    On Django 6.1 and later, and with the backport, `@task(max_attempts=5, timeout=30)`
+    accepts the same options as `django_leasequeue.task`. PER_JOB_OPTIONS can also be
     passed to using(). On Django 6.0, set the other options in the backend's OPTIONS.
     """
 

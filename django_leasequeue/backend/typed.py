@@ -65,8 +65,7 @@ if TYPE_CHECKING:
     def task(function: Any = None, /, **options: Any) -> Any:
         """Turn a function into a task. At runtime, this is django.tasks.task."""
 else:
-    from django.tasks import task
-
+    from django_leasequeue.backend.framework import task
     from django_leasequeue.backend.task import LeaseTask
 
 __all__ = ["LeaseTask", "task"]

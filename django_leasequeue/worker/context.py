@@ -38,7 +38,10 @@ else:
     try:
         from django.tasks import TaskContext as DjangoContext
     except ImportError:  # django.tasks was added in Django 6.0.
-        DjangoContext = object
+        try:
+            from django_tasks import TaskContext as DjangoContext
+        except ImportError:
+            DjangoContext = object
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -57,7 +60,7 @@ def _discard_progress(text: str) -> None:
 class JobContext(DjangoContext):
     """One run of a job: passed as the first argument to a task that `takes_context`.
 
-    May be used from any thread. From Django 6.0 on it is a django.tasks.TaskContext.
+    May be used from any thread. It is a TaskContext of django.tasks or its backport.
     """
 
     # The base class, Django's TaskContext, is immutable and compares instances by their

@@ -92,7 +92,7 @@ _OUTCOME_LOG_LEVELS: dict[type, int] = {
     RetryLater: logging.WARNING,
 }
 # The loggers to which Django writes the exceptions of tasks and signal receivers.
-_DJANGO_LOGGER_NAMES = ("django.tasks", "django.dispatch")
+_DJANGO_LOGGER_NAMES = ("django.tasks", "django_tasks", "django.dispatch")
 # The format for stderr, which is used if the project has no log handler or its handlers hang.
 STDERR_FORMATTER = logging.Formatter(
     "%(asctime)s %(levelname)s [%(process)d] %(message)s"

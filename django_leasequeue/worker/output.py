@@ -67,6 +67,7 @@ _THIRD_PARTY_LOGGER_NAMES = (
     "django.db.backends.base",
     "django.dispatch",
     "django.tasks",
+    "django_tasks",
     "psycopg",
     "py.warnings",
 )

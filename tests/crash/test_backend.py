@@ -1,9 +1,5 @@
 """Tasks defined with django.tasks, run by real worker processes."""
 
-import pytest
-
-pytest.importorskip("django.tasks", reason="Requires Django 6.0")
-
 from tests import tasks as own
 from tests.support.tasks import django_tasks as tasks
 

@@ -4,13 +4,6 @@ import sys
 from types import ModuleType
 from unittest import mock
 
-import django
-import pytest
-
-pytest.importorskip("django.tasks", reason="Requires Django 6.0")
-
-from django.tasks import task_backends
-
 from django_leasequeue.backend.task import (
     OPTIONS_WITH_BACKEND_DEFAULTS,
     PER_JOB_OPTIONS,
@@ -21,6 +14,11 @@ from django_leasequeue.tasks import registry
 from tests.support import documents
 from tests.support.job_rows import claim
 from tests.support.processes import ROOT
+from tests.support.tasks_framework import (
+    DECORATOR_TAKES_OPTIONS,
+    PACKAGE,
+    task_backends,
+)
 
 DOC_TEXT = (ROOT / "docs/backend.md").read_text()
 
@@ -30,9 +28,9 @@ def test_examples_run(settings):
     with mock.patch.dict(registry._tasks_by_name), mock.patch.dict(sys.modules):
         sys.modules[module.__name__] = module
         for code in documents.blocks("python", DOC_TEXT):
-            if "Django 6.1" in code and django.VERSION < (6, 1):
+            if "Django 6.1" in code and not DECORATOR_TAKES_OPTIONS:
                 continue
-            exec(code, vars(module))
+            exec(code.replace("from django.tasks", f"from {PACKAGE}"), vars(module))
             settings.TASKS = module.TASKS
         result, job = module.result, Job.objects.get(pk=module.result.id)
         assert (job.queue, job.priority, result.status) == ("mail", 10, "READY")
@@ -44,7 +42,7 @@ def test_examples_run(settings):
         )
         assert (holder.pk, outcome) == (int(module.first.id), "skipped")
         assert [backend.check() for backend in task_backends.all()] == [[], []]
-        if django.VERSION >= (6, 1):
+        if DECORATOR_TAKES_OPTIONS:
             assert module.charge.enqueue(3).id == module.charge.enqueue(3).id
         assert registry.get(job.task).timeout is None
         assert len(claim()) == Job.objects.count()

@@ -9,14 +9,8 @@ from datetime import datetime, timedelta
 from types import ModuleType
 from unittest import mock
 
-import django
 import pytest
-
-pytest.importorskip("django.tasks", reason="Requires Django 6.0")
-
 from django.db import connections
-from django.tasks import default_task_backend, task, task_backends
-from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
 
 from django_leasequeue import Dedup, JobSpec, Rate, every
 from django_leasequeue.backend import LeaseTask
@@ -27,11 +21,21 @@ from django_leasequeue.testing import run_jobs
 from tests.support.factories import JobFactory
 from tests.support.job_rows import claim, temporary_task
 from tests.support.tasks import django_tasks as tasks
+from tests.support.tasks_framework import (
+    DECORATOR_TAKES_OPTIONS,
+    IMMEDIATE_BACKEND,
+    PACKAGE,
+    InvalidTask,
+    TaskResultDoesNotExist,
+    default_task_backend,
+    task,
+    task_backends,
+)
 
 LEASEQUEUE_BACKEND = "django_leasequeue.backend.LeaseQueueBackend"
 # The @task decorator doesn't accept backend-specific options on Django 6.0.
 requires_decorator_options = pytest.mark.skipif(
-    django.VERSION < (6, 1), reason="Requires Django 6.1"
+    not DECORATOR_TAKES_OPTIONS, reason="Requires Django 6.1 or the backport"
 )
 
 
@@ -242,7 +246,7 @@ def test_duplicate_enqueue_returns_existing_result():
     """A duplicate returns the existing job's result and doesn't send task_enqueued."""
     once = tasks.echo.using(dedup="x", priority=4)
     first = once.enqueue(1)
-    with mock.patch("django.tasks.signals.task_enqueued.send") as send:
+    with mock.patch(f"{PACKAGE}.signals.task_enqueued.send") as send:
         again = once.using(priority=9).enqueue(2)
     assert not send.called
     assert again == first
@@ -279,9 +283,8 @@ def test_enqueue_rejects_mismatched_arguments():
 
 def test_tasks_of_other_backends_are_registered(settings, module):
     """Another process may enqueue a task of another backend here with using(backend=...)."""
-    immediate = "django.tasks.backends.immediate.ImmediateBackend"
     settings.TASKS = {
-        "default": {"BACKEND": immediate},
+        "default": {"BACKEND": IMMEDIATE_BACKEND},
         "missing": {"BACKEND": "no.such.Backend"},
         "queue": {"BACKEND": LEASEQUEUE_BACKEND, "OPTIONS": {"timeout": 9}},
     }
@@ -297,7 +300,7 @@ def test_tasks_of_other_backends_are_registered(settings, module):
     assert task_backends["queue"].get_result(result.id) == result
     # Without a LeaseQueueBackend no worker could run the task, so it isn't registered.
     registry._tasks_by_name.pop(TASK_NAME)
-    settings.TASKS = {"default": {"BACKEND": immediate}}
+    settings.TASKS = {"default": {"BACKEND": IMMEDIATE_BACKEND}}
     registry.import_tasks(module.__name__)
     with pytest.raises(UnknownTask):
         registry.get(TASK_NAME)

@@ -8,15 +8,9 @@ import traceback
 from datetime import timedelta
 
 import pytest
-
-pytest.importorskip("django.tasks", reason="Requires Django 6.0")
-
 from asgiref.sync import async_to_sync
 from django.core.management import CommandError, call_command
 from django.db import transaction
-from django.tasks import default_task_backend, task
-from django.tasks.exceptions import TaskResultDoesNotExist
-from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.utils import timezone
 
 from django_leasequeue import run_job
@@ -39,6 +33,15 @@ from tests.support.factories import JobFactory
 from tests.support.job_rows import claim
 from tests.support.tasks import django_tasks as tasks
 from tests.support.tasks import worker_tasks
+from tests.support.tasks_framework import (
+    PACKAGE,
+    TaskResultDoesNotExist,
+    default_task_backend,
+    task,
+    task_enqueued,
+    task_finished,
+    task_started,
+)
 from tests.support.workers import expire_leases
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -275,10 +278,10 @@ def test_task_enqueued_receiver_error_propagates_to_caller():
 
 
 def test_django_tasks_logging(caplog):
-    caplog.set_level("DEBUG", "django.tasks")
+    caplog.set_level("DEBUG", PACKAGE)
     good, bad = tasks.answer.enqueue(), tasks.fail.enqueue()
     drain()
-    lines = [record for record in caplog.records if record.name == "django.tasks"]
+    lines = [record for record in caplog.records if record.name == PACKAGE]
     for result, last in [(good, "SUCCESSFUL"), (bad, "FAILED")]:
         job_records = [
             log_record

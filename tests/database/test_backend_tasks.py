@@ -10,28 +10,29 @@ from datetime import datetime, timedelta
 import django
 import pytest
 from asgiref.sync import async_to_sync
-
-pytest.importorskip("django.tasks", reason="Requires Django 6.0")
-
 from django.db import connection, transaction
-from django.tasks import Task, default_task_backend, task, task_backends
-from django.tasks.backends.immediate import ImmediateBackend
-from django.tasks.base import TaskError
-from django.tasks.exceptions import (
-    InvalidTask,
-    InvalidTaskBackend,
-    TaskResultDoesNotExist,
-    TaskResultMismatch,
-)
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from django_leasequeue.backend import LeaseQueueBackend, LeaseTask, results
 from django_leasequeue.models import Job
 from tests.support.tasks import django_tasks as tasks
+from tests.support.tasks_framework import (
+    IMMEDIATE_BACKEND,
+    PACKAGE,
+    ImmediateBackend,
+    InvalidTask,
+    InvalidTaskBackend,
+    Task,
+    TaskError,
+    TaskResultDoesNotExist,
+    TaskResultMismatch,
+    default_task_backend,
+    task,
+    task_backends,
+)
 
 LEASEQUEUE_BACKEND = "django_leasequeue.backend.LeaseQueueBackend"
-IMMEDIATE_BACKEND = "django.tasks.backends.immediate.ImmediateBackend"
 
 
 @pytest.fixture(autouse=True)
@@ -331,9 +332,9 @@ def test_task_is_revalidated_on_enqueue(settings, way):
 
 
 def test_enqueue_is_logged(caplog):
-    caplog.set_level("DEBUG", "django.tasks")
+    caplog.set_level("DEBUG", PACKAGE)
     result = tasks.answer.enqueue()
-    [record] = [one for one in caplog.records if one.name == "django.tasks"]
+    [record] = [one for one in caplog.records if one.name == PACKAGE]
     assert "enqueued" in record.getMessage()
     assert result.id in record.getMessage()
 

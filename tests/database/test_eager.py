@@ -2,7 +2,6 @@
 
 import contextlib
 
-import django
 import pytest
 from django.db import IntegrityError, connection, transaction
 from django.test import TestCase, override_settings
@@ -314,7 +313,6 @@ def test_run_jobs_reports_the_jobs_that_its_tasks_dispatch():
     assert [run.job.args for run in run_jobs()] == [[1], [0]]
 
 
-@pytest.mark.skipif(django.VERSION < (6, 0), reason="Requires Django 6.0")
 def test_django_task_result_is_successful(settings):
     from tests.support.tasks.django_tasks import SETTINGS, answer
 

@@ -530,7 +530,6 @@ def test_jobs_command_shows_followers():
 
 
 def test_other_job_with_reused_task_result_id_is_not_followed(settings):
-    pytest.importorskip("django.tasks")
     from tests.support.tasks.django_tasks import answer
 
     settings.LEASEQUEUE = {"TASK_MODULES": ["tests.support.tasks.django_tasks"]}

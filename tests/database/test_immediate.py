@@ -3,7 +3,6 @@
 import contextlib
 import os
 
-import django
 import pytest
 from asgiref.sync import async_to_sync
 from django.db import connection, transaction
@@ -48,7 +47,6 @@ def test_job_deleted_on_completion_reports_status(settings):
     assert statuses() == []
 
 
-@pytest.mark.skipif(django.VERSION < (6, 0), reason="Requires Django 6.0")
 @pytest.mark.django_db(transaction=True)
 def test_django_task_result_is_successful(settings):
     from tests.support.tasks.django_tasks import SETTINGS, answer

@@ -59,7 +59,6 @@ def test_every_dispatch_method_records_origin(way):
 
 
 def test_django_tasks_enqueue_records_origin(settings):
-    pytest.importorskip("django.tasks", reason="Requires Django 6.0")
     from tests.support.tasks import django_tasks as tasks
 
     backend = "django_leasequeue.backend.LeaseQueueBackend"

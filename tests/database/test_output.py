@@ -23,6 +23,7 @@ from tests import tasks
 from tests.models import Effect
 from tests.support.helpers import DEADLINE, eventually, in_thread
 from tests.support.job_rows import temporary_task
+from tests.support.tasks_framework import PACKAGE
 from tests.support.workers import status_counts
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -181,14 +182,13 @@ def test_blocked_logging_of_receiver_errors_does_not_block_worker(signal, blocke
 
 
 def test_blocked_django_tasks_logging_does_not_block_worker(blocker, settings, caplog):
-    pytest.importorskip("django.tasks", reason="Requires Django 6.0")
     from tests.support.tasks import django_tasks
 
     settings.LEASEQUEUE = django_tasks.SETTINGS
     django_tasks.answer.enqueue()
     django_tasks.answer_soon.enqueue()
-    caplog.set_level(logging.INFO, "django.tasks")
-    with handler(blocker, "django.tasks"):
+    caplog.set_level(logging.INFO, PACKAGE)
+    with handler(blocker, PACKAGE):
         drain_while_blocked(blocker, {"succeeded": 2})
 
 

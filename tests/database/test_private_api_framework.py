@@ -7,6 +7,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import MISSING, fields, make_dataclass
 from datetime import date
+from importlib import import_module
 from pathlib import Path
 from unittest import mock
 
@@ -43,10 +44,7 @@ from django_leasequeue.private_api.task_results import (
     check_result_fields,
 )
 from tests import urls
-
-with_django_tasks = pytest.mark.skipif(
-    django.VERSION < (6, 0), reason="Requires Django 6.0"
-)
+from tests.support.tasks_framework import PACKAGE, TaskResult, task, task_backends
 
 
 def test_has_receivers_follows_connect_and_disconnect():
@@ -156,11 +154,7 @@ def test_text_utilities():
         assert formats.get_format("DATE_INPUT_FORMATS")[0] == "%d.%m.%Y"
 
 
-@with_django_tasks
 def test_task_result_has_the_fields_that_the_backend_sets():
-    from django.tasks import TaskResult
-    from django.tasks.base import TASK_REFRESH_ATTRS
-
     # The import calls check_result_fields().
     from django_leasequeue.backend import results
 
@@ -168,7 +162,9 @@ def test_task_result_has_the_fields_that_the_backend_sets():
     object.__setattr__(result, "status", "SUCCESSFUL")
     object.__setattr__(result, RETURN_VALUE_FIELD_NAME, 7)
     assert result.return_value == 7
-    assert results._REFRESHED_FIELDS == TASK_REFRESH_ATTRS
+    assert (
+        results._REFRESHED_FIELDS == import_module(f"{PACKAGE}.base").TASK_REFRESH_ATTRS
+    )
 
 
 @pytest.mark.parametrize(
@@ -179,11 +175,8 @@ def test_other_fields_of_a_task_result_are_rejected(names):
         check_result_fields(make_dataclass("TaskResult", names), {"id", "status"})
 
 
-@with_django_tasks
 def test_task_is_named_and_serialized_as_by_django(monkeypatch):
-    from django.tasks import task, task_backends
-    from django.utils.json import normalize_json
-
+    from django_leasequeue.backend.framework import normalize_json
     from django_leasequeue.backend.task import LeaseTask
 
     monkeypatch.setattr("django_leasequeue.tasks.registry._tasks_by_name", {})

@@ -1,16 +1,15 @@
-"""Tests for the system checks of TASKS, and for Django versions without django.tasks."""
+"""Tests for the system checks of TASKS, and that only projects with the backend import it."""
 
 import subprocess
 import sys
 
-import django
 import pytest
 from django.core import checks as django_checks
 
 from tests.support.processes import ROOT
+from tests.support.tasks_framework import PACKAGE, task_backends
 
 BACKEND_PATH = "django_leasequeue.backend.LeaseQueueBackend"
-NEEDS_TASKS = pytest.mark.skipif(django.VERSION < (6, 0), reason="Requires Django 6.0")
 
 
 @pytest.fixture
@@ -18,8 +17,6 @@ def check_backend(settings):
     """Return a function that configures a backend in TASKS and returns its check messages."""
 
     def check(**entry):
-        from django.tasks import task_backends
-
         settings.TASKS = {"jobs": {"BACKEND": BACKEND_PATH, **entry}}
         return task_backends["jobs"].check()
 
@@ -33,14 +30,12 @@ def summarize_messages(messages):
     ]
 
 
-@NEEDS_TASKS
 def test_valid_backend_has_no_messages(check_backend):
     options = {"database": "other", "max_attempts": 3, "timeout": 60}
     assert check_backend() == check_backend(QUEUES=[]) == []
     assert check_backend(QUEUES=["mail", "default"], OPTIONS=options) == []
 
 
-@NEEDS_TASKS
 def test_e401_app_not_installed(check_backend, settings):
     settings.INSTALLED_APPS = ["django.contrib.contenttypes"]
     [(id, message, hint)] = summarize_messages(check_backend())
@@ -48,7 +43,6 @@ def test_e401_app_not_installed(check_backend, settings):
     assert "'django_leasequeue'" in message and "INSTALLED_APPS" in hint
 
 
-@NEEDS_TASKS
 def test_e402_unknown_options(check_backend):
     [(id, message, hint), (_, _, other)] = summarize_messages(
         check_backend(OPTIONS={"max_attempt": 3, "zzz": 1})
@@ -59,7 +53,6 @@ def test_e402_unknown_options(check_backend):
     assert summarize_messages(check_backend(OPTIONS=[]))[0][0] == "E402"
 
 
-@NEEDS_TASKS
 def test_e403_invalid_option_values(check_backend):
     messages = summarize_messages(
         check_backend(OPTIONS={"max_attempts": 0, "retention": {"lost": 1}})
@@ -68,7 +61,6 @@ def test_e403_invalid_option_values(check_backend):
     assert any("['max_attempts'] is invalid: " in message for _, message, _ in messages)
 
 
-@NEEDS_TASKS
 @pytest.mark.parametrize("name", ["", "*", "q" * 101, "a\0b", 5])
 def test_e404_invalid_queue_name(check_backend, name):
     [(id, message, _)] = summarize_messages(check_backend(QUEUES=["mail", name]))
@@ -76,14 +68,12 @@ def test_e404_invalid_queue_name(check_backend, name):
     assert repr(name) in message
 
 
-@NEEDS_TASKS
 def test_e404_queues_is_a_string(check_backend):
     assert [id for id, *_ in summarize_messages(check_backend(QUEUES="mail"))] == [
         "E404"
     ]
 
 
-@NEEDS_TASKS
 def test_e405_database_without_job_tables(check_backend, settings):
     [(id, message, hint)] = summarize_messages(
         check_backend(OPTIONS={"database": "defualt"})
@@ -102,24 +92,14 @@ class NoJobsInOtherRouter:
         return not (db == "other" and app_label == "leasequeue")
 
 
-@NEEDS_TASKS
 def test_backend_checks_are_run_by_manage_check(settings):
     """The app registers the check, as Django only does once django.tasks is imported."""
     settings.TASKS = {
         "default": {"BACKEND": BACKEND_PATH, "OPTIONS": {"database": "nowhere"}}
     }
     all_checks = django_checks.registry.registry.get_checks()
-    [check] = [one for one in all_checks if one.__module__ == "django.tasks.checks"]
+    [check] = [one for one in all_checks if one.__module__ == f"{PACKAGE}.checks"]
     assert [message.id for message in check()] == ["leasequeue.E405"]
-
-
-@pytest.mark.skipif(
-    django.VERSION >= (6, 0), reason="Requires a Django without django.tasks"
-)
-def test_backend_import_fails_without_django_tasks():
-    """Before Django 6.0, importing the backend raises an ImportError that explains why."""
-    with pytest.raises(ImportError, match=r"needs Django 6\.0.*this is Django 5\.2"):
-        import django_leasequeue.backend  # noqa: F401
 
 
 PROGRAM = """

@@ -38,7 +38,10 @@ from django_leasequeue.worker.run.sessions import CONNECTION_IDLE_SECONDS
 try:
     from django.tasks import task_backends
 except ImportError:  # django.tasks was added in Django 6.0.
-    task_backends = None  # type: ignore[assignment]
+    try:
+        from django_tasks import task_backends  # type: ignore[no-redef]
+    except ImportError:
+        task_backends = None  # type: ignore[assignment]
 
 Item = TypeVar("Item")
 

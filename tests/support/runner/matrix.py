@@ -189,6 +189,7 @@ MODEL_EXAMPLE_TESTS = _test_paths("model", "examples")
 # management commands and django.tasks.
 DJANGO_SPECIFIC_TESTS = _test_paths(
     "database",
+    "backend_backport",
     "backend_docs",
     "backend_options",
     "backend_runs",

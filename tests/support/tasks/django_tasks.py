@@ -1,13 +1,12 @@
-"""Test tasks that use the django.tasks decorator (Django 6.0+). Workers load them via SETTINGS."""
+"""Test tasks that use the decorator of django.tasks. Workers load them via SETTINGS."""
 
 import asyncio
 import os
 import signal
 
-from django.tasks import TaskContext, task
-
 from django_leasequeue import Cancel
 from tests.models import Effect
+from tests.support.tasks_framework import TaskContext, task
 
 SETTINGS = {
     "TASK_MODULES": [
