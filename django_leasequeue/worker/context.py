@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
 from math import isfinite
 from operator import index
 from threading import Event
@@ -22,6 +23,7 @@ from django_leasequeue.tasks import serialization
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.error_redaction import get_redactor
 from django_leasequeue.worker.run import transaction_renewal
+from django_leasequeue.worker.run.interruptible import InterruptibleBlock
 from django_leasequeue.worker.run.steps import StepRunner
 from django_leasequeue.worker.run.timeout import NO_TIME_LIMIT, RunTimeLimit
 from django_leasequeue.workflows.predecessors import (
@@ -93,6 +95,11 @@ class JobContext(DjangoContext):
     is_settled = False
     #: Internal: the outcome of an atomic task, once its transaction has committed.
     committed: Outcome | None = None
+    #: Internal: the callback that receives the job just before interrupt() interrupts it.
+    on_interrupt: Callable[[ClaimedJob], None] | None = None
+    #: Internal: whether interrupt() has interrupted the task.
+    was_interrupted = False
+    _interruptible_block: InterruptibleBlock | None = None
     _cancel_requested = False
 
     def __init__(
@@ -239,6 +246,54 @@ class JobContext(DjangoContext):
             raise JobRunAborted(self.job_id, reason)
         if self._cancel_requested:
             raise JobCancelled(self.job_id)
+
+    def interruptible(self) -> AbstractContextManager[None]:
+        """Return a context manager in whose block interrupt() can raise an exception.
+
+        Use it in the task's own thread. Raises RuntimeError in an `async def` task, or
+        inside another such block.
+        """
+        if self.task is not None and self.task.is_async:
+            raise RuntimeError(
+                "An `async def` task can't use context.interruptible(). Cancel an "
+                "asyncio.Task instead."
+            )
+        if (previous := self._interruptible_block) is not None:
+            if previous.is_open:
+                raise RuntimeError("context.interruptible() blocks can't be nested.")
+            previous.close()
+        self._interruptible_block = InterruptibleBlock(
+            self._record_interrupt, self.limit.statement_canceller
+        )
+        return self._interruptible_block
+
+    def interrupt(self, exception_class: type[BaseException]) -> bool:
+        """Raise an exception in the task's interruptible() block. Call this from another thread.
+
+        Return whether the block is open. This call doesn't wait for the task, and the
+        exception is dropped if the block ends first. Raises TypeError unless
+        `exception_class` is an exception class that can be called without arguments.
+        """
+        is_class = isinstance(exception_class, type)
+        error = exception_class() if is_class else None
+        if not isinstance(error, BaseException):
+            raise TypeError(
+                f"context.interrupt() takes an exception class, not {exception_class!r}."
+            )
+        block = self._interruptible_block
+        return block is not None and block.request(error)
+
+    def _record_interrupt(self) -> None:
+        self.was_interrupted = True
+        if self.on_interrupt is not None:
+            self.on_interrupt(self._job)
+
+    def close_interruptible_block(self) -> None:
+        """Clean up after interruptible(). Only the worker calls this, once the task has ended."""
+        if self._interruptible_block is not None:
+            self._interruptible_block.close()
+            # Break the reference cycle, which is slow to garbage collect.
+            self._interruptible_block = None
 
     def progress(self, done: float, total: float | None = None, text: str = "") -> None:
         """Report the run's progress: `done` out of `total`, and a short text.

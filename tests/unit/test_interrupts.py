@@ -200,11 +200,12 @@ def test_a_call_ends_if_a_finalizer_swallows_the_last_interrupt(monkeypatch):
     def call():
         interrupter = ThreadInterrupter(lambda: None)
         results.append(interrupter.call(interrupter.interrupt))
+        interrupter.close()
 
     thread = threading.Thread(target=call, daemon=True)
     thread.start()
     thread.join(DEADLINE)
-    assert results == [None]
+    assert results == [True]
     # The first was meant for the task, and the second was sent to replace the first.
     assert ignored == [JobTimeout, JobTimeout]
 

@@ -25,6 +25,9 @@ DJANGO_OPTIONS = {"help", "version", "verbosity", "settings", "pythonpath", "tra
 DJANGO_OPTIONS |= {"no_color", "force_color", "skip_checks"}
 # JobContext attributes that are internal to the worker, and therefore undocumented.
 WORKER_ONLY_ATTRIBUTES = {
+    "on_interrupt",
+    "was_interrupted",
+    "close_interruptible_block",
     "lost_database",
     "lose",
     "end",

@@ -303,6 +303,7 @@ class Executor:
         limit = self.timeout_policy.create_time_limit(job, task)
         context = JobContext(job, task, self._is_stopping, limit)
         context.step_store, context.database = self._step_store, self._database
+        context.on_interrupt = self.timeout_policy.handle_interrupt
         run = Run(job, task, context, received_at)
         if (task and task.takes_context) or middleware.load_middleware():
             # Set on_progress only if the task or middleware can use it: it creates a

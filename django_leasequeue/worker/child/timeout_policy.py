@@ -2,7 +2,8 @@
 
 A timeout interrupts the task's thread by raising an exception in it. That can happen at
 any line, and may leave locks held or shared state half updated. The child therefore
-stops claiming jobs, finishes the ones it has, and is replaced.
+stops claiming jobs, finishes the ones it has, and is replaced. The same applies after
+`context.interrupt()`.
 
 If the task is still running TIMEOUT_GRACE_SECONDS after its timeout, the supervisor
 kills the child. The child can ask to delay that, a few seconds at a time, so that it
@@ -70,6 +71,12 @@ class TimeoutPolicy:
         if self.supervisor_link.is_supervised and not self.is_replacing_process:
             self.is_replacing_process = True
             self._stop_state.retire(reason)
+
+    def handle_interrupt(self, job: ClaimedJob) -> None:
+        """Have the process replaced because `context.interrupt()` is interrupting the job."""
+        self.request_process_replacement(f"job {job.id} was interrupted")
+        if not self.supervisor_link.is_supervised:
+            _warn_process_not_replaced(job, "by context.interrupt()")
 
     def has_jobs_that_can_finish(self, *, is_loop_blocked: bool) -> bool:
         """Return whether the process holds a job that isn't stuck and can still finish."""
@@ -218,8 +225,12 @@ class _SupervisedTimeLimit(RunTimeLimit):
             and self.was_interrupted
             and not self._timeout_policy.supervisor_link.is_supervised
         ):
-            text = (
-                " was interrupted at its timeout, which can leave locks held. There is no "
-                "supervisor to replace this process, so restart it if other jobs hang."
-            )
-            log_job_message(logger.warning, self._job, text)
+            _warn_process_not_replaced(self._job, "at its timeout")
+
+
+def _warn_process_not_replaced(job: ClaimedJob, cause: str) -> None:
+    text = (
+        f" was interrupted {cause}, which can leave locks held. There is no "
+        "supervisor to replace this process, so restart it if other jobs hang."
+    )
+    log_job_message(logger.warning, job, text)

@@ -112,7 +112,7 @@ def run_atomic_task(
                     result = _AtomicTaskRun(
                         job, context, call, middleware, using, settle
                     ).run()
-                    if context.limit.is_exceeded:
+                    if context.limit.is_exceeded or context.was_interrupted:
                         job_connections.close_connections_on_exit()
             finally:
                 context.limit.end()

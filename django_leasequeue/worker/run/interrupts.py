@@ -1,7 +1,7 @@
-"""Interrupt a task from another thread, by raising JobTimeout or cancelling its coroutine.
+"""Interrupt a task from another thread, by raising an exception or cancelling its coroutine.
 
 An interrupt is only delivered during the call of the task, never after it. RunTimeLimit
-decides when to send one.
+and InterruptibleBlock decide when to send one.
 """
 
 import asyncio
@@ -10,6 +10,7 @@ import ctypes
 import logging
 import sys
 import threading
+import traceback
 from collections.abc import Callable
 from typing import Any, Self
 
@@ -25,28 +26,33 @@ _raise_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
 _raise_in_thread.argtypes = (ctypes.c_ulong, ctypes.py_object)
 _raise_in_thread.restype = ctypes.c_int
 
-# The JobTimeout that each interrupted thread has received, by thread id.
-_timeout_errors_by_thread: dict[int, JobTimeout | None] = {}
+# The exception that was sent to each thread and has not been raised yet, by thread id. A
+# thread has at most one, because Python would replace the first with the second.
+_pending_errors_by_thread: dict[int, BaseException] = {}
 
 
-class _RecordingJobTimeout(JobTimeout):
-    """A helper that records the JobTimeout instance that is raised in an interrupted thread.
+class _PendingError(BaseException):
+    """A helper that makes an interrupted thread raise its pending exception.
 
     Python can only raise an exception in another thread if it is given the class, and
-    then creates the instance itself. So this class's constructor creates a plain
-    JobTimeout, saves a reference to it, and returns it.
+    then creates the instance itself. So this class's constructor returns the instance
+    that the sender has prepared.
     """
 
-    def __new__(cls, created: JobTimeout | None = None) -> JobTimeout:  # type: ignore[misc]
+    def __new__(cls, created: BaseException | None = None) -> BaseException:  # type: ignore[misc]
         # If the thread is handling another exception, Python 3.11 calls __new__() a
         # second time, passing the instance from the first call as `created`.
-        thread, error = threading.get_ident(), created or JobTimeout()
-        _timeout_errors_by_thread[thread] = error
+        if created is not None:
+            return created
+        thread = threading.get_ident()
+        error = _pending_errors_by_thread[thread]
+        # Don't use pop(). After a call, the next interrupt could replace this one.
+        del _pending_errors_by_thread[thread]
         return error
 
 
 class ThreadInterrupter:
-    """Lets another thread interrupt a function by raising JobTimeout in it.
+    """Lets another thread interrupt a function by raising an exception in it.
 
     Create this object in the task's thread, and run the function with call(). Another
     thread can then call interrupt(), which calls `on_interrupt()` just before it sends
@@ -57,7 +63,9 @@ class ThreadInterrupter:
         self._on_interrupt = on_interrupt
         self._thread_id = threading.get_ident()
         self._can_be_interrupted = self.has_interrupted = False
-        # Held while JobTimeout is being sent to the task's thread. interrupt() never
+        # The last exception that was sent, until the task has finished handling it.
+        self._sent_error: BaseException | None = None
+        # Held while an exception is being sent to the task's thread. interrupt() never
         # blocks on this lock, because an exception in the task's thread may leave it
         # locked.
         self._interrupt_lock = threading.Lock()
@@ -78,7 +86,7 @@ class ThreadInterrupter:
                     _discard_pending_timeout_error(self._thread_id)
 
     def close(self) -> None:
-        """Stop interrupting, and release any logging locks that JobTimeout left held.
+        """Stop interrupting, and release any logging locks that an interrupt left held.
 
         Call this after `call()`.
         """
@@ -87,17 +95,20 @@ class ThreadInterrupter:
         # been skipped.
         self._can_be_interrupted = False
         if self.has_interrupted:
-            _timeout_errors_by_thread.pop(self._thread_id, None)
+            if self._is_sent_error_pending:
+                del _pending_errors_by_thread[self._thread_id]
+            self._sent_error = None
             _release_logging_locks()
 
     @property
     def is_interrupt_pending(self) -> bool:
-        """Whether JobTimeout was sent but not yet raised, because the thread is in a C call."""
-        return (
-            self._can_be_interrupted
-            and self.has_interrupted
-            and self._thread_id not in _timeout_errors_by_thread
-        )
+        """Whether an exception was sent but not yet raised, because the thread is in a C call."""
+        return self._can_be_interrupted and self._thread_id in _pending_errors_by_thread
+
+    @property
+    def _is_sent_error_pending(self) -> bool:
+        error = _pending_errors_by_thread.get(self._thread_id)
+        return error is not None and error is self._sent_error
 
     def should_interrupt(self, is_grace_over: bool) -> bool:
         """Return whether to raise JobTimeout in a task that is past its deadline.
@@ -106,31 +117,84 @@ class ThreadInterrupter:
         still running after the grace period, or if the standard library swallowed the
         exception. A task that is still handling a JobTimeout is not interrupted.
         """
-        if not self._can_be_interrupted:
+        if not self._can_be_interrupted or self.is_interrupt_pending:
             return False
         if not self.has_interrupted:
             return True
-        if self.is_interrupt_pending or _is_handling_timeout(self._thread_id):
+        handled = _get_handled_errors(self._thread_id)
+        if any(isinstance(error, JobTimeout) for error in handled):
             return False
         # Drop the reference, because the traceback keeps the variables of finished frames alive.
-        error, _timeout_errors_by_thread[self._thread_id] = (
-            _timeout_errors_by_thread.get(self._thread_id),
-            None,
-        )
+        error, self._sent_error = self._sent_error, None
         return is_grace_over or _was_swallowed_by_stdlib(error)
 
-    def interrupt(self) -> None:
-        """Raise JobTimeout in the task's thread, unless the call has ended."""
+    def interrupt(self, error: BaseException | None = None) -> bool:
+        """Raise `error`, or JobTimeout, in the task's thread. Return whether it was sent.
+
+        Nothing is sent if the call has ended, or while another exception is pending.
+        """
         if not self._interrupt_lock.acquire(blocking=False):
-            return
+            return False
         try:
-            if self._can_be_interrupted:
-                self._on_interrupt()
-                _timeout_errors_by_thread.pop(self._thread_id, None)
-                self.has_interrupted = True
-                _raise_in_thread(self._thread_id, _RecordingJobTimeout)
+            if self.is_interrupt_pending or not self.is_open:
+                return False
+            error = JobTimeout() if error is None else error
+            # The task's timeout and an InterruptibleBlock may both get here at once.
+            if (
+                _pending_errors_by_thread.setdefault(self._thread_id, error)
+                is not error
+            ):
+                return False
+            self._sent_error, self.has_interrupted = error, True
+            self._on_interrupt()
+            _raise_in_thread(self._thread_id, _PendingError)
+            return True
         finally:
             self._interrupt_lock.release()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the task is running code that may be interrupted."""
+        return self._can_be_interrupted
+
+
+class BlockInterrupter(ThreadInterrupter):
+    """A ThreadInterrupter for a `with` block instead of a call."""
+
+    def __enter__(self) -> None:
+        self._can_be_interrupted = True
+
+    def __exit__(self, *_: object) -> None:
+        self._can_be_interrupted = False
+        try:
+            with self._interrupt_lock:
+                if self.has_interrupted:
+                    # Raise a pending exception here rather than after the block.
+                    _spin_until_interrupted()
+        finally:
+            self.close()
+
+    @property
+    def is_open(self) -> bool:
+        return self._can_be_interrupted and not self._has_left_block(self._sent_error)
+
+    def pop_swallowed_error(self) -> BaseException | None:
+        """Return the last exception, once, if the standard library has swallowed it."""
+        error = self._sent_error
+        if error is None or self.is_interrupt_pending or self._has_left_block(error):
+            return None
+        if any(handled is error for handled in _get_handled_errors(self._thread_id)):
+            return None
+        self._sent_error = None
+        return error if _was_swallowed_by_stdlib(error) else None
+
+    def _has_left_block(self, error: BaseException | None) -> bool:
+        """Return whether the error was raised in __exit__().
+
+        That can happen before its first line, and the block then still looks open.
+        """
+        frames = traceback.walk_tb(None if error is None else error.__traceback__)
+        return any(frame.f_code is type(self).__exit__.__code__ for frame, _ in frames)
 
 
 def _discard_pending_timeout_error(thread: int) -> None:
@@ -159,22 +223,20 @@ def _spin_until_interrupted() -> None:
         pass
 
 
-def _is_handling_timeout(thread: int) -> bool:
-    """Return whether a thread is in an `except`, `finally` or `__exit__` due to a JobTimeout."""
+def _get_handled_errors(thread: int) -> list[BaseException]:
+    """Return the exceptions that a thread is handling in an `except`, `finally` or `__exit__`."""
     error: Any = sys._current_exceptions().get(thread)
     if isinstance(error, tuple):  # Python 3.11 returns an exc_info tuple.
         error = error[1]
-    seen = set()
-    while error is not None and id(error) not in seen:
-        if isinstance(error, JobTimeout):
-            return True
-        seen.add(id(error))
+    errors: dict[int, BaseException] = {}
+    while error is not None and id(error) not in errors:
+        errors[id(error)] = error
         error = error.__context__
-    return False
+    return list(errors.values())
 
 
-def _was_swallowed_by_stdlib(error: JobTimeout | None) -> bool:
-    """Return whether the standard library caught the JobTimeout, so that the task never saw it.
+def _was_swallowed_by_stdlib(error: BaseException | None) -> bool:
+    """Return whether the standard library caught the exception, so that the task never saw it.
 
     This is common in a task that logs. The interrupt tends to arrive during I/O, when
     the thread has released the GIL, and logging's Handler.emit() does its I/O inside

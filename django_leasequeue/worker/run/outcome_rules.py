@@ -117,8 +117,8 @@ def get_outcome_for_exception(
             return Cancelled()
         case Snooze() | Discard() | Cancel() | UnsupportedResult():
             pass
-        case _ if context.limit.was_interrupted:
-            # Skip the check for a database outage. Interrupting a timed-out task can
+        case _ if context.limit.was_interrupted or context.was_interrupted:
+            # Skip the check for a database outage. Interrupting a task can
             # break its connection, which would look like an outage.
             pass
         case _ if outage_retry := get_outage_retry_outcome(job, task, context, error):

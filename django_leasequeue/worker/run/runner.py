@@ -199,9 +199,13 @@ def execute_task(
                 )
             else:
                 outcome = _call_sync_task(middleware, job, context, call)
-        if context.limit.is_exceeded or context.lost_database:
-            # Don't reuse the connections. After a timeout, the task may have been
-            # interrupted in the middle of a statement. After an outage, they may point
+        if (
+            context.limit.is_exceeded
+            or context.was_interrupted
+            or context.lost_database
+        ):
+            # Don't reuse the connections. A timeout or context.interrupt() may have hit
+            # the task in the middle of a statement. After an outage, they may point
             # to a server that no longer accepts writes.
             job_connections.close_connections_on_exit()
     if job_connections.open_transaction_aliases:
@@ -268,7 +272,10 @@ def _call_sync_task(
     try:
         try:
             with ExitForkedProcesses():
-                value = limit.call_with_timeout(call.function)
+                try:
+                    value = limit.call_with_timeout(call.function)
+                finally:
+                    context.close_interruptible_block()
             value = prepare_return_value(call, value)
         except BaseException as error:
             limit.record_task_end()

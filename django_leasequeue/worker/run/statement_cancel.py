@@ -1,4 +1,4 @@
-"""Cancel the SQL statements of a task that has timed out.
+"""Cancel the SQL statements of a task that has timed out or is interrupted.
 
 Raising JobTimeout in the task is not enough. A thread that waits for the database can't
 be interrupted, and the server finishes a statement even after its client has died.
@@ -140,7 +140,7 @@ class StatementCanceller:
             for connection in self._get_open_connections()
         )
 
-    def cancel(self, interrupt: Callable[[], None] | None = None) -> None:
+    def cancel(self, interrupt: Callable[[], object] | None = None) -> None:
         """Cancel the task's running SQL statements in the background, without blocking.
 
         `interrupt()`, if given, is called to interrupt the task itself. The task should
@@ -249,7 +249,7 @@ class StatementCanceller:
             time.sleep(_POLL_INTERVAL_SECONDS)
 
     def _send_cancel_requests(
-        self, targets: list[Any], interrupt: Callable[[], None] | None
+        self, targets: list[Any], interrupt: Callable[[], object] | None
     ) -> None:
         if interrupt is not None:
             time.sleep(_INTERRUPT_DELAY_SECONDS)
@@ -284,7 +284,7 @@ class StatementCanceller:
             <= self._connections_awaiting_cancel.copy()
         )
 
-    def _interrupt_task(self, interrupt: Callable[[], None]) -> None:
+    def _interrupt_task(self, interrupt: Callable[[], object]) -> None:
         interrupt()
         self.is_interrupt_delayed = False
 

@@ -127,6 +127,11 @@ class RunTimeLimit:
         """Whether the task was interrupted, which may have broken its connections."""
         return self._interrupter is not None and self._interrupter.has_interrupted
 
+    @property
+    def statement_canceller(self) -> StatementCanceller | None:
+        """The object that cancels the run's statements, or None if no limit is enforced."""
+        return None if self._deadline_thread is None else self._statement_canceller
+
     def start(self) -> None:
         """Start the time limit by computing and scheduling the deadline."""
         if self._timeout_seconds is None:
