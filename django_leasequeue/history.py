@@ -639,6 +639,10 @@ def _iter_progress_events(job: Job) -> Iterator[Event]:
         yield Event(None, Kind.PROGRESS, _("Progress:"), str(report))
         return
     params = {name: report.get(name) for name in ("done", "total", "text")}
+    if params["done"] is None and "data" in report:
+        if params["text"]:
+            yield Event(None, Kind.PROGRESS, _("Progress:"), str(params["text"]))
+        return
     message_template = _("Progress: %(done)s of %(total)s.")
     if params["total"] is None:
         message_template = _("Progress: %(done)s.")

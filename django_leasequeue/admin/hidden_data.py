@@ -55,7 +55,10 @@ def hide_job_data(job: AnnotatedJob, can_view_data: bool) -> None:
             _set_attributes(
                 job,
                 job.redaction.redact_columns(
-                    {name: getattr(job, name) for name in SENSITIVE_JOB_FIELDS}
+                    {
+                        name: getattr(job, name)
+                        for name in (*SENSITIVE_JOB_FIELDS, "progress")
+                    }
                 ),
             )
         return
@@ -71,7 +74,11 @@ def hide_job_data(job: AnnotatedJob, can_view_data: bool) -> None:
     job.errors = _hide_error_messages(job.errors)
     job.events = events.redact_events(job.events, REDACTED_PLACEHOLDER)
     if isinstance(job.progress, dict):
-        hidden = {"text": REDACTED_PLACEHOLDER} if job.progress.get("text") else {}
+        hidden = {
+            key: REDACTED_PLACEHOLDER
+            for key in ("text", "data")
+            if job.progress.get(key) not in (None, "")
+        }
         job.progress = {**job.progress, **hidden}
     elif job.progress is not None:
         job.progress = REDACTED_PLACEHOLDER

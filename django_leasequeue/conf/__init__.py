@@ -19,6 +19,7 @@ from django.dispatch import receiver
 from django_leasequeue.backoff import Backoff
 from django_leasequeue.concurrency import Limit, get_queue_limit_key
 from django_leasequeue.conf.settings import (
+    DEFAULT_OVERRIDES,
     PER_QUEUE_KEYS,
     SETTINGS,
     InvalidSetting,
@@ -157,7 +158,7 @@ def get_global_setting(key: str) -> Any:
     """Return a top-level setting or its default. Raise InvalidSetting if it is invalid."""
     setting, values = SETTINGS[key], get_raw_settings()
     if key not in values:
-        return setting.default
+        return DEFAULT_OVERRIDES.get(key, setting.default)
     return setting.parse(f"LEASEQUEUE[{key!r}]", values[key])
 
 
@@ -196,11 +197,16 @@ def _require_dict(setting_path: str, value: object) -> dict[str, Any]:
     raise InvalidSetting("E001", f"{setting_path} must be a dict, not {type_name}.")
 
 
+def clear_settings_caches() -> None:
+    """Forget the cached values of all settings."""
+    get_global_setting.cache_clear()
+    get_queue_setting.cache_clear()
+
+
 @receiver(setting_changed)
-def _clear_settings_caches(*, setting: str, **kwargs: Any) -> None:
+def _on_setting_changed(*, setting: str, **kwargs: Any) -> None:
     if setting == "LEASEQUEUE":
-        get_global_setting.cache_clear()
-        get_queue_setting.cache_clear()
+        clear_settings_caches()
 
 
 # --- Validating all of LEASEQUEUE, for the system checks
@@ -294,6 +300,8 @@ def _unknown_key_error(
     close_matches = get_close_matches(str(key).upper(), names, n=1)
     valid_keys_hint = f"Valid keys are {', '.join(names)}."
     hint = f"Did you mean {close_matches[0]!r}?" if close_matches else valid_keys_hint
+    if key == "CELERY_APP":
+        hint = 'Add "django_leasequeue.contrib.celery" to INSTALLED_APPS.'
     return InvalidSetting(
         "E002", f"{setting_path} has the unknown key {_truncated_repr(key)}.", hint
     )

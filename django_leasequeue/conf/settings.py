@@ -4,7 +4,7 @@ SETTINGS maps each key to a setting object. Its parse() method converts the conf
 value to the form that the package uses, or raises InvalidSetting.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
 from importlib import import_module
@@ -271,8 +271,25 @@ class RetentionSetting:
             raise InvalidSetting("E004", str(error)) from error
 
 
+@dataclass(frozen=True, slots=True)
+class CustomSetting:
+    """A setting that another app has added with extensions.add_setting()."""
+
+    default: Any
+    clean: Callable[[Any], Any]
+
+    def parse(self, setting_path: str, value: Any) -> Any:
+        try:
+            return self.clean(value)
+        except TypeError as error:
+            raise InvalidSetting("E003", f"{setting_path}: {error}") from error
+        except ValueError as error:
+            raise InvalidSetting("E004", f"{setting_path}: {error}") from error
+
+
 Setting = (
-    DurationSetting
+    CustomSetting
+    | DurationSetting
     | TimeLimitSetting
     | IntegerSetting
     | OptionalIntegerSetting
@@ -287,6 +304,9 @@ Setting = (
 
 
 # --- Keys and defaults
+
+# The defaults that other apps have changed with extensions.set_default().
+DEFAULT_OVERRIDES: dict[str, Any] = {}
 
 SETTINGS: dict[str, Setting] = {
     # How long a job stays reserved for its worker, and so how long it waits to run

@@ -172,6 +172,9 @@ class Redaction:
             return {
                 name: self._redact_value(name, item) for name, item in value.items()
             }
+        if column == "progress" and isinstance(value, dict) and "data" in value:
+            # Nothing is known about the data's structure, and it may quote an argument.
+            return {**value, "data": REDACTED_PLACEHOLDER}
         return self.redact_result(value) if column == "result" else value
 
     def _iter_named_positional_args(self, args: Any) -> Iterator[tuple[str, Any]]:

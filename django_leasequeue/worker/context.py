@@ -15,6 +15,7 @@ from django.db import router
 from django.db.models import QuerySet
 
 from django_leasequeue import storable_text
+from django_leasequeue.conf import conf
 from django_leasequeue.exceptions import JobCancelled, JobRunAborted, NoResult, Snooze
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.lease_guard import check_claim_token
@@ -295,7 +296,14 @@ class JobContext(DjangoContext):
             # Break the reference cycle, which is slow to garbage collect.
             self._interruptible_block = None
 
-    def progress(self, done: float, total: float | None = None, text: str = "") -> None:
+    def progress(
+        self,
+        done: float | None,
+        total: float | None = None,
+        text: str = "",
+        *,
+        data: Any = None,
+    ) -> None:
         """Report the run's progress: `done` out of `total`, and a short text.
 
         The worker stores the latest report in `job.progress` as {"done", "total", "text"}, at
@@ -304,6 +312,9 @@ class JobContext(DjangoContext):
 
         Redacted arguments and unstorable characters are removed from the text, and a long text
         is shortened. Raises TypeError if `done` or `total` is not a number.
+
+        `data` is any other state of the run, and is stored under the key "data". Raises
+        TypeError or ValueError unless it is JSON of at most MAX_RESULT_BYTES.
         """
         text = get_redactor(self._job)(str(text))
         report = {
@@ -313,8 +324,12 @@ class JobContext(DjangoContext):
                 text, _MAX_PROGRESS_TEXT_BYTES, _MAX_PROGRESS_TEXT_BYTES
             ),
         }
+        max_bytes = _MAX_PROGRESS_BYTES
+        if data is not None:
+            report["data"] = data
+            max_bytes += conf.max_result_bytes
         self.on_progress(
-            serialization.dump(report, label="progress", max_bytes=_MAX_PROGRESS_BYTES)
+            serialization.dump(report, label="progress", max_bytes=max_bytes)
         )
 
     def predecessors(self) -> list[Predecessor]:

@@ -1,0 +1,78 @@
+"""Functions for apps that extend the queue, such as the Celery bridge."""
+
+from collections.abc import Callable
+from typing import Any, Unpack
+
+from django_leasequeue.conf import clear_settings_caches, conf, get_global_setting
+from django_leasequeue.conf.settings import DEFAULT_OVERRIDES, SETTINGS, CustomSetting
+from django_leasequeue.tasks import registry, serialization
+from django_leasequeue.tasks.decorator import ContextTask, Task
+from django_leasequeue.tasks.keywords import TaskKeywords
+from django_leasequeue.tasks.options import TaskOptions
+
+__all__ = [
+    "add_setting",
+    "get_setting",
+    "is_storable_result",
+    "register_task",
+    "set_default",
+]
+
+
+def add_setting(name: str, default: Any, clean: Callable[[Any], Any]) -> None:
+    """Allow another key in the LEASEQUEUE setting. Call this from AppConfig.ready().
+
+    `clean` takes the configured value and returns the value to use. If it raises
+    TypeError or ValueError, the system checks report the error's message.
+    """
+    if name in SETTINGS and not isinstance(SETTINGS[name], CustomSetting):
+        raise ValueError(f"LEASEQUEUE[{name!r}] is a built-in setting.")
+    SETTINGS[name] = CustomSetting(default, clean)
+    clear_settings_caches()
+
+
+def set_default(name: str, value: Any) -> None:
+    """Change the default of a key in LEASEQUEUE. Call this from AppConfig.ready().
+
+    A value that the project has configured still takes precedence.
+    """
+    _check_setting_name(name)
+    DEFAULT_OVERRIDES[name] = SETTINGS[name].parse(f"The default of {name}", value)
+    clear_settings_caches()
+
+
+def get_setting(name: str) -> Any:
+    """Return the effective value of a top-level key in LEASEQUEUE.
+
+    Raises ImproperlyConfigured if the configured value is invalid.
+    """
+    _check_setting_name(name)
+    return get_global_setting(name)
+
+
+def _check_setting_name(name: str) -> None:
+    if name not in SETTINGS:
+        raise ValueError(f"LEASEQUEUE has no key {name!r}. Add it with add_setting().")
+
+
+def register_task(
+    function: Callable[..., Any], *, module: str, **options: Unpack[TaskKeywords]
+) -> Task[..., Any]:
+    """Register a task that is created at run time, and return it.
+
+    This works like `@task(takes_context=True)`, but can be called from anywhere, and
+    again to replace the options. `name` is required. `module` is the task module whose
+    import registers the same task in a worker.
+    """
+    keywords: dict[str, Any] = {**options}
+    task_options = TaskOptions(
+        func=function, module=module, takes_context=True, **keywords
+    )
+    registry.register(task_options)
+    return ContextTask(task_options)
+
+
+def is_storable_result(value: Any) -> bool:
+    """Return whether a job would keep this return value of its task as its result."""
+    _, problem = serialization.try_dump_result(value, conf.max_result_bytes)
+    return problem is None
