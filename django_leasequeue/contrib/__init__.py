@@ -1,0 +1,1 @@
+"""Optional apps that connect the queue to other packages."""

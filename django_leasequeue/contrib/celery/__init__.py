@@ -1,0 +1,12 @@
+"""A bridge that makes this queue the broker and result backend of a Celery app.
+
+Celery's own code builds each message and runs each task. See docs/celery.md.
+
+- Sending: transport.py receives a message from Celery, and sending.py dispatches it as
+  a job. messages.py defines how the job holds the message.
+- Running: registration.py registers each Celery task under its own name, and running.py
+  passes its jobs to Celery's tracer.
+- Results: backend.py reads a task's state from its job.
+
+The bridge uses only the public names of django_leasequeue.
+"""

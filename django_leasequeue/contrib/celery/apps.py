@@ -1,0 +1,36 @@
+"""The Django app configuration of the Celery bridge."""
+
+from django.apps import AppConfig
+from django.core.exceptions import ImproperlyConfigured
+
+try:
+    from celery.app.backends import BACKEND_ALIASES
+    from kombu.transport import TRANSPORT_ALIASES
+except ImportError as error:
+    raise ImproperlyConfigured(
+        "django_leasequeue.contrib.celery requires Celery. Install it with "
+        'pip install "django-leasequeue[celery]".'
+    ) from error
+
+# Register the URL scheme on import, since another app's ready() may already use Celery.
+TRANSPORT_ALIASES["leasequeue"] = f"{__package__}.transport:Transport"
+BACKEND_ALIASES["leasequeue"] = f"{__package__}.backend:JobBackend"
+
+
+class CeleryBridgeConfig(AppConfig):
+    """The app's configuration, which adds the bridge's settings and signal receivers."""
+
+    name = "django_leasequeue.contrib.celery"
+    label = "leasequeue_celery"
+    verbose_name = "Celery bridge"
+
+    def import_models(self) -> None:
+        """Import the models, and add the settings before any app's ready() reads them."""
+        super().import_models()
+        from django_leasequeue.contrib.celery import conf
+
+        conf.add_settings()
+
+    def ready(self) -> None:
+        """Connect Celery's signals for worker processes to those of this package."""
+        from django_leasequeue.contrib.celery import worker_signals  # noqa: F401

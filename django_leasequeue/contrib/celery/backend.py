@@ -1,0 +1,174 @@
+"""The result backend behind the URL `leasequeue://`. See task_states.py for its storage."""
+
+import threading
+from collections.abc import Callable, Collection, Iterable, Iterator
+from datetime import timedelta
+from typing import Any
+
+from celery import Celery, states
+from celery.app.backends import by_url
+from celery.backends.base import BaseBackend
+from celery.exceptions import TimeoutError
+from celery.result import result_from_tuple
+from kombu.utils import json as kombu_json
+
+from django_leasequeue import clock
+from django_leasequeue.contrib.celery import task_states
+from django_leasequeue.contrib.celery.database import (
+    allow_async_callers,
+    get_jobs,
+    is_uncommitted,
+)
+from django_leasequeue.contrib.celery.models import Record
+from django_leasequeue.contrib.celery.runs import find_run, get_current_run
+from django_leasequeue.contrib.celery.task_states import State
+from django_leasequeue.exceptions import WaitInTransaction
+
+_FIRST_POLL_SECONDS = 0.01
+_DEFAULT_POLL_SECONDS = 0.5
+
+
+def uses_job_backend(app: Celery) -> bool:
+    """Return whether this is the app's result backend, without connecting to another one."""
+    backend_class, _ = by_url(app.backend_cls or app.conf.result_backend, app.loader)
+    return isinstance(backend_class, type) and issubclass(backend_class, JobBackend)
+
+
+class JobBackend(BaseBackend):
+    """A Celery result backend that keeps each task's state on its job's row."""
+
+    stores_states_on_jobs = True
+    supports_native_join = True
+
+    @staticmethod
+    def get_retention(app: Celery) -> float | timedelta | None:
+        """Return how long a succeeded job must be kept for its result, or None for ever."""
+        return app.conf.result_expires or None
+
+    def as_uri(self, include_password: bool = False) -> str:
+        return "leasequeue://"
+
+    # Storing states
+
+    def _store_result(
+        self,
+        task_id: str,
+        result: Any,
+        state: str,
+        traceback: str | None = None,
+        request: Any = None,
+        **kwargs: Any,
+    ) -> None:
+        meta = self._get_result_meta(result, state, traceback, request)
+        if (run := find_run(str(task_id))) is not None:
+            task_states.store_in_run(self, run, meta)
+        else:
+            allow_async_callers(task_states.store_outside_run)(self, str(task_id), meta)
+
+    def mark_as_done(
+        self, task_id: str, result: Any, request: Any = None, *args: Any, **kwargs: Any
+    ) -> None:
+        super().mark_as_done(task_id, result, request, *args, **kwargs)
+        run = find_run(str(task_id))
+        if run is not None:
+            run.has_announced_outcome = True
+            # With Redis, a chord also gets the results that are otherwise ignored.
+            if run.state is None and request is not None and request.chord:
+                self.store_result(task_id, result, states.SUCCESS, request=request)
+
+    def mark_as_failure(self, task_id: str, *args: Any, **kwargs: Any) -> None:
+        if (run := find_run(str(task_id))) is not None:
+            run.has_announced_outcome = True
+        super().mark_as_failure(task_id, *args, **kwargs)
+
+    @allow_async_callers
+    def _forget(self, task_id: str) -> None:
+        task_states.forget(str(task_id))
+
+    def cleanup(self) -> None:
+        """Delete the expired records. The workers remove finished jobs themselves."""
+        Record.objects.delete_expired()
+
+    # Reading states
+
+    @allow_async_callers
+    def get_states(self, task_ids: Collection[str]) -> dict[str, State]:
+        """Return the state of each task, with a few queries for all of them."""
+        current = get_current_run()
+        known = {} if current is None else current.known_states
+        found = {id: known[id] for id in task_ids if id in known}
+        for task_id in task_ids:
+            run = find_run(task_id)
+            if run is not None and (state := task_states.get_state_of_run(self, run)):
+                found[task_id] = {**state, "task_id": task_id}
+        if missing := [task_id for task_id in task_ids if task_id not in found]:
+            found |= task_states.get_states(self, missing)
+        return {id: self.meta_from_decoded({**found[id]}) for id in task_ids}
+
+    def _get_task_meta_for(self, task_id: str) -> State:
+        return self.get_states([str(task_id)])[str(task_id)]
+
+    def get_many(
+        self,
+        task_ids: Iterable[str],
+        timeout: float | None = None,
+        interval: float | None = None,
+        no_ack: bool = True,
+        on_message: Callable[[State], None] | None = None,
+        on_interval: Callable[[], None] | None = None,
+    ) -> Iterator[tuple[str, State]]:
+        """Yield the id and state of each task once it is ready. Polling slows to `interval`."""
+        waiting = {str(task_id): task_id for task_id in task_ids}
+        deadline = None if timeout is None else clock.now() + timeout
+        delay, reported = _FIRST_POLL_SECONDS, {}
+        while True:
+            for task_id, state in self.get_states(list(waiting)).items():
+                summary = state["status"], repr(state["result"])
+                if on_message and state["status"] != states.PENDING:
+                    if reported.get(task_id) != summary:
+                        on_message(state)
+                    reported[task_id] = summary
+                if state["status"] in states.READY_STATES:
+                    yield waiting.pop(task_id), state
+            if not waiting:
+                return
+            if any(map(is_uncommitted, waiting)):
+                raise WaitInTransaction(get_jobs().db)
+            if on_interval:
+                on_interval()
+            seconds_left = delay if deadline is None else deadline - clock.now()
+            if seconds_left <= 0:
+                raise TimeoutError("The operation timed out.")
+            threading.Event().wait(min(delay, seconds_left))
+            delay = min(delay * 1.5, interval or _DEFAULT_POLL_SECONDS)
+
+    def wait_for_pending(
+        self,
+        result: Any,
+        callback: Any = None,
+        propagate: bool = True,
+        **options: Any,
+    ) -> Any:
+        self._ensure_not_eager()
+        [(_, state)] = self.get_many([result.id], **options)
+        result._maybe_set_cache(state)
+        return result.maybe_throw(propagate=propagate, callback=callback)
+
+    # Groups and chords
+
+    @allow_async_callers
+    def _save_group(self, group_id: str, result: Any) -> Any:
+        value = kombu_json.dumps(result.as_tuple())
+        Record.objects.put({f"group:{group_id}": value}, self.expires or None)
+        return result
+
+    @allow_async_callers
+    def _restore_group(self, group_id: str) -> dict[str, Any] | None:
+        value = Record.objects.get_value(f"group:{group_id}")
+        if value is None:
+            return None
+        return {"result": result_from_tuple(kombu_json.loads(value), self.app)}
+
+    @allow_async_callers
+    def _delete_group(self, group_id: str) -> None:
+        Record.objects.discard(f"group:{group_id}")

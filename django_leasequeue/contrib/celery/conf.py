@@ -1,0 +1,97 @@
+"""The settings of the bridge, and the worker defaults that Celery's tasks rely on."""
+
+from contextlib import suppress
+from functools import cache
+from typing import Any
+
+from celery import Celery
+from django.core.exceptions import ImproperlyConfigured
+from django.utils.module_loading import import_string
+
+from django_leasequeue.extensions import add_setting, get_setting, set_default
+
+PRIORITY_ORDERS = ("redis", "rabbitmq")
+_MAX_JOB_PRIORITY = 100
+# Celery doesn't limit the size of a message. This is as much as fits into a statement
+# under MariaDB's default max_allowed_packet.
+_MAX_PAYLOAD_BYTES = 12 * 2**20
+
+# The defaults in a project that sets CELERY_APP.
+DEFAULTS = {
+    # As in Celery's prefork pool, a process holds one job at a time. Tasks can then keep
+    # state on `self`, and a crash affects no other job.
+    "THREADS": 1,
+    "ASYNC_TASKS": 1,
+    "PREFETCH": False,
+    "PROCESSES": 4,
+    # Celery's warm shutdown waits for running tasks, which must not run a second time.
+    "SHUTDOWN_TIMEOUT": 24 * 3600,
+    "MAX_ARGUMENT_BYTES": _MAX_PAYLOAD_BYTES,
+    "MAX_RESULT_BYTES": _MAX_PAYLOAD_BYTES,
+}
+
+
+def add_settings() -> None:
+    """Add the bridge's keys to LEASEQUEUE, and change the defaults if it is configured."""
+    add_setting("CELERY_APP", None, _clean_app_path)
+    add_setting("CELERY_PRIORITY_ORDER", "redis", _clean_priority_order)
+    add_setting("CELERY_SEND_IN_TRANSACTION", True, _clean_boolean)
+    # The system checks report an invalid setting.
+    with suppress(ImproperlyConfigured):
+        if get_setting("CELERY_APP") is not None:
+            for name, value in DEFAULTS.items():
+                set_default(name, value)
+
+
+def _clean_app_path(value: Any) -> str:
+    if not isinstance(value, str) or "." not in value.replace(":", "."):
+        raise TypeError(
+            f'Expected a dotted path such as "proj.celery.app", not {value!r}.'
+        )
+    # Accept the form of `celery --app proj.celery:app` too.
+    return value.replace(":", ".")
+
+
+def _clean_priority_order(value: Any) -> str:
+    if value not in PRIORITY_ORDERS:
+        raise ValueError(f'Expected "redis" or "rabbitmq", not {value!r}.')
+    return value
+
+
+def _clean_boolean(value: Any) -> bool:
+    if not isinstance(value, bool):
+        raise TypeError(f"Expected True or False, not {value!r}.")
+    return value
+
+
+def get_app() -> Celery:
+    """Return the project's Celery app, or raise ImproperlyConfigured."""
+    path = get_setting("CELERY_APP")
+    if path is None:
+        raise ImproperlyConfigured(
+            "The Celery bridge needs the path of your Celery app, as in "
+            'LEASEQUEUE = {"CELERY_APP": "proj.celery.app"}.'
+        )
+    return _import_app(path)
+
+
+@cache
+def _import_app(path: str) -> Celery:
+    try:
+        app = import_string(path)
+    except ImportError as error:
+        raise ImproperlyConfigured(
+            f"LEASEQUEUE['CELERY_APP'] is {path!r}, which can't be imported: {error}"
+        ) from error
+    if not isinstance(app, Celery):
+        raise ImproperlyConfigured(
+            f"LEASEQUEUE['CELERY_APP'] must be the path of a Celery app, but {path!r} "
+            f"is a {type(app).__name__}."
+        )
+    return app
+
+
+def to_job_priority(priority: int | None) -> int:
+    """Convert a Celery priority to that of a job, for which a higher number runs first."""
+    limited = max(0, min(int(priority or 0), _MAX_JOB_PRIORITY))
+    return -limited if get_setting("CELERY_PRIORITY_ORDER") == "redis" else limited

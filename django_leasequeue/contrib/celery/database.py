@@ -1,0 +1,109 @@
+"""Run the bridge's queries on the right connection, also when called from async code."""
+
+import asyncio
+import contextvars
+import os
+import threading
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache, partial, wraps
+from typing import Any, ParamSpec, TypeVar
+
+from asgiref.sync import AsyncToSync
+from django.db import close_old_connections, connections, router
+
+from django_leasequeue.managers import JobQuerySet
+from django_leasequeue.models import Job
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+# Each of these threads may keep a database connection.
+_MAX_THREADS = 4
+
+
+def get_jobs() -> JobQuerySet:
+    """Return all jobs, read from the primary database, since a replica may lag."""
+    return Job.objects.using(router.db_for_write(Job))
+
+
+def is_in_transaction() -> bool:
+    """Return whether this thread has a transaction open on the jobs' database."""
+    return connections[router.db_for_write(Job)].in_atomic_block
+
+
+class _ThreadState(threading.local):
+    def __init__(self) -> None:
+        # The ids of the last tasks that this thread has sent inside a transaction.
+        self.ids_sent_in_transaction: deque[str] = deque(maxlen=1000)
+
+
+_thread_state = _ThreadState()
+
+
+def record_send(task_id: str) -> None:
+    """Remember whether this thread sends a task inside a transaction."""
+    if is_in_transaction():
+        _thread_state.ids_sent_in_transaction.append(task_id)
+    else:
+        _thread_state.ids_sent_in_transaction.clear()
+
+
+def is_uncommitted(task_id: str) -> bool:
+    """Return whether this thread's open transaction may be the one that sent the task."""
+    return task_id in _thread_state.ids_sent_in_transaction and is_in_transaction()
+
+
+def allow_async_callers(function: Callable[P, T]) -> Callable[P, T]:
+    """Decorate a function that uses the database, so that a coroutine can call it.
+
+    Celery's API is blocking, and projects call it from async views, where Django refuses
+    to run a query. In that case the function runs in another thread, while the caller
+    blocks as it would for Redis.
+    """
+
+    @wraps(function)
+    def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            pass
+        else:
+            return _call_from_event_loop(partial(function, *args, **kwargs))
+        return function(*args, **kwargs)
+
+    return wrapper
+
+
+def _call_from_event_loop(function: Callable[[], T]) -> T:
+    # Under async_to_sync(), as in an async test, the calling thread waits for such work.
+    # Use that thread, because its connection may have a transaction open.
+    executor: Any = getattr(AsyncToSync.executors, "current", None)
+    if executor is not None:
+        try:
+            future = executor.submit(contextvars.copy_context().run, function)
+        except RuntimeError:
+            pass  # The async_to_sync() call that started this coroutine has returned.
+        else:
+            return future.result()
+    return call_on_separate_connection(function)
+
+
+def call_on_separate_connection(function: Callable[[], T]) -> T:
+    """Call the function in another thread, outside the caller's transaction, and wait."""
+
+    def call() -> T:
+        try:
+            return function()
+        finally:
+            close_old_connections()
+
+    context = contextvars.copy_context()
+    return _get_thread_pool(os.getpid()).submit(context.run, call).result()
+
+
+@cache
+def _get_thread_pool(pid: int) -> ThreadPoolExecutor:
+    """Return the thread pool of a process. A forked process needs its own."""
+    return ThreadPoolExecutor(_MAX_THREADS, thread_name_prefix="leasequeue-celery")

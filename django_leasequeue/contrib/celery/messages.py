@@ -1,0 +1,211 @@
+"""TaskMessage, a Celery message, and the way that a job stores it.
+
+The task's arguments are the job's `args` and `kwargs`. The rest of the message is in
+`meta["celery"]`. The job's group is named after the Celery id, so that the group index
+finds it. Celery reuses an id when a task is replaced, so a group may have several jobs.
+"""
+
+import json
+from base64 import b64decode, b64encode
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, Self
+
+import kombu
+from celery import Celery
+from celery.utils.saferepr import saferepr
+from kombu import compression, serialization
+from kombu.utils import json as kombu_json
+
+# If a job can't hold the arguments unchanged, as with pickle or bytes, this keyword
+# argument holds the serialized body. The other arguments are then only for display and
+# for dedup ids and concurrency keys.
+BODY_KEYWORD = "__celery_body__"
+_GROUP_PREFIX = "celery:"
+_JSON = "application/json"
+_MAX_DISPLAYED_LENGTH = 200
+# Most headers have these values, which aren't stored.
+_DEFAULT_HEADERS = {
+    "lang": "py",
+    "shadow": None,
+    "eta": None,
+    "expires": None,
+    "group": None,
+    "group_index": None,
+    "retries": 0,
+    "timelimit": [None, None],
+    "parent_id": None,
+    "replaced_task_nesting": 0,
+    "stamped_headers": None,
+    "stamps": {},
+}
+_EMPTY_CANVAS = {"callbacks": None, "errbacks": None, "chain": None, "chord": None}
+_STORED_PROPERTY_TYPES = (str, int, float)
+
+
+def get_group_label(task_id: str) -> str:
+    """Return the group of the jobs that have this Celery id."""
+    return f"{_GROUP_PREFIX}{task_id}"
+
+
+class JobFields(NamedTuple):
+    """The fields of a job that hold a message."""
+
+    args: list[Any]
+    kwargs: dict[str, Any]
+    meta: dict[str, Any]
+
+
+@dataclass
+class TaskMessage:
+    """A message in version 2 of Celery's task protocol."""
+
+    headers: dict[str, Any]
+    properties: dict[str, Any]
+    args: list[Any]
+    kwargs: dict[str, Any]
+    # The task's callbacks, errbacks, chain and chord.
+    canvas: dict[str, Any] = field(default_factory=_EMPTY_CANVAS.copy)
+    # The serialized arguments and canvas, with their content type and encoding. Only a
+    # message that is being sent has them.
+    body: tuple[bytes, str, str] = (b"", _JSON, "utf-8")
+
+    @property
+    def id(self) -> str:
+        """The Celery id."""
+        return str(self.headers["id"])
+
+    @property
+    def name(self) -> str:
+        """The name of the task."""
+        return self.headers["task"]
+
+    @property
+    def has_canvas(self) -> bool:
+        """Whether other tasks depend on the outcome of this one."""
+        return any(self.canvas.values())
+
+    @classmethod
+    def from_published(cls, app: Celery, published: dict[str, Any]) -> Self:
+        """Read a message that kombu has prepared for publishing.
+
+        Raises ContentDisallowed if the app doesn't accept the message's serializer.
+        """
+        headers, data = dict(published["headers"]), published["body"]
+        if method := headers.pop("compression", None):
+            data = compression.decompress(data, method)
+        body = (
+            data.encode() if isinstance(data, str) else data,
+            published["content-type"],
+            published["content-encoding"],
+        )
+        args, kwargs, canvas = _load_body(app, *body)
+        return cls(headers, published["properties"], list(args), kwargs, canvas, body)
+
+    @classmethod
+    def from_job(cls, app: Celery, name: str, task_id: str, job: JobFields) -> Self:
+        """Read the message of a job.
+
+        A job that Celery didn't send, such as that of a schedule, has only arguments.
+        It gets `task_id` as its Celery id.
+        """
+        stored = job.meta.get("celery") or {}
+        if isinstance(stored, str):
+            stored = json.loads(stored)
+        headers = {
+            **_DEFAULT_HEADERS,
+            "stamps": {},
+            "id": task_id,
+            **restore_json_types(stored.get("headers", {})),
+            "task": name,
+        }
+        headers.setdefault("root_id", headers["id"])
+        properties = {"correlation_id": headers["id"], **stored.get("properties", {})}
+        if BODY_KEYWORD in job.kwargs:
+            data, *content_type = job.kwargs[BODY_KEYWORD]
+            args, kwargs, canvas = _load_body(app, b64decode(data), *content_type)
+            return cls(headers, properties, args, kwargs, canvas)
+        message = cls(headers, properties, job.args, job.kwargs)
+        if "canvas" in stored:
+            message.canvas = kombu_json.loads(stored["canvas"])
+        return message
+
+    def to_plain_job(self) -> JobFields | None:
+        """Return job fields with the arguments as they are, or None unless they are JSON.
+
+        A dispatch may still refuse these arguments; see to_serialized_job().
+        """
+        if self.body[1] != _JSON:
+            return None
+        stored = self._get_stored_envelope()
+        if self.has_canvas:
+            # Store text, because a JSON column may reorder the keys of arguments.
+            stored["canvas"] = kombu_json.dumps(self.canvas)
+        return JobFields(self.args, self.kwargs, {"celery": stored})
+
+    def to_serialized_job(self) -> JobFields:
+        """Return job fields that can hold any message."""
+        data, content_type, encoding = self.body
+        kwargs = {str(name): _to_display(value) for name, value in self.kwargs.items()}
+        kwargs[BODY_KEYWORD] = [b64encode(data).decode(), content_type, encoding]
+        # Store text, because the headers may quote an argument that contains NUL.
+        meta = {"celery": json.dumps(self._get_stored_envelope())}
+        return JobFields([*map(_to_display, self.args)], kwargs, meta)
+
+    def _get_stored_envelope(self) -> dict[str, Any]:
+        implied = {**_DEFAULT_HEADERS, "task": self.name, "root_id": self.headers["id"]}
+        headers = {
+            name: value
+            for name, value in self.headers.items()
+            if name not in implied or value != implied[name]
+        }
+        properties = {
+            name: value
+            for name, value in self.properties.items()
+            if type(value) in _STORED_PROPERTY_TYPES
+            and (name, value) != ("correlation_id", self.headers["id"])
+        }
+        return {
+            "headers": json.loads(kombu_json.dumps(headers)),
+            "properties": properties,
+        }
+
+    def to_received(self, queue: str, *, redelivered: bool = False) -> kombu.Message:
+        """Return the message as a Celery worker would receive it from a broker."""
+        return kombu.Message(
+            body=(self.args, self.kwargs, self.canvas),
+            headers=self.headers,
+            properties=self.properties,
+            delivery_info={
+                "exchange": "",
+                "routing_key": queue,
+                "redelivered": redelivered,
+            },
+        )
+
+
+def _load_body(app: Celery, data: bytes, content_type: str, encoding: str) -> Any:
+    accept = serialization.prepare_accept_content(app.conf.accept_content)
+    return serialization.loads(data, content_type, encoding, accept=accept)
+
+
+def _to_display(value: Any) -> Any:
+    """Return a short value that any job can store, to show in place of an argument."""
+    if value is None or type(value) in (bool, int):
+        return value
+    if type(value) is not str:
+        # A default repr() contains an address, which would differ for equal arguments.
+        has_str = type(value).__str__ is not object.__str__
+        value = str(value) if has_str else saferepr(value, _MAX_DISPLAYED_LENGTH)
+    text = value[:_MAX_DISPLAYED_LENGTH].replace("\0", "\\x00")
+    return text.encode(errors="backslashreplace").decode()
+
+
+def restore_json_types(value: Any) -> Any:
+    """Convert the tagged objects of Celery's JSON back to UUIDs, datetimes and so on."""
+    if type(value) is list:
+        return [restore_json_types(item) for item in value]
+    if type(value) is dict:
+        return kombu_json.object_hook(
+            {key: restore_json_types(item) for key, item in value.items()}
+        )
+    return value

@@ -1,0 +1,218 @@
+"""Run the job of a Celery task, and convert the task's outcome into that of the job.
+
+Celery's Request and tracer do what they do in a Celery worker: they send the signals,
+call the task's handlers, store its state and continue its canvas.
+"""
+
+import os
+from datetime import UTC, datetime
+from functools import cache
+from typing import Any
+from uuid import UUID, uuid4
+
+from billiard.einfo import ExceptionInfo
+from celery import Celery, signals, states
+from celery.app.task import Context
+from celery.app.trace import build_tracer, setup_worker_optimizations
+from celery.exceptions import NotRegistered, Reject, TimeLimitExceeded, WorkerLostError
+from celery.utils.imports import symbol_by_name
+from celery.utils.nodenames import default_nodename
+from celery.worker import state as worker_state
+from celery.worker.request import Request
+from django.db import Error as DatabaseError
+
+from django_leasequeue import Cancel, Discard, Retry, Snooze, clock
+from django_leasequeue.contrib.celery import chords, control, limits, task_states
+from django_leasequeue.contrib.celery.backend import JobBackend
+from django_leasequeue.contrib.celery.conf import get_app
+from django_leasequeue.contrib.celery.messages import JobFields, TaskMessage
+from django_leasequeue.contrib.celery.runs import Run, activate
+from django_leasequeue.exceptions import JobRunAborted, WorkersLost
+from django_leasequeue.extensions import is_storable_result
+from django_leasequeue.hooks import EndedRun
+from django_leasequeue.worker.context import JobContext
+
+_HOSTNAME = default_nodename(None)
+
+
+def run_job(
+    context: JobContext, name: str, args: list[Any], kwargs: dict[str, Any]
+) -> Any:
+    """Run a Celery task. Return the job's result, or raise to end the job otherwise."""
+    app = get_app()
+    task = app.tasks.get(name)
+    if task is None:
+        raise NotRegistered(name)
+    if context.redelivered and not task.acks_late:
+        raise WorkersLost(
+            "An earlier run of this job was interrupted. A Celery task without "
+            "acks_late is never run twice."
+        )
+    default_id = str(UUID(context.idempotency_key))
+    fields = JobFields(args, kwargs, context.meta)
+    message = TaskMessage.from_job(app, name, default_id, fields)
+    message.headers["retries"] += context.attempt - 1
+    run = Run(context, message)
+    if name == chords.UNLOCK_TASK_NAME:
+        chords.wait_for_header(run, task)
+    with activate(run):
+        try:
+            value = _run_request(run, task)
+        except BaseException as error:
+            task_states.report_end_of_run(run, task, _get_job_status(error))
+            raise
+        if isinstance(task.backend, JobBackend):
+            return task_states.report_end_of_run(run, task, "succeeded")
+    is_ignored = message.headers.get("ignore_result") or task.ignore_result
+    return value if not is_ignored and is_storable_result(value) else None
+
+
+def _get_job_status(error: BaseException) -> str | None:
+    """Return the final status that an exception gives the job, or None for another run."""
+    if isinstance(error, Retry | Snooze | JobRunAborted):
+        return None
+    return "cancelled" if isinstance(error, Cancel) else "failed"
+
+
+def _build_request(
+    task: Any, message: TaskMessage, queue: str, run: Run | None = None
+) -> Request:
+    def on_reject(logger: Any, errors: Any, requeue: bool = False) -> None:
+        if run is not None:
+            run.is_requeued = requeue
+
+    redelivered = run is not None and run.context.redelivered
+    request = symbol_by_name(task.Request)(
+        message.to_received(queue, redelivered=redelivered),
+        app=task.app,
+        task=task,
+        hostname=_HOSTNAME,
+        on_reject=on_reject,
+        decoded=True,
+    )
+    request.request_dict.update(message.canvas, is_eager=False)
+    return request
+
+
+@cache
+def _get_tracer(app: Celery, task: Any) -> Any:
+    # Without this call, a base class's __call__() would hide self.request.
+    setup_worker_optimizations(app, _HOSTNAME)
+    return build_tracer(task.name, task, app.loader, _HOSTNAME, app=app)
+
+
+def _run_request(run: Run, task: Any) -> Any:
+    """Run the task as Celery's prefork pool does, and return its return value."""
+    context = run.context
+    request = _build_request(task, run.message, context.queue, run)
+    _discard_if_revoked(run, request)
+    signals.task_received.send(sender=None, request=request)
+    request.on_accepted(os.getpid(), clock.now())
+    trace = _get_tracer(get_app(), task)
+    hard_limit, soft_limit = request.time_limits
+    conf = task.app.conf
+    hard_limit = hard_limit or task.time_limit or conf.task_time_limit
+    soft_limit = soft_limit or task.soft_time_limit or conf.task_soft_time_limit
+    try:
+        with limits.enforce(run, request, soft_limit, hard_limit):
+            value, info, seconds, text = trace(
+                request.id, request.args, request.kwargs, request.request_dict
+            )
+    except limits.HardLimitReached as interrupt:
+        request.on_timeout(False, hard_limit)
+        raise TimeLimitExceeded(hard_limit) from interrupt
+    except limits.Terminated:
+        control.announce_revoked(run.message, context.queue, terminated=True)
+        raise Cancel("It was revoked with terminate=True.") from None
+    except (SystemExit, KeyboardInterrupt) as error:
+        raise WorkersLost(f"The task raised {error!r}.") from error
+    except Reject:
+        # A handler such as on_success() has raised this, after the task's body.
+        error_info = ExceptionInfo()
+        request.on_failure(error_info, return_ok=True)
+        _raise_if_requeued(run)
+        raise
+    finally:
+        worker_state.task_ready(request)
+    if info is None:
+        request.on_success((0, text, seconds))
+    else:
+        request.on_failure(value, return_ok=True)
+    if run.retry is not None:
+        send_retry, due_at = run.retry
+        if info is not None and info.state == states.RETRY:
+            delay = (
+                0 if due_at is None else (due_at - datetime.now(UTC)).total_seconds()
+            )
+            raise Retry(max(0, delay), str(info.retval)) from info.retval.exc
+        # The task has caught Celery's Retry. Both its outcome and the retry count.
+        send_retry()
+    if info is None:
+        return value
+    return _end_without_success(run, task, info.state, info.retval)
+
+
+def _discard_if_revoked(run: Run, request: Request) -> None:
+    """Raise Cancel if the task has expired, or was revoked during an earlier run."""
+    if request.expires and request.revoked():
+        # Let the id be sent again, whichever process gets it.
+        worker_state.revoked.discard(request.id)
+        raise Cancel("It expired before it started.")
+    _, claims = run.context.fence
+    if claims > 1 and control.get_revocation(run.message) is not None:
+        control.announce_revoked(run.message, run.context.queue)
+        raise Cancel("It was revoked.")
+
+
+def _raise_if_requeued(run: Run) -> None:
+    if run.is_requeued:
+        raise Snooze(0)
+
+
+def _end_without_success(run: Run, task: Any, state: str, error: BaseException) -> None:
+    """Raise the exception that gives the job the outcome of its task, unless it was ignored."""
+    _raise_if_requeued(run)
+    if state == states.IGNORED:
+        return
+    if state == states.RETRY:
+        raise Cancel("Its retry is another job of the same group.")
+    if run.context.lease_lost:
+        run.context.check()
+    # Celery has already reported the failure, but a worker would run the job again for
+    # these exceptions, or cancel it.
+    if isinstance(error, Retry | Snooze | Cancel) or (
+        task.acks_late and isinstance(error, DatabaseError)
+    ):
+        raise Discard(repr(error)) from error
+    raise error
+
+
+def announce_lost_run(ended: EndedRun) -> None:
+    """Report a crash or a kill to Celery, which calls errbacks and fails the canvas.
+
+    This is each counterpart's on_failure callback. The tracer reports other failures.
+    """
+    app = get_app()
+    error = task_states.get_celery_exception(ended.error or {})
+    task = app.tasks.get(ended.task)
+    if task is None or not task_states.is_lost_run(ended.error or {}):
+        return
+    fields = JobFields(ended.args or [], ended.kwargs or {}, ended.meta or {})
+    message = TaskMessage.from_job(app, ended.task, str(uuid4()), fields)
+    message.headers["retries"] += ended.attempt - 1
+    request = _build_request(task, message, ended.queue)
+    if not isinstance(error, WorkerLostError):
+        request.on_timeout(False, request.time_limits[0] or task.time_limit)
+    elif task.acks_late and task.reject_on_worker_lost:
+        # Celery would requeue the task forever, but its job has used up MAX_RECOVERIES.
+        task.backend.mark_as_failure(
+            request.id,
+            error,
+            request=Context(request.request_dict),
+            store_result=request.store_errors,
+        )
+    else:
+        try:
+            raise error
+        except WorkerLostError:
+            request.on_failure(ExceptionInfo())

@@ -1,0 +1,59 @@
+"""The runs of Celery tasks that are in progress in this process."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any
+
+from django_leasequeue.contrib.celery.messages import TaskMessage
+from django_leasequeue.worker.context import JobContext
+
+
+@dataclass(eq=False)
+class Run:
+    """What Celery has reported about a run, to be stored with its job's outcome."""
+
+    context: JobContext
+    message: TaskMessage
+    # The state that Celery has last stored for the task, in the format of its backends.
+    state: dict[str, Any] | None = None
+    # Whether the result backend was told that the task has succeeded or failed.
+    has_announced_outcome: bool = False
+    # If the task has called self.retry(): a function that sends the retry as a separate
+    # job instead, and the time at which the retry is due.
+    retry: tuple[Callable[[], None], datetime | None] | None = None
+    # Whether Celery has asked the broker to deliver the message again.
+    is_requeued: bool = False
+    # The final states of other tasks that were read in advance, by Celery id.
+    known_states: dict[str, dict[str, Any]] = field(default_factory=dict)
+
+
+_current_run: ContextVar[Run | None] = ContextVar("celery_run", default=None)
+_runs_by_task_id: dict[str, Run] = {}
+
+
+@contextmanager
+def activate(run: Run) -> Iterator[None]:
+    """Make the run the current one within the block."""
+    token = _current_run.set(run)
+    _runs_by_task_id[run.message.id] = run
+    try:
+        yield
+    finally:
+        _runs_by_task_id.pop(run.message.id, None)
+        _current_run.reset(token)
+
+
+def get_current_run() -> Run | None:
+    """Return the run that the caller is part of, or None."""
+    return _current_run.get()
+
+
+def find_run(task_id: str) -> Run | None:
+    """Return this process's run of a task, also to a thread that the task has started."""
+    run = _current_run.get()
+    if run is not None and run.message.id == task_id:
+        return run
+    return _runs_by_task_id.get(task_id)

@@ -1,0 +1,186 @@
+"""Dispatch a Celery message as a job."""
+
+from contextlib import suppress
+from datetime import datetime
+from functools import partial
+from importlib import import_module
+from typing import Any
+from uuid import uuid4
+
+from celery.utils.time import maybe_iso8601, maybe_make_aware
+from django.core.exceptions import ImproperlyConfigured
+
+from django_leasequeue.contrib.celery import control, registration, task_states
+from django_leasequeue.contrib.celery.conf import get_app, to_job_priority
+from django_leasequeue.contrib.celery.database import (
+    allow_async_callers,
+    call_on_separate_connection,
+    get_jobs,
+    is_in_transaction,
+    record_send,
+)
+from django_leasequeue.contrib.celery.messages import TaskMessage, get_group_label
+from django_leasequeue.contrib.celery.runs import Run, get_current_run
+from django_leasequeue.exceptions import JobRunAborted, UnknownTask
+from django_leasequeue.extensions import get_setting
+from django_leasequeue.managers import Dispatch
+
+# The options of a job that apply_async(leasequeue={...}) can set.
+SEND_OPTIONS = frozenset({"dedup", "concurrency", "rate"})
+# The headers that may differ between two attempts of one job.
+_PER_ATTEMPT_HEADERS = frozenset(
+    {"argsrepr", "kwargsrepr", "eta", "ignore_result", "origin", "parent_id", "retries"}
+)
+
+
+@allow_async_callers
+def send(message: TaskMessage, queue: str) -> None:
+    """Store the message as a job, unless it is revoked or a retry of the running job."""
+    run = get_current_run()
+    if run is not None:
+        # Another worker may run the same job, and would continue its canvas again.
+        if (reason := run.context.lost_why) is not None:
+            raise JobRunAborted(run.context.job_id, reason)
+        if _is_retry_of_job(message, queue, run):
+            run.retry = partial(_dispatch, message, queue), _get_time(message, "eta")
+            return
+    if is_in_transaction() and not get_setting("CELERY_SEND_IN_TRANSACTION"):
+        call_on_separate_connection(partial(_dispatch, message, queue))
+    else:
+        record_send(message.id)
+        _dispatch(message, queue)
+
+
+def _is_retry_of_job(message: TaskMessage, queue: str, run: Run) -> bool:
+    """Return whether the message asks for nothing but another attempt of the running job."""
+    current = run.message
+    if (
+        (message.id, message.name, queue)
+        != (current.id, current.name, run.context.queue)
+        or message.headers["retries"] != current.headers["retries"] + 1
+        or message.properties.get("leasequeue")
+        or (message.properties["priority"] or 0)
+        != (current.properties.get("priority") or 0)
+        or _get_lasting_headers(message) != _get_lasting_headers(current)
+        or message.canvas != current.canvas
+        or run.retry is not None
+    ):
+        return False
+    # Compare with the row, since the task may have modified its arguments in place.
+    jobs = get_jobs().filter(
+        pk=run.context.job_id, max_attempts__gt=run.context.attempt
+    )
+    job = jobs.only("args", "kwargs").first()
+    return job is not None and any(
+        # Unlike ==, repr() distinguishes 1 from True.
+        fields is not None and repr(fields[:2]) == repr((job.args, job.kwargs))
+        for fields in (message.to_plain_job(), message.to_serialized_job())
+    )
+
+
+def _get_lasting_headers(message: TaskMessage) -> dict[str, Any]:
+    return {
+        name: value
+        for name, value in message.headers.items()
+        if name not in _PER_ATTEMPT_HEADERS
+    }
+
+
+def _dispatch(message: TaskMessage, queue: str) -> None:
+    if control.get_revocation(message) is not None:
+        control.announce_revoked(message, queue)
+        return
+    options = _get_dispatch_options(message)
+    if message.name not in get_app().tasks:
+        import_module(registration.TASK_MODULE)
+    if message.name in get_app().tasks or registration.is_registered(message.name):
+        dispatch = _dispatch_celery_task(message, queue, options)
+    else:
+        try:
+            dispatch = _dispatch_converted_task(message, queue, options)
+        except UnknownTask:
+            # As with any broker, the workers may know a task that this process doesn't.
+            dispatch = _dispatch_celery_task(message, queue, options)
+    job, outcome = dispatch
+    if outcome != "added":
+        task_states.store_alias(message.id, job.pk)
+
+
+def _get_dispatch_options(message: TaskMessage) -> dict[str, Any]:
+    options = registration.clean_options(
+        message.properties.get("leasequeue"), SEND_OPTIONS, "apply_async()"
+    )
+    options["group"] = get_group_label(message.id)
+    options["run_at"] = _get_time(message, "eta")
+    run = get_current_run()
+    if run is not None and run.has_announced_outcome:
+        # An errback or a signal handler's task may read the result of the running task,
+        # which is only stored when its job has finished.
+        options.update(after=run.context.job_id, even_if_failed=True)
+    return options
+
+
+def _get_time(message: TaskMessage, header: str) -> datetime | None:
+    value = maybe_iso8601(message.headers.get(header))
+    return None if value is None else maybe_make_aware(value, get_app().timezone)
+
+
+def _dispatch_celery_task(
+    message: TaskMessage, queue: str, options: dict[str, Any]
+) -> Dispatch:
+    task = registration.get_task(message.name)
+    options.update(
+        queue=queue, priority=to_job_priority(message.properties["priority"])
+    )
+    hard_limit, _ = message.headers.get("timelimit") or (None, None)
+    if hard_limit:
+        options["timeout"] = registration.get_job_timeout(hard_limit)
+    own_options = registration.get_own_options(get_app().tasks.get(message.name))
+    if "redact" in own_options:
+        message.headers.update(argsrepr="(redacted)", kwargsrepr="(redacted)")
+    if ("dedup" in options or "dedup" in own_options) and _is_continuation(message):
+        # Skipping this message as a duplicate would lose work, so give it an unused id.
+        options["dedup"] = f"celery:{uuid4()}"
+
+    dispatch = partial(get_jobs().dispatch, task, **options)
+    if (fields := message.to_plain_job()) is not None:
+        # If the arguments weren't the cause, the next dispatch raises the error again.
+        with suppress(TypeError, ValueError):
+            return dispatch(fields.args, fields.kwargs, meta=fields.meta)
+    fields = message.to_serialized_job()
+    return dispatch(fields.args, fields.kwargs, meta=fields.meta)
+
+
+def _is_continuation(message: TaskMessage) -> bool:
+    """Return whether the message retries or replaces a task, or other tasks follow it."""
+    headers = message.headers
+    return bool(
+        headers.get("retries")
+        or headers.get("replaced_task_nesting")
+        or message.has_canvas
+    )
+
+
+def _dispatch_converted_task(
+    message: TaskMessage, queue: str, options: dict[str, Any]
+) -> Dispatch:
+    """Dispatch a task of this package that Celery has sent by name, or raise UnknownTask."""
+    # Raises UnknownTask.
+    get_jobs().of_task(message.name)
+    if message.has_canvas:
+        raise ImproperlyConfigured(
+            f"{message.name!r} is no longer a Celery task, so it can't continue a chain "
+            "or chord, or call linked tasks. Convert the whole canvas, or keep a Celery "
+            "task that calls the converted one."
+        )
+    # The task's own options apply unless the message asks for something else.
+    options = {**options}
+    if queue != get_app().conf.task_default_queue:
+        options["queue"] = queue
+    if priority := message.properties["priority"]:
+        options["priority"] = to_job_priority(priority)
+    if expires := _get_time(message, "expires"):
+        options["expires"] = expires
+    if limits := [limit for limit in message.headers.get("timelimit") or () if limit]:
+        options["timeout"] = min(limits)
+    return get_jobs().dispatch(message.name, message.args, message.kwargs, **options)

@@ -1,0 +1,264 @@
+"""Store the state of a Celery task on its job's row, and read it from there.
+
+A state is a dict in the format of Celery's result backends, with the keys "status",
+"result", "traceback" and others. There are three sources:
+
+- The job's status, result and errors. A plain success needs nothing else, and nothing
+  else exists after a crash or a cancel.
+- The data of the job's progress, for any other state that the run has stored. It is
+  written under the run's lease, and its last value together with the outcome.
+- A Record, for a state that was stored from outside the run. It applies until the job
+  changes.
+"""
+
+import json
+from base64 import b64decode, b64encode
+from collections.abc import Collection
+from itertools import islice
+from typing import Any
+
+from celery import states
+from celery.exceptions import (
+    NotRegistered,
+    TaskRevokedError,
+    TimeLimitExceeded,
+    WorkerLostError,
+)
+from kombu.exceptions import EncodeError
+from kombu.utils import json as kombu_json
+
+from django_leasequeue.contrib.celery.conf import get_app
+from django_leasequeue.contrib.celery.database import get_jobs
+from django_leasequeue.contrib.celery.messages import (
+    get_group_label,
+    restore_json_types,
+)
+from django_leasequeue.contrib.celery.models import BATCH_SIZE, Record
+from django_leasequeue.contrib.celery.runs import Run
+from django_leasequeue.exceptions import JobTimeout, UnknownTask, WorkersLost
+from django_leasequeue.extensions import is_storable_result
+from django_leasequeue.models import Job
+
+State = dict[str, Any]
+
+_STATE_FIELDS = ("group", "status", "claims", "result", "progress", "errors")
+# The keys of a state that a succeeded job has without storing anything but its result.
+_IMPLIED_KEYS = frozenset(
+    {"status", "result", "date_done", "task_id", "group_id", "parent_id"}
+)
+
+
+def _get_class_path(cls: type) -> str:
+    return f"{cls.__module__}.{cls.__qualname__}"
+
+
+_CELERY_EXCEPTIONS = {
+    _get_class_path(WorkersLost): WorkerLostError,
+    _get_class_path(JobTimeout): TimeLimitExceeded,
+    _get_class_path(UnknownTask): NotRegistered,
+}
+
+
+def is_lost_run(error: dict[str, Any]) -> bool:
+    """Return whether an entry of `job.errors` says that the run crashed or was killed."""
+    cls = _CELERY_EXCEPTIONS.get(error.get("exception_class", ""))
+    return cls in (WorkerLostError, TimeLimitExceeded)
+
+
+def get_celery_exception(error: dict[str, Any]) -> Exception | None:
+    """Return Celery's exception for a failure that a worker has detected, or None."""
+    cls = _CELERY_EXCEPTIONS.get(error.get("exception_class", ""))
+    return None if cls is None else cls(error["message"])
+
+
+def _get_record_key(task_id: str) -> str:
+    return f"state:{task_id}"
+
+
+def _encode(backend: Any, value: Any) -> str:
+    """Serialize a value with the app's result serializer, as text that any column can hold."""
+    payload = backend.encode(value)
+    if backend.serializer == "json":
+        return payload
+    return b64encode(payload.encode() if isinstance(payload, str) else payload).decode()
+
+
+def _decode(backend: Any, text: str) -> Any:
+    return backend.decode(text if backend.serializer == "json" else b64decode(text))
+
+
+# Storing states
+
+
+def store_in_run(backend: Any, run: Run, state: State) -> None:
+    """Store a state of the running task. A final state becomes visible with the outcome."""
+    # Serialize a copy now, so that the task fails here if that isn't possible.
+    encoded = _encode(backend, state)
+    if state["status"] not in states.READY_STATES:
+        _report_progress(run, state, {"state": encoded})
+    elif not is_storable_result(encoded):
+        raise EncodeError("The result is larger than LEASEQUEUE['MAX_RESULT_BYTES'].")
+    run.state = {"status": state["status"], "encoded": encoded}
+
+
+def get_state_of_run(backend: Any, run: Run) -> State | None:
+    """Return the last state that the running task has stored, or None."""
+    return None if run.state is None else _decode(backend, run.state["encoded"])
+
+
+def _report_progress(run: Run, state: State, data: dict[str, Any]) -> None:
+    # Celery's docs suggest these keys for update_state(), so show them in the admin.
+    info = state["result"] if isinstance(state["result"], dict) else {}
+    done, total = info.get("current", info.get("done")), info.get("total")
+    if not all(type(number) in (int, float) for number in (done, total)):
+        done = total = None
+    text = "" if state["status"] in states.ALL_STATES else state["status"]
+    run.context.progress(done, total, text, data=data)
+
+
+def report_end_of_run(run: Run, task: Any, job_status: str | None) -> Any:
+    """Store the task's last state with the job's outcome, and return the job's result.
+
+    `job_status` is the final status that the job is about to get, or None.
+    """
+    backend = task.backend
+    if job_status is None or not getattr(backend, "stores_states_on_jobs", False):
+        return None
+    state = get_state_of_run(backend, run)
+    status = None if state is None else state["status"]
+    if job_status == "failed" and status not in states.READY_STATES:
+        return None
+    if job_status == "cancelled" and status not in (states.RETRY, states.REVOKED):
+        return None
+    if state is None:
+        # The result is ignored, or the task has raised Ignore.
+        status = states.SUCCESS if run.has_announced_outcome else states.PENDING
+        state = {"status": status, "result": None}
+    data: dict[str, Any] = {"job_status": job_status}
+    result = None
+    if job_status == "succeeded" and status == states.SUCCESS:
+        if backend.serializer == "json":
+            result = json.loads(kombu_json.dumps(state["result"]))
+        if (backend.serializer == "json" or state["result"] is None) and (
+            is_storable_result(result)
+        ):
+            has_details = any(state[key] for key in state.keys() - _IMPLIED_KEYS)
+            # An earlier state in the progress has no "job_status", and is ignored.
+            if not has_details:
+                return result
+            state, data["uses_result"] = {**state, "result": None}, True
+        else:
+            result = None
+    run.context.progress(None, data={**data, "state": _encode(backend, state)})
+    return result
+
+
+def store_outside_run(backend: Any, task_id: str, state: State) -> None:
+    """Store a state for a task that isn't running in this process."""
+    job = _find_jobs([task_id]).get(task_id)
+    if job is not None and job.is_final:
+        # Such a state is late, like one from a receiver of after_task_publish.
+        is_late = state["status"] not in states.READY_STATES
+        if is_late or _get_state_of_job(backend, job)["status"] == states.SUCCESS:
+            return
+    value = {"job": _get_version(job), "state": _encode(backend, state)}
+    Record.objects.put({_get_record_key(task_id): value}, backend.expires or None)
+
+
+def store_alias(task_id: str, job_id: int) -> None:
+    """Let a task that was skipped as a duplicate have the state of the job that runs."""
+    backend = get_app().backend
+    if getattr(backend, "stores_states_on_jobs", False):
+        value = {"job": None, "alias": job_id}
+        Record.objects.put({_get_record_key(task_id): value}, backend.expires or None)
+
+
+def forget(task_id: str) -> None:
+    """Delete the stored state of a task, and its jobs if they have finished."""
+    Record.objects.discard(_get_record_key(task_id))
+    jobs = get_jobs().group(get_group_label(task_id))
+    jobs.filter(finished_at__isnull=False).remove()
+
+
+def _get_version(job: Job | None) -> list[Any] | None:
+    """Return a value that changes when the job is claimed or finishes."""
+    return None if job is None else [job.pk, job.claims, job.is_final]
+
+
+# Reading states
+
+
+def get_states(backend: Any, task_ids: Collection[str]) -> dict[str, State]:
+    """Return the state of each task. That of an unknown task is PENDING, as in Celery."""
+    jobs = _find_jobs(task_ids)
+    records = Record.objects.get_values(map(_get_record_key, task_ids))
+    found = {}
+    for task_id in task_ids:
+        job, record = jobs.get(task_id), records.get(_get_record_key(task_id))
+        if record is None or record["job"] != _get_version(job):
+            state = _get_state_of_job(backend, job)
+        elif "alias" in record:
+            holder = get_jobs().filter(pk=record["alias"]).first()
+            state = _get_state_of_job(backend, holder)
+        elif job is not None and job.status == "running" and _get_progress_data(job):
+            state = _get_state_of_job(backend, job)
+        else:
+            state = _decode(backend, record["state"])
+        found[task_id] = {
+            "traceback": None,
+            "children": [],
+            **state,
+            "task_id": task_id,
+        }
+    return found
+
+
+def _find_jobs(task_ids: Collection[str]) -> dict[str, Job]:
+    """Return the newest job of each Celery id that has one."""
+    jobs, remaining = {}, iter(task_ids)
+    rows = get_jobs().only(*_STATE_FIELDS, "finished_at").order_by()
+    while ids := {get_group_label(id): id for id in islice(remaining, BATCH_SIZE)}:
+        for job in sorted(rows.filter(group__in=ids), key=lambda job: job.pk):
+            jobs[ids[job.group or ""]] = job
+    return jobs
+
+
+def _get_progress_data(job: Job) -> dict[str, Any]:
+    data = job.progress.get("data") if isinstance(job.progress, dict) else None
+    # A converted task may report data of its own.
+    return data if isinstance(data, dict) and "state" in data else {}
+
+
+def _get_state_of_job(backend: Any, job: Job | None) -> State:
+    if job is None:
+        return {"status": states.PENDING, "result": None}
+    data = _get_progress_data(job)
+    if data and data.get("job_status") == (job.status if job.is_final else None):
+        state = _decode(backend, data["state"])
+        if data.get("uses_result"):
+            state["result"] = restore_json_types(job.result)
+        return state
+    if not job.is_final:
+        # With data, the run has ended, and its outcome is about to be stored.
+        return {"status": states.STARTED if data else states.PENDING, "result": None}
+    state = {"date_done": job.finished_at and job.finished_at.isoformat()}
+    if job.status == "succeeded":
+        result = restore_json_types(job.result)
+        return {**state, "status": states.SUCCESS, "result": result}
+    if job.status == "cancelled":
+        revoked = backend.prepare_exception(TaskRevokedError("revoked"))
+        return {**state, "status": states.REVOKED, "result": revoked}
+    error = job.errors[-1]
+    exception = get_celery_exception(error)
+    if exception is None:
+        module, _, name = error["exception_class"].rpartition(".")
+        result = {"exc_module": module, "exc_type": name}
+        result["exc_message"] = [error["message"]]
+    else:
+        result = backend.prepare_exception(exception)
+    return {
+        **state,
+        "status": states.FAILURE,
+        "result": result,
+        "traceback": error["traceback"],
+    }

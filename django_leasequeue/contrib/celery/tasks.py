@@ -1,0 +1,47 @@
+"""Find and register the project's Celery tasks.
+
+Workers, the system checks and the admin import this module like any app's `tasks`.
+"""
+
+from contextlib import ExitStack
+
+from celery import Celery, signals
+from django.conf import settings
+from django.template import engines
+from django.urls import get_resolver
+
+from django_leasequeue.contrib.celery import registration
+from django_leasequeue.contrib.celery.conf import get_app
+from django_leasequeue.extensions import get_setting
+
+
+def import_celery_tasks(app: Celery) -> None:
+    """Import the modules that a Celery worker imports when it starts."""
+    with ExitStack() as stack:
+        # Celery's Django fixup would call django.setup() again, which reconfigures
+        # logging, and run the system checks, which import this module.
+        for fixup in filter(None, app._fixups):
+            receiver = getattr(fixup, "on_import_modules", None)
+            for sender in (app, None) if receiver else ():
+                if signals.import_modules.disconnect(receiver, sender=sender):
+                    stack.callback(
+                        signals.import_modules.connect, receiver, sender=sender
+                    )
+        app.loader.init_worker()
+    # Through those checks, a Celery worker also finds tasks in views and template tags.
+    if getattr(settings, "ROOT_URLCONF", None):
+        _ = get_resolver().url_patterns
+    engines.all()
+    app.finalize(auto=True)
+
+
+def register_celery_tasks() -> None:
+    """Register a counterpart for each task of the project's Celery app."""
+    app = get_app()
+    import_celery_tasks(app)
+    for name in list(app.tasks):
+        registration.register(name)
+
+
+if get_setting("CELERY_APP") is not None:
+    register_celery_tasks()

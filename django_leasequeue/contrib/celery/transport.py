@@ -1,0 +1,89 @@
+"""The kombu transport behind the broker URL `leasequeue://`. It only sends."""
+
+from typing import Any, NoReturn
+
+from django.core.exceptions import ImproperlyConfigured
+from kombu import serialization
+from kombu.transport import virtual
+
+from django_leasequeue.contrib.celery import control, sending
+from django_leasequeue.contrib.celery.conf import get_app
+from django_leasequeue.contrib.celery.database import allow_async_callers, get_jobs
+from django_leasequeue.contrib.celery.messages import TaskMessage
+
+
+class Channel(virtual.Channel):
+    """Turns Celery's task messages into jobs, and carries out its control commands."""
+
+    _has_declared_queues = False
+
+    def basic_publish(
+        self, message: dict[str, Any], exchange: str, routing_key: str, **kwargs: Any
+    ) -> None:
+        app = get_app()
+        if "task" in message["headers"]:
+            for queue in self._route(exchange, routing_key):
+                sending.send(TaskMessage.from_published(app, message), queue)
+        elif exchange == app.control.mailbox.exchange.name:
+            command = serialization.loads(
+                message["body"], message["content-type"], message["content-encoding"]
+            )
+            control.run_command(command["method"], command["arguments"])
+        # Monitoring events are dropped, and a system check reports them.
+        elif exchange != app.conf.event_exchange:
+            raise ImproperlyConfigured(
+                "leasequeue:// only carries Celery tasks with task_protocol = 2. Send "
+                "other messages through a connection to another broker."
+            )
+
+    def _route(self, exchange: str, routing_key: str) -> list[str]:
+        """Return the queues that a direct or topic exchange delivers a message to."""
+        if not exchange:
+            return [routing_key]
+        if not self._has_declared_queues:
+            # With a real broker, the workers declare these bindings.
+            for queue in get_app().amqp.queues.values():
+                queue(self).declare()
+            self._has_declared_queues = True
+        if self.typeof(exchange).type == "fanout":
+            raise ImproperlyConfigured(
+                f"leasequeue:// can't broadcast to the fanout exchange {exchange!r}, "
+                "because one worker runs each job. Send the task to an ordinary queue."
+            )
+        if queues := self._lookup(exchange, routing_key):
+            return sorted(queues)
+        raise ImproperlyConfigured(
+            f"No queue is bound to the exchange {exchange!r} with the routing key "
+            f"{routing_key!r}. Add one to task_queues, or pass queue=."
+        )
+
+    def queue_declare(
+        self, queue: str | None = None, passive: bool = False, **kwargs: Any
+    ) -> Any:
+        # Celery declares a queue before it sends to it. Only a passive declaration asks
+        # for the queue's length.
+        length = _count_pending_jobs(queue) if passive else 0
+        return virtual.base.queue_declare_ok_t(queue, length, 0)
+
+    def queue_purge(self, queue: str, **kwargs: Any) -> int:
+        return control.purge(queue)
+
+    def basic_consume(self, *args: Any, **kwargs: Any) -> NoReturn:
+        raise ImproperlyConfigured(
+            "Nothing can consume from leasequeue://. Run `manage.py runjobs` instead of "
+            "`celery worker` and `celery beat`, and `manage.py jobs` to inspect it."
+        )
+
+    basic_get = basic_consume
+
+
+@allow_async_callers
+def _count_pending_jobs(queue: str | None) -> int:
+    return get_jobs().filter(queue=queue, status="pending").count()
+
+
+class Transport(virtual.Transport):
+    """The transport that kombu creates for `leasequeue://`."""
+
+    Channel = Channel
+    driver_type = driver_name = "leasequeue"
