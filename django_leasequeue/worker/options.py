@@ -51,6 +51,8 @@ class WorkerOptions:
     async_tasks: int
     # Seconds that running jobs get to finish after a shutdown is requested.
     shutdown_timeout: float
+    # Overrides the PREFETCH setting unless None. An older supervisor doesn't pass it.
+    prefetch: bool | None = None
     # Whether to exit once no job is due.
     drain: bool = False
     # Exit after starting this many jobs; None means no limit. The supervisor divides
@@ -84,6 +86,10 @@ class WorkerOptions:
             raise InvalidOption(
                 "shutdown_timeout",
                 f"must be 0 or more seconds, not {self.shutdown_timeout:g}.",
+            )
+        if not isinstance(self.prefetch, bool | None):
+            raise InvalidOption(
+                "prefetch", f"must be True or False, not {self.prefetch!r}."
             )
         if self.suspects not in SUSPECT_JOB_POLICIES:
             raise InvalidOption("suspects", f"must be one of {SUSPECT_JOB_POLICIES}.")

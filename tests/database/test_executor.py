@@ -24,7 +24,7 @@ from tests import tasks
 from tests.models import Effect
 from tests.support.executor import ExecutorHarness
 from tests.support.factories import JobFactory
-from tests.support.helpers import eventually, paused
+from tests.support.helpers import DEADLINE, eventually, paused
 from tests.support.job_rows import row, temporary_task
 from tests.support.tasks import worker_tasks
 from tests.support.workers import expire_leases, with_worker_tasks
@@ -278,6 +278,48 @@ def test_no_prefetch_with_stop_after_or_suspect_jobs(given):
     eventually(lambda: working.executor.free_capacity == 1)
     assert working.executor.get_max_jobs_to_claim() == 1
     working.executor.close(60, 0)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_without_prefetch_job_occupies_capacity_until_callbacks_end(is_async):
+    """Another job keeps running, so the loop isn't woken merely because no job is held."""
+    in_callback, resume = threading.Event(), threading.Event()
+
+    def on_success(job):
+        in_callback.set()
+        assert resume.wait(DEADLINE)
+
+    def work():
+        pass
+
+    async def awork():
+        pass
+
+    def other():
+        assert finish_other.wait(DEADLINE)
+
+    finish_other = threading.Event()
+    working = ExecutorHarness(prefetch=False, threads=3 if is_async else 2)
+    with (
+        temporary_task(other, name="tests.other") as other_task,
+        temporary_task(
+            awork if is_async else work, name="tests.work", on_success=on_success
+        ) as task,
+    ):
+        other_task.dispatch()
+        task.dispatch()
+        with paused(JobQuerySet, "settle") as pause:
+            working.start_all()
+            pause.wait()
+            assert working.executor.get_max_jobs_to_claim() == 0
+        assert in_callback.wait(DEADLINE)
+        assert working.executor.get_max_jobs_to_claim() == 0
+        assert not working.wakeups
+        resume.set()
+        eventually(lambda: working.wakeups)
+        assert working.executor.get_max_jobs_to_claim() == 1
+        finish_other.set()
+        working.executor.close(60, 0)
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ processes. With --in-process or --job, it runs the jobs in the current process i
 import os
 import signal
 import sys
-from argparse import ArgumentParser
+from argparse import ArgumentParser, BooleanOptionalAction
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import fields
@@ -110,6 +110,12 @@ class Command(StrictOptionsCommand):
             type=int,
             help="How many async jobs each process runs concurrently, in addition to --threads. "
             "A process stops claiming jobs of both kinds while either limit is reached.",
+        )
+        parser.add_argument(
+            "--prefetch",
+            action=BooleanOptionalAction,
+            help="Whether to claim quick jobs in advance. With --no-prefetch, a job is claimed "
+            "only for a free thread, after the outcome of that thread's last job is stored.",
         )
         parser.add_argument(
             "--drain",
@@ -407,6 +413,7 @@ _OPTIONS_INCOMPATIBLE_WITH_JOB = {
     "processes": None,
     "threads": None,
     "async_tasks": None,
+    "prefetch": None,
     "drain": False,
     "stop_after": None,
     "max_jobs": None,

@@ -115,7 +115,14 @@ class Executor:
         # --stop-after rules this out: it counts claimed jobs, and a prefetched job may
         # be released without running. Jobs that need a process of their own aren't
         # prefetched either.
-        self._can_prefetch = options.stop_after is None and options.suspects != "only"
+        self._is_prefetch_enabled = (
+            conf.prefetch if options.prefetch is None else options.prefetch
+        )
+        self._can_prefetch = (
+            self._is_prefetch_enabled
+            and options.stop_after is None
+            and options.suspects != "only"
+        )
         self._prefetch_estimator = PrefetchEstimator()
         # The runs whose task is currently executing, in a thread or a coroutine.
         self._active_runs: set[Run] = set()
@@ -140,8 +147,20 @@ class Executor:
 
     @property
     def free_capacity(self) -> int:
-        """The number of jobs, sync or async, that could start immediately."""
-        return min(self._thread_pool.free_capacity, self._coroutine_pool.free_capacity)
+        """The number of jobs, sync or async, that could start immediately.
+
+        With PREFETCH off, a job occupies its thread or coroutine for as long as it is
+        held. The next job could otherwise crash the process, and lose this job's
+        outcome or callbacks.
+        """
+        threads, coroutines = self._thread_pool, self._coroutine_pool
+        free = min(threads.free_capacity, coroutines.free_capacity)
+        if self._is_prefetch_enabled:
+            return free
+        sync_count, async_count = self._held_runs.count_sync_and_async()
+        return min(
+            free, threads.capacity - sync_count, coroutines.capacity - async_count
+        )
 
     def get_max_jobs_to_claim(self) -> int:
         """Return how many jobs to claim now: as many as could start immediately or very soon.
@@ -369,11 +388,9 @@ class Executor:
     def _on_capacity_freed(self) -> None:
         """Wake the loop once enough threads and coroutines are free for another claim."""
         if (
-            self._has_woken_loop
-            or self._thread_pool.free_capacity < self._min_free_capacity_to_claim
+            not self._has_woken_loop
+            and self.free_capacity >= self._min_free_capacity_to_claim
         ):
-            return
-        if self._coroutine_pool.free_capacity >= self._min_free_capacity_to_claim:
             self._has_woken_loop = True
             self._wake_worker_loop()
 
@@ -495,6 +512,8 @@ class Executor:
         # itself.
         if self._stop_state.is_requested or not self._held_runs:
             self._wake_worker_loop()
+        elif not self._is_prefetch_enabled:
+            self._on_capacity_freed()
 
 
 def _handle_internal_error(run: Run, error: BaseException) -> Outcome:

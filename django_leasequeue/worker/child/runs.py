@@ -125,6 +125,12 @@ class HeldRuns:
         )
         return runs + len(self._killed_runs)
 
+    def count_sync_and_async(self) -> tuple[int, int]:
+        """Return the number of held jobs that run in threads, and of `async def` jobs."""
+        runs = self.get_runs_without_locking()
+        async_count = sum(run.is_async for run in runs)
+        return len(runs) - async_count + len(self._killed_runs), async_count
+
     def add_killed_run(self, killed: KilledRun) -> None:
         """Add a run from a killed child process, so that this process calls its callbacks."""
         with self._lock:
