@@ -135,6 +135,7 @@ def test_integer_and_duration_key_lists_are_complete():
             "KEEP_CONNECTIONS",
             "MIDDLEWARE",
             "NOTIFY",
+            "PREFETCH",
             "RETENTION",
             "STALL_TIMEOUT",
             "TASK_MODULES",
