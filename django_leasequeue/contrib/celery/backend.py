@@ -120,7 +120,8 @@ class JobBackend(BaseBackend):
         """Yield the id and state of each task once it is ready. Polling slows to `interval`."""
         waiting = {str(task_id): task_id for task_id in task_ids}
         deadline = None if timeout is None else clock.now() + timeout
-        delay, reported = _FIRST_POLL_SECONDS, {}
+        delay = _FIRST_POLL_SECONDS
+        reported: dict[str, tuple[str, str]] = {}
         while True:
             for task_id, state in self.get_states(list(waiting)).items():
                 summary = state["status"], repr(state["result"])

@@ -24,7 +24,7 @@ _GROUP_PREFIX = "celery:"
 _JSON = "application/json"
 _MAX_DISPLAYED_LENGTH = 200
 # Most headers have these values, which aren't stored.
-_DEFAULT_HEADERS = {
+_DEFAULT_HEADERS: dict[str, Any] = {
     "lang": "py",
     "shadow": None,
     "eta": None,
@@ -194,7 +194,7 @@ def _to_display(value: Any) -> Any:
         return value
     if type(value) is not str:
         # A default repr() contains an address, which would differ for equal arguments.
-        has_str = type(value).__str__ is not object.__str__
+        has_str = any("__str__" in vars(cls) for cls in type(value).__mro__[:-1])
         value = str(value) if has_str else saferepr(value, _MAX_DISPLAYED_LENGTH)
     text = value[:_MAX_DISPLAYED_LENGTH].replace("\0", "\\x00")
     return text.encode(errors="backslashreplace").decode()

@@ -142,13 +142,15 @@ def _dispatch_celery_task(
         # Skipping this message as a duplicate would lose work, so give it an unused id.
         options["dedup"] = f"celery:{uuid4()}"
 
-    dispatch = partial(get_jobs().dispatch, task, **options)
+    dispatch = get_jobs().dispatch
     if (fields := message.to_plain_job()) is not None:
         # If the arguments weren't the cause, the next dispatch raises the error again.
         with suppress(TypeError, ValueError):
-            return dispatch(fields.args, fields.kwargs, meta=fields.meta)
+            return dispatch(
+                task, fields.args, fields.kwargs, meta=fields.meta, **options
+            )
     fields = message.to_serialized_job()
-    return dispatch(fields.args, fields.kwargs, meta=fields.meta)
+    return dispatch(task, fields.args, fields.kwargs, meta=fields.meta, **options)
 
 
 def _is_continuation(message: TaskMessage) -> bool:
