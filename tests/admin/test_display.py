@@ -140,6 +140,16 @@ def test_previous_arguments_are_hidden_without_permission(client, user):
         )
 
 
+def test_progress_data_is_hidden_without_permission_and_by_redact(client, user):
+    job = create_payment_job(progress={"done": 1, "data": {"card": "5555-5555"}})
+    assert "5555-5555" not in get_job_page(client, job)
+    grant_permissions(user, "view_job_arguments")
+    with temporary_task(pay, name=TASK_NAME):
+        assert "5555-5555" in get_job_page(client, job)
+    with temporary_task(pay, name=TASK_NAME, redact="card"):
+        assert "5555-5555" not in get_job_page(client, job)
+
+
 def test_malformed_values_are_hidden_without_permission(client, user):
     job = create_payment_job(errors="odd", progress="4111-1111")
     html = get_job_page(client, job)

@@ -292,6 +292,7 @@ def test_steps_and_progress():
     [
         ({"done": 1, "total": 4, "text": "a"}, "Progress: 1 of 4.", "a"),
         ({"done": 1, "total": None, "text": ""}, "Progress: 1.", ""),
+        ({"done": None, "text": "PACKING", "data": 1}, "Progress:", "PACKING"),
         ("half", "Progress:", "half"),
     ],
 )

@@ -109,6 +109,16 @@ def test_progress_is_forwarded_as_json():
         context.progress(1j)
 
 
+def test_progress_data_may_be_as_large_as_a_result(settings):
+    settings.LEASEQUEUE = {"MAX_RESULT_BYTES": 10_000}
+    context, reports = make_context(make_claimed_job()), []
+    context.on_progress = reports.append
+    context.progress(None, data=["a" * 9000])
+    assert json.loads(reports[0])["data"] == ["a" * 9000]
+    with pytest.raises(ValueError, match="progress"):
+        context.progress(None, data="a" * 20_000)
+
+
 def test_unstorable_progress_is_sanitized():
     """Unstorable text, NaN and other numeric types are converted and don't fail the job."""
     context, reports = make_context(make_claimed_job()), []
