@@ -20,6 +20,7 @@ SYSTEM_NAMES = (
     "oban",
     "procrastinate",
     "celery",
+    "celery_bridge",
     "dj_queue",
     "django_tasks_db",
 )
