@@ -3,7 +3,8 @@
 import json
 import sys
 from collections.abc import Sequence
-from datetime import MINYEAR, UTC, datetime
+from datetime import MINYEAR, UTC, date, datetime, time
+from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
@@ -14,7 +15,7 @@ from django.db.models import Expression
 from django.db.models.sql.compiler import SQLCompiler
 from django.utils import timezone
 
-from django_leasequeue import db
+from django_leasequeue import db, typed_json
 from django_leasequeue.private_api.querysets import is_compiling_subquery
 
 
@@ -129,14 +130,20 @@ _STRICT_JSON_DECODER = json.JSONDecoder(parse_constant=_reject_json_constant)
 
 
 def decode_json_column(text: str) -> Any:
-    """Decode the text of a JSON column. Return it as BrokenJSON if it is invalid."""
+    """Decode the plain or typed JSON of a column. Return it as BrokenJSON if it is invalid."""
     try:
-        return _STRICT_JSON_DECODER.decode(text)
+        try:
+            return _STRICT_JSON_DECODER.decode(text)
+        except ValueError:
+            return typed_json.loads(text, parse_constant=_reject_json_constant)
     except (ValueError, RecursionError):  # The JSON is invalid or too deeply nested.
         return BrokenJSON(text)
 
 
 _XML_SERIALIZER_MODULE = "django.core.serializers.xml_serializer"
+# In a fixture, a value with typed JSON is a dict that holds its text under this key. No
+# argument or result has such a key, because serialization.dump() rejects NUL.
+_FIXTURE_KEY = "\0typed"
 
 
 class JSONTextField(models.TextField):
@@ -145,7 +152,8 @@ class JSONTextField(models.TextField):
     Native JSON columns change values: jsonb returns 1e22 as an integer, MySQL turns
     integers beyond 64 bits into floats, and both reorder keys. Invalid JSON is loaded
     as BrokenJSON and written back unchanged, so that such a job can still be listed,
-    displayed and marked as failed.
+    displayed and marked as failed. A value that holds a UUID, a Decimal or a time is
+    stored as typed JSON; see typed_json.py.
     """
 
     # Read by the mypy plugin of django-stubs, which would otherwise treat the values as str.
@@ -157,7 +165,7 @@ class JSONTextField(models.TextField):
             return value
         if isinstance(value, BrokenJSON):
             return str(value)
-        return json.dumps(value, separators=(",", ":"), allow_nan=False)
+        return typed_json.dumps(value, separators=(",", ":"), allow_nan=False)
 
     def from_db_value(
         self, value: str | None, expression: Expression, connection: BaseDatabaseWrapper
@@ -165,14 +173,26 @@ class JSONTextField(models.TextField):
         return None if value is None else decode_json_column(value)
 
     def to_python(self, value: Any) -> Any:
+        if isinstance(value, dict) and value.keys() == {_FIXTURE_KEY}:
+            return decode_json_column(value[_FIXTURE_KEY])
         return decode_json_column(value) if _is_called_by_xml_serializer() else value
+
+    def value_from_object(self, obj: models.Model) -> Any:
+        value = super().value_from_object(obj)
+        # dumpdata would write a Decimal or a time as a string, without calling
+        # value_to_string().
+        if isinstance(value, Decimal | date | time):
+            return {_FIXTURE_KEY: self.get_prep_value(value)}
+        return value
 
     def value_to_string(self, obj: models.Model) -> Any:
         # dumpdata calls this method, and loaddata passes the result to to_python().
         # Every format except XML can represent JSON values directly.
-        value = self.value_from_object(obj)
+        value = getattr(obj, self.attname)
         if _is_called_by_xml_serializer():
             return self.get_prep_value(value)
+        if typed_json.has_typed_values(value):
+            return {_FIXTURE_KEY: self.get_prep_value(value)}
         # The YAML serializer can't represent subclasses of str.
         return str(value) if isinstance(value, BrokenJSON) else value
 

@@ -35,7 +35,7 @@ class EndedRun:
     #: The attempt number of this run, starting at 1.
     attempt: int
     worker: str
-    #: The task's return value as stored, or None if it wasn't stored.
+    #: The task's return value as wait() returns it, or None if it wasn't stored.
     result: Any = None
     #: For a failed run, its entry in `job.errors`, with the keys exception_class,
     #: message, traceback, attempt, at and worker. Otherwise None.

@@ -12,6 +12,7 @@ from typing import Any
 
 from django.utils import timezone
 
+from django_leasequeue import typed_json
 from django_leasequeue.clock import to_seconds
 
 
@@ -193,9 +194,9 @@ def reject_ambiguous_local_time(value: datetime) -> None:
 
 
 def parse_json(text: str) -> Any:
-    """Parse a JSON document. Raise AmbiguousInput if an object has a duplicate key."""
+    """Parse plain or typed JSON. Raise AmbiguousInput if an object has a duplicate key."""
     try:
-        return json.loads(text, object_pairs_hook=_reject_duplicate_keys)
+        return typed_json.loads(text, _reject_duplicate_keys)
     except AmbiguousInput:
         raise
     except (ValueError, RecursionError) as error:
@@ -205,7 +206,7 @@ def parse_json(text: str) -> Any:
 def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     for key, count in Counter(key for key, _ in pairs).items():
         if count > 1:
-            values = (json.dumps(value) for name, value in pairs if name == key)
+            values = (typed_json.dumps(value) for name, value in pairs if name == key)
             raise AmbiguousInput(
                 f"The key {json.dumps(key)} is repeated, with {' and '.join(values)}; keep one."
             )

@@ -1,5 +1,6 @@
 """The admin form for changing pending jobs. It validates values like dispatch() does."""
 
+import json
 from collections.abc import Callable, Mapping
 from datetime import datetime
 from typing import Any
@@ -11,6 +12,7 @@ from django.utils import timezone
 from django.utils.text import capfirst
 from django.utils.translation import gettext_lazy as _
 
+from django_leasequeue import typed_json
 from django_leasequeue.admin.base import AnnotatedJob
 from django_leasequeue.admin.display import escape_bidi_controls
 from django_leasequeue.jobs.change import get_change_error
@@ -32,12 +34,31 @@ def _get_form_field_kwargs(name: str) -> dict[str, Any]:
     return {"label": label, "required": False, "show_hidden_initial": True}
 
 
+class _TypedJSONEncoder(json.JSONEncoder):
+    def encode(self, value: Any) -> str:
+        return typed_json.dumps(
+            value, ensure_ascii=self.ensure_ascii, sort_keys=self.sort_keys
+        )
+
+
+class _TypedJSONDecoder(json.JSONDecoder):
+    def decode(self, s: str, _w: Any = None) -> Any:
+        try:
+            return typed_json.loads(s)
+        except ValueError as error:
+            # This is the only exception that the form field reports as invalid input.
+            raise json.JSONDecodeError(str(error), s, 0) from None
+
+
 class JSONField(forms.JSONField):
-    """A JSON form field that shows None as an empty input instead of "null".
+    """A form field for typed JSON that shows None as an empty input instead of "null".
 
     It also escapes Unicode text direction characters, which could make the browser
     display the text in a misleading order.
     """
+
+    def __init__(self, **kwargs: Any) -> None:
+        super().__init__(encoder=_TypedJSONEncoder, decoder=_TypedJSONDecoder, **kwargs)
 
     def prepare_value(self, value: Any) -> Any:
         return (

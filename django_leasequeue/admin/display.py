@@ -1,6 +1,5 @@
 """Format field values for the admin. Values are always rendered as text, never as markup."""
 
-import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
@@ -13,6 +12,7 @@ from django.utils.html import escape, format_html
 from django.utils.safestring import mark_safe
 from django.utils.translation import gettext_lazy as _
 
+from django_leasequeue import typed_json
 from django_leasequeue.fields import BrokenJSON
 from django_leasequeue.schedules.times import EVERY
 from django_leasequeue.states import Status
@@ -207,7 +207,7 @@ def render_json(value: Any) -> str:
 
 def format_json(value: Any) -> str:
     """Return a value as indented JSON, without escaping non-ASCII characters."""
-    return truncate_and_escape(json.dumps(value, indent=2, ensure_ascii=False))
+    return truncate_and_escape(typed_json.dumps(value, indent=2, ensure_ascii=False))
 
 
 def truncate_and_escape(text: str, max_length: int = MAX_JSON_LENGTH) -> str:

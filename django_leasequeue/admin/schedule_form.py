@@ -14,6 +14,7 @@ from django.utils import formats, timezone
 from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext_lazy as _
 
+from django_leasequeue import typed_json
 from django_leasequeue.admin.change_form import JSONField
 from django_leasequeue.admin.display import escape_bidi_controls
 from django_leasequeue.db import database_now
@@ -266,4 +267,4 @@ def _hash_field_value(value: Any) -> str:
 def _format_value(value: Any) -> str:
     if isinstance(value, datetime):
         return format_local_time(value)
-    return escape_bidi_controls(json.dumps(value, ensure_ascii=False))
+    return escape_bidi_controls(typed_json.dumps(value, ensure_ascii=False))

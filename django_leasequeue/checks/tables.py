@@ -18,6 +18,7 @@ from django_leasequeue.db.bounded_reads import get_distinct_values
 from django_leasequeue.models import GroupWait, Job, Schedule
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.arguments import rebuild_arguments
 from django_leasequeue.worker.database_outage import get_unapplied_migrations
 
 # The maximum number of tasks to report, and the sample sizes for checking the task
@@ -151,7 +152,9 @@ def _iter_argument_errors(using: str) -> Iterator[tuple[int, str, str]]:
                 yield pk, task, "args must be a JSON list and kwargs a JSON object."
                 continue
             try:
-                registry.get(task).bind(args, kwargs)
+                options = registry.get(task)
+                options.bind(args, kwargs)
+                rebuild_arguments(options, args, kwargs)
             except TypeError as error:
                 yield pk, task, str(error)
 

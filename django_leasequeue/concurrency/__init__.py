@@ -15,12 +15,14 @@ import inspect
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from enum import Enum
 from functools import lru_cache
 from hashlib import blake2b
 from string import Formatter
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, TypeVar, cast
 
 from django_leasequeue.clock import Duration, to_seconds
+from django_leasequeue.typed_json import SCALAR_CLASSES
 from django_leasequeue.validation import (
     MAX_INTEGER,
     check_integer,
@@ -39,7 +41,15 @@ MIN_RATE_WINDOW_SECONDS = 0.001
 # The valid range of a limit, as worded in error messages.
 _LIMIT_RANGE_MESSAGE = f"at least 1 and at most {MAX_INTEGER:,}"
 # Argument types that may be formatted into a key, because their string form is predictable.
-_KEY_ARGUMENT_TYPES = (str, int, float, bool, type(None))
+_KEY_ARGUMENT_TYPES: tuple[type, ...] = (
+    str,
+    int,
+    float,
+    bool,
+    type(None),
+    Enum,
+    *SCALAR_CLASSES,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,7 +214,7 @@ def with_formatted_key(
     """Return a copy of `option` with the task's arguments substituted into its key.
 
     The arguments must match `signature`. Raise TypeError if the key uses an argument
-    that is not a string, number, bool or None. Raise ValueError if the resulting key is
+    that is not a single value, such as a list. Raise ValueError if the resulting key is
     empty or too long.
     """
     if "{" not in option.key and "}" not in option.key:

@@ -10,7 +10,6 @@ a worker that is claiming jobs, and a worker never waits for a change.
 
 from __future__ import annotations
 
-import json
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
@@ -19,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypedDict
 from django.db import Error, IntegrityError, connections
 from django.db.models import F, QuerySet
 
-from django_leasequeue import db
+from django_leasequeue import db, typed_json
 from django_leasequeue.clock import Duration
 from django_leasequeue.concurrency import (
     Limit,
@@ -38,6 +37,7 @@ from django_leasequeue.jobs.dedup_takeover import DedupAcquireResult, DedupAcqui
 from django_leasequeue.jobs.selection import JobSelection
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.arguments import rebuild_arguments
 from django_leasequeue.tasks.job_spec import (
     JobSpec,
     PreparedJob,
@@ -267,11 +267,15 @@ class ChangeRequest:
             self._prepare_job(job.task).values,
         )
         try:
-            before = task.get_limits_for_args(job.args, job.kwargs)
+            before = task.get_limits_for_args(
+                *rebuild_arguments(task, job.args, job.kwargs)
+            )
         # The task's code has changed since the job was dispatched.
         except (TypeError, ValueError):
             return get_job_limits(job)
-        after = task.get_limits_for_args(new_values["args"], new_values["kwargs"])
+        after = task.get_limits_for_args(
+            *rebuild_arguments(task, new_values["args"], new_values["kwargs"])
+        )
         # Map the key of each old limit to the limits that replace it. There can be
         # several, because two limits can have the same key with the old arguments but
         # different keys with the new ones.
@@ -597,8 +601,12 @@ def _get_previous_column_values(
     redaction = registry.get_redaction(job.task) if data else None
     if redaction is not None:
         data = redaction.redact_columns(data)
-    if len(json.dumps(data)) > MAX_RECORDED_ARGUMENTS_LENGTH:
+    if len(typed_json.dumps(data)) > MAX_RECORDED_ARGUMENTS_LENGTH:
         data = dict.fromkeys(data, "…")
+    # Events are plain JSON, so arguments with typed values are recorded as their text.
+    for name, value in data.items():
+        if typed_json.has_typed_values(value):
+            data[name] = typed_json.dumps(value, ensure_ascii=False)
     return previous | data
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import json
 import os
 import time
 from collections import defaultdict
@@ -13,7 +12,7 @@ from math import inf
 from typing import Any
 from uuid import UUID
 
-from django_leasequeue import clock, db
+from django_leasequeue import clock, db, typed_json
 from django_leasequeue.fields import decode_json_column
 from django_leasequeue.states import Status
 
@@ -173,7 +172,7 @@ class ClaimedJob:
             decode_json_column(self.args),
             decode_json_column(self.kwargs),
         ]
-        text = json.dumps(parts, sort_keys=True)
+        text = typed_json.dumps(parts, sort_keys=True)
         return hashlib.sha256(text.encode()).hexdigest()[:32]
 
     @property

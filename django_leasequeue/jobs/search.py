@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.db.models import Q, QuerySet
 
+from django_leasequeue import typed_json
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.redaction import get_arguments_by_name
 
@@ -74,6 +75,7 @@ class JobSearch:
         jobs = rows.model._base_manager.using(rows.db).filter(pk__in=ids).order_by()
         matches = set()
         for pk, task, args, kwargs in jobs.values_list("pk", "task", "args", "kwargs"):
+            args, kwargs = typed_json.strip_types([args, kwargs])
             by_name = (
                 get_arguments_by_name(registry.get_signature(task), args, kwargs)
                 or kwargs

@@ -28,6 +28,8 @@ from django_leasequeue.jobs import events, expiry
 from django_leasequeue.jobs.identity import same_job_filter
 from django_leasequeue.private_api.querysets import is_sliced
 from django_leasequeue.states import FINAL, Status
+from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.arguments import rebuild_result
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -157,7 +159,9 @@ def get_result_or_raise(job: Job) -> Any:
         raise JobWasCancelled(job.pk, events.get_cancel_reason(job.events) or "")
     if job.status == Status.FAILED:
         raise _build_job_failed_error(job)
-    return job.result
+    if job.result is None:
+        return None
+    return rebuild_result(registry.find(job.task), job.result)
 
 
 def build_timeout_error(

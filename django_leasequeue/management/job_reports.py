@@ -5,7 +5,6 @@ output. The printing function returns None on success. On failure it returns an 
 message, and the command exits with 1.
 """
 
-import json
 from argparse import ArgumentParser
 from collections import Counter
 from dataclasses import replace
@@ -15,9 +14,9 @@ from typing import TYPE_CHECKING, Any, cast
 
 from django.db.models import QuerySet
 
-from django_leasequeue import db, history
+from django_leasequeue import db, history, typed_json
 from django_leasequeue.dedup import job_has_expired
-from django_leasequeue.fields import DATABASE_NOW, BrokenJSON
+from django_leasequeue.fields import DATABASE_NOW, BrokenJSON, JSONTextField
 from django_leasequeue.history import Event
 from django_leasequeue.jobs.batching import sorted_id_batches
 from django_leasequeue.jobs.causes import CauseKind, get_last_error, summarize_error
@@ -365,7 +364,7 @@ def show_job(context: CommandContext) -> str | None:
     if job.timeout == 0:
         columns["timeout"] = "no limit"
     context.stdout.write_name_value_pairs(
-        (field.name, _format_value(columns[field.name]))
+        (field.name, _format_value(field, columns[field.name]))
         for field in _get_ordered_fields()
         if field.name not in _OMITTED_FIELDS
         and columns[field.name] != field.get_default()
@@ -422,23 +421,26 @@ def _build_event_table_row(event: Event) -> tuple[str, str]:
 
 
 def _build_step_table_row(step: dict[str, Any]) -> tuple[Any, ...]:
-    result = json.dumps(step["result"], ensure_ascii=False)
+    result = typed_json.dumps(step["result"], ensure_ascii=False)
     if len(result) > 60:
         result = f"{result[:60]}…"
     at, duration = format_local_time(step["recorded_at"]), f"{step['seconds']:.3g}"
     return step["name"], result, duration, at, step["attempt"], step["worker"]
 
 
-def _format_value(value: Any) -> Any:
-    if isinstance(value, datetime):
+def _format_value(field: object, value: Any) -> Any:
+    if isinstance(field, JSONTextField) and typed_json.has_typed_values(value):
+        if not isinstance(value, list | dict):
+            return typed_json.dumps(value, ensure_ascii=False)
+    elif isinstance(value, datetime):
         return format_local_time(value)
     if isinstance(value, BrokenJSON):
         return f"This is not valid JSON: {value}"
     if isinstance(value, list | dict):
-        line = json.dumps(value, ensure_ascii=False)
+        line = typed_json.dumps(value, ensure_ascii=False)
         if len(line) <= _MAX_INLINE_JSON_LENGTH:
             return line
-        return json.dumps(value, ensure_ascii=False, indent=2)
+        return typed_json.dumps(value, ensure_ascii=False, indent=2)
     return value
 
 

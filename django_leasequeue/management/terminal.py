@@ -12,7 +12,6 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime, timedelta
 from typing import Any
-from uuid import UUID
 
 from django.core.management.base import CommandError, OutputWrapper
 from django.db import Error
@@ -23,7 +22,7 @@ from rich.style import Style
 from rich.table import Table
 from rich.text import Text
 
-from django_leasequeue import db
+from django_leasequeue import db, typed_json
 from django_leasequeue.worker.log import escape_for_terminal
 
 # The line width when output goes to a file or pipe. It is large so that nothing is
@@ -248,9 +247,7 @@ def _json_default(value: Any) -> Any:
         return value.isoformat()
     if isinstance(value, timedelta):
         return value.total_seconds()
-    if isinstance(value, UUID):
-        return str(value)
-    raise TypeError(f"{type(value).__name__} is not JSON serializable.")
+    return typed_json.get_stored_value(value)
 
 
 def get_system_username() -> str:

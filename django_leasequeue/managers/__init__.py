@@ -127,7 +127,7 @@ class JobQuerySet(WorkerQuerySetMethods):
         """Create a job in the caller's transaction, unless an existing job has the same dedup id.
 
         - `task`: a task or its registered name.
-        - `args`, `kwargs`: JSON values that match the function's signature.
+        - `args`, `kwargs`: values that match the function's signature and can be stored.
         - `queue`, `priority` (-100 to 100, larger first), `max_attempts` (including the
           first run): override the task's options.
         - `delay`: seconds or a timedelta from now, by the database's clock.

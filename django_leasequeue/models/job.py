@@ -171,8 +171,8 @@ class Job(models.Model):
     # lease token here. Before the first claim, this holds the token of the bulk insert
     # that created the job.
     last_token = TokenField(_("last token"), null=True)
-    # The task's return value. NULL until the job succeeds, or if the value isn't
-    # JSON-serializable.
+    # The task's return value. NULL until the job succeeds, or if the value can't be
+    # stored.
     result = JSONTextField(_("result"), null=True)
     # Set if and only if the status is final.
     finished_at = UTCDateTimeField(_("finished at"), null=True)
@@ -416,7 +416,8 @@ class Job(models.Model):
         wait = get_job_poller(self, rows, timeout)
         if not await wait.wait_async():
             raise await sync_to_async(build_timeout_error)(self, rows, wait.timeout)
-        return get_result_or_raise(self)
+        # This may import the task modules, which can run queries.
+        return await sync_to_async(get_result_or_raise)(self)
 
     def why(self) -> list[Cause]:
         """Explain why the job is not running, or what it is doing. See `Job.objects.why`.

@@ -34,7 +34,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.db import IntegrityError
 from django.db.models import Count, F, Max, QuerySet
 
-from django_leasequeue import db
+from django_leasequeue import db, typed_json
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Schedule, Worker
 from django_leasequeue.models.schedule import (
@@ -546,5 +546,12 @@ def _is_project_module(module: str | None) -> bool:
 
 def get_definition_digest(columns: dict[str, Any]) -> str:
     """Return a hash that identifies a schedule's definition."""
+    # str() alone would give a UUID and its string the same hash.
+    columns = {
+        name: typed_json.dumps(value, sort_keys=True)
+        if isinstance(value, list | dict) and typed_json.has_typed_values(value)
+        else value
+        for name, value in columns.items()
+    }
     text = json.dumps(columns, sort_keys=True, default=str)
     return hashlib.sha256(text.encode()).hexdigest()[:32]

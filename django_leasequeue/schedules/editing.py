@@ -7,7 +7,6 @@ schedule before it is due, no matter how many were changed together.
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -17,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.models import QuerySet
 
-from django_leasequeue import clock, db
+from django_leasequeue import clock, db, typed_json
 from django_leasequeue.jobs.batching import RETRY_SECONDS, sorted_id_batches
 from django_leasequeue.jobs.queues import truncate_for_column
 from django_leasequeue.schedules import firing
@@ -93,7 +92,7 @@ def _differs_from_stored(schedule: Schedule, name: str, value: object) -> bool:
     stored = getattr(schedule, name)
     if isinstance(value, list | dict):
         # Compare as JSON, because 1 == True in Python.
-        return json.dumps(value) != json.dumps(stored)
+        return typed_json.dumps(value) != typed_json.dumps(stored)
     if isinstance(value, datetime):
         # Normalize first, because the database returns different values for datetimes
         # near datetime.min or datetime.max.

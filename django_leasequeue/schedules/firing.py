@@ -31,6 +31,7 @@ from django_leasequeue.jobs.queues import truncate_for_column
 from django_leasequeue.origins import MAX_DISPATCHED_BY_LENGTH
 from django_leasequeue.storable_text import make_storable_text
 from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.arguments import rebuild_arguments
 from django_leasequeue.tasks.job_spec import DedupKey, JobSpec, PreparedJob, prepare_job
 from django_leasequeue.tasks.recurrence import (
     OVERLAP_SKIP,
@@ -488,7 +489,7 @@ def prepare_scheduled_job(
     task = registry.get(schedule.task)
     task.bind(args, kwargs)
     if dedup is None:
-        dedup = task.get_dedup_for_args(args, kwargs)
+        dedup = task.get_dedup_for_args(*rebuild_arguments(task, args, kwargs))
     if dedup is None and schedule.overlap == OVERLAP_SKIP:
         dedup = Dedup(_get_overlap_dedup_id(schedule))
     meta = {**(options.pop("meta", None) or {}), **meta}

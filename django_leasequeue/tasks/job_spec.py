@@ -31,6 +31,11 @@ from django_leasequeue.dedup import Dedup, as_dedup
 from django_leasequeue.fields import UTCDateTimeField
 from django_leasequeue.origins import get_dispatch_origin
 from django_leasequeue.tasks import registry, serialization
+from django_leasequeue.tasks.arguments import (
+    dump_typed_arguments,
+    may_have_annotated_values,
+    rebuild_arguments,
+)
 from django_leasequeue.tasks.options import (
     HasTaskOptions,
     TaskOptions,
@@ -266,7 +271,7 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
     registry.check_discoverable(task)
     max_bytes = conf.max_argument_bytes
     args_text, kwargs_text = dump_arguments(spec, task, max_bytes)
-    # Deserialize the arguments to get copies that match what a worker will receive.
+    # Deserialize the arguments to get copies that match what the row will hold.
     args, kwargs = serialization.load_many([args_text, kwargs_text])
     stored = {
         name: option.clean(value)
@@ -280,11 +285,17 @@ def prepare_job(spec: JobSpec) -> PreparedJob:
     if spec.dedup is not None:
         dedup = as_dedup(spec.dedup)
     elif task.dedup is not None:
-        dedup = task.get_dedup_for_args(args, kwargs)
-        # Reload the arguments, since the task's dedup callable may have mutated them.
-        args, kwargs = serialization.load_many([args_text, kwargs_text])
+        # The task's dedup callable gets its own copies, since it may mutate them.
+        dedup = task.get_dedup_for_args(
+            *_load_task_arguments(task, args_text, kwargs_text)
+        )
+    key_arguments = args, kwargs
+    if may_have_annotated_values(args_text, kwargs_text) and (
+        task.concurrency or task.rate
+    ):
+        key_arguments = rebuild_arguments(task, args, kwargs)
     limits, supersedes = _get_concurrency_and_rate_columns(
-        spec, task, queue, args, kwargs
+        spec, task, queue, *key_arguments
     )
     values = {
         "task": task.name,
@@ -339,16 +350,21 @@ def dump_arguments(spec: JobSpec, task: TaskOptions, max_bytes: int) -> tuple[st
         _reject_misplaced_options(task, kwargs, error)
         raise
     args_text = serialization.try_dump_flat(args)
-    if args_text is None or len(args_text) > max_bytes:
-        args_text = serialization.dump(
-            args,
-            label="args",
-            max_bytes=max_bytes,
-            names=task.positional_parameter_names,
-        )
-    if not kwargs:
-        return args_text, "{}"
-    return args_text, serialization.dump(kwargs, label="kwargs", max_bytes=max_bytes)
+    if args_text is not None and len(args_text) <= max_bytes:
+        kwargs_text = serialization.try_dump_flat(kwargs) if kwargs else "{}"
+        if kwargs_text is not None and len(kwargs_text) <= max_bytes:
+            return args_text, kwargs_text
+    return dump_typed_arguments(task, args, kwargs, max_bytes)
+
+
+def _load_task_arguments(
+    task: TaskOptions, args_text: str, kwargs_text: str
+) -> tuple[list[Any], dict[str, Any]]:
+    """Return new copies of the arguments, as a worker will pass them to the task."""
+    args, kwargs = serialization.load_many([args_text, kwargs_text])
+    if may_have_annotated_values(args_text, kwargs_text):
+        return rebuild_arguments(task, args, kwargs)
+    return args, kwargs
 
 
 def _reject_misplaced_options(

@@ -4,6 +4,7 @@ All options are validated when the task is defined.
 """
 
 import inspect
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -36,6 +37,8 @@ from django_leasequeue.conf.settings import parse_retention as read_retention
 from django_leasequeue.dedup import Dedup, as_dedup
 from django_leasequeue.hooks import CALLBACK_OPTIONS, Callback, check_callback
 from django_leasequeue.outcomes import Outcome
+from django_leasequeue.tasks.annotations import TaskAnnotations
+from django_leasequeue.tasks.arguments import dump_typed_arguments
 from django_leasequeue.tasks.recurrence import Recurrence
 from django_leasequeue.tasks.redaction import (
     Redaction,
@@ -163,7 +166,10 @@ class TaskOptions:
         retention = read_retention(f"The retention of {self.name!r}", self.retention)
         self._set_option("retention", retention)
         self._set_option(
-            "schedule", normalize_schedules(self.name, self.schedule, self.bind)
+            "schedule",
+            normalize_schedules(
+                self.name, self.schedule, self._check_schedule_arguments
+            ),
         )
         self._check_dedup_and_limits()
         if self.redact is not None:
@@ -177,6 +183,20 @@ class TaskOptions:
     def _set_option(self, option: str, value: Any) -> None:
         # The dataclass is frozen, so a plain assignment would raise.
         object.__setattr__(self, option, value)
+
+    def _check_schedule_arguments(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> None:
+        self.bind(args, kwargs)
+        # Don't use self.annotations, which would cache what it evaluates now: an
+        # annotation may name a class that the module defines further down.
+        dump_typed_arguments(
+            self,
+            list(args),
+            dict(kwargs),
+            sys.maxsize,
+            TaskAnnotations(self.func, self.signature),
+        )
 
     def _check_run_options(self) -> None:
         """Validate the options for attempts, recoveries, backoff, time limits and context."""
@@ -267,6 +287,11 @@ class TaskOptions:
                 f"Task {self.name!r} has takes_context=True, but no parameter for it."
             )
         return signature.replace(parameters=parameters[1:])
+
+    @cached_property
+    def annotations(self) -> TaskAnnotations:
+        """The object that stores and rebuilds the tuples and enums that the function names."""
+        return TaskAnnotations(self.func, self.signature)
 
     @cached_property
     def positional_parameter_names(self) -> list[str]:

@@ -3,11 +3,12 @@
 A "tick" is a time at which a schedule is due.
 """
 
-import json
 from collections import deque
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from itertools import takewhile
 from typing import Any, NamedTuple, Never
 
@@ -31,6 +32,7 @@ from django_leasequeue.schedules.times import (
     build_schedule_times,
 )
 from django_leasequeue.tasks import serialization
+from django_leasequeue.tasks.annotations import mark_without_annotations
 from django_leasequeue.validation import (
     MAX_INTEGER,
     check_integer,
@@ -107,13 +109,12 @@ class Recurrence:
             _check_aware_datetime(name, getattr(self, name))
         if self.starts and self.ends and self.starts >= self.ends:
             raise ValueError("starts must be before ends.")
-        # Reject values that aren't JSON-serializable, such as callables. Users who need
+        # Reject values that can't be stored, such as callables. Users who need
         # different arguments for each run can set them in a receiver of the
         # before_schedule signal.
-        for name in ("args", "kwargs", "meta"):
-            value = getattr(self, name)
-            value = list(value) if name == "args" else value or {}
-            serialization.dump(value, label=name, max_bytes=MAX_INTEGER)
+        _to_stored_arguments("args", list(self.args))
+        _to_stored_arguments("kwargs", self.kwargs or {})
+        serialization.dump(self.meta or {}, label="meta", max_bytes=MAX_INTEGER)
         self._clean_time_limits()
         _dedup_as_json(self.dedup)
         if self.concurrency is not None:
@@ -174,9 +175,8 @@ class Recurrence:
             "kind": self.kind,
             "expression": self.text,
             "tz": self.zone,
-            # Round-trip through JSON so that the values equal those read from the database.
-            "args": json.loads(json.dumps(list(self.args))),
-            "kwargs": json.loads(json.dumps(self.kwargs)),
+            "args": _to_stored_arguments("args", list(self.args)),
+            "kwargs": _to_stored_arguments("kwargs", self.kwargs or {}),
             "options": self.options,
             "missed": self.missed,
             "cap": self.cap,
@@ -185,6 +185,14 @@ class Recurrence:
             "ends_at": self.ends and self.ends.astimezone(UTC),
             "limit": self.limit,
         }
+
+
+def _to_stored_arguments(label: str, value: list[Any] | dict[str, Any]) -> Any:
+    """Validate args or kwargs, and return a copy that equals what the database will return."""
+    dump = partial(serialization.dump, label=label, max_bytes=MAX_INTEGER, typed=True)
+    with suppress(TypeError):
+        return serialization.load(dump(value))
+    return serialization.load(dump(mark_without_annotations(value)))
 
 
 def cron(text: str, tz: str | None = None, **options: Any) -> Recurrence:

@@ -8,9 +8,12 @@ from errors before they are stored.
 import inspect
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from datetime import date, time, timedelta
+from decimal import Decimal
 from typing import Any
+from uuid import UUID
 
-from django_leasequeue import user_code
+from django_leasequeue import typed_json, user_code
 from django_leasequeue.fields import decode_json_column
 
 # The placeholder that is displayed instead of a hidden value.
@@ -129,7 +132,7 @@ class Redaction:
         return (
             REDACTED_PLACEHOLDER
             if redacted == REDACTED_PLACEHOLDER
-            else json.dumps(redacted)
+            else typed_json.dumps(redacted)
         )
 
     def get_message_redactor(self, args: Any, kwargs: Any) -> Callable[[str], str]:
@@ -142,7 +145,8 @@ class Redaction:
             *self._keyword_items(kwargs),
         ):
             redacted = self._redact_value(name, value)
-            if redacted != value:
+            # Don't compare with !=, which raises for Decimal("sNaN").
+            if redacted is not value:
                 secrets |= set(_iter_string_forms(value)) - set(
                     _iter_string_forms(redacted)
                 )
@@ -203,7 +207,7 @@ class Redaction:
             return REDACTED_PLACEHOLDER if self._is_sensitive_parameter(name) else value
         try:
             redacted = self._redact_option(name, value)
-            json.dumps(redacted)
+            typed_json.dumps(redacted)
         except Exception:
             return REDACTED_PLACEHOLDER
         return redacted
@@ -259,8 +263,17 @@ def _iter_string_forms(value: Any) -> Iterator[str]:
     """Yield the strings to search for when removing a secret value from an error message.
 
     Every string and number nested in the value is yielded as is, and also escaped as
-    repr() and JSON would print it.
+    repr() and JSON would print it. So are typed values, such as UUIDs and dates.
     """
+    if isinstance(value, typed_json.AnnotatedValue):
+        yield from _iter_string_forms(value.value)
+        return
+    if isinstance(value, UUID | Decimal | date | time | timedelta):
+        yield repr(value)
+        if isinstance(value, UUID):
+            yield value.hex  # Databases without a UUID type quote this form.
+        elif isinstance(value, date | time):
+            yield value.isoformat()
     if isinstance(value, dict | list):
         for item in value:
             # Include dict keys, since a KeyError's message quotes the key.

@@ -6,6 +6,9 @@ Subclasses are rejected, because they would be loaded as their base class. The o
 exception is SafeString, which is loaded as str: rendering a template returns one, and
 `str()` doesn't convert it to a plain string.
 
+Arguments and results may also hold UUIDs, decimals, dates, times and durations, which
+are written as typed JSON (typed_json.py). For tuples and enums, see annotations.py.
+
 Results are converted where that loses no data, for example from a tuple to a list,
 because the task has already done its work by the time its result could be rejected.
 """
@@ -29,7 +32,9 @@ from django.http import HttpRequest
 from django.utils.functional import LazyObject, Promise
 from django.utils.safestring import SafeString
 
+from django_leasequeue import typed_json
 from django_leasequeue.storable_text import find_unstorable_character
+from django_leasequeue.typed_json import AnnotatedValue
 
 # Only small values are encoded by the fast path, try_dump_flat(). Larger ones have
 # their size checked first, because a list that repeats one long string is small in
@@ -53,6 +58,7 @@ def dump(
     names: Sequence[str] = (),
     integers: range | None = None,
     convert: bool = False,
+    typed: bool = False,
 ) -> str:
     """Serialize a value as compact ASCII JSON, preserving the order of keys.
 
@@ -61,6 +67,7 @@ def dump(
     - `integers` is the range of accepted integers, which must cover signed 64-bit
       values. By default there is no range.
     - `convert` also accepts the classes that _get_json_type() maps to a JSON type.
+    - `typed` also accepts the values of typed JSON, such as UUIDs.
 
     Raises TypeError for an unsupported type. Raises ValueError for a value that some
     database or worker would reject: NaN, infinities, NUL, lone surrogates, integers
@@ -69,9 +76,9 @@ def dump(
     """
     text = try_dump_flat(value)
     if text is None:
-        _validate_json_value(value, label, max_bytes, names, integers, convert)
+        _validate_json_value(value, label, max_bytes, names, integers, convert, typed)
         try:
-            text = _encode_json(value)
+            text = _encode(value)
         except ValueError as error:
             # An integer has more digits than this process allows; see
             # sys.set_int_max_str_digits().
@@ -82,7 +89,7 @@ def dump(
 
 
 def load(text: str) -> Any:
-    """Deserialize a JSON string. Raise ValueError if it is invalid."""
+    """Deserialize plain or typed JSON. Raise ValueError if it is invalid."""
     try:
         try:
             # raw_decode() is twice as fast as decode(), but doesn't skip surrounding whitespace.
@@ -91,7 +98,7 @@ def load(text: str) -> Any:
                 return value
         except ValueError:
             pass
-        return _json_decoder.decode(text)
+        return typed_json.loads(text, parse_constant=_reject_nan_and_infinity)
     except RecursionError:
         raise ValueError("The JSON text is nested too deeply.") from None
 
@@ -101,12 +108,29 @@ def load_many(texts: Sequence[str]) -> list[Any]:
     return load(f"[{','.join(texts)}]")
 
 
-def try_dump_result(value: Any, max_bytes: int) -> tuple[str | None, str | None]:
-    """Return (JSON, None) for a task's return value, or (None, reason) if it can't be stored."""
+def try_dump_result(
+    value: Any, max_bytes: int, mark_enums: Callable[[Any], Any] | None = None
+) -> tuple[str | None, str | None]:
+    """Return (JSON, None) for a task's return value, or (None, reason) if it can't be stored.
+
+    If the value has an unsupported type, `mark_enums(value)` is tried instead.
+    """
     try:
-        return dump(value, label="result", max_bytes=max_bytes, convert=True), None
+        text = dump(
+            value, label="result", max_bytes=max_bytes, convert=True, typed=True
+        )
+        return text, None
     except (TypeError, ValueError) as error:
+        if mark_enums is not None and isinstance(error, TypeError):
+            return try_dump_result(mark_enums(value), max_bytes)
         return None, str(error)
+
+
+def _encode(value: Any) -> str:
+    try:
+        return _encode_json(value)
+    except TypeError:
+        return typed_json.dumps(value, separators=(",", ":"))
 
 
 def _reject_nan_and_infinity(name: str) -> None:
@@ -135,6 +159,7 @@ class _JsonPath(NamedTuple):
     depth: int
 
 
+_JSON_SCALAR_TYPES = frozenset({type(None), bool, int, float, str, SafeString})
 # A value awaiting validation: (value, path of its container, key in that container).
 _ValueToValidate = tuple[Any, _JsonPath | None, str | int | None]
 
@@ -146,6 +171,7 @@ def _validate_json_value(
     names: Sequence[str],
     integers: range | None,
     convert: bool,
+    typed: bool,
 ) -> None:
     """Raise TypeError or ValueError, with the path of the value, for anything dump() rejects."""
     # Use a loop rather than recursion, so that very deep nesting gets a clear error
@@ -166,8 +192,12 @@ def _validate_json_value(
                     raise ValueError(_too_deep_message(path_node))
                 size += 2 if value_type is list else _check_keys(value, convert)
                 stack += _iter_children(value, path_node)
-            else:
+            elif not typed or value_type in _JSON_SCALAR_TYPES:
                 size += _check_scalar(value, value_type, integers)
+            elif value_type is AnnotatedValue and value.is_checked:
+                stack.append((value.value, parent, key))
+            else:
+                size += _check_typed_scalar(value, is_argument=not convert)
         except (TypeError, ValueError) as error:
             location = _format_path(_JsonPath(parent, key, 0, 0), label, names)
             raise type(error)(f"{location} {error}") from None
@@ -218,6 +248,28 @@ def _check_scalar(value: Any, value_type: type, integers: range | None) -> int:
             f"is {describe_type(value_type)}: {get_conversion_hint(value_type)}."
         )
     return 1
+
+
+def _check_typed_scalar(value: Any, is_argument: bool) -> int:
+    """Validate a value that plain JSON has no type for, and return its minimum length."""
+    value_type = type(value)
+    if (text := typed_json.format_scalar(value)) is not None:
+        return len(text)
+    if value_type is AnnotatedValue:
+        raise TypeError(
+            f"is written as {value.type_name}(...), which is not a tuple or an enum member "
+            "that the task's annotation names."
+        )
+    hint = get_conversion_hint(value_type)
+    if hint is _DEFAULT_CONVERSION_HINT:
+        hint = _DEFAULT_TYPED_CONVERSION_HINT
+    elif is_argument and issubclass(value_type, Enum | tuple):
+        hint = f"name {value_type.__name__} in the parameter's annotation, or {hint}"
+    elif base := next(
+        (cls for cls in value_type.__mro__ if cls in typed_json.SCALAR_CLASSES), None
+    ):
+        hint = f"convert it to a plain {base.__name__}; a subclass would lose its type"
+    raise TypeError(f"is {describe_type(value_type)}: {hint}.")
 
 
 def _check_keys(container: dict[str, Any], convert: bool) -> int:
@@ -399,4 +451,7 @@ _CONVERSION_HINTS = (
 
 _DEFAULT_CONVERSION_HINT = (
     "use only None, bool, int, float, str, list, and dict with str keys"
+)
+_DEFAULT_TYPED_CONVERSION_HINT = (
+    f"{_DEFAULT_CONVERSION_HINT}, or UUID, Decimal, datetime, date, time and timedelta"
 )

@@ -15,6 +15,7 @@ from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.jobs.wait import get_result_or_raise
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.arguments import rebuild_arguments
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.testing.faults import simulate_crash
 from django_leasequeue.testing.run_jobs import InlineWorker, postpone_eager_jobs
@@ -118,6 +119,7 @@ def _bind_arguments(
 ) -> dict[str, Any] | None:
     """Return the arguments by parameter name, or None if they don't match the task's signature."""
     try:
+        args, kwargs = rebuild_arguments(options, args, kwargs)
         bound = options.signature.bind(*args, **kwargs)
     except TypeError:
         return None

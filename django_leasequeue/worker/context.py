@@ -391,7 +391,7 @@ class JobContext(DjangoContext):
         steps. See docs/steps.md.
 
         If the function raises, the exception propagates and nothing is recorded. Raises
-        TypeError or ValueError if the result is not a small JSON value. Can also raise
+        TypeError or ValueError if the result is too large or of an unsupported type. Can also raise
         StepRefused and the exceptions of check().
         """
         return self._step_runner.run(name, func, args, kwargs)

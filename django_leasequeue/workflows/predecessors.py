@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db.models import Expression, ExpressionWrapper, F, QuerySet, TextField
@@ -11,6 +12,8 @@ from django_leasequeue.fields import BrokenJSON, decode_json_column
 from django_leasequeue.jobs.events import get_result_not_stored_reason
 from django_leasequeue.jobs.wait import get_result_or_raise
 from django_leasequeue.states import Status
+from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.arguments import rebuild_result
 from django_leasequeue.workflows.dependencies import (
     REMOVED_STATUS,
     UNFINISHED_STATUSES,
@@ -44,11 +47,14 @@ def get_predecessor_results(rows: QuerySet[Job], pk: int) -> list[Predecessor]:
     columns = (
         "predecessor_id",
         "predecessor__status",
+        "predecessor__task",
         _select_as_text("predecessor__result"),
     )
     count_columns = ("member_count", "last_member_id")
     results: list[Predecessor] = []
     seen = set()
+    # Looking up an unknown task is slow, and a group may have thousands of its jobs.
+    find_task = cache(registry.find)
     for (
         group,
         even_if_failed,
@@ -56,14 +62,14 @@ def get_predecessor_results(rows: QuerySet[Job], pk: int) -> list[Predecessor]:
         last_id,
         *direct_predecessor,
     ) in dependencies.values_list("group", "even_if_failed", *count_columns, *columns):
-        for job, status, text in (
+        for job, status, task, text in (
             [direct_predecessor] if group is None else _get_group_members(rows, group)
         ):
             if status in UNFINISHED_STATUSES:
                 raise Snooze(_RETRIED_DEPENDENCY_WAIT_SECONDS)
             result = None
             if status == Status.SUCCEEDED:
-                result = _load_result(rows, job, text)
+                result = rebuild_result(find_task(task), _load_result(rows, job, text))
             elif not even_if_failed:
                 _raise_for_unsuccessful_job(rows, job)
             if job not in seen:
@@ -90,12 +96,14 @@ def _select_as_text(column: str) -> Expression:
 
 def _get_group_members(
     rows: QuerySet[Job], group: str
-) -> QuerySet[Job, tuple[int, str, str | None]]:
+) -> QuerySet[Job, tuple[int, str, str, str | None]]:
     # The waiting job started only when the whole group had finished, so leave out
     # unfinished jobs: they must have joined later. The exception is a job that was
     # restarted, for example by a manual retry, which raises its `round` above 1.
     members = rows.filter(group=group).exclude(status__in=UNFINISHED_STATUSES, round=1)
-    return members.order_by("pk").values_list("pk", "status", _select_as_text("result"))
+    return members.order_by("pk").values_list(
+        "pk", "status", "task", _select_as_text("result")
+    )
 
 
 def _load_result(rows: QuerySet[Job], pk: int, text: str | None) -> Any:

@@ -272,6 +272,53 @@ def test_old_workers_start_neither_limited_jobs_nor_followers(start, tmp_path):
     assert sorted(runs) == sorted(["plain old", *(f"{word} new" for word in words)])
 
 
+CREATE_TYPED_JOBS_SCRIPT = """
+call_command("migrate", verbosity=0)
+from decimal import Decimal
+from django_leasequeue import every
+from django_leasequeue.models import Schedule
+tasks.note_values.using(max_attempts=5, queue="retried").dispatch(path, Decimal("1.0"))
+tasks.note_values.dispatch(path, value=Decimal("2.0"))
+Schedule.objects.put("typed", tasks.note_values, every(hours=1), [path, Decimal("3.0")])
+"""
+REFUSE_TYPED_JOBS_SCRIPT = """
+from django_leasequeue import run_job
+from django_leasequeue.models import Job, Schedule
+retried, failed = Job.objects.order_by("pk")
+run_job(retried.pk)
+for _ in range(2):
+    with contextlib.suppress(CommandError):  # a job fails
+        call_command("runjobs", "--drain", "--in-process", "--queues=default")
+    failed.retry()
+for job in Job.objects.all():
+    assert "are not JSON" in job.errors[-1]["message"]
+    job.save()
+Schedule.objects.get().save()
+with contextlib.suppress(TypeError):
+    Schedule.objects.all().run_now()
+assert [job.status for job in Job.objects.all()] == ["pending"] * 2
+"""
+RUN_TYPED_JOBS_SCRIPT = """
+from django_leasequeue.models import Job, Schedule
+Job.objects.all().run_now()
+Schedule.objects.all().run_now()
+call_command("runjobs", "--drain", "--in-process")
+"""
+
+
+@pytest.mark.parametrize(
+    "unpacked",
+    ["0.2.0.dev0", pytest.param("0.1.0", marks=pytest.mark.slow)],
+    indirect=True,
+)
+def test_old_version_neither_runs_nor_damages_typed_arguments(start, tmp_path):
+    wait_for_success(start("new", script=CREATE_TYPED_JOBS_SCRIPT))
+    wait_for_success(start("old", script=REFUSE_TYPED_JOBS_SCRIPT))
+    wait_for_success(start("new", script=RUN_TYPED_JOBS_SCRIPT))
+    runs = (tmp_path / "log").read_text().splitlines()
+    assert sorted(runs) == [f"[Decimal('{n}.0')] new" for n in (1, 2, 3)]
+
+
 def test_old_supervisor_renews_and_releases_jobs_of_new_child(
     worker_process, announcement, tmp_path
 ):

@@ -5,6 +5,7 @@ tests/support/django_suite.py maps Django's tests to these. None of them needs a
 
 import dataclasses
 import pickle
+import uuid
 from datetime import datetime, timedelta
 
 import django
@@ -426,3 +427,9 @@ def test_invalid_exception_class_path():
     gone = TaskError(exception_class_path="no.such.Error", traceback="")
     with pytest.raises(ImportError):
         gone.exception_class  # noqa: B018
+
+
+@pytest.mark.django_db
+def test_dispatch_of_a_django_task_keeps_djangos_rules():
+    with pytest.raises(TypeError, match=r"of type UUID: use str\(value\)"):
+        Job.objects.dispatch(tasks.take_all, [uuid.uuid4()])

@@ -2,7 +2,6 @@
 
 import asyncio
 import datetime as dt
-import uuid
 
 import pytest
 from asgiref.sync import sync_to_async
@@ -207,7 +206,7 @@ def test_all_dispatch_methods_validate_alike(method):
             "using": taker.using(delay=5).dispatch,
             "async": lambda value: asyncio.run(taker.adispatch(value)),
         }
-        for wrong in (Effect(name="x"), {1}, (1, 2), {1: "a"}, uuid.uuid4()):
+        for wrong in (Effect(name="x"), {1}, (1, 2), {1: "a"}, b"a"):
             with pytest.raises(TypeError, match="'value'"):
                 methods[method](wrong)
         with pytest.raises(ValueError, match="NUL"):
@@ -221,7 +220,7 @@ def test_invalid_arguments_cause_no_query():
         with pytest.raises(TypeError, match="missing a required argument: 'b'"):
             Job.objects.dispatch(add, [1])
         with pytest.raises(TypeError, match="'b'"):
-            Job.objects.dispatch(add, [1, uuid.uuid4()])
+            Job.objects.dispatch(add, [1, b"a"])
         with pytest.raises(UnknownTask):
             Job.objects.dispatch("tests.tasks.gone")
 

@@ -1,7 +1,5 @@
 """A follower gets each predecessor's result, or an error saying why it wasn't stored."""
 
-from decimal import Decimal
-
 import pytest
 from django.db.models import TextField, Value
 
@@ -42,7 +40,7 @@ def test_tuple_result_becomes_list_and_none_is_kept(collect, value, expected):
 @pytest.mark.parametrize("even_if_failed", [False, True])
 @pytest.mark.parametrize(
     "value, cause",
-    [({"sum": Decimal(1)}, "result.sum is of type Decimal"), ("x" * 2**21, "longer")],
+    [({"sum": 1j}, "result.sum is of type complex"), ("x" * 2**21, "longer")],
     ids=["not JSON", "too large"],
 )
 def test_reading_unstored_result_raises(
@@ -62,12 +60,12 @@ def test_reading_unstored_result_raises(
 
 
 def test_result_not_stored_reason_is_redacted():
-    with task_returning({"hunter2": Decimal(1)}, redact=["secret"]) as task:
+    with task_returning({"hunter2": 1j}, redact=["secret"]) as task:
         job, _ = task.dispatch("hunter2")
         run_jobs()
     [event] = events.parse_events(row(job)["events"])
     assert (event["kind"], event["round"]) == ("result_not_stored", 1)
-    assert "Decimal" in event["reason"]
+    assert "complex" in event["reason"]
     assert "hunter2" not in event["reason"]
 
 

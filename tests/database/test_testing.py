@@ -7,7 +7,6 @@ from itertools import pairwise
 import pytest
 from django.core import mail
 from django.db import IntegrityError, connection, transaction
-from django.utils import timezone
 
 from django_leasequeue import Dedup, every, task
 from django_leasequeue.exceptions import JobFailed
@@ -183,7 +182,7 @@ def test_transaction_broken_by_the_test_stays_broken():
 
 def test_arguments_and_results_go_through_json():
     with pytest.raises(TypeError):
-        tasks.note.dispatch(timezone.now())
+        tasks.note.dispatch({1, 2})
     tasks.note.dispatch(["a", {"b": 1}])
     [ran] = run_jobs()
     assert ran.job.result == [["a", {"b": 1}], "x"]

@@ -26,6 +26,7 @@ from django_leasequeue import (
     chain,
     outcomes,
     task,
+    typed_json,
 )
 from django_leasequeue.concurrency import get_job_limits
 from django_leasequeue.exceptions import JobRunAborted, LeaseQueueError, Snooze
@@ -392,7 +393,7 @@ class Driver:
             case "Succeeded" if value is None:
                 return outcomes.Succeeded(None, problem="it is not JSON.")
             case "Succeeded":
-                return outcomes.Succeeded(json.dumps(value))
+                return outcomes.Succeeded(typed_json.dumps(value))
             case "Failed":
                 return outcomes.Failed(error)
             case "RetryLater":
@@ -434,7 +435,7 @@ class Driver:
     def _job_to_row(self, job, steps):
         superseded_by = job.superseded_by
         if job.status == "running":
-            assert json.loads(self._runs[job.pk, job.claims].args) == job.args
+            assert typed_json.loads(self._runs[job.pk, job.claims].args) == job.args
         return {
             **{name: getattr(job, name) for name in _COLUMNS},
             **{name: _to_seconds(getattr(job, name)) for name in _TIME_COLUMNS},

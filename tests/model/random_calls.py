@@ -5,6 +5,7 @@ enables only some of the features but uses those often, so that they interact.
 """
 
 from copy import deepcopy
+from decimal import Decimal
 from itertools import count
 
 from hypothesis import strategies as st
@@ -44,8 +45,10 @@ TARGET_STATUSES = {
     ),
     **dict.fromkeys(["claim", "claim_job", "change", "run_now"], ("pending",)),
 }
+# A Decimal is stored as typed JSON.
+ARGUMENTS = [0, 1, Decimal("2.0")]
 CHANGE_VALUES = {
-    "arg": [0, 1, 2],
+    "arg": ARGUMENTS,
     "priority": [0, 1, -1],
     "delay": [0, *DURATIONS],
     "run_at": [*DURATIONS, -150],
@@ -53,7 +56,7 @@ CHANGE_VALUES = {
     "max_attempts": [3],
 }
 OUTCOME_VALUES = {
-    "Succeeded": [1, 2, 3, 4, None],
+    "Succeeded": [1, 2, 3, Decimal("4.0"), None],
     "Failed": [None],
     "RetryLater": [0, 930],
     "Snoozed": [150],
@@ -165,7 +168,7 @@ class RandomCalls:
     # --- Dispatching
 
     def dispatch(self, earlier=()):
-        spec = {"name": next(self._names), "arg": self._one_of([0, 1, 2])}
+        spec = {"name": next(self._names), "arg": self._one_of(ARGUMENTS)}
         if self._maybe_use_feature("tasks", 2, 3):
             spec["task"] = self._one_of(["fleeting", "derived"])
         if self._maybe_use_feature("queues"):
@@ -189,7 +192,7 @@ class RandomCalls:
         if self._maybe_use_feature("details"):
             spec["priority"] = self._one_of([1, -1])
         if self._maybe_use_feature("details", 1, 4):
-            spec |= {"max_attempts": 3, "meta": {"a": spec["arg"]}, "timeout": 30}
+            spec |= {"max_attempts": 3, "meta": {"a": int(spec["arg"])}, "timeout": 30}
         holder = self._added_names and self._model.jobs.get(self._random_job())
         if holder and holder.dedup_id and self._maybe(3 if self._focus_job else 2, 4):
             dedup = self._random_dedup() | {"id": holder.dedup_id}

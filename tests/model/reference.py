@@ -84,7 +84,7 @@ class Job:
 
     name: int
     task: str
-    arg: int
+    arg: object  # A number. It arrives as it was given, whether it is an int or a Decimal.
     queue: str
     priority: int
     run_at: int

@@ -26,6 +26,12 @@ def follow(context, path):
     return note(path, "after:" + "+".join(context.results()))
 
 
+@task
+def note_values(path, *args, **kwargs):
+    """Log the repr() of the arguments, which may be any number of values of any type."""
+    note(path, repr([*args, *kwargs.values()]))
+
+
 @task(max_attempts=2, backoff=Fixed(0.001))
 def fail(word):
     raise ValueError(word)

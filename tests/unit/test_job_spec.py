@@ -3,8 +3,6 @@
 import dataclasses
 import datetime as dt
 import enum
-import uuid
-from decimal import Decimal
 
 import pytest
 from django.utils.translation import gettext_lazy
@@ -150,11 +148,6 @@ def test_kwargs_and_meta_are_dicts(option):
 
 
 NON_JSON_VALUES = {
-    "uuid": uuid.UUID(int=1),
-    "date": dt.date(2026, 1, 2),
-    "datetime": dt.datetime(2026, 1, 2, tzinfo=dt.UTC),
-    "timedelta": dt.timedelta(1),
-    "decimal": Decimal("1.5"),
     "lazy text": gettext_lazy("name"),
     "model": Effect(name="x"),
     "bytes": b"x",

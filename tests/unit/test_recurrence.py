@@ -269,9 +269,9 @@ def test_invalid_values_raise_value_error(make):
         lambda: every(hours=1, starts="2026-01-01"),
         lambda: every(hours=1, limit=True),
         lambda: every(hours=1, sometimes=True),
-        # Arguments are evaluated only once, so a callable or a datetime would never be updated.
+        # Arguments are evaluated only once, so a callable would never be called.
         lambda: every(hours=1, args=[lambda: 1]),
-        lambda: every(hours=1, kwargs={"day": NOON}),
+        lambda: every(hours=1, meta={"day": NOON}),
     ],
 )
 def test_invalid_types_raise_type_error(make):

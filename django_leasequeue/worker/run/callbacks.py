@@ -10,7 +10,7 @@ Exceptions from receivers and callbacks are logged and don't affect the job.
 
 import threading
 from collections.abc import Callable, Iterable, Set
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 from inspect import isawaitable
 from queue import Empty
@@ -28,7 +28,8 @@ from django_leasequeue.models import Job, Worker
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, RetryLater, Succeeded
 from django_leasequeue.private_api.framework import has_receivers
 from django_leasequeue.signals import job_settled
-from django_leasequeue.tasks import serialization
+from django_leasequeue.tasks import registry, serialization
+from django_leasequeue.tasks.arguments import rebuild_arguments, rebuild_result
 from django_leasequeue.tasks.options import SignalResponses, TaskOptions
 from django_leasequeue.worker import output
 from django_leasequeue.worker.child.runs import KilledRun, Run
@@ -359,10 +360,17 @@ async def _await_callback(awaitable: Any) -> None:
 
 def build_ended_run(job: ClaimedJob, outcome: Outcome) -> EndedRun:
     """Build the EndedRun object that is passed to a callback."""
+    task = registry.find(job.task)
+    args = _parse_json_or_none(job.args, list)
+    kwargs = _parse_json_or_none(job.kwargs, dict)
+    if task is not None and args is not None and kwargs is not None:
+        # A job whose arguments no longer fit the annotations still gets its callback.
+        with suppress(TypeError):
+            args, kwargs = rebuild_arguments(task, args, kwargs)
     fields: dict[str, Any] = {}
     match outcome:
-        case Succeeded(result):
-            fields = {"result": None if result is None else serialization.load(result)}
+        case Succeeded(str() as text):
+            fields = {"result": rebuild_result(task, serialization.load(text))}
         case Failed(error):
             fields = {"error": error}
         case RetryLater(delay, error):
@@ -373,8 +381,8 @@ def build_ended_run(job: ClaimedJob, outcome: Outcome) -> EndedRun:
         job_id=job.id,
         task=job.task,
         queue=job.queue,
-        args=_parse_json_or_none(job.args, list),
-        kwargs=_parse_json_or_none(job.kwargs, dict),
+        args=args,
+        kwargs=kwargs,
         meta=_parse_json_or_none(job.meta, dict),
         attempt=job.attempts + 1,
         worker=job.worker,

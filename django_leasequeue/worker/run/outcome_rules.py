@@ -94,7 +94,9 @@ def get_outcome_for_return_value(
         return timeout_outcome(job, task, None)
     if value is None:
         return _SUCCEEDED_WITH_NONE
-    text, problem = try_dump_result(value, conf.max_result_bytes)
+    text, problem = try_dump_result(
+        value, conf.max_result_bytes, task.annotations.mark_result
+    )
     if problem is None:
         return Succeeded(text)
     # Redact the message, since it may quote keys of the returned value.

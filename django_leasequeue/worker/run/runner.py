@@ -22,6 +22,10 @@ from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.outcomes import Cancelled, Failed, Outcome, Succeeded
 from django_leasequeue.tasks import registry, serialization
+from django_leasequeue.tasks.arguments import (
+    may_have_annotated_values,
+    rebuild_arguments,
+)
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.log import log_job_message, logger
@@ -140,6 +144,8 @@ def prepare_task_call(job: ClaimedJob, context: JobContext) -> TaskCall | Outcom
             {} if job.kwargs == "{}" else _parse_arguments(job.kwargs, "kwargs", dict)
         )
         task.bind(args, kwargs)
+        if may_have_annotated_values(job.args, job.kwargs):
+            args, kwargs = rebuild_arguments(task, args, kwargs)
     except (TypeError, ValueError) as error:
         return failed_attempt_outcome(job, task, error)
     if task.takes_context:

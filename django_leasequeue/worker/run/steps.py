@@ -413,6 +413,7 @@ def _serialize_result(name: str, value: Any) -> tuple[Any, str]:
         value,
         label=f"step {name!r}",
         max_bytes=conf.max_result_bytes,
+        typed=True,
     )
     try:
         if inspect.iscoroutine(value):
@@ -424,7 +425,7 @@ def _serialize_result(name: str, value: Any) -> tuple[Any, str]:
     except (TypeError, ValueError) as error:
         error.add_note(
             "The step has run, but its return value can't be recorded, so a retry would run it "
-            "again. Return None or a small JSON value, such as an id."
+            "again. Return None or a small value, such as an id."
         )
         raise
 

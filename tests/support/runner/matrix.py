@@ -98,6 +98,7 @@ SQL_TESTS = _test_paths(
 # database isolates transactions, locks rows or evaluates assignments.
 DATABASE_SPECIFIC_TESTS = _test_paths(
     "database",
+    "arguments",
     "index_hints",
     "private_api_connections",
     "private_api_querysets",

@@ -1,0 +1,181 @@
+"""Tuples and enum members are stored and rebuilt where the task's annotation names them."""
+
+import enum
+import functools
+import sys
+from collections import namedtuple
+from collections.abc import Mapping, Sequence
+from decimal import Decimal
+from typing import Annotated, Any, Literal, NewType, NotRequired, TypedDict
+
+import pytest
+
+from django_leasequeue.tasks import serialization
+from django_leasequeue.tasks.arguments import (
+    dump_typed_arguments,
+    rebuild_arguments,
+    rebuild_result,
+)
+from django_leasequeue.tasks.options import TaskOptions
+from tests.support.typed_values import ID, Color, Point, Size
+
+Access = enum.Flag("Access", "READ WRITE")
+Planet = enum.Enum("Planet", {"EARTH": (6, 0), "MARS": "EARTH ", "PLUTO": Decimal(1)})
+Pair = namedtuple("Pair", "a b")
+Paint = NewType("Paint", Color)
+Tree = list["Tree | Color"]
+
+
+class Order(TypedDict):
+    color: "Color"
+    box: NotRequired[tuple[int, int]]
+
+
+def task_with(annotation):
+    def function(value): ...
+
+    function.__annotations__ = {"value": annotation, "return": annotation}
+    return TaskOptions(name="annotated", func=function)
+
+
+def receive(task, *args, **kwargs):
+    texts = dump_typed_arguments(task, list(args), kwargs, 10**6)
+    return rebuild_arguments(task, *serialization.load_many(texts))
+
+
+def receive_result(task, value):
+    text, problem = serialization.try_dump_result(
+        value, 10**6, task.annotations.mark_result
+    )
+    return problem or rebuild_result(task, serialization.load(text))
+
+
+NAMED = [
+    (Color, Color.RED),
+    (Size, Size.LARGE),
+    (Access, Access.READ | Access.WRITE),
+    (list[Planet], list(Planet)),
+    (Color | None, Color.RED),
+    (Color | None, None),
+    (list[Size | Color | int], [Size.SMALL, Color.RED, 1]),
+    (Annotated[Color, "note"], Color.RED),
+    (Literal[Color.RED], Color.RED),
+    (Paint, Color.RED),
+    (Tree, [[Color.RED], Color.BLUE]),
+    (tuple, (1, [3], ID)),
+    (tuple[()], ()),
+    (tuple[Size, tuple[int, ...]], (Size.SMALL, (1, 2, 3))),
+    (Sequence[tuple[int, Color]], [(1, Color.RED)]),
+    (Mapping[str, list[Size]], {"a": [Size.SMALL]}),
+    (Point, Point(Decimal("1.10"), Color.RED)),
+    (Pair, Pair(1, [2])),
+    (Order, {"color": Color.RED, "box": (1, 2)}),
+    ("dict[str, Color]", {"a": Color.RED}),
+    ("tuple[OnlyForTypeCheckers, Color]", (ID, Color.RED)),
+]
+
+
+@pytest.mark.parametrize("annotation, value", NAMED, ids=str)
+def test_named_value_arrives_as_it_was_given(annotation, value):
+    task = task_with(annotation)
+    assert repr(receive(task, value)) == repr(([value], {}))
+    assert repr(receive(task, value=value)) == repr(([], {"value": value}))
+    assert repr(receive_result(task, value)) == repr(value)
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="Requires Python 3.12")
+def test_type_statement():
+    names = {"Color": Color}
+    exec("type Colors = list[Color | Colors]", names)
+    value = [Color.RED, [Color.BLUE]]
+    assert repr(receive(task_with(names["Colors"]), value)[0]) == repr([value])
+
+
+@pytest.mark.parametrize(
+    "annotation, value",
+    [(Color, "red"), (Size, 1), (tuple[int, int], [1, 2]), ("UUID", str(ID))],
+)
+def test_plain_argument_is_not_converted(annotation, value):
+    assert repr(receive(task_with(annotation), value)[0]) == repr([value])
+
+
+def test_bare_tuple_annotation_covers_nested_tuples_of_an_argument():
+    value = ((1, (2,)), [3])
+    assert receive(task_with(tuple), value)[0] == [value]
+
+
+def test_member_and_its_value_are_told_apart():
+    value = [Color.RED, "red"]
+    assert repr(receive(task_with(list[Color | str]), value)[0]) == repr([value])
+
+
+@pytest.mark.parametrize(
+    "annotation, value, name",
+    [
+        (Any, Color.RED, "Color"),
+        (str, Color.RED, "Color"),
+        (enum.Enum, Size.SMALL, "Size"),
+        (Color, enum.Enum("Color", {"RED": "red"}).RED, "Color"),
+        (list[Color], Color.RED, "Color"),
+        (tuple[int, Color], (Color.RED, 1), "Color"),
+        (Sequence[int], (1,), "tuple"),
+        (tuple, Pair(1, 2), "Pair"),
+        (Pair, (1, 2), "tuple"),
+        ("not an expression", (1,), "tuple"),
+    ],
+    ids=str,
+)
+def test_argument_that_is_not_named_is_rejected(annotation, value, name):
+    message = (
+        f"'value' .* of type {name}: name {name} in the parameter's annotation, or"
+    )
+    with pytest.raises(TypeError, match=message):
+        receive(task_with(annotation), value)
+
+
+def test_circular_argument_is_rejected():
+    value = [Color.RED]
+    value.append(value)
+    with pytest.raises(ValueError, match=r"circular|nested deeper"):
+        receive(task_with(Tree), value)
+
+
+def test_every_kind_of_parameter_behind_a_decorator():
+    def function(context: Size, a: "Color", /, *b: "Size", c: tuple, **d: "Point"): ...
+
+    task = TaskOptions(name="kinds", func=functools.cache(function), takes_context=True)
+    args = [Color.RED, Size.SMALL, Size.LARGE]
+    kwargs = {"c": (1,), "a": Point(1, Color.BLUE)}
+    assert repr(receive(task, *args, **kwargs)) == repr((args, kwargs))
+
+
+@pytest.mark.parametrize("text", ['Color("green")', 'Size("red")', 'tuple("red")'])
+def test_stored_value_that_does_not_fit_is_rejected(text):
+    task, args = task_with(Color | tuple), [serialization.load(text)]
+    with pytest.raises(TypeError, match="is stored as"):
+        rebuild_arguments(task, args, {})
+    with pytest.raises(TypeError, match="is written as"):
+        dump_typed_arguments(task, args, {}, 10**6)
+
+
+def test_result_that_earlier_releases_accept_is_stored_as_before():
+    mark = task_with(tuple[Color, int]).annotations.mark_result
+    assert serialization.try_dump_result((Color.RED, 1), 99, mark)[0] == '["red",1]'
+
+
+@pytest.mark.parametrize(
+    "annotation, value, expected",
+    [
+        (Any, (1, Color.RED), [1, "red"]),
+        (list[int] | tuple[int], [1], [1]),
+        (Sequence[int] | tuple[int], [1], [1]),
+        (Color | str, "red", "red"),
+        (Color, "green", "green"),
+        (Size, 1, 1),
+        (Pair, [1, 2, 3], [1, 2, 3]),
+        (Any, Size.SMALL, "result is of type Size: use its .value."),
+    ],
+    ids=str,
+)
+def test_result_that_is_not_named_is_not_rebuilt(annotation, value, expected):
+    assert repr(receive_result(task_with(annotation), value)) == repr(expected)
