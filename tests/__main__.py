@@ -20,6 +20,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
 
 from example_project import bootstrap
 from example_project.bootstrap import CannotInstall
@@ -40,6 +41,9 @@ from tests.support.runner.matrix import (
 
 MYSQL_FAMILY = {"mariadb", "mysql"}
 PROGRESS_INTERVAL_SECONDS = 25
+OLDER_CELERY_DIR = bootstrap.VENV_DIR / matrix.OLDER_CELERY_PART / "packages"
+# The options of pytest whose value may be a path, but isn't a test to run.
+PYTEST_OPTIONS = {"-c", "-k", "--basetemp", "--deselect", "--ignore", "--junitxml"}
 CHECKS = {
     "types": ["-m", "mypy"],
     "lint": ["-m", "ruff", "check", "."],
@@ -270,6 +274,14 @@ class Session:
 
         with ThreadPoolExecutor(self.options.jobs) as pool:
             executables = pool.map(make, self.interpreters)
+            # Celery is pure Python, so one copy serves every environment.
+            bootstrap.virtual_environment(
+                matrix.OLDER_CELERY_PART,
+                "--no-compile",
+                "--no-deps",
+                f"--target={OLDER_CELERY_DIR}",
+                f"celery=={matrix.OLDER_CELERY}",
+            )
             self.venv_pythons = dict(zip(self.interpreters, executables, strict=True))
 
     def plan(self, running):
@@ -287,7 +299,7 @@ class Session:
             is_newest = series == newest
             for database in self.options.db:
                 if self.options.chosen:
-                    parts = {"chosen": []}
+                    parts = matrix.chosen_parts(self.options.chosen, database)
                 elif self.options.matrix:
                     place = {"is_newest": is_newest, "is_oldest": series == oldest}
                     parts = matrix.full_matrix_parts(database, **place)
@@ -354,6 +366,11 @@ class Session:
         command += ["pytest", "-o", f"cache_dir={cache}", "--durations=20"]
         if self.skips_slow:
             command += ["-m", "not slow"]
+        if part in ("celery", matrix.OLDER_CELERY_PART):
+            command += ["--ds", matrix.CELERY_SETTINGS]
+        if part == matrix.OLDER_CELERY_PART:
+            variables["PYTHONPATH"] = str(OLDER_CELERY_DIR)
+            variables["LEASEQUEUE_TEST_CELERY_VERSION"] = matrix.OLDER_CELERY
         command += [*self.options.pytest, *tests]
         return suite_runs.Run(name, command, variables)
 
@@ -465,8 +482,16 @@ def parse(arguments):
             f"{', '.join(valid_names)}"
         )
     options.checks |= options.matrix
-    options.pytest = rest
-    options.chosen = any(os.path.exists(word.partition("::")[0]) for word in rest)
+    options.chosen = [
+        word
+        for previous, word in pairwise(["", *rest])
+        if os.path.exists(word.partition("::")[0]) and previous not in PYTEST_OPTIONS
+    ]
+    options.pytest = [
+        word
+        for previous, word in pairwise(["", *rest])
+        if word not in options.chosen or previous in PYTEST_OPTIONS
+    ]
     return options
 
 

@@ -1,12 +1,31 @@
 """Fixtures for the tests of the Celery bridge, which need their own settings."""
 
 import json
+import os
+from importlib.metadata import version
+from pathlib import Path
 
 import pytest
 from django.apps import apps
 
-if not apps.is_installed("django_leasequeue.contrib.celery"):
+_HAS_BRIDGE = apps.is_installed("django_leasequeue.contrib.celery")
+_HINT = "Run tests/celery separately, with `--ds tests.celery.settings`."
+if not _HAS_BRIDGE:
     collect_ignore_glob = ["*"]
+
+
+def pytest_configure(config):
+    paths = [Path(argument.partition("::")[0]).resolve() for argument in config.args]
+    directory = Path(__file__).parent.resolve()
+    if not _HAS_BRIDGE and any(path.is_relative_to(directory) for path in paths):
+        raise pytest.UsageError(_HINT)
+    expected = os.environ.get("LEASEQUEUE_TEST_CELERY_VERSION")
+    if expected not in (None, version("celery")):
+        raise pytest.UsageError(f"Expected Celery {expected}, not {version('celery')}.")
+
+
+def pytest_terminal_summary(terminalreporter):
+    terminalreporter.line(f"Celery {version('celery')}" if _HAS_BRIDGE else _HINT)
 
 
 @pytest.fixture

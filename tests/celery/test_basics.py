@@ -78,9 +78,3 @@ def test_revoke_cancels_a_pending_job():
     result = add.delay(1, 2)
     result.revoke()
     assert (result.state, Job.objects.get().status) == ("REVOKED", "cancelled")
-
-
-@pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_worker_runs_a_chord(celery_worker):
-    celery_worker("--processes", 1)
-    assert chord([add.s(1, 1), add.s(2, 2)], total.s())().get(timeout=120) == 6

@@ -19,7 +19,9 @@ def test_unknown_database_error_lists_the_valid_ones(capsys):
 def count_runs_per_file(parts):
     """Return a Counter of how many of these suite parts run each test file."""
     counts = Counter()
-    for arguments in parts.values():
+    for part, arguments in parts.items():
+        if part == matrix.OLDER_CELERY_PART:
+            continue  # This part repeats another one.
         ignored = [
             argument.removeprefix("--ignore=")
             for argument in arguments
@@ -123,3 +125,36 @@ def test_only_the_chosen_tests_run():
     path = "tests/unit/test_command.py"
     names = planned_run_names("--db", "mysql-8.4", "--", path, "-x")
     assert names == ["3.13 6.1 mysql-8.4 chosen", "3.11 5.2 mysql-8.4 chosen"]
+
+
+def planned_runs(*arguments):
+    """Return the runs planned for these arguments, by database and part."""
+    session = Session(parse(list(arguments)))
+    session.venv_pythons = {"3.13": "new"}
+    session.plan({})
+    return {tuple(run.name.split()[2:]): run for run in session.runs if run.is_pytest}
+
+
+@pytest.mark.parametrize(
+    "arguments", [[], ["--", "tests"], ["--", "tests/celery/test_workers.py::test_x"]]
+)
+def test_celery_tests_run_with_their_settings_on_every_database(arguments):
+    runs = {
+        key: run
+        for key, run in planned_runs(*arguments).items()
+        if any(word.startswith(matrix.CELERY_TESTS) for word in run.command)
+    }
+    older = ("sqlite", matrix.OLDER_CELERY_PART)
+    assert runs.keys() == {older, *((database, "celery") for database in DATABASES)}
+    for key, run in runs.items():
+        assert matrix.CELERY_SETTINGS in run.command
+        assert ("PYTHONPATH" in run.environment) == (key == older)
+
+
+def test_chosen_celery_tests_run_apart_from_the_others():
+    ours, celerys = "tests/unit/test_command.py", "tests/celery/test_workers.py"
+    runs = planned_runs("--db", "mysql", "--", ours, "-k", "docs", celerys)
+    assert {part: run.command[-3:] for (_, part), run in runs.items()} == {
+        "chosen": ["-k", "docs", ours],
+        "celery": ["-k", "docs", celerys],
+    }

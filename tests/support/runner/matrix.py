@@ -6,6 +6,8 @@ skips tests marked `slow`, so that CI finishes within 15 minutes. `--matrix` inc
 those tests and covers all supported versions.
 """
 
+from pathlib import Path
+
 from example_project import bootstrap
 from tests.support.databases.server_programs import server_kind
 
@@ -213,6 +215,15 @@ PYTHON_SPECIFIC_TESTS = [
 PACKAGE_FILE_TESTS = _test_paths(
     "unit", "catalog", "layers", "packaging", "private_names", "site"
 )
+# Tests of the Celery bridge. They have settings of their own, so they can't share a part
+# with other tests.
+CELERY_TESTS = "tests/celery"
+CELERY_SETTINGS = "tests.celery.settings"
+# The bridge's tests of real workers. By default they run only on SQLite and PostgreSQL.
+CELERY_WORKER_TESTS = _test_paths("celery", "workers")
+# constraints.txt pins the newest Celery. One part puts this release in front of it.
+OLDER_CELERY = "5.6.3"
+OLDER_CELERY_PART = "older-celery"
 # The parts of the suite in starting order. The slowest start first, so that all finish together.
 PARTS = [
     "kills",
@@ -221,11 +232,13 @@ PARTS = [
     "statements",
     "races",
     "commands",
+    "celery",
     "admin",
     "browser",
     "projects",
     "units",
     "model",
+    OLDER_CELERY_PART,
     "chosen",
 ]
 # Environment variables that speed up every run. Bytecode caching is forced on, because
@@ -260,10 +273,13 @@ def default_parts(database, *, is_matrix=False):
                 BROWSER_TESTS,
                 ADMIN_TESTS,
                 MODEL_TESTS,
+                CELERY_TESTS,
                 *COMMAND_TESTS,
                 "tests/unit",
             ),
             "commands": COMMAND_TESTS,
+            "celery": [CELERY_TESTS],
+            OLDER_CELERY_PART: _without([CELERY_TESTS], *CELERY_WORKER_TESTS),
             "admin": [ADMIN_TESTS],
             "model": [MODEL_TESTS],
             "races": [RACE_TESTS],
@@ -277,7 +293,9 @@ def default_parts(database, *, is_matrix=False):
     if database == "mariadb-10.11":
         return {"races": races}
     parts = {"races": races, "statements": [*SQL_TESTS, *DATABASE_SPECIFIC_TESTS]}
+    parts["celery"] = _without([CELERY_TESTS], *CELERY_WORKER_TESTS)
     if server_kind(database) == "postgres":
+        parts["celery"] = [CELERY_TESTS]
         parts["statements"] += EXTRA_POSTGRES_TESTS
         if not is_matrix:
             parts["model"] = [MODEL_TESTS]
@@ -316,6 +334,7 @@ def full_matrix_parts(database, *, is_newest, is_oldest):
             CRASH_TESTS,
             BROWSER_TESTS,
             MODEL_TESTS,
+            CELERY_TESTS,
             "tests/unit",
             *excluded,
         )
@@ -325,11 +344,13 @@ def full_matrix_parts(database, *, is_newest, is_oldest):
             "races": [RACE_TESTS],
             "others": others,
             "model": [MODEL_TESTS],
+            "celery": [CELERY_TESTS],
         }
     if is_newest:
         return {
             **default_parts(database),
             "kills": _without([CRASH_TESTS], *STOP_TESTS, *PROJECT_TESTS),
+            OLDER_CELERY_PART: [CELERY_TESTS],
         }
     if is_oldest:
         others = _without(
@@ -338,17 +359,38 @@ def full_matrix_parts(database, *, is_newest, is_oldest):
             CRASH_TESTS,
             BROWSER_TESTS,
             MODEL_TESTS,
+            CELERY_TESTS,
             *PACKAGE_FILE_TESTS,
         )
         return {
             "kills": PYTHON_SPECIFIC_TESTS,
             "others": others,
             "model": MODEL_EXAMPLE_TESTS,
+            OLDER_CELERY_PART: [CELERY_TESTS],
         }
     return {
         "units": _without(["tests/unit"], *PACKAGE_FILE_TESTS),
         "statements": [*SQL_TESTS, *DJANGO_SPECIFIC_TESTS],
     }
+
+
+def chosen_parts(paths, database):
+    """Return the parts for the paths, or test ids, that were given on the command line."""
+    directory = (bootstrap.ROOT / CELERY_TESTS).resolve()
+    others, of_celery = [], []
+    for argument in paths:
+        path = Path(argument.partition("::")[0]).resolve()
+        if path.is_relative_to(directory):
+            of_celery.append(argument)
+        elif directory.is_relative_to(path):
+            of_celery.append(CELERY_TESTS)
+            others += _without([argument], CELERY_TESTS)
+        else:
+            others.append(argument)
+    parts = {"chosen": others, "celery": of_celery}
+    if database == "sqlite":
+        parts[OLDER_CELERY_PART] = of_celery
+    return {part: tests for part, tests in parts.items() if tests}
 
 
 def _without(tests, *ignored):
