@@ -55,25 +55,25 @@ def run_after_example(monkeypatch):
 
 def test_every_block_is_python():
     blocks = [block for blocks in EXAMPLES_BY_TITLE.values() for block in blocks]
-    assert len(blocks) == 8
+    assert len(blocks) == 10
     for block in blocks:
         compile(block, "docs/coming_from.md", "exec")
         assert block.startswith(("# before", "# after"))
 
 
-@pytest.mark.parametrize("title", ["Celery", "RQ and django-rq"])
+@pytest.mark.parametrize("title", ["Celery", "huey", "RQ and django-rq"])
 def test_invoice_example_runs_two_jobs(run_after_example, title):
     _, called = run_after_example(title)
     first, second = run_jobs(through=timedelta(minutes=1))
     assert called == [("mail_invoice", 7)] * 2
     assert {first.job.max_attempts, second.job.max_attempts} == {4}
-    assert second.job.queue == "mail"
+    assert second.job.queue == ("default" if title == "huey" else "mail")
     assert second.job.run_at - second.job.created_at == timedelta(minutes=1)
 
 
 def test_celery_forwarding_task(monkeypatch):
     blocks = re.findall(r"^    ```python\n(.*?)^    ```$", DOC_TEXT, re.M | re.S)
-    module, setting = map(dedent, blocks)
+    _, module, setting = map(dedent, blocks)
     exec(setting, namespace := {})
     [imported] = namespace["CELERY_IMPORTS"]
     assert module.startswith(f"# {imported.replace('.', '/')}.py\n")

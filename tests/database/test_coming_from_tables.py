@@ -1,0 +1,299 @@
+"""Tests that a task ported by the tables of docs/coming_from.md behaves like the original.
+
+Both sides of a row are read from the page. Celery's side runs on the real Celery. huey
+isn't installed, so its tests state what huey 3.5 does.
+"""
+
+import contextlib
+import re
+import uuid
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from itertools import pairwise, takewhile
+
+import celery
+import pytest
+from celery.exceptions import SoftTimeLimitExceeded
+from celery.schedules import crontab
+from celery.signals import task_retry
+from django.db import transaction
+from kombu.utils import json as celery_json
+
+from django_leasequeue import Cancel, Retry, Snooze, chain, clock, cron
+from django_leasequeue.backoff import Exponential, Fixed
+from django_leasequeue.models import Job
+from django_leasequeue.schedules.times import CronTimes
+from django_leasequeue.testing import run_jobs, simulate_crash
+from tests.support.job_rows import temporary_task
+from tests.support.processes import ROOT
+
+pytestmark = pytest.mark.django_db
+DOC_TEXT = (ROOT / "docs/coming_from.md").read_text()
+NAMES = {
+    item.__name__: item
+    for item in (Cancel, Exponential, Fixed, Retry, Snooze, chain, cron, crontab)
+}
+YEAR_START = datetime(2027, 1, 1, tzinfo=UTC)
+
+
+def get_port(original):
+    """Return the code that the page gives for the row that begins with the code `original`."""
+    [port] = re.findall(
+        rf"^\| `{re.escape(original)}`[^|]*\| \[?`([^`]+)`", DOC_TEXT, re.M
+    )
+    return port
+
+
+def parse_options(*codes):
+    """Evaluate keyword arguments. Later ones override earlier ones."""
+    options = {}
+    for code in codes:
+        options |= eval(f"dict({code})", dict(NAMES))
+    return options
+
+
+def get_port_options(*originals):
+    return parse_options(*map(get_port, originals))
+
+
+@pytest.fixture
+def celery_task():
+    """Return the task decorator of a Celery app that no other test sees."""
+    app = celery.Celery(set_as_current=False, fixups=[], broker="memory://")
+
+    def decorate(function, **options):
+        function.__name__ = "original"  # Celery can't compile the name of a lambda.
+        return app.task(function, shared=False, **options)
+
+    return decorate
+
+
+def get_celery_waits(task):
+    """Run a Celery task with its retries, and return the seconds that each asked to wait."""
+    waits = []
+
+    def record(reason, **kwargs):
+        waits.append(reason.when)
+
+    task_retry.connect(record, weak=False)
+    try:
+        task.apply()
+    finally:
+        task_retry.disconnect(record)
+    return waits
+
+
+def get_port_waits(function, options):
+    """Run a job with its retries, and return the seconds that it waited before each."""
+    with temporary_task(function, name="port", **options) as task:
+        task.dispatch()
+        runs = run_jobs(through=timedelta(days=1), raises=False)
+    return [
+        round((run.job.run_at - run.job.last_attempted_at).total_seconds(), -1)
+        for run, _ in pairwise(runs)
+    ]
+
+
+def raising(error):
+    def function():
+        raise error
+
+    return function
+
+
+def get_fire_times(schedule):
+    times = CronTimes(schedule.text, schedule.zone).after(YEAR_START)
+    return list(takewhile(lambda at: at.year == YEAR_START.year, times))
+
+
+# --- Celery
+
+
+@pytest.mark.parametrize(
+    ("options", "error", "expected"),
+    [
+        ([], OSError, [180] * 3),
+        ([], KeyError, []),
+        (["max_retries=5"], OSError, [180] * 5),
+        (["default_retry_delay=30"], OSError, [30] * 3),
+    ],
+)
+def test_autoretry(celery_task, options, error, expected):
+    options = ["autoretry_for=(OSError,)", *options]
+    original = celery_task(raising(error), **parse_options(*options))
+    assert get_celery_waits(original) == expected
+    assert get_port_waits(raising(error), get_port_options(*options)) == expected
+
+
+def test_manual_retry(celery_task):
+    options = get_port_options("self.retry()")
+    original = celery_task(lambda self: self.retry(), name="default", bind=True)
+    assert get_celery_waits(original) == [180] * 3
+    assert get_port_waits(raising(Retry()), options) == [180] * 3
+
+    original = celery_task(lambda self: self.retry(countdown=60), name="60", bind=True)
+    port = get_port("self.retry(countdown=60)")
+    assert get_celery_waits(original) == [60] * 3
+    assert get_port_waits(lambda: exec(port, dict(NAMES)), options) == [60] * 3
+
+    original = celery_task(raising(KeyError), max_retries=3)
+    assert get_celery_waits(original) == []
+    assert get_port_waits(raising(KeyError), options) == []
+
+
+def test_unlimited_retries(celery_task):
+    def fail_twelve_times():
+        errors = [OSError] * 12
+
+        def function():
+            if errors:
+                raise errors.pop()
+
+        return function
+
+    options = ["autoretry_for=(OSError,)", "max_retries=None"]
+    original = celery_task(fail_twelve_times(), **parse_options(*options))
+    assert get_celery_waits(original) == [180] * 12
+    assert get_port_waits(fail_twelve_times(), get_port_options(*options)) == [180] * 12
+
+
+def test_exponential_backoff(celery_task):
+    original = celery_task(
+        raising(OSError),
+        autoretry_for=(OSError,),
+        max_retries=12,
+        retry_backoff=True,
+        retry_jitter=False,
+    )
+    port = get_port_options("retry_backoff=True")["backoff"]
+    without_jitter = Exponential(port.base, port.factor, port.max, jitter=0)
+    assert get_celery_waits(original) == [without_jitter(n) for n in range(1, 13)]
+
+
+def test_timeout_is_not_retried(celery_task):
+    autoretry = "autoretry_for=(OSError,)"
+    original = celery_task(raising(SoftTimeLimitExceeded), **parse_options(autoretry))
+    assert get_celery_waits(original) == []
+    options = get_port_options(autoretry, "soft_time_limit=60") | {"timeout": 0.001}
+
+    def wait_for_deadline(context):
+        while clock.now() <= context.deadline:
+            pass
+
+    assert get_port_waits(wait_for_deadline, options | {"takes_context": True}) == []
+    assert Job.objects.get().status == "failed"
+
+
+def test_task_without_acks_late_runs_once_despite_a_crash():
+    [code] = re.findall(r"^\| no `acks_late` \| `(.+?)`", DOC_TEXT, re.M)
+    calls = []
+    with simulate_crash():
+        get_port_waits(lambda: calls.append(1), parse_options(code))
+    assert calls == [1]
+
+
+def test_chain_passes_the_result_through_the_context(celery_task):
+    tasks = {
+        "a": celery_task(lambda x: [x], name="a"),
+        "b": celery_task(lambda ids=None: f"deleting {ids}", name="b"),
+        "chain": celery.chain,
+    }
+    original = "chain(a.s(7), b.s())"
+    expected = eval(original, tasks).apply().get()
+    with (
+        temporary_task(lambda x: [x], name="a") as a,
+        temporary_task(
+            lambda context: f"deleting {context.results()[0]}",
+            name="b",
+            takes_context=True,
+        ) as b,
+    ):
+        Job.objects.dispatch_many(eval(get_port(original), {**NAMES, "a": a, "b": b}))
+        assert run_jobs()[-1].job.result == expected == "deleting [7]"
+
+
+def test_redis_priorities_keep_their_order():
+    """On Redis, a task without a priority has 0, which runs first."""
+    with temporary_task(lambda label: label, name="label") as task:
+        task.using(**get_port_options("priority=9")).dispatch("last")
+        task.dispatch("first")
+        assert [run.job.result for run in run_jobs()] == ["first", "last"]
+
+
+def test_dispatch_is_dropped_by_a_rollback():
+    with (
+        temporary_task(lambda: None, name="dropped") as task,
+        contextlib.suppress(OSError),
+        transaction.atomic(),
+    ):
+        task.dispatch()
+        raise OSError
+    assert not Job.objects.exists()
+
+
+def test_arguments_and_results():
+    values = [uuid.uuid4(), YEAR_START, date(2027, 1, 2), time(8), Decimal("1.50")]
+    with temporary_task(lambda value: (value, 3), name="pair") as task:
+        task.dispatch(values)
+        [run] = run_jobs()
+        assert run.job.result == celery_json.loads(celery_json.dumps((values, 3)))
+        for refused in [b"bytes", {1: 2}, (1, 2)]:
+            celery_json.dumps(refused)
+            with pytest.raises(TypeError):
+                task.dispatch(refused)
+
+
+@pytest.mark.parametrize(
+    ("original", "count"),
+    [('crontab(0, 8, "mon")', 52), ('crontab(0, 8, "mon", "1-7")', 12)],
+)
+def test_crontab(settings, original, count):
+    settings.TIME_ZONE = "UTC"
+    tab = eval(original, dict(NAMES))
+    days = (YEAR_START + timedelta(days=n, hours=8) for n in range(365))
+    expected = [
+        day
+        for day in days
+        if day.day in tab.day_of_month and day.isoweekday() % 7 in tab.day_of_week
+    ]
+    assert (tab.minute, tab.hour, len(expected)) == ({0}, {8}, count)
+    assert get_fire_times(eval(get_port(original), dict(NAMES))) == expected
+
+
+# --- huey
+
+
+def test_plain_call_runs_in_the_caller():
+    calls = []
+    with temporary_task(lambda pk: calls.append(pk), name="send") as send:
+        eval("send(7)")
+        assert (calls, Job.objects.count()) == ([7], 0)
+        eval(get_port("send(7)"), {"send": send})
+        assert (calls, Job.objects.count()) == ([7], 1)
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [([], [0, 0, 0]), (["retry_delay=10, retry_backoff=2"], [10, 20, 40])],
+)
+def test_huey_retries(options, expected):
+    options = get_port_options("retries=3", *options)
+    assert get_port_waits(raising(KeyError), options) == expected
+
+
+def test_retry_task_needs_no_attempts():
+    codes = [get_port("raise RetryTask(delay=60)")] * 3
+
+    def function():
+        if codes:
+            exec(codes.pop(), dict(NAMES))
+
+    assert get_port_waits(function, {}) == [60] * 3
+
+
+def test_huey_crontab(settings):
+    settings.TIME_ZONE = "Europe/Paris"
+    port = get_port('@periodic_task(crontab(0, 8, "1-7", "*", 1))')
+    times = get_fire_times(eval(port, dict(NAMES)))
+    assert len(times) == 12
+    assert {(at.astimezone(UTC).hour, at.weekday()) for at in times} == {(8, 0)}
