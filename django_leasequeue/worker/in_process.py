@@ -168,6 +168,7 @@ class InProcessWorker:
                     self._loop_wakeup,
                     self.claimer,
                 )
+                loop.send_worker_started()
                 done.set_result(loop.run())
             except BaseException as error:
                 done.set_exception(error)

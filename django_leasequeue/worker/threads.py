@@ -83,13 +83,17 @@ def create_essential_thread(
     although, for example, it no longer stores outcomes or renews leases.
     """
     return threading.Thread(
-        target=_call_and_exit_on_error, args=(target, *args), name=name, daemon=True
+        target=call_and_exit_on_error,
+        args=(call_without_tracing, target, *args),
+        name=name,
+        daemon=True,
     )
 
 
-def _call_and_exit_on_error(target: Callable[..., None], *args: Any) -> None:
+def call_and_exit_on_error(target: Callable[..., None], *args: Any) -> None:
+    """Call `target`, and log the error and exit the process if it raises."""
     try:
-        call_without_tracing(target, *args)
+        target(*args)
     except BaseException:
         try:
             logger.critical(

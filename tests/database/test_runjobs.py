@@ -600,7 +600,9 @@ def test_in_process_stop_does_not_wait_for_blocked_loop(monkeypatch):
     kept = threading.Event()
     worker = InProcessWorker(options(shutdown_timeout=0), DrainProgress())
     monkeypatch.setattr(
-        in_process, "WorkerLoop", lambda *_: SimpleNamespace(run=kept.wait)
+        in_process,
+        "WorkerLoop",
+        lambda *_: SimpleNamespace(send_worker_started=int, run=kept.wait),
     )
     worker.stop.request(StopLevel.GRACEFUL, "the test is done")
     assert worker.run() == 1

@@ -2,6 +2,7 @@
 
 import contextlib
 import logging
+import signal
 import sys
 import threading
 
@@ -187,6 +188,47 @@ def test_timeout_still_applies_after_an_interrupt():
         outcome = run_with(context, task, timeout=1)
     assert outcome.error["exception_class"].endswith(".JobTimeout")
     assert seen == [JobTimeout]
+
+
+@pytest.mark.parametrize("exception_class", [SoftLimit, JobTimeout])
+def test_wakeup_is_repeated_until_the_blocking_call_ends(monkeypatch, exception_class):
+    """A signal that arrives just before the call has no effect."""
+    assert threading.current_thread() is threading.main_thread()
+    job, lost, pthread_kill = make_claimed_job(), [], signal.pthread_kill
+    lock, results = threading.Lock(), []
+
+    def lose_first_signal(*args):
+        if lost:
+            pthread_kill(*args)
+        lost.append(True)
+
+    def interrupt():
+        main = threading.main_thread().ident
+        eventually(lambda: sys._current_frames()[main].f_code is block.__code__)
+        if exception_class is JobTimeout:
+            limit.expire()
+        else:
+            context.interrupt(exception_class)
+
+    def block():
+        # Unlike append(), extend() stores the result before an exception can be raised.
+        results.extend(map(lock.acquire, [True], [DEADLINE]))
+
+    def task():
+        with context.interruptible():
+            block()
+
+    monkeypatch.setattr(signal, "pthread_kill", lose_first_signal)
+    interrupts.enable_main_thread_wakeups()
+    try:
+        with lock, manual_limit() as limit:
+            context = limit.context(job)
+            with in_thread(interrupt):
+                outcome = run_with(context, task, timeout=1)
+    finally:
+        signal.signal(signal.SIGURG, signal.SIG_DFL)
+    assert outcome.error["exception_class"].endswith(exception_class.__name__)
+    assert results == []
 
 
 def test_blocks_can_follow_each_other_but_not_be_nested(context):

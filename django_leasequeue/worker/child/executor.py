@@ -83,6 +83,7 @@ class Executor:
         stop: StopState,
         wake: Callable[[], None],
         reachability: DatabaseReachability,
+        thread_pool_class: type[ThreadPool] = ThreadPool,
     ) -> None:
         self._database = options.database
         self._supervisor_link, self._held_runs = link, held_runs
@@ -103,7 +104,7 @@ class Executor:
             options.database, self._on_outcomes_stored, lambda: self.free_capacity < 0
         )
         self.timeout_policy = TimeoutPolicy(link, held_runs, stop)
-        self._thread_pool = ThreadPool(
+        self._thread_pool = thread_pool_class(
             options.threads, self._run_sync_job, self._on_capacity_freed
         )
         self._coroutine_pool = CoroutinePool(
@@ -144,6 +145,11 @@ class Executor:
         # At shutdown, the number of tasks with atomic=True that have committed but are
         # still running their on_commit() callbacks.
         self._runs_in_commit_hooks_count = 0
+
+    @property
+    def thread_pool(self) -> ThreadPool:
+        """The pool that runs sync tasks."""
+        return self._thread_pool
 
     @property
     def free_capacity(self) -> int:

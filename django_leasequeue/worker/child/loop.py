@@ -22,6 +22,7 @@ from django_leasequeue.worker.child.executor import Executor
 from django_leasequeue.worker.child.idle import create_idle_sleep
 from django_leasequeue.worker.child.pruner import Pruner
 from django_leasequeue.worker.child.runs import HeldRuns
+from django_leasequeue.worker.child.thread_pool import ThreadPool
 from django_leasequeue.worker.database_outage import DatabaseReachability
 from django_leasequeue.worker.liveness import ThreadWatch
 from django_leasequeue.worker.log import logger
@@ -67,6 +68,7 @@ class WorkerLoop:
         stop: StopState,
         wakeup: Wakeup,
         claimer: JobSource | None = None,
+        thread_pool_class: type[ThreadPool] = ThreadPool,
     ) -> None:
         self._options, self._worker_name = options, worker
         self._supervisor_link, self._held_runs = link, held_runs
@@ -85,8 +87,9 @@ class WorkerLoop:
         reachability = DatabaseReachability(options.database)
         self._claimer = claimer or Claimer(options, worker, link, wakeup, reachability)
         self._executor = Executor(
-            options, link, held_runs, stop, wakeup.wake, reachability
+            options, link, held_runs, stop, wakeup.wake, reachability, thread_pool_class
         )
+        self.thread_pool = self._executor.thread_pool
         self._background_threads: list[Pruner | Scheduler] = []
         # Skip the background threads when the caller asked to run only one specific job.
         if options.job is None:
@@ -95,14 +98,19 @@ class WorkerLoop:
                 self._background_threads.append(Scheduler(options.database))
         self._dependency_checker = DependencyChecker(options.database)
 
+    def send_worker_started(self) -> None:
+        """Send the worker_started signal. Call this before run()."""
+        if self._options.job is None:
+            send_worker_signal(
+                worker_started, self._worker_name, self._options.database
+            )
+
     def run(self) -> int:
         """Run the loop; return the number of jobs and callbacks still running at the end.
 
         Their threads can't be stopped and would block a normal interpreter exit.
         """
         is_worker, using = self._options.job is None, self._options.database
-        if is_worker:
-            send_worker_signal(worker_started, self._worker_name, using)
         try:
             with without_tracing(), ThreadWatch() as watched:
                 unfinished = self._run_jobs_and_shut_down(watched)

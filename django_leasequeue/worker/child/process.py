@@ -1,7 +1,8 @@
 """Run a child process after __main__.py has set up the project.
 
 Only a supervisor starts such a process. The main thread handles signals and runs the
-worker loop. A second thread reads the supervisor's messages. The child exits when:
+worker loop, except with --threads 1 (see main_thread.py). A second thread reads the
+supervisor's messages. The child exits when:
 
 - It is asked to stop.
 - It has run as many jobs as --stop-after or --max-jobs allows it.
@@ -21,7 +22,7 @@ from uuid import UUID
 from django_leasequeue.worker import liveness, log, output
 from django_leasequeue.worker.child.autoreload import FileWatcher
 from django_leasequeue.worker.child.runs import HeldRuns, KilledRun
-from django_leasequeue.worker.child.thread_pool import TooManyThreads
+from django_leasequeue.worker.child.thread_pool import ThreadPool, TooManyThreads
 from django_leasequeue.worker.messages import (
     Message,
     PipeReceiver,
@@ -84,16 +85,10 @@ def run_child(
         )
     with output.queued_output():
         try:
-            unfinished = _run_worker_loop(options, link, stop, wakeup, bootstrap)
+            _run_worker(options, link, stop, wakeup, bootstrap)
         except TooManyThreads as error:
             log.logger.error("%s Use a lower value for --threads.", error)
             exit_worker(1)
-        link.report_exiting()
-        if unfinished or not output.flush(stop.seconds_left(options.shutdown_timeout)):
-            # Exit forcibly. A normal exit would wait for threads stuck in a task or a
-            # log handler, and for the thread in which asgiref awaits an `async def`
-            # callback.
-            exit_worker(0)
 
 
 def _create_supervisor_link(
@@ -115,16 +110,17 @@ def _install_sigterm_handler(stop: StopState) -> None:
     )
 
 
-def _run_worker_loop(
+def _run_worker(
     options: WorkerOptions,
     link: PipeToSupervisor,
     stop: StopState,
     wakeup: Wakeup,
     bootstrap: ChildStartupParameters,
-) -> int:
-    """Run the worker loop; return the number of jobs and callbacks still running at the end."""
+) -> None:
+    """Load the tasks and run the worker loop. Exit the process if user code outlasts the loop."""
     from django_leasequeue.tasks import registry
     from django_leasequeue.worker.child.loop import WorkerLoop
+    from django_leasequeue.worker.child.main_thread import MainThreadPool
     from django_leasequeue.worker.run import middleware
     from django_leasequeue.worker.supervisor.heartbeat import (
         delete_worker_row,
@@ -154,18 +150,42 @@ def _run_worker_loop(
     ).start()
     name = generate_worker_name()
     # Create the loop before reporting readiness, since it may raise TooManyThreads.
-    loop = WorkerLoop(options, name, link, held_runs, stop, wakeup)
+    pool_class = MainThreadPool if options.threads == 1 else ThreadPool
+    loop = WorkerLoop(
+        options, name, link, held_runs, stop, wakeup, thread_pool_class=pool_class
+    )
+    main_thread = (
+        loop.thread_pool if isinstance(loop.thread_pool, MainThreadPool) else None
+    )
     watcher = FileWatcher(link.report_source_file_changed) if options.reload else None
     bootstrap.is_ready = True
     link.report_ready(name, tasks)
-    try:
-        with _watch_for_stalls(bootstrap, options, name, loop, held_runs):
-            return loop.run()
-    finally:
-        if watcher:
-            watcher.close()
-        if not link.are_jobs_released_on_exit:
-            delete_worker_row(name, options.database)
+    loop.send_worker_started()
+
+    def run_loop() -> None:
+        try:
+            with _watch_for_stalls(bootstrap, options, name, loop, held_runs):
+                unfinished = loop.run()
+        finally:
+            if watcher:
+                watcher.close()
+            if not link.are_jobs_released_on_exit:
+                delete_worker_row(name, options.database)
+        link.report_exiting()
+        if (
+            unfinished
+            or not output.flush(stop.seconds_left(options.shutdown_timeout))
+            or (main_thread is not None and main_thread.is_running)
+        ):
+            # Exit forcibly. A normal exit would wait for threads stuck in a task or a
+            # log handler, and for the thread in which asgiref awaits an `async def`
+            # callback.
+            exit_worker(0)
+
+    if main_thread is None:
+        run_loop()
+    else:
+        main_thread.run_beside(run_loop)
 
 
 def _watch_for_stalls(

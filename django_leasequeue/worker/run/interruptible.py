@@ -64,6 +64,7 @@ class InterruptibleBlock(BlockInterrupter):
     def _deliver_errors(self) -> None:
         """Send the requested exceptions one at a time, until the block ends."""
         while self.is_open:
+            self.wake_if_blocked()
             if not (
                 self._statement_canceller.is_interrupt_delayed
                 or self.is_interrupt_pending

@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import ctypes
 import logging
+import signal
 import sys
 import threading
 import traceback
@@ -29,6 +30,21 @@ _raise_in_thread.restype = ctypes.c_int
 # The exception that was sent to each thread and has not been raised yet, by thread id. A
 # thread has at most one, because Python would replace the first with the second.
 _pending_errors_by_thread: dict[int, BaseException] = {}
+
+
+def enable_main_thread_wakeups() -> None:
+    """Let interrupts end the blocking calls of tasks that run in the main thread."""
+    # Programs rarely use SIGURG, and it is ignored if a task resets its handler.
+    if signal.getsignal(signal.SIGURG) is signal.SIG_DFL:
+        signal.signal(signal.SIGURG, _raise_pending_error)
+
+
+def _raise_pending_error(*_: object) -> None:
+    """Handle SIGURG.
+
+    A blocking call runs the signal's handler, and ends if that raises. Python raises the
+    pending exception in any function, even an empty one.
+    """
 
 
 class _PendingError(BaseException):
@@ -148,9 +164,24 @@ class ThreadInterrupter:
             self._sent_error, self.has_interrupted = error, True
             self._on_interrupt()
             _raise_in_thread(self._thread_id, _PendingError)
+            self.wake_if_blocked()
             return True
         finally:
             self._interrupt_lock.release()
+
+    def wake_if_blocked(self) -> None:
+        """End a blocking call that keeps the task from raising its pending exception.
+
+        This only works in the main thread, after enable_main_thread_wakeups(). Call it
+        repeatedly, because a signal that arrives just before the call has no effect.
+        """
+        if (
+            self.is_interrupt_pending
+            and self._thread_id == threading.main_thread().ident
+            and hasattr(signal, "SIGURG")  # Windows has no such signal.
+            and signal.getsignal(signal.SIGURG) is _raise_pending_error
+        ):
+            signal.pthread_kill(self._thread_id, signal.SIGURG)
 
     @property
     def is_open(self) -> bool:

@@ -194,6 +194,8 @@ class RunTimeLimit:
             return self.deadline
         if self._statement_canceller.is_interrupt_delayed:
             return now + _OVERDUE_POLL_SECONDS
+        if isinstance(interrupter, ThreadInterrupter):
+            interrupter.wake_if_blocked()
         if interrupter is not None and interrupter.should_interrupt(
             now >= self.deadline + TIMEOUT_GRACE_SECONDS
         ):

@@ -124,6 +124,7 @@ DATABASE_SPECIFIC_TESTS = _test_paths(
     "session_reset",
     "idle_watch",
     "statement_cancel",
+    "interruptible",
 )
 # Tests that need a server, but only one: connection pools, sessions and their timeouts,
 # and transactions that continue after a failed statement.

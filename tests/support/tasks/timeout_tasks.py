@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import ctypes
 import os
+import signal
 import threading
 import time
 
@@ -42,6 +43,7 @@ async def wait(path):
 @task(timeout=TIMEOUT_SECONDS)
 def sleep_in_c(path):
     """Sleep in a C call, which an exception sent from another thread can't interrupt."""
+    _block_wakeups()
     _announce_start(path)
     time.sleep(3600)
 
@@ -49,6 +51,7 @@ def sleep_in_c(path):
 @task(timeout=TIMEOUT_SECONDS)
 def read_in_c(path):
     """Block in a C call until the test releases the task, then return normally."""
+    _block_wakeups()
     _announce_start(path)
     with open(f"{path}.go", "rb", buffering=0) as go:
         return len(go.read(1))
@@ -57,6 +60,7 @@ def read_in_c(path):
 @task(timeout=TIMEOUT_SECONDS)
 def hold_gil_in_c(path):
     """Block in a C call that holds the GIL, so that no other thread can run."""
+    _block_wakeups()
     _announce_start(path)
     hold_gil()
 
@@ -95,6 +99,7 @@ def catch_everything(path):
 
 @task(timeout=TIMEOUT_SECONDS)
 def wait_for_a_thread(path):
+    _block_wakeups()
     _announce_start(path)
     threading.Thread(target=time.sleep, args=(3600,), daemon=True).start()
     thread = threading.Thread(target=threading.Event().wait, daemon=True)
@@ -118,6 +123,7 @@ async def block_the_event_loop(path):
 
 @task(timeout=TIMEOUT_SECONDS, max_attempts=2, backoff=lambda attempt: 0)
 def sleep_twice(path):
+    _block_wakeups()
     _announce_start(path)
     time.sleep(3600)
 
@@ -130,14 +136,21 @@ def sleep_twice(path):
     on_failure="tests.support.tasks.callback_tasks.say",
 )
 def sleep_twice_with_callbacks(path):
+    _block_wakeups()
     _announce_start(path)
     time.sleep(3600)
 
 
 @task(timeout=TIMEOUT_SECONDS, max_attempts=3, on_timeout="fail")
 def sleep_once(path):
+    _block_wakeups()
     _announce_start(path)
     time.sleep(3600)
+
+
+def _block_wakeups():
+    """Keep interrupts from ending this thread's blocking calls, even in the main thread."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGURG])
 
 
 def _loop():
