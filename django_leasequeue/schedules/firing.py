@@ -77,7 +77,8 @@ _VALID_JOB_OPTIONS = (
 class ScheduledTick:
     """An occurrence of a schedule that is about to become a job.
 
-    Receivers of the `before_schedule` signal may change its arguments or decline it.
+    Receivers of the `before_schedule` signal may change its arguments and options, or
+    decline it.
     """
 
     def __init__(self, schedule: Schedule, at: datetime) -> None:
@@ -86,6 +87,8 @@ class ScheduledTick:
         #: The job's arguments.
         self.args: list[Any] = deepcopy(schedule.args)
         self.kwargs: dict[str, Any] = deepcopy(schedule.kwargs)
+        #: The options of the job, such as "queue" or "meta", as JSON values.
+        self.options = deepcopy(_clean_options(schedule.options))
         self.decline_reason: str | None = None
 
     def decline(self, reason: str) -> None:
@@ -223,7 +226,12 @@ def _create_job_for_occurrence(
     return store_scheduled_job(
         jobs,
         prepare_scheduled_job(
-            schedule, scheduled_tick.args, scheduled_tick.kwargs, tick, {}
+            schedule,
+            scheduled_tick.args,
+            scheduled_tick.kwargs,
+            tick,
+            {},
+            scheduled_tick.options,
         ),
     )
 
@@ -463,12 +471,13 @@ def prepare_scheduled_job(
     kwargs: Mapping[str, Any],
     tick: datetime | None,
     meta: dict[str, Any],
+    options: dict[str, Any] | None = None,
 ) -> PreparedJob:
     """Build and validate the job for one run of a schedule, without storing it.
 
-    Raises the same errors as dispatching an invalid job.
+    `options` replace the schedule's own. Raises the same errors as dispatching an invalid job.
     """
-    options = _clean_options(schedule.options)
+    options = _clean_options(schedule.options if options is None else options)
     dedup = options.pop("dedup", None)
     # Be lenient with options that were saved by earlier releases. Their dedup flags may
     # not be booleans, and `expires` may be any number of seconds.

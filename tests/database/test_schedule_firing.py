@@ -332,6 +332,20 @@ def test_receiver_can_change_arguments_of_a_tick(connect_before_schedule):
     assert refetch(schedule).args == [1, 2]
 
 
+def test_receiver_can_change_options_of_a_tick(connect_before_schedule):
+    def label(tick, **_):
+        tick.options["group"] = "nightly"
+        tick.options["meta"]["run"] = 2
+
+    connect_before_schedule(label)
+    rule = every(hours=1, args=[1, 2], meta={"run": 1}, queue="slow")
+    schedule = create_schedule(rule, ago=INTERVAL + HALF_INTERVAL)
+    fired = fire_schedule(schedule)
+    job = Job.objects.get()
+    assert (job.group, job.meta, job.queue) == ("nightly", {"run": 2}, "slow")
+    assert fired.schedule.options == refetch(schedule).options == rule.options
+
+
 def test_a_tick_may_be_declined(connect_before_schedule):
     connect_before_schedule(lambda schedule, tick, **_: tick.decline("a holiday"))
     schedule = create_schedule(ago=INTERVAL + HALF_INTERVAL)
