@@ -9,9 +9,11 @@ from django_leasequeue.tasks import registry, serialization
 from django_leasequeue.tasks.decorator import ContextTask, Task
 from django_leasequeue.tasks.keywords import TaskKeywords
 from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.validation import check_queue_name
 
 __all__ = [
     "add_setting",
+    "check_queue_name",
     "get_setting",
     "is_storable_result",
     "register_task",

@@ -42,6 +42,7 @@ from tests.support.runner.matrix import (
 MYSQL_FAMILY = {"mariadb", "mysql"}
 PROGRESS_INTERVAL_SECONDS = 25
 OLDER_CELERY_DIR = bootstrap.VENV_DIR / matrix.OLDER_CELERY_PART / "packages"
+CELERY_BEAT_DIR = bootstrap.VENV_DIR / "celery-beat" / "packages"
 # The options of pytest whose value may be a path, but isn't a test to run.
 PYTEST_OPTIONS = {"-c", "-k", "--basetemp", "--deselect", "--ignore", "--junitxml"}
 CHECKS = {
@@ -282,6 +283,13 @@ class Session:
                 f"--target={OLDER_CELERY_DIR}",
                 f"celery=={matrix.OLDER_CELERY}",
             )
+            bootstrap.virtual_environment(
+                CELERY_BEAT_DIR.parent.name,
+                "--no-compile",
+                "--no-deps",
+                f"--target={CELERY_BEAT_DIR}",
+                *matrix.CELERY_BEAT_PACKAGES,
+            )
             self.venv_pythons = dict(zip(self.interpreters, executables, strict=True))
 
     def plan(self, running):
@@ -368,8 +376,9 @@ class Session:
             command += ["-m", "not slow"]
         if part in ("celery", matrix.OLDER_CELERY_PART):
             command += ["--ds", matrix.CELERY_SETTINGS]
+            variables["PYTHONPATH"] = str(CELERY_BEAT_DIR)
         if part == matrix.OLDER_CELERY_PART:
-            variables["PYTHONPATH"] = str(OLDER_CELERY_DIR)
+            variables["PYTHONPATH"] += f"{os.pathsep}{OLDER_CELERY_DIR}"
             variables["LEASEQUEUE_TEST_CELERY_VERSION"] = matrix.OLDER_CELERY
         command += [*self.options.pytest, *tests]
         return suite_runs.Run(name, command, variables)

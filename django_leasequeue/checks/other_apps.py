@@ -1,5 +1,6 @@
 """Check the settings of other apps that act on every model. See docs/other_apps.md."""
 
+import os
 from typing import Any
 
 from django.apps import apps
@@ -55,5 +56,24 @@ def check_auditlog(**kwargs: Any) -> list[CheckMessage]:
             "django-auditlog tracks jobs. It copies each pruned job into its log, arguments "
             "included, but misses all other changes of a job.",
             f"Add {Job._meta.app_label!r} to AUDITLOG_EXCLUDE_TRACKING_MODELS.",
+        )
+    ]
+
+
+@register("leasequeue")
+def check_celery_bridge_is_installed(**kwargs: Any) -> list[CheckMessage]:
+    """Report a URL `leasequeue://` that Celery can't resolve without the bridge's app."""
+    bridge = "django_leasequeue.contrib.celery"
+    if apps.is_installed(bridge):
+        return []
+    return [
+        make_check_message(
+            "E304",
+            f"{name} is leasequeue://, but the Celery bridge is not installed.",
+            f"Add {bridge!r} to INSTALLED_APPS.",
+        )
+        for name in ("BROKER_URL", "CELERY_BROKER_URL", "CELERY_RESULT_BACKEND")
+        if str(os.environ.get(name) or getattr(settings, name, "")).startswith(
+            "leasequeue://"
         )
     ]

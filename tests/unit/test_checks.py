@@ -24,6 +24,7 @@ from django_leasequeue.checks.databases import (
     check_database_servers,
     check_database_settings,
 )
+from django_leasequeue.checks.other_apps import check_celery_bridge_is_installed
 from django_leasequeue.tasks import registry
 from tests.support.processes import ROOT
 from tests.support.task_runs import TASK_NAME, registered_task
@@ -610,6 +611,14 @@ def test_w012_misspelled_setting_name(settings, name):
     assert check_settings() == []
 
 
+def test_e304_celery_url_without_the_bridge(settings, monkeypatch):
+    settings.CELERY_BROKER_URL = "redis://"
+    assert check_celery_bridge_is_installed() == []
+    settings.CELERY_BROKER_URL = "leasequeue://"
+    monkeypatch.setenv("CELERY_RESULT_BACKEND", "leasequeue://")
+    assert check_ids(check_celery_bridge_is_installed()) == ["E304", "E304"]
+
+
 # --- The documented list of check ids
 
 DOCUMENTED_CHECK_RE = re.compile(r"^- `leasequeue\.([EW]\d{3})`: (.+)$", re.M)
@@ -629,11 +638,12 @@ def test_docs_list_exactly_the_ids_of_the_code():
         *package.glob("checks/*.py"),
         *package.glob("backend/*.py"),
         *package.glob("conf/*.py"),
+        *package.glob("contrib/celery/checks/*.py"),
     ]
     in_code = {
         id
         for source in sources
-        for id in re.findall(r'"([EW]\d{3})"', source.read_text())
+        for id in re.findall(r'"(?:leasequeue\.)?([EW]\d{3})"', source.read_text())
     }
     order = [(int(id[1:]), id) for id in documented_check_ids()]
     assert {id for _, id in order} == in_code
@@ -647,6 +657,8 @@ def test_each_check_id_has_a_test_named_after_it():
         path.read_text()
         for path in (
             Path(__file__),
+            ROOT / "tests/celery/test_beat_import.py",
+            ROOT / "tests/celery/test_checks.py",
             ROOT / "tests/crash/test_other_apps.py",
             ROOT / "tests/unit/test_backend_checks.py",
             ROOT / "tests/unit/test_conf.py",

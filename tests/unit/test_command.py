@@ -148,7 +148,8 @@ def test_celery_tests_run_with_their_settings_on_every_database(arguments):
     assert runs.keys() == {older, *((database, "celery") for database in DATABASES)}
     for key, run in runs.items():
         assert matrix.CELERY_SETTINGS in run.command
-        assert ("PYTHONPATH" in run.environment) == (key == older)
+        path = run.environment.get("PYTHONPATH", "")
+        assert (matrix.OLDER_CELERY_PART in path) == (key == older)
 
 
 def test_chosen_celery_tests_run_apart_from_the_others():

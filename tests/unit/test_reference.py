@@ -152,7 +152,9 @@ def own_options(parser):
 
 def test_every_command_has_a_section():
     titles = re.findall(r"^## (.+)$", page("commands"), re.M)
-    assert sorted(", ".join(titles).split(", ")) == sorted(COMMAND_NAMES)
+    assert sorted(", ".join(titles).split(", ")) == sorted(
+        [*COMMAND_NAMES, "importcelerybeat"]
+    )
 
 
 @pytest.mark.parametrize("name", sorted({*COMMAND_NAMES} - {"jobs", "resumequeue"}))

@@ -7,6 +7,7 @@ Celery's own code builds each message and runs each task. See docs/celery.md.
 - Running: registration.py registers each Celery task under its own name, and running.py
   passes its jobs to Celery's tracer.
 - Results: backend.py reads a task's state from its job.
+- Periodic tasks: beat/ turns the entries of `beat_schedule` into schedules.
 
 The bridge uses only the public names of django_leasequeue.
 """

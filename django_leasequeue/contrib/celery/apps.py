@@ -32,5 +32,6 @@ class CeleryBridgeConfig(AppConfig):
         conf.add_settings()
 
     def ready(self) -> None:
-        """Connect Celery's signals for worker processes to those of this package."""
-        from django_leasequeue.contrib.celery import worker_signals  # noqa: F401
+        """Register the system checks and the signal receivers."""
+        from django_leasequeue.contrib.celery import checks, worker_signals  # noqa: F401
+        from django_leasequeue.contrib.celery.beat import ticks  # noqa: F401

@@ -10,9 +10,10 @@ from django.conf import settings
 from django.template import engines
 from django.urls import get_resolver
 
-from django_leasequeue.contrib.celery import registration
+from django_leasequeue.contrib.celery import beat, registration
+from django_leasequeue.contrib.celery.beat.jobs import SENDER_TASK_NAME
 from django_leasequeue.contrib.celery.conf import get_app
-from django_leasequeue.extensions import get_setting
+from django_leasequeue.extensions import get_setting, register_task
 
 
 def import_celery_tasks(app: Celery) -> None:
@@ -36,11 +37,21 @@ def import_celery_tasks(app: Celery) -> None:
 
 
 def register_celery_tasks() -> None:
-    """Register a counterpart for each task of the project's Celery app."""
+    """Register a counterpart for each task of the project's Celery app, with its schedules."""
     app = get_app()
     import_celery_tasks(app)
+    schedules = beat.get_schedules(app)
     for name in list(app.tasks):
-        registration.register(name)
+        registration.register(name, schedules.get(name, ()))
+    register_task(
+        beat.send_periodic_task,
+        module=registration.TASK_MODULE,
+        name=SENDER_TASK_NAME,
+        schedule=schedules.get(SENDER_TASK_NAME, ()),
+        # A second run could send the task twice.
+        max_attempts=1,
+        max_recoveries=0,
+    )
 
 
 if get_setting("CELERY_APP") is not None:

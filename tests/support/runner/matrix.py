@@ -221,10 +221,20 @@ PACKAGE_FILE_TESTS = _test_paths(
 CELERY_TESTS = "tests/celery"
 CELERY_SETTINGS = "tests.celery.settings"
 # The bridge's tests of real workers. By default they run only on SQLite and PostgreSQL.
-CELERY_WORKER_TESTS = _test_paths("celery", "workers")
+CELERY_WORKER_TESTS = _test_paths("celery", "beat_worker", "workers")
+# The bridge's tests that use no database. By default they run only on SQLite.
+CELERY_UNIT_TESTS = _test_paths("celery", "beat_times", "checks")
 # constraints.txt pins the newest Celery. One part puts this release in front of it.
 OLDER_CELERY = "5.6.3"
 OLDER_CELERY_PART = "older-celery"
+# django-celery-beat requires Django < 6.1, but works with it. So it is installed without
+# resolving its dependencies, which are listed here.
+CELERY_BEAT_PACKAGES = [
+    "cron-descriptor==1.4.5",
+    "django-celery-beat==2.9.0",
+    "django-timezone-field==7.2.2",
+    "python-crontab==3.4.0",
+]
 # The parts of the suite in starting order. The slowest start first, so that all finish together.
 PARTS = [
     "kills",
@@ -294,9 +304,9 @@ def default_parts(database, *, is_matrix=False):
     if database == "mariadb-10.11":
         return {"races": races}
     parts = {"races": races, "statements": [*SQL_TESTS, *DATABASE_SPECIFIC_TESTS]}
-    parts["celery"] = _without([CELERY_TESTS], *CELERY_WORKER_TESTS)
+    parts["celery"] = _without([CELERY_TESTS], *CELERY_UNIT_TESTS, *CELERY_WORKER_TESTS)
     if server_kind(database) == "postgres":
-        parts["celery"] = [CELERY_TESTS]
+        parts["celery"] = _without([CELERY_TESTS], *CELERY_UNIT_TESTS)
         parts["statements"] += EXTRA_POSTGRES_TESTS
         if not is_matrix:
             parts["model"] = [MODEL_TESTS]

@@ -1,0 +1,61 @@
+"""Do at each tick of a Celery schedule what beat does when an entry is due."""
+
+from datetime import datetime, timedelta
+from typing import Any
+from uuid import uuid4
+
+from celery import Celery
+from django.dispatch import receiver
+
+from django_leasequeue.contrib.celery import beat
+from django_leasequeue.contrib.celery.beat import times
+from django_leasequeue.contrib.celery.conf import get_app
+from django_leasequeue.contrib.celery.messages import get_group_label
+from django_leasequeue.models import Schedule
+from django_leasequeue.signals import before_schedule
+
+_NOT_DUE_PREFIX = "Not due. Waiting since "
+
+
+@receiver(before_schedule)
+def prepare_tick(schedule: Schedule, tick: Any, **kwargs: Any) -> None:
+    """Decline a tick at which beat would send nothing, or complete its job."""
+    source = beat.get_source(schedule)
+    if source not in (beat.DECLARED, beat.POLLED, beat.IMPORTED):
+        return
+    app = get_app()
+    delay = max(0, (app.now().timestamp() - tick.at.timestamp()))
+    deadline = app.conf.beat_cron_starting_deadline
+    if source == beat.POLLED:
+        _decline_unless_due(app, schedule, tick)
+    elif schedule.kind == "cron" and deadline is not None and delay > deadline:
+        tick.decline("It was missed by more than beat_cron_starting_deadline.")
+    # Beat counts `expires` from when it sends the task, which is later after an outage.
+    if "expires" in tick.options:
+        tick.options["expires"] += delay
+    message = tick.options["meta"].get("celery")
+    # The task of an imported row may have been converted since.
+    if message and schedule.task in app.tasks:
+        task_id = message["headers"]["id"] = str(uuid4())
+        tick.options["group"] = get_group_label(task_id)
+        # In the header, the expiry also applies to retries, and Celery reports it.
+        if seconds := tick.options.pop("expires", None):
+            expires_at = tick.at + timedelta(seconds=seconds)
+            message["headers"]["expires"] = expires_at.isoformat()
+
+
+def _decline_unless_due(app: Celery, schedule: Schedule, tick: Any) -> None:
+    # The reason for declining a tick carries the time of the last run to the next poll. The
+    # last job can't do that, because it may be pruned.
+    last_run_at = schedule.last_tick or schedule.since
+    was_declined = schedule.skipped_tick == schedule.last_tick
+    if was_declined and schedule.skipped_why.startswith(_NOT_DUE_PREFIX):
+        text = schedule.skipped_why.removeprefix(_NOT_DUE_PREFIX)
+        last_run_at = datetime.fromisoformat(text)
+    last_run_at = max(last_run_at, schedule.since)
+    # During a deployment, this process may not know the entry.
+    definition = beat.get_definitions(app).get(schedule.name)
+    if definition is None or not times.is_due_at(
+        beat.make_entry(app, schedule.name, definition).schedule, last_run_at, tick.at
+    ):
+        tick.decline(f"{_NOT_DUE_PREFIX}{last_run_at.isoformat()}")
