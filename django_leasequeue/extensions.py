@@ -5,6 +5,7 @@ from typing import Any, Unpack
 
 from django_leasequeue.conf import clear_settings_caches, conf, get_global_setting
 from django_leasequeue.conf.settings import DEFAULT_OVERRIDES, SETTINGS, CustomSetting
+from django_leasequeue.jobs import immediate
 from django_leasequeue.tasks import registry, serialization
 from django_leasequeue.tasks.decorator import ContextTask, Task
 from django_leasequeue.tasks.keywords import TaskKeywords
@@ -12,6 +13,7 @@ from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.validation import check_queue_name
 
 __all__ = [
+    "add_polling_task",
     "add_setting",
     "check_queue_name",
     "get_setting",
@@ -72,6 +74,15 @@ def register_task(
     )
     registry.register(task_options)
     return ContextTask(task_options)
+
+
+def add_polling_task(name: str) -> None:
+    """Declare that the task with this name snoozes or retries until other jobs have run.
+
+    Those jobs may be dispatched later. So eager mode doesn't repeat such a job at once,
+    but leaves it pending and runs it again after other jobs.
+    """
+    immediate.polling_task_names.add(name)
 
 
 def is_storable_result(value: Any) -> bool:

@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 immediate_job_runner: Callable[[int, str], str | None] | None = None
 #: Runs the jobs of one dispatch in eager mode, given the jobs and their database alias.
 eager_job_runner: Callable[[list[Job], str], None] | None = None
+#: The names of the tasks that extensions.add_polling_task() has declared.
+polling_task_names: set[str] = set()
 
 _should_warn_in_test_case = ContextVar("leasequeue_warn_in_test_case", default=True)
 

@@ -13,6 +13,7 @@ from django.db.models import QuerySet
 
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.immediate import polling_task_names
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job
 from django_leasequeue.models.line import WaitingLine
@@ -75,6 +76,8 @@ class _EagerRunner:
         # The ids of the jobs that were seen waiting for other jobs, by database alias.
         self._dependent_job_ids: dict[str, set[int]] = {}
         self._max_depth_reached = 0
+        # Whether a job has run that the jobs of polling tasks may be waiting for.
+        self._should_poll = False
 
     def run(self, jobs: list[_QueuedJob]) -> None:
         self._queue += jobs
@@ -86,6 +89,8 @@ class _EagerRunner:
                 self._run_job(self._queue.popleft())
             if not self._queue:
                 self._queue_unblocked_jobs()
+            if not self._queue and self._should_poll:
+                self._queue_polling_jobs()
 
     def _record_dependent_jobs(self, using: str) -> None:
         ids = _get_dependent_job_ids(using)
@@ -102,6 +107,17 @@ class _EagerRunner:
                     for pk in sorted(unblocked)
                 )
 
+    def _queue_polling_jobs(self) -> None:
+        self._should_poll = False
+        for using in self._dependent_job_ids:
+            jobs = (
+                Job.objects.using(using).pending().filter(task__in=polling_task_names)
+            )
+            self._queue += (
+                _QueuedJob(using, pk, self._max_depth_reached)
+                for pk in jobs.order_by("pk").values_list("pk", flat=True)
+            )
+
     def _run_job(self, queued: _QueuedJob) -> None:
         using, pk, depth = queued
         job = _claim(using, pk)
@@ -114,12 +130,18 @@ class _EagerRunner:
         [ran] = worker.runs
         self.last_statuses[using, pk] = ran.word
         if isinstance(outcome, Failed) and self.first_error is None:
+            assert outcome.exception is not None
             self.first_error = outcome.exception
+            # Let callers distinguish a job's failure from an error of the dispatch itself.
+            vars(self.first_error)["leasequeue_job_id"] = pk
         if ran.word == "lost":
             # A worker would recover the job once its lease has expired.
             Job.objects.using(using).filter(pk=pk).force_release()
-        if ran.word == "lost" or (ran.job and ran.job.status == Status.PENDING):
-            next_jobs.append((using, pk))
+        is_pending = ran.job is not None and ran.job.status == Status.PENDING
+        if not (is_pending and job.task in polling_task_names):
+            self._should_poll = True
+            if is_pending or ran.word == "lost":
+                next_jobs.append((using, pk))
         if next_jobs and depth + 1 >= MAX_DEPTH:
             raise AssertionError(
                 f"Jobs are still pending after {MAX_DEPTH} runs in a row, the last of "

@@ -6,7 +6,7 @@ import pytest
 from django.db import IntegrityError, connection, transaction
 from django.test import TestCase, override_settings
 
-from django_leasequeue import Dedup, Group, Rate, chain
+from django_leasequeue import Dedup, Group, Rate, Snooze, chain
 from django_leasequeue.exceptions import WorkersLost
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.testing import (
@@ -100,6 +100,7 @@ def test_first_exception_is_raised_after_the_other_jobs_have_run():
     with pytest.raises(ValueError, match="first") as caught:
         Job.objects.dispatch_many(specs)
     assert caught.traceback[-1].name == "fail"
+    assert caught.value.leasequeue_job_id == Job.objects.earliest("pk").pk
     assert statuses() == ["failed", "failed", "succeeded"]
 
 
@@ -222,6 +223,20 @@ def test_followers_of_a_failed_job(settings):
     assert follower.job.status == "cancelled"
     tasks.note.using(after=failed.job, even_if_failed=True).dispatch("cleanup")
     assert CALLS == ["cleanup"]
+
+
+def test_polling_task_waits_for_a_later_dispatch(monkeypatch):
+    def poll():
+        if "awaited" not in CALLS:
+            raise Snooze(1)
+
+    monkeypatch.setattr(eager, "polling_task_names", {"poll"})
+    with temporary_task(poll, name="poll") as task:
+        task.dispatch()
+        tasks.note.dispatch("other")
+        assert statuses() == ["pending", "succeeded"]
+        tasks.note.dispatch("awaited")
+    assert statuses() == ["succeeded"] * 3
 
 
 def test_finished_job_releases_its_dedup_id_as_usual():

@@ -13,8 +13,11 @@ from django_leasequeue import Snooze
 from django_leasequeue.contrib.celery import task_states
 from django_leasequeue.contrib.celery.backend import JobBackend
 from django_leasequeue.contrib.celery.runs import Run
+from django_leasequeue.extensions import add_polling_task
 
 UNLOCK_TASK_NAME = "celery.chord_unlock"
+# Celery sends this task before the tasks that it waits for.
+add_polling_task(UNLOCK_TASK_NAME)
 
 
 def wait_for_header(run: Run, task: Any) -> None:

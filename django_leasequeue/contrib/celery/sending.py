@@ -1,6 +1,5 @@
 """Dispatch a Celery message as a job."""
 
-from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from importlib import import_module
@@ -144,11 +143,15 @@ def _dispatch_celery_task(
 
     dispatch = get_jobs().dispatch
     if (fields := message.to_plain_job()) is not None:
-        # If the arguments weren't the cause, the next dispatch raises the error again.
-        with suppress(TypeError, ValueError):
+        try:
             return dispatch(
                 task, fields.args, fields.kwargs, meta=fields.meta, **options
             )
+        except (TypeError, ValueError) as error:
+            # In eager mode, the error may come from the task, which must not run again.
+            # Any other cause than the arguments makes the next dispatch raise too.
+            if hasattr(error, "leasequeue_job_id"):
+                raise
     fields = message.to_serialized_job()
     return dispatch(task, fields.args, fields.kwargs, meta=fields.meta, **options)
 
