@@ -189,7 +189,7 @@ NAMES_BY_TEST = {
     "test_model_admin_calls_its_hooks": at(
         ADMIN,
         """get_object render_change_form response_post_save_add get_model_perms log_change
-        log_actions is_registered ActionForm ACTION_CHECKBOX_NAME flatten_fieldsets utils.quote""",
+        log_actions site.is_registered ActionForm ACTION_CHECKBOX_NAME flatten_fieldsets utils.quote""",
     ),
 }
 
@@ -201,3 +201,15 @@ DOCUMENTED = {
 }
 # Private names of Python's logging module, which tests/unit/test_interrupts.py covers.
 OF_LOGGING = {"_handlerList", "_lock"}
+# Private or undocumented names of Celery and kombu, which the bridge may use. tests/celery
+# covers them on both series of Celery.
+OF_CELERY = {
+    "app._fixups",
+    "result._maybe_set_cache",
+    "self._ensure_not_eager",
+    "self._get_result_meta",
+    "self._lookup",
+    "signal.has_listeners",
+    "signal.receivers",
+    "value._dispatch_uid",
+}

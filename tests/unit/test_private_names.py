@@ -6,7 +6,7 @@ from collections import defaultdict
 from functools import cache
 from typing import NamedTuple
 
-from tests.support.private_names import DOCUMENTED, NAMES_BY_TEST, OF_LOGGING
+from tests.support.private_names import DOCUMENTED, NAMES_BY_TEST, OF_CELERY, OF_LOGGING
 from tests.support.processes import ROOT
 
 PACKAGE = ROOT / "django_leasequeue"
@@ -75,6 +75,8 @@ def read_package():
                     ):
                         defined[module].add(name)
                 for name in get_names(node, imports):
+                    if name in OF_CELERY and module.startswith("contrib/celery/"):
+                        continue
                     is_write = name.startswith("overwritten.") or isinstance(
                         getattr(node, "ctx", None), ast.Store
                     )
