@@ -10,10 +10,11 @@ from celery.app.backends import by_url
 from celery.backends.base import BaseBackend
 from celery.exceptions import TimeoutError
 from celery.result import result_from_tuple
+from celery.utils.functional import maybe_list
 from kombu.utils import json as kombu_json
 
 from django_leasequeue import clock
-from django_leasequeue.contrib.celery import task_states
+from django_leasequeue.contrib.celery import chord_parts, task_states
 from django_leasequeue.contrib.celery.database import (
     allow_async_callers,
     get_jobs,
@@ -108,6 +109,12 @@ class JobBackend(BaseBackend):
     def _get_task_meta_for(self, task_id: str) -> State:
         return self.get_states([str(task_id)])[str(task_id)]
 
+    def is_cached(self, task_id: str) -> bool:
+        # Celery names the task that failed a chord only if its state is cached.
+        run = get_current_run()
+        is_known = run is not None and task_id in run.known_states
+        return is_known or super().is_cached(task_id)
+
     def get_many(
         self,
         task_ids: Iterable[str],
@@ -155,7 +162,42 @@ class JobBackend(BaseBackend):
         result._maybe_set_cache(state)
         return result.maybe_throw(propagate=propagate, callback=callback)
 
-    # Groups and chords
+    # Chords
+
+    def apply_chord(self, header_result_args: Any, body: Any, **options: Any) -> None:
+        if options.get("interval") is None and options.get("max_retries") is None:
+            options["countdown"] = chord_parts.FIRST_POLL_SECONDS
+        super().apply_chord(header_result_args, body, **options)
+
+    @allow_async_callers
+    def add_to_chord(self, chord_id: str, result: Any) -> None:
+        run = get_current_run()
+        if run is None:
+            raise NotImplementedError("add_to_chord() only works in a running job.")
+        chord_parts.add_member(run.message.id, result.as_tuple())
+
+    @allow_async_callers
+    def on_chord_part_return(
+        self, request: Any, state: str, result: Any, **kwargs: Any
+    ) -> None:
+        if request.id and state in states.READY_STATES:
+            chord_parts.store_state(self, str(request.id), state, result)
+
+    def chord_error_from_stack(self, callback: Any, exc: Any = None) -> Any:
+        outer_body = callback.options.get("chord")
+        if outer_body and callback.id and exc is not None:
+            chord_parts.store_state(self, str(callback.id), states.FAILURE, exc)
+            # Celery links the errbacks of a chord to the chords in its header too. Call
+            # them only once, when the outer chord fails in turn.
+            outer_errbacks = maybe_list(outer_body["options"].get("link_error")) or []
+            callback.options["link_error"] = [
+                errback
+                for errback in maybe_list(callback.options.get("link_error")) or []
+                if errback not in outer_errbacks
+            ]
+        return super().chord_error_from_stack(callback, exc)
+
+    # Groups
 
     @allow_async_callers
     def _save_group(self, group_id: str, result: Any) -> Any:

@@ -1,7 +1,8 @@
-"""Make Celery's task that waits for the header of a chord cheap.
+"""Wait for the header of a chord, where the result backend is `leasequeue://`.
 
-`celery.chord_unlock` polls the header's states and then sends the chord's body. Since
-the states come from the jobs' rows, it also notices a task that crashed or was cancelled.
+Celery's task `celery.chord_unlock` sends the chord's body once the header is ready. Its
+job polls the header's states. Since those come from the jobs' rows, it also notices a
+task that crashed or was cancelled.
 """
 
 from collections.abc import Iterator
@@ -10,14 +11,24 @@ from typing import Any
 from celery import states
 
 from django_leasequeue import Snooze
-from django_leasequeue.contrib.celery import task_states
-from django_leasequeue.contrib.celery.backend import JobBackend
+from django_leasequeue.contrib.celery import chord_parts
+from django_leasequeue.contrib.celery.backend import uses_job_backend
+from django_leasequeue.contrib.celery.models import Record
 from django_leasequeue.contrib.celery.runs import Run
+from django_leasequeue.exceptions import WorkersLost
 from django_leasequeue.extensions import add_polling_task
 
 UNLOCK_TASK_NAME = "celery.chord_unlock"
+# The delay between polls stops doubling after this many, if it hasn't reached its limit.
+_MAX_DOUBLINGS = 20
+
 # Celery sends this task before the tasks that it waits for.
 add_polling_task(UNLOCK_TASK_NAME)
+
+
+def is_unlock_task(task: Any) -> bool:
+    """Return whether the task polls for a header, so that it is safe to run after a crash."""
+    return task.name == UNLOCK_TASK_NAME and uses_job_backend(task.app)
 
 
 def wait_for_header(run: Run, task: Any) -> None:
@@ -25,17 +36,47 @@ def wait_for_header(run: Run, task: Any) -> None:
 
     The task itself would read the states one by one, and record a retry for each poll.
     """
-    kwargs = run.message.kwargs
-    if (
-        not isinstance(task.backend, JobBackend)
-        or kwargs.get("max_retries") is not None
-    ):
-        return
-    task_ids = [*_get_task_ids(kwargs["result"])]
-    found = task_states.get_states(task.backend, task_ids)
-    if any(state["status"] not in states.READY_STATES for state in found.values()):
-        raise Snooze(kwargs.get("interval") or task.default_retry_delay)
-    run.known_states = found
+    context, kwargs = run.context, run.message.kwargs
+    unlocked_key = f"chord-unlocked:{context.idempotency_key}"
+    if context.redelivered and Record.objects.get_value(unlocked_key):
+        raise WorkersLost(
+            "An earlier run of this job was interrupted, and may have sent the chord's "
+            "body. Retry this job if the body is missing."
+        )
+    header = _add_later_members(run, task.backend, kwargs["result"])
+    if header is not None:
+        kwargs["result"] = header
+        _set_parent_of_body(run)
+        Record.objects.delete_expired()
+        Record.objects.put({unlocked_key: True}, chord_parts.MAX_CHORD_SECONDS)
+        chord_parts.discard(run.known_states)
+    # With max_retries, Celery's task counts the polls, and fails the chord after the last.
+    elif kwargs.get("max_retries") is None:
+        _, claims = context.fence
+        delay = chord_parts.FIRST_POLL_SECONDS * 2 ** min(claims, _MAX_DOUBLINGS)
+        raise Snooze(kwargs.get("interval") or min(delay, task.default_retry_delay))
+
+
+def _add_later_members(run: Run, backend: Any, header: list[Any]) -> list[Any] | None:
+    """Return the header with the tasks from add_to_chord(), or None unless all are ready.
+
+    This reads the states of the header's tasks into `run.known_states`.
+    """
+    added: dict[str, list[Any]] = {}
+    task_ids = [*_get_task_ids(header)]
+    while task_ids:
+        found = chord_parts.get_states(backend, task_ids)
+        if any(state["status"] not in states.READY_STATES for state in found.values()):
+            # Celery's task must not find the header ready a moment later.
+            first_id = next(_get_task_ids(header))
+            run.known_states = {first_id: {"status": states.PENDING, "result": None}}
+            return None
+        run.known_states |= found
+        # Only a running task adds members, so these lists are complete.
+        new = chord_parts.get_added_members(task_ids)
+        added |= new
+        task_ids = [id for members in new.values() for id in _get_task_ids(members)]
+    return [*_insert_members(header, added)]
 
 
 def _get_task_ids(results: list[Any]) -> Iterator[str]:
@@ -45,3 +86,20 @@ def _get_task_ids(results: list[Any]) -> Iterator[str]:
             yield str(task_id)
         else:
             yield from _get_task_ids(members)
+
+
+def _insert_members(results: list[Any], added: dict[str, list[Any]]) -> Iterator[Any]:
+    """Yield each result, followed by those that its task has added to the chord."""
+    for (task_id, parent), members in results:
+        if members is None:
+            yield (task_id, parent), None
+            yield from _insert_members(added.get(str(task_id), []), added)
+        else:
+            yield (task_id, parent), [*_insert_members(members, added)]
+
+
+def _set_parent_of_body(run: Run) -> None:
+    """Make a task of the header the body's parent, as it is with Redis."""
+    _, body = run.message.args
+    if run.known_states:
+        body["options"].setdefault("parent_id", next(reversed(run.known_states)))

@@ -57,9 +57,11 @@ class RecordManager(models.Manager["Record"]):
         """Return the value of a key, or None."""
         return self.get_values([key]).get(key)
 
-    def discard(self, key: str) -> None:
-        """Delete the record of a key, if there is one."""
-        self._get_rows().filter(key=_hash_key(key)).delete()
+    def discard(self, *keys: str) -> None:
+        """Delete the records of those keys that exist."""
+        remaining = iter(sorted(map(_hash_key, keys)))
+        while batch := list(islice(remaining, BATCH_SIZE)):
+            self._get_rows().filter(key__in=batch).delete()
 
     def delete_expired(self) -> None:
         """Delete the expired records, in batches."""

@@ -80,7 +80,7 @@ def _convert_options(celery_task: Any) -> dict[str, Any]:
         "max_attempts": _MAX_ATTEMPTS
         if max_retries is None
         else max(1, int(min(max_retries + 1, _MAX_ATTEMPTS))),
-        "max_recoveries": None if celery_task.acks_late else 0,
+        "max_recoveries": None if running.may_run_again(celery_task) else 0,
         "timeout": get_job_timeout(celery_task.time_limit or conf.task_time_limit),
     }
     if isinstance(queue := getattr(celery_task, "queue", None), str) and queue:

@@ -26,6 +26,7 @@ from django_leasequeue.contrib.celery import chords, control, limits, task_state
 from django_leasequeue.contrib.celery.backend import JobBackend
 from django_leasequeue.contrib.celery.conf import get_app
 from django_leasequeue.contrib.celery.messages import JobFields, TaskMessage
+from django_leasequeue.contrib.celery.models import Record
 from django_leasequeue.contrib.celery.runs import Run, activate
 from django_leasequeue.exceptions import JobRunAborted, WorkersLost
 from django_leasequeue.extensions import is_storable_result
@@ -33,6 +34,8 @@ from django_leasequeue.hooks import EndedRun
 from django_leasequeue.worker.context import JobContext
 
 _HOSTNAME = default_nodename(None)
+# How long to remember that a task was requeued.
+_REQUEUE_SECONDS = 24 * 3600
 
 
 def run_job(
@@ -43,7 +46,7 @@ def run_job(
     task = app.tasks.get(name)
     if task is None:
         raise NotRegistered(name)
-    if context.redelivered and not task.acks_late:
+    if context.redelivered and not may_run_again(task):
         raise WorkersLost(
             "An earlier run of this job was interrupted. A Celery task without "
             "acks_late is never run twice."
@@ -53,7 +56,7 @@ def run_job(
     message = TaskMessage.from_job(app, name, default_id, fields)
     message.headers["retries"] += context.attempt - 1
     run = Run(context, message)
-    if name == chords.UNLOCK_TASK_NAME:
+    if chords.is_unlock_task(task):
         chords.wait_for_header(run, task)
     with activate(run):
         try:
@@ -65,6 +68,11 @@ def run_job(
             return task_states.report_end_of_run(run, task, "succeeded")
     is_ignored = message.headers.get("ignore_result") or task.ignore_result
     return value if not is_ignored and is_storable_result(value) else None
+
+
+def may_run_again(task: Any) -> bool:
+    """Return whether a job of this Celery task runs again after a crash."""
+    return task.acks_late or chords.is_unlock_task(task)
 
 
 def _get_job_status(error: BaseException) -> str | None:
@@ -81,7 +89,7 @@ def _build_request(
         if run is not None:
             run.is_requeued = requeue
 
-    redelivered = run is not None and run.context.redelivered
+    redelivered = run is not None and _is_redelivered(run.context)
     request = symbol_by_name(task.Request)(
         message.to_received(queue, redelivered=redelivered),
         app=task.app,
@@ -164,8 +172,21 @@ def _discard_if_revoked(run: Run, request: Request) -> None:
         raise Cancel("It was revoked.")
 
 
+def _get_requeue_key(context: JobContext) -> str:
+    return f"requeued:{context.idempotency_key}:{context.attempt}"
+
+
+def _is_redelivered(context: JobContext) -> bool:
+    """Return whether an earlier run of this attempt was interrupted or requeued."""
+    _, claims = context.fence
+    return context.redelivered or (
+        claims > 1 and bool(Record.objects.get_value(_get_requeue_key(context)))
+    )
+
+
 def _raise_if_requeued(run: Run) -> None:
     if run.is_requeued:
+        Record.objects.put({_get_requeue_key(run.context): True}, _REQUEUE_SECONDS)
         raise Snooze(0)
 
 

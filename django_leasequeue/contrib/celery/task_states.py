@@ -75,7 +75,7 @@ def _get_record_key(task_id: str) -> str:
     return f"state:{task_id}"
 
 
-def _encode(backend: Any, value: Any) -> str:
+def encode(backend: Any, value: Any) -> str:
     """Serialize a value with the app's result serializer, as text that any column can hold."""
     payload = backend.encode(value)
     if backend.serializer == "json":
@@ -83,7 +83,8 @@ def _encode(backend: Any, value: Any) -> str:
     return b64encode(payload.encode() if isinstance(payload, str) else payload).decode()
 
 
-def _decode(backend: Any, text: str) -> Any:
+def decode(backend: Any, text: str) -> Any:
+    """Deserialize the text from encode()."""
     return backend.decode(text if backend.serializer == "json" else b64decode(text))
 
 
@@ -93,7 +94,7 @@ def _decode(backend: Any, text: str) -> Any:
 def store_in_run(backend: Any, run: Run, state: State) -> None:
     """Store a state of the running task. A final state becomes visible with the outcome."""
     # Serialize a copy now, so that the task fails here if that isn't possible.
-    encoded = _encode(backend, state)
+    encoded = encode(backend, state)
     if state["status"] not in states.READY_STATES:
         _report_progress(run, state, {"state": encoded})
     elif not is_storable_result(encoded):
@@ -103,7 +104,7 @@ def store_in_run(backend: Any, run: Run, state: State) -> None:
 
 def get_state_of_run(backend: Any, run: Run) -> State | None:
     """Return the last state that the running task has stored, or None."""
-    return None if run.state is None else _decode(backend, run.state["encoded"])
+    return None if run.state is None else decode(backend, run.state["encoded"])
 
 
 def _report_progress(run: Run, state: State, data: dict[str, Any]) -> None:
@@ -149,19 +150,19 @@ def report_end_of_run(run: Run, task: Any, job_status: str | None) -> Any:
             state, data["uses_result"] = {**state, "result": None}, True
         else:
             result = None
-    run.context.progress(None, data={**data, "state": _encode(backend, state)})
+    run.context.progress(None, data={**data, "state": encode(backend, state)})
     return result
 
 
 def store_outside_run(backend: Any, task_id: str, state: State) -> None:
     """Store a state for a task that isn't running in this process."""
-    job = _find_jobs([task_id]).get(task_id)
+    job = find_jobs([task_id]).get(task_id)
     if job is not None and job.is_final:
         # Such a state is late, like one from a receiver of after_task_publish.
         is_late = state["status"] not in states.READY_STATES
         if is_late or _get_state_of_job(backend, job)["status"] == states.SUCCESS:
             return
-    value = {"job": _get_version(job), "state": _encode(backend, state)}
+    value = {"job": _get_version(job), "state": encode(backend, state)}
     Record.objects.put({_get_record_key(task_id): value}, backend.expires or None)
 
 
@@ -190,7 +191,7 @@ def _get_version(job: Job | None) -> list[Any] | None:
 
 def get_states(backend: Any, task_ids: Collection[str]) -> dict[str, State]:
     """Return the state of each task. That of an unknown task is PENDING, as in Celery."""
-    jobs = _find_jobs(task_ids)
+    jobs = find_jobs(task_ids)
     records = Record.objects.get_values(map(_get_record_key, task_ids))
     found = {}
     for task_id in task_ids:
@@ -203,7 +204,7 @@ def get_states(backend: Any, task_ids: Collection[str]) -> dict[str, State]:
         elif job is not None and job.status == "running" and _get_progress_data(job):
             state = _get_state_of_job(backend, job)
         else:
-            state = _decode(backend, record["state"])
+            state = decode(backend, record["state"])
         found[task_id] = {
             "traceback": None,
             "children": [],
@@ -213,7 +214,7 @@ def get_states(backend: Any, task_ids: Collection[str]) -> dict[str, State]:
     return found
 
 
-def _find_jobs(task_ids: Collection[str]) -> dict[str, Job]:
+def find_jobs(task_ids: Collection[str]) -> dict[str, Job]:
     """Return the newest job of each Celery id that has one."""
     jobs, remaining = {}, iter(task_ids)
     rows = get_jobs().only(*_STATE_FIELDS, "finished_at").order_by()
@@ -234,7 +235,7 @@ def _get_state_of_job(backend: Any, job: Job | None) -> State:
         return {"status": states.PENDING, "result": None}
     data = _get_progress_data(job)
     if data and data.get("job_status") == (job.status if job.is_final else None):
-        state = _decode(backend, data["state"])
+        state = decode(backend, data["state"])
         if data.get("uses_result"):
             state["result"] = restore_json_types(job.result)
         return state

@@ -29,6 +29,9 @@ class Channel(virtual.Channel):
                 message["body"], message["content-type"], message["content-encoding"]
             )
             control.run_command(command["method"], command["arguments"])
+            if ticket := command.get("ticket"):
+                # With reply=True, kombu looks here before it consumes from the broker.
+                app.control.mailbox.unclaimed[ticket] = [{"leasequeue": {"ok": "done"}}]
         # Monitoring events are dropped, and a system check reports them.
         elif exchange != app.conf.event_exchange:
             raise ImproperlyConfigured(
