@@ -188,3 +188,10 @@ def test_revoke_can_wait_for_a_reply(app):
     first.revoke(wait=True)
     assert app.control.revoke(second.id, reply=True) == [{"leasequeue": {"ok": "done"}}]
     assert first.state == second.state == "REVOKED"
+
+
+def test_revoke_keeps_the_state_of_a_task_that_runs_on_another_broker(app):
+    app.backend.store_result("elsewhere", None, "STARTED")
+    app.control.revoke(["elsewhere", "unsent"])
+    assert app.AsyncResult("elsewhere").state == "STARTED"
+    assert app.AsyncResult("unsent").state == "REVOKED"

@@ -184,8 +184,13 @@ class JobBackend(BaseBackend):
             chord_parts.store_state(self, str(request.id), state, result)
 
     def chord_error_from_stack(self, callback: Any, exc: Any = None) -> Any:
-        outer_body = callback.options.get("chord")
-        if outer_body and callback.id and exc is not None:
+        is_chain = callback.subtask_type == "chain" and callback.tasks
+        last = callback.tasks[-1] if is_chain else callback
+        if last.subtask_type or not last.id:
+            return super().chord_error_from_stack(callback, exc)
+        # Celery 5.6 would store the failure of a chain under an id that no result has.
+        callback.id = last.id
+        if (outer_body := callback.options.get("chord")) and exc is not None:
             chord_parts.store_state(self, str(callback.id), states.FAILURE, exc)
             # Celery links the errbacks of a chord to the chords in its header too. Call
             # them only once, when the outer chord fails in turn.

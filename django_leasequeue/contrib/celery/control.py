@@ -4,7 +4,7 @@ import signal
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from celery import signals
+from celery import signals, states
 from celery.app.task import Context
 from celery.backends.base import DisabledBackend
 from celery.platforms import signals as platform_signals
@@ -81,7 +81,7 @@ def _revoke(task_ids: list[str], revocation: dict[str, Any]) -> None:
             _cancel(job, revocation["terminate"])
         if jobs or isinstance(backend, DisabledBackend):
             continue
-        if backend.get_state(task_id) not in backend.READY_STATES:
+        if backend.get_state(task_id) == states.PENDING:
             backend.mark_as_revoked(task_id, "revoked")
 
 
