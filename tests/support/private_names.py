@@ -189,7 +189,8 @@ NAMES_BY_TEST = {
     "test_model_admin_calls_its_hooks": at(
         ADMIN,
         """get_object render_change_form response_post_save_add get_model_perms log_change
-        log_actions site.is_registered ActionForm ACTION_CHECKBOX_NAME flatten_fieldsets utils.quote""",
+        log_actions site.is_registered ActionForm ACTION_CHECKBOX_NAME flatten_fieldsets
+        utils.quote""",
     ),
 }
 
