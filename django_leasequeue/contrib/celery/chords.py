@@ -13,12 +13,12 @@ from celery import states
 from django_leasequeue import Snooze
 from django_leasequeue.contrib.celery import chord_parts
 from django_leasequeue.contrib.celery.backend import uses_job_backend
+from django_leasequeue.contrib.celery.messages import UNLOCK_TASK_NAME
 from django_leasequeue.contrib.celery.models import Record
 from django_leasequeue.contrib.celery.runs import Run
 from django_leasequeue.exceptions import WorkersLost
 from django_leasequeue.extensions import add_polling_task
 
-UNLOCK_TASK_NAME = "celery.chord_unlock"
 # The delay between polls stops doubling after this many, if it hasn't reached its limit.
 _MAX_DOUBLINGS = 20
 

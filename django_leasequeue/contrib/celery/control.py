@@ -10,6 +10,7 @@ from celery.backends.base import DisabledBackend
 from celery.platforms import signals as platform_signals
 from celery.utils.functional import maybe_list
 from celery.worker.state import REVOKE_EXPIRES
+from kombu.exceptions import ContentDisallowed, DecodeError
 
 from django_leasequeue.contrib.celery.conf import get_app
 from django_leasequeue.contrib.celery.database import allow_async_callers, get_jobs
@@ -99,7 +100,12 @@ def _revoke_by_stamps(stamps: dict[str, Any], revocation: dict[str, Any]) -> Non
 def _get_message(job: Job) -> TaskMessage:
     fields = JobFields(job.args, job.kwargs, job.meta)
     task_id = (job.group or "").removeprefix(get_group_label(""))
-    return TaskMessage.from_job(get_app(), job.task, task_id, fields)
+    try:
+        return TaskMessage.from_job(get_app(), job.task, task_id, fields)
+    except (ContentDisallowed, DecodeError):
+        # Revoking a job must also work if its serializer is no longer accepted.
+        fields = JobFields([], {}, job.meta)
+        return TaskMessage.from_job(get_app(), job.task, task_id, fields)
 
 
 def _cancel(job: Job, terminate: bool) -> None:

@@ -6,13 +6,14 @@ import os
 import threading
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import cache, partial, wraps
 from typing import Any, ParamSpec, TypeVar
 
 from asgiref.sync import AsyncToSync
-from django.db import close_old_connections, connections, router
+from django.db import close_old_connections, connections, router, transaction
 
+from django_leasequeue.contrib.celery.messages import TaskMessage
 from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
 
@@ -21,6 +22,8 @@ T = TypeVar("T")
 
 # Each of these threads may keep a database connection.
 _MAX_THREADS = 4
+# How long an event loop waits for the thread of async_to_sync() to become free.
+_MAX_WAIT_FOR_THREAD_SECONDS = 5.0
 
 
 def get_jobs() -> JobQuerySet:
@@ -35,24 +38,27 @@ def is_in_transaction() -> bool:
 
 class _ThreadState(threading.local):
     def __init__(self) -> None:
-        # The ids of the last tasks that this thread has sent inside a transaction.
-        self.ids_sent_in_transaction: deque[str] = deque(maxlen=1000)
+        # The task ids of this thread's last sends. A commit empties a send's set.
+        self.uncommitted_ids: deque[set[str]] = deque(maxlen=1000)
 
 
 _thread_state = _ThreadState()
 
 
-def record_send(task_id: str) -> None:
-    """Remember whether this thread sends a task inside a transaction."""
+def record_send(message: TaskMessage) -> None:
+    """Remember which tasks can't run until this thread's transaction has committed."""
     if is_in_transaction():
-        _thread_state.ids_sent_in_transaction.append(task_id)
+        task_ids = message.get_task_ids()
+        _thread_state.uncommitted_ids.append(task_ids)
+        transaction.on_commit(task_ids.clear, using=router.db_for_write(Job))
     else:
-        _thread_state.ids_sent_in_transaction.clear()
+        _thread_state.uncommitted_ids.clear()
 
 
 def is_uncommitted(task_id: str) -> bool:
-    """Return whether this thread's open transaction may be the one that sent the task."""
-    return task_id in _thread_state.ids_sent_in_transaction and is_in_transaction()
+    """Return whether a task waits for this thread's open transaction, or was rolled back."""
+    sends = _thread_state.uncommitted_ids
+    return is_in_transaction() and any(task_id in task_ids for task_ids in sends)
 
 
 def allow_async_callers(function: Callable[P, T]) -> Callable[P, T]:
@@ -82,11 +88,16 @@ def _call_from_event_loop(function: Callable[[], T]) -> T:
     executor: Any = getattr(AsyncToSync.executors, "current", None)
     if executor is not None:
         try:
-            future = executor.submit(contextvars.copy_context().run, function)
+            future: Future[T] = executor.submit(
+                contextvars.copy_context().run, function
+            )
         except RuntimeError:
             pass  # The async_to_sync() call that started this coroutine has returned.
         else:
-            return future.result()
+            # That thread may be busy with code that waits for this event loop in turn.
+            wait([future], _MAX_WAIT_FOR_THREAD_SECONDS)
+            if not future.cancel():
+                return future.result()
     return call_on_separate_connection(function)
 
 
@@ -94,6 +105,8 @@ def call_on_separate_connection(function: Callable[[], T]) -> T:
     """Call the function in another thread, outside the caller's transaction, and wait."""
 
     def call() -> T:
+        # Treat the call like a request, so that CONN_MAX_AGE and health checks apply.
+        close_old_connections()
         try:
             return function()
         finally:

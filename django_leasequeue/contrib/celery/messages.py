@@ -7,6 +7,7 @@ finds it. Celery reuses an id when a task is replaced, so a group may have sever
 
 import json
 from base64 import b64decode, b64encode
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Self
 
@@ -20,9 +21,11 @@ from kombu.utils import json as kombu_json
 # argument holds the serialized body. The other arguments are then only for display and
 # for dedup ids and concurrency keys.
 BODY_KEYWORD = "__celery_body__"
+UNLOCK_TASK_NAME = "celery.chord_unlock"
 _GROUP_PREFIX = "celery:"
 _JSON = "application/json"
 _MAX_DISPLAYED_LENGTH = 200
+_MAX_DISPLAYED_DEPTH = 5
 # Most headers have these values, which aren't stored.
 _DEFAULT_HEADERS: dict[str, Any] = {
     "lang": "py",
@@ -84,6 +87,11 @@ class TaskMessage:
         """Whether other tasks depend on the outcome of this one."""
         return any(self.canvas.values())
 
+    def get_task_ids(self) -> set[str]:
+        """Return the ids of this task and of those that follow it in its canvas."""
+        body = self.args if self.name == UNLOCK_TASK_NAME else None
+        return {self.id, *_find_task_ids([self.canvas, body])}
+
     @classmethod
     def from_published(cls, app: Celery, published: dict[str, Any]) -> Self:
         """Read a message that kombu has prepared for publishing.
@@ -121,8 +129,7 @@ class TaskMessage:
         headers.setdefault("root_id", headers["id"])
         properties = {"correlation_id": headers["id"], **stored.get("properties", {})}
         if BODY_KEYWORD in job.kwargs:
-            data, *content_type = job.kwargs[BODY_KEYWORD]
-            args, kwargs, canvas = _load_body(app, b64decode(data), *content_type)
+            args, kwargs, canvas = load_stored_body(app, job.kwargs[BODY_KEYWORD])
             return cls(headers, properties, args, kwargs, canvas)
         message = cls(headers, properties, job.args, job.kwargs)
         if "canvas" in stored:
@@ -142,14 +149,16 @@ class TaskMessage:
             stored["canvas"] = kombu_json.dumps(self.canvas)
         return JobFields(self.args, self.kwargs, {"celery": stored})
 
-    def to_serialized_job(self) -> JobFields:
+    def to_serialized_job(self, *, is_redacted: bool = False) -> JobFields:
         """Return job fields that can hold any message."""
         data, content_type, encoding = self.body
-        kwargs = {str(name): _to_display(value) for name, value in self.kwargs.items()}
+        # Only values that the job's arguments hold in full are removed from its errors.
+        display = _to_full_display if is_redacted else _to_display
+        kwargs = {str(name): display(value) for name, value in self.kwargs.items()}
         kwargs[BODY_KEYWORD] = [b64encode(data).decode(), content_type, encoding]
         # Store text, because the headers may quote an argument that contains NUL.
         meta = {"celery": json.dumps(self._get_stored_envelope())}
-        return JobFields([*map(_to_display, self.args)], kwargs, meta)
+        return JobFields([*map(display, self.args)], kwargs, meta)
 
     def _get_stored_envelope(self) -> dict[str, Any]:
         implied = {**_DEFAULT_HEADERS, "task": self.name, "root_id": self.headers["id"]}
@@ -188,16 +197,47 @@ def _load_body(app: Celery, data: bytes, content_type: str, encoding: str) -> An
     return serialization.loads(data, content_type, encoding, accept=accept)
 
 
-def _to_display(value: Any) -> Any:
+def load_stored_body(app: Celery, stored: list[str]) -> Any:
+    """Return the args, kwargs and canvas in the value of BODY_KEYWORD."""
+    data, content_type, encoding = stored
+    return _load_body(app, b64decode(data), content_type, encoding)
+
+
+def _find_task_ids(value: Any) -> Iterator[str]:
+    """Yield the ids of the signatures that are nested in a value."""
+    if isinstance(value, dict):
+        options = value.get("options")
+        if isinstance(options, dict) and options.get("task_id"):
+            yield str(options["task_id"])
+        # Skip the arguments, which may be large.
+        value = [item for key, item in value.items() if key != "args"]
+    if isinstance(value, list | tuple):
+        for item in value:
+            yield from _find_task_ids(item)
+
+
+def _to_display(value: Any, max_length: int | None = _MAX_DISPLAYED_LENGTH) -> Any:
     """Return a short value that any job can store, to show in place of an argument."""
     if value is None or type(value) in (bool, int):
         return value
     if type(value) is not str:
         # A default repr() contains an address, which would differ for equal arguments.
         has_str = any("__str__" in vars(cls) for cls in type(value).__mro__[:-1])
-        value = str(value) if has_str else saferepr(value, _MAX_DISPLAYED_LENGTH)
-    text = value[:_MAX_DISPLAYED_LENGTH].replace("\0", "\\x00")
+        value = str(value) if has_str else saferepr(value, max_length)
+    text = value[:max_length].replace("\0", "\\x00")
     return text.encode(errors="backslashreplace").decode()
+
+
+def _to_full_display(value: Any, depth: int = _MAX_DISPLAYED_DEPTH) -> Any:
+    """Like _to_display(), but keep whole strings, also inside containers."""
+    if depth and isinstance(value, dict):
+        return {
+            _to_display(str(key), None): _to_full_display(item, depth - 1)
+            for key, item in value.items()
+        }
+    if depth and isinstance(value, list | tuple | set | frozenset):
+        return [_to_full_display(item, depth - 1) for item in value]
+    return _to_display(value, None)
 
 
 def restore_json_types(value: Any) -> Any:

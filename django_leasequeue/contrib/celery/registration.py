@@ -12,7 +12,7 @@ from django_leasequeue import Rate, Task
 from django_leasequeue.contrib.celery import running
 from django_leasequeue.contrib.celery.backend import JobBackend, uses_job_backend
 from django_leasequeue.contrib.celery.conf import get_app
-from django_leasequeue.contrib.celery.messages import BODY_KEYWORD
+from django_leasequeue.contrib.celery.messages import BODY_KEYWORD, load_stored_body
 from django_leasequeue.extensions import register_task
 from django_leasequeue.worker.context import JobContext
 
@@ -32,7 +32,7 @@ _MIN_RATE_WINDOW_SECONDS = 0.1
 _tasks_by_name: dict[str, tuple[Any, Task[..., Any]]] = {}
 
 
-def is_registered(name: str) -> bool:
+def has_counterpart(name: str) -> bool:
     """Return whether the bridge has registered a task with this name."""
     return name in _tasks_by_name
 
@@ -88,17 +88,23 @@ def _convert_options(celery_task: Any) -> dict[str, Any]:
     if uses_job_backend(celery_task.app):
         options["retention"] = {"succeeded": JobBackend.get_retention(celery_task.app)}
     options |= get_own_options(celery_task)
-    per_second = parse_rate(celery_task.rate_limit)
-    if per_second and not conf.worker_disable_rate_limits:
-        limit = ceil(per_second * _MIN_RATE_WINDOW_SECONDS)
-        key = celery_task.name.replace("{", "{{").replace("}", "}}")
-        rate = Rate(key, limit, per=limit / per_second)
-        options["rate"] = [rate, *_as_list(options.get("rate"))]
+    key = celery_task.name.replace("{", "{{").replace("}", "}}")
+    if rates := add_rate_limit(celery_task, key, options.get("rate")):
+        options["rate"] = rates
     if callable(options.get("dedup")):
-        options["dedup"] = _without_body_keyword(options["dedup"])
+        options["dedup"] = _with_real_arguments(options["dedup"])
     if "redact" in options:
         options["redact"] = _redact_body_too(options["redact"])
     return options
+
+
+def add_rate_limit(celery_task: Any, key: str, rates: Any) -> list[Any]:
+    """Return the option `rate` as a list that also has the task's rate_limit, if any."""
+    per_second = parse_rate(celery_task.rate_limit)
+    if not per_second or celery_task.app.conf.worker_disable_rate_limits:
+        return as_list(rates)
+    limit = ceil(per_second * _MIN_RATE_WINDOW_SECONDS)
+    return [Rate(key, limit, per=limit / per_second), *as_list(rates)]
 
 
 def get_job_timeout(hard_limit: float | None) -> float | None:
@@ -126,15 +132,17 @@ def clean_options(options: Any, allowed: Set[str], owner: str) -> dict[str, Any]
     return {name: value for name, value in options.items() if value is not None}
 
 
-def _as_list(value: Any) -> list[Any]:
+def as_list(value: Any) -> list[Any]:
+    """Return the value of an option that takes one item or several as a list."""
     if value is None:
         return []
     return list(value) if isinstance(value, list | tuple) else [value]
 
 
-def _without_body_keyword(function: Callable[..., Any]) -> Callable[..., Any]:
+def _with_real_arguments(function: Callable[..., Any]) -> Callable[..., Any]:
     def wrapper(*args: Any, **kwargs: Any) -> Any:
-        kwargs.pop(BODY_KEYWORD, None)
+        if BODY_KEYWORD in kwargs:
+            args, kwargs, _ = load_stored_body(get_app(), kwargs[BODY_KEYWORD])
         return function(*args, **kwargs)
 
     return wrapper
@@ -142,7 +150,7 @@ def _without_body_keyword(function: Callable[..., Any]) -> Callable[..., Any]:
 
 def _redact_body_too(redact: Any) -> Any:
     if not callable(redact):
-        return [*_as_list(redact), BODY_KEYWORD]
+        return [*as_list(redact), BODY_KEYWORD]
     return lambda name, value: "…" if name == BODY_KEYWORD else redact(name, value)
 
 

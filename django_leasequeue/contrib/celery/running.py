@@ -34,6 +34,10 @@ from django_leasequeue.hooks import EndedRun
 from django_leasequeue.worker.context import JobContext
 
 _HOSTNAME = default_nodename(None)
+_MAX_UNKNOWN_TASK_TRIES = 10
+_UNKNOWN_TASK_DELAY_SECONDS = 30
+# The ids of the jobs whose outcome Celery knows, but which may still count as timed out.
+_announced_job_ids: set[int] = set()
 # How long to remember that a task was requeued.
 _REQUEUE_SECONDS = 24 * 3600
 
@@ -45,6 +49,10 @@ def run_job(
     app = get_app()
     task = app.tasks.get(name)
     if task is None:
+        # This process has only sent the name. Wait for a deploy, as other workers do.
+        _, claims = context.fence
+        if claims < _MAX_UNKNOWN_TASK_TRIES:
+            raise Snooze(_UNKNOWN_TASK_DELAY_SECONDS)
         raise NotRegistered(name)
     if context.redelivered and not may_run_again(task):
         raise WorkersLost(
@@ -127,7 +135,9 @@ def _run_request(run: Run, task: Any) -> Any:
                 request.id, request.args, request.kwargs, request.request_dict
             )
     except limits.HardLimitReached as interrupt:
+        _announced_job_ids.add(context.job_id)
         request.on_timeout(False, hard_limit)
+        _raise_if_requeued(run)
         raise TimeLimitExceeded(hard_limit) from interrupt
     except limits.Terminated:
         control.announce_revoked(run.message, context.queue, terminated=True)
@@ -142,10 +152,14 @@ def _run_request(run: Run, task: Any) -> Any:
         raise
     finally:
         worker_state.task_ready(request)
+    if context.deadline is not None and clock.now() >= context.deadline:
+        _announced_job_ids.add(context.job_id)
     if info is None:
         request.on_success((0, text, seconds))
     else:
         request.on_failure(value, return_ok=True)
+    for send in run.deferred_sends:
+        send()
     if run.retry is not None:
         send_retry, due_at = run.retry
         if info is not None and info.state == states.RETRY:
@@ -196,6 +210,10 @@ def _end_without_success(run: Run, task: Any, state: str, error: BaseException) 
     if state == states.IGNORED:
         return
     if state == states.RETRY:
+        if not run.deferred_sends:
+            raise Cancel("It raised Celery's Retry, but sent no retry.")
+        if retrying := task_states.get_state_of_run(task.backend, run):
+            task_states.store_outside_run(task.backend, run.message.id, retrying)
         raise Cancel("Its retry is another job of the same group.")
     if run.context.lease_lost:
         run.context.check()
@@ -213,6 +231,9 @@ def announce_lost_run(ended: EndedRun) -> None:
 
     This is each counterpart's on_failure callback. The tracer reports other failures.
     """
+    if ended.job_id in _announced_job_ids:
+        _announced_job_ids.discard(ended.job_id)
+        return
     app = get_app()
     error = task_states.get_celery_exception(ended.error or {})
     task = app.tasks.get(ended.task)
@@ -224,16 +245,27 @@ def announce_lost_run(ended: EndedRun) -> None:
     request = _build_request(task, message, ended.queue)
     if not isinstance(error, WorkerLostError):
         request.on_timeout(False, request.time_limits[0] or task.time_limit)
-    elif task.acks_late and task.reject_on_worker_lost:
-        # Celery would requeue the task forever, but its job has used up MAX_RECOVERIES.
-        task.backend.mark_as_failure(
-            request.id,
-            error,
-            request=Context(request.request_dict),
-            store_result=request.store_errors,
-        )
-    else:
-        try:
-            raise error
-        except WorkerLostError:
-            request.on_failure(ExceptionInfo())
+        return
+    try:
+        raise error
+    except WorkerLostError:
+        info = ExceptionInfo()
+    if not (task.acks_late and task.reject_on_worker_lost):
+        request.on_failure(info)
+        return
+    # Celery would requeue the task forever, but its job has used up MAX_RECOVERIES.
+    task.backend.mark_as_failure(
+        request.id,
+        error,
+        request=Context(request.request_dict),
+        store_result=request.store_errors,
+    )
+    signals.task_failure.send(
+        sender=task,
+        task_id=request.id,
+        exception=error,
+        args=request.args,
+        kwargs=request.kwargs,
+        traceback=info.traceback,
+        einfo=info,
+    )

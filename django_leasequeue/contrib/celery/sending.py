@@ -1,6 +1,8 @@
 """Dispatch a Celery message as a job."""
 
-from datetime import datetime
+import json
+from dataclasses import asdict
+from datetime import UTC, datetime
 from functools import partial
 from importlib import import_module
 from typing import Any
@@ -8,7 +10,9 @@ from uuid import uuid4
 
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from django.core.exceptions import ImproperlyConfigured
+from django.db import connections
 
+from django_leasequeue import Concurrency, Rate
 from django_leasequeue.contrib.celery import control, registration, task_states
 from django_leasequeue.contrib.celery.conf import get_app, to_job_priority
 from django_leasequeue.contrib.celery.database import (
@@ -18,7 +22,11 @@ from django_leasequeue.contrib.celery.database import (
     is_in_transaction,
     record_send,
 )
-from django_leasequeue.contrib.celery.messages import TaskMessage, get_group_label
+from django_leasequeue.contrib.celery.messages import (
+    BODY_KEYWORD,
+    TaskMessage,
+    get_group_label,
+)
 from django_leasequeue.contrib.celery.runs import Run, get_current_run
 from django_leasequeue.exceptions import JobRunAborted, UnknownTask
 from django_leasequeue.extensions import get_setting
@@ -26,6 +34,9 @@ from django_leasequeue.managers import Dispatch
 
 # The options of a job that apply_async(leasequeue={...}) can set.
 SEND_OPTIONS = frozenset({"dedup", "concurrency", "rate"})
+# The options that also apply to a retry, and the message's property that stores them.
+_LIMIT_CLASSES: dict[str, Any] = {"concurrency": Concurrency, "rate": Rate}
+_LIMITS_PROPERTY = "leasequeue_limits"
 # The headers that may differ between two attempts of one job.
 _PER_ATTEMPT_HEADERS = frozenset(
     {"argsrepr", "kwargsrepr", "eta", "ignore_result", "origin", "parent_id", "retries"}
@@ -43,11 +54,22 @@ def send(message: TaskMessage, queue: str) -> None:
         if _is_retry_of_job(message, queue, run):
             run.retry = partial(_dispatch, message, queue), _get_time(message, "eta")
             return
-    if is_in_transaction() and not get_setting("CELERY_SEND_IN_TRANSACTION"):
-        call_on_separate_connection(partial(_dispatch, message, queue))
-    else:
-        record_send(message.id)
+        if run.message.id in message.get_task_ids():
+            # self.retry() and self.replace() raise an exception after their send. Inside
+            # atomic(), that would roll the send back and lose the task.
+            run.deferred_sends.append(partial(_dispatch, message, queue))
+            return
+    if not is_in_transaction() or get_setting("CELERY_SEND_IN_TRANSACTION"):
+        record_send(message)
         _dispatch(message, queue)
+    elif connections[get_jobs().db].vendor == "sqlite":
+        raise ImproperlyConfigured(
+            "On SQLite, a task can't be sent outside the open transaction, because there "
+            "is only one writer at a time. Remove "
+            "LEASEQUEUE['CELERY_SEND_IN_TRANSACTION'], or use delay_on_commit()."
+        )
+    else:
+        call_on_separate_connection(partial(_dispatch, message, queue))
 
 
 def _is_retry_of_job(message: TaskMessage, queue: str, run: Run) -> bool:
@@ -70,11 +92,14 @@ def _is_retry_of_job(message: TaskMessage, queue: str, run: Run) -> bool:
         pk=run.context.job_id, max_attempts__gt=run.context.attempt
     )
     job = jobs.only("args", "kwargs").first()
-    return job is not None and any(
-        # Unlike ==, repr() distinguishes 1 from True.
-        fields is not None and repr(fields[:2]) == repr((job.args, job.kwargs))
-        for fields in (message.to_plain_job(), message.to_serialized_job())
-    )
+    if job is None:
+        return False
+    if BODY_KEYWORD in job.kwargs:
+        body = message.to_serialized_job().kwargs[BODY_KEYWORD]
+        return body == job.kwargs[BODY_KEYWORD]
+    fields = message.to_plain_job()
+    # Unlike ==, repr() distinguishes 1 from True.
+    return fields is not None and repr(fields[:2]) == repr((job.args, job.kwargs))
 
 
 def _get_lasting_headers(message: TaskMessage) -> dict[str, Any]:
@@ -92,7 +117,7 @@ def _dispatch(message: TaskMessage, queue: str) -> None:
     options = _get_dispatch_options(message)
     if message.name not in get_app().tasks:
         import_module(registration.TASK_MODULE)
-    if message.name in get_app().tasks or registration.is_registered(message.name):
+    if message.name in get_app().tasks or registration.has_counterpart(message.name):
         dispatch = _dispatch_celery_task(message, queue, options)
     else:
         try:
@@ -116,7 +141,39 @@ def _get_dispatch_options(message: TaskMessage) -> dict[str, Any]:
         # An errback or a signal handler's task may read the result of the running task,
         # which is only stored when its job has finished.
         options.update(after=run.context.job_id, even_if_failed=True)
+    if run is not None and (message.id, message.name) == (
+        run.message.id,
+        run.message.name,
+    ):
+        options = _load_limits(run.message) | options
+    _store_limits(message, options)
     return options
+
+
+def _store_limits(message: TaskMessage, options: dict[str, Any]) -> None:
+    """Keep the concurrency keys and rates of a send, for a retry that needs a new job."""
+    limits = {
+        name: [
+            asdict(item) if isinstance(item, cls) else item
+            for item in registration.as_list(options[name])
+        ]
+        for name, cls in _LIMIT_CLASSES.items()
+        if name in options
+    }
+    if limits:
+        # The dispatch reports an invalid value.
+        message.properties[_LIMITS_PROPERTY] = json.dumps(limits, default=repr)
+
+
+def _load_limits(message: TaskMessage) -> dict[str, Any]:
+    limits = json.loads(message.properties.get(_LIMITS_PROPERTY, "{}"))
+    return {
+        name: [
+            _LIMIT_CLASSES[name](**item) if isinstance(item, dict) else item
+            for item in items
+        ]
+        for name, items in limits.items()
+    }
 
 
 def _get_time(message: TaskMessage, header: str) -> datetime | None:
@@ -134,7 +191,11 @@ def _dispatch_celery_task(
     hard_limit, _ = message.headers.get("timelimit") or (None, None)
     if hard_limit:
         options["timeout"] = registration.get_job_timeout(hard_limit)
-    own_options = registration.get_own_options(get_app().tasks.get(message.name))
+    celery_task = get_app().tasks.get(message.name)
+    if "rate" in options and celery_task is not None:
+        rates = options["rate"]
+        options["rate"] = registration.add_rate_limit(celery_task, message.name, rates)
+    own_options = registration.get_own_options(celery_task)
     if "redact" in own_options:
         message.headers.update(argsrepr="(redacted)", kwargsrepr="(redacted)")
     if ("dedup" in options or "dedup" in own_options) and _is_continuation(message):
@@ -152,7 +213,7 @@ def _dispatch_celery_task(
             # Any other cause than the arguments makes the next dispatch raise too.
             if hasattr(error, "leasequeue_job_id"):
                 raise
-    fields = message.to_serialized_job()
+    fields = message.to_serialized_job(is_redacted="redact" in own_options)
     return dispatch(task, fields.args, fields.kwargs, meta=fields.meta, **options)
 
 
@@ -186,6 +247,9 @@ def _dispatch_converted_task(
         options["priority"] = to_job_priority(priority)
     if expires := _get_time(message, "expires"):
         options["expires"] = expires
+        if options["run_at"] is not None and expires <= options["run_at"]:
+            # Celery accepts such a message, and revokes its task.
+            options.update(run_at=None, expires=datetime.fromtimestamp(0, UTC))
     if limits := [limit for limit in message.headers.get("timelimit") or () if limit]:
         options["timeout"] = min(limits)
     return get_jobs().dispatch(message.name, message.args, message.kwargs, **options)
