@@ -18,4 +18,8 @@ INSTALLED_APPS = [
 ]
 LEASEQUEUE = {"CELERY_APP": "tests.celery.shop.celery.app", **base.LEASEQUEUE}
 CELERY_BROKER_URL = CELERY_RESULT_BACKEND = "leasequeue://"
+# Worker processes serve no pages, and start faster without the admin.
+if "LEASEQUEUE_TEST_NAMES" in os.environ:
+    INSTALLED_APPS = [name for name in INSTALLED_APPS if "django.contrib" not in name]
+    del MIDDLEWARE, TEMPLATES, ROOT_URLCONF  # noqa: F821
 globals().update(json.loads(os.environ.get("LEASEQUEUE_TEST_CELERY", "{}")))

@@ -4,9 +4,11 @@ import asyncio
 
 import pytest
 from celery import chain, chord, group
+from django.test import TestCase
 
 from django_leasequeue.models import Job
-from tests.celery.shop.tasks import add, retry_until, total
+from django_leasequeue.testing import assert_dispatched, capture_jobs
+from tests.celery.shop.tasks import add, echo, retry_until, total
 
 pytestmark = pytest.mark.django_db
 
@@ -20,6 +22,8 @@ def test_task_has_run_when_delay_returns():
     assert add.delay(1, 2).get() == 3
     assert add.apply_async((1, 3), countdown=60).get() == 4
     assert retry_until.delay(2, countdown=60).get() == 2
+    assert retry_until.delay(2, queue="other").get() == 2
+    assert echo.delay(b"\xff").get() == b"\xff"
 
 
 def test_canvas_has_run_when_it_is_sent():
@@ -55,3 +59,25 @@ def test_send_from_async_code():
         return add.delay(1, 2)
 
     assert asyncio.run(send()).get(timeout=5) == 3
+
+
+class AsyncTests(TestCase):
+    async def test_chord_in_an_async_test(self):
+        assert chord([echo.s(1), echo.s(2)], total.s()).delay().get() == 3
+
+
+@pytest.mark.parametrize("mode", [False, "eager"])
+def test_capture_jobs_sees_sends_and_sends_on_commit(settings, mode):
+    settings.LEASEQUEUE = {**settings.LEASEQUEUE, "IMMEDIATE": mode}
+    with capture_jobs() as jobs:
+        add.apply_async((1, 2), queue="sums")
+        echo.delay_on_commit(value="a")
+
+    assert [job.task for job in jobs] == [add.name, echo.name]
+    assert_dispatched(add.name, [1, 2], jobs=jobs, queue="sums")
+    assert_dispatched(echo.name, kwargs={"value": "a"}, jobs=jobs)
+
+
+def test_task_always_eager_stores_no_job(configure):
+    configure(task_always_eager=True)
+    assert (add.delay(1, 2).get(), Job.objects.exists()) == (3, False)

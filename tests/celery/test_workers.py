@@ -1,13 +1,190 @@
-"""Celery tasks in real worker processes."""
+"""Celery tasks in real worker processes: crashes, shutdowns, limits and signals."""
+
+import os
+import re
+import signal
 
 import pytest
-from celery import chord
+from celery.exceptions import TimeLimitExceeded, WorkerLostError
+from django.test import RequestFactory
 
-from tests.celery.shop.tasks import add, total
+from django_leasequeue.models import Job
+from django_leasequeue.views import MetricsView
+from tests.celery.helpers import get_job
+from tests.celery.shop import worker_tasks
+from tests.celery.shop.tasks import add
+from tests.celery.shop.worker_tasks import announce, wait, wait_with_acks_late
+from tests.support.helpers import DEADLINE, eventually
+from tests.support.workers import expire_leases
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
 
-def test_worker_runs_a_chord(celery_worker):
-    celery_worker("--processes", 1)
-    assert chord([add.s(1, 1), add.s(2, 2)], total.s())().get(timeout=120) == 6
+@pytest.fixture
+def start_worker(celery_worker):
+    def start(*arguments, processes=1, **options):
+        return celery_worker(
+            f"--processes={processes}",
+            *arguments,
+            celery=worker_tasks.SETTINGS,
+            **options,
+        )
+
+    return start
+
+
+@pytest.fixture
+def errback(announcement):
+    """Return a signature that announces the word "errback"."""
+    return announce.si(announcement.path, "errback")
+
+
+def wait_for_pids(announcement, count):
+    """Return the pid of each of the next `count` tasks that start, by its word."""
+    lines = [announcement.wait().split() for _ in range(count)]
+    return {word: int(pid) for pid, word in lines}
+
+
+def get_error(result):
+    return type(result.get(DEADLINE, propagate=False))
+
+
+def test_each_process_runs_one_task_at_a_time(start_worker, announcement):
+    """This also checks the signals of the processes, and the task's name in the metrics."""
+    words = ["a", "b", "c"]
+    results = [worker_tasks.keep_state.delay(announcement.path, word) for word in words]
+    worker = start_worker("--drain", processes=2)
+
+    pids = wait_for_pids(announcement, 2).values()
+    assert len(set(pids)) == Job.objects.running().count() == 2
+    announcement.release(3)
+    assert worker.wait() == 0
+
+    assert [result.get() for result in results] == words
+    assert sorted(
+        re.findall(r"worker_process_(\w+) in (\d+)", worker.output)
+    ) == sorted((name, str(pid)) for name in ("init", "shutdown") for pid in pids)
+    request = RequestFactory().get("/", headers={"Authorization": f"Bearer {'t' * 16}"})
+    metrics = MetricsView.as_view(token="t" * 16)(request).content.decode()
+    assert f'task="{worker_tasks.keep_state.name}"' in metrics
+
+
+def test_crash_fails_only_its_own_task(start_worker, announcement, errback):
+    finished = [add.delay(1, number) for number in range(5)]
+    victim = wait.apply_async((announcement.path, "victim"), link_error=errback)
+    neighbour = wait.delay(announcement.path, "neighbour")
+    waiting = [add.delay(1, number) for number in range(5)]
+    start_worker(processes=2)
+
+    os.kill(wait_for_pids(announcement, 2)["victim"], signal.SIGKILL)
+    assert announcement.wait() == "errback"
+    announcement.release()
+
+    assert (get_error(victim), neighbour.get(DEADLINE)) == (
+        WorkerLostError,
+        "neighbour",
+    )
+    assert [result.get(DEADLINE) for result in finished + waiting] == [
+        1,
+        2,
+        3,
+        4,
+        5,
+    ] * 2
+    assert announcement.is_silent()
+
+
+@pytest.mark.slow
+def test_task_with_acks_late_runs_again_after_a_crash(start_worker, announcement):
+    result = wait_with_acks_late.delay(announcement.path, "task")
+    start_worker()
+
+    os.kill(wait_for_pids(announcement, 1)["task"], signal.SIGKILL)
+    announcement.wait()
+    announcement.release()
+    assert (result.get(DEADLINE), get_job(result).recoveries) == ("task", 1)
+
+
+@pytest.mark.parametrize(
+    "ending", ["shutdown timeout", pytest.param("kill", marks=pytest.mark.slow)]
+)
+def test_only_a_task_with_acks_late_runs_again_in_the_next_worker(
+    start_worker, announcement, errback, ending
+):
+    once = wait.apply_async((announcement.path, "once"), link_error=errback)
+    again = wait_with_acks_late.delay(announcement.path, "again")
+    first = start_worker(processes=2, settings={"SHUTDOWN_TIMEOUT": 0.1})
+    wait_for_pids(announcement, 2)
+    if ending == "kill":
+        first.kill()
+        expire_leases(Job.objects.all())
+    else:
+        first.send(signal.SIGTERM)
+        first.wait()
+        assert not Job.objects.running().exists()
+
+    announcement.release(2)
+    start_worker()
+    words = {announcement.wait().split()[-1] for _ in range(2)}
+
+    assert words == {"again", "errback"}
+    assert (get_error(once), again.get(DEADLINE)) == (WorkerLostError, "again")
+    assert announcement.is_silent()
+
+
+@pytest.mark.slow
+def test_shutdown_waits_for_a_running_task(start_worker, announcement):
+    running, waiting = wait.delay(announcement.path, "done"), add.delay(1, 2)
+    worker = start_worker()
+    announcement.wait()
+    worker.send(signal.SIGTERM)
+    worker.wait_for("topping")
+    announcement.release()
+
+    assert (worker.wait(), running.get(DEADLINE)) == (0, "done")
+    assert get_job(waiting).status in ("pending", "succeeded")
+
+
+def test_soft_limit_and_terminate_end_a_blocking_call(start_worker, announcement):
+    limited = worker_tasks.sleep_beyond_soft_limit.delay()
+    revoked = wait_with_acks_late.delay(announcement.path, "revoked")
+    start_worker()
+    assert limited.get(DEADLINE) == "cleaned up"
+
+    announcement.wait()
+    revoked.revoke(terminate=True)
+    eventually(revoked.ready)
+    assert (revoked.state, get_job(revoked).status) == ("REVOKED", "cancelled")
+
+
+@pytest.mark.slow
+def test_task_that_cannot_be_interrupted_is_killed_at_its_hard_limit(
+    start_worker, announcement, errback
+):
+    result = worker_tasks.refuse_to_stop.apply_async(
+        (announcement.path,), link_error=errback
+    )
+    worker = start_worker(env={"LEASEQUEUE_TEST_GRACE": "1"})
+    pid = int(announcement.wait())
+
+    assert (announcement.wait(), get_error(result)) == ("errback", TimeLimitExceeded)
+    assert pid not in worker.children()
+    assert add.delay(1, 2).get(DEADLINE) == 3
+    assert announcement.is_silent()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "arguments", [[], ["--in-process"]], ids=["child", "in-process"]
+)
+def test_states_of_a_running_task_reach_other_processes(
+    start_worker, announcement, arguments
+):
+    result = worker_tasks.report_progress.delay(announcement.path)
+    start_worker(*arguments)
+
+    for state in ("STARTED", "PROGRESS"):
+        announcement.wait()
+        eventually(lambda state=state: result.state == state)
+        announcement.release()
+    assert result.get(DEADLINE) is None

@@ -1,0 +1,67 @@
+"""Celery tasks for the tests of real workers, which load them through `imports`."""
+
+import os
+import time
+from unittest import mock
+
+from celery import signals
+from celery.exceptions import SoftTimeLimitExceeded
+
+from django_leasequeue.contrib.celery import limits
+from tests.celery.shop.celery import app
+from tests.support.helpers import DEADLINE
+from tests.tasks import _append, announce_then_wait
+
+SETTINGS = {"CELERY_IMPORTS": [__name__]}
+
+
+@signals.worker_process_init.connect
+@signals.worker_process_shutdown.connect
+def print_signal(signal, **kwargs):
+    print(f"{signal.name} in {os.getpid()}", flush=True)
+
+
+@app.task(shared=False)
+def wait(path, word):
+    return announce_then_wait(path, word)
+
+
+@app.task(shared=False, acks_late=True)
+def wait_with_acks_late(path, word):
+    return announce_then_wait(path, word)
+
+
+@app.task(shared=False)
+def announce(path, word):
+    _append(path, word)
+
+
+@app.task(shared=False, bind=True)
+def keep_state(self, path, word):
+    self.word = word
+    announce_then_wait(path, word)
+    return self.word
+
+
+@app.task(shared=False, bind=True, track_started=True)
+def report_progress(self, path):
+    announce_then_wait(path)
+    self.update_state(state="PROGRESS", meta={"current": 1, "total": 2})
+    announce_then_wait(path)
+
+
+@app.task(shared=False, soft_time_limit=3600)
+def sleep_beyond_soft_limit():
+    try:
+        later = limits.clock.now() + 3600
+        with mock.patch.object(limits, "clock", mock.Mock(now=lambda: later)):
+            time.sleep(10 * DEADLINE)
+    except SoftTimeLimitExceeded:
+        return "cleaned up"
+
+
+@app.task(shared=False, time_limit=3)
+def refuse_to_stop(path):
+    _append(path, str(os.getpid()))
+    # No signal handler runs during this call.
+    sum(range(10**15))

@@ -1,0 +1,141 @@
+"""Time limits and revoke(terminate=True), in the test's process. See also test_workers.py."""
+
+import time
+from contextlib import suppress
+from types import SimpleNamespace
+
+import pytest
+from celery import signals
+from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
+
+from django_leasequeue import clock
+from django_leasequeue.contrib.celery import limits, registration
+from django_leasequeue.contrib.celery.runs import get_current_run
+from django_leasequeue.models import Job
+from tests.celery.helpers import get_job, run_all
+from tests.celery.shop.tasks import echo
+from tests.support.helpers import DEADLINE, eventually
+
+pytestmark = pytest.mark.django_db
+
+
+@pytest.fixture(autouse=True)
+def poll_often(monkeypatch):
+    monkeypatch.setattr(limits, "_POLL_SECONDS", 0.005)
+
+
+@pytest.fixture
+def work_for(monkeypatch):
+    """Return a function that lets seconds pass, and runs until it is interrupted."""
+    fake = SimpleNamespace(seconds=0, now=lambda: fake.seconds)
+    monkeypatch.setattr(limits, "clock", fake)
+
+    def work_for(seconds):
+        fake.seconds += seconds
+        run_until_interrupted()
+
+    return work_for
+
+
+def run_until_interrupted():
+    deadline = time.monotonic() + DEADLINE
+    while time.monotonic() < deadline:
+        time.sleep(0.001)
+    pytest.fail("The task was not interrupted.")
+
+
+@pytest.mark.parametrize("source", ["task", "call", "settings"])
+def test_task_can_catch_the_soft_limit_and_succeed(
+    configure, celery_task, work_for, source
+):
+    limit = {"soft_time_limit": 600}
+    configure(task_soft_time_limit=600 if source == "settings" else 9000)
+
+    @celery_task(**(limit if source == "task" else {}))
+    def export():
+        try:
+            work_for(600)
+        except SoftTimeLimitExceeded:
+            return "partial"
+
+    result = export.apply_async(**(limit if source == "call" else {}))
+    assert (run_all(), result.get()) == (["succeeded"], "partial")
+
+
+def test_soft_limit_that_is_not_caught_fails_the_task(celery_task, work_for):
+    @celery_task(soft_time_limit=600)
+    def export():
+        work_for(600)
+
+    result = export.delay()
+    assert (run_all(), type(result.result)) == (["failed"], SoftTimeLimitExceeded)
+
+
+def test_soft_limit_can_cause_a_retry(celery_task, work_for):
+    @celery_task(bind=True, soft_time_limit=600, autoretry_for=[SoftTimeLimitExceeded])
+    def export(self):
+        return self.request.retries or work_for(600)
+
+    export.delay()
+    assert run_all() == ["to be retried", "succeeded"]
+
+
+@pytest.mark.parametrize("acks_late", [False, True])
+def test_hard_limit_stops_a_task_that_catches_exceptions(
+    celery_task, work_for, acks_late
+):
+    @celery_task(soft_time_limit=600, time_limit=900, acks_late=acks_late)
+    def export():
+        for seconds in (600, 300, 1):
+            with suppress(Exception):
+                work_for(seconds)
+
+    result = export.apply_async(link_error=echo.si("errback"))
+    assert run_all() == ["failed", "succeeded"]
+    assert (type(result.result), result.result.args) == (TimeLimitExceeded, (900,))
+
+
+def test_hard_limit_of_a_call_extends_that_of_the_task(celery_task):
+    @celery_task(time_limit=60)
+    def get_seconds_left():
+        return get_current_run().context.deadline - clock.now()
+
+    result = get_seconds_left.apply_async(time_limit=9000)
+    run_all()
+    assert result.get() > 61
+
+
+def test_errback_is_called_once_if_the_job_times_out_too(celery_task, monkeypatch):
+    """The worker raises JobTimeout in a task that has outlived its hard limit."""
+    monkeypatch.setattr(registration, "get_job_timeout", lambda hard: hard and 0.01)
+
+    @celery_task(time_limit=900)
+    def export():
+        eventually(lambda: clock.now() > get_current_run().context.deadline)
+        raise OSError
+
+    result = export.apply_async(link_error=echo.si("errback"))
+    run_all()
+    assert get_job(result).errors[0]["exception_class"].endswith("JobTimeout")
+    assert Job.objects.filter(task=echo.name).count() == 1
+
+
+@pytest.mark.django_db(transaction=True)
+def test_terminate_interrupts_a_running_task(app, celery_task, receive):
+    calls = receive(signals.task_revoked)
+
+    @celery_task(bind=True)
+    def export(self, signal):
+        app.control.revoke(self.request.id, terminate=True, signal=signal)
+        assert get_job(self.request).cancel_requested_at
+        try:
+            # A worker does this when it notices the request.
+            get_current_run().context.cancel()
+            run_until_interrupted()
+        except SoftTimeLimitExceeded:
+            return "cleaned up"
+
+    terminated, warned = export.delay("SIGTERM"), export.delay("SIGUSR1")
+    assert run_all() == ["cancelled", "succeeded"]
+    assert (terminated.state, warned.get()) == ("REVOKED", "cleaned up")
+    assert [call["terminated"] for call in calls] == [True]

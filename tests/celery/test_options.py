@@ -1,0 +1,303 @@
+"""This package's features on a Celery task: rates, dedup, concurrency, redact and reports."""
+
+from datetime import timedelta
+from io import StringIO
+from uuid import uuid4
+
+import pytest
+from celery import chord, signature
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import call_command
+from django.urls import reverse
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+from django_leasequeue import Concurrency, Rate
+from django_leasequeue.contrib.celery import registration
+from django_leasequeue.models import Job
+from django_leasequeue.monitoring import tracing
+from django_leasequeue.tasks import registry
+from django_leasequeue.testing import run_jobs
+from tests.celery.helpers import get_job, get_statuses, run_all
+from tests.celery.shop.tasks import add, echo, fail, retry_until, total
+from tests.support.job_rows import claim, temporary_task
+
+pytestmark = pytest.mark.django_db
+HOUR = 3600
+
+
+def synchronise(tenant_id, page=1):
+    return page
+
+
+def claim_all():
+    """Start every job that its limits allow, and return the jobs' arguments."""
+    return [Job.objects.get(pk=job.id).args for job in claim()]
+
+
+def call(*arguments):
+    call_command(*map(str, arguments), stdout=(output := StringIO()))
+    return output.getvalue()
+
+
+# rate_limit
+
+
+def test_rate_limit_spaces_the_starts(celery_task):
+    limited = celery_task(rate_limit="2/h")(synchronise)
+    for tenant_id in range(3):
+        limited.delay(tenant_id)
+
+    assert len(run_jobs(through=0.4 * HOUR)) == 1
+    assert len(run_jobs(through=1.2 * HOUR)) == 2
+
+
+@pytest.mark.parametrize(
+    ("settings_", "runs"),
+    [
+        ({"task_default_rate_limit": "1/h"}, 1),
+        ({"task_annotations": {"*": {"rate_limit": "1/h"}}}, 1),
+        ({"task_default_rate_limit": "1/h", "worker_disable_rate_limits": True}, 2),
+    ],
+    ids=["default", "annotation", "disabled"],
+)
+def test_rate_limit_in_the_settings(configure, celery_task, settings_, runs):
+    configure(**settings_)
+    limited = celery_task(synchronise)
+    limited.delay(1), limited.delay(2)
+    assert len(run_jobs()) == runs
+
+
+def test_rate_of_a_send_does_not_lift_the_rate_limit(celery_task):
+    limited = celery_task(rate_limit="1/h")(synchronise)
+    limited.delay(1)
+    limited.apply_async((2,), leasequeue={"rate": Rate("api", 100, per=1)})
+    assert len(run_jobs()) == 1
+
+
+# dedup, concurrency and rate
+
+
+def test_duplicate_is_skipped_and_shares_the_result(celery_task):
+    options = {"dedup": lambda tenant_id, page=1: f"sync:{tenant_id}"}
+    task = celery_task(leasequeue=options)(synchronise)
+    results = [task.delay(7), task.delay(tenant_id=7, page=2), task.delay(8, 3)]
+
+    assert run_all() == ["succeeded"] * 2
+    assert [result.get() for result in results] == [1, 1, 3]
+
+
+def test_dedup_function_gets_the_real_arguments_of_a_pickle(configure, celery_task):
+    configure(accept_content=["pickle", "json"])
+    options = {"dedup": lambda tenant: f"sync:{tenant['id']}"}
+    task = celery_task(leasequeue=options, serializer="pickle")(synchronise)
+    task.delay({"id": 7, "name": "a"}), task.delay({"id": 7}), task.delay({"id": 8})
+    assert Job.objects.count() == 2
+
+
+def test_dedup_id_of_a_send():
+    for value in (1, 2):
+        echo.apply_async((value,), leasequeue={"dedup": "once"})
+    assert [run.job.result for run in run_jobs()] == [1]
+
+
+def test_dedup_id_does_not_skip_work_that_other_tasks_wait_for(celery_task):
+    task = celery_task(leasequeue={"dedup": "sync"})(synchronise)
+    task.delay(7)
+    chained = (task.s(7, 2) | echo.s()).delay()
+    summed = chord([task.s(7, 3), task.s(7, 4)], total.s()).delay()
+    run_all()
+    assert (chained.get(), summed.get()) == (2, 7)
+
+
+def test_dedup_id_does_not_skip_a_retry(celery_task):
+    @celery_task(bind=True, leasequeue={"dedup": "sync"})
+    def fetch(self, page):
+        return page if page == 2 else self.retry(args=[2])
+
+    result = fetch.delay(1)
+    run_all()
+    assert result.get() == 2
+
+
+def test_errback_can_have_a_dedup_id():
+    errback = echo.si("errback").set(leasequeue={"dedup": "alert"}, countdown=60)
+    fail.apply_async(link_error=errback), fail.apply_async(link_error=errback)
+    assert run_all() == ["failed", "failed", "succeeded"]
+
+
+@pytest.mark.parametrize("bind", [False, True])
+def test_concurrency_key_is_built_from_the_arguments(celery_task, bind):
+    def bound(self, tenant_id):
+        pass
+
+    function = bound if bind else synchronise
+    options = {"concurrency": "tenant:{tenant_id}"}
+    task = celery_task(name="sync", bind=bind, leasequeue=options)(function)
+    for tenant_id in (7, 7, 8):
+        task.delay(tenant_id)
+    assert claim_all() == [[7], [8]]
+
+
+def test_options_in_task_annotations(configure, celery_task):
+    rate = Rate("tenant:{tenant_id}", 1, per=timedelta(hours=1))
+    configure(task_annotations={"sync": {"leasequeue": {"rate": rate}}})
+    task = celery_task(name="sync")(synchronise)
+    for tenant_id in (7, 7, 8):
+        task.delay(tenant_id)
+    assert claim_all() == [[7], [8]]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"concurrency": "api"},
+        {"concurrency": [Concurrency("api"), "other"]},
+        {"rate": Rate("api", 1, per=HOUR)},
+    ],
+    ids=["key", "keys", "rate"],
+)
+def test_limits_of_a_send_also_hold_for_a_retry_that_is_a_new_job(options):
+    retry_until.apply_async((1,), {"queue": "other"}, leasequeue=options)
+    run_all(through=0)
+
+    first, retry = Job.objects.order_by("pk").values("concurrency_key", "limits")
+    assert first == retry
+    assert any(first.values())
+
+
+@pytest.mark.parametrize("options", [{"timeout": 5}, "dedup"])
+def test_unknown_option_is_refused(celery_task, options):
+    with pytest.raises(TypeError, match="concurrency, dedup, rate"):
+        add.apply_async((1, 2), leasequeue=options)
+    with pytest.raises(TypeError, match="concurrency, dedup, rate"):
+        celery_task(leasequeue=options)(synchronise).delay(1)
+
+
+# redact
+
+SECRET = "hunter2-" * 30
+
+
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+@pytest.mark.parametrize(
+    "redact",
+    [["token", "return"], lambda name, value: value if name == "user" else "…"],
+    ids=["names", "function"],
+)
+def test_redacted_values_are_shown_nowhere(
+    configure, celery_task, admin_client, serializer, redact
+):
+    configure(accept_content=["json", "pickle"], result_extended=True)
+
+    @celery_task(bind=True, serializer=serializer, leasequeue={"redact": redact})
+    def log_in(self, user, token):
+        self.update_state(state="PROGRESS", meta={"token": token})
+        if not self.request.retries:
+            self.retry(exc=OSError(f"refused {token}"))
+        if user == "bob":
+            raise KeyError(token["key"])
+        return token
+
+    results = [log_in.delay("ann", SECRET), log_in.delay("bob", token={"key": SECRET})]
+    run_all()
+
+    assert results[0].get() == results[1].result.args[0] == SECRET
+    pages = [admin_client.get(reverse("admin:leasequeue_job_changelist")).text]
+    for job in Job.objects.all():
+        url = reverse("admin:leasequeue_job_change", args=[job.pk])
+        pages += [admin_client.get(url).text, call("jobs", "show", job.pk)]
+        pages.append(call("jobs", "show", job.pk, "--json"))
+        assert all(job.args[0] in page for page in pages[-3:])
+        if "__celery_body__" in job.kwargs:
+            assert job.kwargs["__celery_body__"][0][:40] not in "".join(pages)
+    assert "hunter2" not in "".join(pages)
+
+
+# A task that was converted to @task
+
+
+@pytest.fixture
+def convert(app, celery_task):
+    """Return a function that replaces a Celery task with one of ours, as a deploy would."""
+
+    def convert(name, function, **options):
+        del app.tasks[name], registration._tasks_by_name[name]
+        del registry._tasks_by_name[name]
+        return temporary_task(function, name=name, **options)
+
+    return convert
+
+
+def test_converted_task_runs_old_jobs_and_sends_by_name(app, celery_task, convert):
+    tenant_id = uuid4()
+    waiting = celery_task(name="sync")(synchronise).delay(tenant_id, page=2)
+
+    with convert("sync", lambda tenant_id, page: [tenant_id, page], queue="sync"):
+        sent = app.send_task("sync", (tenant_id, 3))
+        linked = (echo.s(tenant_id) | signature("sync", (4,))).delay()
+        assert get_job(sent).queue == "sync"
+        run_jobs()
+
+    results = [result.get() for result in (waiting, sent, linked)]
+    assert results == [[tenant_id, page] for page in (2, 3, 4)]
+
+
+def test_converted_task_has_a_state_after_a_failure_or_expiry(
+    app, celery_task, convert
+):
+    celery_task(name="sync")(synchronise).delay(1).revoke()
+
+    with convert("sync", lambda: 1 / 0, max_attempts=1):
+        failed = app.send_task("sync")
+        expired = app.send_task("sync", countdown=60, expires=30)
+        run_all()
+
+    assert (type(failed.result), expired.state) == (ZeroDivisionError, "REVOKED")
+
+
+def test_converted_task_cannot_continue_a_canvas(celery_task, convert):
+    celery_task(name="sync")(synchronise).delay(1).revoke()
+    with (
+        convert("sync", lambda: None),
+        pytest.raises(ImproperlyConfigured, match="canvas"),
+    ):
+        (signature("sync") | echo.s()).delay()
+    assert get_statuses() == ["cancelled"]
+
+
+# Reports
+
+
+def test_task_has_its_own_name_in_the_admin_and_in_commands(admin_client):
+    result, _ = add.delay(1, 2), echo.delay(1)
+    url = reverse("admin:leasequeue_job_changelist")
+
+    for query in ({"q": result.id}, {"task": add.name}):
+        response = admin_client.get(url, query)
+        assert list(response.context["cl"].result_list) == [get_job(result)]
+        assert add.name in response.text
+    assert add.name in call("jobs", "show", get_job(result).pk)
+
+
+def test_why_names_the_task_whose_rate_limit_holds_a_job_back(celery_task):
+    limited = celery_task(name="shop.sync", rate_limit="1/h")(synchronise)
+    _, waiting = limited.delay(1), limited.delay(2)
+    claim()
+    assert "shop.sync" in call("jobs", "why", get_job(waiting).pk)
+
+
+def test_task_has_its_own_name_in_traces(settings, monkeypatch):
+    settings.LEASEQUEUE = {**settings.LEASEQUEUE, "TRACING": True}
+    provider, exporter = TracerProvider(shutdown_on_exit=False), InMemorySpanExporter()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    monkeypatch.setattr(tracing, "_tracer", provider.get_tracer("test"))
+
+    (add.s(1, 2) | echo.s()).delay()
+    run_jobs()
+
+    names = [
+        span.attributes["leasequeue.task"] for span in exporter.get_finished_spans()
+    ]
+    assert set(names) == {add.name, echo.name}
