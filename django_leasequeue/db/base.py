@@ -211,10 +211,11 @@ class BaseJobStatements(ABC):
 
     # --- Claiming. These statements return the columns of claims.ClaimedJobRow.
 
-    def start_due_jobs_sql(self) -> str:
+    def start_due_jobs_sql(self, single: bool) -> str:
         """Return SQL that marks the next due jobs of a queue and priority as running.
 
         The statement returns these jobs. It skips jobs that have a concurrency key.
+        `single` is whether the `limit` parameter is 1.
         """
         raise NotImplementedError("An UPDATE can't return its rows on this database.")
 

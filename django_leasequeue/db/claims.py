@@ -216,7 +216,8 @@ def start_due_jobs(
     """
     statements = get_job_statements(rows)
     values = {**target.as_parameters(), "limit": limit}
-    return _fetch_claimed_rows(statements, statements.start_due_jobs_sql(), values)
+    sql = statements.start_due_jobs_sql(single=limit == 1)
+    return _fetch_claimed_rows(statements, sql, values)
 
 
 def lock_due_jobs(

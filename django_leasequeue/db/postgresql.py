@@ -158,14 +158,17 @@ class PostgreSQLStatements(BaseJobStatements):
             last_attempted_at = {started_at}
         """
 
-    def start_due_jobs_sql(self) -> str:
+    def start_due_jobs_sql(self, single: bool) -> str:
+        # With a parameter as its limit, a prepared statement is planned again for each
+        # execution. That takes longer than claiming one job.
+        limit = "1" if single else "%(limit)s"
         # ARRAY() guarantees that the subquery runs once, whatever the plan of the UPDATE.
         return f"""
             UPDATE {self.table} SET {self._mark_running_assignments(_NOW_SQL)}
             WHERE status = 'pending' AND id = ANY(ARRAY(
                 SELECT id FROM {self.table}
                 WHERE {self.due_jobs_condition(limited=False)} AND concurrency_key IS NULL
-                ORDER BY {LANE_ORDER_SQL} LIMIT %(limit)s {self.for_update_clause}))
+                ORDER BY {LANE_ORDER_SQL} LIMIT {limit} {self.for_update_clause}))
             RETURNING {_CLAIMED_JOB_COLUMNS}, claims, last_attempted_at::text
         """
 
@@ -220,4 +223,26 @@ class PostgreSQLStatements(BaseJobStatements):
                     AND processing_until > {_NOW_SQL} + %(buffer)s * INTERVAL '1 second'
                 {self.for_update_clause}))
             RETURNING id
+        """
+
+    def mark_one_succeeded_sql(self) -> str:
+        """Return mark_succeeded_sql() for a single job, in a form whose plan can be reused."""
+        return f"""
+            UPDATE {self.table} SET
+                status = 'succeeded',
+                attempts = attempts + 1,
+                result = %(result)s::text,
+                finished_at = {_NOW_SQL},
+                run_started_at = last_attempted_at + %(delay)s::float8 * INTERVAL '1 microsecond',
+                run_seconds = %(length)s::float8 / 1000000,
+                last_token = processing_token,
+                processing_token = NULL,
+                processing_until = NULL
+            WHERE id = (
+                SELECT id FROM {self.table}
+                WHERE id = %(id)s::bigint AND processing_token = %(token)s::uuid
+                    AND status = 'running' AND NOT rerun
+                    AND processing_until > {_NOW_SQL} + %(buffer)s * INTERVAL '1 second'
+                {self.for_update_clause})
+            RETURNING id::bigint
         """

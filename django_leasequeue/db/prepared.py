@@ -10,8 +10,9 @@ connections are never changed.
 
 A cached plan can become slow. PostgreSQL keeps a plan that it made for a small table
 until the table is analyzed, even if it has grown a thousandfold. So a slow statement
-causes the cached plans to be discarded. The statements that store job outcomes are not
-prepared, because they would gain too little to justify this risk.
+causes the cached plans to be discarded. Of the statements that store job outcomes, only
+the one for a single success is prepared. The others would gain too little to justify
+this risk.
 """
 
 import contextlib
@@ -72,7 +73,7 @@ def set_session_parameters_unless_pooled(
 
 
 def enable_prepared_statements(connection: BaseDatabaseWrapper) -> None:
-    """Use prepared statements for polling and claiming jobs, until the connection is closed.
+    """Use prepared statements for polls, claims and single successes until the connection closes.
 
     Call this only on a worker's own connection.
     """

@@ -12,6 +12,7 @@ from django.db.models import QuerySet
 
 from django_leasequeue.db.locks import write_transaction
 from django_leasequeue.db.mysql import MySQLStatements
+from django_leasequeue.db.postgresql import PostgreSQLStatements
 from django_leasequeue.db.statements import (
     can_write_without_transaction,
     get_job_statements,
@@ -71,6 +72,13 @@ def mark_jobs_succeeded(
     if isinstance(statements, MySQLStatements):
         return _lock_and_mark_succeeded(rows, statements, successes, buffer, in_block)
 
+    can_skip_atomic = (
+        in_block if connection.in_atomic_block else can_write_without_transaction(rows)
+    )
+    if isinstance(statements, PostgreSQLStatements) and len(successes) == 1:
+        with contextlib.nullcontext() if can_skip_atomic else write_transaction(rows):
+            return _mark_one_succeeded(statements, successes, buffer)
+
     values: dict[str, object] = {"buffer": buffer, "token_only": token_only}
     if connection.vendor == "sqlite":
         values["runs"] = json.dumps(
@@ -88,13 +96,30 @@ def mark_jobs_succeeded(
         values.update(result=None, results=json.dumps(results, ensure_ascii=False))
     else:
         values.update(result=distinct_results.pop(), results=None)
-    can_skip_atomic = (
-        in_block if connection.in_atomic_block else can_write_without_transaction(rows)
-    )
     with contextlib.nullcontext() if can_skip_atomic else write_transaction(rows):
         return [
             pk for (pk,) in statements.fetch(statements.mark_succeeded_sql(), values)
         ]
+
+
+def _mark_one_succeeded(
+    statements: PostgreSQLStatements,
+    successes: Mapping[int, SuccessfulRun],
+    buffer: float,
+) -> list[int]:
+    """Mark a single job as succeeded with a prepared statement, since planning would dominate."""
+    [(pk, (token, result, times))] = successes.items()
+    delay, length = times or (None, None)
+    values = {
+        "id": pk,
+        "token": token,
+        "result": result,
+        "delay": delay,
+        "length": length,
+        "buffer": buffer,
+    }
+    sql = statements.mark_one_succeeded_sql()
+    return [pk for (pk,) in statements.fetch_as_prepared_statement(sql, values)]
 
 
 def _lock_and_mark_succeeded(

@@ -138,7 +138,7 @@ class SQLiteStatements(BaseJobStatements):
             last_attempted_at = {started_at}
         """
 
-    def start_due_jobs_sql(self) -> str:
+    def start_due_jobs_sql(self, single: bool) -> str:
         return f"""
             UPDATE {self.table} NOT INDEXED SET {self._mark_running_assignments(_NOW_SQL)}
             WHERE status = 'pending' AND id IN (

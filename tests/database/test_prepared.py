@@ -9,6 +9,8 @@ from django.db import NotSupportedError, connection, connections
 from django_leasequeue import db
 from django_leasequeue.db import prepared
 from django_leasequeue.models import Job
+from django_leasequeue.outcomes import Succeeded
+from django_leasequeue.states import Status
 from django_leasequeue.worker.statement_timeout import StatementTimeout
 from tests.support.factories import JobFactory
 from tests.support.helpers import in_thread
@@ -55,6 +57,27 @@ def test_poll_of_named_queues_uses_generic_plan():
 
     with in_thread(poll) as reused:
         assert reused.result() > 0
+
+
+def test_plans_for_claiming_and_settling_one_job_are_reused():
+    Job.objects.dispatch_many(add.spec(1, 2) for _ in range(2000))
+
+    def work():
+        with StatementTimeout("default"), connection.cursor() as cursor:
+            cursor.execute(f"ANALYZE {Job._meta.db_table}")
+            for number in range(10):
+                [job] = claim(1)
+                Job.objects.settle([(job, Succeeded(f'"%s ü {number}"'))])
+            cursor.execute(
+                "SELECT generic_plans > 0 FROM pg_prepared_statements "
+                "WHERE statement LIKE 'UPDATE%'"
+            )
+            return cursor.fetchall()
+
+    with in_thread(work) as thread:
+        assert thread.result() == [(True,), (True,)]
+    results = Job.objects.filter(status=Status.SUCCEEDED).values_list("result")
+    assert sorted(results) == [(f"%s ü {number}",) for number in range(10)]
 
 
 def test_slow_plan_from_small_table_is_discarded(monkeypatch):

@@ -49,7 +49,9 @@ def test_claims_select_the_fields_of_claimed_row(module, statements_class):
     expected = [COLUMNS.get(name, name) for name in ClaimedJobRow._fields]
     assert returned_columns(module, statements.select_claimed_jobs_sql()) == expected
     if module is not mysql:
-        assert returned_columns(module, statements.start_due_jobs_sql()) == expected
+        assert (
+            returned_columns(module, statements.start_due_jobs_sql(False)) == expected
+        )
     # These read a row before it is started, so they compute the last two columns.
     for sql in (
         statements.lock_due_jobs_sql(False),
