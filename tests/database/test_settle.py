@@ -706,3 +706,24 @@ def test_largest_batch_fits_in_one_statement():
     assert list(stored.order_by("id")) == [
         (job.id, job.id, number, {"done": job.id}) for number, job in enumerate(jobs)
     ]
+
+
+@pytest.mark.parametrize(
+    ("change", "write_status", "status"),
+    [
+        ({"rerun": True}, SettleStatus.WRITTEN, Status.PENDING),
+        ({"processing_until": DatabaseNow(29)}, SettleStatus.LOST, Status.RUNNING),
+    ],
+    ids=["rerun", "lease"],
+)
+def test_batch_of_successes_checks_each_job(change, write_status, status):
+    """On PostgreSQL, a batch doesn't use the statement for a single success."""
+    JobFactory.create_batch(2)
+    changed, other = claim()
+    Job.objects.filter(pk=changed.id).update(**change)
+    results = Job.objects.settle([(changed, Succeeded()), (other, Succeeded())])
+    assert [result.write_status for result in results] == [
+        write_status,
+        SettleStatus.WRITTEN,
+    ]
+    assert (row(changed)["status"], row(other)["status"]) == (status, Status.SUCCEEDED)
