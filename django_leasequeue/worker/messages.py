@@ -510,3 +510,7 @@ class PipeToSupervisor:
     def report_exiting(self) -> None:
         """Report that this child is exiting deliberately, even if some jobs are still running."""
         self._sender.send({"do": "leaving"}, _SEND_TIMEOUT_SECONDS)
+
+    def report_output_flushed(self) -> None:
+        """Report that only exit handlers and threads that tasks have started delay the exit."""
+        self._sender.send({"do": "flushed"})

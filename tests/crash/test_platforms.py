@@ -38,7 +38,7 @@ def test_windows_runs_jobs_in_process(worker_process, arguments):
     """A dispatch wakes the idle worker. The poll interval is too long for a poll to
     find the job.
     """
-    settings = {**SETTINGS, "POLL_INTERVAL": 10 * DEADLINE}
+    settings = {**SETTINGS, "POLL_INTERVAL": 10 * DEADLINE, "PROCESSES": 4}
     process = worker_process(*arguments, settings=settings, env=WINDOWS)
     wait_for_success(process, tasks.add.dispatch(1, 2).job)
     if connection.vendor == "postgresql":

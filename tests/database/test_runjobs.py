@@ -166,6 +166,21 @@ def test_unknown_database_error_lists_aliases():
         call_command("runjobs", database="nowhere")
 
 
+@pytest.mark.parametrize("way", ["--in-process", "--job"])
+def test_settings_for_one_job_per_process_work_without_children(settings, way):
+    settings.LEASEQUEUE = {
+        **SETTINGS,
+        "PROCESSES": 4,
+        "THREADS": 1,
+        "ASYNC_TASKS": 1,
+        "PREFETCH": False,
+        "SHUTDOWN_TIMEOUT": 86400,
+    }
+    job = tasks.add.dispatch(1, 2).job
+    call_command("runjobs", way, str(job.pk) if way == "--job" else "--drain")
+    assert row(job)["result"] == 3
+
+
 @pytest.mark.parametrize("key", ["PROCESSES", "THREADS", "ASYNC_TASKS"])
 def test_invalid_setting_error_names_setting(settings, key):
     settings.LEASEQUEUE = {**SETTINGS, key: 0}

@@ -193,6 +193,17 @@ def test_child_that_does_not_exit_is_killed(child_environment, monkeypatch):
     assert child._process.wait(60) == -signal.SIGKILL
 
 
+def test_leftover_thread_does_not_get_long_shutdown_timeout(
+    child_environment, monkeypatch
+):
+    monkeypatch.setattr(supervisor, "_MAX_INTERPRETER_EXIT_SECONDS", 0)
+    job = worker_tasks.start_non_daemon_thread.dispatch().job
+    worker = Supervisor(options(shutdown_timeout=86400, drain=True), DrainProgress())
+    with in_thread(worker.run) as running:
+        assert running.result() == 0
+    assert row(job)["status"] == Status.SUCCEEDED
+
+
 def test_exiting_child_gets_shutdown_timeout_to_flush_its_log():
     worker = Supervisor(options(shutdown_timeout=600), DrainProgress())
     worker._wakeup_pipe.close()  # The supervisor is never run.

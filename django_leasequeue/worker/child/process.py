@@ -181,6 +181,7 @@ def _run_worker(
             # log handler, and for the thread in which asgiref awaits an `async def`
             # callback.
             exit_worker(0)
+        link.report_output_flushed()
 
     if main_thread is None:
         run_loop()

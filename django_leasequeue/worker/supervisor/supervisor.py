@@ -54,6 +54,10 @@ from django_leasequeue.worker.supervisor.lease_table import LeaseTable
 # Minimum seconds that a child gets to exit after announcing that it will. It holds no
 # jobs by then, so this only limits its log handlers and exit handlers.
 _MIN_CHILD_EXIT_WAIT_SECONDS = 30.0
+# Maximum seconds that a child gets for its exit handlers and non-daemon threads. With a
+# shutdown timeout of hours, one leftover thread would otherwise hold up a stop or the
+# next replacement for as long.
+_MAX_INTERPRETER_EXIT_SECONDS = 120.0
 # Seconds between checks of the children's memory usage.
 _MEMORY_CHECK_INTERVAL_SECONDS = 2.0
 # Maximum timeout, in seconds, for one wait for events. poll() rejects timeouts above 24 days.
@@ -564,6 +568,10 @@ class Supervisor:
                     self._options.shutdown_timeout + EXIT_GRACE_SECONDS,
                 )
                 child.exit_deadline = clock.now() + seconds
+            case {"do": "flushed"} if child.exit_deadline is not None:
+                child.exit_deadline = min(
+                    child.exit_deadline, clock.now() + _MAX_INTERPRETER_EXIT_SECONDS
+                )
 
     # The LeaseKeeperListener interface, called in the lease keeper's thread.
 
