@@ -208,3 +208,9 @@ def test_priority_of_the_task_applies_and_is_inherited(configure, celery_task):
     configure(task_inherit_parent_priority=True)
     (celery_task(priority=4)(_double).s(1) | echo.s()).delay()
     assert [run.job.priority for run in run_jobs()] == [-4, -4]
+
+
+def test_url_without_a_host_logs_no_warning(app, caplog):
+    with app.connection_for_write() as connection:
+        assert connection.info()["hostname"] is None
+    assert not caplog.records

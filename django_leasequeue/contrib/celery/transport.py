@@ -90,3 +90,8 @@ class Transport(virtual.Transport):
 
     Channel = Channel
     driver_type = driver_name = "leasequeue"
+
+    @property
+    def default_connection_params(self) -> dict[str, Any]:
+        # With a default host, kombu would log a warning that the URL has none.
+        return {}
