@@ -57,8 +57,8 @@ def test_chord_without_acks_late_fails_and_calls_its_errback(
 ):
     result = crash_during(wait)
 
-    with pytest.raises(ChordError, match="WorkerLostError"):
-        result.get()
+    assert isinstance(result.result, ChordError)
+    assert "WorkerLostError" in str(result.result)
     assert Job.objects.filter(task=echo.name).count() == 2
     assert announcement.wait() == "errback"
     assert announcement.is_silent()

@@ -139,3 +139,16 @@ def test_terminate_interrupts_a_running_task(app, celery_task, receive):
     assert run_all() == ["cancelled", "succeeded"]
     assert (terminated.state, warned.get()) == ("REVOKED", "cleaned up")
     assert [call["terminated"] for call in calls] == [True]
+
+
+def test_hard_limit_requeues_a_task_that_is_not_acknowledged_then(
+    celery_task, work_for
+):
+    options = {"acks_on_failure_or_timeout": False, "acks_on_timeout": False}
+
+    @celery_task(bind=True, time_limit=900, acks_late=True, **options)
+    def export(self):
+        return self.request.delivery_info["redelivered"] or work_for(900)
+
+    result = export.delay()
+    assert (run_all(), result.get()) == (["snoozed", "succeeded"], True)

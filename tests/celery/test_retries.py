@@ -8,6 +8,7 @@ from celery.exceptions import MaxRetriesExceededError, Retry
 from django.db import transaction
 
 from django_leasequeue.contrib.celery import registration
+from django_leasequeue.contrib.celery.runs import get_current_run
 from django_leasequeue.models import Job
 from tests.celery.helpers import get_delay, get_job, get_statuses, run_all
 from tests.celery.shop.tasks import add, echo, retry_until, total
@@ -232,3 +233,16 @@ def test_autoretry_for_gives_up(celery_task, options, runs):
     result = connect.apply_async(link_error=echo.si("errback"))
     assert (len(run_all()), result.state) == (runs + 1, "FAILURE")
     assert Job.objects.filter(task=echo.name).count() == 1
+
+
+@pytest.mark.parametrize("options", [{}, {"queue": "other"}], ids=["same", "new"])
+def test_run_that_loses_its_lease_sends_no_retry(celery_task, options):
+    @celery_task(bind=True, acks_late=True)
+    def check(self):
+        if not self.request.delivery_info["redelivered"]:
+            self.retry(throw=False, **options)
+            get_current_run().context.lose("as the test asked")
+
+    check.delay()
+    run_all()
+    assert get_statuses() == ["succeeded"]

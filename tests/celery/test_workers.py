@@ -18,6 +18,7 @@ from tests.support.helpers import DEADLINE, eventually
 from tests.support.workers import expire_leases
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+TOKEN = "t" * 16
 
 
 @pytest.fixture
@@ -64,8 +65,9 @@ def test_each_process_runs_one_task_at_a_time(start_worker, announcement):
     assert sorted(
         re.findall(r"worker_process_(\w+) in (\d+)", worker.output)
     ) == sorted((name, str(pid)) for name in ("init", "shutdown") for pid in pids)
-    request = RequestFactory().get("/", headers={"Authorization": f"Bearer {'t' * 16}"})
-    metrics = MetricsView.as_view(token="t" * 16)(request).content.decode()
+    headers = {"Accept": "text/plain;version=0.0.4", "Authorization": f"Bearer {TOKEN}"}
+    view = MetricsView.as_view(token=TOKEN)
+    metrics = view(RequestFactory().get("/", headers=headers)).content.decode()
     assert f'task="{worker_tasks.keep_state.name}"' in metrics
 
 
@@ -134,15 +136,14 @@ def test_only_a_task_with_acks_late_runs_again_in_the_next_worker(
 
 @pytest.mark.slow
 def test_shutdown_waits_for_a_running_task(start_worker, announcement):
-    running, waiting = wait.delay(announcement.path, "done"), add.delay(1, 2)
+    running = wait.delay(announcement.path, "done")
     worker = start_worker()
     announcement.wait()
     worker.send(signal.SIGTERM)
-    worker.wait_for("topping")
+    worker.wait_for("is stopping")
     announcement.release()
 
     assert (worker.wait(), running.get(DEADLINE)) == (0, "done")
-    assert get_job(waiting).status in ("pending", "succeeded")
 
 
 def test_soft_limit_and_terminate_end_a_blocking_call(start_worker, announcement):

@@ -59,6 +59,7 @@ def run_job(
             "An earlier run of this job was interrupted. A Celery task without "
             "acks_late is never run twice."
         )
+    _announced_job_ids.discard(context.job_id)
     default_id = str(UUID(context.idempotency_key))
     fields = JobFields(args, kwargs, context.meta)
     message = TaskMessage.from_job(app, name, default_id, fields)
@@ -158,6 +159,8 @@ def _run_request(run: Run, task: Any) -> Any:
         request.on_success((0, text, seconds))
     else:
         request.on_failure(value, return_ok=True)
+    if (run.deferred_sends or run.retry) and context.lease_lost:
+        context.check()
     for send in run.deferred_sends:
         send()
     if run.retry is not None:
