@@ -5,8 +5,7 @@ limits are skipped. A job that a task dispatches runs after that task, not insid
 The task may hold the job's concurrency key, or roll the dispatch back.
 """
 
-from collections import deque
-from typing import NamedTuple
+from collections.abc import Iterable
 from uuid import uuid4
 
 from django.db.models import QuerySet
@@ -33,13 +32,8 @@ from django_leasequeue.worker.run.connections import keep_caller_sessions
 # retry or a snooze. Without a limit, a task that reschedules itself would hang the test.
 MAX_DEPTH = 1000
 _AWAITING_DEPENDENCY_STATES = (Blocked.AWAITS_JOBS, *AWAITING_GROUP_STATES)
-
-
-class _QueuedJob(NamedTuple):
-    using: str
-    pk: int
-    # The number of runs in a row that have led to this job's next run.
-    depth: int
+# A job's database alias and id.
+_JobKey = tuple[str, int]
 
 
 def run_eagerly(jobs: list[Job], using: str) -> None:
@@ -54,7 +48,7 @@ def run_eagerly(jobs: list[Job], using: str) -> None:
     registry.autodiscover()
     runner = _EagerRunner()
     with keep_caller_sessions(), hide_caller_transactions():
-        runner.run([_QueuedJob(using, job.pk, 0) for job in jobs])
+        runner.run((using, job.pk) for job in jobs)
     for job in jobs:
         try:
             job.refresh_from_db(using=using)
@@ -70,27 +64,33 @@ class _EagerRunner:
 
     def __init__(self) -> None:
         self.first_error: BaseException | None = None
-        #: The outcome of each job's last run, by (database alias, id).
-        self.last_statuses: dict[tuple[str, int], str] = {}
-        self._queue: deque[_QueuedJob] = deque()
+        #: The outcome of each job's last run.
+        self.last_statuses: dict[_JobKey, str] = {}
+        # The jobs to run, each with the number of runs in a row that have led to it.
+        self._queue: dict[_JobKey, int] = {}
         # The ids of the jobs that were seen waiting for other jobs, by database alias.
         self._dependent_job_ids: dict[str, set[int]] = {}
         self._max_depth_reached = 0
         # Whether a job has run that the jobs of polling tasks may be waiting for.
         self._should_poll = False
 
-    def run(self, jobs: list[_QueuedJob]) -> None:
-        self._queue += jobs
+    def run(self, jobs: Iterable[_JobKey]) -> None:
+        self._add_to_queue(jobs, 0)
         while self._queue:
-            for using in {job.using for job in self._queue}:
+            for using in {using for using, _ in self._queue}:
                 self._record_dependent_jobs(using)
             # Take one generation at a time, since each may add dependent jobs.
-            for _ in range(len(self._queue)):
-                self._run_job(self._queue.popleft())
+            for key in list(self._queue):
+                self._run_job(*key, depth=self._queue.pop(key))
             if not self._queue:
                 self._queue_unblocked_jobs()
             if not self._queue and self._should_poll:
                 self._queue_polling_jobs()
+
+    def _add_to_queue(self, jobs: Iterable[_JobKey], depth: int) -> None:
+        # A job is queued only once, even if duplicate dispatches return it again.
+        for key in jobs:
+            self._queue.setdefault(key, depth)
 
     def _record_dependent_jobs(self, using: str) -> None:
         ids = _get_dependent_job_ids(using)
@@ -102,9 +102,8 @@ class _EagerRunner:
                 Job.objects.using(using).start_after_groups()
                 unblocked = ids - _get_dependent_job_ids(using)
                 ids -= unblocked
-                self._queue += (
-                    _QueuedJob(using, pk, self._max_depth_reached)
-                    for pk in sorted(unblocked)
+                self._add_to_queue(
+                    ((using, pk) for pk in sorted(unblocked)), self._max_depth_reached
                 )
 
     def _queue_polling_jobs(self) -> None:
@@ -113,13 +112,10 @@ class _EagerRunner:
             jobs = (
                 Job.objects.using(using).pending().filter(task__in=polling_task_names)
             )
-            self._queue += (
-                _QueuedJob(using, pk, self._max_depth_reached)
-                for pk in jobs.order_by("pk").values_list("pk", flat=True)
-            )
+            ids = jobs.order_by("pk").values_list("pk", flat=True)
+            self._add_to_queue(((using, pk) for pk in ids), self._max_depth_reached)
 
-    def _run_job(self, queued: _QueuedJob) -> None:
-        using, pk, depth = queued
+    def _run_job(self, using: str, pk: int, depth: int) -> None:
         job = _claim(using, pk)
         if job is None:
             return
@@ -149,7 +145,7 @@ class _EagerRunner:
                 "or dispatches itself never ends. Test it with IMMEDIATE off and "
                 "run_jobs(through=...)."
             )
-        self._queue += (_QueuedJob(*key, depth + 1) for key in next_jobs)
+        self._add_to_queue(next_jobs, depth + 1)
 
 
 def _claim(using: str, pk: int) -> ClaimedJob | None:

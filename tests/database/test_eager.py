@@ -161,6 +161,20 @@ def test_task_that_always_dispatches_itself_fails_the_test(monkeypatch):
         tasks.dispatch_more.dispatch(3)
 
 
+def test_job_that_always_asks_for_its_own_rerun_fails_the_test(monkeypatch):
+    def poll():
+        CALLS.append("poll")
+        task.dispatch()
+
+    monkeypatch.setattr(eager, "MAX_DEPTH", 3)
+    with (
+        temporary_task(poll, name="poll", dedup=Dedup("poll", rerun=True)) as task,
+        pytest.raises(AssertionError, match="3 runs in a row"),
+    ):
+        task.dispatch()
+    assert CALLS == ["poll"] * 3
+
+
 # --- Jobs that lead to other jobs
 
 
