@@ -28,6 +28,10 @@ from zoneinfo import ZoneInfo, available_timezones
 from django.utils.dateparse import parse_duration
 from django.utils.duration import duration_iso_string
 
+# The maximum nesting depth, which is the limit of MySQL's JSON functions. It also keeps
+# the recursive encoder and parser well within Python's limit of about 1,000 frames.
+MAX_NESTING_DEPTH = 100
+
 
 @dataclass(frozen=True, repr=False)
 class AnnotatedValue:
@@ -202,11 +206,17 @@ def loads(
             return "]}"
         if token[0] != '"' and token[-1] == "(":
             open_calls += 1
+            # dumps() recurses into each call. The innermost may hold an enum's UUID or date.
+            if open_calls > MAX_NESTING_DEPTH + 1:
+                raise ValueError("The JSON text is nested too deeply.")
             return f'{{"{_PLACEHOLDER}":["{token[:-1]}",'
         return token
 
     def build_object(pairs: list[tuple[str, Any]]) -> Any:
         if pairs and pairs[0][0] == _PLACEHOLDER:
+            # Mismatched brackets, as in `a(1], "b": [2)`, add keys to the object.
+            if len(pairs) > 1:
+                raise plain_error
             return _build_typed_value(*pairs[0][1])
         return build_dict(pairs)
 

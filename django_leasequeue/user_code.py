@@ -23,9 +23,17 @@ if sys.version_info >= (3, 14):
         """Format a signature as it appears in the function's source code."""
         return signature.format(quote_annotation_strings=False)
 
+    def get_class_annotations(cls: type) -> dict[str, Any]:
+        """Return a class's own annotations, as strings if they can't all be evaluated."""
+        try:
+            return inspect.get_annotations(cls)
+        except Exception:
+            return inspect.get_annotations(cls, format=Format.STRING)
+
 else:
     get_signature = inspect.signature
     format_signature = str
+    get_class_annotations = inspect.get_annotations
 
 
 def get_positional_parameter_names(signature: inspect.Signature) -> list[str]:

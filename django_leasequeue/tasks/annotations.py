@@ -16,13 +16,12 @@ import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
-from functools import partial
+from functools import cached_property, partial
 from types import NoneType, UnionType
 from typing import Any, ForwardRef, NamedTuple, get_args, get_origin
 
 from django_leasequeue import typed_json, user_code
-from django_leasequeue.tasks.serialization import MAX_NESTING_DEPTH
-from django_leasequeue.typed_json import AnnotatedValue
+from django_leasequeue.typed_json import MAX_NESTING_DEPTH, AnnotatedValue
 
 # The types of enum values that are stored. A member with any other value is stored by name.
 _ENUM_VALUE_TYPES = (NoneType, bool, int, float, str, *typed_json.SCALAR_CLASSES)
@@ -53,7 +52,7 @@ class TaskAnnotations:
     def __init__(
         self, function: Callable[..., Any], signature: inspect.Signature
     ) -> None:
-        self._signature = signature
+        self._function, self._signature = function, signature
         self._namespace = _get_namespace(function)
         self._choices_by_name: dict[str, list[_Choice]] = {}
         self._positional_names = user_code.get_positional_parameter_names(signature)
@@ -105,12 +104,23 @@ class TaskAnnotations:
             for name, value in kwargs.items()
         }
 
+    @cached_property
+    def _evaluated_signature(self) -> inspect.Signature:
+        # On Python 3.14, the task's signature has its annotations as strings, which can't
+        # refer to a class that is local to a function. Prefer the real objects, unless
+        # an annotation uses a name that is imported only under TYPE_CHECKING.
+        try:
+            return inspect.signature(self._function)
+        except Exception:
+            return self._signature
+
     def _get_choices(self, name: str) -> list[_Choice]:
         if name not in self._choices_by_name:
+            signature = self._evaluated_signature
             annotation = (
-                self._signature.return_annotation
+                signature.return_annotation
                 if name == "return"
-                else self._signature.parameters[name].annotation
+                else signature.parameters[name].annotation
             )
             choices = list(_iter_choices(annotation, self._namespace))
             # Without choices, the value isn't traversed at all.
@@ -137,12 +147,14 @@ def mark_without_annotations(value: Any, depth: int = 0) -> Any:
 
 def find_annotated_value(value: Any) -> AnnotatedValue | None:
     """Return the first AnnotatedValue in a value that was loaded from a row, or None."""
-    if type(value) is AnnotatedValue:
-        return value
-    if isinstance(value, list | tuple | dict):
-        for item in value.values() if isinstance(value, dict) else value:
-            if found := find_annotated_value(item):
-                return found
+    # Don't recurse, since another program may have written a very deeply nested value.
+    stack = [value]
+    while stack:
+        item = stack.pop()
+        if type(item) is AnnotatedValue:
+            return item
+        if isinstance(item, list | tuple | dict):
+            stack += reversed(item.values() if isinstance(item, dict) else item)
     return None
 
 
@@ -158,9 +170,14 @@ def _convert(
         return value
 
     def convert_item(key: Any, item: Any) -> Any:
-        item_choices = [
-            found for choice in choices for found in _iter_item_choices(choice, key)
-        ]
+        item_choices: list[_Choice] = []
+        for choice in choices:
+            # With a recursive alias, duplicates would multiply at each level.
+            item_choices += [
+                found
+                for found in _iter_item_choices(choice, key)
+                if found not in item_choices
+            ]
         return _convert(item, item_choices, converter, depth + 1)
 
     classes = list(dict.fromkeys(choice.cls for choice in choices))
@@ -218,13 +235,15 @@ def _rebuild_result(value: Any, classes: list[type]) -> Any:
     # With `-> list[int] | tuple[int, ...]`, a list may be what the task returned.
     if any(cls in type(value).__mro__ or cls in _get_abcs(value) for cls in classes):
         return value
+    candidates = []
     for cls in classes:
         if _is_tuple_class(cls) or (
             issubclass(cls, Enum) and issubclass(cls, type(value))
         ):
             with suppress(TypeError, ValueError):
-                return _build(cls, value)
-    return value
+                candidates.append(_build(cls, value))
+    # If several classes fit, the row doesn't tell which of them the task returned.
+    return candidates[0] if len(candidates) == 1 else value
 
 
 def _get_abcs(value: Any) -> tuple[type, ...]:
@@ -343,9 +362,7 @@ def _get_field_annotations(cls: type) -> dict[str, Any]:
     """Return the annotations of a TypedDict or a named tuple, including inherited ones."""
     annotations: dict[str, Any] = {}
     for base in reversed(cls.__mro__):
-        # Python 3.14 evaluates them on access, which fails for a TYPE_CHECKING name.
-        with suppress(NameError):
-            annotations |= inspect.get_annotations(base)
+        annotations |= user_code.get_class_annotations(base)
     return annotations
 
 

@@ -34,16 +34,13 @@ from django.utils.safestring import SafeString
 
 from django_leasequeue import typed_json
 from django_leasequeue.storable_text import find_unstorable_character
-from django_leasequeue.typed_json import AnnotatedValue
+from django_leasequeue.typed_json import MAX_NESTING_DEPTH, AnnotatedValue
 
 # Only small values are encoded by the fast path, try_dump_flat(). Larger ones have
 # their size checked first, because a list that repeats one long string is small in
 # memory but huge as JSON.
 MAX_FAST_PATH_ITEMS = 100
 MAX_FAST_PATH_STRING_LENGTH = 10_000
-# The maximum nesting depth, which is the limit of MySQL's JSON functions. It also keeps
-# the recursive encoder and parser well within Python's limit of about 1,000 frames.
-MAX_NESTING_DEPTH = 100
 # The maximum number of digits in an integer. By default Python refuses to parse more,
 # so a worker could fail even if this process has raised its own limit.
 MAX_INTEGER_DIGITS = sys.int_info.default_max_str_digits

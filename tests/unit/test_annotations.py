@@ -5,23 +5,29 @@ import functools
 import sys
 from collections import namedtuple
 from collections.abc import Mapping, Sequence
+from datetime import date
 from decimal import Decimal
 from typing import Annotated, Any, Literal, NewType, NotRequired, TypedDict
+from unittest.mock import patch
 
 import pytest
 
-from django_leasequeue.tasks import serialization
+from django_leasequeue.tasks import annotations, serialization
 from django_leasequeue.tasks.arguments import (
     dump_typed_arguments,
     rebuild_arguments,
     rebuild_result,
 )
 from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.typed_json import MAX_NESTING_DEPTH
 from tests.support.typed_values import ID, Color, Point, Size
 
 Access = enum.Flag("Access", "READ WRITE")
 Planet = enum.Enum("Planet", {"EARTH": (6, 0), "MARS": "EARTH ", "PLUTO": Decimal(1)})
 Pair = namedtuple("Pair", "a b")
+Level = enum.IntEnum("Level", "LOW HIGH")
+Rank = enum.IntEnum("Rank", "FIRST SECOND THIRD")
+Nested = list["Nested"] | tuple["Nested", ...]
 Paint = NewType("Paint", Color)
 Tree = list["Tree | Color"]
 
@@ -57,6 +63,7 @@ NAMED = [
     (list[Planet], list(Planet)),
     (Color | None, Color.RED),
     (Color | None, None),
+    (Level | Rank, Rank.THIRD),
     (list[Size | Color | int], [Size.SMALL, Color.RED, 1]),
     (Annotated[Color, "note"], Color.RED),
     (Literal[Color.RED], Color.RED),
@@ -89,6 +96,36 @@ def test_type_statement():
     exec("type Colors = list[Color | Colors]", names)
     value = [Color.RED, [Color.BLUE]]
     assert repr(receive(task_with(names["Colors"]), value)[0]) == repr([value])
+
+
+def test_class_that_is_local_to_a_function():
+    local = enum.Enum("Local", "ONE")
+
+    def function(value: local): ...
+
+    task = TaskOptions(name="local", func=function)
+    assert receive(task, local.ONE)[0] == [local.ONE]
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="Requires Python 3.14")
+def test_deferred_annotations_with_a_name_for_type_checkers():
+    class Row(TypedDict):
+        owner: OnlyForTypeCheckers  # noqa: F821
+        color: Color
+
+    def function(owner: OnlyForTypeCheckers, color: Color): ...  # noqa: F821
+
+    task = TaskOptions(name="deferred", func=function)
+    assert receive(task, 1, Color.RED)[0][1] is Color.RED
+    assert receive(task_with(Row), {"color": Color.RED})[0][0]["color"] is Color.RED
+
+
+def test_work_for_a_recursive_alias_is_linear_in_the_depth():
+    value = functools.reduce(lambda inner, _: [inner], range(10), [])
+    task = task_with(Nested)
+    with patch.object(annotations, "_evaluate", wraps=annotations._evaluate) as spy:
+        assert receive_result(task, value) == value
+    assert spy.call_count < 50
 
 
 @pytest.mark.parametrize(
@@ -140,6 +177,19 @@ def test_circular_argument_is_rejected():
         receive(task_with(Tree), value)
 
 
+def test_deepest_argument_is_loaded():
+    day = enum.Enum("Day", {"FIRST": date.min})
+    value, annotation = day.FIRST, day
+    for _ in range(MAX_NESTING_DEPTH - 1):
+        value, annotation = (value,), tuple[annotation]
+    assert receive(task_with(annotation), value)[0] == [value]
+
+
+def test_deeply_nested_plain_arguments_are_left_alone():
+    args = functools.reduce(lambda inner, _: [inner], range(2000), [])
+    assert rebuild_arguments(task_with(Color), args, {})[0] is args
+
+
 def test_every_kind_of_parameter_behind_a_decorator():
     def function(context: Size, a: "Color", /, *b: "Size", c: tuple, **d: "Point"): ...
 
@@ -173,6 +223,8 @@ def test_result_that_earlier_releases_accept_is_stored_as_before():
         (Color, "green", "green"),
         (Size, 1, 1),
         (Pair, [1, 2, 3], [1, 2, 3]),
+        (Pair | Point, Point(1, 2), [1, 2]),
+        (Level | Rank, Rank.FIRST, 1),
         (Any, Size.SMALL, "result is of type Size: use its .value."),
     ],
     ids=str,

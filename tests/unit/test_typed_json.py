@@ -93,6 +93,8 @@ def test_plain_values_that_look_typed_stay_plain():
         '[Decimal("1"),NaN]',
         '[Decimal("1")',
         '{"a":[1)',
+        '[a(1],"b":[2)]',
+        pytest.param("a(" * 200 + "1" + ")" * 200, id="too deep to write back"),
         pytest.param("a(" * 10**5 + ")" * 10**5, id="deep"),
         pytest.param('"' + '\\"' * 10**5, id="unterminated"),
     ],
