@@ -34,6 +34,9 @@ else:
         from django_tasks.exceptions import TaskResultDoesNotExist
         from django_tasks.signals import task_enqueued, task_finished, task_started
         from django_tasks.utils import normalize_json
+
+        if not hasattr(TaskResultStatus, "SUCCESSFUL"):
+            raise ImportError("The installed django-tasks is older than 0.12.")
     except ImportError as error:
         raise ImportError(
             "django_leasequeue.backend needs Django 6.0 or newer, which introduced "

@@ -76,6 +76,11 @@ import django_leasequeue.worker.child.executor
 print("started")
 import django_leasequeue.backend
 """
+WITH_OLD_BACKPORT = """
+import enum, django, django_tasks
+django_tasks.TaskResultStatus = enum.Enum("Status", "READY RUNNING FAILED SUCCEEDED")
+django.setup()
+"""
 
 
 @pytest.fixture
@@ -108,4 +113,12 @@ def test_only_the_backend_needs_the_backport(run_in_project):
     result = run_in_project(WITHOUT_BACKPORT)
     assert result.stdout == "started\n"
     assert "this is Django 5.2" in result.stderr
+    assert "Install the backport, 'django-tasks>=0.12'" in result.stderr
+
+
+@pytest.mark.skipif(
+    django.VERSION >= (6, 0), reason="Requires a Django without django.tasks"
+)
+def test_old_backport_is_reported(run_in_project):
+    result = run_in_project(WITH_OLD_BACKPORT)
     assert "Install the backport, 'django-tasks>=0.12'" in result.stderr
