@@ -8,8 +8,8 @@ from errors before they are stored.
 import inspect
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from datetime import date, time, timedelta
-from decimal import Decimal
+from datetime import date, time
+from enum import Enum
 from typing import Any
 from uuid import UUID
 
@@ -135,19 +135,25 @@ class Redaction:
             else typed_json.dumps(redacted)
         )
 
-    def get_message_redactor(self, args: Any, kwargs: Any) -> Callable[[str], str]:
+    def get_message_redactor(
+        self, args: Any, kwargs: Any, rebuilt: tuple[Any, Any] | None = None
+    ) -> Callable[[str], str]:
         """Return a function that removes this job's sensitive argument values from an
         error message.
+
+        `rebuilt` is (args, kwargs) as the task receives them. A message may quote an
+        enum member by its name, which the stored arguments don't have.
         """
         secrets: set[str] = set()
-        for name, value in (
-            *self._iter_named_positional_args(args),
-            *self._keyword_items(kwargs),
+        for (name, value), (_, received) in zip(
+            self._get_named_arguments(args, kwargs),
+            self._get_named_arguments(*rebuilt or (args, kwargs)),
+            strict=True,
         ):
             redacted = self._redact_value(name, value)
             # Don't compare with !=, which raises for Decimal("sNaN").
             if redacted is not value:
-                secrets |= set(_iter_string_forms(value)) - set(
+                secrets |= set(_iter_string_forms([value, received])) - set(
                     _iter_string_forms(redacted)
                 )
         # Replace the longest strings first, since they may contain shorter ones.
@@ -194,9 +200,9 @@ class Redaction:
                 value,
             )
 
-    @staticmethod
-    def _keyword_items(kwargs: Any) -> Iterable[tuple[str, Any]]:
-        return kwargs.items() if isinstance(kwargs, dict) else ()
+    def _get_named_arguments(self, args: Any, kwargs: Any) -> list[tuple[str, Any]]:
+        keyword_items = kwargs.items() if isinstance(kwargs, dict) else ()
+        return [*self._iter_named_positional_args(args), *keyword_items]
 
     def _redact_value(self, name: str, value: Any) -> Any:
         if (
@@ -268,13 +274,15 @@ def _iter_string_forms(value: Any) -> Iterator[str]:
     if isinstance(value, typed_json.AnnotatedValue):
         yield from _iter_string_forms(value.value)
         return
-    if isinstance(value, UUID | Decimal | date | time | timedelta):
+    if isinstance(value, Enum):
+        yield from (repr(value), *_iter_string_forms(value.name))
+    elif isinstance(value, typed_json.SCALAR_CLASSES):
         yield repr(value)
         if isinstance(value, UUID):
             yield value.hex  # Databases without a UUID type quote this form.
         elif isinstance(value, date | time):
             yield value.isoformat()
-    if isinstance(value, dict | list):
+    if isinstance(value, dict | list | tuple):
         for item in value:
             # Include dict keys, since a KeyError's message quotes the key.
             yield from _iter_string_forms(item)

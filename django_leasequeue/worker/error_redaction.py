@@ -5,6 +5,7 @@ These values must not reach the log, error trackers or the job's row.
 
 import inspect
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from django_leasequeue.exceptions import UnknownTask
@@ -12,6 +13,7 @@ from django_leasequeue.fields import decode_json_column
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.storable_text import make_storable_text
 from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.arguments import rebuild_arguments
 from django_leasequeue.tasks.tracebacks import (
     CAUSE_SEPARATOR,
     MAX_EARLIEST_CAUSES,
@@ -49,9 +51,13 @@ def get_redactor(job: ClaimedJob) -> Callable[[str], str]:
     redaction = registry.get_registered_redaction(job.task)
     if redaction is None:
         return str
-    return redaction.get_message_redactor(
-        decode_json_column(job.args), decode_json_column(job.kwargs)
-    )
+    args, kwargs = decode_json_column(job.args), decode_json_column(job.kwargs)
+    rebuilt = None
+    if isinstance(args, list) and isinstance(kwargs, dict):
+        # If this fails, the task wasn't called either.
+        with suppress(Exception):
+            rebuilt = rebuild_arguments(registry.get(job.task), args, kwargs)
+    return redaction.get_message_redactor(args, kwargs, rebuilt)
 
 
 def redact_error(job: ClaimedJob, error: BaseException) -> BaseException:

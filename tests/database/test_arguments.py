@@ -243,6 +243,18 @@ def test_redacted_values_are_removed_from_errors():
     assert job.errors[-1]["message"] == " ".join(["[hidden]"] * 5)
 
 
+def test_names_of_redacted_enum_members_are_removed_from_errors():
+    def function(shown: Size, secret: tuple[Size]):
+        [size] = secret
+        raise ValueError(f"{size} {size!r} {size.name} {shown}")
+
+    with temporary_task(function, name="tests.secret", redact="secret") as task:
+        job = task.dispatch(Size.SMALL, secret=(Size.LARGE,)).job
+        run_jobs(raises=False)
+    job.refresh_from_db()
+    assert job.errors[-1]["message"] == "[hidden] [hidden] [hidden] Size.SMALL"
+
+
 def jobs_command(*arguments):
     output = StringIO()
     call_command("jobs", *map(str, arguments), stdout=output)
