@@ -220,17 +220,6 @@ def test_w511_task_attributes(app):
     assert "'async' is an `async def`" in text and "'batch' has a Strategy" in text
 
 
-@pytest.mark.filterwarnings("ignore::celery.exceptions.CDeprecationWarning")
-def test_w511_redelivery_after_a_time_limit(app):
-    name = (
-        "acks_on_timeout"
-        if hasattr(Task, "acks_on_timeout")
-        else "acks_on_failure_or_timeout"
-    )
-    app.task(name="slow", acks_late=True, shared=False, **{name: False})(start_up)
-    assert "'slow' is not acknowledged" in check("W511")
-
-
 def start_up(**kwargs):
     pass
 

@@ -231,7 +231,7 @@ def cache_backend(configure):
 @pytest.mark.parametrize("backend", ["file_backend", "cache_backend"])
 def test_other_backend_keeps_working(request, app, backend):
     request.getfixturevalue(backend)
-    summed = chord([add.s(1, 2), retry_until.s(1)], total.s()).delay()
+    summed = chord([add.s(1, 2), retry_until.s(1, countdown=0)], total.s()).delay()
     moved, failed = retry_until.delay(1, queue="other"), (fail.s() | echo.s()).delay()
     run_all()
 
@@ -253,7 +253,7 @@ def test_other_backend_learns_of_crashes_expiry_and_revoke(file_backend):
 
 def test_no_backend(configure):
     configure(result_backend=None)
-    (add.s(1, 2) | retry_until.s() | echo.s()).delay()
+    (add.s(0, 1) | retry_until.s() | echo.s()).delay()
     add.delay(1, 2).revoke()
     run_all()
-    assert Job.objects.get(task=echo.name).result == 3
+    assert Job.objects.get(task=echo.name).result == 1

@@ -173,7 +173,7 @@ def test_raising_retry_without_a_send_ends_the_task(celery_task):
         retry_until.s(1).set(headers={"tenant": "acme"}, ignore_result=False),
         retry_until.s(1).set(link=[echo.s()], link_error=[echo.s()]),
         add.s(0, 1) | retry_until.s() | echo.s(),
-        chord([retry_until.s(1), add.s(1, 2)], total.s()),
+        chord([retry_until.s(1, countdown=0), add.s(1, 2)], total.s()),
     ],
     ids=["limits", "route", "headers", "links", "chain", "chord"],
 )

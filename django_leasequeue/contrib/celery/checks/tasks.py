@@ -62,13 +62,6 @@ def _iter_task_problems(task: Task) -> Iterator[tuple[str, str]]:
             "Each message is run by itself. A custom Request class or before_start() can "
             "act before the task.",
         )
-    # Celery 5.7 has split this attribute.
-    acks_on_timeout = getattr(task, "acks_on_timeout", task.acks_on_failure_or_timeout)
-    if task.acks_late and not acks_on_timeout:
-        yield (
-            "is not acknowledged after its hard time limit, but fails instead of running again",
-            "Call self.retry() when the task gets SoftTimeLimitExceeded.",
-        )
     # A base class may run the coroutine in its __call__().
     if inspect.iscoroutinefunction(task.run) and type(task).__call__ is Task.__call__:
         yield (
