@@ -1,4 +1,4 @@
-"""A real worker is killed in the middle of a chord. This runs on every database."""
+"""A real worker is killed in the middle of a chord."""
 
 import pytest
 from celery import chord

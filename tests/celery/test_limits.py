@@ -82,8 +82,10 @@ def test_soft_limit_can_cause_a_retry(celery_task, work_for):
 
 @pytest.mark.parametrize("acks_late", [False, True])
 def test_hard_limit_stops_a_task_that_catches_exceptions(
-    celery_task, work_for, acks_late
+    celery_task, work_for, receive, acks_late
 ):
+    failures = receive(signals.task_failure)
+
     @celery_task(soft_time_limit=600, time_limit=900, acks_late=acks_late)
     def export():
         for seconds in (600, 300, 1):
@@ -93,6 +95,7 @@ def test_hard_limit_stops_a_task_that_catches_exceptions(
     result = export.apply_async(link_error=echo.si("errback"))
     assert run_all() == ["failed", "succeeded"]
     assert (type(result.result), result.result.args) == (TimeLimitExceeded, (900,))
+    assert [type(call["exception"]) for call in failures] == [TimeLimitExceeded]
 
 
 def test_hard_limit_of_a_call_extends_that_of_the_task(celery_task):

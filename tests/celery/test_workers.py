@@ -10,7 +10,7 @@ from django.test import RequestFactory
 
 from django_leasequeue.models import Job
 from django_leasequeue.views import MetricsView
-from tests.celery.helpers import get_job
+from tests.celery.helpers import get_job, run_all
 from tests.celery.shop import worker_tasks
 from tests.celery.shop.tasks import add
 from tests.celery.shop.worker_tasks import announce, wait, wait_with_acks_late
@@ -110,7 +110,7 @@ def test_task_with_acks_late_runs_again_after_a_crash(start_worker, announcement
 @pytest.mark.parametrize(
     "ending", ["shutdown timeout", pytest.param("kill", marks=pytest.mark.slow)]
 )
-def test_only_a_task_with_acks_late_runs_again_in_the_next_worker(
+def test_only_a_task_with_acks_late_runs_again_after_its_worker(
     start_worker, announcement, errback, ending
 ):
     once = wait.apply_async((announcement.path, "once"), link_error=errback)
@@ -126,7 +126,7 @@ def test_only_a_task_with_acks_late_runs_again_in_the_next_worker(
         assert not Job.objects.running().exists()
 
     announcement.release(2)
-    start_worker()
+    run_all()
     words = {announcement.wait().split()[-1] for _ in range(2)}
 
     assert words == {"again", "errback"}

@@ -11,6 +11,7 @@ from typing import Any
 from uuid import UUID, uuid4
 
 from billiard.einfo import ExceptionInfo
+from celery import VERSION as CELERY_VERSION
 from celery import Celery, signals, states
 from celery.app.task import Context
 from celery.app.trace import build_tracer, setup_worker_optimizations
@@ -137,7 +138,7 @@ def _run_request(run: Run, task: Any) -> Any:
             )
     except limits.HardLimitReached as interrupt:
         _announced_job_ids.add(context.job_id)
-        request.on_timeout(False, hard_limit)
+        _announce_hard_limit(request, hard_limit)
         _raise_if_requeued(run)
         raise TimeLimitExceeded(hard_limit) from interrupt
     except limits.Terminated:
@@ -247,14 +248,10 @@ def announce_lost_run(ended: EndedRun) -> None:
     message.headers["retries"] += ended.attempt - 1
     request = _build_request(task, message, ended.queue)
     if not isinstance(error, WorkerLostError):
-        request.on_timeout(False, request.time_limits[0] or task.time_limit)
+        _announce_hard_limit(request, request.time_limits[0] or task.time_limit)
         return
-    try:
-        raise error
-    except WorkerLostError:
-        info = ExceptionInfo()
     if not (task.acks_late and task.reject_on_worker_lost):
-        request.on_failure(info)
+        request.on_failure(_get_exception_info(error))
         return
     # Celery would requeue the task forever, but its job has used up MAX_RECOVERIES.
     task.backend.mark_as_failure(
@@ -263,8 +260,24 @@ def announce_lost_run(ended: EndedRun) -> None:
         request=Context(request.request_dict),
         store_result=request.store_errors,
     )
+    _send_task_failure(request, error)
+
+
+def _announce_hard_limit(request: Request, hard_limit: float | None) -> None:
+    request.on_timeout(False, hard_limit)
+    if CELERY_VERSION >= (5, 7):
+        return
+    # Celery 5.6 does the rest in on_failure(), which would also call the errbacks again.
+    if request.task.acks_late and not request.task.acks_on_failure_or_timeout:
+        request.reject(requeue=True)
+    else:
+        _send_task_failure(request, TimeLimitExceeded(hard_limit))
+
+
+def _send_task_failure(request: Request, error: Exception) -> None:
+    info = _get_exception_info(error)
     signals.task_failure.send(
-        sender=task,
+        sender=request.task,
         task_id=request.id,
         exception=error,
         args=request.args,
@@ -272,3 +285,10 @@ def announce_lost_run(ended: EndedRun) -> None:
         traceback=info.traceback,
         einfo=info,
     )
+
+
+def _get_exception_info(error: Exception) -> ExceptionInfo:
+    try:
+        raise error
+    except Exception:
+        return ExceptionInfo()

@@ -220,10 +220,17 @@ PACKAGE_FILE_TESTS = _test_paths(
 # with other tests.
 CELERY_TESTS = "tests/celery"
 CELERY_SETTINGS = "tests.celery.settings"
-# The bridge's tests of real workers. By default they run only on SQLite and PostgreSQL.
-CELERY_WORKER_TESTS = _test_paths("celery", "beat_worker", "workers")
-# The bridge's tests that use no database. By default they run only on SQLite.
-CELERY_UNIT_TESTS = _test_paths("celery", "beat_times", "checks")
+# The bridge's tests of real workers. By default, PostgreSQL is the only server for them.
+CELERY_WORKER_TESTS = _test_paths("celery", "beat_worker", "chord_crash", "workers")
+# The bridge's tests that depend on what a database stores, compares or rolls back. By
+# default, the others don't run on servers, since they only repeat these queries.
+CELERY_DATABASE_TESTS = _test_paths(
+    "celery", "results", "revoke", "sending", "serializers", "transactions"
+)
+# The bridge's tests that depend most on the version of Celery.
+CELERY_VERSION_TESTS = _test_paths(
+    "celery", "canvas", "checks", "limits", "retries", "running", "structure"
+)
 # constraints.txt pins the newest Celery. One part puts this release in front of it.
 OLDER_CELERY = "5.6.3"
 OLDER_CELERY_PART = "older-celery"
@@ -290,7 +297,7 @@ def default_parts(database, *, is_matrix=False):
             ),
             "commands": COMMAND_TESTS,
             "celery": [CELERY_TESTS],
-            OLDER_CELERY_PART: _without([CELERY_TESTS], *CELERY_WORKER_TESTS),
+            OLDER_CELERY_PART: CELERY_VERSION_TESTS,
             "admin": [ADMIN_TESTS],
             "model": [MODEL_TESTS],
             "races": [RACE_TESTS],
@@ -304,9 +311,9 @@ def default_parts(database, *, is_matrix=False):
     if database == "mariadb-10.11":
         return {"races": races}
     parts = {"races": races, "statements": [*SQL_TESTS, *DATABASE_SPECIFIC_TESTS]}
-    parts["celery"] = _without([CELERY_TESTS], *CELERY_UNIT_TESTS, *CELERY_WORKER_TESTS)
+    parts["celery"] = [*CELERY_DATABASE_TESTS]
     if server_kind(database) == "postgres":
-        parts["celery"] = _without([CELERY_TESTS], *CELERY_UNIT_TESTS)
+        parts["celery"] += CELERY_WORKER_TESTS
         parts["statements"] += EXTRA_POSTGRES_TESTS
         if not is_matrix:
             parts["model"] = [MODEL_TESTS]
