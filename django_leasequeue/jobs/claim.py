@@ -44,7 +44,8 @@ A due job is skipped if:
 
 A process doesn't claim at all if:
 
-- It is full or stopping, or has reached its share of --stop-after or --max-jobs.
+- It is full or stopping, or has reached its share of --stop-after or --max-jobs. With
+  PREFETCH off, jobs count until their outcomes are stored and their callbacks return.
 - It runs a job that needs the process to itself, or waits for its other jobs to end in
   order to do so (worker/child/loop.py).
 - The database or the supervisor is unreachable (worker/child/claimer.py).
