@@ -159,6 +159,11 @@ class JobContext(DjangoContext):
         return self._job.attempts + 1
 
     @property
+    def max_attempts(self) -> int:
+        """The number of attempts that the job may use."""
+        return self._job.max_attempts
+
+    @property
     def recoveries(self) -> int:
         """The number of times that a worker was lost while running this job, usually 0."""
         return self._job.recoveries

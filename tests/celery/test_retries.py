@@ -1,11 +1,13 @@
 """self.retry() and autoretry_for."""
 
+import time
 from datetime import UTC, datetime, timedelta
 
 import pytest
 from celery import chord, signals
 from celery.exceptions import MaxRetriesExceededError, Retry
-from django.db import transaction
+from django.contrib.auth.models import Group
+from django.db import IntegrityError, transaction
 
 from django_leasequeue.contrib.celery import registration
 from django_leasequeue.contrib.celery.runs import get_current_run
@@ -246,3 +248,26 @@ def test_run_that_loses_its_lease_sends_no_retry(celery_task, options):
     check.delay()
     run_all()
     assert get_statuses() == ["succeeded"]
+
+
+@pytest.mark.parametrize("options", [{}, {"queue": "other"}], ids=["same", "new"])
+def test_retry_inside_a_transaction_that_a_database_error_has_broken(
+    celery_task, options
+):
+    @celery_task(bind=True)
+    @transaction.atomic
+    def create_group(self):
+        try:
+            Group.objects.create(name="staff" if self.request.retries else None)
+        except IntegrityError:
+            self.retry(**options)
+
+    result = create_group.delay()
+    run_all()
+    assert (result.state, Group.objects.count()) == ("SUCCESS", 1)
+
+
+def test_delay_of_a_retry_may_look_like_a_timestamp():
+    result = retry_until.delay(1, countdown=time.time())
+    run_all(through=0)
+    assert get_delay(get_job(result)) > 50 * 365 * 24 * 60

@@ -3,19 +3,21 @@
 import asyncio
 import threading
 from contextlib import suppress
+from unittest import mock
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from celery import chord, group
 from celery.exceptions import TimeoutError
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connection, transaction
+from django.db import Error, connection, transaction
 from django.test import TestCase
 
 from django_leasequeue.contrib.celery import database
 from django_leasequeue.exceptions import WaitInTransaction
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs
+from django_leasequeue.testing.run_jobs import InlineWorker
 from tests.celery.helpers import get_job, run_all
 from tests.celery.shop.tasks import add, echo, fail, total
 from tests.support.helpers import DEADLINE, together
@@ -80,6 +82,35 @@ def test_later_transaction_may_wait():
         add.delay(3, 4)
         with pytest.raises(TimeoutError):
             result.get(timeout=0.001)
+
+
+def lose_connection():
+    connection.ensure_connection()
+    if connection.vendor == "mysql":
+        # mysqlclient can't close a connection twice.
+        with suppress(Error):
+            connection.cursor().execute("KILL CONNECTION_ID()")
+    else:
+        connection.connection.close()
+
+
+@with_commits
+@pytest.mark.parametrize("options", [{}, {"queue": "other"}], ids=["same", "new"])
+def test_task_can_retry_after_its_connection_was_lost(celery_task, options):
+    @celery_task(bind=True)
+    def count(self):
+        if not self.request.retries:
+            lose_connection()
+        try:
+            return Job.objects.running().count()
+        except Error as error:
+            self.retry(exc=error, **options)
+
+    result = count.delay()
+    # Unlike run_jobs(), a worker stores states and outcomes on connections of its own.
+    with mock.patch.object(InlineWorker, "_store_progress"):
+        run_all()
+    assert result.get() == 1
 
 
 class AsyncTests(TestCase):

@@ -36,6 +36,12 @@ def is_in_transaction() -> bool:
     return connections[router.db_for_write(Job)].in_atomic_block
 
 
+def close_connection() -> None:
+    """Close this thread's connection to the jobs' database, unless it is in a transaction."""
+    if not is_in_transaction():
+        connections[router.db_for_write(Job)].close()
+
+
 class _ThreadState(threading.local):
     def __init__(self) -> None:
         # The task ids of this thread's last sends. A commit empties a send's set.

@@ -57,6 +57,11 @@ class JobFields(NamedTuple):
     kwargs: dict[str, Any]
     meta: dict[str, Any]
 
+    def get_fingerprint(self) -> str:
+        """Return a string that is equal for two jobs only if their arguments are."""
+        # Unlike ==, repr() distinguishes 1 from True.
+        return repr(self.kwargs.get(BODY_KEYWORD) or (self.args, self.kwargs))
+
 
 @dataclass
 class TaskMessage:

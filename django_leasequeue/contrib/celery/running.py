@@ -26,6 +26,7 @@ from django_leasequeue import Cancel, Discard, Retry, Snooze, clock
 from django_leasequeue.contrib.celery import chords, control, limits, task_states
 from django_leasequeue.contrib.celery.backend import JobBackend
 from django_leasequeue.contrib.celery.conf import get_app
+from django_leasequeue.contrib.celery.database import close_connection
 from django_leasequeue.contrib.celery.messages import JobFields, TaskMessage
 from django_leasequeue.contrib.celery.models import Record
 from django_leasequeue.contrib.celery.runs import Run, activate
@@ -65,7 +66,7 @@ def run_job(
     fields = JobFields(args, kwargs, context.meta)
     message = TaskMessage.from_job(app, name, default_id, fields)
     message.headers["retries"] += context.attempt - 1
-    run = Run(context, message)
+    run = Run(context, message, fields.get_fingerprint())
     if chords.is_unlock_task(task):
         chords.wait_for_header(run, task)
     with activate(run):
@@ -162,15 +163,19 @@ def _run_request(run: Run, task: Any) -> Any:
         request.on_failure(value, return_ok=True)
     if (run.deferred_sends or run.retry) and context.lease_lost:
         context.check()
+    if info is not None and isinstance(
+        getattr(info.retval, "exc", None), DatabaseError
+    ):
+        # The error that has caused this retry may have broken the connection.
+        close_connection()
     for send in run.deferred_sends:
         send()
     if run.retry is not None:
         send_retry, due_at = run.retry
         if info is not None and info.state == states.RETRY:
-            delay = (
-                0 if due_at is None else (due_at - datetime.now(UTC)).total_seconds()
-            )
-            raise Retry(max(0, delay), str(info.retval)) from info.retval.exc
+            now = datetime.now(UTC)
+            delay = max(due_at or now, now) - now
+            raise Retry(delay, str(info.retval)) from info.retval.exc
         # The task has caught Celery's Retry. Both its outcome and the retry count.
         send_retry()
     if info is None:

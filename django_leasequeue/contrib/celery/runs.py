@@ -17,6 +17,8 @@ class Run:
 
     context: JobContext
     message: TaskMessage
+    # The fingerprint of the job's arguments, before the task could modify them in place.
+    fingerprint: str
     # The state that Celery has last stored for the task, in the format of its backends.
     state: dict[str, Any] | None = None
     # Whether the result backend was told that the task has succeeded or failed.

@@ -23,7 +23,6 @@ from django_leasequeue.contrib.celery.database import (
     record_send,
 )
 from django_leasequeue.contrib.celery.messages import (
-    BODY_KEYWORD,
     TaskMessage,
     get_group_label,
 )
@@ -85,21 +84,14 @@ def _is_retry_of_job(message: TaskMessage, queue: str, run: Run) -> bool:
         or _get_lasting_headers(message) != _get_lasting_headers(current)
         or message.canvas != current.canvas
         or run.retry is not None
+        or run.context.attempt >= run.context.max_attempts
     ):
         return False
-    # Compare with the row, since the task may have modified its arguments in place.
-    jobs = get_jobs().filter(
-        pk=run.context.job_id, max_attempts__gt=run.context.attempt
+    # Make no query here, since tasks often retry after a database error.
+    return any(
+        fields is not None and fields.get_fingerprint() == run.fingerprint
+        for fields in (message.to_plain_job(), message.to_serialized_job())
     )
-    job = jobs.only("args", "kwargs").first()
-    if job is None:
-        return False
-    if BODY_KEYWORD in job.kwargs:
-        body = message.to_serialized_job().kwargs[BODY_KEYWORD]
-        return body == job.kwargs[BODY_KEYWORD]
-    fields = message.to_plain_job()
-    # Unlike ==, repr() distinguishes 1 from True.
-    return fields is not None and repr(fields[:2]) == repr((job.args, job.kwargs))
 
 
 def _get_lasting_headers(message: TaskMessage) -> dict[str, Any]:
