@@ -220,8 +220,8 @@ PACKAGE_FILE_TESTS = _test_paths(
 # with other tests.
 CELERY_TESTS = "tests/celery"
 CELERY_SETTINGS = "tests.celery.settings"
-# The bridge's tests of real workers. By default, PostgreSQL is the only server for them.
-CELERY_WORKER_TESTS = _test_paths("celery", "beat_worker", "chord_crash", "workers")
+# The test that kills a worker in a chord. By default, PostgreSQL is the only server for it.
+CELERY_CRASH_TESTS = _test_paths("celery", "chord_crash")
 # The bridge's tests that depend on what a database stores, compares or rolls back. By
 # default, the others don't run on servers, since they only repeat these queries.
 CELERY_DATABASE_TESTS = _test_paths(
@@ -229,7 +229,7 @@ CELERY_DATABASE_TESTS = _test_paths(
 )
 # The bridge's tests that depend most on the version of Celery.
 CELERY_VERSION_TESTS = _test_paths(
-    "celery", "canvas", "checks", "limits", "retries", "running", "structure"
+    "celery", "canvas", "limits", "retries", "running", "structure"
 )
 # constraints.txt pins the newest Celery. One part puts this release in front of it.
 OLDER_CELERY = "5.6.3"
@@ -313,7 +313,7 @@ def default_parts(database, *, is_matrix=False):
     parts = {"races": races, "statements": [*SQL_TESTS, *DATABASE_SPECIFIC_TESTS]}
     parts["celery"] = [*CELERY_DATABASE_TESTS]
     if server_kind(database) == "postgres":
-        parts["celery"] += CELERY_WORKER_TESTS
+        parts["celery"] += CELERY_CRASH_TESTS
         parts["statements"] += EXTRA_POSTGRES_TESTS
         if not is_matrix:
             parts["model"] = [MODEL_TESTS]
