@@ -4,7 +4,9 @@ from unittest import mock
 
 import pytest
 from celery import chain, chord, group, shared_task
-from celery.exceptions import ChordError, Reject
+from celery.exceptions import ChordError, Reject, TimeoutError
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
 
 from django_leasequeue.contrib.celery import chord_parts
 from django_leasequeue.contrib.celery.models import Record
@@ -96,6 +98,25 @@ def test_chord_error_names_the_task_that_failed():
     assert isinstance(result.result, ChordError)
     assert f"{result.parent[1].id} raised KeyError" in str(result.result)
     assert count_jobs(total) == 0
+
+
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_get_raises_the_error_of_the_header_if_the_chord_fails_between_two_polls():
+    result = chord([fail.s()], total.s()).delay()
+    with pytest.raises(KeyError):
+        result.get(on_interval=lambda *_: run_jobs(through=30, raises=False))
+
+
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_queries_of_a_poll_do_not_grow_with_the_header():
+    def count_queries(size):
+        result = chord([add.s(1, 1)] * size, total.s()).delay()
+        poll = result.parent.maybe_throw
+        with CaptureQueriesContext(connection) as queries, pytest.raises(TimeoutError):
+            result.backend.wait_for_pending(result, timeout=0, on_interval=poll)
+        return len(queries)
+
+    assert count_queries(10) == count_queries(2)
 
 
 def test_cancelling_a_job_of_the_header_fails_the_chord():

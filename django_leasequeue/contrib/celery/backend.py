@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator
+from contextvars import ContextVar
 from datetime import timedelta
 from typing import Any
 
@@ -9,7 +10,7 @@ from celery import Celery, states
 from celery.app.backends import by_url
 from celery.backends.base import BaseBackend
 from celery.exceptions import TimeoutError
-from celery.result import result_from_tuple
+from celery.result import ResultSet, result_from_tuple
 from celery.utils.functional import maybe_list
 from kombu.utils import json as kombu_json
 
@@ -28,11 +29,25 @@ from django_leasequeue.exceptions import WaitInTransaction
 _FIRST_POLL_SECONDS = 0.01
 _DEFAULT_POLL_SECONDS = 0.5
 
+# States that were read in bulk, just before Celery asks for them one by one.
+_prefetched: ContextVar[dict[str, State] | None] = ContextVar(
+    "prefetched", default=None
+)
+
 
 def uses_job_backend(app: Celery) -> bool:
     """Return whether this is the app's result backend, without connecting to another one."""
     backend_class, _ = by_url(app.backend_cls or app.conf.result_backend, app.loader)
     return isinstance(backend_class, type) and issubclass(backend_class, JobBackend)
+
+
+def _get_unfinished_ids(result: Any) -> Iterator[str]:
+    """Yield the id of a result, or those in a group, unless it has cached a final state."""
+    if isinstance(result, ResultSet):
+        for member in result.results:
+            yield from _get_unfinished_ids(member)
+    elif result._cache is None:
+        yield str(result.id)
 
 
 class JobBackend(BaseBackend):
@@ -107,7 +122,9 @@ class JobBackend(BaseBackend):
         return {id: self.meta_from_decoded({**found[id]}) for id in task_ids}
 
     def _get_task_meta_for(self, task_id: str) -> State:
-        return self.get_states([str(task_id)])[str(task_id)]
+        task_id = str(task_id)
+        state = (_prefetched.get() or {}).get(task_id)
+        return state or self.get_states([task_id])[task_id]
 
     def is_cached(self, task_id: str) -> bool:
         # Celery names the task that failed a chord only if its state is cached.
@@ -155,11 +172,27 @@ class JobBackend(BaseBackend):
         result: Any,
         callback: Any = None,
         propagate: bool = True,
+        on_interval: Callable[[], None] | None = None,
         **options: Any,
     ) -> Any:
+        def check_parents() -> None:
+            # Celery's on_interval() raises the error of any task before this one.
+            if on_interval is None:
+                return
+            parents = result._parents() if propagate else ()
+            task_ids = [id for node in parents for id in _get_unfinished_ids(node)]
+            token = _prefetched.set(self.get_states(task_ids))
+            try:
+                on_interval()
+            finally:
+                _prefetched.reset(token)
+
         self._ensure_not_eager()
-        [(_, state)] = self.get_many([result.id], **options)
+        [(_, state)] = self.get_many([result.id], on_interval=check_parents, **options)
         result._maybe_set_cache(state)
+        if state["status"] in states.PROPAGATE_STATES:
+            # Raise the same error even if both tasks have failed since the last poll.
+            check_parents()
         return result.maybe_throw(propagate=propagate, callback=callback)
 
     # Chords

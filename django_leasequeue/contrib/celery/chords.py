@@ -65,8 +65,11 @@ def _add_later_members(run: Run, backend: Any, header: list[Any]) -> list[Any] |
     added: dict[str, list[Any]] = {}
     task_ids = [*_get_task_ids(header)]
     while task_ids:
-        found = chord_parts.get_states(backend, task_ids)
-        if any(state["status"] not in states.READY_STATES for state in found.values()):
+        # The last task usually finishes last, so most polls need only its state.
+        found = chord_parts.get_states(backend, task_ids[-1:])
+        if _are_ready(found) and len(task_ids) > 1:
+            found = chord_parts.get_states(backend, task_ids)
+        if not _are_ready(found):
             # Celery's task must not find the header ready a moment later.
             first_id = next(_get_task_ids(header))
             run.known_states = {first_id: {"status": states.PENDING, "result": None}}
@@ -77,6 +80,10 @@ def _add_later_members(run: Run, backend: Any, header: list[Any]) -> list[Any] |
         added |= new
         task_ids = [id for members in new.values() for id in _get_task_ids(members)]
     return [*_insert_members(header, added)]
+
+
+def _are_ready(found: dict[str, Any]) -> bool:
+    return all(state["status"] in states.READY_STATES for state in found.values())
 
 
 def _get_task_ids(results: list[Any]) -> Iterator[str]:
