@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 from celery import Task, signals
-from celery.beat import BeatLazyFunc
+from celery.beat import BeatLazyFunc, Service
 from celery.schedules import BaseSchedule, crontab, schedule
 from kombu import Exchange, Queue
 
@@ -87,6 +87,18 @@ def test_run_now_works_without_a_tick(app, requests):
     Schedule.objects.filter(name="entry").run_now()
     run_jobs()
     assert [list(request.args) for request in requests] == [[1]]
+    assert app.AsyncResult(requests[0].id).result == "done"
+
+
+def test_beat_refuses_to_send_the_entries_a_second_time(app):
+    def start_beat():
+        signals.beat_init.send(sender=Service(app))
+
+    app.conf.beat_schedule = {}
+    start_beat()
+    start(app)
+    with pytest.raises(SystemExit, match="twice"):
+        start_beat()
 
 
 @pytest.mark.parametrize("options", [{}, {"shadow": "through the sender"}])

@@ -242,7 +242,7 @@ def test_w513_bootstep(app):
         pass
 
     app.steps["worker"].add(Probe)
-    assert "Probe" in check("W513")
+    assert f" {__name__}.Probe is never run" in check("W513")
 
 
 @pytest.mark.parametrize(

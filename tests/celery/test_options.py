@@ -88,6 +88,18 @@ def test_duplicate_is_skipped_and_shares_the_result(celery_task):
     assert [result.get() for result in results] == [1, 1, 3]
 
 
+def test_duplicate_follows_a_retry_that_is_a_new_job(celery_task):
+    @celery_task(bind=True, leasequeue={"dedup": "sync"})
+    def fetch(self, page):
+        if page == 1:
+            raise self.retry(args=[2])
+        return page
+
+    results = [fetch.delay(1), fetch.delay(1)]
+    assert run_all() == ["cancelled", "succeeded"]
+    assert [(result.state, result.result) for result in results] == [("SUCCESS", 2)] * 2
+
+
 def test_dedup_function_gets_the_real_arguments_of_a_pickle(configure, celery_task):
     configure(accept_content=["pickle", "json"])
     options = {"dedup": lambda tenant: f"sync:{tenant['id']}"}

@@ -1,16 +1,20 @@
 """Running a Celery task: its request, base classes, handlers, signals and outcomes."""
 
+import logging
 import sys
 from datetime import UTC, datetime, timedelta
 from unittest import mock
 
 import pytest
 from celery import Task, current_task, signals
+from celery.app import trace
 from celery.exceptions import Ignore, Reject, WorkerLostError
+from celery.utils.log import get_task_logger
 from celery.worker.request import Request
 from django.db import IntegrityError
 
 from django_leasequeue import Cancel, Retry, Snooze
+from django_leasequeue.contrib.celery import worker_signals
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs, simulate_crash, simulate_lost_lease
 from tests.celery.helpers import get_job, get_statuses, run_all
@@ -415,3 +419,38 @@ def test_errback_can_read_the_failure(app, celery_task):
     fail.apply_async(link_error=report.s().set(priority=0, countdown=60), priority=9)
     run_all()
     assert Job.objects.get(task=report.name).result == "FAILURE"
+
+
+def test_tracer_that_an_error_tracker_has_wrapped_is_used(celery_task, monkeypatch):
+    """Sentry replaces build_tracer() when it starts, as in worker_process_init."""
+    build_tracer = mock.Mock(wraps=trace.build_tracer)
+    monkeypatch.setattr(trace, "build_tracer", build_tracer)
+
+    @celery_task
+    def ping():
+        pass
+
+    ping.delay()
+    assert (run_all(), build_tracer.call_count) == (["succeeded"], 1)
+
+
+@pytest.mark.parametrize("is_configured", [False, True])
+def test_warnings_go_to_stderr_unless_logging_is_configured(
+    celery_task, monkeypatch, capsys, is_configured
+):
+    @celery_task
+    def export():
+        get_task_logger(__name__).warning("The disk is almost full.")
+        raise OSError("The worker reports this itself.")
+
+    monkeypatch.setattr(logging.getLogger("celery"), "handlers", [])
+    if not is_configured:
+        monkeypatch.setattr(logging.root, "handlers", [])
+    for _ in range(2):
+        worker_signals.send_worker_process_init("worker")
+    export.delay()
+    run_all()
+
+    output = capsys.readouterr().err
+    assert output.count("almost full") == (0 if is_configured else 1)
+    assert "raised unexpected" not in output

@@ -214,3 +214,9 @@ def test_url_without_a_host_logs_no_warning(app, caplog):
     with app.connection_for_write() as connection:
         assert connection.info()["hostname"] is None
     assert not caplog.records
+
+
+def test_channel_explains_that_it_has_no_redis_client(app):
+    channel = app.connection_for_write().channel()
+    with pytest.raises(AttributeError, match="passive=True"):
+        channel.client.llen("celery")

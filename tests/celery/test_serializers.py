@@ -130,3 +130,14 @@ def test_stored_pickle_is_not_loaded_unless_accepted(configure):
     assert run_all() == ["failed"]
     assert (type(run.result), revoked.state) == (ContentDisallowed, "REVOKED")
     assert LOADED == []
+
+
+def test_keyword_of_the_caller_is_not_taken_for_the_body(celery_task):
+    @celery_task
+    def get_keywords(**keywords):
+        return keywords
+
+    other_body = ["W1tdLCB7fSwge31d", "application/json", "utf-8"]
+    result = get_keywords.delay(__celery_body__=other_body)
+    run_all()
+    assert result.get() == {"__celery_body__": other_body}

@@ -154,6 +154,7 @@ def test_celery_calls_the_private_hook_of_a_backend(name):
 
 def test_transport_overrides_methods_that_kombu_has():
     public = [name for name in vars(Channel) if name[0] != "_"]
+    public.remove("client")  # Only the channel of a Redis broker has this.
     assert [name for name in public if not hasattr(virtual.Channel, name)] == []
 
 

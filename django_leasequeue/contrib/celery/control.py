@@ -18,6 +18,7 @@ from django_leasequeue.contrib.celery.messages import (
     JobFields,
     TaskMessage,
     get_group_label,
+    get_task_id,
 )
 from django_leasequeue.contrib.celery.models import Record
 from django_leasequeue.models import Job
@@ -99,7 +100,7 @@ def _revoke_by_stamps(stamps: dict[str, Any], revocation: dict[str, Any]) -> Non
 
 def _get_message(job: Job) -> TaskMessage:
     fields = JobFields(job.args, job.kwargs, job.meta)
-    task_id = (job.group or "").removeprefix(get_group_label(""))
+    task_id = get_task_id(job.group) or ""
     try:
         return TaskMessage.from_job(get_app(), job.task, task_id, fields)
     except (ContentDisallowed, DecodeError):

@@ -50,6 +50,13 @@ def get_group_label(task_id: str) -> str:
     return f"{_GROUP_PREFIX}{task_id}"
 
 
+def get_task_id(group: str | None) -> str | None:
+    """Return the Celery id that a job's group is named after, or None."""
+    if group is None or not group.startswith(_GROUP_PREFIX):
+        return None
+    return group.removeprefix(_GROUP_PREFIX)
+
+
 class JobFields(NamedTuple):
     """The fields of a job that hold a message."""
 
@@ -146,7 +153,7 @@ class TaskMessage:
 
         A dispatch may still refuse these arguments; see to_serialized_job().
         """
-        if self.body[1] != _JSON:
+        if self.body[1] != _JSON or BODY_KEYWORD in self.kwargs:
             return None
         stored = self._get_stored_envelope()
         if self.has_canvas:

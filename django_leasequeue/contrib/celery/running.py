@@ -13,8 +13,8 @@ from uuid import UUID, uuid4
 from billiard.einfo import ExceptionInfo
 from celery import VERSION as CELERY_VERSION
 from celery import Celery, signals, states
+from celery.app import trace
 from celery.app.task import Context
-from celery.app.trace import build_tracer, setup_worker_optimizations
 from celery.exceptions import NotRegistered, Reject, TimeLimitExceeded, WorkerLostError
 from celery.utils.imports import symbol_by_name
 from celery.utils.nodenames import default_nodename
@@ -66,6 +66,9 @@ def run_job(
     fields = JobFields(args, kwargs, context.meta)
     message = TaskMessage.from_job(app, name, default_id, fields)
     message.headers["retries"] += context.attempt - 1
+    if message.id == default_id:
+        # Celery didn't send this job, so no group leads from the id to the job.
+        task_states.store_alias(message.id, context.job_id)
     run = Run(context, message, fields.get_fingerprint())
     if chords.is_unlock_task(task):
         chords.wait_for_header(run, task)
@@ -116,8 +119,9 @@ def _build_request(
 @cache
 def _get_tracer(app: Celery, task: Any) -> Any:
     # Without this call, a base class's __call__() would hide self.request.
-    setup_worker_optimizations(app, _HOSTNAME)
-    return build_tracer(task.name, task, app.loader, _HOSTNAME, app=app)
+    trace.setup_worker_optimizations(app, _HOSTNAME)
+    # Look the function up now, because error trackers such as Sentry replace it.
+    return trace.build_tracer(task.name, task, app.loader, _HOSTNAME, app=app)
 
 
 def _run_request(run: Run, task: Any) -> Any:
@@ -127,14 +131,14 @@ def _run_request(run: Run, task: Any) -> Any:
     _discard_if_revoked(run, request)
     signals.task_received.send(sender=None, request=request)
     request.on_accepted(os.getpid(), clock.now())
-    trace = _get_tracer(get_app(), task)
+    tracer = _get_tracer(get_app(), task)
     hard_limit, soft_limit = request.time_limits
     conf = task.app.conf
     hard_limit = hard_limit or task.time_limit or conf.task_time_limit
     soft_limit = soft_limit or task.soft_time_limit or conf.task_soft_time_limit
     try:
         with limits.enforce(run, request, soft_limit, hard_limit):
-            value, info, seconds, text = trace(
+            value, info, seconds, text = tracer(
                 request.id, request.args, request.kwargs, request.request_dict
             )
     except limits.HardLimitReached as interrupt:

@@ -31,6 +31,7 @@ from django_leasequeue.contrib.celery.conf import get_app
 from django_leasequeue.contrib.celery.database import get_jobs
 from django_leasequeue.contrib.celery.messages import (
     get_group_label,
+    get_task_id,
     restore_json_types,
 )
 from django_leasequeue.contrib.celery.models import BATCH_SIZE, Record
@@ -167,7 +168,7 @@ def store_outside_run(backend: Any, task_id: str, state: State) -> None:
 
 
 def store_alias(task_id: str, job_id: int) -> None:
-    """Let a task that was skipped as a duplicate have the state of the job that runs."""
+    """Let a task have the state of a job that isn't in its group, as a duplicate does."""
     backend = get_app().backend
     if getattr(backend, "stores_states_on_jobs", False):
         value = {"job": None, "alias": job_id}
@@ -199,8 +200,7 @@ def get_states(backend: Any, task_ids: Collection[str]) -> dict[str, State]:
         if record is None or record["job"] != _get_version(job):
             state = _get_state_of_job(backend, job)
         elif "alias" in record:
-            holder = get_jobs().filter(pk=record["alias"]).first()
-            state = _get_state_of_job(backend, holder)
+            state = _get_state_of_alias(backend, record["alias"])
         elif job is not None and job.status == "running" and _get_progress_data(job):
             state = _get_state_of_job(backend, job)
         else:
@@ -212,6 +212,14 @@ def get_states(backend: Any, task_ids: Collection[str]) -> dict[str, State]:
             "task_id": task_id,
         }
     return found
+
+
+def _get_state_of_alias(backend: Any, job_id: int) -> State:
+    job = get_jobs().filter(pk=job_id).first()
+    if job is None or (task_id := get_task_id(job.group)) is None:
+        return _get_state_of_job(backend, job)
+    # The job's task may have continued in another job, as a retry or a replacement.
+    return get_states(backend, [task_id])[task_id]
 
 
 def find_jobs(task_ids: Collection[str]) -> dict[str, Job]:

@@ -17,6 +17,14 @@ class Channel(virtual.Channel):
 
     _has_declared_queues = False
 
+    @property
+    def client(self) -> NoReturn:
+        """Raise AttributeError for code that expects the channel of a Redis broker."""
+        raise AttributeError(
+            "leasequeue:// has no Redis client. For the length of a queue, use "
+            "channel.queue_declare(name, passive=True).message_count."
+        )
+
     def basic_publish(
         self, message: dict[str, Any], exchange: str, routing_key: str, **kwargs: Any
     ) -> None:

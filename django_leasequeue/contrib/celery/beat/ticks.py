@@ -4,17 +4,34 @@ from datetime import datetime, timedelta
 from typing import Any
 from uuid import uuid4
 
-from celery import Celery
+from celery import Celery, signals
 from django.dispatch import receiver
 
 from django_leasequeue.contrib.celery import beat
 from django_leasequeue.contrib.celery.beat import times
 from django_leasequeue.contrib.celery.conf import get_app
 from django_leasequeue.contrib.celery.messages import get_group_label
+from django_leasequeue.extensions import get_setting
 from django_leasequeue.models import Schedule
 from django_leasequeue.signals import before_schedule
 
 _NOT_DUE_PREFIX = "Not due. Waiting since "
+
+
+@signals.beat_init.connect
+def stop_beat(sender: Any, **kwargs: Any) -> None:
+    """Exit from `celery beat` if it would send the entries that the workers schedule."""
+    conf = sender.app.conf
+    if (
+        get_setting("CELERY_APP") is not None
+        and conf.beat_schedule
+        and str(conf.broker_write_url).startswith("leasequeue://")
+    ):
+        # Celery would only log an ordinary exception.
+        raise SystemExit(
+            "`manage.py runjobs` sends the entries of beat_schedule. Don't run "
+            "`celery beat` too, or each task would run twice."
+        )
 
 
 @receiver(before_schedule)

@@ -29,6 +29,7 @@ SENT_SIGNALS = frozenset(
         "worker_process_shutdown",
     }
 )
+_OWN_MODULES = ("celery.", "django_leasequeue.")
 _STARTUP_HINT = "Use worker_process_init, which each process that runs jobs sends."
 _SHUTDOWN_HINT = "Use worker_process_shutdown, which each process that runs jobs sends."
 _LOGGING_HINT = "Workers use Django's LOGGING setting."
@@ -76,7 +77,9 @@ def check_signal_receivers(app: Celery) -> Iterator[CheckMessage]:
         if not isinstance(signal, Signal) or name in SENT_SIGNALS:
             continue
         paths = filter(None, (_get_path(receiver) for _, receiver in signal.receivers))
-        if others := sorted({path for path in paths if not path.startswith("celery.")}):
+        if others := sorted(
+            {path for path in paths if not path.startswith(_OWN_MODULES)}
+        ):
             yield Warning(
                 f"Celery's signal {name} is never sent, so nothing calls {', '.join(others)}.",
                 hint=_SIGNAL_HINTS.get(
@@ -110,4 +113,6 @@ def _get_path(value: Any) -> str | None:
         value = inspect.getclosurevars(value).nonlocals.get("retry_fun", value)
     if not hasattr(value, "__qualname__"):
         value = type(value)
-    return f"{value.__module__}.{value.__qualname__}"
+    # The qualified name of a bootstep already starts with its module.
+    prefix = f"{value.__module__}."
+    return prefix + value.__qualname__.removeprefix(prefix)
