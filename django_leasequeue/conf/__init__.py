@@ -98,6 +98,8 @@ class Conf:
     async_tasks = _GlobalSettingDescriptor[int]("ASYNC_TASKS")
     # Whether a process may claim jobs in advance, and before its last outcomes are stored.
     prefetch = _GlobalSettingDescriptor[bool]("PREFETCH")
+    # Whether a child process with one thread runs sync tasks in its main thread.
+    main_thread = _GlobalSettingDescriptor[bool]("MAIN_THREAD")
     # Whether a thread keeps its database connections open between consecutive jobs,
     # even if CONN_MAX_AGE is 0.
     keep_connections = _GlobalSettingDescriptor[bool]("KEEP_CONNECTIONS")

@@ -362,6 +362,9 @@ SETTINGS: dict[str, Setting] = {
     ),
     # Prefetching is the default, because it lets quick jobs share claims and commits.
     "PREFETCH": BooleanSetting(True),
+    # This is off by default, because the main thread also receives the signals that are
+    # sent to the process, and those can make a task's C call fail with EINTR.
+    "MAIN_THREAD": BooleanSetting(False),
     # Connections are kept by default, because connecting (2 to 5 ms on PostgreSQL)
     # takes longer than most jobs do. Turn this off if tasks leave session state behind
     # that db/session_reset.py doesn't reset.

@@ -28,7 +28,14 @@ def test_settings_of_the_page_are_those_of_these_tests():
 
 
 def test_table_lists_the_changed_defaults():
-    values = {"1": 1, "4": 4, "`False`": False, "a day": 86400, "12 MiB": 12 * 2**20}
+    values = {
+        "1": 1,
+        "4": 4,
+        "`False`": False,
+        "`True`": True,
+        "a day": 86400,
+        "12 MiB": 12 * 2**20,
+    }
     documented = {
         name: values[default]
         for names, default, _ in documents.table("setting", TEXT)

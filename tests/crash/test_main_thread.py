@@ -1,4 +1,4 @@
-"""Tests for child processes with --threads 1, which run sync tasks in their main thread."""
+"""Tests for the MAIN_THREAD setting, with which a child runs sync tasks in its main thread."""
 
 import os
 import signal
@@ -19,7 +19,10 @@ LONG_GRACE_ENV = {"LEASEQUEUE_TEST_GRACE": f"{DEADLINE / 2}"}
 def worker(worker_process, settings):
     settings.LEASEQUEUE = tasks.SETTINGS
     return lambda *arguments: worker_process(
-        "--threads=1", *arguments, settings=tasks.SETTINGS, env=LONG_GRACE_ENV
+        "--threads=1",
+        *arguments,
+        settings={**tasks.SETTINGS, "MAIN_THREAD": True},
+        env=LONG_GRACE_ENV,
     )
 
 
@@ -28,6 +31,23 @@ def wait_for_result(job):
     job.refresh_from_db()
     assert job.status == Status.SUCCEEDED, job.errors
     return job.result
+
+
+def test_tasks_stay_out_of_the_main_thread_by_default(worker_process, settings):
+    """There a SIGTERM would end their C calls, and their threads would delay the exit."""
+    settings.LEASEQUEUE = tasks.SETTINGS
+    job = tasks.describe_thread.dispatch().job
+    worker_process("--threads=1", settings=tasks.SETTINGS)
+    assert wait_for_result(job) == {"is_main": False, "starts_daemons": True}
+
+
+@pytest.mark.slow
+def test_interrupted_child_does_not_wait_for_the_threads_of_its_task(worker):
+    job = tasks.interrupt_async_to_sync.dispatch().job
+    process = worker("--drain", "--shutdown-timeout=3600")
+    wait_for_result(job)
+    assert process.wait() == 0
+    assert "was killed" not in process.output
 
 
 def test_interrupts_end_blocking_calls_and_the_child_is_replaced(worker, announcement):

@@ -173,7 +173,7 @@ def test_timeout_set_at_dispatch_is_enforced_by_a_kill(supervise, announcement):
     """The task itself declares no timeout, and blocks in C code."""
     limited = tasks.announce_then_wait.using(timeout=timeout_tasks.TIMEOUT_SECONDS)
     job = limited.dispatch(announcement.path).job
-    with supervise(threads=2):
+    with supervise(threads=1):
         values = assert_timed_out(job)
     assert "its process was killed after" in values["errors"][0]["message"]
 

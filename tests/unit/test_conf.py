@@ -133,6 +133,7 @@ def test_integer_and_duration_key_lists_are_complete():
             "EAGER_PROPAGATES",
             "IMMEDIATE",
             "KEEP_CONNECTIONS",
+            "MAIN_THREAD",
             "MIDDLEWARE",
             "NOTIFY",
             "PREFETCH",

@@ -23,6 +23,8 @@ DEFAULTS = {
     "THREADS": 1,
     "ASYNC_TASKS": 1,
     "PREFETCH": False,
+    # A soft time limit must end a blocking call, and tasks may set signal handlers.
+    "MAIN_THREAD": True,
     "PROCESSES": 4,
     # Celery's warm shutdown waits for running tasks, which must not run a second time.
     "SHUTDOWN_TIMEOUT": 24 * 3600,

@@ -98,6 +98,11 @@ class WorkerLoop:
                 self._background_threads.append(Scheduler(options.database))
         self._dependency_checker = DependencyChecker(options.database)
 
+    @property
+    def has_interrupted_a_task(self) -> bool:
+        """Whether this process is being replaced because of a timeout or context.interrupt()."""
+        return self._executor.timeout_policy.is_replacing_process
+
     def send_worker_started(self) -> None:
         """Send the worker_started signal. Call this before run()."""
         if self._options.job is None:

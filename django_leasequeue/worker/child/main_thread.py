@@ -1,4 +1,4 @@
-"""Run the sync tasks of a child process with --threads 1 in the main thread.
+"""Run the sync tasks of a child process in the main thread, for the MAIN_THREAD setting.
 
 Only the main thread runs signal handlers. So only there can an interrupt end a blocking
 call, such as time.sleep() or a socket read, and can a task call signal.signal().
@@ -17,8 +17,9 @@ from django_leasequeue.worker.child.runs import Run
 from django_leasequeue.worker.child.thread_pool import ThreadPool
 from django_leasequeue.worker.run.connections import close_thread_connections
 from django_leasequeue.worker.run.interrupts import enable_main_thread_wakeups
+from django_leasequeue.worker.run.timeout import TIMEOUT_GRACE_SECONDS
 from django_leasequeue.worker.stopping import STOP_SIGNALS
-from django_leasequeue.worker.threads import call_and_exit_on_error
+from django_leasequeue.worker.threads import call_and_exit_on_error, exit_worker
 
 
 class MainThreadPool(ThreadPool):
@@ -67,6 +68,16 @@ class MainThreadPool(ThreadPool):
         call_and_exit_on_error(Context().run, self._process_queue)
         self._has_stopped.set()
         loop_thread.join()
+
+    def limit_exit_time(self) -> None:
+        """Exit the process forcibly unless it exits by itself within the grace period.
+
+        An interrupt also ends a task's wait for another thread, as in async_to_sync(). A
+        normal exit would let that thread continue the work, even during the job's retry.
+        """
+        timer = threading.Timer(TIMEOUT_GRACE_SECONDS, exit_worker, [0])
+        timer.daemon = True
+        timer.start()
 
     def close(self, seconds: float) -> int:
         self.queue.put(None)

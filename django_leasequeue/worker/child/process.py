@@ -1,8 +1,8 @@
 """Run a child process after __main__.py has set up the project.
 
 Only a supervisor starts such a process. The main thread handles signals and runs the
-worker loop, except with --threads 1 (see main_thread.py). A second thread reads the
-supervisor's messages. The child exits when:
+worker loop, except with the MAIN_THREAD setting (see main_thread.py). A second thread
+reads the supervisor's messages. The child exits when:
 
 - It is asked to stop.
 - It has run as many jobs as --stop-after or --max-jobs allows it.
@@ -118,6 +118,7 @@ def _run_worker(
     bootstrap: ChildStartupParameters,
 ) -> None:
     """Load the tasks and run the worker loop. Exit the process if user code outlasts the loop."""
+    from django_leasequeue.conf import conf
     from django_leasequeue.tasks import registry
     from django_leasequeue.worker.child.loop import WorkerLoop
     from django_leasequeue.worker.child.main_thread import MainThreadPool
@@ -149,8 +150,9 @@ def _run_worker(
         name="leasequeue-control",
     ).start()
     name = generate_worker_name()
+    uses_main_thread = conf.main_thread and options.threads == 1
+    pool_class = MainThreadPool if uses_main_thread else ThreadPool
     # Create the loop before reporting readiness, since it may raise TooManyThreads.
-    pool_class = MainThreadPool if options.threads == 1 else ThreadPool
     loop = WorkerLoop(
         options, name, link, held_runs, stop, wakeup, thread_pool_class=pool_class
     )
@@ -182,6 +184,8 @@ def _run_worker(
             # callback.
             exit_worker(0)
         link.report_output_flushed()
+        if main_thread is not None and loop.has_interrupted_a_task:
+            main_thread.limit_exit_time()
 
     if main_thread is None:
         run_loop()

@@ -3,6 +3,7 @@
 Each task that takes a `path` writes its pid to a helpers.Announcement.
 """
 
+import asyncio
 import ctypes
 import multiprocessing
 import os
@@ -11,7 +12,9 @@ import socket
 import sys
 import threading
 import time
+from contextlib import suppress
 
+from asgiref.sync import async_to_sync
 from django.dispatch import receiver
 
 from django_leasequeue import task
@@ -76,6 +79,27 @@ def interrupt_blocking_calls(context):
 @task(timeout=1)
 def sleep_past_timeout():
     sleep()
+
+
+@task(takes_context=True)
+def interrupt_async_to_sync(context):
+    """Leave a coroutine running in a thread of asgiref, and return the pid."""
+
+    async def interrupt_and_sleep():
+        context.interrupt(SoftLimit)
+        await asyncio.sleep(600)
+
+    with suppress(SoftLimit), context.interruptible():
+        async_to_sync(interrupt_and_sleep)()
+    return os.getpid()
+
+
+@task
+def describe_thread():
+    return {
+        "is_main": threading.current_thread() is threading.main_thread(),
+        "starts_daemons": threading.Thread().daemon,
+    }
 
 
 @task
