@@ -59,6 +59,18 @@ def test_unknown_task_waits_for_a_deploy_and_then_fails(app, celery_task):
     assert type(result.result).__name__ == "NotRegistered"
 
 
+def test_interrupted_task_does_not_run_again_after_waiting_for_a_deploy(
+    app, celery_task
+):
+    result = app.send_task("reports.double", [2])
+    Job.objects.update(redelivered=True)
+    assert run_all(through=0) == ["snoozed"]
+
+    celery_task(name="reports.double")(_double)
+    assert run_all() == ["failed"]
+    assert type(result.result).__name__ == "WorkerLostError"
+
+
 def test_wrong_arguments_are_refused_by_celery():
     with pytest.raises(TypeError, match="missing 1 required"):
         add.delay(1)

@@ -54,9 +54,12 @@ def run_job(
         # This process has only sent the name. Wait for a deploy, as other workers do.
         _, claims = context.fence
         if claims < _MAX_UNKNOWN_TASK_TRIES:
+            if context.redelivered:
+                # The snooze resets context.redelivered.
+                _record_redelivery(context)
             raise Snooze(_UNKNOWN_TASK_DELAY_SECONDS)
         raise NotRegistered(name)
-    if context.redelivered and not may_run_again(task):
+    if not may_run_again(task) and _is_redelivered(context):
         raise WorkersLost(
             "An earlier run of this job was interrupted. A Celery task without "
             "acks_late is never run twice."
@@ -203,6 +206,10 @@ def _get_requeue_key(context: JobContext) -> str:
     return f"requeued:{context.idempotency_key}:{context.attempt}"
 
 
+def _record_redelivery(context: JobContext) -> None:
+    Record.objects.put({_get_requeue_key(context): True}, _REQUEUE_SECONDS)
+
+
 def _is_redelivered(context: JobContext) -> bool:
     """Return whether an earlier run of this attempt was interrupted or requeued."""
     _, claims = context.fence
@@ -213,7 +220,7 @@ def _is_redelivered(context: JobContext) -> bool:
 
 def _raise_if_requeued(run: Run) -> None:
     if run.is_requeued:
-        Record.objects.put({_get_requeue_key(run.context): True}, _REQUEUE_SECONDS)
+        _record_redelivery(run.context)
         raise Snooze(0)
 
 
