@@ -10,7 +10,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 from celery import chord, group
 from celery.exceptions import TimeoutError
 from django.core.exceptions import ImproperlyConfigured
-from django.db import Error, connection, transaction
+from django.db import Error, connection, connections, transaction
 from django.test import TestCase
 
 from django_leasequeue.contrib.celery import database
@@ -84,19 +84,57 @@ def test_later_transaction_may_wait():
             result.get(timeout=0.001)
 
 
-def lose_connection():
-    connection.ensure_connection()
-    if connection.vendor == "mysql":
-        # mysqlclient can't close a connection twice.
-        with suppress(Error):
-            connection.cursor().execute("KILL CONNECTION_ID()")
-    else:
-        connection.connection.close()
+@with_commits
+def test_waiting_forever_in_a_transaction_on_sqlite_raises(monkeypatch):
+    result = add.delay(1, 2)
+    monkeypatch.setattr(connections["default"], "vendor", "sqlite")
+    never_called = mock.Mock(side_effect=AssertionError)
+    with transaction.atomic(), pytest.raises(WaitInTransaction):
+        result.get(on_interval=never_called)
+
+
+@pytest.fixture
+def lose_connection(monkeypatch):
+    """Return a function that ends this thread's connection without telling Django."""
+    if connection.vendor == "sqlite":
+        # Django assumes that a connection to SQLite is never lost.
+        monkeypatch.setattr(connections["default"], "is_usable", lambda: False)
+
+    def lose_connection():
+        connection.ensure_connection()
+        if connection.vendor == "mysql":
+            # mysqlclient can't close a connection twice.
+            with suppress(Error):
+                connection.cursor().execute("KILL CONNECTION_ID()")
+        else:
+            connection.connection.close()
+
+    return lose_connection
+
+
+@with_commits
+@pytest.mark.parametrize("fails", [False, True])
+def test_canvas_continues_after_the_connection_was_lost(
+    celery_task, lose_connection, fails
+):
+    @celery_task
+    def export():
+        lose_connection()
+        return Job.objects.count() if fails else 1
+
+    result = (export.s() | add.s(2)).on_error(echo.si("errback")).delay()
+    with mock.patch.object(InlineWorker, "_store_progress"):
+        run_all()
+    lose_connection()
+    assert result.state == ("FAILURE" if fails else "SUCCESS")
+    assert Job.objects.filter(task=echo.name).exists() == fails
 
 
 @with_commits
 @pytest.mark.parametrize("options", [{}, {"queue": "other"}], ids=["same", "new"])
-def test_task_can_retry_after_its_connection_was_lost(celery_task, options):
+def test_task_can_retry_after_its_connection_was_lost(
+    celery_task, lose_connection, options
+):
     @celery_task(bind=True)
     def count(self):
         if not self.request.retries:

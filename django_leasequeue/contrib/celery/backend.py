@@ -19,6 +19,7 @@ from django_leasequeue.contrib.celery import chord_parts, task_states
 from django_leasequeue.contrib.celery.database import (
     allow_async_callers,
     get_jobs,
+    is_isolated_from_workers,
     is_uncommitted,
 )
 from django_leasequeue.contrib.celery.models import Record
@@ -157,7 +158,8 @@ class JobBackend(BaseBackend):
                     yield waiting.pop(task_id), state
             if not waiting:
                 return
-            if any(map(is_uncommitted, waiting)):
+            would_hang = deadline is None and is_isolated_from_workers()
+            if would_hang or any(map(is_uncommitted, waiting)):
                 raise WaitInTransaction(get_jobs().db)
             if on_interval:
                 on_interval()

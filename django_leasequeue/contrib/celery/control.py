@@ -13,7 +13,11 @@ from celery.worker.state import REVOKE_EXPIRES
 from kombu.exceptions import ContentDisallowed, DecodeError
 
 from django_leasequeue.contrib.celery.conf import get_app
-from django_leasequeue.contrib.celery.database import allow_async_callers, get_jobs
+from django_leasequeue.contrib.celery.database import (
+    allow_async_callers,
+    get_jobs,
+    reconnect_if_lost,
+)
 from django_leasequeue.contrib.celery.messages import (
     JobFields,
     TaskMessage,
@@ -61,6 +65,7 @@ def _get_stamp_keys(stamps: dict[str, Any]) -> Iterator[str]:
             yield f"revoked-stamp:{name}={value}"
 
 
+@reconnect_if_lost
 def get_revocation(message: TaskMessage) -> dict[str, Any] | None:
     """Return the options with which the message was revoked, or None if it wasn't."""
     stamps = message.headers.get("stamps") or {}

@@ -11,7 +11,7 @@ from functools import cache, partial, wraps
 from typing import Any, ParamSpec, TypeVar
 
 from asgiref.sync import AsyncToSync
-from django.db import close_old_connections, connections, router, transaction
+from django.db import Error, close_old_connections, connections, router, transaction
 
 from django_leasequeue.contrib.celery.messages import TaskMessage
 from django_leasequeue.managers import JobQuerySet
@@ -36,10 +36,43 @@ def is_in_transaction() -> bool:
     return connections[router.db_for_write(Job)].in_atomic_block
 
 
-def close_connection() -> None:
-    """Close this thread's connection to the jobs' database, unless it is in a transaction."""
-    if not is_in_transaction():
-        connections[router.db_for_write(Job)].close()
+def is_isolated_from_workers() -> bool:
+    """Return whether this thread's transaction is one that can't see any job finish."""
+    return is_in_transaction() and connections[get_jobs().db].vendor == "sqlite"
+
+
+def close_lost_connections() -> bool:
+    """Close this thread's lost connections that had no transaction. Return whether any was."""
+    lost = [
+        connection
+        for connection in connections.all(initialized_only=True)
+        if connection.errors_occurred
+        and connection.autocommit
+        and connection.connection is not None
+        and not connection.is_usable()
+    ]
+    for connection in lost:
+        connection.close()
+    return bool(lost)
+
+
+def reconnect_if_lost(function: Callable[P, T]) -> Callable[P, T]:
+    """Decorate an idempotent query, so that it is repeated once on a new connection.
+
+    A task's connection may be lost while the task runs. Celery must still continue the
+    canvas or call the errbacks, as it would through a broker.
+    """
+
+    @wraps(function)
+    def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
+        try:
+            return function(*args, **kwargs)
+        except Error:
+            if not close_lost_connections():
+                raise
+        return function(*args, **kwargs)
+
+    return wrapper
 
 
 class _ThreadState(threading.local):

@@ -8,6 +8,8 @@ from typing import Any, ClassVar
 
 from django.db import connections, models, router
 
+from django_leasequeue.contrib.celery.database import reconnect_if_lost
+
 BATCH_SIZE = 500
 
 
@@ -26,6 +28,7 @@ class RecordManager(models.Manager["Record"]):
     def _get_rows(self) -> models.QuerySet["Record"]:
         return self.using(router.db_for_write(self.model))
 
+    @reconnect_if_lost
     def put(self, values: dict[str, Any], seconds: float | None) -> None:
         """Store JSON values by key for `seconds`, or forever if that is None."""
         rows = self._get_rows()

@@ -26,7 +26,6 @@ from django_leasequeue import Cancel, Discard, Retry, Snooze, clock
 from django_leasequeue.contrib.celery import chords, control, limits, task_states
 from django_leasequeue.contrib.celery.backend import JobBackend
 from django_leasequeue.contrib.celery.conf import get_app
-from django_leasequeue.contrib.celery.database import close_connection
 from django_leasequeue.contrib.celery.messages import JobFields, TaskMessage
 from django_leasequeue.contrib.celery.models import Record
 from django_leasequeue.contrib.celery.runs import Run, activate
@@ -170,11 +169,6 @@ def _run_request(run: Run, task: Any) -> Any:
         request.on_failure(value, return_ok=True)
     if (run.deferred_sends or run.retry) and context.lease_lost:
         context.check()
-    if info is not None and isinstance(
-        getattr(info.retval, "exc", None), DatabaseError
-    ):
-        # The error that has caused this retry may have broken the connection.
-        close_connection()
     for send in run.deferred_sends:
         send()
     if run.retry is not None:

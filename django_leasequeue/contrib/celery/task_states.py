@@ -28,7 +28,7 @@ from kombu.exceptions import EncodeError
 from kombu.utils import json as kombu_json
 
 from django_leasequeue.contrib.celery.conf import get_app
-from django_leasequeue.contrib.celery.database import get_jobs
+from django_leasequeue.contrib.celery.database import get_jobs, reconnect_if_lost
 from django_leasequeue.contrib.celery.messages import (
     get_group_label,
     get_task_id,
@@ -222,6 +222,7 @@ def _get_state_of_alias(backend: Any, job_id: int) -> State:
     return get_states(backend, [task_id])[task_id]
 
 
+@reconnect_if_lost
 def find_jobs(task_ids: Collection[str]) -> dict[str, Job]:
     """Return the newest job of each Celery id that has one."""
     jobs, remaining = {}, iter(task_ids)

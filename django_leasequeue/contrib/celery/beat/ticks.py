@@ -18,7 +18,6 @@ from django_leasequeue.signals import before_schedule
 _NOT_DUE_PREFIX = "Not due. Waiting since "
 
 
-@signals.beat_init.connect
 def stop_beat(sender: Any, **kwargs: Any) -> None:
     """Exit from `celery beat` if it would send the entries that the workers schedule."""
     conf = sender.app.conf
@@ -32,6 +31,9 @@ def stop_beat(sender: Any, **kwargs: Any) -> None:
             "`manage.py runjobs` sends the entries of beat_schedule. Don't run "
             "`celery beat` too, or each task would run twice."
         )
+
+
+signals.beat_init.connect(stop_beat)
 
 
 @receiver(before_schedule)
