@@ -175,7 +175,9 @@ class JSONTextField(models.TextField):
     def to_python(self, value: Any) -> Any:
         if isinstance(value, dict) and value.keys() == {_FIXTURE_KEY}:
             return decode_json_column(value[_FIXTURE_KEY])
-        return decode_json_column(value) if _is_called_by_xml_serializer() else value
+        if isinstance(value, str) and _is_called_by_xml_serializer():
+            return decode_json_column(value)
+        return value
 
     def value_from_object(self, obj: models.Model) -> Any:
         value = super().value_from_object(obj)

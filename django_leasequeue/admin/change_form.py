@@ -35,9 +35,9 @@ def _get_form_field_kwargs(name: str) -> dict[str, Any]:
 
 
 class _TypedJSONEncoder(json.JSONEncoder):
-    def encode(self, value: Any) -> str:
+    def encode(self, o: Any) -> str:
         return typed_json.dumps(
-            value, ensure_ascii=self.ensure_ascii, sort_keys=self.sort_keys
+            o, ensure_ascii=self.ensure_ascii, sort_keys=self.sort_keys
         )
 
 

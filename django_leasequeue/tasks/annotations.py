@@ -326,7 +326,7 @@ def _iter_item_choices(choice: _Choice, key: Any) -> Iterator[_Choice]:
     cls, arguments, namespace = choice
     is_index = type(key) is int
     if typing.is_typeddict(cls) or (_is_tuple_class(cls) and cls is not tuple):
-        name = dict(enumerate(getattr(cls, "_fields", ()))).get(key, key)
+        name: Any = dict(enumerate(getattr(cls, "_fields", ()))).get(key, key)
         annotation = _get_field_annotations(cls).get(name, Any)
         yield from _iter_choices(annotation, _get_namespace(cls))
     elif cls is tuple and is_index:

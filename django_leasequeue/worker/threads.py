@@ -90,7 +90,7 @@ def create_essential_thread(
     )
 
 
-def call_and_exit_on_error(target: Callable[..., None], *args: Any) -> None:
+def call_and_exit_on_error(target: Callable[..., object], *args: Any) -> None:
     """Call `target`, and log the error and exit the process if it raises."""
     try:
         target(*args)

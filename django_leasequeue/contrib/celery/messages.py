@@ -11,10 +11,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Self
 
-import kombu
 from celery import Celery
 from celery.utils.saferepr import saferepr
 from kombu import compression, serialization
+from kombu.message import Message
 from kombu.utils import json as kombu_json
 
 # If a job can't hold the arguments unchanged, as with pickle or bytes, this keyword
@@ -190,9 +190,9 @@ class TaskMessage:
             "properties": properties,
         }
 
-    def to_received(self, queue: str, *, redelivered: bool = False) -> kombu.Message:
+    def to_received(self, queue: str, *, redelivered: bool = False) -> Message:
         """Return the message as a Celery worker would receive it from a broker."""
-        return kombu.Message(
+        return Message(
             body=(self.args, self.kwargs, self.canvas),
             headers=self.headers,
             properties=self.properties,

@@ -60,12 +60,6 @@ _CELERY_EXCEPTIONS = {
 }
 
 
-def is_lost_run(error: dict[str, Any]) -> bool:
-    """Return whether an entry of `job.errors` says that the run crashed or was killed."""
-    cls = _CELERY_EXCEPTIONS.get(error.get("exception_class", ""))
-    return cls in (WorkerLostError, TimeLimitExceeded)
-
-
 def get_celery_exception(error: dict[str, Any]) -> Exception | None:
     """Return Celery's exception for a failure that a worker has detected, or None."""
     cls = _CELERY_EXCEPTIONS.get(error.get("exception_class", ""))

@@ -2,6 +2,7 @@
 
 from typing import Any, NoReturn
 
+from amqp.protocol import queue_declare_ok_t
 from django.core.exceptions import ImproperlyConfigured
 from kombu import serialization
 from kombu.transport import virtual
@@ -33,7 +34,7 @@ class Channel(virtual.Channel):
             for queue in self._route(exchange, routing_key):
                 sending.send(TaskMessage.from_published(app, message), queue)
         elif exchange == app.control.mailbox.exchange.name:
-            command = serialization.loads(
+            command: Any = serialization.loads(
                 message["body"], message["content-type"], message["content-encoding"]
             )
             control.run_command(command["method"], command["arguments"])
@@ -62,7 +63,7 @@ class Channel(virtual.Channel):
                 "because one worker runs each job. Send the task to an ordinary queue."
             )
         if queues := self._lookup(exchange, routing_key):
-            return sorted(queues)
+            return sorted(map(str, queues))
         raise ImproperlyConfigured(
             f"No queue is bound to the exchange {exchange!r} with the routing key "
             f"{routing_key!r}. Add one to task_queues, or pass queue=."
@@ -74,7 +75,7 @@ class Channel(virtual.Channel):
         # Celery declares a queue before it sends to it. Only a passive declaration asks
         # for the queue's length.
         length = _count_pending_jobs(queue) if passive else 0
-        return virtual.base.queue_declare_ok_t(queue, length, 0)
+        return queue_declare_ok_t(queue, length, 0)
 
     def queue_purge(self, queue: str, **kwargs: Any) -> int:
         return control.purge(queue)

@@ -10,7 +10,7 @@ from typing import Any
 from celery import Celery, Task, signals
 from celery.app.routes import MapRoute
 from celery.beat import ScheduleEntry
-from kombu import Queue
+from kombu.entity import Queue
 
 from django_leasequeue import every
 from django_leasequeue.contrib.celery import conf

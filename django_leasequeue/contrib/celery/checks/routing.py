@@ -8,7 +8,7 @@ from celery import Celery
 from celery.app.routes import MapRoute
 from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning
-from kombu import Queue
+from kombu.entity import Queue
 
 from django_leasequeue.contrib.celery import beat, conf
 from django_leasequeue.extensions import check_queue_name
@@ -56,7 +56,7 @@ def check_queues(app: Celery) -> Iterator[CheckMessage]:
         yield from _check_queue_features(queue)
 
 
-def _check_queue_features(queue: Queue) -> Iterator[CheckMessage]:
+def _check_queue_features(queue: Any) -> Iterator[CheckMessage]:
     name = queue.alias or queue.name
     exchanges = [queue.exchange, *(binding.exchange for binding in queue.bindings)]
     types = {exchange.type for exchange in exchanges if exchange is not None}
