@@ -98,6 +98,21 @@ def test_hard_limit_stops_a_task_that_catches_exceptions(
     assert [type(call["exception"]) for call in failures] == [TimeLimitExceeded]
 
 
+def test_job_timeout_does_not_apply_to_the_handlers_of_a_hard_limit(
+    celery_task, work_for, receive
+):
+    """The timeout follows within a second, so the handlers must wait for the job's end."""
+    statuses = receive(signals.task_failure, lambda **kwargs: get_job(result).status)
+
+    @celery_task(time_limit=900)
+    def export():
+        work_for(900)
+
+    result = export.delay()
+    run_all()
+    assert statuses == ["failed"]
+
+
 def test_hard_limit_of_a_call_extends_that_of_the_task(celery_task):
     @celery_task(time_limit=60)
     def get_seconds_left():

@@ -5,8 +5,9 @@ call the task's handlers, store its state and continue its canvas.
 """
 
 import os
+from collections.abc import Callable
 from datetime import UTC, datetime
-from functools import cache
+from functools import cache, partial
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -37,8 +38,9 @@ from django_leasequeue.worker.context import JobContext
 _HOSTNAME = default_nodename(None)
 _MAX_UNKNOWN_TASK_TRIES = 10
 _UNKNOWN_TASK_DELAY_SECONDS = 30
-# The ids of the jobs whose outcome Celery knows, but which may still count as timed out.
-_announced_job_ids: set[int] = set()
+# For each job that may count as timed out although its run has ended in this process:
+# the call that reports the outcome to Celery, or None if Celery knows it.
+_announcements: dict[int, Callable[[], None] | None] = {}
 # How long to remember that a task was requeued.
 _REQUEUE_SECONDS = 24 * 3600
 
@@ -63,7 +65,7 @@ def run_job(
             "An earlier run of this job was interrupted. A Celery task without "
             "acks_late is never run twice."
         )
-    _announced_job_ids.discard(context.job_id)
+    _announcements.pop(context.job_id, None)
     default_id = str(UUID(context.idempotency_key))
     fields = JobFields(args, kwargs, context.meta)
     message = TaskMessage.from_job(app, name, default_id, fields)
@@ -144,9 +146,7 @@ def _run_request(run: Run, task: Any) -> Any:
                 request.id, request.args, request.kwargs, request.request_dict
             )
     except limits.HardLimitReached as interrupt:
-        _announced_job_ids.add(context.job_id)
-        _announce_hard_limit(request, hard_limit)
-        _raise_if_requeued(run)
+        _end_at_hard_limit(run, request, hard_limit)
         raise TimeLimitExceeded(hard_limit) from interrupt
     except limits.Terminated:
         control.announce_revoked(run.message, context.queue, terminated=True)
@@ -162,7 +162,7 @@ def _run_request(run: Run, task: Any) -> Any:
     finally:
         worker_state.task_ready(request)
     if context.deadline is not None and clock.now() >= context.deadline:
-        _announced_job_ids.add(context.job_id)
+        _announcements[context.job_id] = None
     if info is None:
         request.on_success((0, text, seconds))
     else:
@@ -245,8 +245,9 @@ def announce_lost_run(ended: EndedRun) -> None:
 
     This is each counterpart's on_failure callback. The tracer reports other failures.
     """
-    if ended.job_id in _announced_job_ids:
-        _announced_job_ids.discard(ended.job_id)
+    if ended.job_id in _announcements:
+        if announce := _announcements.pop(ended.job_id):
+            announce()
         return
     app = get_app()
     error = task_states.get_celery_exception(ended.error or {})
@@ -273,14 +274,27 @@ def announce_lost_run(ended: EndedRun) -> None:
     _send_task_failure(request, error)
 
 
+def _end_at_hard_limit(run: Run, request: Request, hard_limit: float | None) -> None:
+    """Requeue a task that has reached its hard limit, or prepare to report its failure."""
+    task, job_id = request.task, run.context.job_id
+    if task.acks_late and not getattr(
+        task, "acks_on_timeout", task.acks_on_failure_or_timeout
+    ):
+        _announcements[job_id] = None
+        request.on_timeout(False, hard_limit)
+        run.is_requeued = True
+        _raise_if_requeued(run)
+    # The job's timeout would interrupt slow handlers and errbacks here, but not in a callback.
+    _announcements[job_id] = partial(_announce_hard_limit, request, hard_limit)
+    if request.store_errors and isinstance(task.backend, JobBackend):
+        error = TimeLimitExceeded(hard_limit)
+        task.backend.store_result(request.id, error, states.FAILURE)
+
+
 def _announce_hard_limit(request: Request, hard_limit: float | None) -> None:
     request.on_timeout(False, hard_limit)
-    if CELERY_VERSION >= (5, 7):
-        return
-    # Celery 5.6 does the rest in on_failure(), which would also call the errbacks again.
-    if request.task.acks_late and not request.task.acks_on_failure_or_timeout:
-        request.reject(requeue=True)
-    else:
+    if CELERY_VERSION < (5, 7):
+        # Celery 5.6 does this in on_failure(), which would also call the errbacks again.
         _send_task_failure(request, TimeLimitExceeded(hard_limit))
 
 
