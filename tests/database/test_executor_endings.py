@@ -2,6 +2,7 @@
 
 import logging
 import threading
+from math import inf
 
 import pytest
 from django.db import IntegrityError, connection, transaction
@@ -14,6 +15,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled
 from django_leasequeue.signals import job_settled
 from django_leasequeue.testing import run_jobs
+from django_leasequeue.worker.child.runs import HeldRuns, Run
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcessWorker
 from django_leasequeue.worker.run import atomic
@@ -34,6 +36,19 @@ def logged_warnings(caplog):
         for record in caplog.records
         if record.levelno >= logging.WARNING
     ]
+
+
+def test_expired_lease_does_not_end_the_wait_for_a_task_or_its_callbacks():
+    JobFactory()
+    [job] = claim()
+    job.renewed_at = -inf
+    run, held_runs = Run(job, None, make_context(job)), HeldRuns()
+    held_runs.add([run])
+    assert held_runs.has_work_to_finish()
+    held_runs.mark_outcome_decided(run)
+    assert not held_runs.has_work_to_finish()
+    run.stored_outcome = Cancelled()
+    assert held_runs.has_work_to_finish()
 
 
 # --- An atomic task that has committed can't lose its lease

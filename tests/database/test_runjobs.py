@@ -23,12 +23,14 @@ from django.db.backends.signals import connection_created
 from django.utils import timezone
 
 from django_leasequeue.db import DatabaseNow
+from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.management.commands import runjobs
+from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Job
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker import database_outage, in_process
-from django_leasequeue.worker.child import pruner
+from django_leasequeue.worker.child import loop, pruner
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcessWorker
 from django_leasequeue.worker.stopping import StopLevel
@@ -607,6 +609,23 @@ def test_in_process_worker_runs_in_thread_until_stopped(settings):
         assert (first.result(), second.result()) == (0, 0)
     assert [row(job)["result"] for job in jobs] == [n + 1 for n in range(10)]
     assert handlers == [signal.getsignal(n) for n in (signal.SIGTERM, signal.SIGINT)]
+
+
+def test_stop_in_an_outage_waits_for_an_outcome_only_during_its_lease(monkeypatch):
+    settle = mock.Mock(side_effect=OperationalError("The database is unreachable."))
+    monkeypatch.setattr(JobQuerySet, "settle", settle)
+    monkeypatch.setattr(loop, "_OUTCOME_FLUSH_SECONDS", 0)
+    tasks.add.dispatch(1, 1)
+    worker = InProcessWorker(options(shutdown_timeout=86400), DrainProgress())
+    with in_thread(worker.run) as stopped:
+        try:
+            eventually(lambda: settle.called)
+            assert worker._held_runs.has_work_to_finish()
+            worker.stop.request(StopLevel.GRACEFUL, "a deploy")
+            monkeypatch.setattr(ClaimedJob, "has_valid_lease", False)
+            assert stopped.result() == 0
+        finally:
+            worker.stop.request(StopLevel.IMMEDIATE, "the test is done")
 
 
 def test_in_process_stop_does_not_wait_for_blocked_loop(monkeypatch):

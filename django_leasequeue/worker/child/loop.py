@@ -334,6 +334,11 @@ class WorkerLoop:
         while (
             len(self._held_runs) and self._stop_state.level is not StopLevel.IMMEDIATE
         ):
+            if (
+                self._stop_state.is_requested
+                and not self._held_runs.has_work_to_finish()
+            ):
+                return
             self._check_held_jobs()
             self._executor.queue_callbacks_for_killed_runs()
             remaining = (

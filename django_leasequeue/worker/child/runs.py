@@ -131,6 +131,18 @@ class HeldRuns:
         async_count = sum(run.is_async for run in runs)
         return len(runs) - async_count + len(self._killed_runs), async_count
 
+    def has_work_to_finish(self) -> bool:
+        """Return whether there are tasks, callbacks or storable outcomes to wait for.
+
+        An outcome can't be stored after its lease has expired, as in a long outage.
+        """
+        return bool(self._killed_runs) or any(
+            not run.is_outcome_decided
+            or run.stored_outcome is not None
+            or run.job.has_valid_lease
+            for run in self.get_runs_without_locking()
+        )
+
     def add_killed_run(self, killed: KilledRun) -> None:
         """Add a run from a killed child process, so that this process calls its callbacks."""
         with self._lock:
