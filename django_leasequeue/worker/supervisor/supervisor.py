@@ -13,7 +13,6 @@ the child has exited.
 """
 
 import selectors
-import time
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial
@@ -62,9 +61,6 @@ _MAX_INTERPRETER_EXIT_SECONDS = 120.0
 _MEMORY_CHECK_INTERVAL_SECONDS = 2.0
 # Maximum timeout, in seconds, for one wait for events. poll() rejects timeouts above 24 days.
 _MAX_SELECT_TIMEOUT_SECONDS = 3600.0
-# Minimum seconds between two wake-ups of the main loop. A child that claims one job at
-# a time sends three messages per job, and a wake-up costs far more than a message.
-_MIN_WAKEUP_INTERVAL_SECONDS = 0.01
 # Appended to the log message when a child dies before it is ready.
 _STARTUP_CRASH_LOG_SUFFIX = " during startup (see its output above)"
 
@@ -100,8 +96,6 @@ class Supervisor:
         # When to check the children for stalls next.
         self._next_stall_check_at = inf if conf.stall_timeout is None else clock.now()
         self._selector = selectors.DefaultSelector()
-        # The `clock.now()` time at which the main loop last stopped waiting for events.
-        self._last_woken_at = -inf
 
     def run(self) -> int:
         """Supervise the child processes until the worker is stopped or has drained its queues.
@@ -169,11 +163,8 @@ class Supervisor:
             self._next_memory_check_at,
             self._next_stall_check_at,
         )
-        since_wakeup = clock.now() - self._last_woken_at
-        time.sleep(max(_MIN_WAKEUP_INTERVAL_SECONDS - since_wakeup, 0))
         pause = max(due_at - clock.now(), 0)
         events = self._selector.select(min(pause, _MAX_SELECT_TIMEOUT_SECONDS))
-        self._last_woken_at = clock.now()
         for key, _ in events:
             if key.data is None:
                 self._wakeup_pipe.clear()
