@@ -36,12 +36,12 @@ class DatabaseWriteDetector:
     - On MySQL and MariaDB, this is the number of statements that the server has
       received. It also counts reads, and this connection's own statements.
 
-    Reading the marker doesn't change it. An instance belongs to one thread, and uses
-    that thread's connection to `using`.
+    Reading the marker doesn't change it. Only one thread may read it, which needn't be
+    the one that created the instance.
     """
 
     def __init__(self, using: str) -> None:
-        self._connection: Any = connections[using]
+        self._using = using
         # Whether this connection's own statements are reported as changes.
         self.counts_own_statements = self._connection.vendor == "mysql"
         # On MySQL, writes are detected from the server's statement count, which the
@@ -58,6 +58,12 @@ class DatabaseWriteDetector:
         self._last_mtime_and_size: tuple[int, int] | None = None
         self._mtime_unreliable_until = 0.0
         self._last_data_version: int | None = None
+
+    @property
+    def _connection(self) -> Any:
+        # Don't keep the creating thread's connection. That thread may go on to run tasks,
+        # and a driver crashes if two threads use one connection.
+        return connections[self._using]
 
     def is_database_file_unchanged(self) -> bool:
         """Return True if the SQLite file's mtime shows that nothing has been written.

@@ -64,6 +64,16 @@ def dispatch_elsewhere():
 
 
 @requires_change_marker
+def test_mark_is_read_on_the_connection_of_the_calling_thread():
+    """With MAIN_THREAD, the thread that creates the detector goes on to run the tasks."""
+    marks = db.DatabaseWriteDetector("default")
+    poll()
+    with in_thread(marks.read_change_marker) as background:
+        driver, _ = background.result()
+    assert driver is not connection.connection
+
+
+@requires_change_marker
 def test_mark_changes_after_other_session_writes(second_connection):
     marks = db.DatabaseWriteDetector("default")
     previous = get_stable_marker(marks)
