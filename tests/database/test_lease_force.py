@@ -27,7 +27,7 @@ def test_running_job_returns_to_pending():
     after = row(claimed)
     assert after["status"] == Status.PENDING
     assert {name for name in after if after[name] != before[name]} == {
-        *("status", "processing_token", "processing_until", "events")
+        *("status", "processing_token", "processing_until", "events", "redelivered")
     }
     [again] = claim()
     assert (again.id, again.claims) == (claimed.id, 2)

@@ -46,8 +46,7 @@ def close_lost_connections() -> bool:
     lost = [
         connection
         for connection in connections.all(initialized_only=True)
-        if connection.errors_occurred
-        and connection.autocommit
+        if connection.autocommit
         and connection.connection is not None
         and not connection.is_usable()
     ]

@@ -252,7 +252,7 @@ def announce_lost_run(ended: EndedRun) -> None:
     app = get_app()
     error = task_states.get_celery_exception(ended.error or {})
     task = app.tasks.get(ended.task)
-    if task is None or not isinstance(error, WorkerLostError | TimeLimitExceeded):
+    if task is None or error is None or isinstance(error, NotRegistered):
         return
     fields = JobFields(ended.args or [], ended.kwargs or {}, ended.meta or {})
     message = TaskMessage.from_job(app, ended.task, str(uuid4()), fields)
