@@ -6,6 +6,7 @@ from io import StringIO
 
 import pytest
 from django.apps import apps
+from django.contrib import admin
 from django.core.management import CommandError, call_command
 from django.db import connection
 from django.test import modify_settings
@@ -32,6 +33,10 @@ def models(django_db_setup, django_db_blocker):
     """Install django-celery-beat for this module only, since the checks warn about it."""
     with modify_settings(INSTALLED_APPS={"append": "django_celery_beat"}):
         config = apps.get_app_config("django_celery_beat")
+        # The admin has just discovered the app, and would keep its models for later tests.
+        admin.site.unregister(
+            list(filter(admin.site.is_registered, config.get_models()))
+        )
         with django_db_blocker.unblock(), connection.schema_editor() as editor:
             for model in config.get_models():
                 editor.create_model(model)

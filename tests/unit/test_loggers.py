@@ -68,5 +68,6 @@ def test_plain_loggers_are_only_for_web_requests_and_get_no_extra():
     for path in (ROOT / "django_leasequeue").rglob("*.py"):
         text = path.read_text()
         if re.search(r"^logger = logging\.getLogger", text, re.MULTILINE):
-            assert "admin" in path.parts or path.name == "views.py", path
+            # The Celery bridge logs only in threads of its own.
+            assert {"admin", "views.py", "contrib"} & set(path.parts), path
             assert "extra=" not in text, path

@@ -67,7 +67,7 @@ def _check_queue_features(queue: Any) -> Iterator[CheckMessage]:
             "exchange.",
             id="leasequeue.W508",
         )
-    features: set[str] = set(queue.queue_arguments or ()) - _HARMLESS_QUEUE_ARGUMENTS
+    features = set[str](queue.queue_arguments or ()) - _HARMLESS_QUEUE_ARGUMENTS
     limits = ("expires", "max_length", "max_length_bytes", "message_ttl")
     features.update(limit for limit in limits if getattr(queue, limit) is not None)
     if features:
