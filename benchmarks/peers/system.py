@@ -21,6 +21,7 @@ SYSTEM_NAMES = (
     "procrastinate",
     "celery",
     "celery_bridge",
+    "celery_bridge_prefetch",
     "dj_queue",
     "django_tasks_db",
 )

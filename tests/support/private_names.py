@@ -206,7 +206,9 @@ OF_LOGGING = {"_handlerList", "_lock"}
 # covers them on both series of Celery.
 OF_CELERY = {
     "app._fixups",
+    "result._cache",
     "result._maybe_set_cache",
+    "result._parents",
     "self._ensure_not_eager",
     "self._get_result_meta",
     "self._lookup",

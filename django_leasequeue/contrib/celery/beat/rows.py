@@ -1,7 +1,6 @@
 """Import the rows of django-celery-beat's PeriodicTask model as schedules."""
 
 import json
-from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Any
 
@@ -22,8 +21,8 @@ APP_NAME = "django_celery_beat"
 PAUSED_BY = "importcelerybeat"
 
 
-def get_rows() -> Iterable[Any]:
-    """Return all periodic tasks of django-celery-beat, by name."""
+def get_rows() -> Any:
+    """Return a queryset of django-celery-beat's periodic tasks, ordered by name."""
     rows = apps.get_model(APP_NAME, "PeriodicTask").objects.order_by("name")
     return rows.select_related("interval", "crontab", "clocked")
 
