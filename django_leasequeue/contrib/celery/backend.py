@@ -1,6 +1,6 @@
 """The result backend behind the URL `leasequeue://`. See task_states.py for its storage."""
 
-import threading
+import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextvars import ContextVar
 from datetime import timedelta
@@ -90,7 +90,7 @@ class JobBackend(BaseBackend):
         if run is not None:
             run.has_announced_outcome = True
             # With Redis, a chord also gets the results that are otherwise ignored.
-            if run.state is None and request is not None and request.chord:
+            if run.encoded_state is None and request is not None and request.chord:
                 self.store_result(task_id, result, states.SUCCESS, request=request)
 
     def mark_as_failure(self, task_id: str, *args: Any, **kwargs: Any) -> None:
@@ -149,8 +149,8 @@ class JobBackend(BaseBackend):
         reported: dict[str, tuple[str, str]] = {}
         while True:
             for task_id, state in self.get_states(list(waiting)).items():
-                summary = state["status"], repr(state["result"])
                 if on_message and state["status"] != states.PENDING:
+                    summary = state["status"], repr(state["result"])
                     if reported.get(task_id) != summary:
                         on_message(state)
                     reported[task_id] = summary
@@ -166,7 +166,7 @@ class JobBackend(BaseBackend):
             seconds_left = delay if deadline is None else deadline - clock.now()
             if seconds_left <= 0:
                 raise TimeoutError("The operation timed out.")
-            threading.Event().wait(min(delay, seconds_left))
+            time.sleep(min(delay, seconds_left))
             delay = min(delay * 1.5, interval or _DEFAULT_POLL_SECONDS)
 
     def wait_for_pending(

@@ -3,6 +3,7 @@
 import logging
 import os
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -72,9 +73,8 @@ class _Watcher:
         ).start()
 
     def _poll(self) -> None:
-        never_set = threading.Event()
         while self.has_runs.wait():
-            never_set.wait(_POLL_SECONDS)
+            time.sleep(_POLL_SECONDS)
             self.has_runs.clear()
             for watched in self.runs.copy():
                 self.has_runs.set()

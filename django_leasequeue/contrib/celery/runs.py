@@ -19,8 +19,8 @@ class Run:
     message: TaskMessage
     # The fingerprint of the job's arguments, before the task could modify them in place.
     fingerprint: str
-    # The state that Celery has last stored for the task, in the format of its backends.
-    state: dict[str, Any] | None = None
+    # The state that Celery has last stored for the task, as task_states.encode() returns it.
+    encoded_state: str | None = None
     # Whether the result backend was told that the task has succeeded or failed.
     has_announced_outcome: bool = False
     # If the task has called self.retry(): a function that sends the retry as a separate

@@ -42,6 +42,7 @@ from django_leasequeue.models import Job
 
 State = dict[str, Any]
 
+_NOT_STORABLE = object()
 _STATE_FIELDS = ("group", "status", "claims", "result", "progress", "errors")
 # The keys of a state that a succeeded job has without storing anything but its result.
 _IMPLIED_KEYS = frozenset(
@@ -94,12 +95,12 @@ def store_in_run(backend: Any, run: Run, state: State) -> None:
         _report_progress(run, state, {"state": encoded})
     elif not is_storable_result(encoded):
         raise EncodeError("The result is larger than LEASEQUEUE['MAX_RESULT_BYTES'].")
-    run.state = {"status": state["status"], "encoded": encoded}
+    run.encoded_state = encoded
 
 
 def get_state_of_run(backend: Any, run: Run) -> State | None:
     """Return the last state that the running task has stored, or None."""
-    return None if run.state is None else decode(backend, run.state["encoded"])
+    return None if run.encoded_state is None else decode(backend, run.encoded_state)
 
 
 def _report_progress(run: Run, state: State, data: dict[str, Any]) -> None:
@@ -131,22 +132,25 @@ def report_end_of_run(run: Run, task: Any, job_status: str | None) -> Any:
         status = states.SUCCESS if run.has_announced_outcome else states.PENDING
         state = {"status": status, "result": None}
     data: dict[str, Any] = {"job_status": job_status}
-    result = None
-    if job_status == "succeeded" and status == states.SUCCESS:
-        if backend.serializer == "json":
-            result = json.loads(kombu_json.dumps(state["result"]))
-        if (backend.serializer == "json" or state["result"] is None) and (
-            is_storable_result(result)
-        ):
-            has_details = any(state[key] for key in state.keys() - _IMPLIED_KEYS)
-            # An earlier state in the progress has no "job_status", and is ignored.
-            if not has_details:
-                return result
-            state, data["uses_result"] = {**state, "result": None}, True
-        else:
-            result = None
+    is_success = job_status == "succeeded" and status == states.SUCCESS
+    result = _to_job_result(backend, state["result"]) if is_success else _NOT_STORABLE
+    if result is _NOT_STORABLE:
+        result = None
+    elif any(state[key] for key in state.keys() - _IMPLIED_KEYS):
+        state, data["uses_result"] = {**state, "result": None}, True
+    else:
+        # An earlier state in the progress has no "job_status", and is ignored.
+        return result
     run.context.progress(None, data={**data, "state": encode(backend, state)})
     return result
+
+
+def _to_job_result(backend: Any, value: Any) -> Any:
+    """Return a task's result as `job.result` can hold it, or _NOT_STORABLE."""
+    if backend.serializer != "json":
+        return None if value is None else _NOT_STORABLE
+    result = json.loads(kombu_json.dumps(value))
+    return result if is_storable_result(result) else _NOT_STORABLE
 
 
 def store_outside_run(backend: Any, task_id: str, state: State) -> None:
