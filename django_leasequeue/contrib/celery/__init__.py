@@ -4,9 +4,10 @@ Celery's own code builds each message and runs each task. See docs/celery.md.
 
 - Sending: transport.py receives a message from Celery, and sending.py dispatches it as
   a job. messages.py defines how the job holds the message.
-- Running: registration.py registers each Celery task under its own name, and running.py
-  passes its jobs to Celery's tracer.
+- Running: for each Celery task, registration.py registers a task of this package with
+  the same name, its "counterpart". running.py passes its jobs to Celery's tracer.
 - Results: backend.py reads a task's state from its job.
+- Periodic tasks are in beat/, and the system checks in checks/.
 - Periodic tasks: beat/ turns the entries of `beat_schedule` into schedules.
 
 The bridge uses only the public names of django_leasequeue.

@@ -38,8 +38,9 @@ from django_leasequeue.worker.context import JobContext
 _HOSTNAME = default_nodename(None)
 _MAX_UNKNOWN_TASK_TRIES = 10
 _UNKNOWN_TASK_DELAY_SECONDS = 30
-# For each job that may count as timed out although its run has ended in this process:
-# the call that reports the outcome to Celery, or None if Celery knows it.
+# The on_failure callback normally reports a job's timeout to Celery. For a run that ended
+# in this process near its timeout, this holds the function to call instead, by job id.
+# None means that Celery has already handled the outcome.
 _announcements: dict[int, Callable[[], None] | None] = {}
 # How long to remember that a task was requeued.
 _REQUEUE_SECONDS = 24 * 3600

@@ -21,7 +21,7 @@ class Run:
     fingerprint: str
     # The state that Celery has last stored for the task, as task_states.encode() returns it.
     encoded_state: str | None = None
-    # Whether the result backend was told that the task has succeeded or failed.
+    # Whether Celery has called the backend's mark_as_done() or mark_as_failure().
     has_announced_outcome: bool = False
     # If the task has called self.retry(): a function that sends the retry as a separate
     # job instead, and the time at which the retry is due.

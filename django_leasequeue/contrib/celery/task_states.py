@@ -157,7 +157,8 @@ def store_outside_run(backend: Any, task_id: str, state: State) -> None:
     """Store a state for a task that isn't running in this process."""
     job = find_jobs([task_id]).get(task_id)
     if job is not None and job.is_final:
-        # Such a state is late, like one from a receiver of after_task_publish.
+        # An unready state, e.g. from a receiver of after_task_publish, may arrive after
+        # the job has finished. It must not replace the final state.
         is_late = state["status"] not in states.READY_STATES
         if is_late or _get_state_of_job(backend, job)["status"] == states.SUCCESS:
             return
