@@ -1,4 +1,4 @@
-"""The read-only subcommands of `manage.py jobs`: list, show, why, group, stats, workers.
+"""The read-only subcommands of `manage.py jobs`: list, show, why, stats, workers.
 
 Each has a help string, a function that adds its options, and a function that prints its
 output. The printing function returns None on success. On failure it returns an error
@@ -56,7 +56,7 @@ from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.time_formats import format_duration, format_local_time
 from django_leasequeue.worker.log import plural
-from django_leasequeue.workflows import dependencies, groups
+from django_leasequeue.workflows import dependencies
 
 if TYPE_CHECKING:
 
@@ -260,46 +260,6 @@ def _describe_timing(job: JobWithQueryTime) -> str:
     if not obstacles and get_time_job_became_ready(job) > job.run_at:
         return f"ready for {since(get_time_job_became_ready(job))}"
     return f"due for {since(job.run_at)}"
-
-
-# --- jobs group
-
-GROUP_HELP = "Show the progress of a group and the jobs that follow it."
-
-
-def add_group_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument(
-        "label", type=validate_utf8_argument, metavar="LABEL", help="The group's label."
-    )
-    add_common_arguments(parser)
-
-
-def show_group(context: CommandContext) -> str | None:
-    """Print a group's job counts by status, and the jobs that depend on the group."""
-    try:
-        group = groups.get_group_summary(context.jobs, context.arguments["label"])
-    except ValueError as error:
-        raise usage_error(str(error)) from None
-    titles = ("id", "task", "status")
-    if context.wants_json:
-        followers = [dict(zip(titles, row, strict=True)) for row in group.followers]
-        context.print_json({**group._asdict(), "followers": followers})
-        return None
-    context.stdout.write_text(f"Finished jobs: {group.ended} of {group.total}.")
-    context.stdout.write_name_value_pairs(
-        (name, str(count)) for name, count in group.counts.items()
-    )
-    if group.followers:
-        context.stdout.write_blank_line()
-        count = len(group.followers)
-        suffix = (
-            f" (the first {count})"
-            if count == groups.MAX_DEPENDENT_JOBS_IN_SUMMARY
-            else ""
-        )
-        context.stdout.write_text(f"Followed by{suffix}:")
-        context.stdout.write_table_or_lines(titles, group.followers)
-    return None
 
 
 # --- jobs show

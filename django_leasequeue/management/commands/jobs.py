@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 from django.core.management.base import CommandError
 from django.utils import translation
 
+from django_leasequeue.management import group_reports, schedule_actions
 from django_leasequeue.management import job_reports as reports
-from django_leasequeue.management import schedule_actions
 from django_leasequeue.management.arguments import (
     StrictOptionsCommand,
     get_database_alias,
@@ -64,7 +64,9 @@ SUBCOMMANDS = {
         for name, change in ACTION_SUBCOMMANDS.items()
     },
     "group": Subcommand(
-        reports.GROUP_HELP, reports.add_group_arguments, reports.show_group
+        group_reports.GROUP_HELP,
+        group_reports.add_group_arguments,
+        group_reports.show_group,
     ),
     "stats": Subcommand(
         reports.STATS_HELP, reports.add_stats_arguments, reports.show_stats
