@@ -1,5 +1,6 @@
 """Fills the job table with a month of jobs: mostly succeeded, some pending, a few unusual."""
 
+import json
 import uuid
 from datetime import UTC, datetime, timedelta
 
@@ -58,7 +59,7 @@ def populate(count: int) -> None:
     }
     insert_jobs(
         ended,
-        sql={**common, **times, **scheduled, "status": status},
+        sql={**common, **times, **scheduled, "status": status, "errors": _errors_sql()},
         created_at=began,
         status=Status.SUCCEEDED,
         finished_at=began,
@@ -84,6 +85,37 @@ def populate(count: int) -> None:
         cursor.execute(f"ANALYZE {keyword}{Job._meta.db_table}")
         if connection.vendor == "mysql":
             cursor.fetchall()
+
+
+def _errors_sql() -> str:
+    """Return an SQL expression that gives each failed job one of three errors."""
+
+    def literal(exception_class: str, message: str, function: str) -> str:
+        frames = '  File "/srv/shop/shop/tasks.py", line 12, in run\n    call()\n' * 20
+        traceback = (
+            f"Traceback (most recent call last):\n{frames}"
+            f'  File "/srv/shop/shop/tasks.py", line 46, in {function}\n    call()\n'
+            f"{exception_class}: {message}\n"
+        )
+        entry = {
+            "exception_class": f"builtins.{exception_class}",
+            "message": message,
+            "traceback": traceback,
+            "attempt": 1,
+            "at": datetime.now(UTC).isoformat(),
+            "worker": "host:7:abc",
+        }
+        text = json.dumps([entry])
+        if connection.vendor == "mysql":
+            text = text.replace("\\", "\\\\")
+        return f"'{text}'"
+
+    return (
+        "CASE WHEN n % 100 <> 0 THEN '[]' "
+        f"WHEN n % 7 = 0 THEN {literal('KeyError', 'currency', 'convert')} "
+        f"WHEN n % 7 = 1 THEN {literal('KeyError', 'country', 'add_tax')} "
+        f"ELSE {literal('PermissionError', 'Card declined.', 'charge')} END"
+    )
 
 
 def _text_column_sql() -> dict[str, str]:
