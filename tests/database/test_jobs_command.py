@@ -14,7 +14,7 @@ from django.utils import translation
 from django_leasequeue import cron, every
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.jobs import batching, search
-from django_leasequeue.management import job_reports
+from django_leasequeue.management import job_reports, stats_report
 from django_leasequeue.management.commands.jobs import SUBCOMMANDS
 from django_leasequeue.models import GroupWait, Job, Queue, Schedule
 from django_leasequeue.states import Status
@@ -713,7 +713,7 @@ def test_stats_mark_capped_counts(jobs, monkeypatch):
     patch_monitoring_limits(
         monkeypatch, MAX_JOB_COUNT=2, MAX_FAILURE_COUNT=2, MAX_QUEUES=1
     )
-    monkeypatch.setattr(job_reports, "MAX_JOB_COUNT", 2)
+    monkeypatch.setattr(stats_report, "MAX_JOB_COUNT", 2)
     JobFactory.create_batch(3, queue="a")
     JobFactory(queue="b")
     JobFactory.create_batch(3, failed=True, task="import")

@@ -9,7 +9,12 @@ from typing import Any, NamedTuple
 from django.core.management.base import CommandError
 from django.utils import translation
 
-from django_leasequeue.management import group_reports, schedule_actions
+from django_leasequeue.management import (
+    group_reports,
+    schedule_actions,
+    stats_report,
+    worker_report,
+)
 from django_leasequeue.management import job_reports as reports
 from django_leasequeue.management.arguments import (
     StrictOptionsCommand,
@@ -69,13 +74,15 @@ SUBCOMMANDS = {
         group_reports.show_group,
     ),
     "stats": Subcommand(
-        reports.STATS_HELP, reports.add_stats_arguments, reports.show_stats
+        stats_report.STATS_HELP,
+        stats_report.add_stats_arguments,
+        stats_report.show_stats,
     ),
     "schedules": Subcommand(
         schedule_actions.HELP, schedule_actions.add_arguments, schedule_actions.run
     ),
     "workers": Subcommand(
-        reports.WORKERS_HELP, add_common_arguments, reports.list_workers
+        worker_report.WORKERS_HELP, add_common_arguments, worker_report.list_workers
     ),
 }
 

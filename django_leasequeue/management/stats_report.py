@@ -1,0 +1,162 @@
+"""`manage.py jobs stats`: the figures of queues, workers and failures."""
+
+from argparse import ArgumentParser
+from dataclasses import replace
+from datetime import datetime, timedelta
+from typing import Any
+
+from django_leasequeue import db
+from django_leasequeue.management.arguments import (
+    parse_duration_argument,
+    parse_limit_argument,
+    validate_queue_name_argument,
+)
+from django_leasequeue.management.job_selection import (
+    CommandContext,
+    add_common_arguments,
+    usage_error,
+)
+from django_leasequeue.monitoring import (
+    MAX_JOB_COUNT,
+    QueueFigures,
+    figures,
+)
+from django_leasequeue.monitoring.failure_counts import read_failures_between
+from django_leasequeue.time_formats import format_duration, format_local_time
+from django_leasequeue.worker.log import plural
+
+STATS_HELP = (
+    "Show the numbers of ready, waiting, blocked and running jobs in each queue, and recent "
+    "failures."
+)
+
+
+def add_stats_arguments(parser: ArgumentParser) -> None:
+    start = parser.add_mutually_exclusive_group()
+    start.add_argument(
+        "--window",
+        type=parse_duration_argument,
+        default=3600.0,
+        metavar="SPAN",
+        help="How far back from now, or from --until, failures are counted. Default: 1h.",
+    )
+    start.add_argument(
+        "--since",
+        metavar="TIME",
+        help="Count failures from this time on, such as 2049-07-01T08:00, midnight, or 2h for "
+        "two hours ago.",
+    )
+    parser.add_argument(
+        "--until",
+        metavar="TIME",
+        help="Count only failures before this time.",
+    )
+    parser.add_argument(
+        "--queue",
+        type=validate_queue_name_argument,
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="Show only this queue; may be given several times.",
+    )
+    parser.add_argument(
+        "--limit",
+        type=parse_limit_argument,
+        default=None,
+        metavar="N",
+        help="How many queues to show, sorted by name. Default: 100.",
+    )
+    add_common_arguments(parser)
+
+
+def show_stats(context: CommandContext) -> str | None:
+    """Print the job counts of each queue, the number of workers, and recent failures."""
+    options = context.arguments
+    stats = figures(
+        context.database, options["window"], options["queue"], options["limit"]
+    )
+    when = f"within {format_duration(stats.window)}"
+    if options["since"] is not None or options["until"] is not None:
+        since, until = _get_failure_count_time_range(context)
+        failed, more = read_failures_between(
+            context.database, since, until, options["queue"]
+        )
+        window = (until - since).total_seconds()
+        stats = replace(stats, failures=failed, more_failures=more, window=window)
+        when = f"from {format_local_time(since)} to {format_local_time(until)}"
+    if context.wants_json:
+        context.print_json(stats.as_dict())
+        return None
+    if stats.queues:
+        titles = (
+            "queue",
+            "ready",
+            "oldest",
+            "waiting",
+            "blocked",
+            "running",
+            "workers",
+        )
+        context.stdout.write_table_or_lines(
+            titles, [*map(_build_queue_table_row, stats.queues)]
+        )
+        if stats.more_queues:
+            context.stdout.write_text(
+                f"Showing {len(stats.queues):,} of {len(stats.queues) + stats.more_queues:,} "
+                "queues, sorted by name. Use --limit or --queue to see others."
+            )
+    else:
+        context.stdout.write_text("There are no pending or running jobs.")
+    context.stdout.write_blank_line()
+    live = sum(worker.is_live for worker in stats.workers)
+    stalled = sum(worker.state == "stalled" for worker in stats.workers)
+    silent = len(stats.workers) - live - stalled + stats.more_workers
+    unseen = f"{silent} not seen for a minute" if silent else ""
+    counts = "; ".join(
+        filter(None, (f"{live} live", f"{stalled} stalled" if stalled else "", unseen))
+    )
+    context.stdout.write_text(f"Workers: {counts}.")
+    total = plural(stats.failed, "job")
+    if stats.failed_more:
+        total = f"{stats.failed:,} jobs or more"
+    context.stdout.write_text(f"Failed {when}: {total}.")
+    if stats.failures:
+        rows = [
+            (failure.queue, failure.task, _format_count(failure.count, failure.more))
+            for failure in stats.failures
+        ]
+        context.stdout.write_table_or_lines(("queue", "task", "failed"), rows)
+    return None
+
+
+def _get_failure_count_time_range(context: CommandContext) -> tuple[datetime, datetime]:
+    """Return the start and end of the period in which failures are counted."""
+    options = context.arguments
+    since, until = (
+        options["since"],
+        options["until"] or db.database_now(context.database),
+    )
+    try:
+        since = since or until - timedelta(seconds=options["window"])
+    except OverflowError:
+        raise usage_error(
+            "--window is too large: it would start before the year 1."
+        ) from None
+    if since > until:
+        raise usage_error("--since must be before --until, and not in the future.")
+    return since, until
+
+
+def _build_queue_table_row(queue: QueueFigures) -> tuple[Any, ...]:
+    oldest = None if queue.oldest_ready is None else format_duration(queue.oldest_ready)
+    numbers = [
+        _format_count(min(getattr(queue, name) or 0, MAX_JOB_COUNT), name in queue.more)
+        for name in ("ready", "waiting", "blocked", "running")
+    ]
+    if queue.ready is None:
+        numbers[0] = "paused"
+    return queue.name, numbers[0], oldest, *numbers[1:], queue.workers
+
+
+def _format_count(number: int, is_lower_bound: bool) -> str:
+    return f"{number:,}{'+' if is_lower_bound else ''}"
