@@ -146,6 +146,23 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             raise IncorrectLookupParameters from error
         return changelist
 
+    def get_page_context(
+        self, request: HttpRequest, title: str, *crumbs: tuple[str, str]
+    ) -> dict[str, Any]:
+        """Return the context that page.html and breadcrumbs.html need.
+
+        `crumbs` are the (label, URL) pairs between the app and this page. Also point
+        the template's "admin:" URLs at this admin site.
+        """
+        request.current_app = self.admin_site.name
+        return {
+            **self.admin_site.each_context(request),
+            "title": title,
+            "opts": self.opts,
+            "breadcrumbs_use_list_markup": BREADCRUMBS_USE_LIST_MARKUP,
+            "crumbs": [{"label": label, "url": url} for label, url in crumbs],
+        }
+
     def change_each(
         self,
         request: HttpRequest,
