@@ -122,6 +122,8 @@ class Conf:
     max_result_bytes = _GlobalSettingDescriptor[int]("MAX_RESULT_BYTES")
     # The number of most recent errors that are kept per job.
     max_errors = _GlobalSettingDescriptor[int]("MAX_ERRORS")
+    # How many of a run's latest log records are kept, and stored if the attempt fails.
+    log_records = _GlobalSettingDescriptor[int]("LOG_RECORDS")
     # Whether a dispatch runs its job immediately in the calling process: True for
     # development, or "eager" for tests.
     immediate = _GlobalSettingDescriptor[bool | str]("IMMEDIATE")

@@ -403,6 +403,8 @@ SETTINGS: dict[str, Setting] = {
     "MAX_RESULT_BYTES": IntegerSetting(2**20, minimum=4),
     # Each error entry is at most 45 KB, so ten of them stay below half a megabyte per row.
     "MAX_ERRORS": IntegerSetting(10, minimum=1),
+    # Off by default, because log messages may contain data that must not be stored.
+    "LOG_RECORDS": IntegerSetting(0, minimum=0, maximum=1_000),
     # Tracing is opt-in, because OpenTelemetry may only be installed as another
     # library's dependency.
     "TRACING": TracingSetting(),

@@ -9,12 +9,15 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from math import inf
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from django_leasequeue import clock, db, typed_json
 from django_leasequeue.fields import decode_json_column
 from django_leasequeue.states import Status
+
+if TYPE_CHECKING:
+    from django_leasequeue.worker.run.log_capture import LogBuffer
 
 # A claimed job's lease duration, safety buffer and time of last renewal, all in seconds.
 LeaseTerms = tuple[float, float, float]
@@ -88,6 +91,8 @@ class ClaimedJob:
     # When the run began and how many seconds it took. Each is None until it is known.
     run_began_at: float | None = None
     run_seconds: float | None = None
+    # The run's latest log records, while it is running with the LOG_RECORDS setting.
+    log_buffer: LogBuffer | None = field(default=None, repr=False)
 
     @classmethod
     def from_row(

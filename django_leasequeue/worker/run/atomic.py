@@ -40,6 +40,7 @@ from django_leasequeue.worker.log import log_job_message, logger
 from django_leasequeue.worker.run import transaction_renewal
 from django_leasequeue.worker.run.connections import JobConnections
 from django_leasequeue.worker.run.forks import ExitForkedProcesses
+from django_leasequeue.worker.run.log_capture import LoggingForJob
 from django_leasequeue.worker.run.middleware import (
     MiddlewareStack,
     get_middleware_stack,
@@ -100,22 +101,23 @@ def run_atomic_task(
         call = prepare_task_call(job, context)
         if not isinstance(call, TaskCall):
             return AtomicRunResult(call, None)
-        if begin is not None:
-            begin()
-        # Middleware runs outside the task's transaction, so that a database error in
-        # middleware can't break that transaction.
-        middleware = get_middleware_stack(job, context)
-        job_connections = JobConnections()
-        with middleware or nullcontext():
-            try:
-                with job_connections:
-                    result = _AtomicTaskRun(
-                        job, context, call, middleware, using, settle
-                    ).run()
-                    if context.limit.is_exceeded or context.was_interrupted:
-                        job_connections.close_connections_on_exit()
-            finally:
-                context.limit.end()
+        with LoggingForJob(job):
+            if begin is not None:
+                begin()
+            # Middleware runs outside the task's transaction, so that a database error in
+            # middleware can't break that transaction.
+            middleware = get_middleware_stack(job, context)
+            job_connections = JobConnections()
+            with middleware or nullcontext():
+                try:
+                    with job_connections:
+                        result = _AtomicTaskRun(
+                            job, context, call, middleware, using, settle
+                        ).run()
+                        if context.limit.is_exceeded or context.was_interrupted:
+                            job_connections.close_connections_on_exit()
+                finally:
+                    context.limit.end()
         strip_traceback_locals(result.outcome)
         return result
     except Exception as error:

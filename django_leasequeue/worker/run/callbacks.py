@@ -48,6 +48,7 @@ from django_leasequeue.worker.run.connections import (
     close_thread_connections,
 )
 from django_leasequeue.worker.run.forks import ExitForkedProcesses
+from django_leasequeue.worker.run.log_capture import LoggingForJob
 from django_leasequeue.worker.supervisor.killed_runs import load_killed_run
 
 # The process stops claiming jobs while this many runs have unfinished callbacks.
@@ -311,10 +312,15 @@ def run_callbacks(
 
     `using` is the job's database alias.
     """
-    send_job_settled(job, task, outcome, using)
-    callback = get_callback(task, outcome)
-    if callback is None:
-        return
+    with LoggingForJob(job, capture=False):
+        send_job_settled(job, task, outcome, using)
+        if (callback := get_callback(task, outcome)) is not None:
+            _call_callback_and_log_errors(callback, job, outcome)
+
+
+def _call_callback_and_log_errors(
+    callback: Callback, job: ClaimedJob, outcome: Outcome
+) -> None:
     try:
         # If the callback leaves a transaction open, JobConnections rolls it back so
         # that it can't affect the next callback.

@@ -35,6 +35,7 @@ from django_leasequeue.worker.run.connection_threads import (
 )
 from django_leasequeue.worker.run.connections import JobConnections
 from django_leasequeue.worker.run.forks import ExitForkedProcesses
+from django_leasequeue.worker.run.log_capture import LoggingForJob
 from django_leasequeue.worker.run.middleware import (
     MiddlewareStack,
     get_middleware_stack,
@@ -73,9 +74,10 @@ def run_task(
         call = prepare_task_call(job, context)
         if not isinstance(call, TaskCall):
             return call
-        if begin is not None:
-            begin()
-        return strip_traceback_locals(execute_with_middleware(job, context, call))
+        with LoggingForJob(job):
+            if begin is not None:
+                begin()
+            return strip_traceback_locals(execute_with_middleware(job, context, call))
     except Exception as error:
         return internal_error_outcome(job, error)
 
@@ -97,11 +99,12 @@ async def arun_task(
         call = prepare_task_call(job, context)
         if not isinstance(call, TaskCall):
             return call
-        if begin is not None:
-            await begin()
-        return strip_traceback_locals(
-            await _execute_in_event_loop(job, context, call, threads)
-        )
+        with LoggingForJob(job):
+            if begin is not None:
+                await begin()
+            return strip_traceback_locals(
+                await _execute_in_event_loop(job, context, call, threads)
+            )
     except Exception as error:
         return internal_error_outcome(job, error)
     finally:
