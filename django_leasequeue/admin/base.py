@@ -23,7 +23,6 @@ from django.urls import reverse
 from django.utils.functional import cached_property
 
 from django_leasequeue.fields import DATABASE_NOW
-from django_leasequeue.jobs.obstacles import Obstacle
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 
 # Maximum rows in the job list. That is 100 pages, and the last still loads in milliseconds.
@@ -235,6 +234,6 @@ if TYPE_CHECKING:
         recent_steps_cache: list[StepWithResultPrefix]
         last_error: str
         worker_is_live: bool
-        obstacles: list[Obstacle]
+        paused_queues: Collection[str]
 else:
     AnnotatedJob = Job

@@ -290,18 +290,11 @@ def _build_summary_tiles(
     figures = snapshot.figures
     live = sum(worker.is_live for worker in figures.workers)
     ages = figures.oldest_ready.values()
-    ready = {"state": "ready"}
-    if any(queue.paused for queue in (*figures.queues, *figures.held_back)):
-        # The "Ready" count at the top of the dashboard leaves out paused queues, so the
-        # job list that it links to must leave them out too.
-        ready["queue__in"] = ",".join(
-            queue.name for queue in figures.queues if queue.ready
-        )
     return [
         {
             "label": _("Ready"),
             "value": _format_total_job_count(figures, "ready"),
-            "url": urls.changelist_url(Job, **ready) if ages else "",
+            "url": urls.changelist_url(Job, state="ready") if ages else "",
         },
         {
             "label": _("Oldest ready"),

@@ -7,7 +7,7 @@ user may not see.
 import contextlib
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from datetime import datetime
 from functools import partial
 from typing import Any
@@ -40,10 +40,10 @@ from django_leasequeue.history import MAX_STEP_RESULT_CHARS, get_run_duration
 from django_leasequeue.jobs.causes import get_last_error, summarize_error
 from django_leasequeue.jobs.obstacles import (
     Obstacle,
-    PendingState,
     get_obstacles,
     get_pending_state,
     get_time_job_became_ready,
+    is_retrying,
 )
 from django_leasequeue.models import GroupWait, Job, Queue, Step, Worker
 from django_leasequeue.states import FINAL, Status
@@ -92,8 +92,10 @@ def render_status(job: AnnotatedJob) -> str:
     For a pending job, the badge shows a more specific state, such as "Ready" or
     "Blocked".
     """
-    if pending_state := get_pending_state(job, job.read_at):
-        return display.render_status_badge(job.status, pending_state.label)
+    if job.status == Status.PENDING:
+        state = get_pending_state(job, job.read_at, job.paused_queues)
+        assert state is not None
+        return display.render_status_badge(job.status, state.label)
     return display.render_status_badge(job.status)
 
 
@@ -105,7 +107,9 @@ def prefetch_details_column_data(
     Error messages are left out unless `can_view_data` is true.
     """
     failed = {
-        job.pk: job for job in jobs if job.status == Status.FAILED or _is_retrying(job)
+        job.pk: job
+        for job in jobs
+        if job.status == Status.FAILED or is_retrying(job, job.read_at)
     }
     rows = Job.objects.using(jobs.db).filter(pk__in=failed).order_by()
     errors = dict(rows.values_list("pk", "errors"))
@@ -121,15 +125,16 @@ def prefetch_details_column_data(
     live = set(workers.live().values_list("name", flat=True))
     for job in running:
         job.worker_is_live = job.worker in live
+    prefetch_paused_queues(list(jobs), jobs.db)
+
+
+def prefetch_paused_queues(jobs: Collection[AnnotatedJob], using: str) -> None:
+    """Set `paused_queues` on the jobs. No query is made unless one of them is pending."""
     pending_queues = {job.queue for job in jobs if job.status == Status.PENDING}
-    queues = Queue.objects.using(jobs.db).filter(name__in=pending_queues)
+    queues = Queue.objects.using(using).filter(name__in=pending_queues)
     paused = set(queues.paused().values_list("name", flat=True))
     for job in jobs:
-        job.obstacles = get_obstacles(job, job.read_at, paused)
-
-
-def _is_retrying(job: AnnotatedJob) -> bool:
-    return get_pending_state(job, job.read_at) is PendingState.RETRYING
+        job.paused_queues = paused
 
 
 def render_details_column(job: AnnotatedJob) -> str:
@@ -138,6 +143,7 @@ def render_details_column(job: AnnotatedJob) -> str:
     It shows the job's last error, its worker, or the reason why it is blocked.
     """
     lines = []
+    obstacles = get_obstacles(job, job.read_at, job.paused_queues)
     if job.status == Status.FAILED and job.finished_at is not None:
         lines.append(
             (
@@ -155,17 +161,17 @@ def render_details_column(job: AnnotatedJob) -> str:
             lines.append(("failed", _("%s (not seen for a minute)") % job.worker))
         if job.cancel_requested_at is not None:
             lines.append(("cancelled", _("cancel requested")))
-    elif _is_retrying(job):
+    elif is_retrying(job, job.read_at):
         lines.append(
             (
                 "failed",
                 display.truncate_and_escape(job.last_error, MAX_SUMMARY_TEXT_LENGTH),
             )
         )
-    elif Obstacle.NO_FREE_SLOT in job.obstacles:
+    elif Obstacle.NO_FREE_SLOT in obstacles:
         key = display.truncate_name(job.concurrency_key or EMPTY_VALUE_DISPLAY)
         lines.append(("detail", format_html("{} {}", _("concurrency key"), key)))
-    if Obstacle.QUEUE_PAUSED in job.obstacles:
+    if Obstacle.QUEUE_PAUSED in obstacles:
         lines.append(("cancelled", _("queue is paused")))
     return format_html_join("", '<div class="leasequeue-{}">{}</div>', lines)
 

@@ -20,7 +20,7 @@ from django_leasequeue.jobs.obstacles import (
     PendingState,
     get_filter_for_pending_state,
 )
-from django_leasequeue.models import GroupWait, Job
+from django_leasequeue.models import GroupWait, Job, Queue
 from django_leasequeue.parsing import parse_time
 from django_leasequeue.states import FINAL, Blocked, Status
 
@@ -337,7 +337,9 @@ def _find_pending_job_ids(
     if filters.state != PendingState.BLOCKED:
         names = get_queue_names(jobs) if filters.queue is None else [filters.queue]
         lanes = [
-            {"suspect": suspect, "queue": name} for name in names for suspect in (0, 1)
+            {"suspect": suspect, "queue": name}
+            for name in _select_queues_for_state(names, filters.state, jobs.db)
+            for suspect in (0, 1)
         ]
         ids, is_complete = _read_job_ids_from_index(
             jobs_in_state, "leasequeue_claim", lanes, MAX_INDEX_ENTRIES_READ
@@ -353,6 +355,20 @@ def _find_pending_job_ids(
         waits = GroupWait.objects.using(jobs.db).order_by()
         ids = {*waits.values_list("job_id", flat=True)[: base.MAX_LISTED_JOBS + 1]}
         yield JobIdsFromDatabaseIndex(ids, False, len(ids) <= base.MAX_LISTED_JOBS)
+
+
+def _select_queues_for_state(
+    names: list[str], state: str | None, using: str
+) -> list[str]:
+    """Return the queues among `names` that can have jobs in this state.
+
+    A lookup in any other queue would read all of its pending jobs and find none.
+    """
+    if state not in (PendingState.READY, PendingState.PAUSED):
+        return names
+    paused = set(Queue.objects.using(using).paused().values_list("name", flat=True))
+    wants_paused = state == PendingState.PAUSED
+    return [name for name in names if (name in paused) == wants_paused]
 
 
 def find_finished_job_ids(

@@ -269,6 +269,7 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, JobActionsAdmin):
         job = super().get_object(request, object_id, from_field)
         if job is not None:
             hidden_data.hide_job_data(job, self.has_see_arguments_permission(request))
+            job_page.prefetch_paused_queues([job], job._state.db)
         return job
 
     def get_fieldsets(

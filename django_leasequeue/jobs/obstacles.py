@@ -12,6 +12,7 @@ from datetime import datetime
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
+from django.apps import apps
 from django.db.models import Q, TextChoices
 from django.utils.translation import gettext_lazy as _
 
@@ -44,6 +45,8 @@ class PendingState(TextChoices):
 
     # The job is due and is only waiting for a worker.
     READY = "ready", _("Ready")
+    # The job would be ready, but its queue is paused.
+    PAUSED = "paused", _("Paused")
     # The job's first attempt isn't due yet.
     SCHEDULED = "scheduled", _("Scheduled")
     # The job's next attempt isn't due yet.
@@ -89,16 +92,25 @@ def get_obstacles(
     return obstacles
 
 
-def get_pending_state(job: Job, now: datetime) -> PendingState | None:
+def get_pending_state(
+    job: Job, now: datetime, paused_queues: Container[str]
+) -> PendingState | None:
     """Return the state of a pending job, or None if the job isn't pending."""
     if job.status != Status.PENDING:
         return None
-    obstacles = get_obstacles(job, now)
+    obstacles = get_obstacles(job, now, paused_queues)
     if _BLOCKED_STATE_OBSTACLES.intersection(obstacles):
         return PendingState.BLOCKED
-    if Obstacle.NOT_DUE not in obstacles:
-        return PendingState.READY
-    return PendingState.RETRYING if job.attempts else PendingState.SCHEDULED
+    if Obstacle.NOT_DUE in obstacles:
+        return PendingState.RETRYING if job.attempts else PendingState.SCHEDULED
+    if Obstacle.QUEUE_PAUSED in obstacles:
+        return PendingState.PAUSED
+    return PendingState.READY
+
+
+def is_retrying(job: Job, now: datetime) -> bool:
+    """Return whether the job's state is "retrying", which a pause doesn't change."""
+    return get_pending_state(job, now, ()) is PendingState.RETRYING
 
 
 def get_filter_for_pending_state(state: str) -> Q:
@@ -108,8 +120,12 @@ def get_filter_for_pending_state(state: str) -> Q:
         # List the values instead of negating NOT_BLOCKED_STATES, so that an index can be used.
         return pending & Q(blocked__in=sorted(_OBSTACLE_BY_BLOCKED_COLUMN_VALUE))
     not_blocked = pending & Q(blocked__in=NOT_BLOCKED_STATES)
-    if state == PendingState.READY:
-        return not_blocked & Q(run_at__lte=db.DatabaseNow())
+    if state in (PendingState.READY, PendingState.PAUSED):
+        # A subquery is evaluated in the database of the queryset that it filters.
+        queues = apps.get_model("leasequeue", "Queue").objects.paused()
+        paused = Q(queue__in=queues.values("name"))
+        due = not_blocked & Q(run_at__lte=db.DatabaseNow())
+        return due & (paused if state == PendingState.PAUSED else ~paused)
     attempts = Q(attempts__gt=0) if state == PendingState.RETRYING else Q(attempts=0)
     return not_blocked & attempts & Q(run_at__gt=db.DatabaseNow())
 

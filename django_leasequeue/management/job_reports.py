@@ -24,6 +24,7 @@ from django_leasequeue.jobs.obstacles import (
     get_obstacles,
     get_pending_state,
     get_time_job_became_ready,
+    is_retrying,
 )
 from django_leasequeue.jobs.search import JobSearch
 from django_leasequeue.management.arguments import (
@@ -101,8 +102,9 @@ def list_jobs(context: CommandContext) -> str | None:
     fetched = _fetch_jobs(context, limit + 1)
     jobs = fetched[:limit]
     truncation_notice = f"Only the newest {limit} jobs are listed (--limit)."
+    paused = _get_paused_queues(context, jobs)
     if context.wants_json:
-        context.print_json([_job_as_dict(job) for job in jobs])
+        context.print_json([_job_as_dict(job, paused) for job in jobs])
         if len(fetched) > limit:
             context.stderr.write_text(truncation_notice)
         return None
@@ -119,8 +121,8 @@ def list_jobs(context: CommandContext) -> str | None:
         "attempts",
         "when",
     )
-    cells = [_build_job_table_row(job) for job in jobs]
-    notes = _build_note_column(context, jobs)
+    cells = [_build_job_table_row(job, paused) for job in jobs]
+    notes = _build_note_column(context, jobs, paused)
     if notes:
         titles += ("note",)
     rows = [(*row, notes.get(row[0], "")) for row in cells] if notes else cells
@@ -157,13 +159,23 @@ def _fetch_jobs(context: CommandContext, count: int) -> list[JobWithQueryTime]:
     return matches
 
 
-def _job_as_dict(job: JobWithQueryTime) -> dict[str, Any]:
+def _get_paused_queues(
+    context: CommandContext, jobs: list[JobWithQueryTime]
+) -> set[str]:
+    """Return the names of the paused queues, without a query if no job is pending."""
+    if not any(job.status == Status.PENDING for job in jobs):
+        return set()
+    queues = Queue.objects.using(context.database).paused()
+    return set(queues.values_list("name", flat=True))
+
+
+def _job_as_dict(job: JobWithQueryTime, paused: set[str]) -> dict[str, Any]:
     columns = {name: getattr(job, name) for name in _LIST_COLUMNS}
-    return {**columns, "state": get_pending_state(job, job.now)}
+    return {**columns, "state": get_pending_state(job, job.now, paused)}
 
 
 def _build_note_column(
-    context: CommandContext, jobs: list[JobWithQueryTime]
+    context: CommandContext, jobs: list[JobWithQueryTime], paused: set[str]
 ) -> dict[int, str]:
     """Return the text of the "note" column, by job id.
 
@@ -171,12 +183,11 @@ def _build_note_column(
     it.
     """
     pending = [job for job in jobs if job.status == Status.PENDING]
-    notes = _describe_pending_states(context, pending)
+    notes = _describe_pending_states(pending, paused)
     with_error = (
         job.pk
         for job in jobs
-        if job.status == Status.FAILED
-        or get_pending_state(job, job.now) is PendingState.RETRYING
+        if job.status == Status.FAILED or is_retrying(job, job.now)
     )
     for ids in sorted_id_batches(with_error):
         for pk, errors in context.jobs.filter(pk__in=ids).values_list("pk", "errors"):
@@ -193,28 +204,29 @@ def _build_note_column(
 
 
 def _describe_pending_states(
-    context: CommandContext, pending: list[JobWithQueryTime]
+    pending: list[JobWithQueryTime], paused: set[str]
 ) -> dict[int, str]:
     """Return a note for each pending job, by job id, such as "ready" or "blocked".
 
     If the job is held back by a concurrency limit, the note names the limit's key. It
     also says if the job's queue is paused.
     """
-    queues = Queue.objects.using(context.database).paused()
-    paused = set(queues.values_list("name", flat=True)) if pending else set()
     notes = {}
     for job in pending:
         obstacles = get_obstacles(job, job.now, paused)
-        note = str(get_pending_state(job, job.now))
+        state = get_pending_state(job, job.now, paused)
+        note = str(state)
         if Obstacle.NO_FREE_SLOT in obstacles:
             note += f" by key {job.concurrency_key}"
-        if Obstacle.QUEUE_PAUSED in obstacles:
+        if state is PendingState.PAUSED:
+            note = "queue paused"
+        elif Obstacle.QUEUE_PAUSED in obstacles:
             note += ", queue paused"
         notes[job.pk] = note
     return notes
 
 
-def _build_job_table_row(job: JobWithQueryTime) -> tuple[Any, ...]:
+def _build_job_table_row(job: JobWithQueryTime, paused: set[str]) -> tuple[Any, ...]:
     attempts = f"{job.attempts}/{job.max_attempts}"
     return (
         job.pk,
@@ -223,11 +235,11 @@ def _build_job_table_row(job: JobWithQueryTime) -> tuple[Any, ...]:
         job.task,
         job.dedup_id,
         attempts,
-        _describe_timing(job),
+        _describe_timing(job, paused),
     )
 
 
-def _describe_timing(job: JobWithQueryTime) -> str:
+def _describe_timing(job: JobWithQueryTime, paused: set[str]) -> str:
     """Return how long the job has been in its status, or how long until it is due."""
 
     def since(at: datetime | None) -> str:
@@ -239,7 +251,7 @@ def _describe_timing(job: JobWithQueryTime) -> str:
         return f"{since(job.finished_at)} ago"
     if job.status == Status.RUNNING:
         return f"for {since(job.last_attempted_at)}"
-    obstacles = get_obstacles(job, job.now)
+    obstacles = get_obstacles(job, job.now, paused)
     if Obstacle.NOT_DUE in obstacles:
         return f"in {format_duration((job.run_at - job.now).total_seconds())}"
     if not obstacles and get_time_job_became_ready(job) > job.run_at:

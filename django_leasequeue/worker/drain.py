@@ -199,9 +199,7 @@ def count_due_jobs(options: WorkerOptions) -> int:
     jobs: QuerySet[Job] = Job.objects.using(options.database).filter(
         get_filter_for_pending_state(PendingState.READY)
     )
-    return jobs.filter(
-        _selected_queues_filter(options.selection) & ~_paused_queues_filter(options)
-    ).count()
+    return jobs.filter(_selected_queues_filter(options.selection)).count()
 
 
 def describe_pending_jobs(options: WorkerOptions) -> str:

@@ -317,6 +317,7 @@ QUERY_STRINGS = [
     "?status__exact=failed&o=1",
     "?queue=default",
     "?state=ready",
+    "?state=paused",
     "?state=blocked",
     "?ended_since={day}&status__exact=failed",
     "?task=tests.tasks.add",

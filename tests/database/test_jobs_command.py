@@ -109,7 +109,7 @@ def test_list_shows_what_pending_job_waits_for(jobs):
     assert "ready for 3 days" in unblocked
     assert retrying.endswith("retrying; Declined: no funds")
     assert blocked.endswith("blocked by key tenant:7")
-    assert paused.endswith("ready, queue paused")
+    assert paused.endswith("  queue paused")
 
 
 def test_stats_and_group_do_not_wrap_names_on_narrow_terminal(jobs, monkeypatch):

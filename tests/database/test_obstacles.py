@@ -12,7 +12,7 @@ from django.utils import translation
 from django_leasequeue import Concurrency, Rate, run_job
 from django_leasequeue.db import DatabaseNow, database_now
 from django_leasequeue.exceptions import JobNotRunnable
-from django_leasequeue.jobs.obstacles import Obstacle, get_obstacles
+from django_leasequeue.jobs.obstacles import Obstacle, PendingState, get_obstacles
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.worker.drain import describe_pending_jobs
 from django_leasequeue.worker.options import WorkerOptions
@@ -22,6 +22,7 @@ from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
+JOBS = "/admin/leasequeue/job/"
 BLOCKED = "1 blocked by a limit or by other jobs"
 ONE_AN_HOUR = Rate("api", 1, per=3600)
 WORKER_OPTIONS = WorkerOptions(
@@ -80,7 +81,7 @@ CASES = {
     ),
     "paused": Case(
         in_paused_queue,
-        *(Obstacle.QUEUE_PAUSED, "queue_paused", "ready", "queue is paused"),
+        *(Obstacle.QUEUE_PAUSED, "queue_paused", "paused", "queue is paused"),
         *("1 in paused queues", True),
     ),
     "slot": Case(
@@ -142,8 +143,15 @@ def test_all_callers_agree(case, admin_client):
     assert cause.kind == case.cause
     assert list_jobs()[job.pk] == case.state
     if case.obstacle is not Obstacle.UNKNOWN:  # The filter lists the known values.
-        assert list_jobs("--state", case.state) == {job.pk: case.state}
-    assert case.in_admin in admin_client.get("/admin/leasequeue/job/").text
+        for state in PendingState.values:
+            expected = {job.pk: state} if state == case.state else {}
+            assert list_jobs("--state", state) == expected
+            changelist = admin_client.get(f"{JOBS}?state={state}").context["cl"]
+            assert [row.pk for row in changelist.result_list] == list(expected)
+    badge = f'leasequeue-pending">{PendingState(case.state).label}<'
+    assert badge in admin_client.get(f"{JOBS}{job.pk}/change/").text
+    assert badge in admin_client.get(JOBS).text
+    assert case.in_admin in admin_client.get(JOBS).text
     assert f"1 job: {case.in_drain}" in describe_pending_jobs(WORKER_OPTIONS)
 
     if case.is_runnable:
@@ -152,6 +160,25 @@ def test_all_callers_agree(case, admin_client):
         with pytest.raises(JobNotRunnable) as caught:
             run_job(job.pk)
         assert f"{caught.value.why}." == cause.sentence
+
+
+def test_pause_changes_state_of_ready_jobs_only():
+    jobs = {
+        JobFactory(queue="mail").pk: "ready",
+        JobFactory(run_at=DatabaseNow(-9), unblocked_at=DatabaseNow(-3)).pk: "paused",
+        JobFactory(scheduled=True).pk: "scheduled",
+        JobFactory(scheduled=True, attempts=1).pk: "retrying",
+        JobFactory(blocked=1, concurrency_key="key").pk: "blocked",
+    }
+    Queue.objects.pause("mail")
+    Queue.objects.resume("mail")
+    Queue.objects.pause("default")
+    assert list_jobs() == jobs
+    for pk, state in jobs.items():
+        assert list_jobs("--state", state) == {pk: state}
+    stdout = io.StringIO()
+    call_command("jobs", "list", "--queue", "default", stdout=stdout)
+    assert "ready" not in stdout.getvalue()
 
 
 def test_job_not_runnable_is_not_translated(settings):
