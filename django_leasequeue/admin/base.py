@@ -19,9 +19,12 @@ from django.core.paginator import Paginator
 from django.db import DatabaseError, router
 from django.db.models import Model, QuerySet
 from django.http import HttpRequest
-from django.urls import reverse
+from django.urls import URLPattern, reverse
 from django.utils.functional import cached_property
+from django.utils.safestring import SafeData, mark_safe
 
+from django_leasequeue.admin.bidi_responses import escape_bidi_in_responses
+from django_leasequeue.bidi import escape_bidi_controls, has_bidi_controls
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 
@@ -96,6 +99,27 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
     class Media:
         css = {"all": ["leasequeue/admin.css"]}
+
+    @property
+    def urls(self) -> list[URLPattern]:
+        """The patterns of get_urls(), whose views escape bidirectional controls.
+
+        Overriding get_urls() would miss the views that subclasses add.
+        """
+        patterns = super().urls
+        for pattern in patterns:
+            if isinstance(pattern, URLPattern):
+                pattern.callback = escape_bidi_in_responses(pattern.callback)
+        return patterns
+
+    def message_user(
+        self, request: HttpRequest, message: Any, *args: Any, **kwargs: Any
+    ) -> None:
+        """Escape bidirectional controls, since another app's page may show the message."""
+        if isinstance(message, str) and has_bidi_controls(message):
+            escaped = escape_bidi_controls(message)
+            message = mark_safe(escaped) if isinstance(message, SafeData) else escaped
+        super().message_user(request, message, *args, **kwargs)
 
     def has_add_permission(self, request: HttpRequest) -> bool:
         """Return False: jobs are created by dispatching them, and workers register themselves."""

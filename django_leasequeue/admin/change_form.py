@@ -14,7 +14,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import typed_json
 from django_leasequeue.admin.base import AnnotatedJob
-from django_leasequeue.admin.display import escape_bidi_controls
+from django_leasequeue.bidi import escape_bidi_controls
 from django_leasequeue.jobs.change import get_change_error
 from django_leasequeue.models import Job
 from django_leasequeue.parsing import AmbiguousInput, parse_json, parse_time

@@ -8,11 +8,12 @@ from typing import Any
 from django.contrib import admin
 from django.db.models import Model
 from django.utils.formats import number_format
-from django.utils.html import escape, format_html
+from django.utils.html import conditional_escape, escape, format_html
 from django.utils.safestring import mark_safe
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import typed_json
+from django_leasequeue.bidi import escape_bidi_controls, has_rtl_letters
 from django_leasequeue.fields import BrokenJSON
 from django_leasequeue.schedules.times import EVERY
 from django_leasequeue.states import Status
@@ -25,7 +26,6 @@ MAX_JSON_LENGTH = 100_000
 # Maximum characters of a name shown in a change list cell.
 MAX_NAME_LENGTH = 60
 EMPTY_VALUE_DISPLAY = "-"
-_BIDI_CONTROLS_RE = re.compile(r"[\u202a-\u202e\u2066-\u2069]")
 _WORD_BREAK_CHARS_RE = re.compile(r"([.:/_])(?=\w)")
 
 
@@ -115,7 +115,13 @@ def render_status_badge(status: str, label: Any = None) -> str:
 
 
 def render_link(url: str, text: Any) -> str:
-    return format_html('<a href="{}">{}</a>', url, text)
+    return format_html('<a href="{}">{}</a>', url, isolate(text))
+
+
+def isolate(text: Any) -> str:
+    """Render text so that Arabic or Hebrew in it doesn't move the numbers and names beside it."""
+    html = conditional_escape(text)
+    return format_html("<bdi>{}</bdi>", html) if has_rtl_letters(html) else html
 
 
 def truncate_name(text: str) -> str:
@@ -134,9 +140,8 @@ def _insert_wbr_tags(text: str) -> str:
     # Escape the text first, so that the <wbr> tags stay markup. A tag can't end up
     # inside an HTML entity such as &amp;, since tags are only added after ".", ":", "/"
     # and "_".
-    return mark_safe(
-        _WORD_BREAK_CHARS_RE.sub(r"\1<wbr>", escape(truncate_and_escape(text)))
-    )
+    html = _WORD_BREAK_CHARS_RE.sub(r"\1<wbr>", escape(truncate_and_escape(text)))
+    return isolate(mark_safe(html))
 
 
 def format_count(count: int, is_lower_bound: bool = False) -> str:
@@ -214,11 +219,3 @@ def truncate_and_escape(text: str, max_length: int = MAX_JSON_LENGTH) -> str:
     """Truncate a string and escape its Unicode text direction characters. HTML is not escaped."""
     # Stored JSON may contain lone surrogates such as "\ud800", which can't be encoded as UTF-8.
     return escape_bidi_controls(make_storable_text(text, max_length))
-
-
-def escape_bidi_controls(text: str) -> str:
-    """Replace Unicode bidirectional control characters with JSON-style escapes.
-
-    Unescaped, they could change the order in which a browser displays the text.
-    """
-    return _BIDI_CONTROLS_RE.sub(lambda match: f"\\u{ord(match[0]):04x}", text)

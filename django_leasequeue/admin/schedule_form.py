@@ -16,7 +16,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import typed_json
 from django_leasequeue.admin.change_form import JSONField
-from django_leasequeue.admin.display import escape_bidi_controls
+from django_leasequeue.bidi import escape_bidi_controls
 from django_leasequeue.db import database_now
 from django_leasequeue.exceptions import UndiscoverableTask, UnknownTask
 from django_leasequeue.models import Schedule

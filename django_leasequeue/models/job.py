@@ -17,6 +17,7 @@ from django.db.models import Q
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import history
+from django_leasequeue.bidi import escape_bidi_controls
 from django_leasequeue.claim_order import CLAIM_ORDER, LANE_ORDER
 from django_leasequeue.clock import Duration
 from django_leasequeue.concurrency import MAX_KEY_LENGTH
@@ -346,7 +347,7 @@ class Job(models.Model):
         ]
 
     def __str__(self) -> str:
-        return f"{self.task} ({self.pk})"
+        return escape_bidi_controls(f"{self.task} ({self.pk})")
 
     @property
     def is_final(self) -> bool:

@@ -6,6 +6,7 @@ from django.db import models
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
+from django_leasequeue.bidi import escape_bidi_controls
 from django_leasequeue.fields import ExactCharField, UTCDateTimeField
 from django_leasequeue.jobs import queues
 from django_leasequeue.managers.base import BaseQuerySet, alters_data
@@ -87,7 +88,7 @@ class Queue(models.Model):
         permissions = [("pause_queue", "Can pause and resume queues")]
 
     def __str__(self) -> str:
-        return self.name
+        return escape_bidi_controls(self.name)
 
     @property
     def is_paused(self) -> bool:

@@ -11,6 +11,7 @@ from django.db import models
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
+from django_leasequeue.bidi import escape_bidi_controls
 from django_leasequeue.fields import ExactCharField, JSONTextField, UTCDateTimeField
 from django_leasequeue.loggers import PackageLogger
 from django_leasequeue.managers import Dispatch, _load_deferred_fields
@@ -365,7 +366,7 @@ class Schedule(models.Model):
         ]
 
     def __str__(self) -> str:
-        return self.name
+        return escape_bidi_controls(self.name)
 
     @property
     def ticks(self) -> ScheduleTimes:

@@ -14,6 +14,7 @@ from textwrap import indent
 from typing import Any
 
 from django_leasequeue import loggers
+from django_leasequeue.bidi import has_rtl_letters
 from django_leasequeue.jobs.causes import truncate_to_first_line
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.loggers import LogCall, PackageLogger
@@ -84,6 +85,8 @@ def write_log_safely(write: Callable[[], None]) -> None:
 # Unicode categories to escape: control characters, format characters such as
 # bidirectional overrides, lone surrogates, and line and paragraph separators.
 _UNSAFE_UNICODE_CATEGORIES = frozenset({"Cc", "Cf", "Cs", "Zl", "Zp"})
+# The joiners and direction marks that Arabic, Persian and Hebrew text is spelt with.
+_RTL_SPELLING_CHARACTERS = "\u200c\u200d\u200e\u200f\u061c"
 # Log arguments of these types need no escaping.
 _NUMBER_TYPES = (int, float)
 # The log level for each outcome type. All other outcomes are logged at INFO.
@@ -116,6 +119,8 @@ def escape_for_terminal(
     if lines:
         text = text.replace("\r\n", "\n")
     if not text.isprintable():
+        if has_rtl_letters(text):
+            allowed += _RTL_SPELLING_CHARACTERS
         text = "".join(
             char
             if char in allowed

@@ -10,54 +10,54 @@ from tests.support.scheduling import create_schedule
 SCRIPT = "<script>window.ran = 1</script>"
 HANDLER = '"><img src=x onerror="window.ran = 1">'
 MARKUP = SCRIPT + HANDLER
-LONG_MARKUP = MARKUP + "wide" * 60
-ERROR = {
-    **dict.fromkeys(("exception_class", "message", "worker"), MARKUP),
-    "traceback": f"Traceback\n  File {MARKUP}\n    {LONG_MARKUP}\n",
-    "attempt": 1,
-    "at": "2026-01-02T03:04:05+00:00",
-    "times": 3,
-    MARKUP: MARKUP,
-}
 STATES = ("scheduled", "leased", "expired", "succeeded", "failed", "cancelled")
 
 
-def create_rows():
+def create_rows(text=MARKUP):
     """Create jobs in every state, workers, queues and schedules, and return the jobs."""
+    long_text = text + "wide" * 60
+    error = {
+        **dict.fromkeys(("exception_class", "message", "worker"), text),
+        "traceback": f"Traceback\n  File {text}\n    {long_text}\n",
+        "attempt": 1,
+        "at": "2026-01-02T03:04:05+00:00",
+        "times": 3,
+        text: text,
+    }
     numbers = itertools.count()
     for state in ("pending", *STATES):
         number = next(numbers)
         job = JobFactory(
             **({} if state == "pending" else {state: True}),
-            queue=MARKUP,
-            task=LONG_MARKUP,
-            group=MARKUP,
-            dedup_id=f"{number} {LONG_MARKUP}",
-            released_dedup_id=MARKUP,
-            worker=MARKUP,
-            worker_ids=f"{MARKUP}\n{MARKUP}",
-            concurrency_key=MARKUP,
+            queue=text,
+            task=long_text,
+            group=text,
+            dedup_id=f"{number} {long_text}",
+            released_dedup_id=text,
+            worker=text,
+            worker_ids=f"{text}\n{text}",
+            concurrency_key=text,
             concurrency_limit=2,
-            schedule=MARKUP,
-            args=[LONG_MARKUP],
-            kwargs={MARKUP: [MARKUP]},
-            next_args=[MARKUP],
-            next_kwargs={MARKUP: 1},
-            result=MARKUP,
-            progress={"text": MARKUP, "done": 1, "total": 3},
-            meta={MARKUP: MARKUP},
-            errors=[ERROR, MARKUP, {"traceback": MARKUP}],
+            schedule=text,
+            args=[long_text],
+            kwargs={text: [text]},
+            next_args=[text],
+            next_kwargs={text: 1},
+            result=text,
+            progress={"text": text, "done": 1, "total": 3},
+            meta={text: text},
+            errors=[error, text, {"traceback": text}],
         )
         if job.claims:
-            create_step(job, name=MARKUP, result=MARKUP, worker=MARKUP)
-    make_worker(name=MARKUP, host=MARKUP, queues=[MARKUP], tasks=[MARKUP])
+            create_step(job, name=text, result=text, worker=text)
+    make_worker(name=text, host=text, queues=[text], tasks=[text])
     make_worker(name="lost:7:abc")
-    for name in (MARKUP, "mail"):
-        Queue.objects.pause(name, by=MARKUP, reason=MARKUP)
-    Queue.objects.resume("mail", by=MARKUP)
-    broken = create_schedule(name=MARKUP)
+    for name in (text, "mail"):
+        Queue.objects.pause(name, by=text, reason=text)
+    Queue.objects.resume("mail", by=text)
+    broken = create_schedule(name=text)
     Schedule.objects.filter(pk=broken.pk).update(
-        problem=MARKUP, skipped_why=MARKUP, paused_by=MARKUP, last_job=job.pk
+        problem=text, skipped_why=text, paused_by=text, last_job=job.pk
     )
     create_schedule(name="nightly")
     return Job.objects.order_by("pk")

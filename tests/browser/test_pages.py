@@ -45,7 +45,7 @@ def test_stored_markup_is_displayed_as_text(visitor):
         "for (const one of document.querySelectorAll('details')) one.open = true"
     )
     page_text = visitor.text()
-    for text in (markup_rows.LONG_MARKUP, f"File {markup_rows.MARKUP}"):
+    for text in (markup_rows.MARKUP + "wide" * 60, f"File {markup_rows.MARKUP}"):
         assert text in page_text, text
 
 
