@@ -38,7 +38,7 @@ class EndedRun:
     #: The task's return value as wait() returns it, or None if it wasn't stored.
     result: Any = None
     #: For a failed run, its entry in `job.errors`, with the keys exception_class,
-    #: message, traceback, attempt, at and worker. Otherwise None.
+    #: message, traceback, attempt, at and worker, and any log. Otherwise None.
     error: dict[str, Any] | None = None
     #: The delay between the end of this run and the next attempt, or None if there is no retry.
     retry_in: timedelta | None = None

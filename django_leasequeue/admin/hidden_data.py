@@ -32,7 +32,7 @@ SENSITIVE_JOB_FIELDS = (
     "result",
     "trace_context",
 )
-_SENSITIVE_ERROR_KEYS = ("message", "traceback")
+_SENSITIVE_ERROR_KEYS = ("message", "traceback", "log")
 # Fields that URL parameters may not filter on. Such a filter would let users guess
 # values that they aren't allowed to see.
 HIDDEN_JOB_FIELDS = (*SENSITIVE_JOB_FIELDS, "errors", "events", "progress")
@@ -152,7 +152,7 @@ def _set_attributes(row: Job | Schedule, values: dict[str, Any]) -> None:
 
 
 def _hide_error_messages(errors: Any) -> Any:
-    """Return a job's errors with their messages and tracebacks hidden."""
+    """Return a job's errors with their messages, tracebacks and log records hidden."""
     if not isinstance(errors, list):
         return REDACTED_PLACEHOLDER
     return [

@@ -30,6 +30,7 @@ from django_leasequeue.admin.display import (
     render_json,
 )
 from django_leasequeue.admin.hidden_data import redact_job_explanation
+from django_leasequeue.admin.job_log import render_log
 from django_leasequeue.concurrency import slots
 from django_leasequeue.dedup import (
     annotate_dedup_window_and_expiry,
@@ -45,6 +46,7 @@ from django_leasequeue.jobs.obstacles import (
     get_time_job_became_ready,
     is_retrying,
 )
+from django_leasequeue.jobs.stored_logs import LOG_KEYS
 from django_leasequeue.models import GroupWait, Job, Queue, Step, Worker
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.time_formats import format_local_time
@@ -54,6 +56,7 @@ from django_leasequeue.workflows import dependencies
 # since another program may have written the entry.
 KNOWN_ERROR_KEYS = (
     *("exception_class", "message", "traceback", "attempt", "at", "worker", "times"),
+    *LOG_KEYS,
     # The job's timeline already shows these two keys. Listing them here keeps them from
     # being shown again as unknown keys.
     *("started_at", "death"),
@@ -512,11 +515,14 @@ def render_errors(errors: Any) -> str:
         return render_json(errors)
     if not errors:
         return EMPTY_VALUE_DISPLAY
-    entries = [_build_error_context(error) for error in reversed(errors)]
+    entries = [
+        _build_error_context(error, is_newest=not index)
+        for index, error in enumerate(reversed(errors))
+    ]
     return render_to_string("admin/leasequeue/errors.html", {"entries": entries})
 
 
-def _build_error_context(error: Any) -> dict[str, Any]:
+def _build_error_context(error: Any, *, is_newest: bool) -> dict[str, Any]:
     """Return the template context for one entry of a job's errors."""
     if not isinstance(error, dict):
         return {"extra": format_json(error)}
@@ -538,6 +544,7 @@ def _build_error_context(error: Any) -> dict[str, Any]:
         "message": texts.get("message", ""),
         "metadata": " · ".join(_iter_error_metadata(texts)),
         "traceback": texts.get("traceback", ""),
+        "log": render_log(error, is_open=is_newest),
         "extra": format_json(extra_values) if extra_values else "",
     }
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Any
 
+from django_leasequeue.jobs.stored_logs import drop_oldest_logs
+
 WORKERS_LOST_CLASS_PATH = "django_leasequeue.exceptions.WorkersLost"
 ErrorEntry = dict[str, Any]
 
@@ -23,7 +25,7 @@ def append_error(
     earlier = list(errors) if isinstance(errors, list) else []
     if earlier and "times" in entry and _is_same_error(earlier[-1], entry):
         entry = {**entry, "times": earlier.pop()["times"] + entry["times"]}
-    return [*earlier, entry][-max_errors:] if max_errors else []
+    return drop_oldest_logs([*earlier, entry][-max_errors:]) if max_errors else []
 
 
 def add_repeat_count_to_error(entry: ErrorEntry, round: int) -> ErrorEntry:

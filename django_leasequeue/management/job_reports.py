@@ -27,6 +27,7 @@ from django_leasequeue.jobs.obstacles import (
     is_retrying,
 )
 from django_leasequeue.jobs.search import JobSearch
+from django_leasequeue.jobs.stored_logs import LOG_KEYS, format_log_lines
 from django_leasequeue.management.arguments import (
     validate_utf8_argument,
 )
@@ -407,7 +408,7 @@ def _print_errors(context: CommandContext, errors: Any) -> None:
         if not isinstance(entry, dict):
             context.stdout.write_text(str(entry), lines=True)
             continue
-        separate_keys = {"exception_class", "message", "traceback"}
+        separate_keys = {"exception_class", "message", "traceback", *LOG_KEYS}
         name, message = entry.get("exception_class"), entry.get("message")
         context.stdout.write_text(f"{name}: {message}", lines=True)
         metadata = [
@@ -419,6 +420,8 @@ def _print_errors(context: CommandContext, errors: Any) -> None:
         context.stdout.write_text(" · ".join(metadata))
         if entry.get("traceback"):
             context.stdout.write_text(str(entry["traceback"]), lines=True)
+        for line in format_log_lines(entry):
+            context.stdout.write_text(line, lines=True)
 
 
 # --- jobs why

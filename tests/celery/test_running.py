@@ -454,3 +454,17 @@ def test_warnings_go_to_stderr_unless_logging_is_configured(
     output = capsys.readouterr().err
     assert output.count("almost full") == (0 if is_configured else 1)
     assert "raised unexpected" not in output
+
+
+def test_failed_job_stores_the_records_of_the_task_logger(celery_task, settings):
+    settings.LEASEQUEUE = {**settings.LEASEQUEUE, "LOG_RECORDS": 5}
+
+    @celery_task
+    def export():
+        get_task_logger(__name__).warning("The disk is almost full.")
+        raise OSError("Celery logs this too.")
+
+    export.delay()
+    run_all()
+    [record] = Job.objects.get().errors[-1]["log"]
+    assert record["message"] == "The disk is almost full."

@@ -1,16 +1,347 @@
-"""Tests of the log records that are kept for a run, and stored if it fails."""
+"""Tests for the log records that are kept for a run, and stored if it fails."""
 
+import asyncio
+import json
 import logging
-from datetime import UTC, datetime
+import threading
+from contextlib import contextmanager
 
-from django_leasequeue.worker.run.log_capture import LogBuffer
+import pytest
+from asgiref.sync import sync_to_async
+
+from django_leasequeue import clock, run_job
+from django_leasequeue.exceptions import JobTimeout
+from django_leasequeue.models import Job
+from django_leasequeue.testing import run_jobs
+from django_leasequeue.worker.context import JobContext
+from django_leasequeue.worker.run import log_capture, runner, timeout
+from django_leasequeue.worker.run.log_capture import get_log_snapshot
+from django_leasequeue.worker.run.timeout import DeadlineThread, RunTimeLimit
+from tests.support.factories import JobFactory
+from tests.support.helpers import DEADLINE, in_thread
+from tests.support.task_runs import (
+    TASK_NAME,
+    arun,
+    arun_in_current_loop,
+    make_claimed_job,
+    make_context,
+    registered_task,
+    run,
+)
+
+logger = logging.getLogger("tests.shop.captured")
 
 
-def test_buffer_keeps_the_newest_records():
-    buffer = LogBuffer(2, str)
-    for number in range(5):
-        record = logging.LogRecord("shop", logging.INFO, "", 0, "%d", (number,), None)
-        buffer.add(record, datetime(2026, 1, 1, tzinfo=UTC))
-    snapshot = buffer.snapshot()
-    assert [record["message"] for record in snapshot["log"]] == ["3", "4"]
-    assert snapshot["log_omitted"] == 3
+@pytest.fixture(autouse=True)
+def capture(settings, monkeypatch):
+    """Keep five records, of a logger that has no handler and doesn't propagate."""
+    settings.LEASEQUEUE = {"LOG_RECORDS": 5}
+    monkeypatch.setattr(logger, "propagate", False)
+    monkeypatch.setattr(logger, "handlers", [])
+    logger.setLevel(logging.INFO)
+    factory = logging.getLogRecordFactory()
+    yield
+    logging.setLogRecordFactory(factory)
+
+
+def messages(error):
+    return [record["message"] for record in error.get("log", ())]
+
+
+def log_and_fail(*texts):
+    for text in texts:
+        logger.info(text)
+    raise ValueError("declined")
+
+
+def get_error(write, *args, **kwargs):
+    """Run a task that calls `write` and then fails, and return its error entry."""
+
+    def task(*args):
+        write(*args)
+        raise ValueError("declined")
+
+    error = run(task, *args, **kwargs).error
+    assert error["message"] == "declined"
+    return error
+
+
+def test_failed_attempt_has_the_last_records_of_enabled_levels():
+    def write():
+        for number in range(7):
+            logger.info("Item %d", number)
+        logger.debug("Not enabled.")
+
+    error = get_error(write)
+    assert messages(error) == [f"Item {number}" for number in range(2, 7)]
+    assert error["log_omitted"] == 2
+    last = error["log"][-1]
+    assert (last["level"], last["logger"]) == ("INFO", logger.name)
+    assert error["started_at"] <= last["at"] <= error["at"]
+
+
+def test_nothing_is_captured_by_default(settings):
+    settings.LEASEQUEUE = {}
+    factory = logging.getLogRecordFactory()
+    assert "log" not in run(log_and_fail, "one").error
+    assert logging.getLogRecordFactory() is factory
+
+
+@pytest.mark.parametrize("start", [run, arun])
+def test_async_task_with_its_coroutines_and_threads(start):
+    async def child():
+        logger.info("coroutine")
+
+    async def task():
+        logger.info("task")
+        await asyncio.create_task(child())
+        await sync_to_async(logger.info)("sensitive")
+        await sync_to_async(logger.info, thread_sensitive=False)("pool")
+        raise ValueError
+
+    assert messages(start(task).error) == ["task", "coroutine", "sensitive", "pool"]
+
+
+def test_concurrent_threads_keep_their_records_apart():
+    barrier = threading.Barrier(3, timeout=DEADLINE)
+    outcomes = {}
+
+    def task(name):
+        for _ in range(2):
+            barrier.wait()
+            logger.info(name)
+            barrier.wait()
+        raise ValueError
+
+    def start(name):
+        job = make_claimed_job(name)
+        outcomes[name] = runner.run_task(job, make_context(job))
+
+    with (
+        registered_task(task),
+        in_thread(lambda: start("a")),
+        in_thread(lambda: start("b")),
+    ):
+        for _ in range(2):
+            barrier.wait()
+            logger.info("no job")
+            barrier.wait()
+    assert {name: messages(outcomes[name].error) for name in "ab"} == {
+        "a": ["a", "a"],
+        "b": ["b", "b"],
+    }
+
+
+def test_concurrent_coroutines_keep_their_records_apart():
+    barrier = asyncio.Barrier(2)
+
+    async def task(name):
+        for _ in range(2):
+            await barrier.wait()
+            logger.info(name)
+        raise ValueError
+
+    async def main():
+        jobs = map(make_claimed_job, "ab")
+        return await asyncio.gather(
+            *(arun_in_current_loop(job, make_context(job)) for job in jobs)
+        )
+
+    with registered_task(task):
+        outcomes = asyncio.run(main())
+    assert [messages(one.error) for one in outcomes] == [["a", "a"], ["b", "b"]]
+
+
+def test_job_that_runs_inside_another_has_its_own_records():
+    inner = []
+
+    def write():
+        logger.info("before")
+        with registered_task(log_and_fail, name="tests.inner"):
+            job = make_claimed_job("inner", task="tests.inner")
+            inner.append(runner.run_task(job, make_context(job)))
+        logger.info("after")
+
+    assert messages(get_error(write)) == ["before", "after"]
+    assert messages(inner[0].error) == ["inner"]
+
+
+def test_another_thread_reads_the_records_of_a_running_job():
+    job, snapshots = make_claimed_job(), []
+
+    def task():
+        logger.info("running")
+        with in_thread(lambda: snapshots.append(get_log_snapshot(job))):
+            pass
+
+    run(task, job=job)
+    assert messages(snapshots[0]) == ["running"]
+    assert get_log_snapshot(job) == {}
+
+
+# --- The project's logging is unaffected
+
+
+def test_last_resort_handler_still_prints(capsys):
+    logger.handlers.clear()  # pytest has added its own.
+    get_error(lambda: logger.warning("No handler."))
+    assert capsys.readouterr().err == "No handler.\n"
+
+
+def test_handlers_get_unchanged_records():
+    records = []
+    logger.addHandler(handler := logging.Handler())
+    handler.emit = records.append
+
+    def write(token):
+        logger.info("Token %s", token)
+
+    write("s3cret")
+    get_error(write, "s3cret", options={"redact": ["args"]})
+    times = {"created": 0, "msecs": 0, "relativeCreated": 0}
+    assert vars(records[0]) | times == vars(records[1]) | times
+
+
+@pytest.mark.parametrize("is_chained", [True, False])
+def test_record_factory_that_the_project_sets_later(is_chained):
+    get_error(lambda: None)
+    create = logging.getLogRecordFactory() if is_chained else logging.LogRecord
+    created = []
+
+    def factory(*args, **kwargs):
+        created.append(create(*args, **kwargs))
+        return created[-1]
+
+    logging.setLogRecordFactory(factory)
+    assert messages(run(log_and_fail, "once").error) == ["once"]
+    assert [record.msg for record in created] == ["once"]
+
+
+# --- Unusual records
+
+
+class Unprintable:
+    def __str__(self):
+        raise RuntimeError
+
+
+def test_records_that_cannot_be_formatted():
+    logger.handlers.clear()  # pytest's handlers raise errors in formatting.
+
+    def write():
+        logger.info("%d items", "no")
+        logger.info(Unprintable())
+        logger.info("No exception.", exc_info=True)
+        logging.makeLogRecord({"msg": "Never logged."})
+
+    first, second, third = messages(get_error(write))
+    assert first == "%d items (formatting it raised builtins.TypeError)"
+    assert "RuntimeError" in second
+    assert third == "No exception."
+
+
+def test_arguments_are_formatted_when_they_are_logged():
+    def write():
+        logger.info("%s", items := [1])
+        items.append(2)
+
+    assert messages(get_error(write)) == ["[1]"]
+
+
+def test_redacted_values_are_removed_before_truncation():
+    secret = "k" * 3_000
+
+    def task(token):
+        try:
+            raise KeyError(token)
+        except KeyError:
+            logger.exception("Token %r", token)
+        raise ValueError
+
+    [message] = messages(run(task, secret, options={"redact": ["token"]}).error)
+    assert message.startswith("Token '[hidden]'\nTraceback")
+    assert message.endswith("KeyError: '[hidden]'")
+    assert "kkkk" not in message
+
+
+def test_size_of_the_log_is_limited(settings):
+    settings.LEASEQUEUE = {"LOG_RECORDS": 1_000}
+
+    def write():
+        for number in range(20):
+            logger.info("%d %s", number, "😀" * 100_000)
+
+    error = get_error(write)
+    assert len(json.dumps(error["log"])) <= log_capture.MAX_LOG_BYTES
+    assert len(error["log"]) + error["log_omitted"] == 20
+    assert messages(error)[-1].startswith("19 😀")
+    assert "characters cut" in messages(error)[-1]
+
+
+def test_timeout_during_the_capture_is_raised_again(monkeypatch):
+    """The capture catches the exception, as it would any error in formatting."""
+    monkeypatch.setattr(timeout, "TIMEOUT_GRACE_SECONDS", 2 * DEADLINE)
+    caught = []
+
+    def spin():
+        until = clock.now() + DEADLINE
+        while clock.now() < until:
+            pass
+
+    class Slow:
+        def __str__(self):
+            limit.deadline = clock.now()
+            deadlines.add(limit, 0)
+            return spin()
+
+    def task():
+        try:
+            logger.info("%s", Slow())
+            spin()
+        except JobTimeout:
+            caught.append(True)
+            raise
+
+    job, deadlines = make_claimed_job(), DeadlineThread()
+    limit = RunTimeLimit(2 * DEADLINE, deadlines)
+    try:
+        run(task, job=job, context=JobContext(job, None, threading.Event(), limit))
+    finally:
+        deadlines.close()
+    assert caught
+
+
+# --- Stored records
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("atomic", [False, True])
+def test_each_attempt_stores_its_own_records(atomic):
+    def task(context):
+        log_and_fail(f"Attempt {context.attempt} \0 \ud800")
+
+    called = []
+    options = {"takes_context": True, "atomic": atomic, "on_failure": called.append}
+    with registered_task(task, **options):
+        job = JobFactory(task=TASK_NAME, args=[], max_attempts=2)
+        assert [run_job(job.pk), run_job(job.pk)] == ["to be retried", "failed"]
+    errors = Job.objects.get().errors
+    assert list(map(messages, errors)) == [
+        [f"Attempt {number} \ufffd \ufffd"] for number in (1, 2)
+    ]
+    assert called[0].error == errors[-1]
+
+
+@contextmanager
+def logging_middleware(context):
+    logger.info("middleware")
+    yield
+
+
+@pytest.mark.django_db
+def test_run_jobs_stores_the_records_of_middleware_but_not_of_callbacks(settings):
+    settings.LEASEQUEUE |= {"MIDDLEWARE": [f"{__name__}.logging_middleware"]}
+    with registered_task(log_and_fail, on_failure=logger.info):
+        JobFactory(task=TASK_NAME, args=["task"], max_attempts=1)
+        [ran] = run_jobs(raises=False)
+    assert messages(ran.job.errors[0]) == ["middleware", "task"]

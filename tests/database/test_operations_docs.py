@@ -26,6 +26,7 @@ from django_leasequeue.worker import log
 from tests import tasks
 from tests.support import documents
 from tests.support.factories import JobFactory, make_worker
+from tests.support.job_rows import temporary_task
 from tests.support.processes import ROOT
 
 TROUBLESHOOTING_PAGE = (ROOT / "docs/troubleshooting.md").read_text()
@@ -36,7 +37,7 @@ JOBS_COMMAND_SECTION = COMMANDS_PAGE.partition("\n## jobs\n")[2].partition("\n##
 WHY, TIMELINE = documents.blocks("python", TROUBLESHOOTING_PAGE)
 MONITORING_PAGE = (ROOT / "docs/monitoring.md").read_text()
 [CHECKS] = documents.blocks("console", MONITORING_PAGE)
-URLS, TRACING, SENTRY, JSON_LOG = documents.blocks("python", MONITORING_PAGE)
+URLS, TRACING, SENTRY, JSON_LOG, JOB_LOG = documents.blocks("python", MONITORING_PAGE)
 
 
 def run_documented_command(line):
@@ -231,6 +232,27 @@ def test_json_logging_example(capsys):
     assert (end["outcome"], end["exception_class"]) == ("failed", "builtins.ValueError")
     assert end["seconds"] == pytest.approx(job.run_seconds, abs=1e-5)
     assert "two\nlines" in end["exc_info"]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_job_filter_example(capsys):
+    exec(JOB_LOG, names := {})
+    shop, level = logging.getLogger("shop"), logging.root.level
+    with (
+        mock.patch("logging.config._clearExistingHandlers"),
+        mock.patch.object(logging.root, "handlers", []),
+        temporary_task(lambda: shop.info("Charging."), name="shop.charge"),
+    ):
+        logging.config.dictConfig(names["LOGGING"])
+        try:
+            job = JobFactory(task="shop.charge", args=[])
+            run_documented_command(f"$ python manage.py runjobs --job {job.pk}")
+            shop.info("Outside.")
+        finally:
+            logging.root.setLevel(level)
+    lines = capsys.readouterr().err.splitlines()
+    assert f"INFO [{job.pk} shop.charge] Charging." in lines
+    assert lines[-1] == "INFO [- -] Outside."
 
 
 @pytest.mark.django_db(transaction=True)

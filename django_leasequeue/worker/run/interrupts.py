@@ -21,6 +21,11 @@ from django_leasequeue.exceptions import JobTimeout
 # Interval between repeated cancellations of a coroutine that keeps running.
 _REPEAT_CANCEL_INTERVAL_SECONDS = 1.0
 _RLOCK_TYPE = type(threading.RLock())
+# These modules format a task's log records, and catch all exceptions while they do.
+_LOG_FORMATTING_MODULES = (
+    "django_leasequeue.tasks.tracebacks",
+    "django_leasequeue.worker.run.log_capture",
+)
 
 # This C function makes another thread raise an exception class as soon as it runs Python code.
 _raise_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
@@ -271,13 +276,16 @@ def _was_swallowed_by_stdlib(error: BaseException | None) -> bool:
 
     This is common in a task that logs. The interrupt tends to arrive during I/O, when
     the thread has released the GIL, and logging's Handler.emit() does its I/O inside
-    `except Exception`.
+    `except Exception`. Capturing a record for LOG_RECORDS counts as part of logging.
     """
     if error is None or error.__traceback__ is None:
         return False
     # A traceback starts at the frame that caught the exception.
     module = error.__traceback__.tb_frame.f_globals.get("__name__", "")
-    return str(module).partition(".")[0] in sys.stdlib_module_names
+    return (
+        module in _LOG_FORMATTING_MODULES
+        or str(module).partition(".")[0] in sys.stdlib_module_names
+    )
 
 
 def _release_logging_locks() -> None:

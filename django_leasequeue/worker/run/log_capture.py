@@ -111,9 +111,8 @@ def _format_message(record: logging.LogRecord, redact: Callable[[str], str]) -> 
 def get_log_snapshot(job: ClaimedJob) -> dict[str, Any]:
     """Return a running job's latest log records, as keys for an entry of `job.errors`.
 
-    "log" is a list of {"at", "level", "logger", "message"}, oldest first. "log_omitted"
-    is the number of earlier records, if any were dropped. The dictionary is empty if
-    nothing was captured. Any thread may call this; it runs none of the project's code.
+    jobs/stored_logs.py describes the keys. The dictionary is empty if nothing was
+    captured. Any thread may call this, since it runs none of the project's code.
     """
     buffer = job.log_buffer
     return {} if buffer is None else buffer.snapshot()

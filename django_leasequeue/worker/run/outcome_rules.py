@@ -69,6 +69,7 @@ from django_leasequeue.worker.error_redaction import (
     redact_error,
 )
 from django_leasequeue.worker.log import log_job_message, logger, plural
+from django_leasequeue.worker.run.log_capture import get_log_snapshot
 
 # If a worker doesn't know a job's task, a deploy may be in progress. So the job is
 # retried for five minutes, by which time the new code should have reached every worker.
@@ -337,7 +338,7 @@ def too_many_crashes_outcome(job: ClaimedJob, limit: int) -> Failed:
 
 def build_error_entry(job: ClaimedJob, error: BaseException) -> error_list.ErrorEntry:
     """Return the redacted entry for an error, as it is stored in `job.errors`."""
-    return describe_error(
+    entry = describe_error(
         error,
         attempt=job.attempts + 1,
         worker=job.worker,
@@ -345,6 +346,7 @@ def build_error_entry(job: ClaimedJob, error: BaseException) -> error_list.Error
         redact=get_redactor(job),
         started_at=job.claimed_at,
     )
+    return entry | get_log_snapshot(job)
 
 
 def _is_last_attempt(job: ClaimedJob) -> bool:
