@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import time
+from asyncio import AbstractEventLoop
 from collections import defaultdict
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -91,6 +92,10 @@ class ClaimedJob:
     # When the run began and how many seconds it took. Each is None until it is known.
     run_began_at: float | None = None
     run_seconds: float | None = None
+    # The thread that runs the job, and its event loop if the job shares one with others.
+    # The thread is None before and after the run.
+    thread_id: int | None = None
+    event_loop: AbstractEventLoop | None = None
     # The run's latest log records, while it is running with the LOG_RECORDS setting.
     log_buffer: LogBuffer | None = field(default=None, repr=False)
 

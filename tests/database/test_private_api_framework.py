@@ -4,6 +4,7 @@ import asyncio
 import io
 import sys
 import threading
+import traceback
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import MISSING, fields, make_dataclass
 from datetime import date
@@ -38,12 +39,13 @@ from django.utils.text import Truncator, capfirst
 
 import django_leasequeue
 from django_leasequeue.management.commands import runjobs
-from django_leasequeue.private_api import framework
+from django_leasequeue.private_api import asgiref_frames, framework
 from django_leasequeue.private_api.task_results import (
     RETURN_VALUE_FIELD_NAME,
     check_result_fields,
 )
 from tests import urls
+from tests.support.helpers import eventually
 from tests.support.tasks_framework import PACKAGE, TaskResult, task, task_backends
 
 
@@ -195,3 +197,21 @@ def test_task_is_named_and_serialized_as_by_django(monkeypatch):
     assert {
         field.name for field in fields(LeaseTask) if field.default is MISSING
     } <= provided
+
+
+def test_frames_of_asgiref_link_threads_and_coroutines():
+    def read_frames():
+        frames = [frame for frame, _ in traceback.walk_stack(sys._getframe())]
+        [coroutine] = filter(
+            None, map(asgiref_frames.get_async_to_sync_coroutine, frames)
+        )
+        [call_id] = filter(None, map(asgiref_frames.get_running_sync_call_id, frames))
+        eventually(lambda: not coroutine.cr_running)
+        awaited = coroutine.cr_await.cr_await.cr_frame
+        assert asgiref_frames.get_awaited_sync_call_id(awaited) == call_id
+        return asgiref_frames.get_async_to_sync_task(coroutine)
+
+    async def call():
+        assert await sync_to_async(read_frames)() is asyncio.current_task()
+
+    async_to_sync(call)()

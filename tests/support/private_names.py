@@ -155,6 +155,8 @@ NAMES_BY_TEST = {
         **at(FRAMEWORK, "SyncToAsync context_to_thread_executor"),
         **at("worker/run/connection_threads.py", "ThreadSensitiveContext"),
     },
+    # asgiref_frames.py reads local variables of asgiref, which it names only in strings.
+    "test_frames_of_asgiref_link_threads_and_coroutines": {},
     "test_app_registry_reports_the_stages_of_setup": at(
         ANYWHERE, "populate apps.loading apps_ready apps.app_configs import_models"
     ),

@@ -380,6 +380,7 @@ class Executor:
         self._active_runs.add(run)
         run.job_table_index = self._free_job_table_indexes.popleft()
         run.job.run_began_at = run.started_at
+        run.job.thread_id = threading.get_ident()
         if self._tracer is not None:
             run.tracing_span = self._tracer.start_run_span(run.job)
         return True
@@ -388,6 +389,7 @@ class Executor:
         if run.tracing_span is not None:
             run.tracing_span.detach_context()
         self._active_runs.discard(run)
+        run.job.thread_id = None
         assert run.started_at is not None
         self._prefetch_estimator.record_run(run.started_at)
 
@@ -432,6 +434,7 @@ class Executor:
 
     async def _run_async_job(self, run: Run) -> None:
         """Run a job of an `async def` task in this event loop."""
+        run.job.event_loop = asyncio.get_running_loop()
         if not self._try_start_run(run):
             return
         try:

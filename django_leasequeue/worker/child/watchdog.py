@@ -8,7 +8,6 @@ any check that comes late.
 If the watchdog's own thread stops, the supervisor notices (see supervisor/stalls.py).
 """
 
-import gc
 import sys
 import textwrap
 import threading
@@ -29,6 +28,7 @@ from django_leasequeue.worker.child.runs import HeldRuns, Run
 from django_leasequeue.worker.liveness import ThreadWatch
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.messages import JobKey, StallReport, WatchdogFile
+from django_leasequeue.worker.run.stacks import get_current_frames, get_module_name
 from django_leasequeue.worker.statement_timeout import get_server_statement_timeout
 from django_leasequeue.worker.threads import BackgroundThread
 
@@ -109,13 +109,13 @@ class StallDetector:
                 )
                 continue
             self._timers_by_watch[watched] = timer
-            frames = frames or _get_current_frames()
+            frames = frames or get_current_frames()
             stack = _get_stack(watched.thread, frames)
             if (call := _find_database_call(stack)) is not None:
                 if call is not timer.database_call_frame:
                     timer.database_call_frame, timer.database_call_seconds = call, 0.0
                 timer.database_call_seconds += seconds
-            elif not any(_get_module_name(frame) in ("bdb", "pdb") for frame in stack):
+            elif not any(get_module_name(frame) in ("bdb", "pdb") for frame in stack):
                 timer.seconds_outside_database += seconds
         return failing + [
             watched
@@ -285,7 +285,7 @@ def describe_stall(stalled: list[ThreadWatch]) -> StallReport:
         {watched.thread for watched in stalled}, key=lambda thread: thread.name
     )
     others = [thread for thread in threading.enumerate() if thread not in threads]
-    frames = _get_current_frames()
+    frames = get_current_frames()
     # Group threads by stack, since a pool may have thousands with the same one.
     names_by_stack: defaultdict[str, list[str]] = defaultdict(list)
     for thread in (*threads, *others):
@@ -319,18 +319,6 @@ def _format_stack(stack: list[FrameType]) -> str:
     return "\n".join(lines) or "  The thread has died."
 
 
-def _get_current_frames() -> dict[int, FrameType]:
-    # Python 3.11 can deadlock if the garbage collector runs during sys._current_frames().
-    must_disable_gc = sys.version_info < (3, 12) and gc.isenabled()
-    if must_disable_gc:
-        gc.disable()
-    try:
-        return sys._current_frames()
-    finally:
-        if must_disable_gc:
-            gc.enable()
-
-
 def _get_stack(
     thread: threading.Thread, frames: dict[int, FrameType]
 ) -> list[FrameType]:
@@ -340,10 +328,6 @@ def _get_stack(
     return [] if top is None else [frame for frame, _ in traceback.walk_stack(top)]
 
 
-def _get_module_name(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__name__"))
-
-
 def _find_database_call(stack: list[FrameType]) -> FrameType | None:
     """Return the outermost frame of the database call that a thread is executing.
 
@@ -351,12 +335,12 @@ def _find_database_call(stack: list[FrameType]) -> FrameType | None:
     (an execute wrapper, a signal receiver or a log handler).
     """
     call = None
-    if stack and _get_module_name(stack[0]).startswith("django_leasequeue.db."):
+    if stack and get_module_name(stack[0]).startswith("django_leasequeue.db."):
         # Code in django_leasequeue.db may call the driver's C code directly, which
         # leaves no driver frame on the stack.
         call = stack[0]
     for frame in stack:
-        module = _get_module_name(frame)
+        module = get_module_name(frame)
         if is_execute_wrapper_caller_frame(frame) or module.startswith(
             ("django.dispatch.", "logging")
         ):

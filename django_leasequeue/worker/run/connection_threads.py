@@ -34,6 +34,8 @@ from django_leasequeue.worker.run.connections import (
     wait_for_queue_item,
 )
 from django_leasequeue.worker.run.sessions import CONNECTION_IDLE_SECONDS
+from django_leasequeue.worker.run.stacks import call_in_helper_thread
+from django_leasequeue.worker.run.transaction_renewal import get_job_of_context
 
 try:
     from django.tasks import task_backends
@@ -179,7 +181,9 @@ class EventLoopExecutor(ThreadPoolExecutor):
     def submit(self, call: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Schedule the call, followed by the cleanup of its thread's connections."""
         return super().submit(
-            _call_and_clean_up_connections, partial(call, *args, **kwargs)
+            call_in_helper_thread,
+            get_job_of_context(copy_context()),
+            partial(_call_and_clean_up_connections, partial(call, *args, **kwargs)),
         )
 
 

@@ -8,7 +8,7 @@ without this module, the lease could have expired by the time it commits.
 
 import contextlib
 from collections.abc import Callable
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from functools import partial
 from typing import Any, Protocol
 
@@ -56,6 +56,12 @@ _current_run: ContextVar[_RunProtocol | None] = ContextVar(
 def set_current_run(run: _RunProtocol | None) -> None:
     """Make later transactions in this context renew the lease of `run`. None turns that off."""
     _current_run.set(run)
+
+
+def get_job_of_context(context: Context) -> ClaimedJob | None:
+    """Return the job that the code in a contextvars context belongs to, if any."""
+    run = context.get(_current_run)
+    return None if run is None else run.job
 
 
 def install_lease_renewal_hooks(connection: Any) -> None:
