@@ -55,6 +55,7 @@ from django_leasequeue.monitoring.run_counts import (
 )
 from django_leasequeue.schedules.times import CRON
 from django_leasequeue.states import NOT_BLOCKED_STATES, Status
+from django_leasequeue.thread_usage import format_thread_usage, sum_thread_usage
 from django_leasequeue.time_formats import format_duration, format_local_time
 
 logger = logging.getLogger("django_leasequeue.admin")
@@ -319,12 +320,28 @@ def _build_summary_tiles(
             "bad": not live and bool(ages),
         },
         {
+            "label": _("Busy threads"),
+            "value": _format_total_usage(figures.workers),
+            "url": urls.changelist_url(Worker, state="live"),
+        },
+        {
             "label": _("Failed in the last hour"),
             "value": display.format_count(figures.failed, figures.failed_more),
             "bad": bool(figures.failed),
             "url": failed_url,
         },
     ]
+
+
+def _format_total_usage(workers: list[WorkerFigures]) -> str:
+    """Format the busy threads of all live workers, and say if some don't report them."""
+    usages = [worker.usage for worker in workers if worker.is_live]
+    if not usages:
+        return display.EMPTY_VALUE_DISPLAY
+    text = format_thread_usage(sum_thread_usage(usages))
+    if any(usages) and not all(usages):
+        return _("%(usage)s, others unknown") % {"usage": text}
+    return text
 
 
 def _build_queue_row(queue: QueueFigures, urls: AdminUrlBuilder) -> dict[str, Any]:
@@ -395,6 +412,7 @@ def _build_worker_rows(
             "state": worker.state,
             "label": WORKER_STATE_LABELS[worker.state],
             "seen": _("%(span)s ago") % {"span": format_duration(worker.unseen)},
+            "busy": worker.is_live and format_thread_usage(worker.usage),
             "queues": display.format_name_list(worker.queues),
             **_build_running_jobs_context(jobs_by_worker.get(worker.name, []), urls),
         }

@@ -20,6 +20,7 @@ from django_leasequeue.jobs.queues import worker_serves_queue
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.models.worker import get_worker_state
 from django_leasequeue.states import Status
+from django_leasequeue.thread_usage import ThreadUsage, format_thread_usage
 
 # Maximum number of running jobs listed on a worker's page.
 MAX_SHOWN_JOBS = 100
@@ -71,10 +72,24 @@ class WorkerQueueFilter(ExactValueFilter):
         return queryset.filter(pk__in=ids)
 
 
+def _get_state(worker: Any) -> str:
+    seconds_since_seen = (worker.read_at - worker.last_seen_at).total_seconds()
+    return get_worker_state(worker.last_seen_at, worker.stalled_at, seconds_since_seen)
+
+
 class WorkerAdmin(ReadOnlyAdmin):
     """The admin for workers that are running, or that exited without deregistering."""
 
-    list_display = ("name", "state", "last_seen", QUEUES_FIELD, "host", "pid", "age")
+    list_display = (
+        "name",
+        "state",
+        "busy",
+        "last_seen",
+        QUEUES_FIELD,
+        "host",
+        "pid",
+        "age",
+    )
     list_filter = (WorkerStateFilter, WorkerQueueFilter)
     listed_fields = (
         "name",
@@ -84,11 +99,12 @@ class WorkerAdmin(ReadOnlyAdmin):
         "started_at",
         "last_seen_at",
         "stalled_at",
+        *ThreadUsage._fields,
     )
     sortable_by = ("name",)
 
     fieldsets = (
-        fieldset(None, "name", ("state", "host", "pid")),
+        fieldset(None, "name", ("state", "busy", "host", "pid")),
         fieldset(
             _("Times"),
             display.make_field_displays(
@@ -143,10 +159,14 @@ class WorkerAdmin(ReadOnlyAdmin):
         """Show whether the worker is live, is stuck ("stalled"), or has sent no
         heartbeat for a minute.
         """
-        seconds_since_seen = (worker.read_at - worker.last_seen_at).total_seconds()
-        return WORKER_STATE_LABELS[
-            get_worker_state(worker.last_seen_at, worker.stalled_at, seconds_since_seen)
-        ]
+        return WORKER_STATE_LABELS[_get_state(worker)]
+
+    @admin.display(description=_("busy threads"))
+    def busy(self, worker: Any) -> str:
+        """Show how many threads of a live worker are running a job."""
+        if _get_state(worker) != "live":
+            return display.EMPTY_VALUE_DISPLAY
+        return format_thread_usage(worker.usage)
 
     @admin.display(description=_("age"))
     def age(self, worker: Any) -> str:

@@ -22,6 +22,11 @@ from django_leasequeue.monitoring import (
     figures,
 )
 from django_leasequeue.monitoring.failure_counts import read_failures_between
+from django_leasequeue.thread_usage import (
+    ThreadUsage,
+    format_thread_usage,
+    sum_thread_usage,
+)
 from django_leasequeue.time_formats import format_duration, format_local_time
 from django_leasequeue.worker.log import plural
 
@@ -84,8 +89,9 @@ def show_stats(context: CommandContext) -> str | None:
         window = (until - since).total_seconds()
         stats = replace(stats, failures=failed, more_failures=more, window=window)
         when = f"from {format_local_time(since)} to {format_local_time(until)}"
+    usages = [worker.usage for worker in stats.workers if worker.is_live]
     if context.wants_json:
-        context.print_json(stats.as_dict())
+        context.print_json({**stats.as_dict(), "usage": _usage_as_dict(usages)})
         return None
     if stats.queues:
         titles = (
@@ -116,6 +122,8 @@ def show_stats(context: CommandContext) -> str | None:
         filter(None, (f"{live} live", f"{stalled} stalled" if stalled else "", unseen))
     )
     context.stdout.write_text(f"Workers: {counts}.")
+    if usages:
+        context.stdout.write_text(f"Busy threads: {_describe_usage(usages)}.")
     total = plural(stats.failed, "job")
     if stats.failed_more:
         total = f"{stats.failed:,} jobs or more"
@@ -127,6 +135,18 @@ def show_stats(context: CommandContext) -> str | None:
         ]
         context.stdout.write_table_or_lines(("queue", "task", "failed"), rows)
     return None
+
+
+def _usage_as_dict(usages: list[ThreadUsage | None]) -> dict[str, int]:
+    total = sum_thread_usage(usages) or ThreadUsage(0, 0, 0, 0)
+    return {**total._asdict(), "unknown_workers": usages.count(None)}
+
+
+def _describe_usage(usages: list[ThreadUsage | None]) -> str:
+    text = format_thread_usage(sum_thread_usage(usages))
+    if any(usages) and not all(usages):
+        return f"{text}; unknown for {plural(usages.count(None), 'worker')}"
+    return text
 
 
 def _get_failure_count_time_range(context: CommandContext) -> tuple[datetime, datetime]:

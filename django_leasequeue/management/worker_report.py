@@ -11,14 +11,17 @@ from django_leasequeue.monitoring import (
     workers,
 )
 from django_leasequeue.states import Status
+from django_leasequeue.thread_usage import format_thread_usage
 from django_leasequeue.time_formats import format_duration
 from django_leasequeue.worker.log import plural
 
-WORKERS_HELP = "List worker processes with their queues, number of running jobs and last heartbeat."
+WORKERS_HELP = (
+    "List worker processes with their queues, jobs, busy threads and last heartbeat."
+)
 
 
 def list_workers(context: CommandContext) -> str | None:
-    """Print each worker's state, last heartbeat, queues and number of running jobs."""
+    """Print each worker's state, last heartbeat, queues, running jobs and busy threads."""
     all_workers = workers(context.database)
     running = context.jobs.filter(status=Status.RUNNING)
     running_counts = Counter(running.values_list("worker", flat=True))
@@ -38,6 +41,7 @@ def list_workers(context: CommandContext) -> str | None:
         "state",
         "seen",
         "running",
+        "busy threads",
         "queues",
         "excluded",
         "version",
@@ -50,11 +54,12 @@ def list_workers(context: CommandContext) -> str | None:
     if context.stdout.table_fits(titles, rows):
         context.stdout.write_table(titles, rows, ())
         return None
-    for name, state, seen, count, queues, excluded, version, up in rows:
+    for name, state, seen, count, busy, queues, excluded, version, up in rows:
         context.stdout.write_text(name)
         context.stdout.write_text(
             f"  {state}, seen {seen}, running {plural(count, 'job')}"
         )
+        context.stdout.write_text(f"  busy threads {busy or '-'}")
         context.stdout.write_text(f"  queues {queues}; excluded {excluded or '-'}")
         context.stdout.write_text(f"  version {version or '-'}, up {up}")
     return None
@@ -68,6 +73,7 @@ def _build_worker_table_row(worker: WorkerFigures, running: int) -> tuple[Any, .
         worker.state,
         f"{format_duration(worker.unseen)} ago",
         running,
+        format_thread_usage(worker.usage) if worker.is_live else None,
         _format_name_list(worker.queues),
         _format_name_list(worker.exclude) or None,
         versions.get("django_leasequeue") or None,

@@ -9,6 +9,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db
 from django_leasequeue.fields import ExactCharField, JSONTextField, UTCDateTimeField
+from django_leasequeue.thread_usage import ThreadUsage, read_thread_usage
 
 
 class Duty(models.Model):
@@ -163,6 +164,11 @@ class Worker(models.Model):
     # When the worker was last found to be making no progress, or NULL if never. It
     # sends no heartbeats (`last_seen_at`) until it recovers.
     stalled_at = UTCDateTimeField(_("stalled at"), null=True)
+    # The worker's ThreadUsage at its last heartbeat. Earlier releases leave these NULL.
+    threads = models.IntegerField(_("threads"), null=True)
+    busy_threads = models.IntegerField(_("busy threads"), null=True)
+    async_tasks = models.IntegerField(_("async tasks"), null=True)
+    busy_async_tasks = models.IntegerField(_("busy async tasks"), null=True)
 
     objects: ClassVar[WorkerManager] = WorkerManager()
 
@@ -173,3 +179,8 @@ class Worker(models.Model):
 
     def __str__(self) -> str:
         return self.name
+
+    @property
+    def usage(self) -> ThreadUsage | None:
+        """How busy the worker was at its last heartbeat, or None if it doesn't report that."""
+        return read_thread_usage(self)

@@ -26,6 +26,7 @@ from django_leasequeue.monitoring.failure_counts import read_failures
 from django_leasequeue.monitoring.trends import Failures
 from django_leasequeue.schedules import firing
 from django_leasequeue.states import AWAITING_GROUP_STATES, Blocked, Status
+from django_leasequeue.thread_usage import ThreadUsage, read_thread_usage
 from django_leasequeue.validation import as_name_tuple
 
 if TYPE_CHECKING:
@@ -88,6 +89,10 @@ class WorkerFigures(AsDictMixin):
 
     `stalled_at` is when it was last detected as stalled, and `since_stall` is the
     number of seconds since then. Both are None if it never stalled.
+
+    `threads` and `async_tasks` are how many jobs of each kind it can run at once, and the
+    `busy_` fields how many it ran at its last heartbeat. They are None for a worker of an
+    earlier release.
     """
 
     pk: int
@@ -102,6 +107,15 @@ class WorkerFigures(AsDictMixin):
     unseen: float
     stalled_at: datetime | None = None
     since_stall: float | None = None
+    threads: int | None = None
+    busy_threads: int | None = None
+    async_tasks: int | None = None
+    busy_async_tasks: int | None = None
+
+    @property
+    def usage(self) -> ThreadUsage | None:
+        """How busy the worker is, or None if it isn't live or doesn't report that."""
+        return read_thread_usage(self) if self.is_live else None
 
     @property
     def state(self) -> str:

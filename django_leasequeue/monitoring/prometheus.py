@@ -18,6 +18,7 @@ from prometheus_client.registry import Collector
 from django_leasequeue import db
 from django_leasequeue.monitoring import current, run_counts
 from django_leasequeue.outcomes import OUTCOME_NAMES
+from django_leasequeue.thread_usage import sum_thread_usage
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 # Maps each QueueFigures field to the name and help text of its per-queue gauge.
@@ -32,6 +33,13 @@ _QUEUE_GAUGES = {
     ),
     "workers": ("queue_workers", "Live worker processes that serve the queue."),
     "paused": ("queue_paused", "1 if the queue is paused."),
+}
+# Maps each ThreadUsage field, which also names its gauge, to the help text.
+_USAGE_GAUGES = {
+    "threads": "Job threads of the live workers.",
+    "busy_threads": "Job threads that are running a job.",
+    "async_tasks": "Async jobs that the live workers can run at once.",
+    "busy_async_tasks": "Async jobs that are running.",
 }
 
 
@@ -62,6 +70,7 @@ class _QueueCollector(Collector):
             "Worker processes seen in the last minute.",
             len(live_workers),
         )
+        yield from _collect_usage_metrics(live_workers)
         silent = sum(worker.state == "silent" for worker in workers) + omitted_count
         yield _build_gauge(
             "silent_workers", "Worker processes that vanished in the last day.", silent
@@ -105,6 +114,18 @@ def _collect_queue_metrics(
     yield _build_gauge(
         "capped_queues", "Queues that may have more jobs than were counted.", capped
     )
+
+
+def _collect_usage_metrics(
+    live_workers: list[current.WorkerFigures],
+) -> Iterator[Metric]:
+    usage = sum_thread_usage(worker.usage for worker in live_workers)
+    for name, help_text in _USAGE_GAUGES.items():
+        if usage is None and live_workers:
+            # Only earlier releases are running. A gauge without a sample means unknown.
+            yield GaugeMetricFamily(f"leasequeue_{name}", help_text)
+        else:
+            yield _build_gauge(name, help_text, getattr(usage, name, 0))
 
 
 def _collect_run_metrics(totals: run_counts.StatsByQueueAndTask) -> Iterator[Metric]:

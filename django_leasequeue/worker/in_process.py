@@ -39,6 +39,7 @@ from django_leasequeue.jobs.queues import shortest_lease
 from django_leasequeue.jobs.why import why_not_runnable
 from django_leasequeue.models import Job
 from django_leasequeue.tasks import registry
+from django_leasequeue.thread_usage import ThreadUsage
 from django_leasequeue.worker import output
 from django_leasequeue.worker.child import watchdog
 from django_leasequeue.worker.child.claimer import JobSource
@@ -100,6 +101,7 @@ class InProcessWorker:
         self._lease_table = LeaseTable(shortest_lease(options.selection))
         self.name = generate_worker_name()
         self._heartbeat = Heartbeat(options) if register else None
+        self._usage = ThreadUsage(options.threads, 0, options.async_tasks, 0)
         # The runjobs command reads these attributes, which a Supervisor also has.
         self.gave_up_draining, self.is_database_responsive = False, True
         self._lease_keeper = LeaseKeeper(
@@ -116,7 +118,7 @@ class InProcessWorker:
             middleware.load_middleware()
             reinstall_handlers()
             if self._heartbeat is not None:
-                self._heartbeat.register(name, os.getpid(), tasks)
+                self._heartbeat.register(name, os.getpid(), tasks, lambda: self._usage)
             self._lease_keeper.start()
             logger.info("Worker %s is running jobs in this process.", name)
             try:
@@ -218,6 +220,9 @@ class InProcessWorker:
     ) -> None:
         self._lease_table.remove_jobs(token, ids)
         self._drain_progress.add(outcome_label, len(ids))
+
+    def report_usage(self, usage: ThreadUsage) -> None:
+        self._usage = usage
 
     def report_idle(self) -> None:
         if self._options.drain:

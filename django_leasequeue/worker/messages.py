@@ -38,6 +38,7 @@ from django_leasequeue.jobs.claimed_job import (
     group_by_lease_terms,
 )
 from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.thread_usage import ThreadUsage
 from django_leasequeue.worker.liveness import StallDetectionPause
 from django_leasequeue.worker.run.outcome_rules import retry_delay_after_timeout
 
@@ -279,6 +280,9 @@ class SupervisorLink(Protocol):
         "succeeded".
         """
 
+    def report_usage(self, usage: ThreadUsage) -> None:
+        """Report how many threads are busy, for the next heartbeats."""
+
     def report_idle(self) -> None:
         """Report that no job is running here and that the last claim found none due."""
 
@@ -483,6 +487,9 @@ class PipeToSupervisor:
         self._sender.send(
             {"do": "finished", "token": token.hex, "ids": ids, "word": outcome_label}
         )
+
+    def report_usage(self, usage: ThreadUsage) -> None:
+        self._sender.send({"do": "usage", "counts": usage})
 
     def report_idle(self) -> None:
         """Report that this child is idle. The supervisor only needs to know when draining."""

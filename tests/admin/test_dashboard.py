@@ -21,6 +21,7 @@ from django_leasequeue.models import Job, Queue, RunCount, Schedule, Tally
 from django_leasequeue.monitoring import current, run_counts
 from django_leasequeue.monitoring.trends import floor_to_minute
 from django_leasequeue.states import Blocked
+from django_leasequeue.thread_usage import ThreadUsage
 from django_leasequeue.views import MetricsView
 from tests.admin.pages import JOBS, QUEUES, WORKERS, page, page_queries
 from tests.support.factories import JobFactory, make_worker
@@ -102,6 +103,21 @@ def test_empty_dashboard(admin_client):
     assert "leasequeue-well" in page(admin_client, DASHBOARD)
 
 
+def test_busy_threads_of_live_workers(admin_client):
+    make_worker(name="a", **ThreadUsage(4, 3, 10, 0)._asdict())
+    make_worker(name="b", **ThreadUsage(2, 2, 10, 0)._asdict())
+    make_worker(
+        name="gone", last_seen_at=DatabaseNow(-99), **ThreadUsage(8, 8, 8, 8)._asdict()
+    )
+    assert summary_tiles(page(admin_client, DASHBOARD))["Busy threads"] == "5 of 6"
+    make_worker(name="released")
+    tiles = summary_tiles(page(admin_client, DASHBOARD))
+    assert tiles["Busy threads"] == "5 of 6, others unknown"
+    for url in (DASHBOARD, WORKERS):
+        html = page(admin_client, url)
+        assert ">3 of 4<" in html and ">unknown<" in html and "8 of 8" not in html
+
+
 def test_queue_table_and_summary_tiles(admin_client):
     JobFactory.create_batch(2, queue="mail", run_at=DatabaseNow(-121))
     JobFactory(queue="mail", scheduled=True)
@@ -122,6 +138,7 @@ def test_queue_table_and_summary_tiles(admin_client):
         "Blocked": "1",
         "Running": "1",
         "Live workers": "1",
+        "Busy threads": "unknown",
         "Failed in the last hour": "0",
     }
 
@@ -205,11 +222,12 @@ def test_worker_table_shows_running_jobs(admin_client):
     JobFactory.create_batch(5, leased=True, worker="a")
     lost = JobFactory(expired=True, worker="z")
     gone, silent, live = section_rows(page(admin_client, DASHBOARD), "workers")
-    assert gone.startswith(f"z no longer listed - - {lost.pk} tests.tasks.add for ")
+    assert gone.startswith(f"z no longer listed - - - {lost.pk} tests.tasks.add for ")
     assert gone.endswith("lease expired")
-    assert silent == "b dead or unreachable 3 minutes ago * -"
+    assert silent == "b dead or unreachable 3 minutes ago - * -"
     assert re.match(
-        rf"a live \d+ seconds ago mail {job.pk} tests.tasks.add for 2 minutes", live
+        rf"a live \d+ seconds ago unknown mail {job.pk} tests.tasks.add for 2 minutes",
+        live,
     )
     assert live.endswith("and 1 more")
 

@@ -61,6 +61,12 @@ def create_rows():
                 MONTHLY_REPORT_TASK,
             ],
             versions={"python": "3.13.1", "django": "6.1.3"},
+            threads=4,
+            busy_threads=sum(
+                job.worker == name and job.status == Status.RUNNING for job in jobs
+            ),
+            async_tasks=100,
+            busy_async_tasks=0,
             started_at=started,
             last_seen_at=DatabaseNow(-timedelta(seconds=2 + 3 * number)),
         )

@@ -114,6 +114,9 @@ def test_each_child_has_row_matching_job_worker_name(monkeypatch, announcement):
         raise SystemExit("a module of tasks, where leases are renewed")
 
     monkeypatch.setattr(registry, "autodiscover", no_module)
+    monkeypatch.setattr(
+        "django_leasequeue.worker.supervisor.heartbeat.HEARTBEAT_INTERVAL_SECONDS", 0.1
+    )
     worker = Supervisor(options(processes=2), DrainProgress())
     with in_thread(worker.run):
         job = tasks.announce_then_wait.dispatch(announcement.path).job
@@ -123,6 +126,9 @@ def test_each_child_has_row_matching_job_worker_name(monkeypatch, announcement):
         shown = Worker.objects.get(name=job.worker)
         assert shown.pid == pid
         assert "tests.tasks.announce_then_wait" in shown.tasks
+        assert [row.threads for row in Worker.objects.all()] == [2, 2]
+        eventually(lambda: Worker.objects.get(pid=pid).busy_threads)
+        assert Worker.objects.exclude(pid=pid).get().busy_threads == 0
         announcement.release()
         worker.stop.request(StopLevel.GRACEFUL, "the test is done")
     assert not Worker.objects.exists()

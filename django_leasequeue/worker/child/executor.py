@@ -22,6 +22,7 @@ from django_leasequeue.jobs.settle import SettleResult, SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Cancelled, Outcome, Released
 from django_leasequeue.tasks import registry
+from django_leasequeue.thread_usage import ThreadUsage
 from django_leasequeue.worker import output
 from django_leasequeue.worker.child.claimer import (
     PREFETCH_GRACE_SECONDS,
@@ -167,6 +168,16 @@ class Executor:
         return min(
             free, threads.capacity - sync_count, coroutines.capacity - async_count
         )
+
+    def measure_usage(self) -> ThreadUsage:
+        """Return how many threads and async tasks this process has, and how many are busy."""
+        threads, coroutines = self._thread_pool, self._coroutine_pool
+        busy = threads.capacity - max(threads.free_capacity, 0)
+        busy_async = coroutines.capacity - max(coroutines.free_capacity, 0)
+        if self._stop_state.is_requested or self._stop_state.process_replacement_reason:
+            # This process claims no more jobs, so its idle threads are no spare capacity.
+            return ThreadUsage(busy, busy, busy_async, busy_async)
+        return ThreadUsage(threads.capacity, busy, coroutines.capacity, busy_async)
 
     def get_max_jobs_to_claim(self) -> int:
         """Return how many jobs to claim now: as many as could start immediately or very soon.

@@ -23,6 +23,7 @@ from django_leasequeue.worker.child.idle import create_idle_sleep
 from django_leasequeue.worker.child.pruner import Pruner
 from django_leasequeue.worker.child.runs import HeldRuns
 from django_leasequeue.worker.child.thread_pool import ThreadPool
+from django_leasequeue.worker.child.usage_reporter import UsageReporter
 from django_leasequeue.worker.database_outage import DatabaseReachability
 from django_leasequeue.worker.liveness import ThreadWatch
 from django_leasequeue.worker.log import logger
@@ -90,6 +91,11 @@ class WorkerLoop:
             options, link, held_runs, stop, wakeup.wake, reachability, thread_pool_class
         )
         self.thread_pool = self._executor.thread_pool
+        self._usage_reporter = UsageReporter(
+            self._executor.measure_usage, link.report_usage
+        )
+        # Report before the process is ready, so that its first heartbeat has the numbers.
+        self._usage_reporter.report_if_changed()
         self._background_threads: list[Pruner | Scheduler] = []
         # Skip the background threads when the caller asked to run only one specific job.
         if options.job is None:
@@ -146,6 +152,7 @@ class WorkerLoop:
 
     def _run_jobs_and_shut_down(self, stall_watch: ThreadWatch) -> int:
         self._executor.run_counter.start()
+        self._usage_reporter.start()
         for thread in self._background_threads:
             thread.start()
         try:
@@ -193,6 +200,7 @@ class WorkerLoop:
             self._executor.run_counter.close(
                 min(max(spare, _BACKGROUND_THREAD_JOIN_SECONDS), _OUTCOME_FLUSH_SECONDS)
             )
+            self._usage_reporter.close(_BACKGROUND_THREAD_JOIN_SECONDS)
             for thread in self._background_threads:
                 thread.close(_BACKGROUND_THREAD_JOIN_SECONDS)
             self._idle_sleep.close()

@@ -11,6 +11,7 @@ from pathlib import Path
 from uuid import UUID
 
 from django_leasequeue import clock
+from django_leasequeue.thread_usage import ThreadUsage
 from django_leasequeue.worker.child.__main__ import (
     STARTUP_BLOCKED_SIGNALS,
     ChildBootstrap,
@@ -57,6 +58,8 @@ class ChildProcess:
         self.worker_name: str | None = None
         # The names of the registered tasks that the child has reported so far.
         self.task_names: list[str] = []
+        # The child's latest report of its busy threads. Earlier releases send none.
+        self.usage: ThreadUsage | None = None
         # `is_idle`: the child has reported that it found no jobs. `stop_requested`: it
         # has been asked to stop claiming jobs. `is_exiting`: it has reported that it is
         # exiting.

@@ -6,8 +6,10 @@ import platform
 import secrets
 import socket
 import threading
+from collections import defaultdict
+from collections.abc import Callable
 from importlib import metadata
-from typing import Any
+from typing import Any, NamedTuple
 
 import django
 from django.db import Error, models
@@ -15,6 +17,7 @@ from django.db import Error, models
 from django_leasequeue import clock, db
 from django_leasequeue.models import Worker
 from django_leasequeue.private_api.querysets import raw_delete
+from django_leasequeue.thread_usage import ThreadUsage
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.statement_timeout import (
     StatementTimeout,
@@ -41,6 +44,17 @@ def generate_worker_name() -> str:
     return f"{host[:_MAX_HOST_LENGTH]}:{os.getpid()}:{secrets.token_hex(4)}"
 
 
+class _WorkerProcess(NamedTuple):
+    pid: int
+    tasks: list[str]
+    get_usage: Callable[[], ThreadUsage | None]
+
+    def get_usage_columns(self) -> dict[str, int | None]:
+        """Return the values of the columns that say how many threads are busy."""
+        usage = self.get_usage()
+        return dict.fromkeys(ThreadUsage._fields) if usage is None else usage._asdict()
+
+
 class Heartbeat:
     """Maintains a Worker row for each running worker and refreshes its `last_seen_at`.
 
@@ -59,20 +73,27 @@ class Heartbeat:
     def __init__(self, options: WorkerOptions) -> None:
         self._options = options
         self._lock = threading.Lock()
-        # Maps each running worker's name to its process id and task names.
-        self._running_workers: dict[str, tuple[int, list[str]]] = {}
+        self._running_workers: dict[str, _WorkerProcess] = {}
         self._exited_worker_names: set[str] = set()
         self._stalled_worker_names: set[str] = set()
-        # Stalled workers whose stall hasn't been written to the database yet: name ->
-        # (pid, task names).
-        self._newly_stalled_workers: dict[str, tuple[int, list[str]]] = {}
+        # Stalled workers whose stall hasn't been written to the database yet.
+        self._newly_stalled_workers: dict[str, _WorkerProcess] = {}
         # The `clock.now()` time of the next heartbeat.
         self.next_heartbeat_at = 0.0
 
-    def register(self, name: str, pid: int, tasks: list[str]) -> None:
-        """Add a worker, whose row is created by the next heartbeat."""
+    def register(
+        self,
+        name: str,
+        pid: int,
+        tasks: list[str],
+        get_usage: Callable[[], ThreadUsage | None] = lambda: None,
+    ) -> None:
+        """Add a worker, whose row is created by the next heartbeat.
+
+        Each heartbeat stores the result of `get_usage()` in the row.
+        """
         with self._lock:
-            self._running_workers[name] = pid, tasks
+            self._running_workers[name] = _WorkerProcess(pid, tasks, get_usage)
             self.next_heartbeat_at = 0.0
 
     def unregister(self, name: str) -> None:
@@ -113,8 +134,9 @@ class Heartbeat:
             _delete_workers(workers.filter(name__in=exited))
             self._exited_worker_names -= exited
         own_rows = workers.filter(name__in=running)
+        usage = _build_usage_updates(running)
         # Rows are missing on the first heartbeat, or if someone deleted them manually.
-        if running and own_rows.update(last_seen_at=now) < len(running):
+        if running and own_rows.update(last_seen_at=now, **usage) < len(running):
             _delete_workers(
                 workers.filter(
                     last_seen_at__lt=db.DatabaseNow(-_DEAD_WORKER_RETENTION_SECONDS)
@@ -133,7 +155,7 @@ class Heartbeat:
             } - self._stalled_worker_names
             _delete_workers(self._get_worker_queryset().filter(name__in=names))
 
-    def _mark_workers_stalled(self, ongoing: dict[str, tuple[int, list[str]]]) -> None:
+    def _mark_workers_stalled(self, ongoing: dict[str, _WorkerProcess]) -> None:
         now = db.DatabaseNow()
         for name, process in (ongoing | self._newly_stalled_workers).items():
             if not self._get_worker_queryset().filter(name=name).update(stalled_at=now):
@@ -141,9 +163,9 @@ class Heartbeat:
             self._newly_stalled_workers.pop(name, None)
 
     def _insert_worker_row(
-        self, name: str, process: tuple[int, list[str]], **extra_fields: Any
+        self, name: str, process: _WorkerProcess, **extra_fields: Any
     ) -> None:
-        now, values = db.DatabaseNow(), self._get_worker_field_values(name, *process)
+        now, values = db.DatabaseNow(), self._get_worker_field_values(name, process)
         row = Worker(started_at=now, last_seen_at=now, **values, **extra_fields)
         # Use bulk_create(), since create() would call the project's post_save receivers.
         self._get_worker_queryset().bulk_create([row])
@@ -152,16 +174,17 @@ class Heartbeat:
         return Worker.objects.using(self._options.database)
 
     def _get_worker_field_values(
-        self, name: str, pid: int, tasks: list[str]
+        self, name: str, process: _WorkerProcess
     ) -> dict[str, object]:
         selection = self._options.selection
         return {
             "name": name,
             "host": socket.gethostname(),
-            "pid": pid,
+            "pid": process.pid,
             "queues": list(selection.queues),
             "exclude": sorted(selection.exclude),
-            "tasks": tasks,
+            "tasks": process.tasks,
+            **process.get_usage_columns(),
             "versions": {
                 "python": platform.python_version(),
                 "django": django.get_version(),
@@ -171,6 +194,31 @@ class Heartbeat:
                 "protocol": 1,
             },
         }
+
+
+def _build_usage_updates(processes: dict[str, _WorkerProcess]) -> dict[str, Any]:
+    """Return the arguments with which one update() stores each worker's own usage."""
+    names: dict[str, dict[int | None, list[str]]] = defaultdict(
+        lambda: defaultdict(list)
+    )
+    for name, process in processes.items():
+        for column, value in process.get_usage_columns().items():
+            names[column][value].append(name)
+    updates = {}
+    for column, names_by_value in names.items():
+        # The most common value is the default, which keeps the statement short.
+        *others, default = sorted(
+            names_by_value, key=lambda value: len(names_by_value[value])
+        )
+        updates[column] = models.Case(
+            *(
+                models.When(name__in=names_by_value[value], then=value)
+                for value in others
+            ),
+            default=default,
+            output_field=models.IntegerField(),
+        )
+    return updates
 
 
 def _delete_workers(workers: models.QuerySet[Worker]) -> None:

@@ -23,6 +23,7 @@ from uuid import UUID
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs.queues import shortest_lease
+from django_leasequeue.thread_usage import ThreadUsage
 from django_leasequeue.worker.child.runs import KilledRun
 from django_leasequeue.worker.child.watchdog import get_stall_check_interval, log_stall
 from django_leasequeue.worker.drain import DrainProgress
@@ -534,11 +535,15 @@ class Supervisor:
                 self._count_finished_jobs(slot, outcome_label, len(ids))
             case {"do": "idle"}:
                 child.is_idle = True
+            case {"do": "usage", "counts": counts}:
+                child.usage = ThreadUsage(*counts)
             case {"do": "tasks", "names": names}:
                 child.task_names += names
             case {"do": "ready", "name": name}:
                 child.worker_name = name
-                self._heartbeat.register(name, child.pid, child.task_names)
+                self._heartbeat.register(
+                    name, child.pid, child.task_names, lambda: child.usage
+                )
                 logger.info(
                     "Child %s is ready as worker %s.",
                     child.slot_number,
