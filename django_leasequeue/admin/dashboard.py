@@ -265,6 +265,12 @@ def get_overview_context(
 
 def _build_problem_context(problem: Problem, urls: AdminUrlBuilder) -> dict[str, str]:
     """Return the message of a problem or warning, and a URL that lists the affected jobs."""
+    if problem.kind == "long_run" and "job" in problem.data:
+        return {
+            "sentence": problem.sentence,
+            "url": urls.change_url(Job, problem.data["job"]),
+            "label": _("Show job %(job)s") % problem.data,
+        }
     filters = {
         "age": {"state": "ready"},
         "workers": {"state": "ready"},

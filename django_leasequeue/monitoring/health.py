@@ -7,6 +7,7 @@ all.
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from datetime import timedelta
+from math import ceil
 from typing import Any
 
 from django.utils.translation import gettext as _
@@ -29,6 +30,7 @@ from django_leasequeue.monitoring.failure_counts import (
     count_failed_jobs,
     read_last_failures,
 )
+from django_leasequeue.monitoring.long_runs import find_long_runs
 from django_leasequeue.monitoring.stuck import find_stuck_jobs
 from django_leasequeue.monitoring.trends import History, LastFailure, read_chart_history
 from django_leasequeue.schedules import firing
@@ -37,6 +39,8 @@ from django_leasequeue.validation import as_name_tuple, check_boolean, check_que
 
 # The maximum number of problems of one kind that are reported individually.
 MAX_PROBLEMS_PER_KIND = 100
+# The maximum number of long runs that are named. An outage of a service can cause many.
+MAX_NAMED_LONG_RUNS = 5
 # Warn when a paused queue has this many pending jobs, or when a queue has this many blocked jobs.
 PAUSED_JOBS_THRESHOLD, BLOCKED_JOBS_THRESHOLD = 100, 1000
 
@@ -97,8 +101,8 @@ class Problem(AsDictMixin):
 
     - For a problem: "age", "stuck", "schedule", "failures", "silent", "stalled",
       "host", "workers" or "read_only".
-    - For a warning: "stranded", "no_worker", "paused" or "blocked". If `Limits.host` is
-      set, "stalled" is a warning too.
+    - For a warning: "stranded", "no_worker", "long_run", "paused" or "blocked". If
+      `Limits.host` is set, "stalled" is a warning too.
 
     If there are very many problems of one kind, only the first ones are listed. A final
     entry then gives the number of the others in `data["further"]`.
@@ -148,8 +152,8 @@ def health(using: str, limits: Limits) -> Health:
 def evaluate_health(snapshot: Figures, limits: Limits) -> Health:
     """Check a snapshot of the statistics against the limits, and return the result.
 
-    This runs additional queries for stuck jobs, late schedules and, if `max_failures`
-    is set, failed jobs.
+    This runs additional queries for stuck jobs, long runs, late schedules and, if
+    `max_failures` is set, failed jobs.
     """
     checks = [
         _check_database_writable,
@@ -164,6 +168,7 @@ def evaluate_health(snapshot: Figures, limits: Limits) -> Health:
     warning_checks = [
         _check_jobs_of_dead_workers,
         _check_no_live_worker,
+        _check_long_runs,
         _check_paused_queues,
         _check_blocked_jobs,
     ]
@@ -417,6 +422,46 @@ def _check_no_live_worker(snapshot: Figures, limits: Limits) -> Iterator[Problem
     if limits.need_workers and not any_live and not snapshot.need_workers:
         sentence = _("No worker is running. Start one with manage.py runjobs.")
         yield _make_problem("no_worker", sentence, {})
+
+
+def _check_long_runs(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
+    """Yield a warning for each job that takes unusually long while others wait for it.
+
+    This isn't a problem, because a probe must not restart a worker that may be doing
+    useful work.
+    """
+    long_runs = find_long_runs(snapshot, limits.queues)
+    for job, usual_seconds, holds, waiting_queue in long_runs[:MAX_NAMED_LONG_RUNS]:
+        sentence = _(
+            "Job %(job)s (%(task)s) has been running for %(seconds)s, but its task usually "
+            "takes at most %(usual_seconds)s."
+        )
+        reason = {
+            "thread": _(
+                "Jobs in queue %(waiting_queue)r are waiting for a free thread."
+            ),
+            "concurrency": _("Other jobs are waiting for its concurrency key."),
+            "followers": _("Its followers are waiting for it."),
+        }[holds]
+        data = {
+            "job": job.job,
+            "task": job.task,
+            "queue": job.queue,
+            "worker": job.worker,
+            "seconds": job.seconds,
+            "usual_seconds": usual_seconds,
+            "holds": holds,
+            "waiting_queue": waiting_queue,
+        }
+        yield _make_problem(
+            "long_run",
+            f"{sentence} {reason}",
+            data,
+            seconds=format_duration(job.seconds),
+            usual_seconds=format_duration(max(1, ceil(usual_seconds))),
+        )
+    if (omitted_count := len(long_runs) - MAX_NAMED_LONG_RUNS) > 0:
+        yield _summarize_omitted_problems("long_run", omitted_count)
 
 
 def _check_paused_queues(snapshot: Figures, limits: Limits) -> Iterator[Problem]:

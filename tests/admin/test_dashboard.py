@@ -494,7 +494,7 @@ def test_query_count_is_constant(admin_client):
         for sql in queries:
             assert sql.split()[0] in ("SELECT", "WITH", "PRAGMA"), sql
             assert "FOR UPDATE" not in sql
-    assert counts == {34}
+    assert counts == {35}
 
 
 def test_database_error_returns_503(admin_client, caplog, monkeypatch):

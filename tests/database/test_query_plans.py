@@ -16,7 +16,7 @@ from django_leasequeue.concurrency import slots
 from django_leasequeue.dedup import Dedup
 from django_leasequeue.jobs import remove, wait, why
 from django_leasequeue.models import Dependency, Job, Queue, Slots, Worker
-from django_leasequeue.monitoring import current, figures, overview, stuck
+from django_leasequeue.monitoring import current, figures, long_runs, overview, stuck
 from django_leasequeue.outcomes import Failed, Succeeded
 from django_leasequeue.workflows import dependencies
 from django_leasequeue.workflows.groups import DependencyCheckState
@@ -646,6 +646,23 @@ def test_overview(monkeypatch):
     for statement in seen[len(figures_statements) :]:
         assert not statement.has_full_scan, statement
         assert statement.rows_read <= 3 * (len(result.running) + 200), statement
+
+
+def test_jobs_waiting_behind_long_runs():
+    """Only one waiting job is read for each run, however many there are."""
+    jobs = Job.objects.using("other")
+    wide = Dependency.objects.using("other").order_by("pk")
+    followed = wide.filter(predecessor__isnull=False).first().predecessor_id
+    group = wide.filter(group__isnull=False).first().group
+    keyed = JobFactory(using="other", leased=True, concurrency_key="full", group=group)
+    alone = JobFactory(using="other", leased=True, concurrency_key="k", group="g")
+    with capture_query_plans("other") as seen:
+        holds = long_runs._read_holds_on_blocked_jobs(
+            jobs.order_by(), [followed, keyed.pk, alone.pk]
+        )
+    assert holds == {keyed.pk: "concurrency"}
+    for statement in seen:
+        assert statement.rows_read <= 50, statement
 
 
 def test_stuck_jobs(monkeypatch):
