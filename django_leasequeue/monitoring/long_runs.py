@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Collection
 from typing import Any, Literal, NamedTuple
 
-from django.db.models import OuterRef, QuerySet, Subquery
+from django.db.models import QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.concurrency import (
@@ -16,12 +16,15 @@ from django_leasequeue.concurrency import (
     get_waiting_line_id,
     slots,
 )
-from django_leasequeue.models import GroupWait, Job
+from django_leasequeue.models import Job
 from django_leasequeue.monitoring import run_counts
 from django_leasequeue.monitoring.current import Figures, RunningJob, running
 from django_leasequeue.run_stats import RunStats
 from django_leasequeue.states import Status
-from django_leasequeue.workflows.dependencies import get_dependency_queryset
+from django_leasequeue.workflows.dependencies import (
+    get_dependency_queryset,
+    get_group_wait_queryset,
+)
 
 # A run is long if it has taken this many seconds, and this many times the 95th percentile
 # of its task. The minimum keeps a short delay in a very quick task from being reported.
@@ -136,29 +139,21 @@ def _read_holds_on_blocked_jobs(
 ) -> dict[int, Literal["concurrency", "followers"]]:
     """Return why blocked jobs wait for each of these jobs, if any do."""
     dependencies = get_dependency_queryset(rows)
-    group_waits: QuerySet[GroupWait] = QuerySet(GroupWait, using=rows.db)
-    # A job can have any number of followers, so look only at the newest of each kind.
-    followers = {
-        name: Subquery(links.order_by("-job_id").values("job_id")[:1])
-        for name, links in (
-            ("of_job", dependencies.filter(predecessor_id=OuterRef("pk"))),
-            ("of_group", dependencies.filter(group=OuterRef("group"))),
-            ("after_group", group_waits.filter(group=OuterRef("group"))),
-        )
-    }
-    columns = ("id", "concurrency_key", "limits", *followers)
-    annotated: Any = rows.filter(pk__in=ids).annotate(**followers)
+    group_waits = get_group_wait_queryset(rows)
+    # A job can have any number of followers, so look only at the first of each kind.
+    annotated: Any = rows.filter(pk__in=ids).annotate(
+        by_id=db.first_match_subquery(dependencies, "pk", "predecessor_id", "job_id"),
+        by_group=db.first_match_subquery(dependencies, "group", "group", "job_id"),
+        group_wait_id=db.first_match_subquery(group_waits, "group", "group", "job_id"),
+    )
+    columns = ("id", "concurrency_key", "limits", "by_id", "by_group", "group_wait_id")
     jobs = list(annotated.values_list(*columns, named=True))
-    followers_by_id = {
-        job.id: {getattr(job, name) for name in followers} - {None} for job in jobs
-    }
-    statuses = rows.filter(pk__in=set().union(*followers_by_id.values()))
-    # Don't filter by status in SQL, where it could make the database pick a worse index.
-    pending = {
-        pk
-        for pk, status in statuses.values_list("pk", "status")
-        if status == Status.PENDING
-    }
+    open_dependencies = _read_links_of_pending_jobs(
+        dependencies, {pk for job in jobs for pk in (job.by_id, job.by_group)}
+    )
+    open_group_waits = _read_links_of_pending_jobs(
+        group_waits, {job.group_wait_id for job in jobs}
+    )
     awaited_keys = _read_awaited_keys(
         rows, sorted({key for job in jobs for key in get_concurrency_keys(job)})
     )
@@ -166,9 +161,19 @@ def _read_holds_on_blocked_jobs(
     for job in jobs:
         if awaited_keys.intersection(get_concurrency_keys(job)):
             holds[job.id] = "concurrency"
-        elif followers_by_id[job.id] & pending:
+        elif {
+            job.by_id,
+            job.by_group,
+        } & open_dependencies or job.group_wait_id in open_group_waits:
             holds[job.id] = "followers"
     return holds
+
+
+def _read_links_of_pending_jobs(links: QuerySet[Any], ids: set[int | None]) -> set[int]:
+    """Return the ids of those dependencies or group waits whose job is pending."""
+    # Don't filter by status in SQL, where it could make the database start with the jobs.
+    statuses = links.filter(pk__in=ids - {None}).values_list("pk", "job__status")
+    return {pk for pk, status in statuses if status == Status.PENDING}
 
 
 def _read_awaited_keys(rows: QuerySet[Job], keys: list[str]) -> set[str]:
