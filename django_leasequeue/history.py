@@ -28,6 +28,7 @@ from django_leasequeue.jobs.causes import (
     summarize_error,
     truncate_to_first_line,
 )
+from django_leasequeue.jobs.sentences import Sentence
 from django_leasequeue.states import Status
 from django_leasequeue.storable_text import make_storable_text
 from django_leasequeue.tasks.redaction import Redaction
@@ -352,9 +353,7 @@ def _iter_stored_events(job: Job) -> Iterator[Event]:
             message_template = (with_name if data.get("by") else plain) % params
             detail = ""
             if kind == events.SUPERSEDED and "job" in data:
-                message_template = _("Superseded by job %(job)s.") % {
-                    "job": data["job"]
-                }
+                message_template = Sentence(_("Superseded by job %(job)s."), data)
             elif isinstance(reason := data.get("reason"), str):
                 message_template, detail = _describe_self_cancellation(reason)
             yield Event(at, Kind(kind), message_template, detail, data)

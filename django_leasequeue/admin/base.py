@@ -257,7 +257,10 @@ if TYPE_CHECKING:
         redaction: Redaction | None
         recent_steps_cache: list[StepWithResultPrefix]
         last_error: str
-        worker_is_live: bool
+        site_name: str
+        short_arguments: str
+        live_worker_id: int | None
+        relations: list[tuple[str, Any]]
         paused_queues: Collection[str]
 else:
     AnnotatedJob = Job

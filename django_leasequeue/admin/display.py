@@ -76,6 +76,11 @@ def fieldset(title: Any, *lines: Any) -> Any:
     return title, {"fields": lines}
 
 
+def collapsed_fieldset(title: Any, *lines: Any) -> Any:
+    """Return a fieldset() that is closed until the user opens it."""
+    return title, {"fields": lines, "classes": ("collapse",)}
+
+
 def omit_empty_fields(
     row: Any,
     fieldsets: Iterable[tuple[Any, Any]],
@@ -115,7 +120,20 @@ def render_status_badge(status: str, label: Any = None) -> str:
 
 
 def render_link(url: str, text: Any) -> str:
+    """Render a link, or only its text if `url` is empty."""
+    if not url:
+        return isolate(text)
     return format_html('<a href="{}">{}</a>', url, isolate(text))
+
+
+def render_clipped(text: str, css_class: str = "") -> str:
+    """Render text that the stylesheet may cut off, with all of it as a tooltip."""
+    return format_html(
+        '<span class="leasequeue-clipped {}" title="{}">{}</span>',
+        css_class,
+        text,
+        isolate(text),
+    )
 
 
 def isolate(text: Any) -> str:

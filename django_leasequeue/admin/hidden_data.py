@@ -67,7 +67,8 @@ def hide_job_data(job: AnnotatedJob, can_view_data: bool) -> None:
         {
             name: REDACTED_PLACEHOLDER
             for name in SENSITIVE_JOB_FIELDS
-            if getattr(job, name) is not None
+            # An empty `meta` stays empty, so that the page leaves it out.
+            if getattr(job, name) is not None and (name != "meta" or job.meta != {})
         },
     )
     # Error messages, events and progress text may quote an argument, so hide them too.

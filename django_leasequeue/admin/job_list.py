@@ -19,7 +19,7 @@ from django.http import HttpRequest
 from django.utils import timezone
 from django.utils.translation import gettext as _
 
-from django_leasequeue.admin import base, job_page, job_periods, job_range, job_search
+from django_leasequeue.admin import base, job_periods, job_range, job_row, job_search
 from django_leasequeue.admin.base import CappedPaginator, OnlyListedFieldsChangeList
 from django_leasequeue.admin.job_range import IdRange, IndexableJobFilters, SearchScope
 from django_leasequeue.jobs.obstacles import (
@@ -201,7 +201,7 @@ class JobChangeList(OnlyListedFieldsChangeList):
         if self.matching_ids is None:
             self.is_truncated = self.paginator.is_truncated
         can_view_data = self.model_admin.has_see_arguments_permission(request)
-        job_page.prefetch_details_column_data(self.result_list, can_view_data)
+        job_row.prefetch_row_data(self.result_list, can_view_data)
 
     # --- Choosing the range of ids to search
 

@@ -1,25 +1,22 @@
-"""Render the parts of a job's admin page and change list row as HTML.
+"""Render the parts of a job's admin page as HTML.
 
-On a job's page, `hidden_data.hide_job_data()` has already replaced the values that the
-user may not see.
+`hidden_data.hide_job_data()` has already replaced the values that the user may not see.
 """
 
-import contextlib
 import re
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from datetime import datetime
 from functools import partial
 from typing import Any
 from urllib.parse import urlencode
 
 from django.contrib import admin
-from django.db.models import QuerySet
 from django.template.loader import render_to_string
-from django.urls import NoReverseMatch, reverse
+from django.urls import reverse
 from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy
+from django.utils.translation import gettext_lazy, ngettext
 
 from django_leasequeue import history, origins
 from django_leasequeue.admin import display, hidden_data
@@ -31,23 +28,21 @@ from django_leasequeue.admin.display import (
 )
 from django_leasequeue.admin.hidden_data import redact_job_explanation
 from django_leasequeue.admin.job_log import render_log
+from django_leasequeue.admin.sentence_links import (
+    get_group_url,
+    render_sentence,
+    render_worker_name,
+)
 from django_leasequeue.concurrency import slots
 from django_leasequeue.dedup import (
     annotate_dedup_window_and_expiry,
     holds_dedup_id,
     job_has_expired,
 )
-from django_leasequeue.history import MAX_STEP_RESULT_CHARS, get_run_duration
-from django_leasequeue.jobs.causes import get_last_error, summarize_error
-from django_leasequeue.jobs.obstacles import (
-    Obstacle,
-    get_obstacles,
-    get_pending_state,
-    get_time_job_became_ready,
-    is_retrying,
-)
+from django_leasequeue.history import MAX_STEP_RESULT_CHARS
+from django_leasequeue.jobs.sentences import Sentence
 from django_leasequeue.jobs.stored_logs import LOG_KEYS
-from django_leasequeue.models import GroupWait, Job, Queue, Step, Worker
+from django_leasequeue.models import GroupWait, Job, Step
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.time_formats import format_local_time
 from django_leasequeue.workflows import dependencies
@@ -74,109 +69,8 @@ MAX_SHOWN_STEPS = history.MAX_TIMELINE_STEPS
 # of a group are counted, newest first. MAX_LINKED_JOBS is how many jobs are linked on
 # each line.
 MAX_COUNTED_JOBS, MAX_LINKED_JOBS = 1_000, 10
-# The "related jobs" field is shown if one of these columns is set or the job has dependencies.
-RELATED_JOB_COLUMNS = ("dispatched_by", "group", "schedule", "concurrency_key")
 # Matches the value of "at", "started_at" or "run_at" in the JSON of an event.
 _EVENT_TIME_RE = re.compile(r'(?<=["_]at":")[-\d]+T[-+:.\d]+(?=")')
-_MESSAGES_BY_WAIT_REASON = {
-    Obstacle.NO_FREE_SLOT: gettext_lazy("waiting for a slot, due for %(span)s"),
-    Obstacle.AWAITS_LIMIT: gettext_lazy("waiting for a limit, due for %(span)s"),
-    Obstacle.AWAITS_GROUP: gettext_lazy("waiting for a group, due for %(span)s"),
-    Obstacle.AWAITS_PREDECESSORS: gettext_lazy(
-        "waiting for other jobs, due for %(span)s"
-    ),
-    Obstacle.UNKNOWN: gettext_lazy("blocked, due for %(span)s"),
-}
-
-
-def render_status(job: AnnotatedJob) -> str:
-    """Render the job's status badge.
-
-    For a pending job, the badge shows a more specific state, such as "Ready" or
-    "Blocked".
-    """
-    if job.status == Status.PENDING:
-        state = get_pending_state(job, job.read_at, job.paused_queues)
-        assert state is not None
-        return display.render_status_badge(job.status, state.label)
-    return display.render_status_badge(job.status)
-
-
-def prefetch_details_column_data(
-    jobs: QuerySet[AnnotatedJob], can_view_data: bool
-) -> None:
-    """Load the data that render_details_column() needs, in bulk for one page of jobs.
-
-    Error messages are left out unless `can_view_data` is true.
-    """
-    failed = {
-        job.pk: job
-        for job in jobs
-        if job.status == Status.FAILED or is_retrying(job, job.read_at)
-    }
-    rows = Job.objects.using(jobs.db).filter(pk__in=failed).order_by()
-    errors = dict(rows.values_list("pk", "errors"))
-    for pk, job in failed.items():
-        error = get_last_error(errors.get(pk))
-        job.last_error = summarize_error(
-            error if can_view_data else {**error, "message": ""}
-        )
-    running = [job for job in jobs if job.status == Status.RUNNING]
-    workers = Worker.objects.using(jobs.db).filter(
-        name__in={job.worker for job in running}
-    )
-    live = set(workers.live().values_list("name", flat=True))
-    for job in running:
-        job.worker_is_live = job.worker in live
-    prefetch_paused_queues(list(jobs), jobs.db)
-
-
-def prefetch_paused_queues(jobs: Collection[AnnotatedJob], using: str) -> None:
-    """Set `paused_queues` on the jobs. No query is made unless one of them is pending."""
-    pending_queues = {job.queue for job in jobs if job.status == Status.PENDING}
-    queues = Queue.objects.using(using).filter(name__in=pending_queues)
-    paused = set(queues.paused().values_list("name", flat=True))
-    for job in jobs:
-        job.paused_queues = paused
-
-
-def render_details_column(job: AnnotatedJob) -> str:
-    """Render the job list's "details" cell.
-
-    It shows the job's last error, its worker, or the reason why it is blocked.
-    """
-    lines = []
-    obstacles = get_obstacles(job, job.read_at, job.paused_queues)
-    if job.status == Status.FAILED and job.finished_at is not None:
-        lines.append(
-            (
-                "failed",
-                display.truncate_and_escape(job.last_error, MAX_SUMMARY_TEXT_LENGTH),
-            )
-        )
-        lines.append(
-            ("detail", _("failed %(at)s") % {"at": format_local_time(job.finished_at)})
-        )
-    elif job.status == Status.RUNNING:
-        if job.worker_is_live:
-            lines.append(("detail", _("%s (alive)") % job.worker))
-        else:
-            lines.append(("failed", _("%s (not seen for a minute)") % job.worker))
-        if job.cancel_requested_at is not None:
-            lines.append(("cancelled", _("cancel requested")))
-    elif is_retrying(job, job.read_at):
-        lines.append(
-            (
-                "failed",
-                display.truncate_and_escape(job.last_error, MAX_SUMMARY_TEXT_LENGTH),
-            )
-        )
-    elif Obstacle.NO_FREE_SLOT in obstacles:
-        key = display.truncate_name(job.concurrency_key or EMPTY_VALUE_DISPLAY)
-        lines.append(("detail", format_html("{} {}", _("concurrency key"), key)))
-    if Obstacle.QUEUE_PAUSED in obstacles:
-        lines.append(("cancelled", _("queue is paused")))
-    return format_html_join("", '<div class="leasequeue-{}">{}</div>', lines)
 
 
 def render_filtered_job_list_link(job: Job, column: str, site: str) -> str:
@@ -189,103 +83,43 @@ def render_worker_link(job: Job, site: str) -> str:
     """Render the job's worker name, as a link if the worker still has an admin page."""
     if not job.worker:
         return EMPTY_VALUE_DISPLAY
-    workers = Worker.objects.using(job._state.db).filter(name=job.worker)
-    for pk in workers.values_list("pk", flat=True):
-        with contextlib.suppress(NoReverseMatch):
-            url = reverse(f"{site}:leasequeue_worker_change", args=[pk])
-            return display.render_link(url, job.worker)
-    return job.worker
+    return render_worker_name(job.worker, site, job._state.db)
 
 
-def render_wait_or_run_time(job: AnnotatedJob) -> Any:
-    """Render how long the job has waited or run, by the database's clock.
-
-    The tooltip shows the exact time at which the job is due, started, finished or
-    expired.
-    """
-    now = job.read_at
-    if job.expires_at is not None and job_has_expired(job, now):
-        return _render_time_tag(
-            job.expires_at, _("expired"), format_local_time(job.expires_at)
-        )
-    if job.status == Status.PENDING:
-        return _render_wait_time(job, now)
-    started = job.last_attempted_at
-    if job.status == Status.RUNNING and started is not None:
-        text = _("running for %(span)s") % {"span": _format_interval(started, now)}
-        return _render_time_tag(
-            started, text, _("since %(at)s") % {"at": format_local_time(started)}
-        )
-    ended = job.finished_at
-    if ended is None:
-        return EMPTY_VALUE_DISPLAY
-    title = _("finished %(at)s") % {"at": format_local_time(ended)}
-    duration = get_run_duration(job)
-    if duration is None:
-        return _render_time_tag(ended, _("never ran"), title)
-    return _render_time_tag(
-        ended,
-        _("took %(span)s") % {"span": _format_interval(ended - duration, ended)},
-        title,
-    )
-
-
-def _render_wait_time(job: AnnotatedJob, now: datetime) -> Any:
-    due = job.run_at
-    title = _("due %(at)s") % {"at": format_local_time(due)}
-    obstacles = get_obstacles(job, now)
-    if Obstacle.NOT_DUE in obstacles:
-        text = _("due in %(span)s") % {"span": _format_interval(now, due)}
-    elif obstacles:
-        text = _MESSAGES_BY_WAIT_REASON[obstacles[0]] % {
-            "span": _format_interval(due, now)
-        }
-    else:
-        text = _("waiting for %(span)s") % {
-            "span": _format_interval(get_time_job_became_ready(job), now)
-        }
-    return _render_time_tag(due, text, title)
-
-
-def _format_interval(start: datetime, end: datetime) -> str:
-    return history.format_run_duration((end - start).total_seconds())
-
-
-def _render_time_tag(at: datetime, text: str, title: str) -> Any:
-    return format_html(
-        '<time datetime="{}" title="{}">{}</time>', at.isoformat(), title, text
-    )
-
-
-def render_why_not_running(job: AnnotatedJob) -> str:
+def render_why_not_running(job: AnnotatedJob, site: str) -> str:
     """Render an explanation of why the job is not running, with the main reason first."""
     reasons = Job.objects.using(job._state.db).why(job.pk)
     lines = format_html_join(
         "",
         "<li>{}</li>",
         (
-            (display.truncate_and_escape(redact_job_explanation(job, cause)),)
+            (render_sentence(redact_job_explanation(job, cause), site, job._state.db),)
             for cause in reasons
         ),
     )
     return format_html('<ul class="leasequeue-why">{}</ul>', lines)
 
 
-def render_related_jobs(job: Job, site: str) -> str:
-    """Render links to the jobs, schedule and groups that are related to this job.
+def get_relations(job: AnnotatedJob, site: str) -> list[tuple[str, Any]]:
+    """Return (label, links) for the jobs, schedule and groups related to this job.
 
-    `site` is the name of the admin site. Each kind of relation costs a small query.
+    `site` is the name of the admin site. Each kind of relation costs a small query, so
+    the result is cached on the instance.
     """
-    relations = [
-        *_iter_dispatched_by_links(job, site),
-        *_iter_schedule_links(job, site),
-        *_iter_group_links(job, site),
-    ]
-    relations += _iter_dependency_links(job, site)
-    relations += _iter_same_concurrency_key_links(job, site)
-    if not relations:
-        return EMPTY_VALUE_DISPLAY
-    lines = format_html_join("", "<li>{}: {}</li>", relations)
+    if not hasattr(job, "relations"):
+        job.relations = [
+            *_iter_dispatched_by_links(job, site),
+            *_iter_schedule_links(job, site),
+            *_iter_group_links(job, site),
+            *_iter_dependency_links(job, site),
+            *_iter_same_concurrency_key_links(job, site),
+        ]
+    return job.relations
+
+
+def render_related_jobs(job: AnnotatedJob, site: str) -> str:
+    """Render the result of get_relations() as a list."""
+    lines = format_html_join("", "<li>{}: {}</li>", get_relations(job, site))
     return format_html('<ul class="leasequeue-neighbours">{}</ul>', lines)
 
 
@@ -351,8 +185,7 @@ def _iter_group_links(job: Job, site: str) -> Iterator[tuple[str, Any]]:
 
 
 def _render_group_page_link(site: str, label: str, text: str) -> str:
-    url = reverse(f"{site}:leasequeue_group")
-    return display.render_link(f"{url}?{urlencode({'label': label})}", text)
+    return display.render_link(get_group_url(label, site), text)
 
 
 def _iter_dependency_links(job: Job, site: str) -> Iterator[tuple[str, Any]]:
@@ -409,12 +242,7 @@ def _render_job_links(ids: list[int], site: str) -> str:
 
 def _render_changelist_link(site: str, model: str, text: str, **filters: str) -> str:
     url = reverse(f"{site}:leasequeue_{model}_changelist")
-    return format_html(
-        '<a href="{}?{}">{}</a>',
-        url,
-        urlencode(filters),
-        display.truncate_and_escape(text),
-    )
+    return display.render_link(f"{url}?{urlencode(filters)}", text)
 
 
 @admin.display(description=gettext_lazy("timeline"))
@@ -429,9 +257,9 @@ def timeline(job: AnnotatedJob) -> str:
             "iso": "" if event.at is None else event.at.isoformat(),
             "is_future": event.at is not None and event.at > job.read_at,
             "kind": event.kind.value,
-            "description": display.truncate_and_escape(
-                event.words, MAX_SUMMARY_TEXT_LENGTH
-            ),
+            "description": render_sentence(event.words, job.site_name, job._state.db)
+            if isinstance(event.words, Sentence)
+            else display.truncate_and_escape(event.words, MAX_SUMMARY_TEXT_LENGTH),
             "detail": display.truncate_and_escape(
                 event.detail, MAX_EVENT_DETAIL_LENGTH
             ),
@@ -510,7 +338,10 @@ def render_events(events: str) -> str:
 
 
 def render_errors(errors: Any) -> str:
-    """Render a job's errors, newest first. A value that is not a list is shown as JSON."""
+    """Render a job's latest error, and the earlier ones folded, newest first.
+
+    A value that is not a list is shown as JSON.
+    """
     if not isinstance(errors, list):
         return render_json(errors)
     if not errors:
@@ -519,7 +350,17 @@ def render_errors(errors: Any) -> str:
         _build_error_context(error, is_newest=not index)
         for index, error in enumerate(reversed(errors))
     ]
-    return render_to_string("admin/leasequeue/errors.html", {"entries": entries})
+    template = "admin/leasequeue/errors.html"
+    latest = render_to_string(template, {"entries": entries[:1]})
+    if len(entries) == 1:
+        return latest
+    count = len(entries) - 1
+    return format_html(
+        '{}<details class="leasequeue-earlier"><summary>{}</summary>{}</details>',
+        latest,
+        ngettext("%(n)d earlier error", "%(n)d earlier errors", count) % {"n": count},
+        render_to_string(template, {"entries": entries[1:]}),
+    )
 
 
 def _build_error_context(error: Any, *, is_newest: bool) -> dict[str, Any]:

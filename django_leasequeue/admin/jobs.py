@@ -8,15 +8,21 @@ from django.contrib.admin.views.main import ChangeList
 from django.core.paginator import Paginator
 from django.db.models import Q, QuerySet
 from django.http import HttpRequest
-from django.utils.html import format_html
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import ngettext
 
 from django_leasequeue import db, time_formats
-from django_leasequeue.admin import display, hidden_data, job_page, job_search
+from django_leasequeue.admin import (
+    display,
+    hidden_data,
+    job_page,
+    job_row,
+    job_search,
+    sentence_links,
+)
 from django_leasequeue.admin.base import AnnotatedJob, CappedPaginator, user_has_perm
 from django_leasequeue.admin.dashboard import DashboardAdmin
-from django_leasequeue.admin.display import fieldset
+from django_leasequeue.admin.display import collapsed_fieldset, fieldset
 from django_leasequeue.admin.group_page import GroupPageAdmin
 from django_leasequeue.admin.job_actions import JobActionsAdmin
 from django_leasequeue.admin.job_filters import (
@@ -34,59 +40,30 @@ from django_leasequeue.admin.job_page import (
     describe_job_holding_dedup_id,
     get_current_round_steps,
     render_errors,
-    render_wait_or_run_time,
     render_why_not_running,
     steps,
     timeline,
 )
 from django_leasequeue.models import Job
+from django_leasequeue.states import AWAITING_GROUP_STATES
 from django_leasequeue.workflows import dependencies
 
-STATUS_FIELD = display.make_row_display(Job, "status", job_page.render_status)
-TASK_FIELD = display.make_field_display(Job, "task", display.truncate_name)
-DEDUP_ID_FIELD = display.make_field_display(Job, "dedup_id", display.truncate_name)
+STATUS_FIELD = display.make_row_display(Job, "status", job_row.render_status)
+TASK_FIELD = display.make_field_display(Job, "task", job_row.render_task)
+QUEUE_FIELD = display.make_row_display(Job, "queue", job_row.render_queue)
 ERRORS_FIELD = display.make_field_display(Job, "errors", render_errors)
 EVENTS_FIELD = display.make_field_display(Job, "events", job_page.render_events)
 STEPS_FIELD: Any = steps
 TIMELINE_FIELD: Any = timeline
 _DEDUP_ID_COLUMNS = ("dedup_id", "released_dedup_id")
-# Fields that are empty for most jobs, and are left off a job's page when they are. Each
-# field name maps to the model columns that decide this: the field is shown if any of
-# them differs from its default.
-FIELDS_OMITTED_WHEN_EMPTY = {
-    name: (name,)
-    for name in (
-        "next_args",
-        "next_kwargs",
-        "progress",
-        "lost_alone",
-        "suspect",
-        "redelivered",
-        "cancel_requested_at",
-        "expires_at",
-        "unblocked_at",
-        *_DEDUP_ID_COLUMNS,
-        "dedup_hold",
-        "dedup_ttl",
-        "dedup_until",
-        "rerun",
-        "last_suppressed_at",
-        "concurrency_key",
-        "concurrency_limit",
-        "superseded_by",
-        "limits",
-        "blocked",
-        "schedule",
-        "tick",
-    )
+# A job's page leaves out the fields that are empty. Each field name maps to the model
+# columns that decide this: the field is shown if any of them differs from its default.
+FIELDS_OMITTED_WHEN_EMPTY: dict[str, tuple[str, ...]] = {
+    field.name: (field.name,) for field in Job._meta.fields if field.name != "status"
 } | {
     "dedup_holder": _DEDUP_ID_COLUMNS,
-    "timeout": ("timeout",),
-    "suppressed": (*_DEDUP_ID_COLUMNS, "suppressed"),
-    "awaited_group": ("blocked",),
-    "dispatched_by": ("dispatched_by",),
-    "neighbours": job_page.RELATED_JOB_COLUMNS,
-    "events": ("events",),
+    "superseded_by_link": ("superseded_by",),
+    "worker_link": ("worker",),
 }
 
 
@@ -120,16 +97,16 @@ TIMEOUT_FIELD = display.make_row_display(Job, "timeout", format_timeout)
 class JobAdmin(DashboardAdmin, GroupPageAdmin, JobActionsAdmin):
     """The admin for jobs. Jobs are changed only through actions, never through a model form."""
 
+    # job_list.css arranges these columns in two lines per job.
     list_display = (
         "id",
         STATUS_FIELD,
         TASK_FIELD,
+        "short_arguments",
         "timing",
-        "queue",
-        "attempts_made",
-        DEDUP_ID_FIELD,
+        QUEUE_FIELD,
+        "attempt_count",
         "age",
-        "priority",
     )
     listed_fields = (
         "status",
@@ -182,48 +159,28 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, JobActionsAdmin):
     fieldsets = (
         fieldset(
             None,
+            (
+                STATUS_FIELD,
+                "task_link",
+                "queue_link",
+                "priority",
+                "attempts_made",
+                "worker_link",
+            ),
             "why",
-            "task_link",
-            (STATUS_FIELD, "queue_link", "priority", *_make_text_displays("group")),
+            *_make_json_displays("progress"),
+            ERRORS_FIELD,
+            ARGS_FIELD,
+            *_make_json_displays(
+                "kwargs", "next_args", "next_kwargs", "result", "meta"
+            ),
             "neighbours",
         ),
         fieldset(_("Timeline"), TIMELINE_FIELD),
-        fieldset(
-            _("Times"),
-            (
-                "dispatched_by",
-                *_make_datetime_displays("created_at", "run_at", "cancel_requested_at"),
-            ),
-            _make_datetime_displays("started_at", "last_attempted_at", "finished_at"),
-            (*_make_datetime_displays("unblocked_at", "expires_at"), TIMEOUT_FIELD),
-            (*_make_datetime_displays("run_started_at"), "run_seconds"),
-        ),
-        fieldset(
-            _("Arguments"),
-            ARGS_FIELD,
-            *_make_json_displays(
-                "kwargs", "next_args", "next_kwargs", "meta", "trace_context"
-            ),
-        ),
-        fieldset(
-            _("Outcome"), *_make_json_displays("result", "progress"), ERRORS_FIELD
-        ),
         fieldset(_("Steps"), STEPS_FIELD),
         fieldset(
-            _("Attempts"),
-            ("attempts_made", "recoveries", "round", "claims"),
-            ("lost_alone", "suspect", "redelivered"),
-            EVENTS_FIELD,
-        ),
-        fieldset(
-            _("Lease"),
-            ("worker_link", *_make_datetime_displays("processing_until")),
-            "worker_ids",
-        ),
-        fieldset(
             _("Dedup"),
-            _make_text_displays(*_DEDUP_ID_COLUMNS),
-            "dedup_holder",
+            (*_make_text_displays(*_DEDUP_ID_COLUMNS), "dedup_holder"),
             (
                 "dedup_hold",
                 "dedup_ttl",
@@ -237,15 +194,33 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, JobActionsAdmin):
             (
                 *_make_text_displays("concurrency_key"),
                 "concurrency_limit",
-                "superseded_by",
-                "blocked",
+                "superseded_by_link",
                 "awaited_group",
             ),
             *_make_json_displays("limits"),
             ("schedule", *_make_datetime_displays("tick")),
         ),
-        fieldset(_("Lease tokens"), ("processing_token", "last_token", "nonce")),
+        # The timeline shows most of these times too.
+        collapsed_fieldset(
+            _("Times"),
+            _make_datetime_displays("created_at", "run_at", "unblocked_at"),
+            _make_datetime_displays("started_at", "last_attempted_at", "finished_at"),
+            (*_make_datetime_displays("run_started_at"), "run_seconds", TIMEOUT_FIELD),
+            _make_datetime_displays("cancel_requested_at", "expires_at"),
+        ),
+        collapsed_fieldset(
+            _("Internals"),
+            ("dispatched_by", *_make_text_displays("group"), "blocked"),
+            ("round", "claims", "recoveries", "lost_alone", "suspect", "redelivered"),
+            (*_make_datetime_displays("processing_until"), "worker_ids"),
+            ("processing_token", "last_token", "nonce"),
+            *_make_json_displays("trace_context"),
+            EVENTS_FIELD,
+        ),
     )
+
+    class Media:
+        css = {"all": ["leasequeue/job_list.css"]}
 
     def has_see_arguments_permission(self, request: HttpRequest) -> bool:
         """Return whether the user may view the arguments and results of jobs."""
@@ -269,27 +244,31 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, JobActionsAdmin):
         job = super().get_object(request, object_id, from_field)
         if job is not None:
             hidden_data.hide_job_data(job, self.has_see_arguments_permission(request))
-            job_page.prefetch_paused_queues([job], job._state.db)
+            job_row.prefetch_paused_queues([job], job._state.db)
+            job.site_name = self.admin_site.name
         return job
 
     def get_fieldsets(
         self, request: HttpRequest, obj: AnnotatedJob | None = None
     ) -> Any:
-        """Return the fieldsets, without the optional fields that are empty for this job."""
+        """Return the fieldsets, without the fields that are empty for this job."""
         fieldsets: Any = self.fieldsets
         if obj is None:
             return fieldsets
-        optional = FIELDS_OMITTED_WHEN_EMPTY
+        # A field that maps to no column is always left out.
+        optional = dict(FIELDS_OMITTED_WHEN_EMPTY)
         if hidden_data.get_named_arguments(obj) is not None:
-            # Hide "kwargs", since the "args" field already shows all arguments by name.
-            optional = {**FIELDS_OMITTED_WHEN_EMPTY, "kwargs": ()}
-        if getattr(obj, "has_dependencies", False):
-            optional = {**optional, "neighbours": ("id",)}
-        return [
-            (title, options)
-            for title, options in display.omit_empty_fields(obj, fieldsets, optional)
-            if options["fields"] != ((STEPS_FIELD,),) or get_current_round_steps(obj)
-        ]
+            # The "args" field shows all arguments by name.
+            optional |= {"args": ("args", "kwargs"), "kwargs": ()}
+        elif not getattr(obj, "user_can_view_data", True):
+            optional["kwargs"] = ()  # One placeholder stands for all arguments.
+        if obj.blocked not in AWAITING_GROUP_STATES:
+            optional["awaited_group"] = ()
+        if not job_page.get_relations(obj, self.admin_site.name):
+            optional["neighbours"] = ()
+        if not get_current_round_steps(obj):
+            optional["steps"] = ()
+        return list(display.omit_empty_fields(obj, fieldsets, optional))
 
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Job], search_term: str
@@ -329,9 +308,17 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, JobActionsAdmin):
         It has the job's last error, its worker, or what is blocking it. It also says
         how long the job has waited or run.
         """
-        return format_html(
-            "{}{}", job_page.render_details_column(job), render_wait_or_run_time(job)
-        )
+        return job_row.render_details_column(job, self.admin_site.name)
+
+    @admin.display(description=_("arguments"))
+    def short_arguments(self, job: AnnotatedJob) -> str:
+        """Show the start of the job's arguments, without those the user may not see."""
+        return display.render_clipped(display.truncate_and_escape(job.short_arguments))
+
+    @admin.display(description=_("attempts"))
+    def attempt_count(self, job: AnnotatedJob) -> str:
+        """Show the attempts used and allowed, such as "2 / 5"."""
+        return f"{job.attempts} / {job.max_attempts}"
 
     @admin.display(description=_("task"))
     def task_link(self, job: AnnotatedJob) -> str:
@@ -353,7 +340,7 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, JobActionsAdmin):
     @admin.display(description=_("why"))
     def why(self, job: AnnotatedJob) -> str:
         """Explain why the job is not running, or what it is currently doing."""
-        return render_why_not_running(job)
+        return render_why_not_running(job, self.admin_site.name)
 
     @admin.display(description=_("related jobs"))
     def neighbours(self, job: AnnotatedJob) -> str:
@@ -370,7 +357,17 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, JobActionsAdmin):
     @admin.display(description=_("waiting for the group"))
     def awaited_group(self, job: AnnotatedJob) -> str:
         """Show the group that must finish before the job can start."""
-        return job.after_group or display.EMPTY_VALUE_DISPLAY
+        if (label := job.after_group) is None:
+            return display.EMPTY_VALUE_DISPLAY
+        url = sentence_links.get_group_url(label, self.admin_site.name)
+        return display.render_link(url, label)
+
+    @admin.display(description=_("superseded by"))
+    def superseded_by_link(self, job: AnnotatedJob) -> str:
+        """Show a link to the job that has superseded this one."""
+        return sentence_links.render_job_ids(
+            [job.superseded_by], self.admin_site.name, job._state.db
+        )
 
     @admin.display(description=_("attempts"))
     def attempts_made(self, job: AnnotatedJob) -> str:
@@ -379,7 +376,7 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, JobActionsAdmin):
         If the job was requeued because its worker was lost, also show how often that
         happened.
         """
-        attempts = f"{job.attempts} / {job.max_attempts}"
+        attempts = self.attempt_count(job)
         if not job.recoveries:
             return attempts
         recoveries = ngettext("%(n)d recovery", "%(n)d recoveries", job.recoveries)

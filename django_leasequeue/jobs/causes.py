@@ -22,6 +22,7 @@ from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.jobs import events
 from django_leasequeue.jobs.obstacles import Obstacle, get_obstacles
 from django_leasequeue.jobs.queues import worker_serves_queue
+from django_leasequeue.jobs.sentences import Sentence
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.time_formats import format_local_time, serialize_datetimes
@@ -249,7 +250,7 @@ def describe_predecessor_failure(failure: dict[str, Any]) -> str:
         sentence = _(
             "Cancelled because a job of the group “%(group)s”, which it follows, was removed."
         )
-        return sentence % failure
+        return Sentence(sentence, failure)
     match failure.get("status"):
         case Status.FAILED:
             sentence = _("Cancelled because job %(job)s, which it follows, has failed.")
@@ -261,7 +262,7 @@ def describe_predecessor_failure(failure: dict[str, Any]) -> str:
             sentence = _(
                 "Cancelled because job %(job)s, which it follows, was removed."
             )
-    return sentence % {"job": failure.get("job")}
+    return Sentence(sentence, {"job": failure.get("job")})
 
 
 def _explain_failed_job(
@@ -341,7 +342,7 @@ def explain_running_job(diagnostics: JobDiagnostics) -> list[Cause]:
                 "Unless it renews the lease, another worker will run the job."
             )
         return [
-            Cause(CauseKind.RUNNING, running_sentence % params, data),
+            Cause(CauseKind.RUNNING, Sentence(running_sentence, params), data),
             *_explain_cancel_request(diagnostics),
             *_explain_superseded_job(job),
             *_explain_time_limit(job),
@@ -351,7 +352,7 @@ def explain_running_job(diagnostics: JobDiagnostics) -> list[Cause]:
         "will recover the job."
     )
     return [
-        Cause(CauseKind.LEASE_EXPIRED, expired_sentence % params, data),
+        Cause(CauseKind.LEASE_EXPIRED, Sentence(expired_sentence, params), data),
         *_explain_cancel_request(diagnostics),
         *_explain_superseded_job(job),
         *explain_missing_worker(diagnostics),
@@ -381,7 +382,7 @@ def _explain_superseded_job(job: Job) -> list[Cause]:
         "instead of being retried or requeued."
     )
     data = {"job": job.superseded_by}
-    return [Cause(CauseKind.SUPERSEDED, sentence % data, data)]
+    return [Cause(CauseKind.SUPERSEDED, Sentence(sentence, data), data)]
 
 
 def _explain_cancel_request(diagnostics: JobDiagnostics) -> list[Cause]:
@@ -447,7 +448,7 @@ def _explain_unserved_queue(diagnostics: JobDiagnostics) -> Cause:
         "runjobs serves every queue, unless restricted by --queues or --exclude.",
         count,
     )
-    return Cause(CauseKind.NO_WORKER_FOR_QUEUE, sentence % data, data)
+    return Cause(CauseKind.NO_WORKER_FOR_QUEUE, Sentence(sentence, data), data)
 
 
 def _explain_task_unknown_to_workers(diagnostics: JobDiagnostics) -> list[Cause]:
@@ -472,7 +473,7 @@ def _explain_task_unknown_to_workers(diagnostics: JobDiagnostics) -> list[Cause]
         len(workers),
     )
     data = {"task": task, "workers": len(workers)}
-    return [Cause(CauseKind.WORKERS_LACK_TASK, sentence % data, data)]
+    return [Cause(CauseKind.WORKERS_LACK_TASK, Sentence(sentence, data), data)]
 
 
 def worker_knows_task(tasks: object, names: Iterable[str]) -> bool:

@@ -35,6 +35,7 @@ from django_leasequeue.jobs.causes import (
     summarize_error,
 )
 from django_leasequeue.jobs.obstacles import Obstacle, get_obstacles
+from django_leasequeue.jobs.sentences import Sentence
 from django_leasequeue.states import FINAL, Blocked, Status
 from django_leasequeue.time_formats import format_duration, format_local_time
 from django_leasequeue.workflows import followers
@@ -158,7 +159,7 @@ def _explain_outdated_dependency_failure(diagnostics: JobDiagnostics) -> list[Ca
         )
     [cause] = explain_finished_job(diagnostics)
     data = cause.data | {"obstacle": obstacle}
-    return [Cause(CauseKind.CANCELLED, f"{explanation} {advice}" % data, data)]
+    return [Cause(CauseKind.CANCELLED, Sentence(f"{explanation} {advice}", data), data)]
 
 
 # Causes for pending jobs
@@ -310,10 +311,9 @@ def _explain_paused_queue(diagnostics: JobDiagnostics) -> Cause:
     sentence = _("Its queue “%(queue)s” has been paused since %(at)s.")
     if by:
         sentence = _("Its queue “%(queue)s” has been paused since %(at)s, by %(by)s.")
-    text = sentence % params
     if reason:
-        text += " " + _("Reason: %(why)s") % params
-    return Cause(CauseKind.QUEUE_PAUSED, text, data)
+        sentence += " " + _("Reason: %(why)s")
+    return Cause(CauseKind.QUEUE_PAUSED, Sentence(sentence, params), data)
 
 
 def _explain_concurrency_slot_wait(key: str, limit: int, jobs: list[int]) -> Cause:
@@ -321,7 +321,7 @@ def _explain_concurrency_slot_wait(key: str, limit: int, jobs: list[int]) -> Cau
     params: dict[str, Any] = {
         "key": key,
         "count": limit,
-        "jobs": ", ".join(map(str, jobs[:MAX_LISTED_RUNNING_JOBS])),
+        "jobs": jobs[:MAX_LISTED_RUNNING_JOBS],
     }
     if not jobs:
         sentence = _(
@@ -337,8 +337,8 @@ def _explain_concurrency_slot_wait(key: str, limit: int, jobs: list[int]) -> Cau
             limit,
         )
         if len(jobs) > MAX_LISTED_RUNNING_JOBS:
-            params["jobs"] += " …"
-    return Cause(CauseKind.CONCURRENCY_LIMITED, sentence % params, data)
+            params["jobs"].append("…")
+    return Cause(CauseKind.CONCURRENCY_LIMITED, Sentence(sentence, params), data)
 
 
 def _explain_wait_for_limits(diagnostics: JobDiagnostics) -> list[Cause]:
@@ -373,7 +373,7 @@ def _explain_exhausted_limits(
         )
         data = {**rate._asdict(), "at": next_start}
         params = data | {"per": f"{rate.per:.12g}", "at": format_local_time(next_start)}
-        causes.append(Cause(CauseKind.RATE_LIMITED, sentence % params, data))
+        causes.append(Cause(CauseKind.RATE_LIMITED, Sentence(sentence, params), data))
     for key, limit, per in limits:
         if (
             per is None
@@ -409,7 +409,7 @@ def _explain_wait_for_group(diagnostics: JobDiagnostics) -> Cause:
             "It is waiting for the group “%(group)s”, which has %(left)d unfinished jobs.",
             count,
         )
-    return Cause(CauseKind.AWAITS_GROUP, sentence % data, data)
+    return Cause(CauseKind.AWAITS_GROUP, Sentence(sentence, data), data)
 
 
 def _explain_wait_for_predecessors(diagnostics: JobDiagnostics) -> Cause:
@@ -445,7 +445,7 @@ def _explain_wait_for_predecessors(diagnostics: JobDiagnostics) -> Cause:
         sentence = _(
             "The jobs that it follows have finished. The next worker to check will unblock it."
         )
-    return Cause(CauseKind.AWAITS_JOBS, sentence % data, data)
+    return Cause(CauseKind.AWAITS_JOBS, Sentence(sentence, data), data)
 
 
 def _explain_isolated_run(job: Job) -> list[Cause]:

@@ -53,8 +53,10 @@ def use_pseudo_language():
 def untranslated_strings(html):
     """Return the text fragments of a page that are outside any brackets."""
     texts = _VisibleTextParser()
-    # Unwrap linked numbers so that the link doesn't split the surrounding sentence.
-    html = re.sub(r'<a href="[^"]*">([\d,]+)</a>', r"\1", html)
+    # Unwrap linked numbers and names so that the link doesn't split the surrounding sentence.
+    html = re.sub(r'<a href="[^"]*">([\d,]+|data)</a>', r"\1", html)
+    # A job's arguments are data, including the names of its parameters.
+    html = re.sub(r'<td class="field-short_arguments">.*?</td>', "", html)
     texts.feed(html.replace("<wbr>", ""))
     return list(filter(None, map(_text_outside_brackets, texts.fragments)))
 

@@ -90,7 +90,7 @@ def test_job_data_requires_view_job_arguments_permission(client, user):
         html = get_job_page(client, job)
         for secret in ("4111-", "zo-e", "ac-me", "ab-c", "as asked"):
             assert secret not in html
-        assert set(field_texts(html, "args", "kwargs", "result", "meta")) == {
+        assert set(field_texts(html, "args", "result", "meta")) == {
             REDACTED_PLACEHOLDER
         }
         assert f"builtins.ValueError {REDACTED_PLACEHOLDER}" in field_text(

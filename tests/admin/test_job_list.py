@@ -89,10 +89,13 @@ def test_timing_column(admin_client):
 
 
 def test_attempts_and_recoveries(admin_client):
-    """The attempts column also shows recoveries from lost workers, if there were any."""
-    JobFactory(attempts=1, max_attempts=5, recoveries=2, suspect=1)
+    """Recoveries from lost workers are shown if there were any."""
+    job = JobFactory(attempts=1, max_attempts=5, recoveries=2, suspect=1)
     html = page(admin_client, JOBS)
-    assert first_row_cell(html, "attempts_made") == "1 / 5, 2 recoveries"
+    assert first_row_cell(html, "attempt_count") == "1 / 5"
+    assert ">2 recoveries<" in first_row_cell(html, "timing")
+    html = get_job_page(admin_client, job)
+    assert field_text(html, "attempts_made") == "1 / 5, 2 recoveries"
 
 
 def test_list_shows_errors_workers_and_states(admin_client):
@@ -136,7 +139,7 @@ def test_pending_job_shows_what_it_waits_for(admin_client):
     assert "concurrency key tenant:7" in html
     assert "Declined: no funds" in html
     assert "waiting for 3 days" in html
-    assert html.count("queue is paused") == 1
+    assert html.count(">queue is paused<") == 1
 
 
 def test_search_page_out_of_range_shows_last_page(admin_client, monkeypatch):
@@ -171,10 +174,10 @@ def test_empty_list(admin_client):
     assert "0 workers" in page(admin_client, WORKERS)
 
 
-def test_long_names_are_truncated_only_in_list(admin_client):
-    """The full name is available as a tooltip and on the job's page."""
+def test_long_names_have_a_tooltip_in_list(admin_client):
+    """The stylesheet cuts a name off. It is complete in its tooltip and on the job's page."""
     job = JobFactory(dedup_id="x" * 510)
-    assert f'title="{"x" * 510}">{"x" * 60}…<' in page(admin_client, JOBS)
+    assert f'title="dedup id {"x" * 510}">' in page(admin_client, JOBS)
     assert field_text(get_job_page(admin_client, job), "dedup_id") == "x" * 510
 
 
@@ -188,7 +191,10 @@ def test_list_query_count_is_constant(admin_client, query):
     assert len(many) == len(few) <= 22
     job_queries = [sql for sql in many if "leasequeue_job" in sql]
     for sql in job_queries:
-        selected = sql.split("WHERE")[0]
+        # Only the start of the arguments is read.
+        selected = re.sub(
+            r"(LEFT|SUBSTR)\(\S+, (1, )?2001\)", "", sql.split("WHERE")[0]
+        )
         assert not re.search(
             r"\b(args|kwargs|result|errors|meta|worker_ids)\b", selected
         )

@@ -12,7 +12,7 @@ from django.contrib.auth.models import Permission, User
 from django.db import models
 from django.db.models import Value
 from django.utils import timezone
-from django.utils.html import escape
+from django.utils.html import escape, strip_tags
 
 from django_leasequeue import Dedup, time_formats
 from django_leasequeue.admin import JobAdmin, WorkerAdmin, display, job_page
@@ -21,6 +21,7 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.dedup import annotate_dedup_window_and_expiry, holds_dedup_id
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.outcomes import Succeeded
+from tests.admin.actions import grant_permissions
 from tests.admin.pages import (
     JOBS,
     NOON,
@@ -68,14 +69,12 @@ def test_page_formats_values(admin_client):
     )
     assert field_text(html, "result") == "{ &quot;ok&quot;: true }"
     assert field_text(html, "meta") == "{ &quot;tenant&quot;: 7 }"
-    assert (
-        field_text(html, "finished_at") != field_text(html, "processing_until") == "-"
-    )
+    assert "field-finished_at" in html and "field-processing_until" not in html
     assert field_text(html, "dedup_ttl") == "0:05:00"
     assert field_text(html, "errors").startswith(
         "builtins.ValueError as asked 2026-01-01 23:34:05 NST · attempt 1 · another"
     )
-    assert "<summary>" not in html  # There is no traceback to expand.
+    assert "Traceback" not in html  # There is no traceback to expand.
     assert "Save" not in html
 
 
@@ -84,11 +83,9 @@ def test_page_explains_why_job_is_not_running(admin_client):
     job = JobFactory(queue="<b>", scheduled=True)
     Queue.objects.pause("<b>", by="<i>ann</i>", reason="<script>")
     html = get_job_page(admin_client, job)
-    text = field_text(html, "why")
     assert html.count("<li>") >= 3
     for cause in job.why():
-        display = escape(cause.sentence.partition(", in ")[0])
-        assert display in text
+        assert escape(cause.sentence.partition(", in ")[0]) in strip_tags(html)
     assert "<script>&" not in html and "&lt;i&gt;ann" in html
     running = JobFactory(leased=True)
     assert field_text(get_job_page(admin_client, running), "why").startswith(
@@ -135,8 +132,29 @@ def test_unused_fields_are_hidden(admin_client):
     html = get_job_page(admin_client, JobFactory())
     assert not [name for name in OPTIONAL_FIELDS if f"field-{name}" in html]
     headings = re.findall(r"<h2[^>]*>\s*(.*?)\s*</h2>", html)
-    assert "Lease" in headings
-    assert not {"Dedup", "Concurrency and schedule"}.intersection(headings)
+    assert headings[1:] == ["Timeline", "Times"]
+
+
+@pytest.mark.parametrize("state", ["scheduled", "leased", "succeeded", "failed"])
+@pytest.mark.parametrize("can_view_data", [True, False])
+def test_page_has_no_empty_field(client, user, state, can_view_data):
+    if can_view_data:
+        grant_permissions(user, "view_job_arguments")
+    job = JobFactory(**{state: True}, args=[], concurrency_key="k")
+    html = get_job_page(client, job)
+    values = re.findall(r'<div class="readonly">(.*?)</div>', html, re.S)
+    texts = {strip_tags(value).strip() for value in values}
+    assert len(texts) > 5
+    assert not texts & {"", "-", "0", "[]", "{}", "null"}
+    assert "field-meta" not in html
+
+
+def test_page_starts_with_the_outcome_and_folds_the_internals(admin_client):
+    html = get_job_page(admin_client, JobFactory(failed=True))
+    names = ("status", "why", "errors", "args", "timeline", "claims")
+    positions = [html.index(f"field-{name}") for name in names]
+    assert positions == sorted(positions)
+    assert positions[-2] < html.index("<details><summary>") < positions[-1]
 
 
 def test_optional_fields_are_shown_when_set(admin_client):
@@ -213,7 +231,7 @@ def test_dedup_holder_description(admin_client, dedup, end, expected_text):
     html = get_job_page(admin_client, job)
     until = job.dedup_until and time_formats.format_local_time(job.dedup_until)
     assert field_text(html, "dedup_holder") == expected_text.format(end=until)
-    assert (field_text(html, "dedup_id"), field_text(html, "suppressed")) == ("k", "0")
+    assert field_text(html, "dedup_id") == "k"
     annotated_job = annotate_dedup_window_and_expiry(Job.objects.all()).get()
     assert holds_dedup_id(annotated_job) is not expected_text.startswith("no job")
 
@@ -254,7 +272,8 @@ def test_errors_are_shown_newest_first_with_tracebacks(admin_client):
     html = get_job_page(admin_client, JobFactory(errors=[entry, lost]))
     text = field_text(html, "errors")
     assert text == (
-        "B second 3 times in a row { &quot;round&quot;: 2 } A first Traceback line 1 line 2"
+        "B second 3 times in a row { &quot;round&quot;: 2 } 1 earlier error "
+        "A first Traceback line 1 line 2"
     )
     assert "<pre>line 1\nline 2</pre>" in html
 
@@ -457,7 +476,7 @@ def test_job_without_related_jobs(admin_client):
     html = get_job_page(admin_client, JobFactory())
     assert "field-neighbours" not in html
     alone = JobFactory(concurrency_key="k")
-    assert field_text(get_job_page(admin_client, alone), "neighbours") == "-"
+    assert "field-neighbours" not in get_job_page(admin_client, alone)
 
 
 def test_related_jobs(admin_client):

@@ -4,6 +4,7 @@ import re
 
 import pytest
 from django.contrib.admin.models import CHANGE, LogEntry
+from django.utils.html import strip_tags
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Queue, Schedule, Tally
@@ -176,7 +177,7 @@ def test_german(admin_client, sample_rows, settings):
         assert text in html
     paused = Job.objects.filter(queue="data", status="pending").latest("pk")
     html = page(admin_client, f"/admin/leasequeue/job/{paused.pk}/change/")
-    assert "Seine Warteschlange „data“ ist seit" in html
+    assert "Seine Warteschlange „data“ ist seit" in strip_tags(html)
 
 
 def collect_untranslated(untranslated, source, response):

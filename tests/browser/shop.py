@@ -215,7 +215,6 @@ def _build_failed_job(rng, seconds_ago, number):
             "message": "The exchange rates are not there yet.",
             "traceback": TRACEBACK,
             "attempt": attempt,
-            "claim": attempt,
             "at": (began + timedelta(seconds=after + 1)).isoformat(),
             "started_at": (began + timedelta(seconds=after)).isoformat(),
             "worker": WORKERS[attempt - 1],

@@ -1,0 +1,78 @@
+"""Render the sentences of why() and of the timeline, with links to the things they name."""
+
+from typing import Any
+from urllib.parse import urlencode
+
+from django.contrib.admin.utils import quote
+from django.urls import NoReverseMatch, reverse
+from django.utils.html import escape, format_html_join
+from django.utils.safestring import mark_safe
+
+from django_leasequeue.admin import display
+from django_leasequeue.jobs.sentences import Sentence
+from django_leasequeue.models import Job, Worker
+
+_JOB_PARAMS = ("job", "jobs", "failed", "obstacle")
+
+
+def render_sentence(sentence: str, site: str, using: str | None) -> str:
+    """Render a sentence. In a Sentence, link the jobs, group, queue and worker.
+
+    The translated template is filled in again, with escaped values. `site` is the name
+    of the admin site.
+    """
+    if not isinstance(sentence, Sentence):
+        return escape(display.truncate_and_escape(sentence))
+    params = {
+        name: _render_param(name, value, site, using)
+        for name, value in sentence.params.items()
+        # Skip unused parameters, since a link may cost a query.
+        if f"%({name})" in sentence.template
+    }
+    return mark_safe(escape(sentence.template) % params)
+
+
+def _render_param(name: str, value: Any, site: str, using: str | None) -> Any:
+    if name in _JOB_PARAMS:
+        return render_job_ids(
+            value if isinstance(value, list) else [value], site, using
+        )
+    if isinstance(value, int):
+        return value  # The template may format it with %d.
+    text = display.truncate_and_escape(str(value))
+    if name == "worker":
+        return render_worker_name(value, site, using)
+    if name == "group":
+        return display.render_link(get_group_url(value, site), text)
+    if name == "queue":
+        return display.render_link(get_change_url(site, "queue", value), text)
+    return display.isolate(text)
+
+
+def render_job_ids(ids: list[Any], site: str, using: str | None) -> str:
+    """Render job ids, each as a link unless its job has been removed."""
+    jobs = Job._base_manager.using(using).order_by()
+    numbers = [pk for pk in ids if isinstance(pk, int)]
+    existing = list(jobs.filter(pk__in=numbers).values_list("pk", flat=True))
+    urls = [get_change_url(site, "job", pk) if pk in existing else "" for pk in ids]
+    return format_html_join(", ", "{}", zip(map(display.render_link, urls, ids)))
+
+
+def render_worker_name(name: str, site: str, using: str | None) -> str:
+    """Render a worker's name, as a link if the worker still has an admin page."""
+    ids = Worker.objects.using(using).filter(name=name).values_list("pk", flat=True)
+    url = next((get_change_url(site, "worker", pk) for pk in ids), "")
+    return display.render_link(url, name)
+
+
+def get_group_url(label: str, site: str) -> str:
+    """Return the URL of a group's page."""
+    return f"{reverse(f'{site}:leasequeue_group')}?{urlencode({'label': label})}"
+
+
+def get_change_url(site: str, model_name: str, pk: Any) -> str:
+    """Return the URL of an object's page, or "" if the site doesn't have its model."""
+    try:
+        return reverse(f"{site}:leasequeue_{model_name}_change", args=[quote(pk)])
+    except NoReverseMatch:
+        return ""
