@@ -9,7 +9,7 @@ from django_leasequeue.jobs import immediate
 from django_leasequeue.tasks import registry, serialization
 from django_leasequeue.tasks.decorator import ContextTask, Task
 from django_leasequeue.tasks.keywords import TaskKeywords
-from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.tasks.options import TaskOptions, TaskSender
 from django_leasequeue.validation import check_queue_name
 
 __all__ = [
@@ -60,17 +60,25 @@ def _check_setting_name(name: str) -> None:
 
 
 def register_task(
-    function: Callable[..., Any], *, module: str, **options: Unpack[TaskKeywords]
+    function: Callable[..., Any],
+    *,
+    module: str,
+    sender: TaskSender | None = None,
+    **options: Unpack[TaskKeywords],
 ) -> Task[..., Any]:
     """Register a task that is created at run time, and return it.
 
     This works like `@task(takes_context=True)`, but can be called from anywhere, and
     again to replace the options. `name` is required. `module` is the task module whose
     import registers the same task in a worker.
+
+    `sender` replaces the plain dispatch when a user starts the task by hand. Its
+    `function` has the signature to offer, and its `scalar_classes` are the argument types
+    besides JSON's. Its `send(args, kwargs, options, using)` returns a Dispatch.
     """
     keywords: dict[str, Any] = {**options}
     task_options = TaskOptions(
-        func=function, module=module, takes_context=True, **keywords
+        func=function, module=module, sender=sender, takes_context=True, **keywords
     )
     registry.register(task_options)
     return ContextTask(task_options)

@@ -68,6 +68,7 @@ def get_page_urls() -> dict[str, str]:
         job = Job.objects.filter(status=status, pk__gt=first.pk + 3).first()
         urls[f"job: {status}"] = f"{_ADMIN_URL}job/{job.pk}/change/"
     return urls | {
+        "start a task": f"{_ADMIN_URL}job/dispatch/",
         "queues": f"{_ADMIN_URL}queue/",
         "queue: add": f"{_ADMIN_URL}queue/add/",
         "queue: paused": f"{_ADMIN_URL}queue/q3/change/",

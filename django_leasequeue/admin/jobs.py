@@ -22,6 +22,7 @@ from django_leasequeue.admin import (
 )
 from django_leasequeue.admin.base import AnnotatedJob, CappedPaginator, user_has_perm
 from django_leasequeue.admin.dashboard import DashboardAdmin
+from django_leasequeue.admin.dispatch_page import DispatchPageAdmin
 from django_leasequeue.admin.display import collapsed_fieldset, fieldset
 from django_leasequeue.admin.group_page import GroupPageAdmin
 from django_leasequeue.admin.job_actions import JobActionsAdmin
@@ -94,7 +95,7 @@ ARGS_FIELD = display.make_row_display(Job, "args", render_arguments)
 TIMEOUT_FIELD = display.make_row_display(Job, "timeout", format_timeout)
 
 
-class JobAdmin(DashboardAdmin, GroupPageAdmin, JobActionsAdmin):
+class JobAdmin(DashboardAdmin, GroupPageAdmin, DispatchPageAdmin, JobActionsAdmin):
     """The admin for jobs. Jobs are changed only through actions, never through a model form."""
 
     # job_list.css arranges these columns in two lines per job.

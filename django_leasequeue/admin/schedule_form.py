@@ -28,6 +28,7 @@ from django_leasequeue.schedules import editing, firing
 from django_leasequeue.schedules.declarations import get_definition_digest
 from django_leasequeue.schedules.times import CRON
 from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.manual import get_manual_tasks
 from django_leasequeue.tasks.recurrence import MAX_SCHEDULE_NAME_LENGTH, Recurrence
 from django_leasequeue.tasks.tracebacks import safe_str
 from django_leasequeue.time_formats import format_local_time
@@ -206,8 +207,14 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
             **{name: getattr(schedule, name) for name in _RECURRENCE_FIELDS},
         )
         # resolve() imports the task if this web process has not imported it yet.
-        data["task"] = schedule.task = registry.resolve(schedule.task).name
-        firing.validate_schedule(schedule)
+        task = registry.resolve(schedule.task)
+        data["task"] = schedule.task = task.name
+        # A schedule that the project has created may still get other times and options.
+        if not task.manual and {"task", "args", "kwargs"} & {*self.changed_data}:
+            text = _("The task “%(name)s” can't be started by hand.")
+            self.add_error("task", text % {"name": task.name})
+        else:
+            firing.validate_schedule(schedule)
 
     def validate_unique(self) -> None:
         """Check that the name is unique on the primary database, since a replica may lag."""
@@ -249,9 +256,8 @@ def _add_task_name_suggestions(field: forms.Field) -> None:
     # Ignore task modules that fail to import. The system checks report them.
     with contextlib.suppress(Exception):
         registry.autodiscover()
-    options = format_html_join(
-        "", '<option value="{}">', zip(registry.get_task_names())
-    )
+    names = [(task.name,) for task in get_manual_tasks()]
+    options = format_html_join("", '<option value="{}">', names)
     field.widget.attrs["list"] = "leasequeue-tasks"
     field.help_text = format_html(
         '{}<datalist id="leasequeue-tasks">{}</datalist>', field.help_text, options

@@ -6,6 +6,7 @@ Workers call DjangoTaskAdapter to send the django.tasks signals for these jobs.
 import re
 import sys
 from collections.abc import Iterable, Mapping, Sequence
+from datetime import timedelta
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
@@ -52,7 +53,7 @@ from django_leasequeue.user_code import get_definition_site
 from django_leasequeue.worker.error_redaction import add_task_frame
 
 if TYPE_CHECKING:
-    from django_leasequeue.managers import JobQuerySet
+    from django_leasequeue.managers import Dispatch, JobQuerySet
 
 
 # A result's id is the job's primary key, as a string.
@@ -109,7 +110,11 @@ class LeaseQueueBackend(BaseTaskBackend):
             adapter = DjangoTaskAdapter(type(self), task)
             registry.register(
                 build_task_options(
-                    task, self.default_task_options, adapter, get_definition_site()
+                    task,
+                    self.default_task_options,
+                    adapter,
+                    get_definition_site(),
+                    DjangoTaskSender(self.alias, task),
                 )
             )
         except (TypeError, ValueError) as error:
@@ -124,6 +129,16 @@ class LeaseQueueBackend(BaseTaskBackend):
         InvalidTask, or the errors that `Job.objects.dispatch` raises for invalid
         arguments and dedup ids.
         """
+        return self._enqueue(task, args, kwargs, self._get_job_queryset())[1]
+
+    def _enqueue(
+        self,
+        task: "Task[..., Any]",
+        args: Iterable[Any],
+        kwargs: dict[str, Any],
+        jobs: "JobQuerySet",
+        delay: timedelta | None = None,
+    ) -> "tuple[Dispatch, results.JobResult]":
         self.validate_task(task)
         values, kwargs = _normalize_arguments(task, list(args), kwargs)
         options: dict[str, Any] = {
@@ -138,12 +153,13 @@ class LeaseQueueBackend(BaseTaskBackend):
             dedup_result: Any = dedup(*values, **kwargs)
             dedup = dedup_result
         try:
-            job, outcome = self._get_job_queryset().dispatch(
+            dispatch = jobs.dispatch(
                 task.module_path,
                 values,
                 kwargs,
                 queue=task.queue_name,
                 priority=task.priority,
+                delay=delay,
                 run_at=task.run_after,
                 max_attempts=attempts,
                 dedup=dedup,
@@ -152,8 +168,9 @@ class LeaseQueueBackend(BaseTaskBackend):
             )
         except UndiscoverableTask as error:
             raise InvalidTask(str(error)) from error
-        if outcome != "added":
-            return results.result_from_job(job, self.alias)
+        job = dispatch.job
+        if not dispatch.added:
+            return dispatch, results.result_from_job(job, self.alias)
         # The job may already have run, if the IMMEDIATE setting is on.
         result = (
             results.result_from_job(job, self.alias)
@@ -161,7 +178,7 @@ class LeaseQueueBackend(BaseTaskBackend):
             else results.result_for_new_job(job, task, self.alias)
         )
         task_enqueued.send(type(self), task_result=result)
-        return result
+        return dispatch, result
 
     async def aenqueue(
         self, task: "Task[..., Any]", args: Iterable[Any], kwargs: dict[str, Any]
@@ -267,6 +284,38 @@ def _get_first_leasequeue_backend() -> LeaseQueueBackend | None:
         if isinstance(backend, LeaseQueueBackend):
             return backend
     return None
+
+
+class DjangoTaskSender:
+    """Enqueues a django.tasks task that a user starts by hand. `alias` names the backend."""
+
+    function = None
+    scalar_classes = ()
+
+    def __init__(self, alias: str, task: "Task[..., Any]") -> None:
+        self._alias, self._task = alias, task
+
+    def send(
+        self,
+        args: list[Any],
+        kwargs: dict[str, Any],
+        options: dict[str, Any],
+        using: str,
+    ) -> "Dispatch":
+        """Enqueue the task. The backend's `database` option takes precedence over `using`."""
+        backend = task_backends[self._alias]
+        assert isinstance(backend, LeaseQueueBackend)
+        jobs = backend._get_job_queryset().using(backend.database or using)
+        try:
+            task = self._task.using(
+                backend=self._alias,
+                queue_name=options.get("queue"),
+                priority=options.get("priority"),
+                run_after=options.get("run_at"),
+            )
+            return backend._enqueue(task, args, kwargs, jobs, options.get("delay"))[0]
+        except InvalidTask as error:
+            raise ValueError(str(error)) from error
 
 
 # Worker hooks for django.tasks tasks, and normalization of values as Django does it

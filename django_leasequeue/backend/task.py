@@ -15,7 +15,7 @@ from django_leasequeue.backend.framework import InvalidTask, Task
 from django_leasequeue.clock import INHERIT, check_time_limit
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import DISPATCH_OPTION_NAMES, clean_expires
-from django_leasequeue.tasks.options import TaskAdapter, TaskOptions
+from django_leasequeue.tasks.options import TaskAdapter, TaskOptions, TaskSender
 from django_leasequeue.user_code import DefinitionSite
 from django_leasequeue.validation import check_queue_name
 
@@ -82,6 +82,7 @@ class LeaseTask(_TaskWithJobOptions):  # type: ignore[type-arg]
     on_failure: Any = _option_field()
     on_retry: Any = _option_field()
     redact: Any = _option_field()
+    manual: bool | None = _option_field()
     # The `timeout` and `expires` values that were passed to using(), by name.
     time_limits: dict[str, Any] | None = _option_field()
 
@@ -163,6 +164,7 @@ def build_task_options(
     defaults: dict[str, Any],
     adapter: TaskAdapter | None,
     definition_site: DefinitionSite,
+    sender: TaskSender | None = None,
 ) -> TaskOptions:
     """Build the TaskOptions for a django.tasks task, using `defaults` for omitted options.
 
@@ -184,6 +186,7 @@ def build_task_options(
         priority=task.priority,
         takes_context=task.takes_context,
         framework_adapter=adapter,
+        sender=sender,
         **options,
     )
 

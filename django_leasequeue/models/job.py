@@ -239,6 +239,7 @@ class Job(models.Model):
             ("modify_job", "Can change jobs that wait"),
             ("release_job", "Can take jobs from their workers"),
             ("view_job_arguments", "Can see what jobs were given and returned"),
+            ("dispatch_job", "Can start tasks by hand"),
         ]
         constraints = [
             # This constraint has no condition, because MySQL silently skips conditional

@@ -29,16 +29,18 @@ _ENUM_VALUE_TYPES = (NoneType, bool, int, float, str, *typed_json.SCALAR_CLASSES
 _WRAPPERS = (typing.Annotated, typing.Required, typing.NotRequired)
 
 
-class _Choice(NamedTuple):
+class Choice(NamedTuple):
     """One alternative of an annotation: `list[int] | None` has list and NoneType."""
 
     cls: type
     # The annotations in the brackets, and the globals in which to evaluate their strings.
     arguments: tuple[Any, ...] = ()
     namespace: dict[str, Any] = {}
+    # For an alternative of a Literal, a tuple with its value.
+    literal: tuple[Any, ...] = ()
 
 
-_ANYTHING = _Choice(object)
+_ANYTHING = Choice(object)
 # Takes a value whose items are already converted, and the classes that its annotation names.
 _Converter = Callable[[Any, list[type]], Any]
 
@@ -54,7 +56,7 @@ class TaskAnnotations:
     ) -> None:
         self._function, self._signature = function, signature
         self._namespace = _get_namespace(function)
-        self._choices_by_name: dict[str, list[_Choice]] = {}
+        self._choices_by_name: dict[str, list[Choice]] = {}
         self._positional_names = user_code.get_positional_parameter_names(signature)
         self._keyword_names = {
             name
@@ -90,6 +92,13 @@ class TaskAnnotations:
         """Return a stored result with the tuples and enum members of the return annotation."""
         return _convert(value, self._get_choices("return"), _rebuild_result)
 
+    def get_parameter_choices(self, name: str) -> list[Choice]:
+        """Return the alternatives of a parameter's annotation. An unknown one has `object`."""
+        annotation = self._evaluated_signature.parameters[name].annotation
+        if annotation is inspect.Parameter.empty:
+            return [_ANYTHING]
+        return list(_iter_choices(annotation, self._namespace))
+
     def _convert_arguments(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], converter: _Converter
     ) -> tuple[list[Any], dict[str, Any]]:
@@ -114,7 +123,7 @@ class TaskAnnotations:
         except Exception:
             return self._signature
 
-    def _get_choices(self, name: str) -> list[_Choice]:
+    def _get_choices(self, name: str) -> list[Choice]:
         if name not in self._choices_by_name:
             signature = self._evaluated_signature
             annotation = (
@@ -162,7 +171,7 @@ def find_annotated_value(value: Any) -> AnnotatedValue | None:
 
 
 def _convert(
-    value: Any, choices: list[_Choice], converter: _Converter, depth: int = 0
+    value: Any, choices: list[Choice], converter: _Converter, depth: int = 0
 ) -> Any:
     """Apply the converter to a value and its items, as deep as the annotation describes them."""
     # A recursive type alias describes a circular value to any depth.
@@ -170,7 +179,7 @@ def _convert(
         return value
 
     def convert_item(key: Any, item: Any) -> Any:
-        item_choices: list[_Choice] = []
+        item_choices: list[Choice] = []
         for choice in choices:
             # With a recursive alias, duplicates would multiply at each level.
             item_choices += [
@@ -294,7 +303,7 @@ def _find_class(name: str, classes: list[type]) -> type | None:
 # Reading annotations
 
 
-def _iter_choices(annotation: Any, namespace: dict[str, Any]) -> Iterator[_Choice]:
+def _iter_choices(annotation: Any, namespace: dict[str, Any]) -> Iterator[Choice]:
     """Yield the alternatives of an annotation, looking through unions, aliases and strings."""
     origin, arguments = get_origin(annotation), get_args(annotation)
     if isinstance(annotation, str | ForwardRef):
@@ -306,7 +315,7 @@ def _iter_choices(annotation: Any, namespace: dict[str, Any]) -> Iterator[_Choic
     elif origin in _WRAPPERS:
         yield from _iter_choices(arguments[0], namespace)
     elif origin is typing.Literal:
-        yield from (_Choice(type(argument)) for argument in arguments)
+        yield from (Choice(type(value), literal=(value,)) for value in arguments)
     elif isinstance(annotation, typing.NewType):
         yield from _iter_choices(annotation.__supertype__, namespace)
     elif type(alias := origin or annotation).__name__ == "TypeAliasType":
@@ -314,16 +323,16 @@ def _iter_choices(annotation: Any, namespace: dict[str, Any]) -> Iterator[_Choic
         with suppress(Exception):
             yield from _iter_choices(alias.__value__, _get_namespace(alias))
     elif annotation is None:
-        yield _Choice(NoneType)
+        yield Choice(NoneType)
     elif isinstance(cls := origin or annotation, type) and cls is not Any:
-        yield _Choice(cls, arguments, namespace)
+        yield Choice(cls, arguments, namespace)
     else:
         yield _ANYTHING
 
 
-def _iter_item_choices(choice: _Choice, key: Any) -> Iterator[_Choice]:
+def _iter_item_choices(choice: Choice, key: Any) -> Iterator[Choice]:
     """Yield the alternatives for a container's item with this index or dict key."""
-    cls, arguments, namespace = choice
+    cls, arguments, namespace, _ = choice
     is_index = type(key) is int
     if typing.is_typeddict(cls) or (_is_tuple_class(cls) and cls is not tuple):
         name: Any = dict(enumerate(getattr(cls, "_fields", ()))).get(key, key)
@@ -340,11 +349,11 @@ def _iter_item_choices(choice: _Choice, key: Any) -> Iterator[_Choice]:
         yield from _iter_choices(arguments[-1], namespace)
 
 
-def _names_tuple_or_enum(choices: list[_Choice]) -> bool:
+def _names_tuple_or_enum(choices: list[Choice]) -> bool:
     """Return whether an annotation names a tuple or an enum at any depth."""
     stack, seen = list(choices), set()
     while stack:
-        cls, arguments, namespace = stack.pop()
+        cls, arguments, namespace, _ = stack.pop()
         if issubclass(cls, tuple | Enum):
             return True
         if (key := (cls, repr(arguments))) in seen:  # A type alias may be recursive.

@@ -254,6 +254,7 @@ def task(
       `hooks.EndedRun`, or its dotted path.
     - `redact`: the names of parameters to hide when a job is shown, or a function that takes a
       name and a value and returns what to show. See docs/admin.md.
+    - `manual`: False keeps users from starting the task in the admin or with `jobs dispatch`.
     - `schedule`: `cron(...)`, `every(...)` or a list of these, to run the task periodically.
 
     Raises TypeError or ValueError for an invalid option.

@@ -19,6 +19,7 @@ TASK_OPTION_NAMES = TaskOptions.__dataclass_fields__.keys() - {
     "module",
     "definition_site",
     "framework_adapter",
+    "sender",
     "uses_default_timeout",
 }
 

@@ -44,6 +44,7 @@ class TaskExecutionKeywords(TypedDict, total=False):
     on_failure: Callback | None
     on_retry: Callback | None
     redact: str | Sequence[str] | Callable[[str, Any], Any] | None
+    manual: bool
 
 
 class TaskKeywords(TaskExecutionKeywords, total=False):

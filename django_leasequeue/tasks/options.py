@@ -43,6 +43,7 @@ from django_leasequeue.tasks.recurrence import Recurrence
 from django_leasequeue.tasks.redaction import (
     Redaction,
     RedactOption,
+    hide_defaults,
     normalize_redact_option,
 )
 from django_leasequeue.user_code import DefinitionSite
@@ -55,6 +56,7 @@ from django_leasequeue.validation import (
 
 if TYPE_CHECKING:
     from django_leasequeue.jobs.claimed_job import ClaimedJob
+    from django_leasequeue.managers import Dispatch
 
 MAX_TASK_NAME_LENGTH = 255
 # Django's own bounds for a task's priority (django.tasks.base).
@@ -93,6 +95,30 @@ class TaskAdapter(Protocol):
         self, job: "ClaimedJob", outcome: Outcome, using: str | None
     ) -> SignalResponses:
         """Send the framework's signal that the job has finished."""
+        ...
+
+
+class TaskSender(Protocol):
+    """Starts a task of another framework by hand, in the way that the framework sends it."""
+
+    @property
+    def function(self) -> Callable[..., Any] | None:
+        """The function that takes the arguments, or None if it is the registered one."""
+        ...
+
+    @property
+    def scalar_classes(self) -> tuple[type, ...]:
+        """The classes of typed_json.SCALAR_CLASSES that the framework takes as arguments."""
+        ...
+
+    def send(
+        self,
+        args: list[Any],
+        kwargs: dict[str, Any],
+        options: dict[str, Any],
+        using: str,
+    ) -> "Dispatch":
+        """Store a job. `options` may have `queue`, `priority`, `delay` and `run_at`."""
         ...
 
 
@@ -138,6 +164,8 @@ class TaskOptions:
     # The values to hide when a job is displayed: parameter names, or a function that
     # takes a name and a value.
     redact: RedactOption | None = None
+    # Whether users may start the task by hand, in the admin or with `jobs dispatch`.
+    manual: bool = True
     # The module that has to be imported for the task to be registered.
     module: str = field(default="")
     # The module and line at which the task was defined.
@@ -149,6 +177,8 @@ class TaskOptions:
     framework_adapter: TaskAdapter | None = field(
         default=None, repr=False, compare=False
     )
+    # Sends a task of another framework when a user starts it by hand.
+    sender: TaskSender | None = field(default=None, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         for option in ("retry_on", "discard_on", "aliases"):
@@ -160,11 +190,18 @@ class TaskOptions:
             check_storable_string("task name", name, MAX_TASK_NAME_LENGTH)
         check_boolean("atomic", self.atomic)
         check_boolean("takes_context", self.takes_context)
+        check_boolean("manual", self.manual)
         check_queue_name(self.queue)
         check_priority(self.priority)
         self._check_run_options()
         retention = read_retention(f"The retention of {self.name!r}", self.retention)
         self._set_option("retention", retention)
+        if self.redact is not None:
+            # Read the signature only when it's needed, since some built-in functions have none.
+            self._set_option(
+                "redact",
+                normalize_redact_option(self.name, self.redact, self.signature),
+            )
         self._set_option(
             "schedule",
             normalize_schedules(
@@ -172,12 +209,6 @@ class TaskOptions:
             ),
         )
         self._check_dedup_and_limits()
-        if self.redact is not None:
-            # Read the signature only when it's needed, since some built-in functions have none.
-            self._set_option(
-                "redact",
-                normalize_redact_option(self.name, self.redact, self.signature),
-            )
         self._check_callbacks_and_exceptions()
 
     def _set_option(self, option: str, value: Any) -> None:
@@ -303,10 +334,16 @@ class TaskOptions:
         try:
             self.signature.bind(*args, **kwargs)
         except TypeError as error:
-            parameters = user_code.format_signature(self.signature)
-            raise TypeError(
-                f"Arguments don't fit {self.name}{parameters}: {error}."
-            ) from None
+            raise self.build_arguments_error(self.signature, error) from None
+
+    def build_arguments_error(
+        self, signature: inspect.Signature, error: TypeError
+    ) -> TypeError:
+        """Return an error of Signature.bind() with the signature, without redacted defaults."""
+        parameters = user_code.format_signature(
+            hide_defaults(signature, self.redaction)
+        )
+        return TypeError(f"Arguments don't fit {self.name}{parameters}: {error}.")
 
     def get_timeout(self, queue: str, job_timeout: float | None = None) -> float | None:
         """Return the timeout in seconds for a run in this queue, or None for no limit.

@@ -108,6 +108,19 @@ class Redaction:
             name: self._redact_column(name, value) for name, value in values.items()
         }
 
+    def hides(self, name: str, value: Any) -> bool:
+        """Return whether this value of a parameter is hidden, entirely or in part."""
+        return self._redact_value(name, value) is not value
+
+    def always_hides(self, name: str) -> bool:
+        """Return whether every value of a parameter is hidden."""
+        return isinstance(self._redact_option, tuple) and self.may_hide(name)
+
+    def may_hide(self, name: str) -> bool:
+        """Return whether some value of a parameter may be hidden."""
+        is_list_of_names = isinstance(self._redact_option, tuple)
+        return not is_list_of_names or self._is_sensitive_parameter(name)
+
     def redact_result(self, value: Any) -> Any:
         """Return the redacted result of a job or a step."""
         return None if value is None else self._redact_value(REDACT_RESULT_KEY, value)
@@ -237,6 +250,24 @@ class Redaction:
 
 # Hides everything. Used when a task's `redact` option can't be determined.
 REDACT_ALL = Redaction(None)
+
+
+def hide_defaults(
+    signature: inspect.Signature, redaction: Redaction | None
+) -> inspect.Signature:
+    """Return a copy of the signature for display, with each sensitive default replaced."""
+    if redaction is None:
+        return signature
+    return signature.replace(
+        parameters=[
+            parameter.replace(default=REDACTED_PLACEHOLDER)
+            if parameter.default is not parameter.empty
+            and parameter.default is not None
+            and redaction.hides(name, parameter.default)
+            else parameter
+            for name, parameter in signature.parameters.items()
+        ]
+    )
 
 
 def get_arguments_by_name(

@@ -85,6 +85,8 @@ def test_no_command_prints_a_control():
         ["jobs", "group", NAME],
         ["jobs", "list", "--queue", f"{NAME}c", "--task", NAME],
         ["jobs", "retry", "--queue", NAME],
+        ["jobs", "dispatch", NAME],
+        ["jobs", "dispatch", "tests.tasks.fail", "--queue", f"{NAME}d"],
         ["checkjobs"],
         ["checkjobs", "--queue", f"{NAME}c"],
         ["prunejobs", "--dry-run"],

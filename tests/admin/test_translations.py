@@ -1,17 +1,21 @@
 """Tests that all admin strings are translatable and that the German catalog is used."""
 
 import re
+from datetime import datetime
 
 import pytest
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.utils.html import strip_tags
 
+from django_leasequeue.admin import dispatch_page
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, Queue, Schedule, Tally
+from django_leasequeue.tasks.manual import ManualTask
 from tests.admin.pages import create_step, page
 from tests.admin.pseudo_language import untranslated_strings, use_pseudo_language
 from tests.browser.pages import crawl
 from tests.support.factories import JobFactory, make_worker
+from tests.support.job_rows import temporary_task
 from tests.support.scheduling import create_schedule
 
 # Matches text that needs no translation: the fixture data (which starts with "data"),
@@ -50,6 +54,19 @@ STATES = (
 def no_declared_queues(monkeypatch):
     """Hide the queues declared by tasks, which depend on which tests were imported."""
     monkeypatch.setattr("django_leasequeue.admin.queues.get_declared_queues", set)
+
+
+@pytest.fixture(autouse=True)
+def one_task_to_start(monkeypatch):
+    """Offer only a task whose parameters and docstring count as data."""
+
+    def function(data: str | None, data2: datetime, data3=1, *data4, **data5):
+        """data"""
+
+    with temporary_task(function, name="data_task") as task:
+        tasks = [ManualTask(task.options)]
+        monkeypatch.setattr(dispatch_page, "get_manual_tasks", lambda: tasks)
+        yield
 
 
 @pytest.fixture

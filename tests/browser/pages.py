@@ -35,6 +35,8 @@ def crawl(client, root, max_per_model=8):
         limit = {"change": max_per_model, "changelist": min(max_per_model, 3)}.get(
             kind, 1
         )
+        if kind == "dispatch":
+            limit = 2  # The list of tasks, and the form of the first one.
         if path in responses or counts[view] == limit:
             continue
         counts[view] += 1

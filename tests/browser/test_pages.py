@@ -67,6 +67,22 @@ def test_jobs_are_cancelled_from_the_list_once_confirmed(visitor):
     assert LogEntry.objects.count() == 3
 
 
+@use_custom_admin_site
+def test_task_can_be_started(visitor):
+    visitor.open(f"{ROOT}leasequeue/job/dispatch/")
+    visitor.click("a[href$='task=tests.tasks.add']")
+    eventually(lambda: visitor.all("#id_arg-a"))
+    visitor.type("#id_arg-a", "1")
+    visitor.type("#id_arg-b", "2")
+    visitor.click("#content summary")
+    visitor.type("#id_queue", "mail")
+    visitor.click("#content input[type=submit]")
+    eventually(lambda: "was dispatched" in visitor.text())
+    visitor.assert_no_errors("the new job")
+    job = Job.objects.get()
+    assert (job.args, job.queue) == ([1, 2], "mail")
+
+
 def test_schedule_can_be_created(visitor):
     """The form works with the admin's date widgets, and the next page lists upcoming ticks."""
     visitor.open("/admin/leasequeue/schedule/add/")

@@ -183,7 +183,7 @@ def test_limits_of_a_send_also_hold_for_a_retry_that_is_a_new_job(options):
 def test_unknown_option_is_refused(celery_task, options):
     with pytest.raises(TypeError, match="concurrency, dedup, rate"):
         add.apply_async((1, 2), leasequeue=options)
-    with pytest.raises(TypeError, match="concurrency, dedup, rate"):
+    with pytest.raises(TypeError, match="concurrency, dedup, manual, rate"):
         celery_task(leasequeue=options)(synchronise).delay(1)
 
 

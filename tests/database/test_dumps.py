@@ -1,6 +1,7 @@
 """Tests that dumpdata and loaddata round-trip all tables in Django's formats."""
 
 from datetime import datetime
+from uuid import uuid4
 
 import pytest
 from django.apps import apps
@@ -14,6 +15,7 @@ from django_leasequeue.models import (
     Queue,
     Slots,
     Step,
+    Submission,
     Tally,
     WaitingJob,
     WaitingLine,
@@ -49,6 +51,7 @@ def create_rows():
         pk=2**62 + 1, starts=[[1, 2]], used_at=now, kept_until=now
     )
     WaitingJob.objects.create(line=1, job=job.pk, rank=0, due=1, limit=1, awaits=1)
+    Submission.objects.create(pk=uuid4(), job=job.pk, created_at=now)
     Tally.objects.create(minute=now)
     Queue.objects.pause("mail", by="ann")
     make_worker()

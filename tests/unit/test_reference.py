@@ -98,6 +98,7 @@ def test_task_options_are_documented():
         "module",
         "definition_site",
         "framework_adapter",
+        "sender",
         "uses_default_timeout",
     ):
         del options[name]

@@ -12,14 +12,17 @@ from django_leasequeue import Rate, Task
 from django_leasequeue.contrib.celery import running
 from django_leasequeue.contrib.celery.backend import JobBackend, uses_job_backend
 from django_leasequeue.contrib.celery.conf import get_app
+from django_leasequeue.contrib.celery.manual import CelerySender
 from django_leasequeue.contrib.celery.messages import BODY_KEYWORD, load_stored_body
 from django_leasequeue.extensions import register_task
 from django_leasequeue.worker.context import JobContext
 
 TASK_MODULE = "django_leasequeue.contrib.celery.tasks"
 # The options of @task that a Celery task can set in its attribute `leasequeue`.
-TASK_OPTIONS = frozenset({"dedup", "concurrency", "rate", "redact", "retention"})
-_ARGUMENT_OPTIONS = TASK_OPTIONS - {"retention"}
+TASK_OPTIONS = frozenset(
+    {"dedup", "concurrency", "rate", "redact", "retention", "manual"}
+)
+_ARGUMENT_OPTIONS = TASK_OPTIONS - {"retention", "manual"}
 # A task that retries more often than this continues in a new job.
 _MAX_ATTEMPTS = 1000
 # The bridge enforces a hard time limit itself. If that doesn't stop the task, the job's
@@ -53,8 +56,11 @@ def register(name: str, schedules: Sequence[Any] = ()) -> Task[..., Any]:
     def run_celery_task(context: JobContext, /, *args: Any, **kwargs: Any) -> Any:
         return running.run_job(context, name, list(args), kwargs)
 
-    options: dict[str, Any] = {"queue": app.conf.task_default_queue}
+    options: dict[str, Any] = {"queue": app.conf.task_default_queue, "manual": False}
     if celery_task is not None:
+        # Celery's own tasks, such as celery.map, would call any other task.
+        options["manual"] = not name.startswith("celery.")
+        options["sender"] = CelerySender(celery_task)
         options |= _convert_options(celery_task)
         if get_own_options(celery_task).keys() & _ARGUMENT_OPTIONS:
             vars(run_celery_task)["__signature__"] = _get_signature(celery_task)

@@ -25,9 +25,9 @@ class Run:
     has_announced_outcome: bool = False
     # If the task has called self.retry(): a function that sends the retry as a separate
     # job instead, and the time at which the retry is due.
-    retry: tuple[Callable[[], None], datetime | None] | None = None
+    retry: tuple[Callable[[], object], datetime | None] | None = None
     # The calls that send the task's replacement, or a retry that needs a new job.
-    deferred_sends: list[Callable[[], None]] = field(default_factory=list)
+    deferred_sends: list[Callable[[], object]] = field(default_factory=list)
     # Whether Celery has asked the broker to deliver the message again.
     is_requeued: bool = False
     # The final states of other tasks that were read in advance, by Celery id.

@@ -22,6 +22,7 @@ from django_leasequeue.contrib.celery.database import (
     is_in_transaction,
     record_send,
 )
+from django_leasequeue.contrib.celery.manual import take_manual_send
 from django_leasequeue.contrib.celery.messages import (
     TaskMessage,
     get_group_label,
@@ -58,7 +59,10 @@ def send(message: TaskMessage, queue: str) -> None:
             # atomic(), that would roll the send back and lose the task.
             run.deferred_sends.append(partial(_dispatch, message, queue))
             return
-    if not is_in_transaction() or get_setting("CELERY_SEND_IN_TRANSACTION"):
+    if (manual := take_manual_send(message.name)) is not None:
+        # Always use the caller's transaction, in which the admin records the dispatch.
+        manual.dispatch = _dispatch(message, queue, manual.priority)
+    elif not is_in_transaction() or get_setting("CELERY_SEND_IN_TRANSACTION"):
         record_send(message)
         _dispatch(message, queue)
     elif connections[get_jobs().db].vendor == "sqlite":
@@ -102,11 +106,16 @@ def _get_lasting_headers(message: TaskMessage) -> dict[str, Any]:
     }
 
 
-def _dispatch(message: TaskMessage, queue: str) -> None:
+def _dispatch(
+    message: TaskMessage, queue: str, priority: int | None = None
+) -> Dispatch | None:
+    """Store the message unless it is revoked. `priority` overrides the message's own."""
     if control.get_revocation(message) is not None:
         control.announce_revoked(message, queue)
-        return
+        return None
     options = _get_dispatch_options(message)
+    if priority is not None:
+        options["priority"] = priority
     if message.name not in get_app().tasks:
         import_module(registration.TASK_MODULE)
     if message.name in get_app().tasks or registration.has_counterpart(message.name):
@@ -120,6 +129,7 @@ def _dispatch(message: TaskMessage, queue: str) -> None:
     job, outcome = dispatch
     if outcome != "added":
         task_states.store_alias(message.id, job.pk)
+    return dispatch
 
 
 def _get_dispatch_options(message: TaskMessage) -> dict[str, Any]:
@@ -177,9 +187,8 @@ def _dispatch_celery_task(
     message: TaskMessage, queue: str, options: dict[str, Any]
 ) -> Dispatch:
     task = registration.get_task(message.name)
-    options.update(
-        queue=queue, priority=to_job_priority(message.properties["priority"])
-    )
+    options["queue"] = queue
+    options.setdefault("priority", to_job_priority(message.properties["priority"]))
     hard_limit, _ = message.headers.get("timelimit") or (None, None)
     if hard_limit:
         options["timeout"] = registration.get_job_timeout(hard_limit)

@@ -51,6 +51,7 @@ def register_celery_tasks() -> None:
         # A second run could send the task twice.
         max_attempts=1,
         max_recoveries=0,
+        manual=False,
     )
 
 

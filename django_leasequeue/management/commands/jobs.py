@@ -11,6 +11,7 @@ from django.utils import translation
 
 from django_leasequeue.management import (
     group_reports,
+    job_dispatch,
     schedule_actions,
     stats_report,
     worker_report,
@@ -59,6 +60,9 @@ SUBCOMMANDS = {
     ),
     "why": Subcommand(
         reports.WHY_HELP, reports.add_single_job_arguments, reports.explain_job
+    ),
+    "dispatch": Subcommand(
+        job_dispatch.HELP, job_dispatch.add_arguments, job_dispatch.run
     ),
     **{
         name: Subcommand(
@@ -135,7 +139,7 @@ class Command(StrictOptionsCommand):
             time_messages = resolve_time_options(
                 arguments,
                 database,
-                changes_jobs=subcommand in ACTION_SUBCOMMANDS,
+                changes_jobs=subcommand in (*ACTION_SUBCOMMANDS, "dispatch"),
                 warn=stderr.write_text,
             )
             context = CommandContext(database, stdout, stderr, arguments, time_messages)

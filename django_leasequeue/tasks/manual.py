@@ -1,0 +1,167 @@
+"""Start a task by hand. The admin's form and `jobs dispatch` both use ManualTask."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping
+from contextlib import nullcontext
+from dataclasses import dataclass
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any
+
+from django.db import Error as DatabaseError
+
+from django_leasequeue import db, typed_json, user_code
+from django_leasequeue.conf import conf
+from django_leasequeue.dedup import DispatchOutcome
+from django_leasequeue.exceptions import LeaseQueueError
+from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.annotations import TaskAnnotations
+from django_leasequeue.tasks.arguments import dump_typed_arguments
+from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.tasks.tracebacks import safe_str
+
+if TYPE_CHECKING:
+    from django_leasequeue.managers import JobQuerySet
+    from django_leasequeue.models import Job
+
+
+class DispatchRefused(Exception):
+    """A task was not started. The message is for the user, and has no redacted values."""
+
+
+@dataclass(frozen=True)
+class ManualTask:
+    """A task as it appears to a user who starts it by hand."""
+
+    options: TaskOptions
+
+    @property
+    def name(self) -> str:
+        """The task's registered name."""
+        return self.options.name
+
+    @cached_property
+    def _function(self) -> Any:
+        sender = self.options.sender
+        return (sender and sender.function) or self.options.func
+
+    @cached_property
+    def signature(self) -> inspect.Signature:
+        """The parameters for which the user gives arguments."""
+        if self._function is self.options.func:
+            return self.options.signature
+        return user_code.get_signature(self._function)
+
+    @cached_property
+    def annotations(self) -> TaskAnnotations:
+        """The annotations of the signature."""
+        return TaskAnnotations(self._function, self.signature)
+
+    @property
+    def summary(self) -> str:
+        """The first paragraph of the task's docstring on one line, or ""."""
+        function = self._function
+        while isinstance(function, partial):
+            function = function.func
+        return " ".join((inspect.getdoc(function) or "").partition("\n\n")[0].split())
+
+    @property
+    def scalar_classes(self) -> tuple[type, ...]:
+        """The classes besides JSON's own, such as UUID, that an argument may have."""
+        sender = self.options.sender
+        return typed_json.SCALAR_CLASSES if sender is None else sender.scalar_classes
+
+    def check_values(self, args: list[Any], kwargs: dict[str, Any]) -> None:
+        """Raise TypeError or ValueError if a job can't store these values.
+
+        The arguments may be incomplete, so that a form can check each on its own.
+        """
+        dump_typed_arguments(self.options, args, kwargs, conf.max_argument_bytes)
+
+    def dispatch(
+        self,
+        jobs: JobQuerySet,
+        args: list[Any],
+        kwargs: dict[str, Any],
+        options: Mapping[str, Any],
+    ) -> tuple[Job, DispatchOutcome]:
+        """Dispatch the task as the project's code would, and return (job, outcome).
+
+        `options` may have `queue`, `priority`, `delay` and `run_at`. Raise
+        DispatchRefused for any error that isn't the database's.
+        """
+        # Another framework runs the project's code after it has stored the job, such as
+        # signal receivers. If that code raises, the job must not stay.
+        with db.write_transaction(jobs) if self.options.sender else nullcontext():
+            try:
+                return self._dispatch(jobs, args, kwargs, options)
+            except DatabaseError:
+                raise
+            # The project's code, such as a dedup function, may raise anything.
+            except Exception as error:
+                # Eager mode raises the exception of a job that was dispatched and failed.
+                if (pk := getattr(error, "leasequeue_job_id", None)) is not None:
+                    removed = jobs.model(pk=pk, task=self.name)
+                    return jobs.filter(pk=pk).first() or removed, DispatchOutcome.ADDED
+                message = self._describe_error(error, args, kwargs)
+            # Raise outside the except block, since the original error may quote a secret.
+            raise DispatchRefused(message)
+
+    def _dispatch(
+        self,
+        jobs: JobQuerySet,
+        args: list[Any],
+        kwargs: dict[str, Any],
+        options: Mapping[str, Any],
+    ) -> tuple[Job, DispatchOutcome]:
+        sender = self.options.sender
+        if sender is None:
+            return jobs.dispatch(self.name, args, kwargs, **options)
+        try:
+            self.signature.bind(*args, **kwargs)
+        except TypeError as error:
+            raise self.options.build_arguments_error(self.signature, error) from None
+        self.check_values(args, kwargs)
+        return sender.send(args, kwargs, {**options}, jobs.db)
+
+    def _describe_error(
+        self, error: Exception, args: list[Any], kwargs: dict[str, Any]
+    ) -> str:
+        message = safe_str(error)
+        if not isinstance(error, TypeError | ValueError | LeaseQueueError):
+            message = f"{type(error).__name__}: {message}"
+        redaction = self.options.redaction
+        if redaction is None:
+            return message
+        defaults = {
+            name: parameter.default
+            for name, parameter in self.signature.parameters.items()
+            if parameter.default is not parameter.empty
+        }
+        rebuilt = self.annotations.rebuild_arguments(args, kwargs)
+        message = redaction.get_message_redactor(args, kwargs, rebuilt)(message)
+        return redaction.get_message_redactor([], defaults)(message)
+
+
+def get_manual_task(name: str) -> ManualTask:
+    """Return the task with this name or alias.
+
+    Raise UnknownTask, or DispatchRefused if the task has opted out.
+    """
+    options = registry.resolve(name)
+    if not options.manual:
+        raise DispatchRefused(
+            f"{options.name} can't be started by hand, because it has manual=False."
+        )
+    return ManualTask(options)
+
+
+def get_manual_tasks() -> list[ManualTask]:
+    """Return the imported tasks that can be started by hand, sorted by name."""
+    return [
+        ManualTask(options)
+        for options in map(registry.get, registry.get_task_names())
+        if options.manual
+        and registry.is_discoverable(registry.get_task_module(options))
+    ]
