@@ -2,10 +2,10 @@
 
 import contextlib
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
 from types import CodeType, FunctionType, TracebackType
-from typing import Any
+from typing import Any, NamedTuple
 
 from django_leasequeue.storable_text import make_storable_text
 
@@ -249,16 +249,31 @@ def build_traceback_entry(
 
 def build_traceback_entry_for_name(
     name: str, tb_next: TracebackType | None
-) -> TracebackType:
+) -> TracebackType | None:
     """Build a traceback entry for a function when only its dotted name is known."""
     module, _, function = name.rpartition(".")
-    code = _dummy_frame_generator.__code__.replace(
-        co_filename=f"<{name}>",
-        co_name=function,
-        co_qualname=function,
-        co_firstlineno=1,
-    )
-    return build_traceback_entry(code, 1, {"__name__": module}, tb_next)
+    return build_traceback([FrameLocation(f"<{name}>", 1, function, module)], tb_next)
+
+
+class FrameLocation(NamedTuple):
+    """Where a frame was at some moment. `module` is "" if it is unknown."""
+
+    file: str
+    line: int
+    function: str
+    module: str = ""
+
+
+def build_traceback(
+    stack: Sequence[FrameLocation], tb_next: TracebackType | None = None
+) -> TracebackType | None:
+    """Build a traceback from locations, outermost first. `tb_next` has any inner frames."""
+    for file, line, function, module in reversed(stack):
+        code = _dummy_frame_generator.__code__.replace(
+            co_filename=file, co_name=function, co_qualname=function, co_firstlineno=1
+        )
+        tb_next = build_traceback_entry(code, line, {"__name__": module}, tb_next)
+    return tb_next
 
 
 def traceback_without_locals(tb: TracebackType | None) -> TracebackType | None:

@@ -86,9 +86,12 @@ def add_task_frame(name: str, error: BaseException) -> None:
     code, original_traceback = getattr(function, "__code__", None), error.__traceback__
     if code is None:
         set_traceback(error, build_traceback_entry_for_name(name, original_traceback))
-    elif all(
-        step.tb_frame.f_code is not code for step in iter_traceback(original_traceback)
-    ):
+        return
+    # Compare names, since the frames of a timeout's traceback are copies.
+    codes = (entry.tb_frame.f_code for entry in iter_traceback(original_traceback))
+    if (code.co_filename, code.co_name) not in {
+        (other.co_filename, other.co_name) for other in codes
+    }:
         task_globals = getattr(function, "__globals__", {})
         set_traceback(
             error,

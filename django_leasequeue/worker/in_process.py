@@ -201,9 +201,9 @@ class InProcessWorker:
     # The job loop calls the following methods to report its activity. In a normal
     # worker, these reports go to the supervisor process (see SupervisorLink).
 
-    report_job_started = report_timed_task_started = report_timed_task_ended = (
-        report_stopped_claiming
-    ) = report_isolated_jobs_due = _ignore_event
+    report_job_started = report_timed_task_started = report_timed_task_overdue = (
+        report_timed_task_ended
+    ) = report_stopped_claiming = report_isolated_jobs_due = _ignore_event
 
     def register_claim_token(self, token: UUID) -> bool:
         self._lease_keeper.register_claim_token(token, None)

@@ -27,7 +27,7 @@ import struct
 import tempfile
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 from uuid import UUID
@@ -38,6 +38,7 @@ from django_leasequeue.jobs.claimed_job import (
     group_by_lease_terms,
 )
 from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.tasks.tracebacks import FrameLocation
 from django_leasequeue.thread_usage import ThreadUsage
 from django_leasequeue.worker.liveness import StallDetectionPause
 from django_leasequeue.worker.run.outcome_rules import retry_delay_after_timeout
@@ -268,6 +269,11 @@ class SupervisorLink(Protocol):
         updates about the run, or None if there is no supervisor.
         """
 
+    def report_timed_task_overdue(
+        self, job: ClaimedJob, stack: Sequence[FrameLocation], log: dict[str, Any]
+    ) -> None:
+        """Report a task's stack and log at its deadline, for the error after a kill."""
+
     def report_timed_task_ended(self, job: ClaimedJob) -> None:
         """Report that a task with a timeout has ended, before its result is processed."""
 
@@ -468,6 +474,9 @@ class PipeToSupervisor:
             "deadline": deadline,
             "wait": None if wait is None else wait.total_seconds(),
         }
+        if job.thread_id is not None and (code := getattr(task.func, "__code__", None)):
+            # This lets the supervisor find the task in a stack dump.
+            message["thread"] = job.thread_id, code.co_filename, code.co_name
         self._sender.send(message, _SEND_TIMEOUT_SECONDS)
 
         def update(postponed: float, sessions: list[tuple[str, int]]) -> None:
@@ -477,6 +486,12 @@ class PipeToSupervisor:
             self._sender.send({**message, **changes, "sessions": sessions})
 
         return update
+
+    def report_timed_task_overdue(
+        self, job: ClaimedJob, stack: Sequence[FrameLocation], log: dict[str, Any]
+    ) -> None:
+        message = {"do": "overdue", "token": job.token.hex, "id": job.id}
+        self._sender.send({**message, "stack": stack, "log": log})
 
     def report_timed_task_ended(self, job: ClaimedJob) -> None:
         self._sender.send({"do": "ended", "token": job.token.hex, "id": job.id})

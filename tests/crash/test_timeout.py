@@ -161,6 +161,10 @@ def test_uninterruptible_task_is_killed_and_worker_continues(
         child = parse_started_pid(announcement.wait())
         values = assert_timed_out(job)
         assert "its process was killed after" in values["errors"][0]["message"]
+        # A waiting coroutine isn't in a dump, and the short grace period may end before
+        # a busy machine's child has reported it.
+        if task is not timeout_tasks.ignore_cancellation:
+            assert f"in {task.__name__}\n" in values["errors"][0]["traceback"]
         after = tasks.announce_then_wait.dispatch(announcement.path).job
         assert int(announcement.wait()) != child
         announcement.release()

@@ -66,6 +66,17 @@ def test_callback_receives_killed_run(working):
     assert (ended.attempt, ended.worker) == (3, "host:killed")
 
 
+@pytest.mark.parametrize("retry_delay", [None, 5.0])
+def test_error_has_the_stack_and_log_that_the_child_reported(retry_delay):
+    job = JobFactory(leased=True)
+    report = {"stack": [[__file__, 1, "fetch", "shop"]], "log": {"log": ["record"]}}
+    run = RunWithTimeout(job.processing_token, job.pk, 1.0, 0.0, retry_delay)
+    TimedOutRun(run.with_overdue_report(report), 6.0).store_timeout_outcome("default")
+    [error] = Job.objects.get().errors
+    assert f'File "{__file__}", line 1, in fetch\n    """Tests' in error["traceback"]
+    assert error["log"] == ["record"]
+
+
 def test_logged_failure_has_task_frame_in_traceback(caplog):
     """The supervisor logs a traceback although no exception was raised in its process."""
     with temporary_task(lambda: None, name="example.slow"):

@@ -75,7 +75,7 @@ def test_stack_starts_at_the_task_and_has_source_but_no_values(start, options):
     assert text.splitlines()[1].endswith(", in task")
     assert text.splitlines()[2] == "    block()"
     assert "s3cr3t" not in text
-    names = [frame.f_code.co_name for frame, _ in stacks.get_run_frames(job)]
+    names = [frame.function for frame in stacks.get_task_stack(job)]
     assert names[:2] == ["task", "block"]
 
 
@@ -84,7 +84,7 @@ def test_ended_run_has_no_stack(start):
     wait_for_stacks(job, [MAIN, "block"])
     RELEASED.set()
     eventually(lambda: stacks.format_run_stack(job) == "")
-    assert stacks.get_run_frames(job) == []
+    assert stacks.get_task_stack(job) == []
 
 
 def test_stack_is_discarded_if_the_run_ends_while_it_is_read(start, monkeypatch):

@@ -3,7 +3,9 @@
 import asyncio
 import contextlib
 import inspect
+import logging
 import operator
+import re
 import threading
 from functools import partial
 from queue import SimpleQueue
@@ -50,12 +52,16 @@ class FakeSupervisedChild(ExecutorHarness):
         super().__init__(**kwargs)
         self._stack, self.postponed, self.finish = stack, {}, threading.Event()
         self.ready, self.blocker = SimpleQueue(), SimpleQueue()
+        self.overdue_reports = []
 
     def report_timed_task_started(self, job, task, deadline):
         def update(postponed, sessions):
             self.postponed[job.id] = postponed
 
         return update if self.is_supervised else None
+
+    def report_timed_task_overdue(self, job, stack, log):
+        self.overdue_reports.append((job.id, stack, log))
 
     def start(self, function, **options):
         """Start `function` as a job, and return its run once the task signals that it is ready."""
@@ -126,6 +132,83 @@ def child(monkeypatch):
             executor.blocker.put(None)
         eventually(lambda: not len(executor.running))
         executor.executor.close(DEADLINE, 0)
+
+
+# --- The stack at the deadline
+
+
+def get_timeout_functions(child, run):
+    """Let a run time out and end. Return the functions in its JobTimeout's own traceback."""
+    child.time_out(run)
+    eventually(lambda: run.context.limit.was_interrupted)
+    child.blocker.put(None)
+    assert child.wait_for_outcome(run.job) == "failed"
+    [error] = row(run.job)["errors"]
+    assert error["exception_class"].endswith(".JobTimeout")
+    frames = error["traceback"].rpartition("Traceback (most recent call last)")[2]
+    return re.findall(r'File ".*/test_timeout_policy.py", line \d+, in (\w+)', frames)
+
+
+@pytest.mark.parametrize("afterwards", ["propagates", "returns", "raises"])
+@pytest.mark.parametrize("atomic", [False, True])
+def test_error_shows_where_a_thread_was(child, afterwards, atomic):
+    def fetch():
+        try:
+            child.wait_in_c()
+            eventually(child.finish.is_set)
+        except JobTimeout:
+            if afterwards == "propagates":
+                raise
+        if afterwards == "raises":
+            raise ValueError("elsewhere")
+
+    run = child.start(fetch, timeout=3600, atomic=atomic)
+    assert get_timeout_functions(child, run) == ["task", "fetch", "wait_in_c"]
+
+
+@pytest.mark.parametrize("swallows", [False, True])
+@pytest.mark.parametrize("waits_for", ["await", "sync_to_async", "blocking call"])
+def test_error_shows_where_a_coroutine_was(child, waits_for, swallows):
+    async def download():
+        if waits_for == "await":
+            asyncio.get_running_loop().call_soon(child.ready.put, True)
+            await asyncio.Event().wait()
+        elif waits_for == "sync_to_async":
+            await sync_to_async(child.wait_in_c)()
+        else:
+            child.wait_in_c()
+
+    async def fetch():
+        with contextlib.suppress(*([asyncio.CancelledError] if swallows else [])):
+            await download()
+
+    run = child.start(fetch, timeout=3600)
+    if waits_for == "sync_to_async":
+        # The thread may signal before the coroutine has begun to wait for it.
+        asyncio.run_coroutine_threadsafe(asyncio.sleep(0), run.job.event_loop).result()
+    inner = [] if waits_for == "await" else ["wait_in_c"]
+    assert get_timeout_functions(child, run) == ["atask", "fetch", "download", *inner]
+
+
+def test_stack_and_log_are_reported_once_and_stored(child, settings):
+    settings.LEASEQUEUE = {**settings.LEASEQUEUE, "LOG_RECORDS": 5}
+
+    def fetch():
+        logging.getLogger("tests.shop").warning("Fetching.")
+        child.wait_in_c()
+
+    runs = [child.start(fetch, timeout=3600) for _ in range(2)]
+    for run in runs:
+        child.time_out(run)
+    eventually(lambda: len(child.overdue_reports) == 2)
+    child.postponement(runs[0], 3.0)
+    assert sorted(pk for pk, _, _ in child.overdue_reports) == [r.job.id for r in runs]
+    for _, stack, log in child.overdue_reports:
+        assert stack[-1].function == "wait_in_c"
+        assert log["log"][0]["message"] == "Fetching."
+        child.blocker.put(None)
+    child.wait_for_outcome(runs[0].job)
+    assert row(runs[0].job)["errors"][0]["log"][0]["message"] == "Fetching."
 
 
 # --- Retiring

@@ -36,6 +36,9 @@ class ExecutorHarness:
     def report_timed_task_started(self, job, task, deadline):
         pass
 
+    def report_timed_task_overdue(self, job, stack, log):
+        pass
+
     def report_timed_task_ended(self, job):
         pass
 

@@ -21,6 +21,7 @@ from django_leasequeue.outcomes import (
     Succeeded,
 )
 from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.tasks.tracebacks import FrameLocation
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.messages import PipeToSupervisor
@@ -637,6 +638,20 @@ def test_an_update_postpones_the_kill_for_old_supervisors_too():
     [run] = pipe.read_timed_runs()
     assert (run.deadline, run.kill_process_at) == (100.0, 107.0 + TIMEOUT_GRACE_SECONDS)
     assert run.database_sessions == (("default", 12),)
+
+
+def test_reported_stack_and_log_survive_an_update():
+    pipe, job = FakeReportPipe(), make_claimed_job()
+    stack, log = (FrameLocation("shop.py", 3, "fetch", "shop"),), {"log": ["record"]}
+    update = pipe.reports.report_timed_task_started(job, options(timeout=2), 100.0)
+    pipe.reports.report_timed_task_overdue(job, stack, log)
+    update(7.0, [])
+    [run] = pipe.read_timed_runs()
+    assert (run.stack, run.log, run.kill_delay_seconds) == (stack, log, 7.0)
+    # The report may come just after the run has ended, and must not revive it.
+    pipe.reports.report_timed_task_ended(job)
+    pipe.reports.report_timed_task_overdue(job, stack, log)
+    assert pipe.read_timed_runs() == []
 
 
 @pytest.mark.parametrize("last", ["ended", "finished"])

@@ -12,14 +12,18 @@ the GIL, the child can't ask and is killed on time.
 """
 
 import threading
+from collections.abc import Sequence
 
 from django_leasequeue import clock
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.tasks.options import TaskOptions
+from django_leasequeue.tasks.tracebacks import FrameLocation
 from django_leasequeue.worker.child.runs import HeldRuns
 from django_leasequeue.worker.log import log_job_message, logger
 from django_leasequeue.worker.messages import RunUpdateCallback, SupervisorLink
 from django_leasequeue.worker.run.interrupts import CoroutineInterrupter
+from django_leasequeue.worker.run.log_capture import get_log_snapshot
+from django_leasequeue.worker.run.stacks import get_task_stack
 from django_leasequeue.worker.run.timeout import (
     NO_TIME_LIMIT,
     TIMEOUT_GRACE_SECONDS,
@@ -40,6 +44,11 @@ _REJECT_SQL_AFTER_SECONDS = 8.0
 # Maximum seconds to delay killing a process with a stuck run so that its other jobs can
 # finish. A limit is needed because those jobs may be waiting for the stuck run.
 MAX_KILL_DELAY_SECONDS = 300.0
+# The minimum interval between two reports of overdue runs. They are large, and must not
+# fill the pipe to the supervisor when many jobs time out at once.
+_OVERDUE_REPORT_INTERVAL_SECONDS = 0.05
+# The number of innermost frames that such a report contains.
+_MAX_REPORTED_FRAMES = 100
 
 
 class TimeoutPolicy:
@@ -52,6 +61,7 @@ class TimeoutPolicy:
         self.deadline_thread = DeadlineThread()
         #: Whether this process has stopped starting jobs because of a timeout.
         self.is_replacing_process = False
+        self._next_overdue_report_at = 0.0
 
     def create_time_limit(
         self, job: ClaimedJob, task: TaskOptions | None
@@ -77,6 +87,21 @@ class TimeoutPolicy:
         self.request_process_replacement(f"job {job.id} was interrupted")
         if not self.supervisor_link.is_supervised:
             _warn_process_not_replaced(job, "by context.interrupt()")
+
+    def report_overdue_run(
+        self, job: ClaimedJob, stack: Sequence[FrameLocation]
+    ) -> bool:
+        """Send a run's stack and log to the supervisor, in case this process gets killed.
+
+        Return False if the call must be repeated later.
+        """
+        if (now := clock.now()) < self._next_overdue_report_at:
+            return False
+        self._next_overdue_report_at = now + _OVERDUE_REPORT_INTERVAL_SECONDS
+        self.supervisor_link.report_timed_task_overdue(
+            job, stack[-_MAX_REPORTED_FRAMES:], get_log_snapshot(job)
+        )
+        return True
 
     def has_jobs_that_can_finish(self, *, is_loop_blocked: bool) -> bool:
         """Return whether the process holds a job that isn't stuck and can still finish."""
@@ -116,6 +141,7 @@ class _SupervisedTimeLimit(RunTimeLimit):
         self._supervisor_update_lock = threading.Lock()
         self._kill_delay_seconds = self._next_kill_delay_update_seconds = 0.0
         self._reported_database_sessions: list[tuple[str, int]] = []
+        self._has_reported_overdue = False
 
     @property
     def is_stuck(self) -> bool:
@@ -140,7 +166,16 @@ class _SupervisedTimeLimit(RunTimeLimit):
             self._update_supervisor(
                 self._handle_stuck_run() if self.is_stuck else self._kill_delay_seconds
             )
+            if self.stack_at_deadline is not None and not self._has_reported_overdue:
+                self._has_reported_overdue = self._timeout_policy.report_overdue_run(
+                    self._job, self.stack_at_deadline
+                )
         return again_at
+
+    def _read_task_stack(self) -> Sequence[FrameLocation]:
+        if isinstance(interrupter := self._interrupter, CoroutineInterrupter):
+            return get_task_stack(self._job, interrupter.asyncio_task)
+        return get_task_stack(self._job)
 
     def _handle_stuck_run(self) -> float:
         """Prepare for this process to be killed because the run ignores its timeout.

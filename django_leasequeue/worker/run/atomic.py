@@ -249,7 +249,7 @@ class _AtomicTaskRun:
         if self.context.limit.was_interrupted:
             # The task was interrupted at its timeout, which can break the connection.
             # Report a timeout rather than a database outage.
-            return timeout_outcome(self.job, self.task_call.task, error)
+            return timeout_outcome(self.job, self.task_call.task, self.context, error)
         connection = connections[self.using]
         self.context.lost_database |= db.is_caused_by_outage(error, self.using)
         database_causes = (

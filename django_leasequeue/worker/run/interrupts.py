@@ -306,7 +306,7 @@ class CoroutineInterrupter:
     """Cancels the asyncio task that created this object, while the `with` block is open."""
 
     def __init__(self) -> None:
-        self._loop, self._asyncio_task = (
+        self._loop, self.asyncio_task = (
             asyncio.get_running_loop(),
             asyncio.current_task(),
         )
@@ -348,5 +348,5 @@ class CoroutineInterrupter:
     def _cancel_asyncio_task(self) -> None:
         # This runs in the event loop's thread, so it can't race with the end of the block.
         self.is_interrupt_pending = False
-        if self._can_be_interrupted and self._asyncio_task is not None:
-            self._asyncio_task.cancel("The run took longer than its timeout.")
+        if self._can_be_interrupted and self.asyncio_task is not None:
+            self.asyncio_task.cancel("The run took longer than its timeout.")

@@ -151,14 +151,15 @@ class _CapturingRecordFactory:
 
     def __call__(self, *args: Any, **kwargs: Any) -> logging.LogRecord:
         record = self._create_record(*args, **kwargs)
+        # logging.makeLogRecord() creates a record without a name, and fills it in later.
+        name: object = record.name
         job = current_job.get()
         if (
             job is not None
             and (buffer := job.log_buffer) is not None
             and self is _active_factory
-            # logging.makeLogRecord() creates an empty record, and fills it in later.
-            and isinstance(record.name, str)
-            and record.name not in _IGNORED_LOGGER_NAMES
+            and isinstance(name, str)
+            and name not in _IGNORED_LOGGER_NAMES
         ):
             buffer.add(record, job.estimate_database_time())
         return record

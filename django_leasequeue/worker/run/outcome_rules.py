@@ -58,6 +58,7 @@ from django_leasequeue.storable_text import make_storable_text
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.serialization import try_dump_result
 from django_leasequeue.tasks.tracebacks import (
+    build_traceback,
     clear_traceback_locals,
     describe_error,
     safe_str,
@@ -92,7 +93,7 @@ def get_outcome_for_return_value(
     recorded on the job.
     """
     if context.limit.is_exceeded:
-        return timeout_outcome(job, task, None)
+        return timeout_outcome(job, task, context, None)
     if value is None:
         return _SUCCEEDED_WITH_NONE
     text, problem = try_dump_result(
@@ -128,7 +129,7 @@ def get_outcome_for_exception(
             return outage_retry
     match error:
         case _ if context.limit.is_exceeded:
-            return timeout_outcome(job, task, error)
+            return timeout_outcome(job, task, context, error)
         case Snooze(delay=delay):
             return snooze_outcome(job, task, delay)
         case Cancel(reason=reason):
@@ -231,7 +232,7 @@ def failed_attempt_outcome(
 
 
 def timeout_outcome(
-    job: ClaimedJob, task: TaskOptions, error: BaseException | None
+    job: ClaimedJob, task: TaskOptions, context: JobContext, error: BaseException | None
 ) -> Outcome:
     """Return the outcome of a run that timed out. `error` is the task's exception, if any."""
     timeout = JobTimeout(task.get_timeout(job.queue, job.timeout))
@@ -240,6 +241,9 @@ def timeout_outcome(
         # was interrupted.
         timeout.with_traceback(error.__traceback__)
         error = error.__cause__ or error.__context__
+    if stack := context.limit.stack_at_deadline:
+        # The task may have caught the first interrupt, and ended somewhere else.
+        timeout.with_traceback(build_traceback(stack))
     timeout.__cause__ = error
     wait = retry_delay_after_timeout(job, task)
     if wait is None:

@@ -17,7 +17,7 @@ import traceback
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextvars import Context
-from functools import partial
+from functools import cached_property, partial
 from itertools import dropwhile
 from operator import is_
 from types import FrameType
@@ -30,6 +30,7 @@ from django_leasequeue.tasks.tracebacks import (
     MAX_INNER_FRAMES,
     MAX_OUTER_FRAMES,
     TRACEBACK_SIZE_LIMITS,
+    FrameLocation,
     get_class_path,
 )
 from django_leasequeue.worker.run.transaction_renewal import get_job_of_context
@@ -75,16 +76,35 @@ def format_run_stack(job: ClaimedJob) -> str:
     return make_storable_text(text, *TRACEBACK_SIZE_LIMITS)
 
 
-def get_run_frames(job: ClaimedJob) -> list[tuple[FrameType, int]]:
-    """Return the frames and line numbers of a run's main stack, outermost first.
+def get_task_stack(
+    job: ClaimedJob, asyncio_task: asyncio.Task[Any] | None = None
+) -> list[FrameLocation]:
+    """Return the locations of a run's main stack, outermost first. Never raises.
 
-    The list is empty if the run hasn't started or has ended. No file is read.
+    The list is empty if the run isn't in the project's code. No file is read. Pass the
+    `asyncio_task` of an `async def` task to save the search for it, which is slow if
+    thousands of jobs time out at once.
     """
     if (thread_id := job.thread_id) is None:
         return []
-    _, stack = next(_StackCollector(job).collect(thread_id, job.event_loop))
-    frames = [(frame, frame.f_lineno or 0) for frame in stack]
-    return [] if job.thread_id is None else frames
+    collector = _StackCollector(job)
+    try:
+        if asyncio_task is None:
+            stack = collector.get_main_stack(thread_id, job.event_loop)
+        else:
+            stack = collector.get_coroutine_stack(asyncio_task.get_coro())
+        locations = [
+            FrameLocation(
+                frame.f_code.co_filename,
+                frame.f_lineno or 0,
+                frame.f_code.co_name,
+                get_module_name(frame),
+            )
+            for frame in _trim(stack)
+        ]
+    except Exception:
+        return []
+    return [] if job.thread_id is None else locations
 
 
 def call_in_helper_thread(job: ClaimedJob | None, call: Callable[[], T]) -> T:
@@ -119,24 +139,36 @@ class _StackCollector:
 
     def __init__(self, job: ClaimedJob) -> None:
         self._job = job
-        self._stacks_by_thread = {
-            thread_id: [frame for frame, _ in traceback.walk_stack(innermost)][::-1]
-            for thread_id, innermost in get_current_frames().items()
-            if thread_id != threading.get_ident() or thread_id == job.thread_id
-        }
         self._visited_frames: set[FrameType] = set()
         self._event_loops: set[asyncio.AbstractEventLoop] = set()
+
+    @cached_property
+    def _stacks_by_thread(self) -> dict[int, Stack]:
+        return {
+            thread_id: [frame for frame, _ in traceback.walk_stack(innermost)][::-1]
+            for thread_id, innermost in get_current_frames().items()
+            if thread_id != threading.get_ident() or thread_id == self._job.thread_id
+        }
+
+    def get_main_stack(
+        self, thread_id: int, loop: asyncio.AbstractEventLoop | None
+    ) -> Stack:
+        """Return the frames of the job's thread, or of its coroutine if it has a `loop`."""
+        if loop is None:
+            return self._follow_calls(self._stacks_by_thread.get(thread_id, []))
+        self._event_loops.add(loop)
+        return self._follow_calls(self._find_main_coroutine_stack())
+
+    def get_coroutine_stack(self, coroutine: Any) -> Stack:
+        """Return the frames of a coroutine, and of any thread that it waits for."""
+        return self._follow_calls(self._get_await_chain(coroutine))
 
     def collect(
         self, thread_id: int, loop: asyncio.AbstractEventLoop | None
     ) -> Iterator[tuple[str, Stack]]:
         """Yield a title and the frames of each stack, the job's main stack first."""
         thread_stack = self._stacks_by_thread.get(thread_id, [])
-        if loop is None:
-            main = self._follow_calls(thread_stack)
-        else:
-            self._event_loops.add(loop)
-            main = self._follow_calls(self._find_main_coroutine_stack())
+        main = self.get_main_stack(thread_id, loop)
         # If the run hangs in the worker's own code, those frames are all there is to show.
         yield "Stack (most recent call last)", _trim(main) or main
         for stack in self._get_asyncio_task_stacks():

@@ -6,11 +6,12 @@ child/timeout_policy.py decides what a timeout means for the process.
 """
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol
 
 from django_leasequeue import clock
+from django_leasequeue.tasks.tracebacks import FrameLocation
 from django_leasequeue.worker.run.interrupts import (
     CoroutineInterrupter,
     ThreadInterrupter,
@@ -118,6 +119,8 @@ class RunTimeLimit:
         self.deadline: float | None = None
         # Whether the task exceeded the limit. Set by record_task_end().
         self.is_exceeded = False
+        # Where the task was at the deadline. None before then, and empty if unknown.
+        self.stack_at_deadline: Sequence[FrameLocation] | None = None
         self._interrupter: ThreadInterrupter | CoroutineInterrupter | None = None
         self._statement_canceller = StatementCanceller(self._on_database_session_opened)
         self._has_cancelled_statements = self._has_run_ended = False
@@ -192,6 +195,9 @@ class RunTimeLimit:
         now, interrupter = clock.now(), self._interrupter
         if now < self.deadline:
             return self.deadline
+        if self.stack_at_deadline is None:
+            # Read the stack before the interrupt, which the task may catch or never get.
+            self.stack_at_deadline = () if self.is_exceeded else self._read_task_stack()
         if self._statement_canceller.is_interrupt_delayed:
             return now + _OVERDUE_POLL_SECONDS
         if isinstance(interrupter, ThreadInterrupter):
@@ -206,6 +212,10 @@ class RunTimeLimit:
         return now + _OVERDUE_POLL_SECONDS
 
     # Hooks for subclasses.
+
+    def _read_task_stack(self) -> Sequence[FrameLocation]:
+        """Return where the task is now, or () if unknown. Must not block or raise."""
+        return ()
 
     def _on_database_session_opened(self) -> None:
         """Called when the run opens a database session.

@@ -7,6 +7,7 @@ import subprocess
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from uuid import UUID
 
@@ -29,6 +30,7 @@ from django_leasequeue.worker.messages import (
 )
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.supervisor.killed_runs import RunWithTimeout, TimedOutRun
+from django_leasequeue.worker.supervisor.stack_dumps import dump_task_stacks
 from django_leasequeue.worker.supervisor.stalls import StallMonitor
 
 _BYTES_PER_MIB = 1024 * 1024
@@ -222,6 +224,7 @@ class ChildProcess:
             for run in self.runs_with_timeout.values()
             if run.deadline <= now
         ]
+        self._add_dumped_stacks()
         self.was_killed = True
         self._process.kill()
         jobs, reason = (
@@ -241,6 +244,17 @@ class ChildProcess:
             reason,
             extra={"child_pid": self.pid, "job_ids": jobs},
         )
+
+    def _add_dumped_stacks(self) -> None:
+        """Add a stack to the timed-out runs for which the child could not report one."""
+        missing = [late for late in self.timed_out_runs if not late.run.stack]
+        threads = {late.run.thread for late in missing if late.run.thread is not None}
+        if not threads:
+            return
+        stacks = dump_task_stacks(self.pid, self._watchdog_file, threads)
+        for late in missing:
+            if late.run.thread is not None:
+                late.run = replace(late.run, stack=tuple(stacks[late.run.thread]))
 
     def record_stuck_runs(self) -> None:
         """After the child has exited, record which of its jobs count as timed out.

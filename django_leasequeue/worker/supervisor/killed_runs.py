@@ -6,7 +6,7 @@ released by orphaned_jobs.OrphanedJobs.
 """
 
 from contextlib import suppress
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from datetime import timedelta
 from threading import Event, Thread
 from typing import Any
@@ -33,6 +33,7 @@ from django_leasequeue.outcomes import (
     RetryLater,
 )
 from django_leasequeue.tasks import registry
+from django_leasequeue.tasks.tracebacks import FrameLocation, build_traceback
 from django_leasequeue.worker.child.runs import KilledRun, Run
 from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.log import log_outcome
@@ -42,6 +43,7 @@ from django_leasequeue.worker.run.outcome_rules import (
 )
 from django_leasequeue.worker.run.statement_cancel import log_cancel_failure
 from django_leasequeue.worker.run.timeout import TIMEOUT_GRACE_SECONDS
+from django_leasequeue.worker.supervisor.stack_dumps import TaskThread
 
 # Maximum seconds to wait for a killed run's SQL statements to be cancelled. After that,
 # its outcome is stored anyway, and the job may be retried.
@@ -74,6 +76,11 @@ class RunWithTimeout:
     # The run's open database sessions as (database alias, session id), as of `reported_at`.
     database_sessions: tuple[tuple[str, int], ...] = ()
     reported_at: float = field(default_factory=clock.now, compare=False)
+    # None if the child is an earlier release, or the task isn't a Python function.
+    thread: TaskThread | None = None
+    # Where the task was at its deadline, and its log as keys for the error's entry.
+    stack: tuple[FrameLocation, ...] = ()
+    log: dict[str, Any] = field(default_factory=dict)
 
     @classmethod
     def from_message(cls, report: dict[str, Any]) -> "RunWithTimeout":
@@ -87,7 +94,13 @@ class RunWithTimeout:
             report["wait"],
             postponed,
             tuple((alias, session) for alias, session in report.get("sessions", ())),
+            thread=TaskThread(*report["thread"]) if "thread" in report else None,
         )
+
+    def with_overdue_report(self, report: dict[str, Any]) -> "RunWithTimeout":
+        """Return a copy with the stack and log from the child's "overdue" message."""
+        stack = tuple(FrameLocation(*frame) for frame in report["stack"])
+        return replace(self, stack=stack, log=report["log"])
 
     @property
     def kill_process_at(self) -> float:
@@ -186,10 +199,12 @@ class TimedOutRun:
 
     def _build_timeout_outcome(self, job: ClaimedJob) -> Outcome:
         error = JobTimeout(self.run.timeout, killed_after=self.elapsed_seconds)
+        error.with_traceback(build_traceback(self.run.stack))
         if self.run.retry_delay_seconds is None:
-            return permanent_failure_outcome(job, error)
+            failed = permanent_failure_outcome(job, error)
+            return replace(failed, error=failed.error | self.run.log)
         wait = timedelta(seconds=self.run.retry_delay_seconds)
-        return RetryLater(wait, build_error_entry(job, error))
+        return RetryLater(wait, build_error_entry(job, error) | self.run.log)
 
 
 def load_killed_run(killed: KilledRun, database: str) -> Run | None:

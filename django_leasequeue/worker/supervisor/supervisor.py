@@ -15,6 +15,7 @@ the child has exited.
 import selectors
 from collections.abc import Callable
 from contextlib import closing
+from dataclasses import replace
 from functools import partial
 from math import inf
 from queue import SimpleQueue
@@ -524,7 +525,14 @@ class Supervisor:
                 self._request_child_for_isolated_jobs()
             case {"do": "began"}:
                 run = RunWithTimeout.from_message(message)
+                # The child repeats this message to postpone the kill.
+                if earlier := child.runs_with_timeout.get((run.token, run.job_id)):
+                    run = replace(run, stack=earlier.stack, log=earlier.log)
                 child.runs_with_timeout[run.token, run.job_id] = run
+            case {"do": "overdue", "token": token, "id": job_id}:
+                key = UUID(token), job_id
+                if earlier := child.runs_with_timeout.get(key):
+                    child.runs_with_timeout[key] = earlier.with_overdue_report(message)
             case {"do": "ended", "token": token, "id": job_id}:
                 child.runs_with_timeout.pop((UUID(token), job_id), None)
             case {"do": "finished", "token": token, "ids": ids, "word": outcome_label}:
