@@ -1,8 +1,13 @@
 """Statistics of runs: counts by outcome, and histograms of wait and run times."""
 
+import json
 from bisect import bisect_left
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import pairwise
+from math import ceil, log, sqrt
+from operator import add
 from typing import Any
 
 # The upper bounds of the histogram buckets, in seconds. Changing them would invalidate
@@ -26,39 +31,131 @@ BUCKET_BOUNDS = (
 )
 
 
+def _generate_fine_bounds() -> Iterator[float]:
+    """Divide each bucket into parts whose bounds differ by at most 15%."""
+    shortest, longest = 0.0001, 100 * 86400
+    yield shortest
+    for lower, upper in pairwise((shortest, *BUCKET_BOUNDS, longest)):
+        parts = ceil(log(upper / lower, 1.15))
+        yield from (lower * (upper / lower) ** (n / parts) for n in range(1, parts))
+        yield upper
+
+
+# The upper bounds of the fine buckets. Stored counts refer to them by index, so they
+# must not change either. Each fine bucket lies within one bucket of BUCKET_BOUNDS.
+FINE_BOUNDS = tuple(_generate_fine_bounds())
+# The duration that stands for each fine bucket, within 8% of all durations in it.
+_FINE_ESTIMATES = (
+    FINE_BOUNDS[0],
+    *(sqrt(lower * upper) for lower, upper in pairwise(FINE_BOUNDS)),
+    FINE_BOUNDS[-1],
+)
+# The indexes of the fine buckets that make up each bucket.
+_FINE_INDEXES = tuple(
+    range(first, end)
+    for first, end in pairwise(
+        (
+            0,
+            *(FINE_BOUNDS.index(bound) + 1 for bound in BUCKET_BOUNDS),
+            len(_FINE_ESTIMATES),
+        )
+    )
+)
+
+
 @dataclass(slots=True)
 class Histogram:
     """A histogram of durations in seconds.
 
     `bucket_counts` has one entry per bucket in BUCKET_BOUNDS, plus one for longer
-    durations.
+    durations. These buckets are too wide for a good estimate of a quantile, so each
+    duration is also counted in a fine bucket. Earlier releases record no fine counts,
+    and drop them from each row that they rewrite, so the fine counts may be incomplete.
     """
 
     bucket_counts: list[int] = field(
         default_factory=lambda: [0] * (len(BUCKET_BOUNDS) + 1)
     )
     total_seconds: float = 0.0
+    _fine_counts: dict[int, int] = field(default_factory=dict, compare=False)
+    # Fine counts that were merged in their stored form. They are decoded on demand,
+    # because most readers of a row need the quantiles of only a few of its tasks.
+    _encoded_fine_counts: list[str] = field(default_factory=list, compare=False)
 
     @property
     def count(self) -> int:
         """The total number of recorded durations."""
         return sum(self.bucket_counts)
 
-    def merge(self, counts: list[int], seconds: float) -> None:
-        """Add the counts and the sum of another histogram."""
-        self.bucket_counts = [
-            a + b for a, b in zip(self.bucket_counts, counts, strict=True)
-        ]
+    def record(self, seconds: float) -> None:
+        """Add one duration."""
+        self.bucket_counts[bisect_left(BUCKET_BOUNDS, seconds)] += 1
         self.total_seconds += seconds
+        index = bisect_left(FINE_BOUNDS, seconds)
+        self._fine_counts[index] = self._fine_counts.get(index, 0) + 1
+
+    def merge(self, counts: list[int], seconds: float, fine_counts: str = "") -> None:
+        """Add the counts and the sum of another histogram, and its encoded fine counts."""
+        self.bucket_counts = [*map(add, self.bucket_counts, counts)]
+        self.total_seconds += seconds
+        if fine_counts:
+            self._encoded_fine_counts.append(fine_counts)
+
+    def encode_fine_counts(self) -> str:
+        """Return the fine counts as "index,count,index,count…", without the empty buckets."""
+        if len(self._encoded_fine_counts) == 1 and not self._fine_counts:
+            return self._encoded_fine_counts[0]
+        return ",".join(
+            [f"{index},{n}" for index, n in self._get_fine_counts().items()]
+        )
 
     def quantile(self, fraction: float) -> float | None:
-        """Estimate a quantile, such as 0.95, like Prometheus does. Return None if empty."""
-        rank, lower = fraction * self.count, 0.0
-        for upper, count in zip(BUCKET_BOUNDS, self.bucket_counts, strict=False):
-            if count and rank <= count:
-                return lower + (upper - lower) * rank / count
-            rank, lower = rank - count, upper
-        return lower if self.count else None
+        """Estimate a quantile, such as 0.95. Return None if the histogram is empty.
+
+        The complete counts determine the bucket, and its fine counts the position in
+        it. Without any, the estimate is that of coarse_quantile().
+        """
+        if not self.count:
+            return None
+        bucket, position = _find_rank(self.bucket_counts, fraction)
+        counts = self._get_fine_counts()
+        indexes = [index for index in _FINE_INDEXES[bucket] if index in counts]
+        if not indexes:
+            return self.coarse_quantile(fraction)
+        found, _ = _find_rank([counts[index] for index in indexes], position)
+        return _FINE_ESTIMATES[indexes[found]]
+
+    def coarse_quantile(self, fraction: float) -> float | None:
+        """Estimate a quantile without the fine counts, like Prometheus does."""
+        if not self.count:
+            return None
+        bucket, position = _find_rank(self.bucket_counts, fraction)
+        lower, upper = (0, *BUCKET_BOUNDS, BUCKET_BOUNDS[-1])[bucket : bucket + 2]
+        return lower + (upper - lower) * position
+
+    def is_precise(self, fraction: float) -> bool:
+        """Return whether quantile() has fine counts for its estimate."""
+        return not self.count or not self._get_fine_counts().keys().isdisjoint(
+            _FINE_INDEXES[_find_rank(self.bucket_counts, fraction)[0]]
+        )
+
+    def _get_fine_counts(self) -> dict[int, int]:
+        counts = self._fine_counts
+        if self._encoded_fine_counts:
+            numbers = iter(json.loads(f"[{','.join(self._encoded_fine_counts)}]"))
+            for index, count in zip(numbers, numbers, strict=True):
+                counts[index] = counts.get(index, 0) + count
+            self._encoded_fine_counts = []
+        return counts
+
+
+def _find_rank(counts: list[int], fraction: float) -> tuple[int, float]:
+    """Return the index of the count that holds a quantile, and the fraction of it below."""
+    # Without rounding, an error in the last digit could select the next bucket.
+    rank, index = round(fraction * sum(counts), 6), 0
+    while not counts[index] or rank > counts[index]:
+        rank, index = rank - counts[index], index + 1
+    return index, rank / counts[index]
 
 
 @dataclass(slots=True)
@@ -74,19 +171,17 @@ class RunStats:
     ) -> None:
         """Record the outcome, wait time and duration of one run."""
         self.outcome_counts[outcome] += 1
-        self.run_times.bucket_counts[bisect_left(BUCKET_BOUNDS, run_seconds)] += 1
-        self.run_times.total_seconds += run_seconds
+        self.run_times.record(run_seconds)
         if wait_seconds is not None:
-            self.wait_times.bucket_counts[bisect_left(BUCKET_BOUNDS, wait_seconds)] += 1
-            self.wait_times.total_seconds += wait_seconds
+            self.wait_times.record(wait_seconds)
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self, with_fine_counts: bool = True) -> dict[str, Any]:
         """Return the statistics as a JSON-serializable dict."""
         # Floats added in a different order can give a slightly lower total, which
         # Prometheus would treat as a counter reset. Rounding the sums to binary
         # fractions such as 1/256 makes their addition exact. Wait times are rounded
         # more coarsely, because with a backlog they soon add up to billions of seconds.
-        return {
+        stored: dict[str, Any] = {
             "outcomes": self.outcome_counts,
             "wait": [
                 self.wait_times.bucket_counts,
@@ -97,9 +192,19 @@ class RunStats:
                 round(self.run_times.total_seconds * 1024**2) / 1024**2,
             ],
         }
+        if with_fine_counts:
+            # Earlier releases ignore another key, but would reject longer lists above.
+            stored["fine"] = [
+                self.wait_times.encode_fine_counts(),
+                self.run_times.encode_fine_counts(),
+            ]
+        return stored
 
     def merge(self, stored: dict[str, Any]) -> None:
         """Add the statistics from a dict that as_dict() returned."""
-        self.outcome_counts.update(stored["outcomes"])
-        self.wait_times.merge(*stored["wait"])
-        self.run_times.merge(*stored["run"])
+        for outcome, count in stored["outcomes"].items():
+            self.outcome_counts[outcome] += count
+        (waits, wait_seconds), (runs, run_seconds) = stored["wait"], stored["run"]
+        fine_waits, fine_runs = stored.get("fine", ("", ""))
+        self.wait_times.merge(waits, wait_seconds, fine_waits)
+        self.run_times.merge(runs, run_seconds, fine_runs)

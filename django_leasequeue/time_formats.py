@@ -4,6 +4,7 @@ from datetime import datetime
 from typing import Any
 
 from django.utils import timezone
+from django.utils.formats import number_format
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
@@ -51,3 +52,20 @@ def format_duration(seconds: float) -> str:
         return _("%(days)d d %(hours)d h") % {"days": days, "hours": hours}
     days = (whole_seconds + _DAY // 2) // _DAY
     return ngettext("%(n)d day", "%(n)d days", days) % {"n": days}
+
+
+def format_estimated_duration(seconds: float | None) -> str:
+    """Format an estimated duration, such as "38 ms" or "1.5 s", or a dash for None.
+
+    Durations under ten minutes are rounded to two significant digits.
+    """
+    if seconds is None:
+        return "-"
+    if seconds >= 10 * _MINUTE:
+        return format_duration(seconds)
+    seconds = float(f"{seconds:.2g}")
+    if seconds < 1:
+        return _("%(number)s ms") % {
+            "number": number_format(f"{round(seconds * 1000, 1):g}")
+        }
+    return _("%(number)s s") % {"number": number_format(f"{seconds:g}")}

@@ -69,6 +69,9 @@ def get_page_urls() -> dict[str, str]:
         urls[f"job: {status}"] = f"{_ADMIN_URL}job/{job.pk}/change/"
     return urls | {
         "start a task": f"{_ADMIN_URL}job/dispatch/",
+        "tasks: day": f"{_ADMIN_URL}job/tasks/",
+        "tasks: week": f"{_ADMIN_URL}job/tasks/?period=week",
+        "task": f"{_ADMIN_URL}job/task/?name=shop.tasks.task_1",
         "queues": f"{_ADMIN_URL}queue/",
         "queue: add": f"{_ADMIN_URL}queue/add/",
         "queue: paused": f"{_ADMIN_URL}queue/q3/change/",

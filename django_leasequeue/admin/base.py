@@ -227,6 +227,20 @@ class AdminUrlBuilder:
         )
         return f"{url}?{urlencode(query)}" if query else url
 
+    def task_list_url(self, **query: Any) -> str:
+        """Return the URL of the list of tasks."""
+        return self._job_page_url("tasks", query)
+
+    def task_url(self, name: str) -> str:
+        """Return the URL of a task's page."""
+        return self._job_page_url("task", {"name": name})
+
+    def _job_page_url(self, page: str, query: dict[str, Any]) -> str:
+        if Job not in self._viewable_models:
+            return ""
+        url = reverse(f"{self._site_name}:leasequeue_job_{page}")
+        return f"{url}?{urlencode(query)}" if query else url
+
     def change_url(self, model: type[Model], pk: Any) -> str:
         """Return the URL of an object's change page."""
         if model not in self._viewable_models:

@@ -78,7 +78,7 @@ def build_chart_context(
         ],
         "labels": [
             {
-                "x": _format_coord(LEFT_MARGIN + n * bar_width),
+                "x": format_coord(LEFT_MARGIN + n * bar_width),
                 "text": f"{at:%H:%M}",
             }
             for n, at in enumerate(times)
@@ -86,15 +86,15 @@ def build_chart_context(
         ],
         "gaps": [
             {
-                "x": _format_coord(LEFT_MARGIN + first * bar_width),
-                "width": _format_coord(count * bar_width),
+                "x": format_coord(LEFT_MARGIN + first * bar_width),
+                "width": format_coord(count * bar_width),
             }
             for first, count in _find_data_gaps(bars)
         ],
         "columns": [
             {
-                "x": _format_coord(LEFT_MARGIN + n * bar_width),
-                "width": _format_coord(bar_width),
+                "x": format_coord(LEFT_MARGIN + n * bar_width),
+                "width": format_coord(bar_width),
                 "text": f"{at:%H:%M}: {_format_bar_tooltip(bar)}",
             }
             for n, (at, bar) in enumerate(zip(times, bars, strict=True))
@@ -153,13 +153,13 @@ def _build_panel_context(
         "axis_max": abbreviate_number(axis_max),
         "line": "".join(
             f"{'L' if n and dispatched[n - 1] is not None else 'M'}"
-            f"{_format_coord(LEFT_MARGIN + n * bar_width)} "
-            f"{_format_coord(top + height - height * count / axis_max)}h{_format_coord(bar_width)}"
+            f"{format_coord(LEFT_MARGIN + n * bar_width)} "
+            f"{format_coord(top + height - height * count / axis_max)}h{format_coord(bar_width)}"
             for n, count in enumerate(dispatched)
             if count is not None
         ),
         "path": "".join(
-            _build_bar_svg_path(
+            build_bar_svg_path(
                 LEFT_MARGIN + n * bar_width,
                 bar_width,
                 top + height,
@@ -171,11 +171,11 @@ def _build_panel_context(
     }
 
 
-def _build_bar_svg_path(x: float, bar_width: float, bottom: int, height: float) -> str:
+def build_bar_svg_path(x: float, bar_width: float, bottom: int, height: float) -> str:
     """Return the SVG path commands that draw one bar."""
-    width = _format_coord(bar_width * 0.8)
-    bar_height = _format_coord(max(MIN_BAR_HEIGHT, height))
-    return f"M{_format_coord(x + bar_width * 0.1)} {bottom}v-{bar_height}h{width}v{bar_height}z"
+    width = format_coord(bar_width * 0.8)
+    bar_height = format_coord(max(MIN_BAR_HEIGHT, height))
+    return f"M{format_coord(x + bar_width * 0.1)} {bottom}v-{bar_height}h{width}v{bar_height}z"
 
 
 def round_up_axis_max(count: int) -> int:
@@ -250,5 +250,6 @@ def _format_bar_tooltip(bar: Bar) -> str:
     )
 
 
-def _format_coord(number: float) -> str:
+def format_coord(number: float) -> str:
+    """Format an SVG coordinate, which a template would otherwise localize."""
     return f"{number:.1f}"

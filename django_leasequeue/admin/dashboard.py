@@ -49,14 +49,17 @@ from django_leasequeue.monitoring import (
     overview,
 )
 from django_leasequeue.monitoring.run_counts import (
-    OVERFLOW_LABEL,
     RunStats,
     read_task_stats,
 )
 from django_leasequeue.schedules.times import CRON
 from django_leasequeue.states import NOT_BLOCKED_STATES, Status
 from django_leasequeue.thread_usage import format_thread_usage, sum_thread_usage
-from django_leasequeue.time_formats import format_duration, format_local_time
+from django_leasequeue.time_formats import (
+    format_duration,
+    format_estimated_duration,
+    format_local_time,
+)
 
 logger = logging.getLogger("django_leasequeue.admin")
 # Seconds between automatic refreshes of the dashboard.
@@ -481,23 +484,24 @@ def _build_task_timings_context(
         {
             "key": name,
             "name": display.truncate_name(name),
-            "url": ""
-            if name == OVERFLOW_LABEL
-            else urls.changelist_url(Job, task=name),
+            "url": urls.task_url(name),
             "hour": _format_percentiles(hour.get(name, RunStats())),
             "day": _format_percentiles(day[name]),
         }
         for name in names[:MAX_SHOWN_TASK_TIMINGS]
     ]
-    return {"tasks": tasks, "more_tasks": len(names) - len(tasks)}
+    return {
+        "tasks": tasks,
+        "tasks_url": urls.task_list_url(),
+        "more_tasks": len(names) - len(tasks),
+    }
 
 
 def _format_percentiles(stats: RunStats) -> dict[str, str]:
     """Format the median and 95th percentile of the wait time and of the run time."""
     return {
         name: " / ".join(
-            display.format_estimated_duration(times.quantile(part))
-            for part in (0.5, 0.95)
+            format_estimated_duration(times.quantile(part)) for part in (0.5, 0.95)
         )
         for name, times in (("wait", stats.wait_times), ("run", stats.run_times))
     }

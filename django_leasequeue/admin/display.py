@@ -202,21 +202,6 @@ def render_age(since: datetime, now: datetime) -> str:
     )
 
 
-def format_estimated_duration(seconds: float | None) -> str:
-    """Format an estimated duration, such as "38 ms" or "1.5 s".
-
-    Durations under two minutes are rounded to two significant digits.
-    """
-    if seconds is None:
-        return EMPTY_VALUE_DISPLAY
-    if seconds >= 120:
-        return format_duration(seconds)
-    seconds = float(f"{seconds:.2g}")
-    if seconds < 1:
-        return _("%(number)s ms") % {"number": round(seconds * 1000)}
-    return _("%(number)s s") % {"number": number_format(f"{seconds:g}")}
-
-
 def render_json(value: Any) -> str:
     """Render a value as indented JSON in a <pre>. Invalid JSON is shown as it is stored."""
     if isinstance(value, BrokenJSON):

@@ -79,6 +79,16 @@ def render_filtered_job_list_link(job: Job, column: str, site: str) -> str:
     return _render_changelist_link(site, "job", value, **{column: value})
 
 
+def render_task_links(job: Job, site: str) -> str:
+    """Render the job's task as a link to all of its jobs, followed by a link to its page."""
+    url = f"{reverse(f'{site}:leasequeue_job_task')}?{urlencode({'name': job.task})}"
+    return format_html(
+        "{} ({})",
+        render_filtered_job_list_link(job, "task", site),
+        display.render_link(url, _("wait and run times")),
+    )
+
+
 def render_worker_link(job: Job, site: str) -> str:
     """Render the job's worker name, as a link if the worker still has an admin page."""
     if not job.worker:

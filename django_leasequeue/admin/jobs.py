@@ -45,6 +45,7 @@ from django_leasequeue.admin.job_page import (
     steps,
     timeline,
 )
+from django_leasequeue.admin.task_pages import TaskPagesAdmin
 from django_leasequeue.models import Job
 from django_leasequeue.states import AWAITING_GROUP_STATES
 from django_leasequeue.workflows import dependencies
@@ -95,7 +96,9 @@ ARGS_FIELD = display.make_row_display(Job, "args", render_arguments)
 TIMEOUT_FIELD = display.make_row_display(Job, "timeout", format_timeout)
 
 
-class JobAdmin(DashboardAdmin, GroupPageAdmin, DispatchPageAdmin, JobActionsAdmin):
+class JobAdmin(
+    DashboardAdmin, TaskPagesAdmin, GroupPageAdmin, DispatchPageAdmin, JobActionsAdmin
+):
     """The admin for jobs. Jobs are changed only through actions, never through a model form."""
 
     # job_list.css arranges these columns in two lines per job.
@@ -323,8 +326,8 @@ class JobAdmin(DashboardAdmin, GroupPageAdmin, DispatchPageAdmin, JobActionsAdmi
 
     @admin.display(description=_("task"))
     def task_link(self, job: AnnotatedJob) -> str:
-        """Show the task name as a link to all jobs of that task."""
-        return job_page.render_filtered_job_list_link(job, "task", self.admin_site.name)
+        """Show the task name as a link to all jobs of that task, and link to its page."""
+        return job_page.render_task_links(job, self.admin_site.name)
 
     @admin.display(description=_("queue"))
     def queue_link(self, job: AnnotatedJob) -> str:

@@ -104,7 +104,14 @@ class WorkerAdmin(ReadOnlyAdmin):
     sortable_by = ("name",)
 
     fieldsets = (
-        fieldset(None, "name", ("state", "busy", "host", "pid")),
+        fieldset(
+            None,
+            "name",
+            ("state", "host", "pid"),
+            display.make_field_displays(
+                Worker, display.format_count, *ThreadUsage._fields
+            ),
+        ),
         fieldset(
             _("Times"),
             display.make_field_displays(

@@ -1,4 +1,4 @@
-"""`manage.py jobs stats`: the figures of queues, workers and failures."""
+"""`manage.py jobs stats`: the figures of queues, workers, failures and tasks."""
 
 from argparse import ArgumentParser
 from dataclasses import replace
@@ -6,9 +6,11 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from django_leasequeue import db
+from django_leasequeue.management import task_times
 from django_leasequeue.management.arguments import (
     parse_duration_argument,
     parse_limit_argument,
+    validate_nonempty_argument,
     validate_queue_name_argument,
 )
 from django_leasequeue.management.job_selection import (
@@ -22,6 +24,7 @@ from django_leasequeue.monitoring import (
     figures,
 )
 from django_leasequeue.monitoring.failure_counts import read_failures_between
+from django_leasequeue.monitoring.task_history import DAY, PERIODS, read_task_history
 from django_leasequeue.thread_usage import (
     ThreadUsage,
     format_thread_usage,
@@ -31,8 +34,8 @@ from django_leasequeue.time_formats import format_duration, format_local_time
 from django_leasequeue.worker.log import plural
 
 STATS_HELP = (
-    "Show the numbers of ready, waiting, blocked and running jobs in each queue, and recent "
-    "failures."
+    "Show the numbers of ready, waiting, blocked and running jobs in each queue, busy "
+    "threads, recent failures, and each task's wait and run times beside the period before."
 )
 
 
@@ -69,13 +72,26 @@ def add_stats_arguments(parser: ArgumentParser) -> None:
         type=parse_limit_argument,
         default=None,
         metavar="N",
-        help="How many queues to show, sorted by name. Default: 100.",
+        help="How many queues to show, sorted by name, and how many tasks, with those that got "
+        "slower first. Default: 100.",
+    )
+    parser.add_argument(
+        "--task",
+        type=validate_nonempty_argument,
+        metavar="NAME",
+        help="Show only the failures and times of this task.",
+    )
+    parser.add_argument(
+        "--period",
+        choices=list(PERIODS),
+        default=DAY.name,
+        help="Compare the times of the last day or week with the one before. Default: day.",
     )
     add_common_arguments(parser)
 
 
 def show_stats(context: CommandContext) -> str | None:
-    """Print the job counts of each queue, the number of workers, and recent failures."""
+    """Print the job counts of each queue, the workers, recent failures and task times."""
     options = context.arguments
     stats = figures(
         context.database, options["window"], options["queue"], options["limit"]
@@ -89,9 +105,21 @@ def show_stats(context: CommandContext) -> str | None:
         window = (until - since).total_seconds()
         stats = replace(stats, failures=failed, more_failures=more, window=window)
         when = f"from {format_local_time(since)} to {format_local_time(until)}"
+    task = options["task"]
+    if task is not None:
+        stats = replace(
+            stats, failures=[one for one in stats.failures if one.task == task]
+        )
+    history = read_task_history(
+        context.database, PERIODS[options["period"]], task, options["queue"]
+    )
+    task_times.warn_about_misspelt_task(context, history)
     usages = [worker.usage for worker in stats.workers if worker.is_live]
     if context.wants_json:
-        context.print_json({**stats.as_dict(), "usage": _usage_as_dict(usages)})
+        times = task_times.history_as_dict(history, options["limit"])
+        context.print_json(
+            {**stats.as_dict(), "usage": _usage_as_dict(usages), "times": times}
+        )
         return None
     if stats.queues:
         titles = (
@@ -134,6 +162,7 @@ def show_stats(context: CommandContext) -> str | None:
             for failure in stats.failures
         ]
         context.stdout.write_table_or_lines(("queue", "task", "failed"), rows)
+    task_times.print_history(context, history, options["limit"])
     return None
 
 

@@ -74,6 +74,7 @@ class RunCount(models.Model):
     # - "draft": one worker's counts, inserted but not yet confirmed.
     # - "report": one worker's confirmed counts.
     # - "total", "hour" or "day": the sum of many workers' reports.
+    # - "past 1h" or "past 6h": the archive of earlier "day" rows.
     kind = ExactCharField(max_length=8, default="report")
     # When a worker stored the row or, for a row that sums up a period, the start of that period.
     start = UTCDateTimeField()

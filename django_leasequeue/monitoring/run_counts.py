@@ -9,13 +9,18 @@ work, because jobs are deleted and run again. Instead:
    the same transaction.
 3. Readers fetch the totals and the remaining reports in a single query, so they see
    each run exactly once.
+
+The rows for each hour of the last day are later copied to an archive of two weeks.
+Earlier releases maintain those hourly rows too, so the archive includes the reports that
+they have merged, whereas it wouldn't if reports were added to it directly.
 """
 
 from collections import defaultdict
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from django.db.models import Q, QuerySet
+from django.db.models import Min, Q, QuerySet, Subquery
+from django.db.models.functions import Coalesce
 
 from django_leasequeue import db
 from django_leasequeue.fields import DATABASE_NOW
@@ -27,6 +32,8 @@ __all__ = [
     "RunCountReport",
     "RunStats",
     "merge_worker_reports",
+    "read_archived_counts",
+    "read_first_count_time",
     "read_task_stats",
     "read_total_run_stats",
 ]
@@ -44,6 +51,14 @@ _DRAFT_MAX_AGE_SECONDS = 86400
 # the last day in rows of one hour each. The values are (total seconds, seconds per
 # row).
 _WINDOW_AND_PERIOD_SECONDS = {"hour": (3600, 600), "day": (86400, 3600)}
+# The archive has rows of one hour each for two days, and of six hours each for two weeks.
+ARCHIVED_HOUR, ARCHIVED_QUARTER_DAY = "past 1h", "past 6h"
+_ARCHIVE_WINDOW_AND_PERIOD_SECONDS = {
+    ARCHIVED_HOUR: (2 * 86400, 3600),
+    ARCHIVED_QUARTER_DAY: (14 * 86400, 6 * 3600),
+}
+# An hour is archived this long after its start, when its reports have normally been merged.
+_ARCHIVE_AFTER = timedelta(hours=2)
 # The number of worker reports (RunCount rows) that are merged into the totals per transaction.
 _BATCH_SIZE = 500
 
@@ -106,7 +121,7 @@ def read_task_stats(using: str) -> tuple[dict[str, RunStats], dict[str, RunStats
     }
     rows = (
         _get_queryset(using)
-        .exclude(kind=_TOTAL)
+        .filter(kind__in=[_REPORT, *_WINDOW_AND_PERIOD_SECONDS])
         .values_list("kind", "start", DATABASE_NOW, "counts")
     )
     for row_kind, start, now, counts in rows:
@@ -116,6 +131,32 @@ def read_task_stats(using: str) -> tuple[dict[str, RunStats], dict[str, RunStats
                 for _, task, stored_stats in counts:
                     stats_by_key[kind][task].merge(stored_stats)
     return dict(stats_by_key["hour"]), dict(stats_by_key["day"])
+
+
+def read_archived_counts(using: str, kind: str) -> list[tuple[datetime, Any]]:
+    """Return (start, counts) for one kind of archived rows and for all runs since them.
+
+    Each run is included once. Runs one query.
+    """
+    rows = _get_queryset(using)
+    last_archived = rows.filter(kind=ARCHIVED_HOUR).order_by("-start").values("start")
+    # Archived hours are kept for longer than the rows from which they were copied.
+    since = Coalesce(Subquery(last_archived[:1]), db.DatabaseNow(-30 * 86400))
+    matches = Q(kind__in=[kind, _REPORT]) | Q(kind="day", start__gt=since)
+    return list(rows.filter(matches).values_list("start", "counts"))
+
+
+def read_first_count_time(using: str) -> datetime | None:
+    """Return about when the first run of the last two weeks was counted, if any. One query."""
+    rows = _get_queryset(using).exclude(kind__in=[_TOTAL, _DRAFT])
+    firsts: dict[str, datetime] = dict(rows.values_list("kind").annotate(Min("start")))
+    oldest = firsts.pop(ARCHIVED_QUARTER_DAY, None)
+    first = min(firsts.values(), default=oldest)
+    # A row of six hours may begin well before its first run, so prefer the shorter rows
+    # unless they have expired.
+    if oldest and first and first - oldest >= timedelta(hours=6):
+        return oldest
+    return first
 
 
 def merge_worker_reports(using: str) -> None:
@@ -137,16 +178,37 @@ def _merge_report_batch(rows: QuerySet[RunCount]) -> int:
         # Locking the "total" row prevents two processes from merging the same report.
         [total] = db.lock_rows(rows.filter(pk=_TOTAL))
         reports = list(rows.filter(kind=_REPORT).order_by("start")[:_BATCH_SIZE])
+        # Only Prometheus reads the totals, and it has no use for fine counts.
+        totals = _sum_run_stats([total, *reports])
         rows.filter(pk=_TOTAL).update(
-            counts=_serialize_counts(_sum_run_stats([total, *reports]))
+            counts=_serialize_counts(totals, with_fine_counts=False)
         )
+        _archive_past_hours(rows, reports)
         obsolete = Q(pk__in=[report.pk for report in reports])
         obsolete |= Q(kind=_DRAFT, start__lt=db.DatabaseNow(-_DRAFT_MAX_AGE_SECONDS))
         for kind, (window, period) in _WINDOW_AND_PERIOD_SECONDS.items():
             _add_reports_to_period_rows(rows, reports, kind, period)
             obsolete |= Q(kind=kind, start__lt=db.DatabaseNow(-window - period))
+        for kind, (window, period) in _ARCHIVE_WINDOW_AND_PERIOD_SECONDS.items():
+            obsolete |= Q(kind=kind, start__lt=db.DatabaseNow(-window - period))
         rows.filter(obsolete).delete()
     return len(reports)
+
+
+def _archive_past_hours(rows: QuerySet[RunCount], reports: list[RunCount]) -> None:
+    """Add the hours that are due to the archive, with any of the `reports` that belong to them.
+
+    Call this before the reports are added to the hourly rows, or they would count twice.
+    """
+    archived = rows.filter(kind=ARCHIVED_HOUR).values("start")
+    last = db.database_now(rows.db) - _ARCHIVE_AFTER
+    end = last.replace(minute=0, second=0, microsecond=0) + timedelta(hours=1)
+    due = [
+        *rows.filter(kind="day", start__lt=end).exclude(start__in=archived),
+        *(report for report in reports if report.start < end),
+    ]
+    for kind, (_, period) in _ARCHIVE_WINDOW_AND_PERIOD_SECONDS.items():
+        _add_reports_to_period_rows(rows, due, kind, period)
 
 
 def _add_reports_to_period_rows(
@@ -179,8 +241,10 @@ def _sum_run_stats(rows: list[RunCount]) -> StatsByQueueAndTask:
     return stats_by_key
 
 
-def _serialize_counts(counts: StatsByQueueAndTask) -> Any:
-    return [[*pair, stats.as_dict()] for pair, stats in counts.items()]
+def _serialize_counts(
+    counts: StatsByQueueAndTask, with_fine_counts: bool = True
+) -> Any:
+    return [[*pair, stats.as_dict(with_fine_counts)] for pair, stats in counts.items()]
 
 
 def _get_queryset(using: str) -> QuerySet[RunCount]:

@@ -261,8 +261,8 @@ def test_wait_and_run_times(admin_client):
     RunCount.objects.update(start=DatabaseNow(-9000))
     run_counts.RunCountReport("default", {("default", "quick"): quick}).save()
     assert section_rows(page(admin_client, DASHBOARD), "times") == [
-        "slow - / - - / - 1.8 s / 2.4 s 3 minutes / 5 minutes",
-        "quick 20 s / 29 s 62 ms / 96 ms 20 s / 29 s 62 ms / 96 ms",
+        "slow - / - - / - 2.1 s / 2.1 s 190 s / 190 s",
+        "quick 21 s / 21 s 41 ms / 41 ms 21 s / 21 s 41 ms / 41 ms",
     ]
 
 

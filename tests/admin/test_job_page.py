@@ -333,7 +333,8 @@ def test_long_and_unencodable_values(admin_client):
 def test_unknown_task_and_status(admin_client):
     """The page renders for a removed task and for a status from a newer release."""
     job = JobFactory(task="shop.gone")
-    assert field_text(get_job_page(admin_client, job), "task_link") == "shop.gone"
+    text = field_text(get_job_page(admin_client, job), "task_link")
+    assert text.startswith("shop.gone ")
     assert display.render_status_badge("paused<b>") == (
         '<span class="leasequeue-status leasequeue-unknown">paused&lt;b&gt;</span>'
     )

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 from django_leasequeue import cron, every
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.models import Job, Queue, Schedule, Step, Tally, Worker
+from django_leasequeue.models import Job, Queue, RunCount, Schedule, Step, Tally, Worker
 from django_leasequeue.monitoring import run_counts
 from django_leasequeue.states import Status
 
@@ -90,6 +90,7 @@ def create_rows():
                 recorded_at=job.started_at + timedelta(seconds=0.5),
             )
     _create_statistics(rng)
+    _create_run_counts(rng)
     return Job.objects.all()
 
 
@@ -120,12 +121,33 @@ def _create_statistics(rng):
         for minutes_ago in range(2, 1440)
     ]
     Tally.objects.bulk_create(tallies)
-    counts = {}
-    for task, typical_seconds in ((REPORT_TASK, 12), (STOCKTAKE_TASK, 0.08)):
-        stats = counts["default", task] = run_counts.RunStats()
-        for n in range(1, 20):
-            stats.record_run("succeeded", n / 10, typical_seconds * n / 10)
-    run_counts.RunCountReport("default", counts).save()
+
+
+def _create_run_counts(rng):
+    """Create two weeks of run counts. STOCK_TASK has been slower for the last 14 hours."""
+    now, reports = datetime.now(UTC), []
+    for hours_ago in range(14 * 24):
+        start = now - timedelta(hours=hours_ago)
+        load = 1 + 0.6 * math.sin(start.hour / 24 * math.tau)
+        counts = []
+        for queue, task, runs, seconds, failure_rate in (
+            ("mail", MAIL_TASK, 40 * load, 0.22, 0.005),
+            ("default", STOCK_TASK, 20 * load, 0.9 if hours_ago < 14 else 0.3, 0.002),
+            ("default", REPORT_TASK, 4, 12, 0.3 if hours_ago < 2 else 0.02),
+            ("stocktake", STOCKTAKE_TASK, hours_ago % 24 == 15, 95, 0),
+        ):
+            stats = run_counts.RunStats()
+            for _ in range(round(runs)):
+                stats.record_run(
+                    "retried" if rng.random() < failure_rate else "succeeded",
+                    0.4 * load * rng.lognormvariate(0, 0.7),
+                    seconds * rng.lognormvariate(0, 0.25),
+                )
+            if runs:
+                counts.append([queue, task, stats.as_dict()])
+        reports.append(RunCount(kind="report", start=start, counts=counts))
+    RunCount.objects.bulk_create(reports)
+    run_counts.merge_worker_reports("default")
 
 
 def _create_schedule(task, rule, **values):

@@ -12,11 +12,14 @@ from pathlib import Path
 import pytest
 from django.db import connection
 
+from django_leasequeue.monitoring import run_counts
+from django_leasequeue.monitoring.task_history import WEEK, read_task_history
 from django_leasequeue.states import Status
 from tests.support.factories import JobFactory
 from tests.support.helpers import eventually
 from tests.support.job_rows import row
 from tests.support.processes import ROOT
+from tests.support.run_counts import report_runs
 
 OLD_RELEASE_ARCHIVE = ROOT / "tests/released/0.1.0.zip"
 # Each script runs all its steps in one process, because starting a process takes most of the time.
@@ -317,6 +320,48 @@ def test_old_version_neither_runs_nor_damages_typed_arguments(start, tmp_path):
     wait_for_success(start("new", script=RUN_TYPED_JOBS_SCRIPT))
     runs = (tmp_path / "log").read_text().splitlines()
     assert sorted(runs) == [f"[Decimal('{n}.0')] new" for n in (1, 2, 3)]
+
+
+MERGE_RUN_COUNTS_SCRIPT = """
+from django_leasequeue.monitoring import runs
+stats = runs.RunStats()
+stats.merge(runs.totals("default")["q", "merged"].as_stored())
+runs.Report("default", {("q", "merged"): stats}).send()
+runs.sum_reports("default")
+day = runs.task_times("default")[1]
+print(json.dumps({task: sum(one.outcomes.values()) for task, one in day.items()}))
+"""
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("unpacked", ["0.2.0.dev0"], indirect=True)
+class TestRunCounts:
+    @pytest.fixture
+    def database(self):
+        return connection.settings_dict["NAME"]
+
+    def test_history_includes_the_reports_that_the_old_version_merges(self, start):
+        report_runs("archived", [1.1] * 3, hours_ago=30)
+        report_runs("merged", [1.1] * 5, hours_ago=5)
+        run_counts.merge_worker_reports("default")
+        report_runs("unarchived", [1.1] * 7, hours_ago=3)
+        output = wait_for_success(start("old", script=MERGE_RUN_COUNTS_SCRIPT))
+        assert json.loads(output) == {"merged": 10, "unarchived": 7}
+
+        expected = {"archived": 3, "merged": 10, "unarchived": 7}
+        for _ in ("before the new version has merged", "afterwards"):
+            tasks = read_task_history("default", WEEK).tasks
+            times = {task.task: task.current.run_times for task in tasks}
+            assert {name: one.count for name, one in times.items()} == expected
+            totals = run_counts.read_total_run_stats("default")
+            assert {
+                name: one.run_times.count for (_, name), one in totals.items()
+            } == expected
+            assert times["merged"].quantile(0.95) == pytest.approx(1.1, rel=0.08)
+            assert times["unarchived"].quantile(0.5) == 1.75
+            report_runs("new", [1])
+            run_counts.merge_worker_reports("default")
+            expected["new"] = 1
 
 
 def test_old_supervisor_renews_and_releases_jobs_of_new_child(

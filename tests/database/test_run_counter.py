@@ -158,7 +158,7 @@ def test_old_runs_leave_time_windows_but_stay_in_totals():
     ) == before
     assert [window["t"].run_times.count for window in before[1]] == [1, 2]
     assert outcome_counts() == {"t": {"succeeded": 3}}
-    assert RunCount.objects.count() == 4
+    assert RunCount.objects.exclude(kind__startswith="past").count() == 4
 
 
 def test_number_of_metric_labels_is_limited(monkeypatch):
@@ -208,12 +208,12 @@ def test_large_sum_of_wait_times_is_order_independent():
     assert total(waits) == total(reversed(waits))
 
 
-def test_quantiles():
+def test_coarse_quantiles():
     stats = run_counts.RunStats()
     assert stats.run_times.quantile(0.5) is None
     for seconds in (6, 10, 20, 1e6):
         stats.record_run("failed", None, seconds)
-    assert [stats.run_times.quantile(part) for part in (0.25, 0.75, 1)] == [
+    assert [stats.run_times.coarse_quantile(part) for part in (0.25, 0.75, 1)] == [
         7.5,
         30,
         21600,

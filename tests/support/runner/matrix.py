@@ -93,6 +93,7 @@ SQL_TESTS = _test_paths(
     "schedule_plans",
     "settle",
     "steps",
+    "task_history",
     "trends",
     "why",
 )
