@@ -98,7 +98,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
     action_form = UnfoldThemeActionForm
 
     class Media:
-        css = {"all": ["leasequeue/admin.css"]}
+        css = {"all": ["leasequeue/admin.css", "leasequeue/lists.css"]}
 
     @property
     def urls(self) -> list[URLPattern]:

@@ -31,8 +31,9 @@ from django_leasequeue.admin.base import (
     user_has_perm,
 )
 from django_leasequeue.admin.charts import ChartSpec, build_chart_context
+from django_leasequeue.admin.queue_rows import build_queue_row
 from django_leasequeue.admin.queues import render_pause_reason_page
-from django_leasequeue.admin.workers import WORKER_STATE_LABELS
+from django_leasequeue.admin.workers import WORKER_STATE_LABELS, render_served_queues
 from django_leasequeue.models import Job, Queue, Schedule, Worker
 from django_leasequeue.monitoring import (
     MAX_JOB_COUNT,
@@ -42,7 +43,6 @@ from django_leasequeue.monitoring import (
     LastFailure,
     Overview,
     Problem,
-    QueueFigures,
     RunningJob,
     ScheduleFigures,
     WorkerFigures,
@@ -53,7 +53,7 @@ from django_leasequeue.monitoring.run_counts import (
     read_task_stats,
 )
 from django_leasequeue.schedules.times import CRON
-from django_leasequeue.states import NOT_BLOCKED_STATES, Status
+from django_leasequeue.states import Status
 from django_leasequeue.thread_usage import format_thread_usage, sum_thread_usage
 from django_leasequeue.time_formats import (
     format_duration,
@@ -245,7 +245,7 @@ def get_overview_context(
         ],
         "counted_until": snapshot.history.until
         and format_local_time(snapshot.history.until),
-        "queues": [_build_queue_row(item, urls) for item in figures.queues],
+        "queues": [build_queue_row(item, urls) for item in figures.queues],
         "more_queues": figures.more_queues,
         "workers": workers[:MAX_SHOWN_WORKERS],
         "more_workers": max(0, len(workers) - MAX_SHOWN_WORKERS) + figures.more_workers,
@@ -353,50 +353,6 @@ def _format_total_usage(workers: list[WorkerFigures]) -> str:
     return text
 
 
-def _build_queue_row(queue: QueueFigures, urls: AdminUrlBuilder) -> dict[str, Any]:
-    query = {"queue": queue.name}
-    return {
-        "name": queue.name,
-        "url": urls.changelist_url(Job, **query),
-        "paused": queue.paused,
-        "pause": _describe_pause(queue),
-        "ready": display.EMPTY_VALUE_DISPLAY
-        if queue.ready is None
-        else _format_queue_job_count(queue, "ready"),
-        "oldest": display.EMPTY_VALUE_DISPLAY
-        if queue.oldest_ready is None
-        else format_duration(queue.oldest_ready),
-        "waiting": _format_queue_job_count(queue, "waiting"),
-        "waiting_url": urls.changelist_url(
-            Job,
-            **query,
-            status__exact=Status.PENDING,
-            blocked__in=",".join(map(str, NOT_BLOCKED_STATES)),
-        ),
-        "ready_url": ""
-        if queue.paused
-        else urls.changelist_url(Job, **query, state="ready"),
-        "blocked_url": urls.changelist_url(Job, **query, state="blocked"),
-        "workers_url": urls.changelist_url(Worker, state="live", takes=queue.name),
-        "blocked": _format_queue_job_count(queue, "blocked"),
-        "running": _format_queue_job_count(queue, "running"),
-        "running_url": urls.changelist_url(
-            Job, **query, status__exact=Status.RUNNING.value
-        ),
-        "workers": queue.workers,
-        "unattended": bool(queue.ready) and not queue.workers,
-    }
-
-
-def _describe_pause(queue: QueueFigures) -> str:
-    """Describe who paused a queue, when and why. Return "" if it is not paused."""
-    if queue.paused_at is None:
-        return ""
-    params = {"by": queue.paused_by, "at": format_local_time(queue.paused_at)}
-    text = _("by %(by)s, %(at)s") if queue.paused_by else _("since %(at)s")
-    return f"{text % params}: {queue.reason}" if queue.reason else text % params
-
-
 def _build_worker_rows(
     workers: list[WorkerFigures],
     jobs_by_worker: dict[str, list[RunningJob]],
@@ -422,7 +378,7 @@ def _build_worker_rows(
             "label": WORKER_STATE_LABELS[worker.state],
             "seen": _("%(span)s ago") % {"span": format_duration(worker.unseen)},
             "busy": worker.is_live and format_thread_usage(worker.usage),
-            "queues": display.format_name_list(worker.queues),
+            "queues": render_served_queues(worker),
             **_build_running_jobs_context(jobs_by_worker.get(worker.name, []), urls),
         }
         for worker in workers
@@ -549,10 +505,3 @@ def _format_total_job_count(figures: Figures, name: str) -> str:
         name in queue.more for queue in figures.queues
     )
     return display.format_count(total, more)
-
-
-def _format_queue_job_count(queue: QueueFigures, name: str) -> str:
-    """Format one of a queue's job counts, as "N or more" if counting stopped at the limit."""
-    return display.format_count(
-        min(getattr(queue, name), MAX_JOB_COUNT), name in queue.more
-    )

@@ -8,7 +8,7 @@ from typing import Any
 from django.contrib import admin
 from django.db.models import Model
 from django.utils.formats import number_format
-from django.utils.html import conditional_escape, escape, format_html
+from django.utils.html import conditional_escape, escape, format_html, format_html_join
 from django.utils.safestring import mark_safe
 from django.utils.translation import gettext_lazy as _
 
@@ -168,11 +168,12 @@ def format_count(count: int, is_lower_bound: bool = False) -> str:
     return _("%(number)s or more") % {"number": text} if is_lower_bound else text
 
 
-def format_name_list(value: Any) -> str:
-    """Format a list of strings as a comma-separated line, and any other value as JSON."""
+def render_name_list(value: Any) -> str:
+    """Render a list of strings as a comma-separated line, and any other value as JSON."""
     if isinstance(value, list) and all(isinstance(name, str) for name in value):
-        return truncate_and_escape(", ".join(value))
-    return format_json(value)
+        names = ((isolate(truncate_and_escape(name)),) for name in value)
+        return format_html_join(", ", "{}", names)
+    return escape(format_json(value))
 
 
 def format_schedule_expression(kind: str, text: str) -> str:

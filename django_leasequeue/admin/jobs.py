@@ -224,7 +224,7 @@ class JobAdmin(
     )
 
     class Media:
-        css = {"all": ["leasequeue/job_list.css"]}
+        css = {"all": ["leasequeue/lists.css", "leasequeue/job_list.css"]}
 
     def has_see_arguments_permission(self, request: HttpRequest) -> bool:
         """Return whether the user may view the arguments and results of jobs."""

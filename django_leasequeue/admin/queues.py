@@ -14,14 +14,16 @@ from django.db import router
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
+from django.utils.html import format_html
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import ngettext_lazy
 
 from django_leasequeue import time_formats
-from django_leasequeue.admin import display
+from django_leasequeue.admin import display, queue_rows
 from django_leasequeue.admin.base import (
     BREADCRUMBS_USE_LIST_MARKUP,
     MAX_LISTED_JOBS,
+    AdminUrlBuilder,
     OnlyListedFieldsChangeList,
     ReadOnlyAdmin,
     user_has_perm,
@@ -36,6 +38,30 @@ from django_leasequeue.validation import MAX_QUEUE_NAME_LENGTH, check_queue_name
 _make_datetime_displays = partial(
     display.make_field_displays, Queue, time_formats.format_local_time
 )
+
+
+def _make_count_display(name: str, label: Any) -> Any:
+    """Return a display function for a count of build_queue_row(), linked to what it counts."""
+
+    @admin.display(description=label)
+    def render(queue: Any) -> str:
+        count = queue.figures[name]
+        # Without links on the zeros, the queues that have jobs stand out.
+        url = "" if str(count) == "0" else queue.figures[f"{name}_url"]
+        return display.render_link(url, count)
+
+    render.__name__ = name  # The admin derives the field's CSS class from __name__.
+    return render
+
+
+JOB_COUNT_FIELDS = (
+    _make_count_display("ready", _("Ready")),
+    _make_count_display("waiting", _("Waiting")),
+    _make_count_display("blocked", _("Blocked")),
+    _make_count_display("running", _("Running")),
+)
+WORKER_COUNT_FIELD = _make_count_display("workers", _("Workers"))
+_PAUSE_COLUMNS = ("paused_at", "paused_by", "reason", "resumed_at", "resumed_by")
 
 
 class PauseQueueForm(forms.ModelForm):  # type: ignore[type-arg]
@@ -121,10 +147,13 @@ def get_known_queues(rows: QuerySet[Queue], search: str = "") -> list[Queue]:
 class QueueChangeList(OnlyListedFieldsChangeList):
     """A ChangeList of all known queues, including those without a database row."""
 
+    model_admin: Any
+
     def get_results(self, request: HttpRequest) -> None:
         queues = get_known_queues(self.root_queryset, self.query)
         self.paginator = Paginator(queues, self.list_per_page)
         self.result_list = self.paginator.get_page(self.page_num).object_list
+        self.model_admin.load_figures(request, self.result_list)
         self.result_count = len(queues)
         self.multi_page = self.paginator.num_pages > 1
         self.can_show_all = self.show_full_result_count = False
@@ -136,15 +165,14 @@ class QueueAdmin(ReadOnlyAdmin):
     """Lists all known queues, and pauses and resumes them."""
 
     add_form_template = "admin/leasequeue/queue/pause.html"
-    list_display = ("name", "state", "since", "paused_by", "reason", "resumed_by")
-    listed_fields = (
+    list_display = (
         "name",
-        "paused_at",
-        "paused_by",
-        "reason",
-        "resumed_at",
-        "resumed_by",
+        "state",
+        *JOB_COUNT_FIELDS,
+        WORKER_COUNT_FIELD,
+        "last_change",
     )
+    listed_fields = ("name", *_PAUSE_COLUMNS)
     list_display_links = ("name",)
     sortable_by = ()
     search_fields = ("name",)
@@ -152,7 +180,7 @@ class QueueAdmin(ReadOnlyAdmin):
     actions = ("pause", "resume")
 
     fieldsets = (
-        fieldset(None, ("name", "state")),
+        fieldset(None, ("name", "state"), (*JOB_COUNT_FIELDS, WORKER_COUNT_FIELD)),
         fieldset(
             _("Paused"), (*_make_datetime_displays("paused_at"), "paused_by"), "reason"
         ),
@@ -220,12 +248,45 @@ class QueueAdmin(ReadOnlyAdmin):
         self, request: HttpRequest, object_id: str, from_field: str | None = None
     ) -> Queue | None:
         queues = get_known_queues(self.get_queryset(request))
-        return next((queue for queue in queues if queue.name == object_id), None)
+        matches = [queue for queue in queues if queue.name == object_id]
+        self.load_figures(request, matches)
+        return matches[0] if matches else None
+
+    def get_list_display(self, request: HttpRequest) -> Any:
+        """Return the columns, without the job counts if the user may not view jobs."""
+        hidden = () if self._can_view_jobs(request) else JOB_COUNT_FIELDS
+        return [column for column in self.list_display if column not in hidden]
+
+    def load_figures(self, request: HttpRequest, queues: list[Any]) -> None:
+        """Set `figures` on each queue to the result of build_queue_row()."""
+        urls = AdminUrlBuilder(self.admin_site, request)
+        figures = queue_rows.read_queue_figures(
+            queues, router.db_for_write(Queue), count_jobs=self._can_view_jobs(request)
+        )
+        for queue, queue_figures in zip(queues, figures, strict=True):
+            queue.figures = queue_rows.build_queue_row(queue_figures, urls)
+
+    def _can_view_jobs(self, request: HttpRequest) -> bool:
+        return bool(AdminUrlBuilder(self.admin_site, request).changelist_url(Job))
 
     @admin.display(description=_("state"))
-    def state(self, queue: Queue) -> Any:
-        """Show whether the queue is paused or open."""
-        return _("paused") if queue.is_paused else _("open")
+    def state(self, queue: Any) -> Any:
+        """Show whether the queue is paused, has no live worker, or is open."""
+        return queue.figures["state"]
+
+    @admin.display(description=_("details"), empty_value="")
+    def last_change(self, queue: Any) -> Any:
+        """Show who paused the queue, when and why, or who resumed it."""
+        if queue.is_paused:
+            return queue_rows.describe_pause(queue)
+        if not queue.resumed_by:
+            return None
+        return format_html(
+            "{} {}, {}",
+            _("resumed by"),
+            display.isolate(queue.resumed_by),
+            time_formats.format_local_time(queue.resumed_at),
+        )
 
     @admin.display(description=_("since"))
     def since(self, queue: Any) -> str:
@@ -310,7 +371,12 @@ class QueueAdmin(ReadOnlyAdmin):
     def get_fieldsets(self, request: HttpRequest, obj: Queue | None = None) -> Any:
         if obj is None:
             return (fieldset(None, "name", "reason"),)
-        return self.fieldsets
+        optional: dict[str, tuple[str, ...]] = {
+            name: (name,) for name in _PAUSE_COLUMNS
+        }
+        if not self._can_view_jobs(request):
+            optional |= {field.__name__: () for field in JOB_COUNT_FIELDS}
+        return list(display.omit_empty_fields(obj, self.fieldsets, optional))
 
     def get_readonly_fields(
         self, request: HttpRequest, obj: Queue | None = None

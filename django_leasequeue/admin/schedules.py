@@ -38,11 +38,25 @@ from django_leasequeue.schedules.declarations import is_declared_in_code
 from django_leasequeue.schedules.editing import CODE
 from django_leasequeue.schedules.listing import preview
 from django_leasequeue.schedules.warnings import get_schedule_warnings
+from django_leasequeue.states import Status
 from django_leasequeue.tasks.tracebacks import safe_str
 
 # How many upcoming run times and recent jobs a schedule's page shows.
 SHOWN_RUN_TIME_COUNT, SHOWN_JOB_COUNT = 20, 10
 _RUN_TIME_DATE_FORMAT = "D Y-m-d H:i:s T"
+# A schedule's page leaves out these fields if they are empty and can't be edited.
+_STATE_COLUMNS = (
+    *("last_tick", "paused_at", "paused_by", "skipped_tick", "skipped_why"),
+    *("problem", "problem_at"),
+)
+_OPTIONAL_CONFIG_COLUMNS = (
+    "args",
+    "kwargs",
+    "options",
+    "starts_at",
+    "ends_at",
+    "limit",
+)
 
 
 _make_datetime_displays = partial(
@@ -218,8 +232,14 @@ class ScheduleAdmin(ReadOnlyAdmin):
         if obj is None:
             return self.fieldsets
         may_change = self.has_change_permission(request, obj)
-        config_fieldsets: Any = self.fieldsets if may_change else self.fixed
-        return (*config_fieldsets, *self.seen)
+        config_fieldsets: Any = self.fieldsets
+        optional = {name: (name,) for name in _STATE_COLUMNS}
+        state, *others = display.omit_empty_fields(obj, self.seen, optional)
+        if not may_change:
+            optional = {name: (name,) for name in _OPTIONAL_CONFIG_COLUMNS}
+            config_fieldsets = display.omit_empty_fields(obj, self.fixed, optional)
+        first, *rules = config_fieldsets
+        return (first, state, *rules, *others)
 
     def get_readonly_fields(
         self, request: HttpRequest, obj: Schedule | None = None
@@ -236,7 +256,11 @@ class ScheduleAdmin(ReadOnlyAdmin):
     @admin.display(description=gettext_lazy("state"))
     def state(self, schedule: Schedule) -> Any:
         """Show the label for Schedule.state."""
-        return display.get_schedule_state_label(schedule.state)
+        colours = {"active": Status.SUCCEEDED, "broken": Status.FAILED}
+        return display.render_status_badge(
+            colours.get(schedule.state, Status.CANCELLED),
+            display.get_schedule_state_label(schedule.state),
+        )
 
     # The capital "N" is deliberate. It lets translators translate this label separately
     # from the model field's name, "next tick".

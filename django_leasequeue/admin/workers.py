@@ -6,6 +6,8 @@ from django.contrib import admin
 from django.db import router
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
+from django.utils.html import escape
+from django.utils.safestring import mark_safe
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import db, time_formats
@@ -19,17 +21,29 @@ from django_leasequeue.admin.job_filters import ExactValueFilter
 from django_leasequeue.jobs.queues import worker_serves_queue
 from django_leasequeue.models import Job, Worker
 from django_leasequeue.models.worker import get_worker_state
+from django_leasequeue.monitoring import WorkerFigures
 from django_leasequeue.states import Status
 from django_leasequeue.thread_usage import ThreadUsage, format_thread_usage
 
 # Maximum number of running jobs listed on a worker's page.
 MAX_SHOWN_JOBS = 100
-QUEUES_FIELD = display.make_field_display(Worker, "queues", display.format_name_list)
 WORKER_STATE_LABELS = {
     "live": _("live"),
     "stalled": _("stalled"),
     "silent": _("dead or unreachable"),
 }
+
+
+def render_served_queues(worker: Worker | WorkerFigures) -> str:
+    """Render the queues that a worker serves, such as "* except exports"."""
+    queues = display.render_name_list(worker.queues)
+    if not worker.exclude:
+        return queues
+    params = {"queues": queues, "excluded": display.render_name_list(worker.exclude)}
+    return mark_safe(escape(_("%(queues)s except %(excluded)s")) % params)
+
+
+QUEUES_FIELD = display.make_row_display(Worker, "queues", render_served_queues)
 
 
 class WorkerStateFilter(admin.SimpleListFilter):
@@ -96,6 +110,7 @@ class WorkerAdmin(ReadOnlyAdmin):
         "host",
         "pid",
         "queues",
+        "exclude",
         "started_at",
         "last_seen_at",
         "stalled_at",
@@ -125,10 +140,18 @@ class WorkerAdmin(ReadOnlyAdmin):
         fieldset(
             _("Queues and tasks"),
             *display.make_field_displays(
-                Worker, display.render_json, "queues", "exclude", "tasks", "versions"
+                Worker, display.render_name_list, "queues", "exclude", "tasks"
             ),
+            display.make_field_display(Worker, "versions", display.render_json),
         ),
     )
+
+    def get_fieldsets(self, request: HttpRequest, obj: Worker | None = None) -> Any:
+        """Return the fieldsets, without the fields that are empty for this worker."""
+        if obj is None:
+            return self.fieldsets
+        optional = {name: (name,) for name in ("stalled_at", "exclude", "versions")}
+        return list(display.omit_empty_fields(obj, self.fieldsets, optional))
 
     def render_change_form(
         self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any
@@ -154,7 +177,7 @@ class WorkerAdmin(ReadOnlyAdmin):
                 (
                     display.render_link(urls.change_url(Job, pk), pk),
                     display.truncate_name(task),
-                    queue,
+                    display.truncate_name(queue),
                     display.render_age(since or now, now),
                 )
                 for pk, task, queue, since in jobs[:MAX_SHOWN_JOBS]
@@ -166,7 +189,9 @@ class WorkerAdmin(ReadOnlyAdmin):
         """Show whether the worker is live, is stuck ("stalled"), or has sent no
         heartbeat for a minute.
         """
-        return WORKER_STATE_LABELS[_get_state(worker)]
+        state = _get_state(worker)
+        colour = Status.SUCCEEDED if state == "live" else Status.FAILED
+        return display.render_status_badge(colour, WORKER_STATE_LABELS[state])
 
     @admin.display(description=_("busy threads"))
     def busy(self, worker: Any) -> str:

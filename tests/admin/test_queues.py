@@ -1,16 +1,29 @@
 """Tests for pausing and resuming queues in the admin."""
 
 import re
+from html import unescape
 
 import pytest
 from django.contrib import admin
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import Permission
+from django.utils.html import strip_tags
 
+from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Queue
 from django_leasequeue.tasks import registry
-from tests.admin.pages import QUEUES, field_text, page, page_queries
-from tests.support.factories import JobFactory
+from tests.admin.actions import grant_permissions
+from tests.admin.pages import (
+    JOBS,
+    QUEUES,
+    WORKERS,
+    field_text,
+    listed_ids,
+    page,
+    page_queries,
+    patch_monitoring_limits,
+)
+from tests.support.factories import JobFactory, make_worker
 
 
 def run_action(client, action, *names):
@@ -44,6 +57,7 @@ def test_list_and_detail_page(admin_client):
     for name in ("mail", "post"):
         Queue.objects.pause(name, by="ann", reason="The server is down.")
     Queue.objects.resume("post", by="bob")
+    make_worker(queues=["*"])
     html = page(admin_client, QUEUES)
     rows = [
         re.sub(r"<[^>]+>|\s+", " ", row).split()
@@ -51,12 +65,78 @@ def test_list_and_detail_page(admin_client):
     ]
     rows = [row for row in rows if row[0] in ("mail", "post")]
     assert [row[:2] for row in rows] == [["mail", "paused"], ["post", "open"]]
-    assert "ann" in rows[0] and "bob" not in rows[0] and "bob" in rows[1]
+    assert "ann," in rows[0] and "bob," not in rows[0] and "bob," in rows[1]
     html = page(admin_client, f"{QUEUES}mail/change/")
     assert field_text(html, "paused_by") == "ann"
     assert re.match(r"\d{4}-\d\d-\d\d ", field_text(html, "paused_at"))
-    assert field_text(html, "resumed_at") == "-"
+    assert "field-resumed_at" not in html
     assert '<input type="submit"' not in html
+
+
+def get_cells(client, queue):
+    """Return the HTML of each cell in a queue's row, by column."""
+    html = page(client, f"{QUEUES}?q={queue}")
+    return dict(re.findall(r'<td class="field-(\w+)">(.*?)</td>', html))
+
+
+def test_counts_link_to_their_jobs(admin_client):
+    ready, later, blocked, running = (
+        JobFactory(queue="mail", **values).pk
+        for values in (
+            {},
+            {"scheduled": True},
+            {"blocked": 1, "concurrency_key": "key"},
+            {"leased": True},
+        )
+    )
+    JobFactory(queue="other")
+    cells = get_cells(admin_client, "mail")
+    html = page(admin_client, f"{QUEUES}mail/change/")
+    for name, ids in {
+        "ready": [ready],
+        "waiting": [later, ready],
+        "blocked": [blocked],
+        "running": [running],
+    }.items():
+        assert strip_tags(cells[name]) == field_text(html, name) == str(len(ids))
+        url = unescape(re.search(r'href="(.*?)"', cells[name])[1])
+        assert listed_ids(admin_client, url.removeprefix(JOBS)) == ids
+
+
+def test_counts_are_bounded(admin_client, monkeypatch):
+    patch_monitoring_limits(monkeypatch, MAX_JOB_COUNT=2)
+    monkeypatch.setattr("django_leasequeue.admin.queue_rows.MAX_JOB_COUNT", 2)
+    JobFactory.create_batch(4, queue="mail")
+    assert strip_tags(get_cells(admin_client, "mail")["ready"]) == "2 or more"
+    few = len(page_queries(admin_client, QUEUES))
+    for number in range(20):
+        JobFactory(queue=f"mail {number}")
+    assert len(page_queries(admin_client, QUEUES)) == few
+
+
+def test_counts_require_view_job_permission(client, user):
+    grant_permissions(user, "view_queue")
+    JobFactory(queue="mail")
+    for url in (QUEUES, f"{QUEUES}mail/change/"):
+        assert "field-ready" not in page(client, url)
+    grant_permissions(user, "view_job")
+    for url in (QUEUES, f"{QUEUES}mail/change/"):
+        assert "field-ready" in page(client, url)
+
+
+@pytest.mark.parametrize("values", [{}, {"scheduled": True}])
+def test_queue_that_no_live_worker_serves_is_not_open(admin_client, values):
+    JobFactory(queue="exports", **values)
+    make_worker(name="picky", queues=["*"], exclude=["exports", "video"])
+    make_worker(name="dead", queues=["*"], last_seen_at=DatabaseNow(-3600))
+    dashboard = f"{JOBS}dashboard/"
+    for url in (f"{QUEUES}?q=exports", f"{QUEUES}exports/change/", dashboard):
+        html = page(admin_client, url)
+        assert ">no worker<" in html and ">open<" not in html
+    for url in (WORKERS, dashboard):
+        assert ">* except exports, video<" in page(admin_client, url)
+    make_worker(name="new", queues=["exports"])
+    assert strip_tags(get_cells(admin_client, "exports")["state"]) == "open"
 
 
 def test_pause_and_resume_actions(admin_client):
@@ -84,6 +164,7 @@ def test_queues_without_row_are_listed_and_can_be_paused(admin_client, settings)
     """Queues named by jobs, tasks or settings are listed; pausing them asks for a reason."""
     settings.LEASEQUEUE = {"QUEUES": {"of-setting": {}}}
     JobFactory(queue="of-job", succeeded=True)
+    make_worker(queues=["*"])
     for name in ("of-job", "of-setting", "default"):
         assert f'href="{QUEUES}{name}/change/"' in page(admin_client, QUEUES)
     assert field_text(page(admin_client, f"{QUEUES}of-job/change/"), "state") == "open"

@@ -1,13 +1,17 @@
 """Layout and accessibility: pages fit on a phone, and text has sufficient contrast."""
 
 import re
+import uuid
 
 import pytest
 
+from django_leasequeue.admin import base
+from django_leasequeue.models import Queue
 from tests.browser import shop
 from tests.browser.chrome import PHONE
 from tests.browser.pages import get_linked_paths
-from tests.support.factories import JobFactory
+from tests.support.factories import JobFactory, make_worker
+from tests.support.scheduling import create_schedule
 
 # For each of the package's elements that contains text, this script returns the class
 # name, the text colour, and the background colours behind it, nearest first.
@@ -22,6 +26,79 @@ for (const one of document.querySelectorAll('[class*=leasequeue-]')) {
 }
 return found;
 """
+# This script returns the box of each visible cell of the list, as [class name, left, right].
+GET_CELLS_SCRIPT = """
+return [...document.querySelectorAll('#result_list tbody :is(th, td)')]
+  .filter(one => one.checkVisibility())
+  .map(one => [one.classList[0], one.getBoundingClientRect()])
+  .map(([name, box]) => [name, box.left, box.right]);
+"""
+LONG_TASK = "integrations.webhooks.tasks.deliver_webhook_to_partner_endpoint"
+LONG_NAME = "billing_high_priority_customers_europe"
+
+
+def assert_columns_fit(visitor, min_widths):
+    """Assert that nothing scrolls sideways, and that the named columns are wide enough."""
+    assert visitor.run(
+        "return [document.documentElement, document.querySelector('.results')]"
+        ".every(one => one.scrollWidth <= one.clientWidth)"
+    )
+    widths = {name: right - left for name, left, right in visitor.run(GET_CELLS_SCRIPT)}
+    for name, min_width in min_widths.items():
+        assert widths[f"field-{name}"] >= min_width, name
+
+
+@pytest.mark.parametrize("language", ["en", "de"])
+def test_twelve_failed_jobs_fit_the_window(visitor, settings, monkeypatch, language):
+    settings.LANGUAGE_CODE = language
+    # A long list has a notice above it, which takes room too.
+    monkeypatch.setattr(base, "MAX_LISTED_JOBS", 15)
+    error = {"exception_class": "requests.ConnectionError", "message": "Refused. " * 30}
+    for number in range(16):
+        JobFactory(
+            pk=12_345_600 + number,
+            failed=True,
+            task=LONG_TASK,
+            queue=LONG_NAME,
+            args=[number, uuid.uuid4(), "text " * 40],
+            dedup_id=f"webhook:{uuid.uuid4()}",
+            errors=[error],
+            recoveries=number % 2,
+        )
+    visitor.set_viewport((1280, 900))
+    visitor.open("/admin/leasequeue/job/?status__exact=failed")
+    for selector in ("#nav-sidebar", "#changelist-filter", ".leasequeue-notice"):
+        assert visitor.all(selector)[0].is_displayed()
+    whole_rows = visitor.run(
+        "return [...document.querySelectorAll('#result_list tbody tr')]"
+        ".filter(one => one.getBoundingClientRect().bottom <= innerHeight).length"
+    )
+    assert whole_rows >= 12
+    assert_columns_fit(
+        visitor, {"task": 200, "short_arguments": 100, "timing": 400, "queue": 80}
+    )
+    # Only names and messages may end in an ellipsis.
+    assert visitor.run(
+        "return [...document.querySelectorAll('#result_list :is(thead th, time, .field-id,"
+        " .field-status, .field-age, .field-attempt_count)')]"
+        ".every(one => one.scrollWidth <= one.clientWidth + 1 || !one.clientWidth)"
+    )
+
+
+def test_lists_fit_a_phone_and_a_desktop(visitor, settings):
+    settings.LANGUAGE_CODE = "de"
+    Queue.objects.pause(LONG_NAME, by="ann", reason="The partner is down. " * 5)
+    make_worker(name="worker-7d9f8b6c5d-x2k4q:812:k3f9", exclude=["exports", "video"])
+    create_schedule(name=LONG_TASK)
+    for model, columns in {
+        "queue": ("name", "state", "ready", "waiting", "running", "last_change"),
+        "worker": ("name", "state", "last_seen", "queues"),
+        "schedule": ("name", "state", "expression_text", "next_firing"),
+    }.items():
+        visitor.open(f"/admin/leasequeue/{model}/")
+        for size in (PHONE, (1280, 900)):
+            visitor.set_viewport(size)
+            assert_columns_fit(visitor, dict.fromkeys(columns, 40))
 
 
 @pytest.mark.slow
