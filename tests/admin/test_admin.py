@@ -178,7 +178,7 @@ def test_worker_list_and_detail_page(admin_client):
     for text in ("host:7:abc", "mail, *", "2 minutes</time>", "2 hours</time>"):
         assert text in html
     html = page(admin_client, f"{WORKERS}{worker.pk}/change/")
-    assert field_text(html, "tasks") == "[ &quot;tests.tasks.add&quot; ]"
+    assert field_text(html, "tasks") == "tests.tasks.add"
     assert field_text(html, "pid") == "7"
 
 

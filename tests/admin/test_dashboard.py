@@ -15,7 +15,7 @@ from django.urls import path
 from django.utils.html import strip_tags
 
 from django_leasequeue import monitoring
-from django_leasequeue.admin import JobAdmin, dashboard
+from django_leasequeue.admin import JobAdmin, dashboard, queue_rows
 from django_leasequeue.db import DatabaseNow, database_now
 from django_leasequeue.models import Job, Queue, RunCount, Schedule, Tally
 from django_leasequeue.monitoring import current, run_counts
@@ -320,7 +320,8 @@ def test_truncated_tables_show_omitted_count(admin_client, monkeypatch):
     for name in ("WORKERS", "SCHEDULES", "FAILING_TASKS"):
         monkeypatch.setattr(dashboard, f"MAX_SHOWN_{name}", 1)
     monkeypatch.setattr(current, "MAX_JOB_COUNT", 2)
-    monkeypatch.setattr(dashboard, "MAX_JOB_COUNT", 2)
+    for module in (dashboard, queue_rows):
+        monkeypatch.setattr(module, "MAX_JOB_COUNT", 2)
     for name in ("a", "b", "c"):
         JobFactory.create_batch(3, queue=name)
         JobFactory(queue=name, failed=True)
