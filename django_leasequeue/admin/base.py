@@ -22,6 +22,7 @@ from django.http import HttpRequest
 from django.urls import URLPattern, reverse
 from django.utils.functional import cached_property
 from django.utils.safestring import SafeData, mark_safe
+from django.utils.text import capfirst
 
 from django_leasequeue.admin.bidi_responses import escape_bidi_in_responses
 from django_leasequeue.bidi import escape_bidi_controls, has_bidi_controls
@@ -167,6 +168,9 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
                 "Could not load the list of %s.", self.opts.verbose_name_plural
             )
             raise IncorrectLookupParameters from error
+        if not changelist.is_popup:
+            # Django's "Select … to view" would leave no room for the links beside it.
+            changelist.title = capfirst(self.opts.verbose_name_plural)
         return changelist
 
     def get_page_context(
