@@ -16,14 +16,13 @@ from django_leasequeue.monitoring.current import (
     running,
     workers,
 )
+from django_leasequeue.monitoring.dashboard_data import Overview, overview
 from django_leasequeue.monitoring.failure_counts import failures
 from django_leasequeue.monitoring.health import (
     Health,
     Limits,
-    Overview,
     Problem,
     health,
-    overview,
 )
 from django_leasequeue.monitoring.trends import Bar, Failures, History, LastFailure
 

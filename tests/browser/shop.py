@@ -240,6 +240,18 @@ def _build_failed_job(rng, seconds_ago, number):
             "at": (began + timedelta(seconds=after + 1)).isoformat(),
             "started_at": (began + timedelta(seconds=after)).isoformat(),
             "worker": WORKERS[attempt - 1],
+            "log": [
+                {
+                    "at": (began + timedelta(seconds=after + delay)).isoformat(),
+                    "level": level,
+                    "logger": "shop.reports",
+                    "message": message,
+                }
+                for delay, level, message in (
+                    (0.2, "INFO", "Read 412 orders."),
+                    (0.9, "WARNING", "The bank has published no rates for today."),
+                )
+            ],
         }
         for attempt, after in ((1, 0), (2, 29), (3, 89))
     ]

@@ -173,6 +173,17 @@ def test_uninterruptible_task_is_killed_and_worker_continues(
     assert row(job)["claims"] == 1
 
 
+@pytest.mark.slow
+def test_killed_coroutine_leaves_its_stack_and_log(worker_process, announcement):
+    job = timeout_tasks.ignore_cancellation.dispatch(announcement.path).job
+    worker_process(settings={**SETTINGS, "LOG_RECORDS": 5})
+    announcement.wait()
+    [error] = assert_timed_out(job)["errors"]
+    assert "its process was killed" in error["message"]
+    assert "in ignore_cancellation\n    await asyncio.Event()" in error["traceback"]
+    assert error["log"][0]["message"] == "Ignoring the cancellation."
+
+
 def test_timeout_set_at_dispatch_is_enforced_by_a_kill(supervise, announcement):
     """The task itself declares no timeout, and blocks in C code."""
     limited = tasks.announce_then_wait.using(timeout=timeout_tasks.TIMEOUT_SECONDS)

@@ -7,6 +7,7 @@ imports are done.
 import asyncio
 import contextlib
 import ctypes
+import logging
 import os
 import signal
 import threading
@@ -109,6 +110,7 @@ def wait_for_a_thread(path):
 
 @task(timeout=TIMEOUT_SECONDS)
 async def ignore_cancellation(path):
+    logging.getLogger(__name__).warning("Ignoring the cancellation.")
     _announce_start(path)
     while True:
         with contextlib.suppress(asyncio.CancelledError):
