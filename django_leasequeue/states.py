@@ -1,6 +1,6 @@
-"""Job statuses, the reasons why a job can be blocked, and the valid status transitions."""
+"""Job statuses and their transitions, and why a job can be blocked or have no stack."""
 
-from enum import IntEnum
+from enum import IntEnum, StrEnum
 
 from django.db import models
 from django.utils.translation import gettext_lazy as _
@@ -95,3 +95,18 @@ STATUS_TRANSITIONS = {
     "prune": (FINAL, set()),
     "remove": ({Status.PENDING, *FINAL}, set()),
 }
+
+
+class StackProblem(StrEnum):
+    """The reasons why a job's stack is unavailable."""
+
+    JOB_NOT_FOUND = "gone"
+    NOT_RUNNING = "not_running"
+    DATABASE_LOCKED = "database_locked"
+    REQUEST_EXPIRED = "request_expired"
+    NOT_STARTED = "not_started"
+    RUN_ENDED = "run_ended"
+    OLD_RELEASE = "old_release"
+    PROCESS_SUSPENDED = "process_suspended"
+    PROCESS_BLOCKED = "process_blocked"
+    NO_REPLY = "no_reply"

@@ -67,6 +67,7 @@ def get_page_urls() -> dict[str, str]:
     for status in ("succeeded", "failed", "pending", "running"):
         job = Job.objects.filter(status=status, pk__gt=first.pk + 3).first()
         urls[f"job: {status}"] = f"{_ADMIN_URL}job/{job.pk}/change/"
+    urls["job: stack"] = f"{_ADMIN_URL}job/{job.pk}/stack/"
     return urls | {
         "start a task": f"{_ADMIN_URL}job/dispatch/",
         "tasks: day": f"{_ADMIN_URL}job/tasks/",

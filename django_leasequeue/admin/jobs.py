@@ -45,6 +45,7 @@ from django_leasequeue.admin.job_page import (
     steps,
     timeline,
 )
+from django_leasequeue.admin.stack_page import StackPageAdmin
 from django_leasequeue.admin.task_pages import TaskPagesAdmin
 from django_leasequeue.models import Job
 from django_leasequeue.states import AWAITING_GROUP_STATES
@@ -97,7 +98,12 @@ TIMEOUT_FIELD = display.make_row_display(Job, "timeout", format_timeout)
 
 
 class JobAdmin(
-    DashboardAdmin, TaskPagesAdmin, GroupPageAdmin, DispatchPageAdmin, JobActionsAdmin
+    DashboardAdmin,
+    TaskPagesAdmin,
+    GroupPageAdmin,
+    DispatchPageAdmin,
+    StackPageAdmin,
+    JobActionsAdmin,
 ):
     """The admin for jobs. Jobs are changed only through actions, never through a model form."""
 

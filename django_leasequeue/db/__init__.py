@@ -131,6 +131,7 @@ from django_leasequeue.db.transactions import (
     atomic_with_lock_timeout,
     get_callback_name,
     insert_on_commit_callback,
+    limit_busy_timeout,
     on_commit,
     with_lock_timeout,
 )

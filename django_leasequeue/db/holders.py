@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import contextlib
 import random
 import time
-from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from django.db import Error
-from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import QuerySet
 
 from django_leasequeue import clock
 from django_leasequeue.db.errors import is_lock_timeout, is_transient
 from django_leasequeue.db.inserts import instance_from_values
 from django_leasequeue.db.statements import get_job_statements
+from django_leasequeue.db.transactions import limit_busy_timeout
 from django_leasequeue.private_api.querysets import get_select_columns
 
 if TYPE_CHECKING:
@@ -65,7 +63,7 @@ def record_skipped_duplicate(rows: QuerySet[Job], pk: int, seconds: float) -> bo
     deadline = clock.now() + seconds
     pause = 0.001
     while True:
-        with _without_busy_timeout(connection):
+        with limit_busy_timeout(connection, 0):
             try:
                 updated = (
                     statements.execute(
@@ -86,19 +84,3 @@ def record_skipped_duplicate(rows: QuerySet[Job], pk: int, seconds: float) -> bo
             return False
         time.sleep(random.uniform(pause / 2, pause))
         pause = min(pause * 2, 0.02)
-
-
-@contextlib.contextmanager
-def _without_busy_timeout(connection: BaseDatabaseWrapper) -> Iterator[None]:
-    """Make SQLite raise an error immediately, instead of waiting, if the database is locked."""
-    if connection.vendor != "sqlite":
-        yield
-        return
-    with connection.cursor() as cursor:
-        cursor.execute("PRAGMA busy_timeout")
-        (previous_timeout,) = cursor.fetchone()
-        try:
-            cursor.execute("PRAGMA busy_timeout = 0")
-            yield
-        finally:
-            cursor.execute(f"PRAGMA busy_timeout = {previous_timeout}")

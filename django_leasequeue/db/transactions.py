@@ -257,6 +257,24 @@ def atomic_with_lock_timeout(using: str, seconds: float) -> Iterator[None]:
                 )
 
 
+@contextmanager
+def limit_busy_timeout(
+    connection: BaseDatabaseWrapper, seconds: float
+) -> Iterator[None]:
+    """Make SQLite wait `seconds` for a locked database in the block. Elsewhere, do nothing."""
+    if connection.vendor != "sqlite":
+        yield
+        return
+    with connection.cursor() as cursor:
+        cursor.execute("PRAGMA busy_timeout")
+        (previous_timeout,) = cursor.fetchone()
+        try:
+            cursor.execute(f"PRAGMA busy_timeout = {int(seconds * 1000)}")
+            yield
+        finally:
+            cursor.execute(f"PRAGMA busy_timeout = {previous_timeout}")
+
+
 def with_lock_timeout(rows: QuerySet[M], seconds: float) -> QuerySet[M]:
     """Return a queryset whose update() waits at most `seconds` for a lock on PostgreSQL.
 

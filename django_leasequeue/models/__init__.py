@@ -12,6 +12,7 @@ from django_leasequeue.models.job import Dependency, GroupWait, Job, Slots, Step
 from django_leasequeue.models.line import WaitingJob, WaitingLine
 from django_leasequeue.models.queue import Queue
 from django_leasequeue.models.schedule import Schedule
+from django_leasequeue.models.stack_request import StackRequest
 from django_leasequeue.models.submission import Submission
 from django_leasequeue.models.worker import Duty, RunCount, Tally, Worker
 
@@ -24,6 +25,7 @@ __all__ = [
     "RunCount",
     "Schedule",
     "Slots",
+    "StackRequest",
     "Step",
     "Submission",
     "Tally",

@@ -45,6 +45,7 @@ from django_leasequeue.worker.child import watchdog
 from django_leasequeue.worker.child.claimer import JobSource
 from django_leasequeue.worker.child.loop import WorkerLoop
 from django_leasequeue.worker.child.runs import HeldRuns
+from django_leasequeue.worker.child.stack_replies import reply_in_thread
 from django_leasequeue.worker.database_outage import IN_TRANSACTION_ERROR_MESSAGE
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.liveness import get_active_watches
@@ -246,6 +247,12 @@ class InProcessWorker:
 
     def on_cancel_requested(self, child: None, token: UUID, ids: set[int]) -> None:
         self._held_runs.notify_cancel_requested(token, ids)
+
+    def on_stack_requested(
+        self, child: None, token: UUID, job_id: int, request_id: int
+    ) -> None:
+        send = partial(self._lease_keeper.add_stack_reply, request_id)
+        reply_in_thread(self._held_runs.get_run(token, job_id), send)
 
 
 class OneJobWorker(InProcessWorker):

@@ -419,6 +419,8 @@ class PipeReceiver:
 # Seconds to wait when the pipe is full. That only happens if the supervisor isn't
 # reading, in which case it isn't renewing leases either.
 _SEND_TIMEOUT_SECONDS = 1.0
+# A stack is sent by a thread of its own, which can afford to wait longer.
+_STACK_SEND_TIMEOUT_SECONDS = 30.0
 
 
 class PipeToSupervisor:
@@ -523,7 +525,14 @@ class PipeToSupervisor:
         """Report this child's worker name and registered tasks, before its first claim."""
         self._sender.send({"do": "tasks", "names": tasks})
         # Wait for space, since the list of task names may have filled the pipe.
-        self._sender.send({"do": "ready", "name": name}, _SEND_TIMEOUT_SECONDS)
+        self._sender.send(
+            {"do": "ready", "name": name, "stacks": True}, _SEND_TIMEOUT_SECONDS
+        )
+
+    def report_stack(self, request_id: int, reply: dict[str, Any]) -> None:
+        """Send the reply to a request for a job's stack. It may be larger than the pipe."""
+        message = {"do": "stack", "request": request_id, "reply": reply}
+        self._sender.send(message, _STACK_SEND_TIMEOUT_SECONDS)
 
     def report_source_file_changed(self, path: str) -> None:
         """Report that a source file of the project has changed."""

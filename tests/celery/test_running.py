@@ -17,8 +17,11 @@ from django_leasequeue import Cancel, Retry, Snooze
 from django_leasequeue.contrib.celery import worker_signals
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs, simulate_crash, simulate_lost_lease
+from django_leasequeue.worker.run.stacks import format_run_stack
 from tests.celery.helpers import get_job, get_statuses, run_all
 from tests.celery.shop.tasks import add, echo, fail, retry_until
+from tests.support.executor import ExecutorHarness
+from tests.tasks import announce_then_wait
 
 pytestmark = pytest.mark.django_db
 
@@ -468,3 +471,21 @@ def test_failed_job_stores_the_records_of_the_task_logger(celery_task, settings)
     run_all()
     [record] = Job.objects.get().errors[-1]["log"]
     assert record["message"] == "The disk is almost full."
+
+
+@pytest.mark.django_db(transaction=True)
+def test_stack_of_a_running_task_ends_in_its_code(celery_task, announcement):
+    @celery_task()
+    def hang():
+        announce_then_wait(announcement.path)
+
+    hang.delay()
+    harness = ExecutorHarness()
+    [job] = harness.start_all()
+    announcement.wait()
+    stack = format_run_stack(job)
+    announcement.release()
+    assert harness.wait_for_outcome(job) == "succeeded"
+    harness.executor.close(60, 0)
+    assert "in hang\n    announce_then_wait(announcement.path)" in stack
+    assert "django_leasequeue/worker/" not in stack

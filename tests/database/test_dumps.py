@@ -14,6 +14,7 @@ from django_leasequeue.models import (
     GroupWait,
     Queue,
     Slots,
+    StackRequest,
     Step,
     Submission,
     Tally,
@@ -52,6 +53,9 @@ def create_rows():
     )
     WaitingJob.objects.create(line=1, job=job.pk, rank=0, due=1, limit=1, awaits=1)
     Submission.objects.create(pk=uuid4(), job=job.pk, created_at=now)
+    StackRequest.objects.create(
+        job_id=job.pk, token=uuid4(), worker="w", requested_at=now, reply={"a": 1}
+    )
     Tally.objects.create(minute=now)
     Queue.objects.pause("mail", by="ann")
     make_worker()

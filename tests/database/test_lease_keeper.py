@@ -42,6 +42,9 @@ class RecordedEvents:
     def on_cancel_requested(self, child, token, ids):
         self.entries.append(("cancelled", child, token, ids))
 
+    def on_stack_requested(self, child, token, job_id, request_id):
+        self.entries.append(("stack", child, token, job_id, request_id))
+
     def on_killed_run_stored(self, child, killed):
         self.entries.append(("settled", child, killed.job_id))
 
@@ -351,7 +354,8 @@ def test_lease_counts_from_before_renewal_was_sent(monkeypatch):
     """The database may have renewed the lease at that moment, however late it responds."""
     now, reported = [1000.0], []
     events = SimpleNamespace(
-        on_leases_renewed=lambda child, token, ids, at: reported.append(at)
+        on_stack_requested=None,
+        on_leases_renewed=lambda child, token, ids, at: reported.append(at),
     )
     job, leases = JobFactory(leased=True), LeaseTable(300)
     leases.register_claim_token(job.processing_token, "child")

@@ -13,6 +13,7 @@ from django_leasequeue.management import (
     group_reports,
     job_dispatch,
     schedule_actions,
+    stack_report,
     stats_report,
     worker_report,
 )
@@ -60,6 +61,9 @@ SUBCOMMANDS = {
     ),
     "why": Subcommand(
         reports.WHY_HELP, reports.add_single_job_arguments, reports.explain_job
+    ),
+    "stack": Subcommand(
+        stack_report.HELP, stack_report.add_arguments, stack_report.show_stack
     ),
     "dispatch": Subcommand(
         job_dispatch.HELP, job_dispatch.add_arguments, job_dispatch.run

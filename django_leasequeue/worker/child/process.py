@@ -16,12 +16,14 @@ import faulthandler
 import gc
 import signal
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import TYPE_CHECKING, Protocol
 from uuid import UUID
 
 from django_leasequeue.worker import liveness, log, output
 from django_leasequeue.worker.child.autoreload import FileWatcher
 from django_leasequeue.worker.child.runs import HeldRuns, KilledRun
+from django_leasequeue.worker.child.stack_replies import reply_in_thread
 from django_leasequeue.worker.child.thread_pool import ThreadPool, TooManyThreads
 from django_leasequeue.worker.messages import (
     Message,
@@ -225,14 +227,18 @@ def _read_control_messages(
     """Handle the supervisor's messages, and stop the child when the pipe closes."""
     for message in control:
         with liveness.ThreadWatch():
-            _handle_control_message(message, stop, held_runs, wakeup)
+            _handle_control_message(message, link, stop, held_runs, wakeup)
     link.are_jobs_released_on_exit = False
     log.logger.warning("The supervisor is gone, so this child is stopping.")
     stop.request(StopLevel.GRACEFUL, "the supervisor is gone")
 
 
 def _handle_control_message(
-    message: Message, stop: StopState, held_runs: HeldRuns, wakeup: Wakeup
+    message: Message,
+    link: PipeToSupervisor,
+    stop: StopState,
+    held_runs: HeldRuns,
+    wakeup: Wakeup,
 ) -> None:
     match message:
         case {"do": "stop", "why": why}:
@@ -250,6 +256,9 @@ def _handle_control_message(
             held_runs.notify_cancel_requested(UUID(token), ids)
         case {"do": "lost", "token": token, "ids": ids, "why": why}:
             held_runs.notify_lease_lost(UUID(token), ids, why)
+        case {"do": "stack", "token": token, "id": job_id, "request": request_id}:
+            run = held_runs.get_run(UUID(token), job_id)
+            reply_in_thread(run, partial(link.report_stack, request_id))
 
 
 def wait_for_code_change(

@@ -218,6 +218,10 @@ class HeldRuns:
         tokens = self._runs_by_token.copy().values()
         return [run for held in tokens for run in held.copy().values()]
 
+    def get_run(self, token: UUID, job_id: int) -> Run | None:
+        """Return a job's run, or None if this process no longer holds it."""
+        return next(iter(self._get_runs(token, [job_id])), None)
+
     def record_lease_renewal(self, token: UUID, ids: Iterable[int], at: float) -> None:
         """Record that the leases of the jobs in `ids` were renewed at the time `at`."""
         for run in self._get_runs(token, ids):

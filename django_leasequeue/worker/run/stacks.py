@@ -261,7 +261,7 @@ def _inspect_awaitable(awaitable: Any) -> tuple[FrameType | None, bool, Any]:
 
 
 def _get_task_context(task: asyncio.Task[Any]) -> Context:
-    if sys.version_info >= (3, 12):
+    if hasattr(task, "get_context"):  # Python 3.12 and later.
         return task.get_context()
     contexts = (item for item in gc.get_referents(task) if isinstance(item, Context))
     return next(contexts, Context())

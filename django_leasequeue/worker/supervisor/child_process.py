@@ -58,6 +58,8 @@ class ChildProcess:
         self.started_at = clock.now()
         # The worker name that the child stores in job rows. None until the child is ready.
         self.worker_name: str | None = None
+        # False until the child is ready, and if it runs an older release.
+        self.can_report_stacks = False
         # The names of the registered tasks that the child has reported so far.
         self.task_names: list[str] = []
         # The child's latest report of its busy threads. Earlier releases send none.

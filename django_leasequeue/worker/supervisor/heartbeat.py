@@ -189,9 +189,9 @@ class Heartbeat:
                 "python": platform.python_version(),
                 "django": django.get_version(),
                 "django_leasequeue": _get_package_version(),
-                # This tells other workers that this release supports the Declaration
-                # table, in which schedules are recorded.
-                "protocol": 1,
+                # Since 1, a worker records its schedules in the Declaration table. Since
+                # 2, it replies to a StackRequest.
+                "protocol": 2,
             },
         }
 

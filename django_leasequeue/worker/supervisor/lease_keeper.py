@@ -5,8 +5,8 @@ lease has passed. During a database outage, renewals are retried frequently. If 
 expires meanwhile, the process that runs the job notices by itself.
 
 This is the supervisor's only long-lived thread that uses the database, so it also
-releases the jobs of exited children, polls for cancel requests and writes heartbeats.
-With `--in-process`, it runs in the same process as the jobs.
+releases the jobs of exited children, polls for cancel and stack requests, and writes
+heartbeats. With `--in-process`, it runs in the same process as the jobs.
 """
 
 from collections import defaultdict
@@ -29,6 +29,7 @@ from django_leasequeue.worker.supervisor.heartbeat import Heartbeat
 from django_leasequeue.worker.supervisor.killed_runs import TimedOutRun
 from django_leasequeue.worker.supervisor.lease_table import HeldClaim, LeaseTable
 from django_leasequeue.worker.supervisor.orphaned_jobs import OrphanedJobs
+from django_leasequeue.worker.supervisor.stack_relay import StackRelay
 from django_leasequeue.worker.threads import create_essential_thread
 
 # Maximum seconds to sleep at a time. A sleep doesn't advance while the machine is
@@ -58,6 +59,11 @@ class LeaseKeeperListener(Protocol):
 
     def on_cancel_requested(self, child: Any, token: UUID, ids: set[int]) -> None:
         """Called when someone has asked to cancel the jobs in `ids`, repeatedly until they end."""
+
+    def on_stack_requested(
+        self, child: Any, token: UUID, job_id: int, request_id: int
+    ) -> None:
+        """Called when someone has asked for a job's stack. Reply with add_stack_reply()."""
 
     def on_killed_run_stored(self, child: Any, killed: KilledRun) -> None:
         """Called after storing the outcome of a timed-out job whose child process was killed."""
@@ -92,6 +98,8 @@ class LeaseKeeper:
         self._heartbeat_retry = DatabaseRetry(
             "record this worker's heartbeat", database
         )
+        self._stack_relay = StackRelay(database, leases, listener.on_stack_requested)
+        self._stack_retry = DatabaseRetry("handle requests for stacks", database)
         self._wakeup = Wakeup()
         # The `clock.now()` time at which to retry after a failed renewal.
         self._renewal_retry_at = 0.0
@@ -116,6 +124,11 @@ class LeaseKeeper:
     ) -> None:
         """Start renewing the leases of claimed jobs. See LeaseTable.add_jobs()."""
         self._lease_table.add_jobs(token, terms)
+        self._wakeup.wake()
+
+    def add_stack_reply(self, request_id: int, reply: dict[str, Any]) -> None:
+        """Schedule the storing of the reply to a request for a job's stack."""
+        self._stack_relay.add_reply(request_id, reply)
         self._wakeup.wake()
 
     def release_jobs(
@@ -199,6 +212,10 @@ class LeaseKeeper:
             ):
                 with self._heartbeat_retry, self._statement_timeout:
                     self._heartbeat.write_heartbeat_if_due()
+            # This needs no wakeup of its own, since the poll for cancel requests has one.
+            if self._stack_relay.has_due_work:
+                with self._stack_retry, self._statement_timeout:
+                    self._stack_relay.do_due_work()
         for orphans in list(self._orphaned_jobs):
             if orphans.are_all_released or orphans.leases_have_expired:
                 self._orphaned_jobs.remove(orphans)

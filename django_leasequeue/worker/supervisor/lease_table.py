@@ -9,6 +9,7 @@ None.
 import threading
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from math import inf
 from typing import Any
 from uuid import UUID
 
@@ -53,6 +54,8 @@ class HeldClaim:
     next_renewal_at: float
     # The leases by job id, or None until the child has reported the claim's result.
     leases_by_job_id: dict[int, JobLease] | None = None
+    # When the claim's jobs were added to the table.
+    claimed_at: float = inf
 
 
 class LeaseTable:
@@ -95,6 +98,7 @@ class LeaseTable:
             if claim is None:
                 return
             leases = claim.leases_by_job_id = claim.leases_by_job_id or {}
+            claim.claimed_at = clock.now()
             for values, ids in terms.items():
                 leases.update((job_id, JobLease(*values)) for job_id in ids)
                 lease, _, renewed_at = values
@@ -130,16 +134,16 @@ class LeaseTable:
 
     # Methods that query the held jobs.
 
-    def get_children_by_token(self) -> dict[UUID, Any]:
+    def get_children_by_token(self, claimed_before: float = inf) -> dict[UUID, Any]:
         """Return a dict that maps each claim token to the child process that claimed with it.
 
-        Tokens without any known jobs are left out.
+        Tokens without any known jobs are left out, as are claims after `claimed_before`.
         """
         with self._lock:
             return {
                 claim.token: claim.child
                 for claim in self._claims_by_token.values()
-                if claim.leases_by_job_id
+                if claim.leases_by_job_id and claim.claimed_at <= claimed_before
             }
 
     def get_held_jobs(self) -> set[tuple[UUID, int]]:

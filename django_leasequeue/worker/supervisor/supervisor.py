@@ -24,6 +24,7 @@ from uuid import UUID
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs.queues import shortest_lease
+from django_leasequeue.states import StackProblem
 from django_leasequeue.thread_usage import ThreadUsage
 from django_leasequeue.worker.child.runs import KilledRun
 from django_leasequeue.worker.child.watchdog import get_stall_check_interval, log_stall
@@ -541,6 +542,8 @@ class Supervisor:
                 child.has_finished_any_job = True
                 self._lease_table.remove_jobs(UUID(token), ids)
                 self._count_finished_jobs(slot, outcome_label, len(ids))
+            case {"do": "stack", "request": request_id, "reply": reply}:
+                self._lease_keeper.add_stack_reply(request_id, reply)
             case {"do": "idle"}:
                 child.is_idle = True
             case {"do": "usage", "counts": counts}:
@@ -549,6 +552,7 @@ class Supervisor:
                 child.task_names += names
             case {"do": "ready", "name": name}:
                 child.worker_name = name
+                child.can_report_stacks = message.get("stacks", False)
                 self._heartbeat.register(
                     name, child.pid, child.task_names, lambda: child.usage
                 )
@@ -596,6 +600,22 @@ class Supervisor:
         self, child: ChildProcess, token: UUID, ids: set[int]
     ) -> None:
         child.send({"do": "cancel", "token": token.hex, "ids": list(ids)})
+
+    def on_stack_requested(
+        self, child: ChildProcess, token: UUID, job_id: int, request_id: int
+    ) -> None:
+        if not child.can_report_stacks:
+            self._lease_keeper.add_stack_reply(
+                request_id, {"problem": StackProblem.OLD_RELEASE}
+            )
+        elif child.is_suspended():
+            self._lease_keeper.add_stack_reply(
+                request_id, {"problem": StackProblem.PROCESS_SUSPENDED}
+            )
+        else:
+            child.send(
+                {"do": "stack", "token": token.hex, "id": job_id, "request": request_id}
+            )
 
     def on_killed_run_stored(self, child: ChildProcess, killed: KilledRun) -> None:
         self._call_in_main_loop(partial(self._record_killed_run, child, killed))
