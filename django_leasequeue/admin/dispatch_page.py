@@ -141,16 +141,15 @@ class DispatchPageAdmin(ReadOnlyAdmin):
         """Dispatch the task unless this form has already done so, and redirect to the job."""
         using, token = router.db_for_write(Job), form.cleaned_data["token"]
         submission = Submission.objects.using(using).filter(pk=token)
-        with transaction.atomic(using=using):
+        jobs = Job.objects.using(using)
+        with db.write_transaction(jobs):
             if not _record_submission(using, token):
                 text = _("This form was already sent. It did not start the task again.")
                 self.message_user(request, text, messages.INFO)
                 pk = submission.values_list("job", flat=True).first()
                 return self._redirect_to_job(using, pk)
             with dispatched_by(get_admin_user_label(request)):
-                job, outcome = task.dispatch(
-                    Job.objects.using(using), form.args, form.kwargs, form.options
-                )
+                job, outcome = task.dispatch(jobs, form.args, form.kwargs, form.options)
             # A backend of django.tasks may store its jobs in a database that the admin
             # doesn't show. Their ids would lead to other jobs here.
             pk = job.pk if job._state.db in (using, None) else None

@@ -64,7 +64,9 @@ class ManualTask:
         function = self._function
         while isinstance(function, partial):
             function = function.func
-        return " ".join((inspect.getdoc(function) or "").partition("\n\n")[0].split())
+        # inspect.getdoc() would fall back to the docstring of a base class's method.
+        docstring = inspect.cleandoc(function.__doc__ or "")
+        return " ".join(docstring.partition("\n\n")[0].split())
 
     @property
     def scalar_classes(self) -> tuple[type, ...]:
@@ -102,7 +104,8 @@ class ManualTask:
             except Exception as error:
                 # Eager mode raises the exception of a job that was dispatched and failed.
                 if (pk := getattr(error, "leasequeue_job_id", None)) is not None:
-                    removed = jobs.model(pk=pk, task=self.name)
+                    queue = options.get("queue", self.options.queue)
+                    removed = jobs.model(pk=pk, task=self.name, queue=queue)
                     return jobs.filter(pk=pk).first() or removed, DispatchOutcome.ADDED
                 message = self._describe_error(error, args, kwargs)
             # Raise outside the except block, since the original error may quote a secret.

@@ -41,6 +41,21 @@ def test_form_has_the_signature_of_the_celery_task(admin_client, celery_task):
     assert lookup.AsyncResult(job.group.removeprefix("celery:")).get() == [7, 1]
 
 
+def test_task_without_a_docstring_has_no_summary(admin_client, celery_task):
+    @celery_task(name="silent", bind=True)
+    def run(self):
+        pass
+
+    registration.register("silent")
+    assert admin_client.get(f"{DISPATCH}?task=silent").context["summary"] == ""
+
+
+def test_eager_task_that_fails_keeps_its_job(settings):
+    settings.LEASEQUEUE = settings.LEASEQUEUE | {"IMMEDIATE": "eager"}
+    dispatch(ADD, "--args", '[1, "a"]')
+    assert Job.objects.get().status == "failed"
+
+
 def test_routes_and_signals_apply(configure, receive):
     configure(task_routes={ADD: {"queue": "sums"}})
     published = receive(signals.after_task_publish)

@@ -101,6 +101,16 @@ def test_warns_if_the_job_cannot_start(dispatch):
     )
 
 
+@pytest.mark.parametrize("function", [lambda: None, lambda: 1 / 0])
+def test_eager_job_that_is_removed_at_once(dispatch, settings, function):
+    settings.LEASEQUEUE = {"IMMEDIATE": "eager"}
+    retention = {"succeeded": 0, "failed": 0}
+    with temporary_task(function, name="brief", retention=retention):
+        output = dispatch("brief", "--queue", "mail", "--json")
+    assert (output.code, output.json["queue"]) == (0, "mail")
+    assert not Job.objects.exists()
+
+
 def test_errors_quote_no_redacted_value(dispatch):
     def connect(account, token=SECRET, region="north"):
         pass
