@@ -37,7 +37,7 @@ def history_as_dict(history: TaskHistory, limit: int | None) -> dict[str, Any]:
         "previous_start": history.previous_start,
         "first_counted_at": history.first_counted_at,
         "complete": history.is_complete,
-        "tasks": [task.as_dict() for task in tasks],
+        "tasks": [_task_as_dict(history, task) for task in tasks],
         "more_tasks": len(history.tasks) - len(tasks),
     }
 
@@ -83,6 +83,15 @@ def warn_about_misspelt_task(context: CommandContext, history: TaskHistory) -> N
             registry.resolve(name)
         except UnknownTask as error:
             context.stderr.write_text(str(error))
+
+
+def _task_as_dict(history: TaskHistory, task: TaskComparison) -> dict[str, Any]:
+    values = task.as_dict()
+    for name, rate in zip(
+        ("current", "previous"), history.get_hourly_rates(task), strict=True
+    ):
+        values[name]["runs_per_hour"] = rate
+    return values
 
 
 def _build_table_row(task: TaskComparison) -> tuple[Any, ...]:

@@ -5,6 +5,7 @@ import itertools
 from django_leasequeue.models import Job, Queue, Schedule
 from tests.admin.pages import create_step
 from tests.support.factories import JobFactory, make_worker
+from tests.support.run_counts import report_runs
 from tests.support.scheduling import create_schedule
 
 SCRIPT = "<script>window.ran = 1</script>"
@@ -51,6 +52,8 @@ def create_rows(text=MARKUP):
         if job.claims:
             create_step(job, name=text, result=text, worker=text)
     make_worker(name=text, host=text, queues=[text], tasks=[text])
+    for hours_ago in (0, 30):
+        report_runs(long_text, [1 + hours_ago] * 5, hours_ago=hours_ago, queue=text)
     make_worker(name="lost:7:abc")
     for name in (text, "mail"):
         Queue.objects.pause(name, by=text, reason=text)

@@ -84,6 +84,8 @@ def test_short_history_is_noted_and_rates_cover_only_the_counted_time():
     history = read_task_history("default", DAY)
     assert (history.now - history.first_counted_at) // HOUR == 4
     assert history.get_hourly_rates(history.tasks[0]) == [pytest.approx(10, 0.1), None]
+    [task] = json.loads(stats("--json"))["times"]["tasks"]
+    assert task["current"]["runs_per_hour"] == pytest.approx(10, 0.1)
     assert "the periods are not fully covered" in stats()
     report_runs("t", [1], hours_ago=70)
     merge()
