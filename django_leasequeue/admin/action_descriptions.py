@@ -1,4 +1,4 @@
-"""Labels and messages of the six admin actions on jobs.
+"""Labels and messages of the admin actions on jobs.
 
 `jobs.actions` defines the parts that are shared with `manage.py jobs`.
 `admin.job_actions` asks for confirmation and runs the actions.
@@ -61,12 +61,7 @@ class JobAction:
 
     def apply(self, jobs: Any, **options: Any) -> JobIdsByOutcome:
         """Apply the action to a queryset of jobs and return the job ids by outcome."""
-        result = getattr(jobs, self.action.method_name)(**options)
-        return {
-            outcome: ids if isinstance(ids, dict) else dict.fromkeys(ids)
-            for outcome, ids in result._asdict().items()
-            if ids
-        }
+        return get_ids_by_outcome(getattr(jobs, self.action.method_name)(**options))
 
     def get_log_message(self, outcome: str) -> str:
         """Return the admin log message for an outcome, such as "cancelled".
@@ -78,6 +73,15 @@ class JobAction:
             if outcome in self.action.messages_by_field
             else ""
         )
+
+
+def get_ids_by_outcome(result: Any) -> JobIdsByOutcome:
+    """Return the non-empty fields of a result such as CancelResult."""
+    return {
+        outcome: ids if isinstance(ids, dict) else dict.fromkeys(ids)
+        for outcome, ids in result._asdict().items()
+        if ids
+    }
 
 
 def _is_delayed(job: AnnotatedJob) -> bool:
@@ -186,6 +190,31 @@ RETRY_ACTION = JobAction(
             "id; try again: %(jobs)s.",
             "%(count)d jobs were not changed, since another transaction has locked them or their "
             "dedup ids; try again: %(jobs)s.",
+            "count",
+        ),
+    },
+)
+# This action also changes jobs that weren't selected, so `admin.job_resume` has its views.
+RESUME_ACTION = JobAction(
+    name="resume",
+    action=actions.RESUME,
+    action_menu_label=_("Resume the workflows of the selected jobs"),
+    title=_("Resume workflow?"),
+    effect_descriptions_by_status={},
+    result_messages={
+        **RETRY_ACTION.result_messages,
+        "left_cancelled": ngettext_lazy(
+            "%(count)d job stays cancelled, since it was not cancelled because of a "
+            "predecessor: %(jobs)s.",
+            "%(count)d jobs stay cancelled, since they were not cancelled because of a "
+            "predecessor: %(jobs)s.",
+            "count",
+        ),
+        "cannot_start": ngettext_lazy(
+            "%(count)d job was not changed, since a job that it follows was removed or stays "
+            "unsuccessful: %(jobs)s.",
+            "%(count)d jobs were not changed, since a job that they follow was removed or stays "
+            "unsuccessful: %(jobs)s.",
             "count",
         ),
     },

@@ -166,25 +166,16 @@ class JobActionsAdmin(ReadOnlyAdmin):
                 self._run_action(request, job_action, ids, form, matching)
                 return None
             queryset = self.get_queryset(request).filter(pk__in=ids)
-        elif request.GET.get(SEARCH_VAR) and request.POST.get("select_across") != "1":
-            # Fetch the selected jobs by id instead of repeating the text search, which
-            # has a time limit and might stop before it finds them.
-            selected_ids = request.POST.getlist(ACTION_CHECKBOX_NAME)
-            queryset = self.get_queryset(request).filter(pk__in=selected_ids)
-        changelist = getattr(queryset, "changelist", None)
-        columns = ("pk", "status", "claims", "task", "queue")
-        rows = list(
-            queryset.values_list(*columns, named=True)[: MAX_JOBS_PER_ACTION + 1]
+        jobs_by_id, is_truncated, is_partial = self._fetch_selected_jobs(
+            request, queryset
         )
-        jobs_by_id: dict[int, Any] = {row.pk: row for row in rows[:MAX_JOBS_PER_ACTION]}
         return self._render_confirmation(
             request,
             job_action,
             jobs_by_id,
             form=form or self._get_action_form(request, job_action, [*jobs_by_id]),
-            is_truncated=len(rows) > MAX_JOBS_PER_ACTION
-            or bool(changelist and changelist.is_truncated),
-            is_partial=bool(changelist and changelist.continue_search_url),
+            is_truncated=is_truncated,
+            is_partial=is_partial,
             back_url=request.get_full_path(),
             hidden_fields={
                 "action": job_action.name,
@@ -195,6 +186,27 @@ class JobActionsAdmin(ReadOnlyAdmin):
                     job_action, {pk: row.claims for pk, row in jobs_by_id.items()}
                 ),
             },
+        )
+
+    def _fetch_selected_jobs(
+        self, request: HttpRequest, queryset: QuerySet[Job]
+    ) -> tuple[dict[int, Any], bool, bool]:
+        """Return the jobs selected in the list by id, and the flags of _render_confirmation()."""
+        if request.GET.get(SEARCH_VAR) and request.POST.get("select_across") != "1":
+            # Fetch the selected jobs by id instead of repeating the text search, which
+            # has a time limit and might stop before it finds them.
+            selected_ids = request.POST.getlist(ACTION_CHECKBOX_NAME)
+            queryset = self.get_queryset(request).filter(pk__in=selected_ids)
+        changelist = getattr(queryset, "changelist", None)
+        columns = ("pk", "status", "claims", "task", "queue")
+        rows = list(
+            queryset.values_list(*columns, named=True)[: MAX_JOBS_PER_ACTION + 1]
+        )
+        return (
+            {row.pk: row for row in rows[:MAX_JOBS_PER_ACTION]},
+            len(rows) > MAX_JOBS_PER_ACTION
+            or bool(changelist and changelist.is_truncated),
+            bool(changelist and changelist.continue_search_url),
         )
 
     # --- Actions on a job's page
@@ -222,21 +234,27 @@ class JobActionsAdmin(ReadOnlyAdmin):
         obj: AnnotatedJob | None = None,
     ) -> HttpResponse:
         """Render the job's page, with a button for each action that the user can apply to it."""
-        context["job_actions"] = [
+        if obj is not None:
+            context["job_actions"] = self._get_action_buttons(request, obj)
+        return super().render_change_form(request, context, add, change, form_url, obj)
+
+    def _get_action_buttons(
+        self, request: HttpRequest, job: AnnotatedJob
+    ) -> list[dict[str, Any]]:
+        """Return the label and URL of each button on a job's page."""
+        return [
             {
                 "label": job_action.label,
                 "url": reverse(
                     f"{self.admin_site.name}:{_get_action_url_name(job_action)}",
-                    args=[obj.pk],
+                    args=[job.pk],
                 ),
             }
             for job_action in self.verbs
-            if obj is not None
-            and obj.status in job_action.action.allowed_statuses
-            and job_action.is_applicable_to_job(obj)
+            if job.status in job_action.action.allowed_statuses
+            and job_action.is_applicable_to_job(job)
             and self._has_action_permission(request, job_action)
         ]
-        return super().render_change_form(request, context, add, change, form_url, obj)
 
     def _single_job_action_view(
         self, request: HttpRequest, pk: int, job_action: JobAction
@@ -429,15 +447,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
             for outcome, outcome_ids in batch_results.items():
                 results.setdefault(outcome, {}).update(outcome_ids)
                 changed = [jobs[pk] for pk in outcome_ids if pk in jobs]
-                if changed and (text := job_action.get_log_message(outcome)):
-                    # request.user is never anonymous here, since the admin requires a login.
-                    user: Any = request.user
-                    LogEntry.objects.log_actions(
-                        user.pk,
-                        changed,
-                        job_action.log_entry_action_flag,
-                        change_message=text,
-                    )
+                self._log_changed_jobs(request, job_action, outcome, changed)
         self._show_result_messages(request, job_action, results)
         if "retried" in results and "refused" not in results:
             cancelled = followers.get_dependents_still_cancelled(
@@ -445,6 +455,17 @@ class JobActionsAdmin(ReadOnlyAdmin):
             )
             self._warn_about_cancelled_dependents(request, cancelled)
         return results
+
+    def _log_changed_jobs(
+        self, request: HttpRequest, job_action: JobAction, outcome: str, jobs: list[Job]
+    ) -> None:
+        """Add an entry for each job to the admin's log, if the outcome is a change."""
+        if jobs and (text := job_action.get_log_message(outcome)):
+            # request.user is never anonymous here, since the admin requires a login.
+            user: Any = request.user
+            LogEntry.objects.log_actions(
+                user.pk, jobs, job_action.log_entry_action_flag, change_message=text
+            )
 
     def _warn_about_cancelled_dependents(
         self, request: HttpRequest, cancelled: followers.CancelledDependentJobs
@@ -455,10 +476,12 @@ class JobActionsAdmin(ReadOnlyAdmin):
         they depend on didn't succeed.
         """
         cancelled_again_message = _(
-            "Cancelled again, since a job that they follow did not succeed: %(jobs)s."
+            "Cancelled again, since a job that they follow did not succeed: %(jobs)s. "
+            "“Resume workflow” also runs that job again, if it has failed."
         )
         left_cancelled_message = _(
-            "These followers stay cancelled unless you run them again too: %(jobs)s."
+            "These followers stay cancelled unless you resume the workflow or run them again too: "
+            "%(jobs)s."
         )
         for text, ids in (
             (cancelled_again_message, cancelled.cancelled_again),

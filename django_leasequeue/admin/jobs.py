@@ -25,7 +25,6 @@ from django_leasequeue.admin.dashboard import DashboardAdmin
 from django_leasequeue.admin.dispatch_page import DispatchPageAdmin
 from django_leasequeue.admin.display import collapsed_fieldset, fieldset
 from django_leasequeue.admin.group_page import GroupPageAdmin
-from django_leasequeue.admin.job_actions import JobActionsAdmin
 from django_leasequeue.admin.job_filters import (
     FinishedBeforeFilter,
     FinishedSinceFilter,
@@ -45,6 +44,7 @@ from django_leasequeue.admin.job_page import (
     steps,
     timeline,
 )
+from django_leasequeue.admin.job_resume import JobResumeAdmin
 from django_leasequeue.admin.stack_page import StackPageAdmin
 from django_leasequeue.admin.task_pages import TaskPagesAdmin
 from django_leasequeue.models import Job
@@ -103,7 +103,7 @@ class JobAdmin(
     GroupPageAdmin,
     DispatchPageAdmin,
     StackPageAdmin,
-    JobActionsAdmin,
+    JobResumeAdmin,
 ):
     """The admin for jobs. Jobs are changed only through actions, never through a model form."""
 

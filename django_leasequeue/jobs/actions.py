@@ -1,8 +1,8 @@
 """Define the labels and result messages of the actions that users can take on jobs.
 
-The actions are cancel, retry, run now, change, release and delete. Both the admin and
-`manage.py jobs` offer them. This module only describes them. Methods of `Job.objects`
-perform them.
+The actions are cancel, retry, resume, run now, change, release and delete. Both the admin
+and `manage.py jobs` offer them. This module only describes them. Methods of
+`Job.objects` perform them.
 """
 
 from __future__ import annotations
@@ -82,6 +82,23 @@ RETRY = Action(
             "another transaction has locked them, their dedup id or a predecessor; try again",
             json_key="locked",
         ),
+    },
+)
+RESUME = Action(
+    gettext_noop("Resume workflow"),
+    "resume",
+    {
+        "retried": ResultMessages("Resumed", "Resumed with its workflow."),
+        "left_cancelled": ResultMessages(
+            "they were not cancelled because of a predecessor; retry them, then resume"
+        ),
+        "cannot_start": ResultMessages(
+            "a job that they follow was removed or stays unsuccessful"
+        ),
+        **{
+            field: RETRY.messages_by_field[field]
+            for field in ("conflicts", "busy", "gone")
+        },
     },
 )
 RUN_NOW = Action(

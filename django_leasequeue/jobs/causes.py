@@ -211,13 +211,10 @@ def explain_finished_job(diagnostics: JobDiagnostics) -> list[Cause]:
     )
     data["requested_at"] = requested_at
     if failure := events.get_predecessor_failure(job.events):
-        return [
-            Cause(
-                CauseKind.CANCELLED,
-                describe_predecessor_failure(failure),
-                data | failure,
-            )
-        ]
+        sentence = describe_predecessor_failure(failure)
+        if failure["status"] == Status.FAILED:
+            sentence += " " + _("Resume the workflow to run both again.")
+        return [Cause(CauseKind.CANCELLED, sentence, data | failure)]
     if reason is not None:
         data["reason"] = reason
         sentence = _("Its own task cancelled it at %(at)s.")

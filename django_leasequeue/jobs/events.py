@@ -34,6 +34,7 @@ CANCELLED = "cancelled"
 CANCEL_REQUESTED = "cancel_requested"
 SUPERSEDED = "superseded"
 EXPIRED = "expired"
+# The event has the key "resumed" if resume() retried the job.
 RETRIED = "retried"
 MADE_DUE = "made_due"
 # The jobs that this job depends on have finished, so it may start.

@@ -91,16 +91,27 @@ class RetryResult(NamedTuple):
         raise RetryRefused(pk, why, holder)
 
 
-def retry(selection: JobSelection, followers: set[int]) -> RetryResult:
+class _RetryRequest(NamedTuple):
+    """The arguments of retry()."""
+
+    selection: JobSelection
+    followers: set[int]
+    is_resume: bool
+
+
+def retry(
+    selection: JobSelection, followers: set[int], *, is_resume: bool = False
+) -> RetryResult:
     """Make the selected finished jobs pending again, with fresh attempts. Return a RetryResult.
 
     Of several jobs with the same dedup id, only one can be retried: the one that still
     has the id, or else the newest.
 
     A retried job that depends on other jobs waits for them again. Its id is added to
-    the `followers` set.
+    the `followers` set. `is_resume` is recorded in each job's event.
     """
-    result = _retry_in_order(selection, selection.ids, followers)
+    request = _RetryRequest(selection, followers, is_resume)
+    result = _retry_in_order(request, selection.ids)
     for batch in sorted_id_batches(
         result.unfinished.intersection(selection.ids_with_expiry)
     ):
@@ -116,10 +127,8 @@ def retry(selection: JobSelection, followers: set[int]) -> RetryResult:
     return result
 
 
-def _retry_in_order(
-    selection: JobSelection, ids: list[int], followers: set[int]
-) -> RetryResult:
-    rows = selection.rows
+def _retry_in_order(request: _RetryRequest, ids: list[int]) -> RetryResult:
+    rows = request.selection.rows
     plan = db.retry_transient(rows.db, RETRY_SECONDS, RetryPlan.read, rows, ids)
     result = RetryResult(set(), {}, set(), set(), set())
     skipped: SkipReasons = {}
@@ -133,22 +142,12 @@ def _retry_in_order(
             # id.
             for pk in consecutive_ids:
                 merge_batch_results(
-                    result,
-                    _retry_job_without_dedup_id(
-                        selection, pk, plan, skipped, followers
-                    ),
+                    result, _retry_job_without_dedup_id(request, pk, plan, skipped)
                 )
             continue
         for batch in split_into_batches(list(consecutive_ids)):
             part, newly_skipped = db.retry_transient(
-                rows.db,
-                RETRY_SECONDS,
-                _retry_batch,
-                selection,
-                batch,
-                plan,
-                skipped,
-                followers,
+                rows.db, RETRY_SECONDS, _retry_batch, request, batch, plan, skipped
             )
             merge_batch_results(result, part)
             skipped.update(newly_skipped)
@@ -159,21 +158,18 @@ def _retry_in_order(
         skipped_ids = sorted({*result.busy, *result.conflicts})
         result.busy.clear()
         result.conflicts.clear()
-        merge_batch_results(result, _retry_in_order(selection, skipped_ids, followers))
+        merge_batch_results(result, _retry_in_order(request, skipped_ids))
     return result
 
 
 def _retry_batch(
-    selection: JobSelection,
-    ids: list[int],
-    plan: RetryPlan,
-    skipped_before: SkipReasons,
-    followers: set[int],
+    request: _RetryRequest, ids: list[int], plan: RetryPlan, skipped_before: SkipReasons
 ) -> tuple[RetryResult, SkipReasons]:
     """Retry a batch of jobs in one transaction. Return the result and the newly skipped jobs.
 
     `ids` must list predecessors before the jobs that depend on them.
     """
+    selection, followers, is_resume = request
     rows, result = selection.rows, RetryResult(set(), {}, set(), set(), set())
     # Don't modify `skipped_before`, because this transaction may be rolled back and retried.
     skipped = ChainMap({}, skipped_before)
@@ -207,7 +203,7 @@ def _retry_batch(
                 (result.unfinished if pk in statuses else result.gone).add(pk)
         if result.retried:
             db.filter_by_ids(rows, result.retried, **_FINISHED_FILTER).update(
-                **_build_retry_columns(locked[0][-1])
+                **_build_retry_columns(locked[0][-1], is_resume)
             )
         waiting = result.retried & plan.predecessors_by_job_id.keys()
         dependencies.block_retried_dependent_jobs(rows, waiting)
@@ -244,10 +240,12 @@ def _record_skipped_job(
         result.busy.add(pk)
 
 
-def _build_retry_columns(now: datetime) -> JobColumns:
+def _build_retry_columns(now: datetime, is_resume: bool) -> JobColumns:
     return {
         **build_restart_columns(),
-        **events.build_user_event_update(events.RETRIED, now),
+        **events.build_user_event_update(
+            events.RETRIED, now, resumed=is_resume or None
+        ),
         # Recompute `blocked`, because release 0.1.0 sets it to 0 on cancel even for a
         # job with limits.
         "blocked": row_updates.unblocked_state_expression(),
@@ -271,20 +269,14 @@ def split_into_retry_batches(
 
 
 def _retry_job_without_dedup_id(
-    selection: JobSelection,
-    pk: int,
-    plan: RetryPlan,
-    skipped: SkipReasons,
-    followers: set[int],
+    request: _RetryRequest, pk: int, plan: RetryPlan, skipped: SkipReasons
 ) -> RetryResult:
     """Retry a job whose dedup id was taken by another job, if it can get the id back.
 
     The job is skipped if a job that it depends on couldn't be retried.
     """
-    rows, result = selection.rows, RetryResult(set(), {}, set(), set(), set())
-    change = partial(
-        _reacquire_dedup_id_and_retry, selection=selection, followers=followers
-    )
+    rows, result = request.selection.rows, RetryResult(set(), {}, set(), set(), set())
+    change = partial(_reacquire_dedup_id_and_retry, request=request)
     takeover_result = _get_predecessor_skip_reason(
         pk, plan, skipped
     ) or dedup_takeover.retry_on_dedup_race(rows, change, pk)
@@ -300,9 +292,10 @@ def _retry_job_without_dedup_id(
 
 
 def _reacquire_dedup_id_and_retry(
-    rows: QuerySet[Job], pk: int, selection: JobSelection, followers: set[int]
+    rows: QuerySet[Job], pk: int, request: _RetryRequest
 ) -> DedupAcquireResult:
     """Reacquire the job's dedup id and retry it, or return the job that now holds the id."""
+    selection, followers, is_resume = request
     job_row = db.filter_by_ids(rows, [pk], **_FINISHED_FILTER)
     columns = (
         "pk",
@@ -324,7 +317,7 @@ def _reacquire_dedup_id_and_retry(
         if takeover_status is not DedupAcquireStatus.ACQUIRED:
             return takeover_status, holder
         regained = dedup.get_values_to_restore_dedup_id()
-    job_row.update(**regained, **_build_retry_columns(now))
+    job_row.update(**regained, **_build_retry_columns(now, is_resume))
     if follows:
         dependencies.block_retried_dependent_jobs(rows, {pk})
         followers.add(pk)

@@ -148,14 +148,15 @@ def _explain_outdated_dependency_failure(diagnostics: JobDiagnostics) -> list[Ca
     if status == REMOVED_STATUS or progress.group_with_deleted_jobs is not None:
         advice = _("It can't be resumed, since a job that it follows was removed.")
     elif obstacle is None:
-        advice = _("Retry this job to resume it.")
+        advice = _("Resume the workflow to run this job and its followers.")
     elif status == Status.FAILED:
         advice = _(
-            "It follows job %(obstacle)s, which has failed: retry them together."
+            "It follows job %(obstacle)s, which has failed: resume the workflow."
         )
     else:
         advice = _(
-            "It follows job %(obstacle)s, which is cancelled: retry them together."
+            "It follows job %(obstacle)s, which is cancelled: resume the workflow, or retry "
+            "them together."
         )
     [cause] = explain_finished_job(diagnostics)
     data = cause.data | {"obstacle": obstacle}

@@ -207,7 +207,7 @@ def run_action(subcommand: ActionSubcommand, context: CommandContext) -> str | N
         }
         context.print_json(by_key | cancelled)
     elif not context.is_quiet:
-        _print_action_results(context, action, ids_by_outcome)
+        print_action_results(context, action, ids_by_outcome)
         _print_cancelled_dependents(context, cancelled)
     unchanged_count = sum(
         len(ids_by_outcome[field])
@@ -234,16 +234,21 @@ def _validate_new_values(
             context.stderr.write_text(text)
 
 
+def require_ids_or_filters(context: CommandContext) -> None:
+    """Raise CommandError if the user has selected no jobs."""
+    if not context.arguments["ids"] and not has_filters(context):
+        raise usage_error(
+            "Specify job ids, or select jobs with --queue, --task, --status, --state, --group, "
+            "--older-than, --since or --until."
+        )
+
+
 def _fetch_selected_jobs(
     context: CommandContext, jobs: QuerySet[Job]
 ) -> dict[int, Any]:
     """Return the status, task and queue of each selected job, keyed by id."""
     arguments = context.arguments
-    if not arguments["ids"] and not has_filters(context):
-        raise usage_error(
-            "Specify job ids, or select jobs with --queue, --task, --status, --state, --group, "
-            "--older-than, --since or --until."
-        )
+    require_ids_or_filters(context)
     limit = arguments["limit"]
     if limit > MAX_JOBS_PER_ACTION:
         raise usage_error(
@@ -274,10 +279,7 @@ def _ask_for_confirmation(
     """Summarize the selected jobs and ask for confirmation, unless --yes was given."""
     if context.arguments["yes"]:
         return True
-    if context.wants_json or not sys.stdin.isatty():
-        raise usage_error(
-            "Can't ask for confirmation with --json or without a terminal: add --yes."
-        )
+    require_terminal(context)
     task_counts = Counter(
         (job.task, job.queue) for job in selected.values()
     ).most_common()
@@ -289,17 +291,31 @@ def _ask_for_confirmation(
     parts = ", ".join(
         f"{number} {status}" for status, number in sorted(status_counts.items())
     )
-    question = f"{action_label} {plural(len(selected), 'job')} ({parts})? [y/N] "
+    question = f"{action_label} {plural(len(selected), 'job')} ({parts})?"
+    return ask_yes_or_no(context, question)
+
+
+def require_terminal(context: CommandContext) -> None:
+    """Raise CommandError if the command can't ask the user a question."""
+    if context.wants_json or not sys.stdin.isatty():
+        raise usage_error(
+            "Can't ask for confirmation with --json or without a terminal: add --yes."
+        )
+
+
+def ask_yes_or_no(context: CommandContext, question: str) -> bool:
+    """Ask a question, and return whether the user answered yes."""
     try:
-        return input(question).strip().lower() in ("y", "yes")
+        return input(f"{question} [y/N] ").strip().lower() in ("y", "yes")
     except (EOFError, KeyboardInterrupt):
         context.stdout.write_blank_line()
         return False
 
 
-def _print_action_results(
+def print_action_results(
     context: CommandContext, action: Action, ids_by_outcome: dict[str, set[int]]
 ) -> None:
+    """Print one line for each outcome that any job had."""
     for field, outcome in action.messages_by_field.items():
         job_ids = ids_by_outcome[field]
         if job_ids and outcome.describes_change:
@@ -308,7 +324,7 @@ def _print_action_results(
             )
         elif job_ids:
             context.stdout.write_text(
-                f"Not changed, {outcome.message}: {_format_job_ids(job_ids)}."
+                f"Not changed, {outcome.message}: {format_job_ids(job_ids)}."
             )
     if not any(ids_by_outcome.values()):
         context.stdout.write_text("No job matches; nothing was changed.")
@@ -322,17 +338,18 @@ def _print_cancelled_dependents(
     if ids := cancelled.get("cancelled_again"):
         context.stdout.write_text(
             "Cancelled again, since a job that they follow did not succeed: "
-            f"{_format_job_ids(ids)}. See 'jobs why'."
+            f"{format_job_ids(ids)}. See 'jobs why' and 'jobs resume'."
         )
     if ids := cancelled.get("left_cancelled"):
         is_truncated = len(ids) == followers.MAX_REPORTED_CANCELLED_JOBS
         context.stdout.write_text(
-            f"These followers stay cancelled unless you retry them too"
+            f"These followers stay cancelled unless you use 'jobs resume' or retry them too"
             f"{f' (the first {len(ids)})' if is_truncated else ''}: {' '.join(map(str, ids))}"
         )
 
 
-def _format_job_ids(ids: Iterable[int]) -> str:
+def format_job_ids(ids: Iterable[int]) -> str:
+    """Format the lowest of the ids, and count the rest."""
     sorted_ids = sorted(ids)
     names = ", ".join(map(str, sorted_ids[:_MAX_ITEMS_IN_SUMMARY]))
     return (

@@ -28,16 +28,18 @@ from django_leasequeue.jobs import (
     expiry,
     lease,
     remove,
+    resume,
     retry,
     why,
 )
 from django_leasequeue.jobs.action_log import log_job_changes
-from django_leasequeue.jobs.batching import sorted_id_batches
+from django_leasequeue.jobs.batching import RETRY_SECONDS, sorted_id_batches
 from django_leasequeue.jobs.cancel import CancelResult
 from django_leasequeue.jobs.change import ChangeKeywords, ChangeResult
 from django_leasequeue.jobs.dispatch import can_dispatch_as_series
 from django_leasequeue.jobs.immediate import run_if_immediate
 from django_leasequeue.jobs.remove import RemoveResult
+from django_leasequeue.jobs.resume import ResumeResult
 from django_leasequeue.jobs.retry import RetryResult, RunNowResult
 from django_leasequeue.jobs.selection import JobSelection
 from django_leasequeue.jobs.wait import Poller, all_finished
@@ -64,6 +66,7 @@ from django_leasequeue.tasks.series import prepare_batch
 from django_leasequeue.validation import check_boolean, check_integer
 from django_leasequeue.workflows import groups
 from django_leasequeue.workflows.after import resolve_batch_dependencies
+from django_leasequeue.workflows.resume_plan import Workflow
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -281,6 +284,29 @@ class JobQuerySet(WorkerQuerySetMethods):
     async def aretry(self) -> RetryResult:
         """See retry()."""
         return await sync_to_async(self.retry)()
+
+    @queryset_only
+    def resume(self) -> ResumeResult:
+        """Resume the workflows of the jobs in this queryset, whatever their status.
+
+        This retries the failed jobs, with all followers that were cancelled for them,
+        and nothing that has succeeded. A job's workflow consists of the job and all
+        that follow it, and of the failed or cancelled jobs that those wait for, with
+        their workflows.
+
+        Returns a ResumeResult that lists the retried jobs, and those that stay failed
+        or cancelled by reason. Commits as retry() does. Available only on a queryset.
+        """
+        self._reject_combined_queryset()
+        rows = self._get_unfiltered_queryset()
+        workflow = db.retry_transient(rows.db, RETRY_SECONDS, Workflow, rows, self)
+        plan = db.retry_transient(rows.db, RETRY_SECONDS, workflow.plan)
+        return resume.resume(workflow, plan)
+
+    @queryset_only
+    async def aresume(self) -> ResumeResult:
+        """See resume()."""
+        return await sync_to_async(self.resume)()
 
     @queryset_only
     def run_now(self) -> RunNowResult:

@@ -32,6 +32,7 @@ from django_leasequeue.fields import (
 from django_leasequeue.history import Event
 from django_leasequeue.jobs.causes import Cause
 from django_leasequeue.jobs.identity import get_job_lookup_kwargs, same_job_filter
+from django_leasequeue.jobs.resume import ResumeResult
 from django_leasequeue.jobs.steps import MAX_STEP_NAME_LENGTH
 from django_leasequeue.jobs.wait import (
     build_timeout_error,
@@ -393,6 +394,25 @@ class Job(models.Model):
     async def aretry(self) -> None:
         """See retry()."""
         await sync_to_async(self.retry)()
+
+    @alters_data
+    def resume(self) -> ResumeResult:
+        """Resume this job's workflow, whatever the job's status. See `JobQuerySet.resume`.
+
+        Returns a ResumeResult, which lists this job as `gone` if its row was removed.
+        Otherwise refreshes the instance.
+        """
+        result = self._get_single_job_queryset().resume()
+        try:
+            self.refresh_from_db()
+        except self.DoesNotExist:
+            result.gone.update({self.pk} - result.retried)
+        return result
+
+    @alters_data
+    async def aresume(self) -> ResumeResult:
+        """See resume()."""
+        return await sync_to_async(self.resume)()
 
     @alters_data
     def wait(self, timeout: Duration | None = None) -> Any:

@@ -85,6 +85,7 @@ def test_no_command_prints_a_control():
         ["jobs", "group", NAME],
         ["jobs", "list", "--queue", f"{NAME}c", "--task", NAME],
         ["jobs", "retry", "--queue", NAME],
+        ["jobs", "resume", "--dry-run", *(job.pk for job in jobs)],
         ["jobs", "dispatch", NAME],
         ["jobs", "dispatch", "tests.tasks.fail", "--queue", f"{NAME}d"],
         ["checkjobs"],

@@ -61,7 +61,8 @@ def test_page_formats_values(admin_client):
         dedup_ttl=timedelta(minutes=5),
     )
     # The queries read the session, the user, the job, the data for why() and the steps.
-    assert len(page_queries(admin_client, f"{JOBS}{job.pk}/change/")) == 5
+    # Three more look for a workflow to resume.
+    assert len(page_queries(admin_client, f"{JOBS}{job.pk}/change/")) == 8
     html = get_job_page(admin_client, job)
     assert field_text(html, "status") == "Failed"
     assert field_text(html, "args").replace("&quot;", "") == (

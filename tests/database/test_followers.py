@@ -100,7 +100,8 @@ def test_first_failure_cancels_follower(two_predecessors):
     first, _ = claim()
     settle_and_unblock(first, FAILED)
     sentence = f"Cancelled because job {first.id}, which it follows, has failed."
-    assert str(job.why()[0]) == str(job.timeline()[-1]) == sentence
+    assert str(job.timeline()[-1]) == sentence
+    assert str(job.why()[0]) == f"{sentence} Resume the workflow to run both again."
     with pytest.raises(JobWasCancelled, match=f"job {first.id}, which has failed"):
         job.wait(0)
 

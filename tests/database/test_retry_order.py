@@ -150,10 +150,14 @@ def test_list_of_cancelled_followers_is_limited(stopped_chain, monkeypatch):
 
 def test_why_does_not_blame_predecessor_that_later_succeeded(stopped_chain):
     a, b, c = stopped_chain
-    assert str(c.why()[0]).endswith(f"job {a.pk}, which it follows, has failed.")
+    assert str(c.why()[0]).endswith(
+        f"job {a.pk}, which it follows, has failed. Resume the workflow to run both again."
+    )
     a.retry()
     succeed(a)
-    assert str(b.why()[0]).endswith("Retry this job to resume it.")
+    assert str(b.why()[0]).endswith(
+        "Resume the workflow to run this job and its followers."
+    )
     [cause] = c.why()
     assert f"It follows job {b.pk}, which is cancelled" in str(cause)
     assert (cause.data["job"], cause.data["obstacle"]) == (a.pk, b.pk)

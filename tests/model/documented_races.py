@@ -31,6 +31,10 @@ class DocumentedRace(Enum):
         "jobs.md#manage-jobs",
         "An action on several jobs treats each by itself.",
     )
+    RESUME_SELECTS_FIRST = (
+        "jobs.md#resume-a-workflow",
+        "A resume selects its jobs first, and retries them later.",
+    )
     WORKER_SKIPS_LOCKED = (
         "transactions.md#what-a-dispatch-locks",
         "A worker doesn't claim, renew, settle or remove a locked job.",
@@ -209,6 +213,14 @@ class Replay:
             return (yield from self.atomic(real, **arguments))
         if operation in QUERYSET_ACTIONS:
             return (yield from self.action(operation, real, **arguments))
+        if operation == "resume_jobs":
+            return (yield from self.resume(real, **arguments))
+        if operation == "job_resume":
+            name = arguments["job"]
+            result = yield from self.resume(real, [name])
+            if name not in self.model.jobs and name not in result.get("retried", ()):
+                result["gone"] = {name, *result.get("gone", ())}
+            return result
         if operation == "settle":
             return (yield from self.settle(real, **arguments))
         if operation == "job_cancel":
@@ -317,6 +329,29 @@ class Replay:
         ):
             names_by_result["gone"] = gone
         return names_by_result
+
+    def resume(self, real, jobs):
+        """Resume workflows, including the followers that are cancelled during the call."""
+        workflow = self.model._get_workflow(jobs)
+        to_retry, result = self.model._plan_resume(workflow)
+        rounds = {job.name: job.round for job in self.model._get_jobs(to_retry)}
+        waiting = [
+            job.name for job in self.model._get_jobs(workflow) if job.awaits_jobs
+        ]
+        if to_retry and self.race_occurs(DocumentedRace.RESUME_SELECTS_FIRST):
+            yield
+        names = [
+            job.name
+            for job in self.jobs
+            if job.round == rounds.get(job.name)
+            or (job.name in waiting and job.cancelled_for_predecessor)
+        ]
+        result |= yield from self.action("retry", real, names)
+        result.pop("unfinished", None)
+        if to_retry - self.model.jobs.keys():
+            # The followers of a job that was removed meanwhile may be skipped.
+            result |= self.model._plan_resume(names)[1]
+        return result
 
     def apply_action(self, operation, jobs, arguments):
         """Apply a queryset method to the given jobs, with no other call in between."""

@@ -263,6 +263,9 @@ class Driver:
     def retry(self, jobs):
         return _result_to_dict(self._queryset(jobs).retry())
 
+    def resume_jobs(self, jobs):
+        return _result_to_dict(self._queryset(jobs).resume())
+
     def run_now(self, jobs):
         return _result_to_dict(self._queryset(jobs).run_now())
 
@@ -298,6 +301,13 @@ class Driver:
 
     def job_retry(self, job):
         return self.jobs[job].retry()
+
+    def job_resume(self, job):
+        result = _result_to_dict(self.jobs[job].resume())
+        # After a rollback, the id of a job that is gone may belong to another name.
+        if self.jobs[job].pk in result.get("gone", ()):
+            result["gone"] = result["gone"] - {self.jobs[job].pk} | {job}
+        return result
 
     def job_wait(self, job):
         return self.jobs[job].wait(timeout=0)

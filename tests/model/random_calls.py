@@ -26,7 +26,7 @@ CALLER_WEIGHTS = {
     "dispatch": 12, "dispatch_many": 3, "chain": 2, "atomic": 12, "sleep": 4,
     "cancel": 4, "retry": 6, "change": 4, "force_release": 2, "run_now": 1, "remove": 2,
     "prune": 2, "pause": 1, "resume": 10, "wait": 1, "why": 1,
-    "job_cancel": 1, "job_retry": 1, "job_wait": 1,
+    "job_cancel": 1, "job_retry": 1, "job_wait": 1, "resume_jobs": 3, "job_resume": 2,
 }  # fmt: skip
 WORKER_WEIGHTS = {
     "claim": 22, "claim_job": 3, "settle": 18, "release": 3, "renew": 2, "progress": 1,
@@ -40,6 +40,7 @@ TRANSACTION_WEIGHTS = CALLER_WEIGHTS | {
 TARGET_STATUSES = {
     "cancel": UNFINISHED_STATUSES,
     "force_release": ["running"],
+    **dict.fromkeys(["resume_jobs", "job_resume"], ("failed", "cancelled")),
     **dict.fromkeys(
         ["retry", "job_retry", "prune"], ("succeeded", "failed", "cancelled")
     ),
@@ -289,7 +290,7 @@ class RandomCalls:
     def cancel(self):
         return {"jobs": self._random_jobs()}
 
-    retry = run_now = remove = wait = cancel
+    retry = resume_jobs = run_now = remove = wait = cancel
 
     def change(self):
         names = self._one_of(
@@ -316,7 +317,7 @@ class RandomCalls:
     def job_cancel(self):
         return {"job": self._random_job()}
 
-    job_retry = job_wait = why = job_cancel
+    job_retry = job_resume = job_wait = why = job_cancel
 
     # --- Workers
 

@@ -121,6 +121,7 @@ class Job:
     # The group label of each job that was deleted from a group in `after`.
     removed_members: list = field(default_factory=list)
     awaits_jobs: bool = False
+    cancelled_for_predecessor: bool = False
     after_group: str | None = None
 
     # The current run, and the requests (cancel, rerun, supersede) made while it is running.
@@ -450,6 +451,58 @@ class Model:
             remaining.remove(order[-1])
         return _group_by_result(order + remaining, retry)
 
+    def resume_jobs(self, jobs):
+        """Retry the failed jobs of these jobs' workflows, and the followers cancelled for them."""
+        to_retry, staying = self._plan_resume(self._get_workflow(jobs))
+        return staying | self.retry(to_retry)
+
+    def _get_workflow(self, names):
+        """Return the names of the jobs in the workflows of the named jobs."""
+
+        def closure(jobs, is_next):
+            for job in jobs:
+                jobs += [
+                    other
+                    for other in self.jobs.values()
+                    if is_next(job, other) and other not in jobs
+                ]
+            return jobs
+
+        downstream = closure(self._get_jobs(names), lambda a, b: _follows(b, a))
+        workflow = closure(
+            list(downstream), lambda a, b: _follows(a, b) and b.status != "succeeded"
+        )
+        roots = {job.name for job in workflow if job.status in ("failed", "cancelled")}
+        if roots <= {job.name for job in downstream}:
+            return {job.name for job in workflow}
+        return self._get_workflow({*names, *roots})
+
+    def _plan_resume(self, names):
+        """Return the names of the jobs to retry, and those of the jobs that stay, by reason."""
+        jobs = self._get_jobs(names)
+        candidates = {
+            j.name for j in jobs if j.status == "failed" or j.cancelled_for_predecessor
+        }
+        left_cancelled = {j.name for j in jobs if j.status == "cancelled"} - candidates
+        blocked = set(left_cancelled)
+
+        def cannot_start(job):
+            return not job.even_if_failed and any(
+                name in blocked or (status == "removed" and not job.claims)
+                for name, status in self._predecessor_statuses(job)
+            )
+
+        undecided = [job for job in jobs if job.name in candidates or job.awaits_jobs]
+        while new := {job.name for job in undecided if cannot_start(job)} - blocked:
+            blocked |= new
+        staying = {
+            "cannot_start": candidates & blocked,
+            "left_cancelled": left_cancelled,
+        }
+        return candidates - blocked, {
+            why: names for why, names in staying.items() if names
+        }
+
     def run_now(self, jobs):
         """Make pending jobs that are scheduled for later due now."""
 
@@ -587,6 +640,9 @@ class Model:
     def job_retry(self, job):
         if "retried" not in self.retry([job]):
             raise ExpectedError("RetryRefused")
+
+    def job_resume(self, job):
+        return self.resume_jobs([job]) if job in self.jobs else {"gone": {job}}
 
     def job_wait(self, job):
         """Return the job's result or raise, like job.wait(timeout=0)."""
@@ -945,6 +1001,7 @@ class Model:
                 statuses.discard("removed")
             if statuses & {"failed", "cancelled", "removed"} and not job.even_if_failed:
                 self._finish(job, "cancelled")
+                job.cancelled_for_predecessor = True
                 return True
             job.awaits_jobs = bool(statuses & set(UNFINISHED_STATUSES))
         return False
@@ -1043,7 +1100,7 @@ class Model:
         job.status, job.run_at = "pending", self.now
         job.arg = job.arg if job.next_arg is None else job.next_arg
         job.finished_at = job.expires_at = job.next_arg = job.superseded_by = None
-        job.rerun = job.cancel_requested = False
+        job.rerun = job.cancel_requested = job.cancelled_for_predecessor = False
 
     def _reset_round(self, job):
         job.round, job.attempts, job.steps = job.round + 1, 0, set()

@@ -229,6 +229,34 @@ def _followers():
         )
 
 
+def _resume():
+    """Yield scenarios in which job 1 has failed, and jobs 2 and 3 follow it in a chain."""
+    resume = call("resume_jobs", jobs=[3])
+    competing_calls = {
+        "check": CHECK_FOLLOWERS,
+        "resume": call("resume_jobs", jobs=[1]),
+        "retry": call("retry", jobs=[1, 2, 3]),
+        "claim": claim(limit=3),
+        "dispatch": _duplicate(9, "skip"),
+    }
+    for kind, after in {"job": 1, "group": "g"}.items():
+        just_failed = [
+            dispatch(1, group="g", dedup={"id": "a"}),
+            dispatch(2, after=[after]),
+            dispatch(3, after=[2]),
+            *claim_and_settle(1, "Failed"),
+        ]
+        yield (
+            f"{kind}-just_failed-check",
+            Scenario(just_failed, resume, CHECK_FOLLOWERS),
+        )
+        for name, competing_call in competing_calls.items():
+            yield (
+                f"{kind}-failed-{name}",
+                Scenario([*just_failed, CHECK_FOLLOWERS], resume, competing_call),
+            )
+
+
 def _expiry():
     holder = dispatch(1, dedup={"id": "a"}, expires=150)
     states = {"expired": [holder, call("sleep", seconds=900)], "pending": [holder]}
@@ -315,7 +343,7 @@ def _transactions():
 def _all_scenarios():
     """Yield (name, scenario). Each name starts with the name of the function that built it."""
     families = [_dedup, _keys, _supersedes, _actions, _chains, _followers]
-    for family in [*families, _expiry, _limits, _batches, _transactions]:
+    for family in [*families, _resume, _expiry, _limits, _batches, _transactions]:
         for name, scenario in family():
             name = f"{family.__name__.strip('_')}-{name}"
             yield name, scenario

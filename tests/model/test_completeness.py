@@ -82,12 +82,14 @@ def test_the_model_imports_only_the_standard_library():
 
 
 def test_every_public_method_is_modelled():
-    methods = get_public_methods(JobQuerySet) | get_public_methods(
-        type(Queue.objects.all())
-    )
+    # Both querysets have a resume(). The model's method of that name is the queue's.
+    methods = {
+        "resume_jobs" if name == "resume" else name
+        for name in get_public_methods(JobQuerySet)
+    } | get_public_methods(type(Queue.objects.all()))
     assert not get_unmodelled_names(methods, get_public_methods(Model))
     instance_methods = {
-        method.removeprefix("job_") for method in get_public_methods(Model)
+        method.removeprefix("job_") for method in get_public_methods(Model) - {"resume"}
     }
     assert not get_unmodelled_names(get_public_methods(Job), instance_methods)
 

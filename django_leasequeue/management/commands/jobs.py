@@ -12,6 +12,7 @@ from django.utils import translation
 from django_leasequeue.management import (
     group_reports,
     job_dispatch,
+    job_resume,
     schedule_actions,
     stack_report,
     stats_report,
@@ -76,6 +77,7 @@ SUBCOMMANDS = {
         )
         for name, change in ACTION_SUBCOMMANDS.items()
     },
+    "resume": Subcommand(job_resume.HELP, job_resume.add_arguments, job_resume.run),
     "group": Subcommand(
         group_reports.GROUP_HELP,
         group_reports.add_group_arguments,
@@ -143,7 +145,7 @@ class Command(StrictOptionsCommand):
             time_messages = resolve_time_options(
                 arguments,
                 database,
-                changes_jobs=subcommand in (*ACTION_SUBCOMMANDS, "dispatch"),
+                changes_jobs=subcommand in (*ACTION_SUBCOMMANDS, "dispatch", "resume"),
                 warn=stderr.write_text,
             )
             context = CommandContext(database, stdout, stderr, arguments, time_messages)

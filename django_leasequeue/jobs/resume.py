@@ -1,0 +1,134 @@
+"""Resume workflows: retry their failed jobs, with the followers that were cancelled for them.
+
+workflows/resume_plan.py selects the jobs, and retry.py retries them.
+
+Followers are cancelled some time after their predecessor has failed, so a worker may
+cancel one between the selection and the retry. The jobs are therefore read again after
+each retry, until no newly cancelled follower is found. No cancellation can be missed
+after that, because a worker only cancels a follower while it has locked the
+unsuccessful predecessor, and the retry needed the same lock.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections import Counter, defaultdict
+from functools import partial, reduce
+from operator import or_
+from typing import NamedTuple
+
+from django.db import connections
+
+from django_leasequeue import clock, db
+from django_leasequeue.jobs import retry
+from django_leasequeue.jobs.action_log import log_job_changes
+from django_leasequeue.jobs.batching import RETRY_SECONDS
+from django_leasequeue.jobs.selection import JobSelection
+from django_leasequeue.workflows import groups
+from django_leasequeue.workflows.resume_plan import ResumePlan, State, Workflow
+
+# How long to poll locked jobs. A worker that cancels followers locks them briefly, and
+# two simultaneous resumes may each lock a part of the workflow.
+MAX_LOCK_WAIT_SECONDS = 0.5
+# How often one resume retries the same follower, if workers keep cancelling it again.
+MAX_RETRIES_PER_JOB = 3
+
+
+class ResumeResult(NamedTuple):
+    """The result of resume(): the ids of the workflow's jobs, grouped by what happened to them.
+
+    - `retried`: the jobs are pending again, with fresh attempts.
+    - `cannot_start`: the jobs weren't retried, because a predecessor was removed or
+      stays unsuccessful.
+    - `left_cancelled`: the jobs were cancelled by a user or by their own task, expired,
+      or were superseded. They stay cancelled.
+    - `conflicts`, `busy`, `gone`: as in RetryResult.
+
+    Jobs that have succeeded or are unfinished aren't listed.
+    """
+
+    retried: set[int]
+    cannot_start: set[int]
+    left_cancelled: set[int]
+    conflicts: dict[int, int | None]
+    busy: set[int]
+    gone: set[int]
+
+
+def resume(workflow: Workflow, plan: ResumePlan) -> ResumeResult:
+    """Carry out a plan, and return a ResumeResult.
+
+    Only the jobs in `plan.to_retry` and `plan.waiting` can change.
+    """
+    rows = workflow.rows
+    result = ResumeResult(
+        set(), set(plan.cannot_start), set(plan.left_cancelled), {}, set(), set()
+    )
+    # A job that has failed again since the plan was made is in a later round.
+    failed_rounds = {
+        pk: workflow.jobs[pk].round
+        for pk in plan.to_retry & workflow.get_ids_in_state(State.FAILED)
+    }
+    remaining, followers = plan.to_retry | plan.waiting, set[int]()
+    retry_counts = Counter[int]()
+    to_retry, deadline = plan.to_retry, None
+    while to_retry:
+        part = retry.retry(_select(workflow, to_retry), followers, is_resume=True)
+        log_job_changes(rows.db, retried=part.retried)
+        result.retried.update(part.retried)
+        result.conflicts.update(part.conflicts)
+        retry_counts.update(part.retried)
+        remaining -= part.conflicts.keys()
+        remaining -= {
+            pk for pk in part.retried if retry_counts[pk] == MAX_RETRIES_PER_JOB
+        }
+        current = db.retry_transient(
+            rows.db, RETRY_SECONDS, _plan_again, workflow, remaining, failed_rounds
+        )
+        result.cannot_start.update(current.cannot_start)
+        to_retry = current.to_retry
+        if to_retry and not part.retried:
+            deadline = deadline or clock.now() + MAX_LOCK_WAIT_SECONDS
+            if clock.now() >= deadline:
+                result.busy.update(to_retry)
+                break
+            time.sleep(random.uniform(0.05, 0.15))
+    result.gone.update(plan.to_retry - workflow.jobs.keys() - result.retried)
+    result.cannot_start.difference_update(result.retried)
+    if plan.waiting and not db.reads_see_latest_commits(connections[rows.db]):
+        # The caller's snapshot doesn't show followers that were cancelled since it began.
+        db.on_commit(partial(_resume_followers, workflow, remaining), using=rows.db)
+    if followers:
+        groups.unblock_dependent_jobs_on_commit(rows, waiting=followers)
+    return result
+
+
+def _select(workflow: Workflow, ids: set[int]) -> JobSelection:
+    """Select those of these finished jobs that nobody has retried since they were read."""
+    ids_by_round = defaultdict(list)
+    for pk in ids:
+        ids_by_round[workflow.jobs[pk].round].append(pk)
+    parts = (
+        db.filter_by_ids(workflow.rows, same_round, round=round)
+        for round, same_round in ids_by_round.items()
+    )
+    return JobSelection(workflow.rows, reduce(or_, parts))
+
+
+def _plan_again(
+    workflow: Workflow, ids: set[int], failed_rounds: dict[int, int]
+) -> ResumePlan:
+    """Read the workflow's jobs again, and plan the retry of those in `ids` that still need it."""
+    workflow.refresh()
+    failed_since = {
+        pk
+        for pk in workflow.get_ids_in_state(State.FAILED)
+        if failed_rounds.get(pk) != workflow.jobs[pk].round
+    }
+    return workflow.plan(only=ids - failed_since)
+
+
+def _resume_followers(workflow: Workflow, ids: set[int]) -> None:
+    """Retry the jobs in `ids` that are now cancelled for a predecessor."""
+    resume(workflow, _plan_again(workflow, ids, failed_rounds={}))

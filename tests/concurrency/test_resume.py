@@ -1,0 +1,126 @@
+"""Tests for resume() while another connection cancels followers, resumes, or holds locks."""
+
+import pytest
+from django.db import connection, transaction
+
+from django_leasequeue import chain
+from django_leasequeue.jobs import resume, retry
+from django_leasequeue.models import Job
+from tests.support.helpers import in_thread, paused, together
+from tests.support.job_rows import isolation, locked
+from tests.support.workflows import dispatch, finish, pks, select, spec, states
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+@pytest.fixture
+def jobs():
+    """Return a chain whose first job has failed. Its followers aren't cancelled yet."""
+    jobs = dispatch(*chain(spec(), spec(), spec()))
+    finish("failed", jobs[0], check=False)
+    return jobs
+
+
+@pytest.fixture
+def row_locks():
+    if connection.vendor == "sqlite":
+        pytest.skip("SQLite has one writer at a time, and no row locks.")
+
+
+def rounds(jobs):
+    return list(select(*jobs).order_by("pk").values_list("round", flat=True))
+
+
+def test_followers_cancelled_after_the_selection_are_resumed(jobs):
+    with paused(retry, "retry") as pause, in_thread(jobs[-1].resume) as call:
+        pause.wait()
+        Job.objects.start_after_groups()
+        assert states(*jobs) == ["failed", "cancelled", "cancelled"]
+        pause.resume()
+        assert call.result().retried == pks(*jobs)
+    assert states(*jobs) == ["pending", "waiting", "waiting"]
+
+
+def test_follower_that_a_user_cancels_after_the_selection_stays(jobs):
+    with paused(retry, "retry") as pause, in_thread(jobs[0].resume) as call:
+        pause.wait()
+        jobs[2].cancel()
+        pause.resume()
+        call.result()
+    assert states(*jobs)[::2] == ["pending", "cancelled"]
+
+
+def test_retried_follower_that_is_cancelled_again_is_resumed_again(jobs):
+    """The last job is retried while the job before it is cancelled without the resume knowing."""
+    [other] = dispatch(spec())
+    finish("failed", other, check=False)
+    [last] = dispatch(spec(after=[jobs[-1], other]))
+    assert states(*jobs, last) == ["failed", "waiting", "waiting", "cancelled"]
+    with (
+        paused(resume, "_plan_again") as second,
+        paused(retry, "retry") as first,
+        in_thread(last.resume) as call,
+    ):
+        first.wait()
+        Job.objects.start_after_groups()
+        first.resume()
+        second.wait()
+        Job.objects.start_after_groups()
+        assert states(last) == ["cancelled"]
+        second.resume()
+        call.result()
+    assert states(*jobs, last) == ["pending", "waiting", "waiting", "waiting"]
+
+
+@pytest.mark.parametrize("status", ["succeeded", "failed"])
+def test_job_that_ran_after_another_resume_does_not_run_again(jobs, status):
+    Job.objects.start_after_groups()
+    with paused(resume, "_select") as pause, in_thread(jobs[-1].resume) as call:
+        pause.wait()
+        assert jobs[0].resume().retried == pks(*jobs)
+        finish(status, jobs[0])
+        pause.resume()
+        assert not call.result().retried
+    assert rounds(jobs) == [2, 2, 2]
+
+
+def test_simultaneous_resumes_start_one_round(jobs):
+    Job.objects.start_after_groups()
+    results = together(3, lambda index: jobs[index].resume())
+    assert sorted(pk for done in results for pk in done.retried) == sorted(pks(*jobs))
+    assert rounds(jobs) == [2, 2, 2]
+
+
+@pytest.mark.usefixtures("row_locks")
+def test_briefly_locked_job_is_resumed(jobs, monkeypatch):
+    monkeypatch.setattr(resume, "MAX_LOCK_WAIT_SECONDS", 600)
+    Job.objects.start_after_groups()
+    with (
+        locked(jobs[:1]) as unlock,
+        paused(resume, "_plan_again") as pause,
+        in_thread(jobs[-1].resume) as call,
+    ):
+        pause.wait()
+        unlock()
+        pause.resume()
+        assert call.result().retried == pks(*jobs)
+
+
+@pytest.mark.usefixtures("row_locks")
+def test_job_that_stays_locked_is_busy_with_its_followers(jobs, monkeypatch):
+    monkeypatch.setattr(resume, "MAX_LOCK_WAIT_SECONDS", 0)
+    Job.objects.start_after_groups()
+    with locked(jobs[1:2]):
+        done = jobs[0].resume()
+    assert (done.retried, done.busy) == (pks(jobs[0]), pks(*jobs[1:]))
+    assert jobs[0].resume().retried == pks(*jobs[1:])
+
+
+@pytest.mark.usefixtures("row_locks")
+def test_followers_cancelled_after_the_snapshot_are_resumed_on_commit(jobs):
+    with isolation("repeatable read"), transaction.atomic():
+        assert states(*jobs) == ["failed", "waiting", "waiting"]
+        with in_thread(Job.objects.start_after_groups) as call:
+            call.result()
+        assert jobs[0].resume().retried == pks(jobs[0])
+    assert states(*jobs) == ["pending", "waiting", "waiting"]

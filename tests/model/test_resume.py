@@ -1,0 +1,51 @@
+"""Resume random workflows, and compare the real queue with the reference model.
+
+The random calls of test_machine.py rarely build a workflow with several failures.
+"""
+
+import random
+
+import pytest
+
+from tests.model.comparison import Comparison
+from tests.model.reference import call
+from tests.support.helpers import REPEAT_FACTOR
+
+NAMES = range(1, 9)
+
+
+def random_spec(rng, name):
+    spec = {"name": name}
+    if rng.random() < 0.5:
+        spec["group"] = f"g{name // 3}"
+    earlier = [*range(1, name), *(f"g{number}" for number in range(name // 3))]
+    if earlier and rng.random() < 0.75:
+        spec["after"] = rng.sample(earlier, min(len(earlier), rng.choice([1, 1, 2])))
+        spec["even_if_failed"] = rng.random() < 0.2
+    return spec
+
+
+def run_ready_jobs(step, model, choose_outcome):
+    for name in NAMES:
+        job = model.jobs.get(name)
+        if job and job.status == "pending" and not job.awaits_jobs:
+            run = step(call("claim_job", token=name, job=name), compare=False)
+            step(call("settle", outcomes=[(run, *choose_outcome())]), compare=False)
+
+
+@pytest.mark.parametrize(
+    "seed", [1] if REPEAT_FACTOR == 1 else range(30 * REPEAT_FACTOR)
+)
+def test_resumed_jobs_of_random_workflow_finish(seed):
+    rng, comparison = random.Random(seed), Comparison()
+    step, model = comparison.step, comparison.model
+    step(call("dispatch_many", specs=[random_spec(rng, name) for name in NAMES]))
+    step(call("cancel", jobs=rng.sample(NAMES, rng.choice([0, 0, 1]))))
+    run_ready_jobs(
+        step, model, lambda: rng.choice([("Succeeded", 1), ("Failed", None)])
+    )
+    step(call("remove", jobs=rng.sample(NAMES, rng.choice([0, 0, 1]))))
+    retried = step(call("job_resume", job=rng.choice(NAMES))).get("retried", ())
+    run_ready_jobs(step, model, lambda: ("Succeeded", 1))
+    comparison.compare()
+    assert all(model.jobs[name].status == "succeeded" for name in retried)
