@@ -17,6 +17,7 @@ from django_leasequeue.concurrency import (
     slots,
 )
 from django_leasequeue.models import Job
+from django_leasequeue.models.job import Dependency, GroupWait
 from django_leasequeue.monitoring import run_counts
 from django_leasequeue.monitoring.current import Figures, RunningJob, running
 from django_leasequeue.run_stats import RunStats
@@ -169,7 +170,9 @@ def _read_holds_on_blocked_jobs(
     return holds
 
 
-def _read_links_of_pending_jobs(links: QuerySet[Any], ids: set[int | None]) -> set[int]:
+def _read_links_of_pending_jobs(
+    links: QuerySet[Dependency] | QuerySet[GroupWait], ids: set[int | None]
+) -> set[int]:
     """Return the ids of those dependencies or group waits whose job is pending."""
     # Don't filter by status in SQL, where it could make the database start with the jobs.
     statuses = links.filter(pk__in=ids - {None}).values_list("pk", "job__status")
