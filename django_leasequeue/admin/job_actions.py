@@ -52,6 +52,7 @@ from django_leasequeue.admin.change_form import JobChangeForm
 from django_leasequeue.admin.job_search import MAX_JOB_ID
 from django_leasequeue.jobs import retry
 from django_leasequeue.jobs.batching import sorted_id_batches
+from django_leasequeue.jobs.error_filter import ErrorFilter
 from django_leasequeue.models import Job
 from django_leasequeue.origins import dispatched_by
 from django_leasequeue.states import Status
@@ -163,7 +164,9 @@ class JobActionsAdmin(ReadOnlyAdmin):
                 # search, though: it has a time limit and might miss jobs that the user
                 # confirmed.
                 matching, _ids = getattr(queryset, "rows_and_ids", (None, None))
-                self._run_action(request, job_action, ids, form, matching)
+                changelist = getattr(queryset, "changelist", None)
+                errors = changelist and changelist.error_filter
+                self._run_action(request, job_action, ids, form, matching, errors)
                 return None
             queryset = self.get_queryset(request).filter(pk__in=ids)
         jobs_by_id, is_truncated, is_partial = self._fetch_selected_jobs(
@@ -402,12 +405,13 @@ class JobActionsAdmin(ReadOnlyAdmin):
         ids: list[int],
         form: JobChangeForm | None,
         matching: QuerySet[Job] | None = None,
+        error_filter: ErrorFilter | None = None,
     ) -> JobIdsByOutcome:
         """Run the action, log each changed job, and show the user the result.
 
         `matching` is the filtered queryset of the change list. Jobs that no longer
-        match it are skipped. Return the job ids grouped by outcome, such as
-        "cancelled".
+        match it or `error_filter` are skipped. Return the job ids grouped by outcome,
+        such as "cancelled".
         """
         results: JobIdsByOutcome = {}
         alias = router.db_for_write(Job)
@@ -425,10 +429,12 @@ class JobActionsAdmin(ReadOnlyAdmin):
         for index, batch in enumerate(id_batches):
             rows = self.get_queryset(request).using(alias).order_by()
             jobs = {job.pk: job for job in rows.filter(pk__in=batch).only("task")}
-            chosen = table.filter(pk__in=[*jobs])
+            chosen: QuerySet[Job] = table.filter(pk__in=[*jobs])
             if matching is not None:
                 still_matching = matching.using(alias).order_by().filter(pk__in=batch)
                 chosen = chosen.filter(pk__in=still_matching.values("pk"))
+            if error_filter:
+                chosen = error_filter.filter_batch(chosen, batch)
             try:
                 with dispatched_by(get_admin_user_label(request)):
                     batch_results = job_action.apply(chosen, **options)

@@ -16,11 +16,13 @@ from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue.admin.job_range import get_queue_names, parse_url_datetime
+from django_leasequeue.jobs.error_filter import MAY_HAVE_ERROR
 from django_leasequeue.jobs.obstacles import (
     PendingState,
     get_filter_for_pending_state,
 )
 from django_leasequeue.models import Job, Schedule
+from django_leasequeue.monitoring.known_errors import get_known_exception_classes
 from django_leasequeue.tasks import registry
 from django_leasequeue.time_formats import format_local_time
 
@@ -109,6 +111,30 @@ class WorkerFilter(ExactValueFilter):
 
     title = _("worker")
     parameter_name = "worker"
+
+
+class ErrorClassFilter(ExactValueFilter):
+    """Filter by the current error's class or cause. JobChangeList compares the errors."""
+
+    title = _("error")
+    parameter_name = "error"
+
+    def get_choice_values(self, jobs: QuerySet[Job]) -> list[str]:
+        names = get_known_exception_classes(jobs.db, MAX_FILTER_CHOICES)
+        return sorted({name.removeprefix("builtins.") for name in names})
+
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        return queryset.filter(MAY_HAVE_ERROR) if self.value() else queryset
+
+
+class ErrorMessageFilter(ErrorClassFilter):
+    """Filter by a part of the current error's message. It lists no choices."""
+
+    title = _("error message")
+    parameter_name = "message"
+
+    def get_choice_values(self, jobs: QuerySet[Job]) -> list[str]:
+        return []
 
 
 class PendingStateFilter(admin.SimpleListFilter):

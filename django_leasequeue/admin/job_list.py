@@ -13,6 +13,7 @@ from typing import Any, cast
 from django.contrib import messages
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.contrib.admin.views.main import ALL_VAR, PAGE_VAR
+from django.core.exceptions import PermissionDenied
 from django.core.paginator import Page
 from django.db.models import QuerySet
 from django.http import HttpRequest
@@ -22,6 +23,7 @@ from django.utils.translation import gettext as _
 from django_leasequeue.admin import base, job_periods, job_range, job_row, job_search
 from django_leasequeue.admin.base import CappedPaginator, OnlyListedFieldsChangeList
 from django_leasequeue.admin.job_range import IdRange, IndexableJobFilters, SearchScope
+from django_leasequeue.jobs.error_filter import ErrorFilter
 from django_leasequeue.jobs.obstacles import (
     PendingState,
 )
@@ -85,6 +87,7 @@ class JobChangeList(OnlyListedFieldsChangeList):
     # The job id at which the list starts, or 0 to start from the beginning.
     start_id = 0
     id_range = IdRange()
+    error_filter = ErrorFilter()
 
     def get_filters_params(
         self, params: dict[str, Any] | None = None
@@ -126,6 +129,13 @@ class JobChangeList(OnlyListedFieldsChangeList):
             # Ignore dates that the user left blank in the "finished between" form.
             if self.params.get(key) == "":
                 del self.params[key], self.filter_params[key]
+        self.error_filter = ErrorFilter(
+            request.GET.get("error", ""), request.GET.get("message", "")
+        )
+        can_view_data = self.model_admin.has_see_arguments_permission(request)
+        if self.error_filter.message and not can_view_data:
+            # The filter would let the user guess a hidden message.
+            raise PermissionDenied
         # Hide the search term from Django so that it doesn't run its own search.
         # _find_matching_ids() does the search instead.
         search_term, self.query = self.query, ""
@@ -145,7 +155,7 @@ class JobChangeList(OnlyListedFieldsChangeList):
         rows = self._filter_by_dispatch_period(rows)
         if not (search_term.strip() or self.period or self.get_filters_params()):
             return self.id_range.filter_jobs(rows)
-        ids = self._find_matching_ids(request, rows, search_term)
+        ids = self._find_matching_ids(rows, search_term, can_view_data)
         self.is_truncated = len(ids) > base.MAX_LISTED_JOBS
         self.matching_ids = ids[: base.MAX_LISTED_JOBS]
         matching = rows.filter(pk__in=self.matching_ids)
@@ -159,37 +169,44 @@ class JobChangeList(OnlyListedFieldsChangeList):
         return matching
 
     def _find_matching_ids(
-        self, request: HttpRequest, rows: QuerySet[Job], search_term: str
+        self, rows: QuerySet[Job], search_term: str, can_view_data: bool
     ) -> list[int]:
         """Return the ids of the jobs that match the filters and the search, in list order."""
         if search_term.strip() and SUBSTRING_VAR not in self.continuation_params:
-            self.search_scope = job_search.search_exact(
-                rows, search_term, self.id_range
-            )
-            if ids := self.search_scope.find_matching_ids(rows, base.MAX_LISTED_JOBS):
+            scope = job_search.search_exact(rows, search_term, self.id_range)
+            if ids := self._read_ids(rows, scope):
                 self.search_has_exact_matches = True
                 return ids
         jobs = Job._base_manager.using(rows.db).order_by()
         index_filters = self._get_indexable_filters()
         # Work out whether an index covers all of the list's filters.
         filter_count = len(index_filters) - index_filters.count(None)
-        has_no_other_filters = not (search_term.strip() or self.period)
-        has_no_other_filters = has_no_other_filters and filter_count == len(
-            self.get_filters_params()
-        )
-        self.search_scope = job_range.build_search_scope(
+        has_no_other_filters = not (
+            search_term.strip() or self.period or self.error_filter
+        ) and filter_count == len(self.get_filters_params())
+        scope = job_range.build_search_scope(
             jobs, index_filters, self.id_range, has_no_other_filters
         )
         if not search_term.strip():
-            return self.search_scope.find_matching_ids(rows, base.MAX_LISTED_JOBS)
-        can_view_data = self.model_admin.has_see_arguments_permission(request)
+            return self._read_ids(rows, scope)
         self.search_skipped_job_arguments = not can_view_data
-        self.search_scope = job_search.search_substring(
-            rows,
-            JobSearch(search_term, in_arguments=can_view_data),
-            self.search_scope,
-        )
-        return self.id_range.filter_and_sort(self.search_scope.matched_ids)
+        search = JobSearch(search_term, in_arguments=can_view_data)
+        scope = job_search.search_substring(rows, search, scope)
+        if search.error_filter:
+            with_errors = job_range.build_search_scope(
+                jobs, index_filters._replace(error=""), self.id_range, False
+            )
+            found = job_search.search_errors(rows, search.error_filter, with_errors)
+            matches = scope.matched_ids | found.matched_ids
+            scope = job_search.combine_searches(matches, scope, found)
+        return self._read_ids(rows, scope)
+
+    def _read_ids(self, rows: QuerySet[Job], scope: SearchScope) -> list[int]:
+        """Return the ids of the matching jobs in `scope`, and remember how far it reached."""
+        if self.error_filter:
+            scope = job_search.search_errors(rows, self.error_filter, scope)
+        self.search_scope = scope
+        return scope.find_matching_ids(rows, base.MAX_LISTED_JOBS)
 
     def get_results(self, request: HttpRequest) -> None:
         if self.query and self.matching_ids:
@@ -248,7 +265,8 @@ class JobChangeList(OnlyListedFieldsChangeList):
         }
         if filters.get("status") not in Status.values:
             filters.pop("status", None)
-        return IndexableJobFilters(**filters)
+        filters.pop("error", None)
+        return IndexableJobFilters(**filters, error="" if self.error_filter else None)
 
     # --- Template context
 
@@ -280,7 +298,8 @@ class JobChangeList(OnlyListedFieldsChangeList):
         if self.search_skipped_job_arguments:
             notes.append(
                 _(
-                    "Arguments were not searched: you don't have permission to view them."
+                    "Arguments and error messages were not searched: you don't have "
+                    "permission to view them."
                 )
             )
         return notes

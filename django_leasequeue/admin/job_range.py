@@ -21,6 +21,11 @@ from django_leasequeue.jobs.obstacles import (
     get_filter_for_pending_state,
 )
 from django_leasequeue.models import GroupWait, Job, Queue
+from django_leasequeue.monitoring.error_candidates import (
+    find_failed_jobs,
+    find_pending_jobs,
+)
+from django_leasequeue.monitoring.error_groups import MAX_EXAMINED_JOBS
 from django_leasequeue.parsing import parse_time
 from django_leasequeue.states import FINAL, Blocked, Status
 
@@ -63,6 +68,8 @@ class IndexableJobFilters(NamedTuple):
     state: str | None = None
     ended_since: str | None = None
     ended_until: str | None = None
+    # Any value restricts the lookups to the jobs that can have a current error.
+    error: str | None = None
 
 
 class IdRange(NamedTuple):
@@ -287,6 +294,8 @@ def _find_job_ids_by_status(
     statuses = list(Status) if filters.status is None else [filters.status]
     if filters.state is not None:
         statuses = [status for status in statuses if status == Status.PENDING]
+    if filters.error is not None:
+        statuses = [s for s in statuses if s in (Status.FAILED, Status.PENDING)]
     if filters.ended_since or filters.ended_until:
         statuses = [status for status in statuses if status in FINAL]
     if filters.ended_since:
@@ -295,7 +304,15 @@ def _find_job_ids_by_status(
         jobs = jobs.filter(finished_at__lt=parse_url_datetime(filters.ended_until))
     final = sorted(FINAL.intersection(statuses))
     is_exact = filters.task is None and filters.queue is None
-    if final:
+    if final and filters.error is not None:
+        # Find jobs with errors as the page of errors does, since its links lead here.
+        tasks = () if filters.task is None else [filters.task]
+        failed = find_failed_jobs(
+            jobs, MAX_INDEX_ENTRIES_READ, queue=filters.queue, tasks=tasks
+        )
+        is_complete = not (failed.truncated or failed.has_more_tasks)
+        yield JobIdsFromDatabaseIndex({*failed.ids}, False, is_complete)
+    elif final:
         ids, is_complete = find_finished_job_ids(
             jobs, final, filters.queue, filters.task, id_range.oldest_first
         )
@@ -305,7 +322,10 @@ def _find_job_ids_by_status(
             jobs, "leasequeue_lease", [{}], base.MAX_LISTED_JOBS
         )
         yield JobIdsFromDatabaseIndex(ids, is_exact, is_complete)
-    if Status.PENDING in statuses:
+    if Status.PENDING in statuses and filters.error is not None:
+        found, is_complete = find_pending_jobs(jobs, MAX_EXAMINED_JOBS, filters.queue)
+        yield JobIdsFromDatabaseIndex({*found}, False, is_complete)
+    elif Status.PENDING in statuses:
         yield from _find_pending_job_ids(jobs, filters)
 
 

@@ -4,7 +4,8 @@ To stay fast with millions of jobs, a search either uses an index or scans rows 
 limited time.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
 
 from django.db.models import QuerySet
 
@@ -23,6 +24,7 @@ from django_leasequeue.admin.job_range import (
 from django_leasequeue.db.bounded_reads import search_trigram_index
 from django_leasequeue.dedup import MAX_DEDUP_ID_LENGTH
 from django_leasequeue.jobs import search
+from django_leasequeue.jobs.error_filter import MAY_HAVE_ERROR, ErrorFilter
 from django_leasequeue.models import Job
 from django_leasequeue.states import FINAL
 
@@ -96,6 +98,34 @@ def search_substring(
         last_searched_id=last,
         searched_count=searched_count,
     )
+
+
+def search_errors(
+    rows: QuerySet[Job], error_filter: ErrorFilter, scope: SearchScope
+) -> SearchScope:
+    """Narrow `scope` to the jobs of `rows` whose current error passes the filter.
+
+    At most MAX_LISTED_JOBS errors are read. The result records where the search stopped.
+    """
+    ids = scope.find_matching_ids(rows.filter(MAY_HAVE_ERROR), base.MAX_LISTED_JOBS)
+    examined = build_search_scope_from_ids(scope.id_range, ids, base.MAX_LISTED_JOBS)
+    matches = error_filter.filter_ids(rows, examined.candidate_ids)
+    return combine_searches(matches, scope, examined)
+
+
+def combine_searches(matches: Iterable[int], *scopes: SearchScope) -> SearchScope:
+    """Return a scope of these matches that stops where the first of the searches stopped."""
+    id_range = scopes[0].id_range
+    stops = {
+        scope.last_searched_id: scope.searched_count
+        for scope in scopes
+        if scope.last_searched_id is not None
+    }
+    result = SearchScope(id_range, [], frozenset(matches))
+    if not stops:
+        return result
+    last = min(stops) if id_range.oldest_first else max(stops)
+    return replace(result, last_searched_id=last, searched_count=stops[last])
 
 
 def _iter_batches(jobs: QuerySet[Job], scope: SearchScope) -> Iterator[SearchScope]:

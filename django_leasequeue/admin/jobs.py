@@ -24,8 +24,11 @@ from django_leasequeue.admin.base import AnnotatedJob, CappedPaginator, user_has
 from django_leasequeue.admin.dashboard import DashboardAdmin
 from django_leasequeue.admin.dispatch_page import DispatchPageAdmin
 from django_leasequeue.admin.display import collapsed_fieldset, fieldset
+from django_leasequeue.admin.errors_page import ErrorsPageAdmin
 from django_leasequeue.admin.group_page import GroupPageAdmin
 from django_leasequeue.admin.job_filters import (
+    ErrorClassFilter,
+    ErrorMessageFilter,
     FinishedBeforeFilter,
     FinishedSinceFilter,
     GroupFilter,
@@ -99,6 +102,7 @@ TIMEOUT_FIELD = display.make_row_display(Job, "timeout", format_timeout)
 
 class JobAdmin(
     DashboardAdmin,
+    ErrorsPageAdmin,
     TaskPagesAdmin,
     GroupPageAdmin,
     DispatchPageAdmin,
@@ -151,6 +155,8 @@ class JobAdmin(
         FinishedBeforeFilter,
         QueueFilter,
         TaskFilter,
+        ErrorClassFilter,
+        ErrorMessageFilter,
         ScheduleFilter,
         GroupFilter,
         WorkerFilter,
@@ -161,9 +167,9 @@ class JobAdmin(
     # This only makes Django show the search box. `job_search` implements the search.
     search_fields = ("id",)
     search_help_text = _(
-        "Enter a job id, or text from a task name, group, dedup id or argument. To match one "
-        "argument, write args.customer_id:42. Arguments are not searched if the task hides any, "
-        "or is no longer in the code."
+        "Enter a job id, or text from a task name, group, dedup id, error or argument. To match "
+        "one argument, write args.customer_id:42. Arguments are not searched if the task hides "
+        "any, or is no longer in the code."
     )
 
     fieldsets = (

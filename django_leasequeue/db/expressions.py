@@ -1,4 +1,4 @@
-"""Expressions that let a single UPDATE set a different value in each row."""
+"""SQL expressions that Django lacks."""
 
 from __future__ import annotations
 
@@ -49,3 +49,23 @@ class CaseByPrimaryKey(Func):
         prepare = self.output_field.get_db_prep_value
         values = [prepare(value, connection) for value in self._values_by_pk.values()]
         return f"CASE {key} {cases} END", values
+
+
+class TextAfterLast(Func):
+    """The text after the last `delimiter`, or the whole text if there is none.
+
+    This only saves transferring the rest. SQLite, which has no such function and no
+    network, always returns the whole text.
+    """
+
+    def __init__(self, column: str, delimiter: str) -> None:
+        super().__init__(F(column), Value(delimiter), output_field=TextField())
+
+    def as_sql(
+        self, compiler: SQLCompiler, connection: BaseDatabaseWrapper, *_: Any, **__: Any
+    ) -> tuple[str, Any]:
+        if connection.vendor == "sqlite":
+            return compiler.compile(self.get_source_expressions()[0])
+        function = "SUBSTRING_INDEX" if connection.vendor == "mysql" else "split_part"
+        template = f"{function}(%(expressions)s, -1)"
+        return super().as_sql(compiler, connection, template=template)

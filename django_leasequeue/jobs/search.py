@@ -5,12 +5,13 @@ from __future__ import annotations
 import contextlib
 import json
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from django.db.models import Q, QuerySet
 
 from django_leasequeue import typed_json
+from django_leasequeue.jobs.error_filter import MAY_HAVE_ERROR, ErrorFilter
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.redaction import get_arguments_by_name
 
@@ -30,13 +31,19 @@ class JobSearch:
 
     A search has two steps: filter a queryset by `condition` to find possible matches,
     then pass their ids to filter_matches() to drop the false ones. `in_arguments` is
-    whether the user is allowed to search arguments.
+    whether the user is allowed to search arguments and error messages.
+
+    Jobs whose current error passes `error_filter` match as well. They are searched for
+    separately, through other indexes.
     """
 
     def __init__(self, text: str, *, in_arguments: bool) -> None:
         argument_match = _ARGUMENT_SEARCH_PATTERN.fullmatch(text.strip())
         self._argument_path = argument_match[1].split(".") if argument_match else []
         self.term = argument_match[2] if argument_match else text.strip()
+        self.error_filter = ErrorFilter(
+            text="" if argument_match else self.term, searches_messages=in_arguments
+        )
         # The term 42 matches both the number and the string, but "42" in quotes matches
         # only the string.
         self._term_json_values = {_to_json(self.term)}
@@ -86,21 +93,6 @@ class JobSearch:
                 matches.add(pk)
         return [pk for pk in ids if pk in matches]
 
-    def find_newest_matches(self, rows: QuerySet[Job], count: int) -> list[int]:
-        """Return the ids of the newest `count` matching jobs, with no limit on the search time."""
-        candidates = (
-            rows.filter(self.condition).order_by("-pk").values_list("pk", flat=True)
-        )
-        batch_size = SEARCH_BATCH_SIZE if self._argument_path else count
-        matches: list[int] = []
-        remaining = candidates
-        while True:
-            ids = list(remaining[:batch_size])
-            matches += self.filter_matches(rows, ids)
-            if len(ids) < batch_size or len(matches) >= count:
-                return matches[:count]
-            remaining = candidates.filter(pk__lt=ids[-1])
-
     def _matches_at_argument_path(self, value: Any) -> bool:
         """Return whether the searched argument, such as `order.id`, equals the search term.
 
@@ -114,6 +106,49 @@ class JobSearch:
                 return False
         values = [value, *value] if isinstance(value, list) else [value]
         return not self._term_json_values.isdisjoint(map(_to_json, values))
+
+
+def find_newest_matches(
+    rows: QuerySet[Job],
+    count: int,
+    error_filter: ErrorFilter,
+    search: JobSearch | None = None,
+) -> list[int]:
+    """Return the ids of the newest `count` matching jobs, with no limit on the search time."""
+    checks = [error_filter.filter_ids] if error_filter else []
+    if search is None:
+        return _find_newest(rows, count, checks)
+    candidates = rows.filter(search.condition)
+    ids = _find_newest(candidates, count, [search.filter_matches, *checks])
+    if search.error_filter:
+        # Older jobs can't be among the newest any more.
+        newer = rows.filter(pk__gt=ids[-1]) if len(ids) == count else rows
+        ids += _find_newest(
+            newer.filter(MAY_HAVE_ERROR),
+            count,
+            [search.error_filter.filter_ids, *checks],
+        )
+    return sorted(set(ids), reverse=True)[:count]
+
+
+def _find_newest(
+    rows: QuerySet[Job],
+    count: int,
+    checks: Sequence[Callable[[QuerySet[Job], list[int]], list[int]]],
+) -> list[int]:
+    """Return the newest `count` ids of `rows` that each of the checks lets through."""
+    remaining = candidates = rows.order_by("-pk").values_list("pk", flat=True)
+    matches: list[int] = []
+    # Start small, because the first candidates often all match.
+    batch_size = min(count, SEARCH_BATCH_SIZE)
+    while True:
+        ids = passed = list(remaining[:batch_size])
+        for check in checks:
+            passed = check(rows, passed)
+        matches += passed
+        if len(ids) < batch_size or len(matches) >= count:
+            return matches[:count]
+        remaining, batch_size = candidates.filter(pk__lt=ids[-1]), SEARCH_BATCH_SIZE
 
 
 def _to_json(value: object) -> str:

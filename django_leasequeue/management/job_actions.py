@@ -25,7 +25,9 @@ from django_leasequeue.management.job_selection import (
     add_common_arguments,
     add_filter_arguments,
     add_ids_argument,
+    apply_error_filter,
     filter_jobs,
+    get_error_filter,
     get_unknown_queue_warnings,
     has_filters,
     usage_error,
@@ -190,7 +192,8 @@ def run_action(subcommand: ActionSubcommand, context: CommandContext) -> str | N
         else sorted_id_batches(selected)
     ):
         # Apply the filters again, since a job may have changed while the prompt was waiting.
-        result = getattr(matching.filter(pk__in=batch), action.method_name)(**options)
+        chosen = get_error_filter(context).filter_batch(matching, batch)
+        result = getattr(chosen, action.method_name)(**options)
         ids_by_outcome["gone"].update(set(batch).difference(*result))
         for field, ids in ids_by_outcome.items():
             ids.update(getattr(result, field))
@@ -239,7 +242,7 @@ def require_ids_or_filters(context: CommandContext) -> None:
     if not context.arguments["ids"] and not has_filters(context):
         raise usage_error(
             "Specify job ids, or select jobs with --queue, --task, --status, --state, --group, "
-            "--older-than, --since or --until."
+            "--error, --message, --older-than, --since or --until."
         )
 
 
@@ -261,6 +264,7 @@ def _fetch_selected_jobs(
         # Drop ids outside the BigAutoField range, since some database drivers reject them.
         ids = [pk for pk in arguments["ids"] if 0 < pk <= BigIntegerField.MAX_BIGINT]
         jobs = jobs.filter(pk__in=ids)
+    jobs = apply_error_filter(context, jobs)
     rows = list(
         jobs.values_list("pk", "status", "task", "queue", named=True)[: limit + 1]
     )

@@ -18,6 +18,7 @@ from django_leasequeue.fields import DATABASE_NOW, BrokenJSON, JSONTextField
 from django_leasequeue.history import Event
 from django_leasequeue.jobs.batching import sorted_id_batches
 from django_leasequeue.jobs.causes import CauseKind, get_last_error, summarize_error
+from django_leasequeue.jobs.error_filter import read_current_errors
 from django_leasequeue.jobs.obstacles import (
     Obstacle,
     PendingState,
@@ -26,7 +27,7 @@ from django_leasequeue.jobs.obstacles import (
     get_time_job_became_ready,
     is_retrying,
 )
-from django_leasequeue.jobs.search import JobSearch
+from django_leasequeue.jobs.search import JobSearch, find_newest_matches
 from django_leasequeue.jobs.stored_logs import LOG_KEYS, format_log_lines
 from django_leasequeue.management.arguments import (
     validate_utf8_argument,
@@ -37,6 +38,7 @@ from django_leasequeue.management.job_selection import (
     add_filter_arguments,
     annotate_database_time,
     filter_jobs,
+    get_error_filter,
     warn_about_misspelt_filters,
 )
 from django_leasequeue.models import Job, Queue, Step, Worker
@@ -89,9 +91,9 @@ def add_list_arguments(parser: ArgumentParser) -> None:
         "--search",
         type=validate_utf8_argument,
         metavar="TEXT",
-        help="Only jobs with this text in their task, group, dedup id or arguments, or with a "
-        "given argument, as in args.customer_id:42. Arguments are not searched if the task "
-        "is unknown or redacts any.",
+        help="Only jobs with this text in their task, group, dedup id, error or arguments, or "
+        "with a given argument, as in args.customer_id:42. Arguments are not searched if the "
+        "task is unknown or redacts any.",
     )
     add_filter_arguments(parser, limit=50)
     add_common_arguments(parser)
@@ -105,7 +107,14 @@ def list_jobs(context: CommandContext) -> str | None:
     truncation_notice = f"Only the newest {limit} jobs are listed (--limit)."
     paused = _get_paused_queues(context, jobs)
     if context.wants_json:
-        context.print_json([_job_as_dict(job, paused) for job in jobs])
+        ids = [job.pk for job in jobs if job.status in (Status.FAILED, Status.PENDING)]
+        errors = {
+            item.job_id: {**item.error.as_dict(), "at": item.at}
+            for item in read_current_errors(context.jobs, ids)
+        }
+        context.print_json(
+            [{**_job_as_dict(job, paused), "error": errors.get(job.pk)} for job in jobs]
+        )
         if len(fetched) > limit:
             context.stderr.write_text(truncation_notice)
         return None
@@ -149,12 +158,13 @@ def _fetch_jobs(context: CommandContext, count: int) -> list[JobWithQueryTime]:
         "QuerySet[JobWithQueryTime]",
         annotate_database_time(matching).only(*_LIST_COLUMNS, *_EXTRA_LIST_COLUMNS),
     )
-    text = context.arguments["search"]
-    if not text:
+    text, error_filter = context.arguments["search"], get_error_filter(context)
+    if not (text or error_filter):
         return list(jobs[:count])
+    search = JobSearch(text, in_arguments=True) if text else None
     matches: list[JobWithQueryTime] = []
     for ids in sorted_id_batches(
-        JobSearch(text, in_arguments=True).find_newest_matches(matching, count)
+        find_newest_matches(matching, count, error_filter, search)
     ):
         matches[:0] = jobs.filter(pk__in=ids)
     return matches

@@ -20,6 +20,7 @@ from django_leasequeue.management.job_selection import (
     add_common_arguments,
     add_filter_arguments,
     add_ids_argument,
+    apply_error_filter,
     filter_jobs,
     warn_about_misspelt_filters,
 )
@@ -108,12 +109,12 @@ def _select_jobs(context: CommandContext) -> QuerySet[Job]:
     arguments = context.arguments
     if arguments["ids"]:
         ids = [pk for pk in arguments["ids"] if 0 < pk <= BigIntegerField.MAX_BIGINT]
-        return db.filter_by_ids(filter_jobs(context), ids)
+        return apply_error_filter(context, db.filter_by_ids(filter_jobs(context), ids))
     if arguments["group"] is not None:
         # Even a member that succeeded may have a follower that failed.
-        return filter_jobs(context)
+        return apply_error_filter(context, filter_jobs(context))
     limit = arguments["limit"]
-    matching = filter_jobs(context, [Status.FAILED.value])
+    matching = apply_error_filter(context, filter_jobs(context, [Status.FAILED.value]))
     ids = list(matching.values_list("pk", flat=True)[: limit + 1])
     if len(ids) > limit:
         context.stderr.write_text(

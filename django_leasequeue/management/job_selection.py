@@ -15,11 +15,13 @@ from django.db.models import Q, QuerySet
 
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.fields import DATABASE_NOW
+from django_leasequeue.jobs.error_filter import MAY_HAVE_ERROR, ErrorFilter
 from django_leasequeue.jobs.obstacles import (
     PendingState,
     get_filter_for_pending_state,
 )
 from django_leasequeue.jobs.queues import find_unknown_queues, unknown_queue_message
+from django_leasequeue.jobs.search import find_newest_matches
 from django_leasequeue.management.arguments import (
     add_database_argument,
     parse_limit_argument,
@@ -37,6 +39,8 @@ _FILTER_OPTIONS = (
     "status",
     "state",
     "group",
+    "error",
+    "message",
     "older_than",
     "since",
     "until",
@@ -90,7 +94,8 @@ def filter_jobs(
 ) -> QuerySet[Job]:
     """Return the jobs that match the filter options, newest first.
 
-    `statuses` is the default that applies when neither --status nor --state is given.
+    `statuses` is the default that applies when neither --status nor --state is given. The
+    caller must also apply --error and --message, which SQL can't express.
     """
     arguments, jobs = context.arguments, context.jobs.order_by("-pk")
     if arguments["state"] is not None:
@@ -104,9 +109,11 @@ def filter_jobs(
     if arguments["queue"] is not None:
         jobs = jobs.filter(queue=arguments["queue"])
     if arguments["task"] is not None:
-        jobs = jobs.filter(task__in=_get_task_name_and_aliases(arguments["task"]))
+        jobs = jobs.filter(task__in=get_task_name_and_aliases(arguments["task"]))
     if arguments["group"] is not None:
         jobs = jobs.filter(group=arguments["group"])
+    if get_error_filter(context):
+        jobs = jobs.filter(MAY_HAVE_ERROR)
     if arguments["older_than"] is not None:
         jobs = jobs.filter(created_at__lt=arguments["older_than"])
     for name, lookup in (("since", "gte"), ("until", "lt")):
@@ -118,7 +125,25 @@ def filter_jobs(
     return jobs
 
 
-def _get_task_name_and_aliases(task: str) -> list[str]:
+def get_error_filter(context: CommandContext) -> ErrorFilter:
+    """Return the filter that --error and --message describe. It is false without them."""
+    arguments = context.arguments
+    return ErrorFilter(arguments["error"] or "", arguments["message"] or "")
+
+
+def apply_error_filter(context: CommandContext, jobs: QuerySet[Job]) -> QuerySet[Job]:
+    """Narrow the result of filter_jobs() to the jobs that now match --error and --message.
+
+    With either option, only the newest --limit matches and one more are kept.
+    """
+    if not (error_filter := get_error_filter(context)):
+        return jobs
+    count = max(context.arguments["limit"], len(context.arguments["ids"])) + 1
+    return jobs.filter(pk__in=find_newest_matches(jobs, count, error_filter))
+
+
+def get_task_name_and_aliases(task: str) -> list[str]:
+    """Return all names under which jobs of a task may be stored."""
     # Fall back to the name as given, since a task that was removed from the code may
     # still have jobs.
     with contextlib.suppress(Exception):
@@ -200,6 +225,7 @@ def add_filter_arguments(parser: ArgumentParser, *, limit: int) -> None:
         metavar="LABEL",
         help="Only jobs in this group.",
     )
+    add_error_arguments(parser)
     parser.add_argument(
         "--older-than",
         metavar="SPAN",
@@ -222,6 +248,23 @@ def add_filter_arguments(parser: ArgumentParser, *, limit: int) -> None:
         default=limit,
         metavar="N",
         help=f"Maximum number of jobs, newest first. Default: {limit}.",
+    )
+
+
+def add_error_arguments(parser: ArgumentParser) -> None:
+    """Add the options that filter jobs by their current error."""
+    parser.add_argument(
+        "--error",
+        type=validate_nonempty_argument,
+        metavar="CLASS_OR_ID",
+        help="Only jobs that failed with this error, or wait for a retry after it: an "
+        "exception class such as KeyError, or the id of a cause from 'jobs errors'.",
+    )
+    parser.add_argument(
+        "--message",
+        type=validate_nonempty_argument,
+        metavar="TEXT",
+        help="Like --error, but for errors with this text in their message, in any case.",
     )
 
 

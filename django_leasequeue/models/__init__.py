@@ -14,13 +14,14 @@ from django_leasequeue.models.queue import Queue
 from django_leasequeue.models.schedule import Schedule
 from django_leasequeue.models.stack_request import StackRequest
 from django_leasequeue.models.submission import Submission
-from django_leasequeue.models.worker import Duty, RunCount, Tally, Worker
+from django_leasequeue.models.worker import Duty, KnownError, RunCount, Tally, Worker
 
 __all__ = [
     "Dependency",
     "Duty",
     "GroupWait",
     "Job",
+    "KnownError",
     "Queue",
     "RunCount",
     "Schedule",

@@ -63,6 +63,21 @@ class Tally(models.Model):
         return str(self.minute)
 
 
+class KnownError(models.Model):
+    """A cause of errors that workers have seen. See monitoring/known_errors.py."""
+
+    cause_id = ExactCharField(max_length=16, primary_key=True)
+    exception_class = models.CharField(max_length=255)
+    first_seen_at = UTCDateTimeField()
+    last_seen_at = UTCDateTimeField()
+
+    class Meta:
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return self.cause_id
+
+
 class RunCount(models.Model):
     """Statistics of job runs by queue and task: outcomes, wait times and run times.
 

@@ -75,7 +75,7 @@ MAX_EXCEPTION_NOTES = 10
 CAUSE_SEPARATOR = (
     "\nThe above exception was the direct cause of the following exception:\n\n"
 )
-_CONTEXT_SEPARATOR = (
+CONTEXT_SEPARATOR = (
     "\nDuring handling of the above exception, another exception occurred:\n\n"
 )
 
@@ -137,7 +137,7 @@ def get_exception_chain(exc: BaseException) -> list[tuple[BaseException, str]]:
         elif error.__suppress_context__:
             error = None
         else:
-            error, separator = error.__context__, _CONTEXT_SEPARATOR
+            error, separator = error.__context__, CONTEXT_SEPARATOR
     return chain
 
 

@@ -57,6 +57,8 @@ def untranslated_strings(html):
     html = re.sub(r'<a href="[^"]*">([\d,]+|data)</a>', r"\1", html)
     # A job's arguments are data, including the names of its parameters.
     html = re.sub(r'<td class="field-short_arguments">.*?</td>', "", html)
+    # The id of a cause is data that a test can't choose.
+    html = re.sub(r"<code>[0-9a-f]{10}</code>", "", html)
     texts.feed(html.replace("<wbr>", ""))
     return list(filter(None, map(_text_outside_brackets, texts.fragments)))
 

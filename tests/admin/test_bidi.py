@@ -80,7 +80,10 @@ def test_marks_are_kept_in_a_right_to_left_language(admin_client, settings):
 def test_no_command_prints_a_control():
     jobs = markup_rows.create_rows(NAME)
     commands = [
-        *(["jobs", name] for name in ("list", "stats", "workers", "schedules")),
+        *(
+            ["jobs", name]
+            for name in ("list", "errors", "stats", "workers", "schedules")
+        ),
         *(["jobs", name, job.pk] for name in ("show", "why") for job in jobs),
         ["jobs", "group", NAME],
         ["jobs", "list", "--queue", f"{NAME}c", "--task", NAME],

@@ -22,6 +22,7 @@ from tests.support.many_jobs import analyze, insert_copies
 from tests.support.query_plans import capture_query_plans
 
 SMALL_LIMITS = {
+    (job_range, "MAX_EXAMINED_JOBS"): 100,
     (job_range, "MAX_SCANNED_ROWS"): 100,
     (base, "MAX_LISTED_JOBS"): 100,
     (job_range, "MAX_INDEX_ENTRIES_READ"): 100,
@@ -149,7 +150,7 @@ def test_filter_choices_need_no_table_scan(admin_client):
     assert "By group" in html
     assert listed_ids(admin_client, "?group=import&task=no.longer.there") == [job.pk]
     for sql in page_queries(admin_client, JOBS):
-        assert "DISTINCT" not in sql
+        assert "DISTINCT" not in sql or "leasequeue_job" not in sql
 
 
 def test_filter_pending_jobs_by_state(admin_client, small_scan_limit):
@@ -308,6 +309,8 @@ def test_key_ranges():
 # --- Query cost
 
 QUERY_STRINGS = [
+    "?error=ValueError",
+    "?message=nowhere&status__exact=failed",
     "",
     "?p=2",
     "?o=1",
@@ -365,8 +368,10 @@ def test_no_list_scans_whole_table(admin_client, monkeypatch):
             page(admin_client, url)
         # A few extra queries run when the list is truncated or an index has more
         # entries than the limit.
-        assert len(seen) <= few[url] + 4, url
-        assert len(seen) <= 24, url
+        # Looking through errors takes more, for failed jobs and for waiting retries.
+        extra = 8 if re.search("[?&](q|error|message)=", url) else 0
+        assert len(seen) <= few[url] + 4 + extra, url
+        assert len(seen) <= 24 + extra, url
         for statement in seen:
             # For a group, PostgreSQL may scan all jobs newer than the group's (1,500
             # here) until VACUUM has updated the visibility map.

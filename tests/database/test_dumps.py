@@ -12,6 +12,7 @@ from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import (
     Duty,
     GroupWait,
+    KnownError,
     Queue,
     Slots,
     StackRequest,
@@ -57,6 +58,7 @@ def create_rows():
         job_id=job.pk, token=uuid4(), worker="w", requested_at=now, reply={"a": 1}
     )
     Tally.objects.create(minute=now)
+    KnownError.objects.create(pk="a", first_seen_at=now, last_seen_at=now)
     Queue.objects.pause("mail", by="ann")
     make_worker()
     run_counts.RunCountReport("default", {("q", "t"): run_counts.RunStats()}).save()

@@ -12,6 +12,7 @@ from django.utils import translation
 from django_leasequeue.management import (
     group_reports,
     job_dispatch,
+    job_errors,
     job_resume,
     schedule_actions,
     stack_report,
@@ -69,6 +70,7 @@ SUBCOMMANDS = {
     "dispatch": Subcommand(
         job_dispatch.HELP, job_dispatch.add_arguments, job_dispatch.run
     ),
+    "errors": Subcommand(job_errors.HELP, job_errors.add_arguments, job_errors.run),
     **{
         name: Subcommand(
             change.help,

@@ -12,7 +12,7 @@ from django.db.models import QuerySet
 from django_leasequeue import clock
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Duty, Job, Tally
-from django_leasequeue.monitoring import run_counts, trends
+from django_leasequeue.monitoring import known_errors, run_counts, trends
 from django_leasequeue.worker.database_outage import DatabaseRetry
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.threads import BackgroundThread
@@ -160,8 +160,8 @@ _COUNT_INTERVAL_SECONDS, _COUNT_LEASE_SECONDS = 30.0, 60.0
 class FinishedJobCounter:
     """Counts the jobs finished in each past minute, unless another worker has just done so.
 
-    It runs in the pruner's thread but has its own lease, so that another worker can
-    count while this one is busy with a long prune.
+    It also records the causes of errors. It runs in the pruner's thread but has its own
+    lease, so that another worker can count while this one is busy with a long prune.
     """
 
     def __init__(self, database: str, worker: str) -> None:
@@ -178,6 +178,7 @@ class FinishedJobCounter:
             if self._maintenance_lease.acquire():
                 try:
                     run_counts.merge_worker_reports(self._job_queryset.db)
+                    known_errors.record_known_errors(self._job_queryset)
                     trends.record_minute_counts(
                         self._job_queryset, self._tally_queryset
                     )
