@@ -175,7 +175,9 @@ def _read_links_of_pending_jobs(
 ) -> set[int]:
     """Return the ids of those dependencies or group waits whose job is pending."""
     # Don't filter by status in SQL, where it could make the database start with the jobs.
-    statuses = links.filter(pk__in=ids - {None}).values_list("pk", "job__status")
+    statuses = links.filter(pk__in=list(filter(None, ids))).values_list(
+        "pk", "job__status"
+    )
     return {pk for pk, status in statuses if status == Status.PENDING}
 
 
