@@ -50,7 +50,9 @@ from django_leasequeue.admin.job_page import (
 from django_leasequeue.admin.job_resume import JobResumeAdmin
 from django_leasequeue.admin.stack_page import StackPageAdmin
 from django_leasequeue.admin.task_pages import TaskPagesAdmin
+from django_leasequeue.admin.workflow_page import WorkflowPageAdmin
 from django_leasequeue.models import Job
+from django_leasequeue.monitoring.workflow_graph import is_in_workflow_condition
 from django_leasequeue.states import AWAITING_GROUP_STATES
 from django_leasequeue.workflows import dependencies
 
@@ -105,6 +107,7 @@ class JobAdmin(
     ErrorsPageAdmin,
     TaskPagesAdmin,
     GroupPageAdmin,
+    WorkflowPageAdmin,
     DispatchPageAdmin,
     StackPageAdmin,
     JobResumeAdmin,
@@ -191,6 +194,7 @@ class JobAdmin(
                 "kwargs", "next_args", "next_kwargs", "result", "meta"
             ),
             "neighbours",
+            "workflow",
         ),
         fieldset(_("Timeline"), TIMELINE_FIELD),
         fieldset(_("Steps"), STEPS_FIELD),
@@ -251,7 +255,9 @@ class JobAdmin(
         linked = Q(dependencies.has_dependencies_condition(rows)) | Q(
             dependencies.has_dependents_condition(rows)
         )
-        return rows.annotate(has_dependencies=linked)
+        return rows.annotate(
+            has_dependencies=linked, is_in_workflow=is_in_workflow_condition(rows)
+        )
 
     def get_object(
         self, request: HttpRequest, object_id: str, from_field: str | None = None
@@ -282,6 +288,8 @@ class JobAdmin(
             optional["awaited_group"] = ()
         if not job_page.get_relations(obj, self.admin_site.name):
             optional["neighbours"] = ()
+        if not getattr(obj, "is_in_workflow", False):
+            optional["workflow"] = ()
         if not get_current_round_steps(obj):
             optional["steps"] = ()
         return list(display.omit_empty_fields(obj, fieldsets, optional))

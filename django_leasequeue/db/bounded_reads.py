@@ -167,7 +167,7 @@ def _build_literal_condition(
 # index. The cost depends on the number of distinct values, not on the number of rows.
 _DISTINCT_RECURSIVE_SQL = """
 WITH RECURSIVE found(value, number) AS (
-    SELECT MIN({column}), 1 FROM {table}
+    SELECT MIN({column}), 1 FROM {table} {where}
     UNION ALL
     SELECT (SELECT MIN({column}) FROM {table} WHERE {column} > f.value), f.number + 1
     FROM found f WHERE f.value IS NOT NULL AND f.number < %s
@@ -177,14 +177,17 @@ SELECT value FROM found WHERE value IS NOT NULL
 # MySQL and MariaDB use a loose index scan for a GROUP BY on the first column of an
 # index. They would scan all rows for the correlated MIN() of the recursive query.
 _DISTINCT_GROUP_BY_SQL = (
-    "SELECT {column} FROM {table} GROUP BY {column} ORDER BY {column} LIMIT %s"
+    "SELECT {column} FROM {table} {where} GROUP BY {column} ORDER BY {column} LIMIT %s"
 )
 
 
-def get_distinct_values(table: str, column: str, limit: int, using: str) -> list[str]:
-    """Return up to `limit` distinct values of a column, in ascending order.
+def get_distinct_values(
+    table: str, column: str, limit: int, using: str, start: str | None = None
+) -> list[str]:
+    """Return up to `limit` distinct values of a column in ascending order, from `start` on.
 
-    This is fast for any number of rows if the column is NOT NULL and leads an index.
+    This is fast for any number of rows if the column leads an index. If the column can be
+    NULL, `start` is required.
     """
     connection = connections[using]
     statement = (
@@ -193,9 +196,11 @@ def get_distinct_values(table: str, column: str, limit: int, using: str) -> list
         else _DISTINCT_RECURSIVE_SQL
     )
     quote = connection.ops.quote_name
+    where = "" if start is None else f"WHERE {quote(column)} >= %s"
     with connection.cursor() as cursor:
         cursor.execute(
-            statement.format(table=quote(table), column=quote(column)), [limit]
+            statement.format(table=quote(table), column=quote(column), where=where),
+            [limit] if start is None else [start, limit],
         )
         return [value for (value,) in cursor.fetchall()]
 

@@ -86,6 +86,8 @@ def test_no_command_prints_a_control():
         ),
         *(["jobs", name, job.pk] for name in ("show", "why") for job in jobs),
         ["jobs", "group", NAME],
+        ["jobs", "groups"],
+        ["jobs", "workflow", "--group", NAME],
         ["jobs", "list", "--queue", f"{NAME}c", "--task", NAME],
         ["jobs", "retry", "--queue", NAME],
         ["jobs", "resume", "--dry-run", *(job.pk for job in jobs)],

@@ -21,7 +21,7 @@ from tests.support.scheduling import create_schedule
 # Matches text that needs no translation: the fixture data (which starts with "data"),
 # time zones, and technical values such as "Id", raw column values and JSON literals.
 UNTRANSLATABLE_PATTERN = re.compile(
-    r"\bdata\w*|\btests(\.\w+)+|\badmin\b|\b(UTC|NST|NDT|Id|null|true|false)\b"
+    r"\bdata\w*|\btests(\.\w+)+|\badmin\b|^add$|\b(UTC|NST|NDT|Id|null|true|false)\b"
     r"|America/St_Johns|\bfinished\b|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 )
 # Django itself doesn't mark these strings for translation.

@@ -7,7 +7,16 @@ from datetime import UTC, datetime, timedelta
 
 from django_leasequeue import cron, every
 from django_leasequeue.db import DatabaseNow
-from django_leasequeue.models import Job, Queue, RunCount, Schedule, Step, Tally, Worker
+from django_leasequeue.models import (
+    Dependency,
+    Job,
+    Queue,
+    RunCount,
+    Schedule,
+    Step,
+    Tally,
+    Worker,
+)
 from django_leasequeue.monitoring import run_counts
 from django_leasequeue.states import Status
 
@@ -21,12 +30,19 @@ MAIL_TASK, STOCK_TASK, REPORT_TASK, STOCKTAKE_TASK, MONTHLY_REPORT_TASK = (
         "report_month",
     )
 )
+STOCK_GROUP, REPORT_GROUP = "month-end:stock", "month-end:reports"
 WORKERS = ["worker-1:812:k3f9", "worker-1:815:t0qz", "worker-2:640:b7ma"]
 TRACEBACK = """\
 Traceback (most recent call last):
   File "/srv/shop/shop/tasks.py", line 46, in build_report
     raise ConnectionError("The exchange rates are not there yet.")
 ConnectionError: The exchange rates are not there yet.
+"""
+BOOKING_TRACEBACK = """\
+Traceback (most recent call last):
+  File "/srv/shop/shop/tasks.py", line 28, in book_stock
+    shelf = shelves[item.sku]
+KeyError: 'SKU-2291'
 """
 
 
@@ -44,8 +60,10 @@ def create_rows():
     jobs += [_build_running_job(rng, 40 - 9 * n, 213 + n) for n in range(4)]
     jobs += [_build_pending_job(rng, 30 - 3 * n, 7220 + n) for n in range(9)]
     jobs.append(_build_pending_job(rng, 240, 7300, delay=3600))
+    jobs += _build_broken_workflow(rng, 2400)
     jobs.sort(key=lambda job: job.ago, reverse=True)
     Job.objects.bulk_create(jobs)
+    _connect_workflow()
     started = DatabaseNow(-timedelta(hours=7))
     for number, name in enumerate(WORKERS):
         Worker.objects.create(
@@ -102,6 +120,51 @@ def refresh_workers():
 def get_failed_job():
     """Return the latest failed report job, whose admin page shows the most detail."""
     return Job.objects.filter(task=REPORT_TASK, status=Status.FAILED).latest("pk")
+
+
+def _build_broken_workflow(rng, seconds_ago):
+    """Build the jobs of a month's end, whose reports were cancelled when a booking failed."""
+    error = {
+        "exception_class": "builtins.KeyError",
+        "message": "'SKU-2291'",
+        "traceback": BOOKING_TRACEBACK,
+        "attempt": 1,
+        "at": (datetime.now(UTC) - timedelta(seconds=seconds_ago - 9.3)).isoformat(),
+        "worker": WORKERS[0],
+    }
+    steps = [
+        (STOCKTAKE_TASK, STOCK_GROUP, Status.SUCCEEDED),
+        *[(STOCK_TASK, STOCK_GROUP, Status.SUCCEEDED)] * 8,
+        (STOCK_TASK, STOCK_GROUP, Status.FAILED),
+        *[(REPORT_TASK, REPORT_GROUP, Status.CANCELLED)] * 2,
+        (MONTHLY_REPORT_TASK, REPORT_GROUP, Status.CANCELLED),
+        (MAIL_TASK, REPORT_GROUP, Status.SUCCEEDED),
+    ]
+    jobs = []
+    for number, (task, group, status) in enumerate(steps):
+        if status == Status.CANCELLED:
+            values = {"finished_at": DatabaseNow(-timedelta(seconds=seconds_ago - 11))}
+        else:
+            values = _finished_run_fields(rng, seconds_ago - number, 0.3)
+            values |= {"attempts": 1, "errors": [error] * (status == Status.FAILED)}
+        values |= {"group": group, "status": status}
+        jobs.append(
+            _build_job(rng, task, "default", 900 + number, seconds_ago, **values)
+        )
+    return jobs
+
+
+def _connect_workflow():
+    count, *bookings = Job.objects.group(STOCK_GROUP).order_by("pk")
+    *reports, summary, mail = Job.objects.group(REPORT_GROUP).order_by("pk")
+    Dependency.objects.bulk_create(
+        [
+            *(Dependency(job=job, predecessor=count) for job in bookings),
+            *(Dependency(job=job, group=STOCK_GROUP) for job in reports),
+            *(Dependency(job=summary, predecessor=job) for job in (count, *reports)),
+            Dependency(job=mail, predecessor=summary, even_if_failed=True),
+        ]
+    )
 
 
 def _create_statistics(rng):

@@ -16,7 +16,16 @@ from django_leasequeue.concurrency import slots
 from django_leasequeue.dedup import Dedup
 from django_leasequeue.jobs import remove, wait, why
 from django_leasequeue.models import Dependency, Job, Queue, Slots, Worker
-from django_leasequeue.monitoring import current, figures, long_runs, overview, stuck
+from django_leasequeue.monitoring import (
+    current,
+    figures,
+    group_list,
+    long_runs,
+    overview,
+    stuck,
+)
+from django_leasequeue.monitoring.workflow_graph import is_in_workflow_condition
+from django_leasequeue.monitoring.workflow_stages import get_workflow
 from django_leasequeue.outcomes import Failed, Succeeded
 from django_leasequeue.workflows import dependencies
 from django_leasequeue.workflows.groups import DependencyCheckState
@@ -530,6 +539,33 @@ def test_group_queries_use_group_index(use):
     (statement,) = seen
     assert statement.indexes == {"leasequeue_group"}
     assert statement.rows_read <= 40
+
+
+def test_reading_a_workflow_is_cheap():
+    """The search reads neither the other jobs nor their dependencies."""
+    first, *_ = JobFactory.create_batch(5, using="other", group="a")
+    jobs = Job.objects.using("other")
+    jobs.dispatch(add, [1, 2], after=[first, Group("a")], group="b")
+    jobs.dispatch(add, [1, 2], after_group="b")
+    with capture_query_plans("other") as seen:
+        assert len(get_workflow(jobs, first.pk).graph.jobs) == 7
+        assert jobs.filter(is_in_workflow_condition(jobs), pk=first.pk).exists()
+    assert_cheap(seen)
+
+
+@pytest.mark.parametrize("status", [None, "failed", "active"])
+def test_listing_groups_is_cheap(status, monkeypatch):
+    """A page reads a limited number of jobs, even of a large group."""
+    monkeypatch.setattr(group_list, "MAX_COUNTED_JOBS_PER_GROUP", 20)
+    monkeypatch.setattr(group_list, "MAX_SAMPLED_JOBS", 40)
+    large = JobFactory(using="other", group="a", queue="new")
+    insert_copies(large, 1000, using="other")
+    JobFactory(using="other", group="b", failed=True)
+    with capture_query_plans("other") as seen:
+        assert group_list.list_groups(Job.objects.using("other"), status=status).groups
+    # SQLite reports a full scan for the first few entries of a partial index.
+    for statement in seen:
+        assert statement.rows_read <= MAX_ROWS_READ, statement
 
 
 def test_checking_awaited_groups_is_cheap():

@@ -18,6 +18,7 @@ from django_leasequeue.management import (
     stack_report,
     stats_report,
     worker_report,
+    workflow_report,
 )
 from django_leasequeue.management import job_reports as reports
 from django_leasequeue.management.arguments import (
@@ -84,6 +85,14 @@ SUBCOMMANDS = {
         group_reports.GROUP_HELP,
         group_reports.add_group_arguments,
         group_reports.show_group,
+    ),
+    "groups": Subcommand(
+        group_reports.GROUPS_HELP,
+        group_reports.add_groups_arguments,
+        group_reports.list_groups,
+    ),
+    "workflow": Subcommand(
+        workflow_report.HELP, workflow_report.add_arguments, workflow_report.run
     ),
     "stats": Subcommand(
         stats_report.STATS_HELP,

@@ -77,6 +77,8 @@ SQL_TESTS = _test_paths(
     "lease_force",
     "followers",
     "groups",
+    "group_list",
+    "workflow_graph",
     "migrations",
     "models",
     "monitoring",
