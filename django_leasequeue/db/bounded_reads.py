@@ -165,17 +165,19 @@ def _build_literal_condition(
 
 # A loose index scan: each step of the recursion seeks the next larger value in the
 # index. The cost depends on the number of distinct values, not on the number of rows.
+# For MIN(), PostgreSQL would read all larger values if its statistics expected only a few.
 _DISTINCT_RECURSIVE_SQL = """
 WITH RECURSIVE found(value, number) AS (
-    SELECT MIN({column}), 1 FROM {table} {where}
+    SELECT (SELECT {column} FROM {table} {where} ORDER BY 1 LIMIT 1), 1
     UNION ALL
-    SELECT (SELECT MIN({column}) FROM {table} WHERE {column} > f.value), f.number + 1
+    SELECT (SELECT {column} FROM {table} WHERE {column} > f.value ORDER BY 1 LIMIT 1),
+           f.number + 1
     FROM found f WHERE f.value IS NOT NULL AND f.number < %s
 )
 SELECT value FROM found WHERE value IS NOT NULL
 """
 # MySQL and MariaDB use a loose index scan for a GROUP BY on the first column of an
-# index. They would scan all rows for the correlated MIN() of the recursive query.
+# index. They would scan all rows for the correlated subquery of the recursive query.
 _DISTINCT_GROUP_BY_SQL = (
     "SELECT {column} FROM {table} {where} GROUP BY {column} ORDER BY {column} LIMIT %s"
 )
