@@ -13,7 +13,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
 from django_leasequeue.admin import display
-from django_leasequeue.admin.base import ReadOnlyAdmin
+from django_leasequeue.admin.job_resume import JobResumeAdmin
 from django_leasequeue.admin.sentence_links import get_group_url
 from django_leasequeue.admin.workflow_picture import (
     render_progress,
@@ -29,7 +29,7 @@ from django_leasequeue.time_formats import format_local_time
 from django_leasequeue.workflows import groups
 
 
-class GroupPageAdmin(ReadOnlyAdmin):
+class GroupPageAdmin(JobResumeAdmin):
     """Adds the list of groups and the page of a group to JobAdmin."""
 
     def get_urls(self) -> list[URLPattern]:
@@ -66,6 +66,7 @@ class GroupPageAdmin(ReadOnlyAdmin):
             "began": group.first_dispatch and format_local_time(group.first_dispatch),
             "last_end": group.last_end and format_local_time(group.last_end),
             "jobs_url": self._get_job_list_url(group=label),
+            "resume_url": self.get_group_resume_url(request, label, group.counts),
             "picture": not workflow.is_empty and render_workflow(workflow, site),
         }
         if any(job.group != label for job in workflow.graph.jobs.values()):

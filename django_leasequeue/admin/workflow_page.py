@@ -16,7 +16,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_leasequeue.admin import display
-from django_leasequeue.admin.base import ReadOnlyAdmin
+from django_leasequeue.admin.job_resume import JobResumeAdmin
 from django_leasequeue.admin.sentence_links import get_change_url, get_group_url
 from django_leasequeue.admin.workflow_picture import (
     get_status_label,
@@ -39,7 +39,7 @@ JOB_PAGE_LIMITS = SearchLimits(rows_per_read=1_000, rows=3_000, rounds=16)
 JOBS_PER_PAGE = 100
 
 
-class WorkflowPageAdmin(ReadOnlyAdmin):
+class WorkflowPageAdmin(JobResumeAdmin):
     """Adds the workflow view, and the field `workflow` of a job's page, to JobAdmin."""
 
     class Media:
@@ -97,9 +97,26 @@ class WorkflowPageAdmin(ReadOnlyAdmin):
         )
         context["progress"] = render_workflow_progress(workflow, site)
         context["picture"] = render_workflow(workflow, site)
+        context["resume_url"] = self._get_resume_url(request, workflow)
         if box is not None or "status" in request.GET:
             context |= self._list_jobs(request, rows, workflow, box)
         return TemplateResponse(request, "admin/leasequeue/workflow.html", context)
+
+    def _get_resume_url(self, request: HttpRequest, workflow: Workflow) -> str | None:
+        """Return the URL of the button that resumes a workflow, or None for no button."""
+        start, jobs = workflow.graph.start, workflow.graph.jobs
+        if isinstance(start, str):
+            return self.get_group_resume_url(request, start, workflow.counts)
+        stopped = [
+            pk
+            for pk, job in jobs.items()
+            if job.status in (Status.FAILED, Status.CANCELLED)
+        ]
+        if not stopped or not self.has_retry_permission(request):
+            return None
+        # A job that has succeeded may not lead to the jobs that haven't.
+        pk = start if start in stopped else min(stopped)
+        return reverse(f"{self.admin_site.name}:leasequeue_job_resume", args=[pk])
 
     def _list_jobs(
         self,

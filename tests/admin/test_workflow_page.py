@@ -11,6 +11,7 @@ from django_leasequeue import Group
 from django_leasequeue.admin import workflow_page
 from django_leasequeue.models import Dependency
 from django_leasequeue.monitoring import workflow_graph
+from tests.admin.actions import grant_permissions
 from tests.support.factories import JobFactory
 from tests.tasks import add
 
@@ -77,6 +78,27 @@ def test_counts_of_a_folded_box_link_to_exactly_its_jobs(client, user, monkeypat
     query = html.unescape(re.search(r'href="([^"#]*)#jobs">Next page', box.text)[1])
     second = client.get(box.request["PATH_INFO"] + query)
     assert get_listed_ids(second) == [job.pk for job in pending[1:]]
+
+
+def test_pages_of_a_broken_workflow_offer_to_resume_it(client, user):
+    def get_resume_urls():
+        pages = [
+            get_page(client, job=first.pk),
+            get_page(client, group="a"),
+            client.get(reverse("admin:leasequeue_group"), {"label": "a"}),
+        ]
+        pattern = r'href="([^"]*)">Resume workflow'
+        return [url for page in pages for url in re.findall(pattern, page.text)]
+
+    first, failed = JobFactory(succeeded=True), JobFactory(failed=True, group="a")
+    follow(first, failed)
+    assert not get_resume_urls()
+    grant_permissions(user, "view_job", "retry_job")
+    urls = get_resume_urls()
+    assert [client.get(url).status_code for url in urls] == [200] * 3
+    assert urls[0] == reverse("admin:leasequeue_job_resume", args=[failed.pk])
+    failed.retry()
+    assert not get_resume_urls()
 
 
 def test_picture_says_what_it_leaves_out(client, user, monkeypatch):
