@@ -2,13 +2,14 @@
 
 import json
 from bisect import bisect_left
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import pairwise
 from math import ceil, log, sqrt
-from operator import add
-from typing import Any
+from typing import Any, TypeVar
+
+Key = TypeVar("Key")
 
 # The upper bounds of the histogram buckets, in seconds. Changing them would invalidate
 # the counts stored in the database.
@@ -94,12 +95,14 @@ class Histogram:
         index = bisect_left(FINE_BOUNDS, seconds)
         self._fine_counts[index] = self._fine_counts.get(index, 0) + 1
 
-    def merge(self, counts: list[int], seconds: float, fine_counts: str = "") -> None:
-        """Add the counts and the sum of another histogram, and its encoded fine counts."""
-        self.bucket_counts = [*map(add, self.bucket_counts, counts)]
-        self.total_seconds += seconds
-        if fine_counts:
-            self._encoded_fine_counts.append(fine_counts)
+    def merge(self, others: list[list[Any]], fine_counts: list[str]) -> None:
+        """Add other histograms, each as [counts, sum], and their encoded fine counts."""
+        columns = zip(
+            self.bucket_counts, *[counts for counts, _ in others], strict=True
+        )
+        self.bucket_counts = [*map(sum, columns)]
+        self.total_seconds += sum([seconds for _, seconds in others])
+        self._encoded_fine_counts += filter(None, fine_counts)
 
     def encode_fine_counts(self) -> str:
         """Return the fine counts as "index,count,index,count…", without the empty buckets."""
@@ -200,11 +203,23 @@ class RunStats:
             ]
         return stored
 
-    def merge(self, stored: dict[str, Any]) -> None:
-        """Add the statistics from a dict that as_dict() returned."""
-        for outcome, count in stored["outcomes"].items():
-            self.outcome_counts[outcome] += count
-        (waits, wait_seconds), (runs, run_seconds) = stored["wait"], stored["run"]
-        fine_waits, fine_runs = stored.get("fine", ("", ""))
-        self.wait_times.merge(waits, wait_seconds, fine_waits)
-        self.run_times.merge(runs, run_seconds, fine_runs)
+    def merge(self, *stored: dict[str, Any]) -> None:
+        """Add the statistics from dicts that as_dict() returned, much faster in one call."""
+        for one in stored:
+            for outcome, count in one["outcomes"].items():
+                self.outcome_counts[outcome] += count
+        fine = [one["fine"] for one in stored if "fine" in one]
+        self.wait_times.merge(
+            [one["wait"] for one in stored], [wait for wait, _ in fine]
+        )
+        self.run_times.merge([one["run"] for one in stored], [run for _, run in fine])
+
+
+def sum_stored_stats(
+    stored: dict[Key, list[dict[str, Any]]],
+) -> defaultdict[Key, RunStats]:
+    """Return the sum of each key's dicts from RunStats.as_dict()."""
+    sums = defaultdict[Key, RunStats](RunStats)
+    for key, dicts in stored.items():
+        sums[key].merge(*dicts)
+    return sums

@@ -25,7 +25,7 @@ from django.db.models.functions import Coalesce
 from django_leasequeue import db
 from django_leasequeue.fields import DATABASE_NOW
 from django_leasequeue.models import Job, RunCount
-from django_leasequeue.run_stats import BUCKET_BOUNDS, RunStats
+from django_leasequeue.run_stats import BUCKET_BOUNDS, RunStats, sum_stored_stats
 
 __all__ = [
     "BUCKET_BOUNDS",
@@ -115,9 +115,8 @@ def read_task_stats(using: str) -> tuple[dict[str, RunStats], dict[str, RunStats
 
     The hour may include up to ten extra minutes, and the day up to one extra hour.
     """
-    stats_by_key = {
-        kind: defaultdict[str, RunStats](RunStats)
-        for kind in _WINDOW_AND_PERIOD_SECONDS
+    stored = {
+        kind: defaultdict[str, list[Any]](list) for kind in _WINDOW_AND_PERIOD_SECONDS
     }
     rows = (
         _get_queryset(using)
@@ -129,8 +128,8 @@ def read_task_stats(using: str) -> tuple[dict[str, RunStats], dict[str, RunStats
         for kind, (window, period) in _WINDOW_AND_PERIOD_SECONDS.items():
             if row_kind in (kind, _REPORT) and age < window + period:
                 for _, task, stored_stats in counts:
-                    stats_by_key[kind][task].merge(stored_stats)
-    return dict(stats_by_key["hour"]), dict(stats_by_key["day"])
+                    stored[kind][task].append(stored_stats)
+    return dict(sum_stored_stats(stored["hour"])), dict(sum_stored_stats(stored["day"]))
 
 
 def read_archived_counts(using: str, kind: str) -> list[tuple[datetime, Any]]:
@@ -229,16 +228,13 @@ def _add_reports_to_period_rows(
 
 def _sum_run_stats(rows: list[RunCount]) -> StatsByQueueAndTask:
     """Sum the rows' statistics by (queue, task). Pairs beyond the limit go under OVERFLOW_LABEL."""
-    stats_by_key: StatsByQueueAndTask = defaultdict(RunStats)
+    stored: dict[tuple[str, str], list[Any]] = defaultdict(list)
     for row in rows:
         for queue, task, stored_stats in row.counts:
-            fits = (queue, task) in stats_by_key or len(
-                stats_by_key
-            ) < MAX_QUEUE_TASK_PAIRS
-            stats_by_key[
-                (queue, task) if fits else (OVERFLOW_LABEL, OVERFLOW_LABEL)
-            ].merge(stored_stats)
-    return stats_by_key
+            fits = (queue, task) in stored or len(stored) < MAX_QUEUE_TASK_PAIRS
+            pair = (queue, task) if fits else (OVERFLOW_LABEL, OVERFLOW_LABEL)
+            stored[pair].append(stored_stats)
+    return sum_stored_stats(stored)
 
 
 def _serialize_counts(

@@ -16,7 +16,7 @@ from django.utils.translation import gettext as _
 
 from django_leasequeue import db
 from django_leasequeue.monitoring import run_counts
-from django_leasequeue.run_stats import Histogram, RunStats
+from django_leasequeue.run_stats import Histogram, RunStats, sum_stored_stats
 
 QUANTILES = {"p50": 0.5, "p95": 0.95}
 # A quantile counts as changed only if it differs by this factor, which is well above the
@@ -167,21 +167,18 @@ def read_task_history(
     now = db.database_now(using)
     last_step = now - (now - datetime.fromtimestamp(0, UTC)) % period.step
     start = last_step - period.step * (period.step_count - 1)
-    current, previous = (
-        defaultdict[str, RunStats](RunStats),
-        defaultdict[str, RunStats](RunStats),
-    )
+    halves = [defaultdict[str, list[Any]](list) for _half in ("previous", "current")]
     steps = [] if task is None else [RunStats() for _ in range(2 * period.step_count)]
     for row_start, counts in rows:
         index = (row_start - start) // period.step + period.step_count
         if not 0 <= index < 2 * period.step_count:
             continue
-        stats_by_task = current if index >= period.step_count else previous
         for queue, name, stored in counts:
             if task in (None, name) and (not queues or queue in queues):
-                stats_by_task[name].merge(stored)
+                halves[index // period.step_count][name].append(stored)
                 if steps:
                     steps[index].merge(stored)
+    previous, current = map(sum_stored_stats, halves)
     names = {*current, *previous} if task is None else {task}
     tasks = [_compare(name, current[name], previous[name]) for name in names]
     tasks.sort(key=get_slowdown_sort_key)

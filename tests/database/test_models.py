@@ -136,6 +136,10 @@ def test_worker_defaults():
         "tasks": [],
         "versions": {},
         "stalled_at": None,
+        "threads": None,
+        "busy_threads": None,
+        "async_tasks": None,
+        "busy_async_tasks": None,
     }
 
 
