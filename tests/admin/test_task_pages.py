@@ -89,6 +89,19 @@ def test_registered_and_removed_tasks_both_have_a_page(admin_client):
         assert f'href="{url}"' in html
 
 
+def test_links_lead_to_the_jobs_and_errors_of_the_task(admin_client):
+    for name in ("wanted", "unrelated"):
+        error = {"exception_class": f"shop.{name.title()}Error", "message": ""}
+        JobFactory(failed=True, task=name, errors=[error])
+    html = page(admin_client, f"{TASK}?name=wanted")
+    jobs, errors = re.findall(r'href="([^"]+)">(?:Jobs|Errors) of this task', html)
+    assert [job.task for job in admin_client.get(jobs).context["cl"].result_list] == [
+        "wanted"
+    ]
+    html = page(admin_client, errors)
+    assert "WantedError" in html and "UnrelatedError" not in html
+
+
 def test_link_to_the_dispatch_form_needs_its_permission(client, user):
     link = f"{JOBS}dispatch/?task=tests.tasks.add"
     assert link not in page(client, f"{TASK}?name=tests.tasks.add")
