@@ -178,14 +178,8 @@ class JobAdmin(
     fieldsets = (
         fieldset(
             None,
-            (
-                STATUS_FIELD,
-                "task_link",
-                "queue_link",
-                "priority",
-                "attempts_made",
-                "worker_link",
-            ),
+            (STATUS_FIELD, "task_link"),
+            ("queue_link", "priority", "attempts_made", "worker_link"),
             "why",
             *_make_json_displays("progress"),
             ERRORS_FIELD,
@@ -231,7 +225,8 @@ class JobAdmin(
         collapsed_fieldset(
             _("Internals"),
             ("dispatched_by", *_make_text_displays("group"), "blocked"),
-            ("round", "claims", "recoveries", "lost_alone", "suspect", "redelivered"),
+            ("round", "claims", "recoveries"),
+            ("lost_alone", "suspect", "redelivered"),
             (*_make_datetime_displays("processing_until"), "worker_ids"),
             ("processing_token", "last_token", "nonce"),
             *_make_json_displays("trace_context"),

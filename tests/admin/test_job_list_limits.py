@@ -16,6 +16,7 @@ from tests.admin.pages import (
     listed_ids,
     page,
     page_queries,
+    patch_monitoring_limits,
 )
 from tests.support.factories import JobFactory
 from tests.support.many_jobs import analyze, insert_copies
@@ -344,6 +345,7 @@ def test_no_list_scans_whole_table(admin_client, monkeypatch):
     """
     for (module, name), few in SMALL_LIMITS.items():
         monkeypatch.setattr(module, name, few)
+    patch_monitoring_limits(monkeypatch, MAX_JOB_COUNT=100)
     limit_search_to_one_batch(monkeypatch, 5)
     kinds = [
         JobFactory(succeeded=True),
