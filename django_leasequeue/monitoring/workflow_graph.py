@@ -18,7 +18,10 @@ from django.db.models.lookups import IsNull
 from django_leasequeue import db
 from django_leasequeue.jobs.batching import BATCH_SIZE
 from django_leasequeue.models import Job
-from django_leasequeue.monitoring.group_list import sample_grouped_jobs
+from django_leasequeue.monitoring.group_list import (
+    MAX_SAMPLED_JOBS,
+    sample_grouped_jobs,
+)
 from django_leasequeue.states import AWAITING_GROUP_STATES, Status
 from django_leasequeue.tasks.job_spec import MAX_GROUP_LABEL_LENGTH
 from django_leasequeue.validation import check_storable_string
@@ -195,7 +198,9 @@ class _GraphSearch:
             self.deferred_ids.update(ids)
             if len(ids) > limit:
                 self.truncated_groups.add(label)
-        if truncated := self.truncated_groups.intersection(labels):
+        truncated = self.truncated_groups.intersection(labels)
+        if truncated and self.rows_read + MAX_SAMPLED_JOBS <= self.limits.rows:
+            self.rows_read += MAX_SAMPLED_JOBS
             # Only the newest members were read, but an older failure must be shown too.
             for pk, label in sample_grouped_jobs(self.rows, Status.FAILED)[0]:
                 if label in truncated:

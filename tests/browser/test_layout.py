@@ -115,10 +115,26 @@ def test_no_page_is_wider_than_a_phone(visitor, admin_client):
         overflowing = visitor.run(
             "return [...document.querySelectorAll('input, select, textarea, a, pre, svg')]"
             ".filter(one => one.checkVisibility() && !one.closest('.results, table, nav')"
+            " && !one.closest('.leasequeue-canvas')"
             " && one.getBoundingClientRect().right > innerWidth)"
             ".map(one => one.outerHTML.slice(0, 200))"
         )
         assert not overflowing, path
+
+
+@pytest.mark.slow
+def test_workflow_scrolls_on_a_phone_and_its_boxes_hold_their_text(visitor):
+    """The server computes the height of a box, so it must agree with the style sheet."""
+    shop.create_rows()
+    visitor.set_viewport(PHONE)
+    visitor.open(f"/admin/leasequeue/job/group/?label={shop.STOCK_GROUP}")
+    scrolls, hidden_heights = visitor.run(
+        "const canvas = document.querySelector('.leasequeue-canvas');"
+        "return [canvas.scrollWidth > canvas.clientWidth,"
+        " [...canvas.querySelectorAll('.leasequeue-box')]"
+        ".map(box => box.scrollHeight - box.clientHeight)]"
+    )
+    assert scrolls and hidden_heights == [0] * 8
 
 
 @pytest.mark.slow
