@@ -3,7 +3,7 @@
 import pytest
 from django.contrib.admin.models import LogEntry
 
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, StackRequest
 from django_leasequeue.states import Status
 from tests.browser import markup_rows
 from tests.browser.custom_admin_site import ROOT
@@ -97,3 +97,17 @@ def test_schedule_can_be_created(visitor):
     eventually(lambda: "its next ticks are listed below" in visitor.text())
     visitor.assert_no_errors("the new schedule")
     assert len(visitor.all(".field-next_firings tbody tr")) == 20
+
+
+@use_custom_admin_site
+def test_stack_page_reloads_until_the_worker_replies(visitor):
+    job = JobFactory(leased=True)
+    visitor.open(f"{ROOT}leasequeue/job/{job.pk}/change/")
+    visitor.click(".leasequeue-tool button")
+    eventually(lambda: visitor.all(".leasequeue-stack [role=status]"))
+    StackRequest.objects.update(
+        reply={"stack": "in charge", "keeps_log": True, "log": {}}
+    )
+    eventually(lambda: visitor.all(".leasequeue-stack pre"))
+    assert "in charge" in visitor.text()
+    visitor.assert_no_errors("the stack")

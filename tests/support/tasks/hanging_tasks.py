@@ -27,7 +27,7 @@ def read_socket(path):
 
 
 @task(redact=["token"])
-def download(path, token="t0p-s3cret"):
+def download(path, token=None):
     logger.warning("Connecting with %s", token)
     read_socket(path)
 
