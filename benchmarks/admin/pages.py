@@ -80,6 +80,7 @@ def get_page_urls() -> dict[str, str]:
         "groups": f"{_ADMIN_URL}job/groups/",
         "groups: failed": f"{_ADMIN_URL}job/groups/?status=failed",
         "groups: unfinished": f"{_ADMIN_URL}job/groups/?status=active",
+        "group: resume": f"{_ADMIN_URL}job/group/resume/?label=import-1",
         "group: large": f"{_ADMIN_URL}job/group/?label=import-1",
         "queues": f"{_ADMIN_URL}queue/",
         "queue: add": f"{_ADMIN_URL}queue/add/",

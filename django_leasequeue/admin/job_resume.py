@@ -44,7 +44,6 @@ from django_leasequeue.tasks.job_spec import MAX_GROUP_LABEL_LENGTH
 from django_leasequeue.validation import check_storable_string
 from django_leasequeue.workflows.resume_plan import (
     ReadLimit,
-    ResumePlan,
     Workflow,
     list_jobs_by_kind,
 )
@@ -205,7 +204,8 @@ class JobResumeAdmin(JobActionsAdmin):
             **extra_context,
         }
         if not workflow.is_truncated:
-            plan = self._plan_visible_jobs(request, workflow, workflow.jobs)
+            visible = self._get_visible_ids(request, workflow)
+            plan = workflow.plan(only=visible)
             kinds = list(list_jobs_by_kind(workflow.rows, plan.to_retry).items())
             context |= {
                 "rows": [
@@ -223,24 +223,20 @@ class JobResumeAdmin(JobActionsAdmin):
                 "retry_count": len(plan.to_retry),
                 "waiting": _summarize_ids(plan.waiting),
                 "cannot_start": _summarize_ids(plan.cannot_start),
-                "left_cancelled": _summarize_ids(plan.left_cancelled),
+                "left_cancelled": _summarize_ids(plan.left_cancelled & visible),
                 "confirmed_ids": ",".join(
                     map(str, sorted(plan.to_retry | plan.waiting))
                 ),
             }
         return TemplateResponse(request, "admin/leasequeue/job/resume.html", context)
 
-    def _plan_visible_jobs(
-        self, request: HttpRequest, workflow: Workflow, ids: Collection[int]
-    ) -> ResumePlan:
-        """Plan the resume of the jobs in `ids`, except those that get_queryset() hides."""
+    def _get_visible_ids(self, request: HttpRequest, workflow: Workflow) -> set[int]:
+        """Return the workflow's jobs that haven't succeeded and that get_queryset() includes."""
         jobs = self.get_queryset(request).using(workflow.rows.db).order_by()
         visible = set[int]()
         for batch in sorted_id_batches(workflow.get_ids_without_success()):
             visible.update(jobs.filter(pk__in=batch).values_list("pk", flat=True))
-        plan = workflow.plan(only=visible.intersection(ids))
-        plan.left_cancelled.intersection_update(visible)
-        return plan
+        return visible
 
     def _resume_confirmed_jobs(self, request: HttpRequest) -> None:
         """Resume the jobs in the confirmation form, log the changes, and show the result."""
@@ -250,7 +246,8 @@ class JobResumeAdmin(JobActionsAdmin):
             # The confirmed jobs lead to all the others that matter, without stopping at
             # each stage.
             workflow = Workflow(rows, db.filter_by_ids(rows, ids))
-            plan = self._plan_visible_jobs(request, workflow, ids)
+            visible = self._get_visible_ids(request, workflow)
+            plan = workflow.plan(only=visible.intersection(ids))
             with dispatched_by(get_admin_user_label(request)):
                 result = resume(workflow, plan)
         except DatabaseError:
@@ -260,6 +257,7 @@ class JobResumeAdmin(JobActionsAdmin):
             refused = {"refused": dict.fromkeys(ids)}
             self._show_result_messages(request, RESUME_ACTION, refused)
             return
+        result.left_cancelled.intersection_update(visible)
         result.gone.update(set(ids) - workflow.selected_ids)
         for batch in sorted_id_batches(result.retried):
             changed = list(rows.filter(pk__in=batch).order_by().only("task"))

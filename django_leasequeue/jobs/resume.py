@@ -72,9 +72,24 @@ def resume(workflow: Workflow, plan: ResumePlan) -> ResumeResult:
     }
     remaining, followers = plan.to_retry | plan.waiting, set[int]()
     retry_counts = Counter[int]()
-    to_retry, deadline = plan.to_retry, None
-    while to_retry:
-        part = retry.retry(_select(workflow, to_retry), followers, is_resume=True)
+    deadline, is_stalled = None, False
+    while remaining:
+        current = db.retry_transient(
+            rows.db, RETRY_SECONDS, _plan_again, workflow, remaining, failed_rounds
+        )
+        result.cannot_start.update(current.cannot_start)
+        result = result._replace(left_cancelled=current.left_cancelled)
+        if not current.to_retry:
+            break
+        if is_stalled:
+            deadline = deadline or clock.now() + MAX_LOCK_WAIT_SECONDS
+            if clock.now() >= deadline:
+                result.busy.update(current.to_retry)
+                break
+            time.sleep(random.uniform(0.05, 0.15))
+        part = retry.retry(
+            _select(workflow, current.to_retry), followers, is_resume=True
+        )
         log_job_changes(rows.db, retried=part.retried)
         result.retried.update(part.retried)
         result.conflicts.update(part.conflicts)
@@ -83,17 +98,7 @@ def resume(workflow: Workflow, plan: ResumePlan) -> ResumeResult:
         remaining -= {
             pk for pk in part.retried if retry_counts[pk] == MAX_RETRIES_PER_JOB
         }
-        current = db.retry_transient(
-            rows.db, RETRY_SECONDS, _plan_again, workflow, remaining, failed_rounds
-        )
-        result.cannot_start.update(current.cannot_start)
-        to_retry = current.to_retry
-        if to_retry and not part.retried:
-            deadline = deadline or clock.now() + MAX_LOCK_WAIT_SECONDS
-            if clock.now() >= deadline:
-                result.busy.update(to_retry)
-                break
-            time.sleep(random.uniform(0.05, 0.15))
+        is_stalled = not part.retried
     result.gone.update(plan.to_retry - workflow.jobs.keys() - result.retried)
     result.cannot_start.difference_update(result.retried)
     if plan.waiting and not db.reads_see_latest_commits(connections[rows.db]):

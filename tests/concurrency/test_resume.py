@@ -57,7 +57,7 @@ def test_retried_follower_that_is_cancelled_again_is_resumed_again(jobs):
     [last] = dispatch(spec(after=[jobs[-1], other]))
     assert states(*jobs, last) == ["failed", "waiting", "waiting", "cancelled"]
     with (
-        paused(resume, "_plan_again") as second,
+        paused(resume, "log_job_changes") as second,
         paused(retry, "retry") as first,
         in_thread(last.resume) as call,
     ):
@@ -97,7 +97,7 @@ def test_briefly_locked_job_is_resumed(jobs, monkeypatch):
     Job.objects.start_after_groups()
     with (
         locked(jobs[:1]) as unlock,
-        paused(resume, "_plan_again") as pause,
+        paused(retry, "retry", after=True) as pause,
         in_thread(jobs[-1].resume) as call,
     ):
         pause.wait()

@@ -346,11 +346,15 @@ class Replay:
             if job.round == rounds.get(job.name)
             or (job.name in waiting and job.cancelled_for_predecessor)
         ]
+        if self.race_occurs(DocumentedRace.RESUME_SELECTS_FIRST):
+            # The selected jobs are read once more, and some may no longer be able to start.
+            still_startable, staying = self.model._plan_resume(workflow)
+            names, result = (
+                sorted(still_startable.intersection(names)),
+                result | staying,
+            )
         result |= yield from self.action("retry", real, names)
         result.pop("unfinished", None)
-        if to_retry - self.model.jobs.keys():
-            # The followers of a job that was removed meanwhile may be skipped.
-            result |= self.model._plan_resume(names)[1]
         return result
 
     def apply_action(self, operation, jobs, arguments):

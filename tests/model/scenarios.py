@@ -236,6 +236,10 @@ def _resume():
         "check": CHECK_FOLLOWERS,
         "resume": call("resume_jobs", jobs=[1]),
         "retry": call("retry", jobs=[1, 2, 3]),
+        "retry_first": call("retry", jobs=[1]),
+        "remove_first": call("remove", jobs=[1]),
+        "remove_second": call("remove", jobs=[2]),
+        "follow": dispatch(9, after=[1]),
         "claim": claim(limit=3),
         "dispatch": _duplicate(9, "skip"),
     }
@@ -249,6 +253,10 @@ def _resume():
         yield (
             f"{kind}-just_failed-check",
             Scenario(just_failed, resume, CHECK_FOLLOWERS),
+        )
+        yield (
+            f"{kind}-just_failed-cancel",
+            Scenario(just_failed, resume, call("cancel", jobs=[2])),
         )
         for name, competing_call in competing_calls.items():
             yield (

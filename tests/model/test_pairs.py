@@ -36,7 +36,6 @@ DEFAULT_SCENARIOS = [
     "actions-running-cancel-retry_later-atomic",
     "chains-succeeded_without_id-retry-check",
     "chains-just_failed-retry-check",
-    "resume-job-just_failed-check",
     "transactions-running-cancel_rerun-success",
 ]
 

@@ -82,6 +82,7 @@ def change_jobs():
     with transaction.atomic():
         assert job.pk in queryset.change(priority=5).changed
     assert job.cancel()
+    assert job.resume().left_cancelled == {job.pk}
     job.retry()
     queryset.run_now()
     assert Queue.objects.pause("default")

@@ -88,6 +88,7 @@ SQL_TESTS = _test_paths(
     "lease_release",
     "remove",
     "lease_renew",
+    "resume_plan",
     "retry",
     "run_now",
     "runner",
