@@ -331,8 +331,9 @@ def find_pk_ranges_for_times(
 
 # The PostgreSQL planner settings that force_index_scans() turns off. Bitmap scans are
 # included, because the planner would use one to read a whole queue just to find a few
-# jobs.
-_DISABLED_PLANNER_SETTINGS = ("enable_seqscan", "enable_bitmapscan")
+# jobs. JIT is included, because a small table without a usable index then seems so costly
+# that PostgreSQL spends up to a second compiling the query.
+_DISABLED_PLANNER_SETTINGS = ("enable_seqscan", "enable_bitmapscan", "jit")
 
 
 @contextlib.contextmanager

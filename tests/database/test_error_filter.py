@@ -3,13 +3,14 @@
 from datetime import timedelta
 
 import pytest
+from django.db import connection
 from django.db.models import TextField, Value
 
-from django_leasequeue.db import DatabaseNow, database_now
+from django_leasequeue.db import DatabaseNow, database_now, force_index_scans
 from django_leasequeue.jobs import selection
 from django_leasequeue.jobs.error_filter import ErrorFilter, read_current_errors
 from django_leasequeue.jobs.error_list import WORKERS_LOST_CLASS_PATH
-from django_leasequeue.models import Job
+from django_leasequeue.models import Job, Queue
 from django_leasequeue.monitoring import error_groups
 from django_leasequeue.monitoring.error_candidates import (
     find_failed_jobs,
@@ -176,3 +177,13 @@ def test_reads_are_bounded(monkeypatch):
     for statement in statements:
         assert not statement.has_full_scan, statement
         assert statement.rows_read < 1_000, statement
+
+
+@pytest.mark.skipif(connection.vendor != "postgresql", reason="PostgreSQL only")
+def test_forced_index_scans_are_not_compiled():
+    """A disabled scan makes a query seem costly enough for JIT, which takes a second."""
+    with connection.cursor() as cursor:
+        cursor.execute("SET LOCAL jit = on")
+    queues = Queue.objects.filter(reason="no index has this").order_by()
+    with force_index_scans("default"):
+        assert "JIT" not in queues.explain()

@@ -106,6 +106,9 @@ def run_commands():
     output = io.StringIO()
     call_command("jobs", "list", "--status", "failed", stdout=output)
     assert "ValueError" in output.getvalue()
+    output = io.StringIO()
+    call_command("jobs", "errors", stdout=output)
+    assert "ValueError" in output.getvalue()
 
 
 def use_the_admin(client):
