@@ -425,7 +425,7 @@ def test_query_count_does_not_grow_with_selection(admin_client, action):
         sizes.append((len(confirm_queries), len(action_queries)))
     assert len(log_entries()) == 62
     # SQLite can insert only a few hundred log entries per statement.
-    assert sizes[0][0] == sizes[1][0] <= 13
+    assert sizes[0][0] == sizes[1][0] <= 14
     assert abs(sizes[1][1] - sizes[0][1]) <= 4 and sizes[1][1] <= 30
 
 

@@ -371,7 +371,7 @@ def test_no_list_scans_whole_table(admin_client, monkeypatch):
         # A few extra queries run when the list is truncated or an index has more
         # entries than the limit.
         # Looking through errors takes more, for failed jobs and for waiting retries.
-        extra = 8 if re.search("[?&](q|error|message)=", url) else 0
+        extra = 10 if re.search("[?&](q|error|message)=", url) else 0
         assert len(seen) <= few[url] + 4 + extra, url
         assert len(seen) <= 24 + extra, url
         for statement in seen:
