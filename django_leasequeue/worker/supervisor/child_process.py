@@ -251,9 +251,9 @@ class ChildProcess:
         """Add a stack to the timed-out runs for which the child could not report one."""
         missing = [late for late in self.timed_out_runs if not late.run.stack]
         threads = {late.run.thread for late in missing if late.run.thread is not None}
-        if not threads:
+        if not threads or is_process_suspended(self.pid):
             return
-        stacks = dump_task_stacks(self.pid, self._watchdog_file, threads)
+        stacks = dump_task_stacks(self._process, self._watchdog_file, threads)
         for late in missing:
             if late.run.thread is not None:
                 late.run = replace(late.run, stack=tuple(stacks[late.run.thread]))

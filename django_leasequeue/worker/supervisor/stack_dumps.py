@@ -5,9 +5,8 @@ reporting the stack. A signal still makes faulthandler write the stacks of all t
 to the child's WatchdogFile.
 """
 
-import contextlib
-import os
 import re
+import subprocess
 import time
 from collections.abc import Collection
 from typing import NamedTuple
@@ -18,8 +17,12 @@ from django_leasequeue.worker.messages import WatchdogFile, get_stack_dump_signa
 
 # The supervisor's loop is blocked while it waits. A dump usually takes milliseconds.
 _MAX_WAIT_SECONDS, _POLL_SECONDS = 1.0, 0.005
+# faulthandler writes only this many frames of a thread, so the task's may be missing.
+_MAX_DUMPED_FRAMES = 100
+# A thread's id, its frames, and the blank line that precedes the next thread.
 _THREAD_RE = re.compile(
-    r"(?:Current thread|Thread) 0x([0-9a-f]+) .*\(most recent call first\):\n((?:  .*\n)*)"
+    r"(?:Current thread|Thread) 0x([0-9a-f]+) .*\(most recent call first\):\n"
+    r"((?:  .*\n)*)(\n?)"
 )
 _FRAME_RE = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
 
@@ -33,28 +36,29 @@ class TaskThread(NamedTuple):
 
 
 def dump_task_stacks(
-    pid: int, file: WatchdogFile, threads: Collection[TaskThread]
+    process: subprocess.Popen[bytes],
+    file: WatchdogFile,
+    threads: Collection[TaskThread],
 ) -> dict[TaskThread, list[FrameLocation]]:
-    """Make a child dump its stacks, and return that of each task. See parse_task_stack()."""
+    """Make a child dump its stacks, and return that of each task, or [] if it is unknown."""
     start = len(file.read_text())
-    with contextlib.suppress(ProcessLookupError):
-        os.kill(pid, get_stack_dump_signal())
+    process.send_signal(get_stack_dump_signal())
     give_up_at = clock.now() + _MAX_WAIT_SECONDS
     while True:
         time.sleep(_POLL_SECONDS)
         dump = file.read_text()[start:]
         stacks = {thread: parse_task_stack(dump, thread) for thread in threads}
-        if all(stacks.values()) or clock.now() >= give_up_at:
-            return stacks
+        if None not in stacks.values() or clock.now() >= give_up_at:
+            return {thread: stack or [] for thread, stack in stacks.items()}
 
 
-def parse_task_stack(dump: str, thread: TaskThread) -> list[FrameLocation]:
+def parse_task_stack(dump: str, thread: TaskThread) -> list[FrameLocation] | None:
     """Return a thread's frames from the task's function inwards.
 
     The list is empty if the thread isn't in that function. An event loop's thread, for
-    example, may be running another job.
+    example, may be running another job. Return None if the dump may be incomplete.
     """
-    for thread_id, lines in _THREAD_RE.findall(dump):
+    for thread_id, lines, separator in _THREAD_RE.findall(dump):
         if int(thread_id, 16) != thread.thread_id:
             continue
         stack = [
@@ -64,7 +68,10 @@ def parse_task_stack(dump: str, thread: TaskThread) -> list[FrameLocation]:
         for index, frame in enumerate(stack):
             if (frame.file, frame.function) == (thread.file, thread.function):
                 return stack[index:]
-    return []
+        if len(stack) >= _MAX_DUMPED_FRAMES:
+            return stack
+        return [] if separator else None
+    return None
 
 
 def _unescape(text: str) -> str:
