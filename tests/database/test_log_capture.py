@@ -217,6 +217,33 @@ def test_record_factory_that_the_project_sets_later(is_chained):
     assert [record.msg for record in created] == ["once"]
 
 
+def test_record_factory_that_is_restored_during_a_run():
+    """Another thread may set a factory for a while, and then restore the previous one."""
+    get_error(lambda: None)
+    original = logging.getLogRecordFactory()
+    logging.setLogRecordFactory(lambda *args: original(*args))
+
+    def write():
+        logger.info("before")
+        logging.setLogRecordFactory(original)
+        logger.info("after")
+
+    assert messages(get_error(write)) == ["before", "after"]
+    assert messages(run(log_and_fail, "next").error) == ["next"]
+    # A further wrapper each time would eventually exceed the recursion limit.
+    assert logging.getLogRecordFactory() is original
+
+
+def test_record_factory_of_the_project_can_remove_secrets():
+    def factory(*args, **kwargs):
+        record = logging.LogRecord(*args, **kwargs)
+        record.msg, record.args = record.getMessage().replace("4242", "*"), ()
+        return record
+
+    logging.setLogRecordFactory(factory)
+    assert messages(run(log_and_fail, "Card 4242").error) == ["Card *"]
+
+
 # --- Unusual records
 
 

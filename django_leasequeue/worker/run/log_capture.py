@@ -157,7 +157,7 @@ class _CapturingRecordFactory:
         if (
             job is not None
             and (buffer := job.log_buffer) is not None
-            and self is _active_factory
+            and (self is _active_factory or self is logging.getLogRecordFactory())
             and isinstance(name, str)
             and name not in _IGNORED_LOGGER_NAMES
         ):
@@ -165,8 +165,8 @@ class _CapturingRecordFactory:
         return record
 
 
-# The factory that was installed last. Earlier ones may still be called by a factory of
-# the project, and must not capture the record again.
+# The outermost of our factories when a run last began. It may call earlier ones through a
+# factory of the project, and they must not capture the record again.
 _active_factory: _CapturingRecordFactory | None = None
 _install_lock = threading.Lock()
 
@@ -174,12 +174,16 @@ _install_lock = threading.Lock()
 def _install_record_factory() -> None:
     """Wrap the current log record factory, unless that has been done.
 
-    This is checked for each run, because the project may replace the factory at any time.
+    This is checked for each run, because the project may replace or restore the factory at
+    any time.
     """
     global _active_factory
     if logging.getLogRecordFactory() is _active_factory:
         return
     with _install_lock:
-        if (current := logging.getLogRecordFactory()) is not _active_factory:
+        current = logging.getLogRecordFactory()
+        if isinstance(current, _CapturingRecordFactory):
+            _active_factory = current
+        else:
             _active_factory = _CapturingRecordFactory(current)
             logging.setLogRecordFactory(_active_factory)
