@@ -27,7 +27,7 @@ from django_leasequeue.admin.workflow_picture import (
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring.workflow_graph import Node, SearchLimits
 from django_leasequeue.monitoring.workflow_stages import (
-    Workflow,
+    FoldedWorkflow,
     get_exception_classes,
     get_workflow,
 )
@@ -102,7 +102,9 @@ class WorkflowPageAdmin(JobResumeAdmin):
             context |= self._list_jobs(request, rows, workflow, box)
         return TemplateResponse(request, "admin/leasequeue/workflow.html", context)
 
-    def _get_resume_url(self, request: HttpRequest, workflow: Workflow) -> str | None:
+    def _get_resume_url(
+        self, request: HttpRequest, workflow: FoldedWorkflow
+    ) -> str | None:
         """Return the URL of the button that resumes a workflow, or None for no button."""
         start, jobs = workflow.graph.start, workflow.graph.jobs
         if isinstance(start, str):
@@ -122,7 +124,7 @@ class WorkflowPageAdmin(JobResumeAdmin):
         self,
         request: HttpRequest,
         rows: QuerySet[Job],
-        workflow: Workflow,
+        workflow: FoldedWorkflow,
         box_member: Node | None,
     ) -> dict[str, Any]:
         """Return the context for a page of the jobs that the URL selects."""

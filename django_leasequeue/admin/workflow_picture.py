@@ -20,7 +20,7 @@ from django_leasequeue.admin.sentence_links import get_change_url, get_group_url
 from django_leasequeue.admin.workflow_layout import LEFT_MARGIN, lay_out
 from django_leasequeue.monitoring.group_list import STATUS_ORDER
 from django_leasequeue.monitoring.workflow_graph import Node
-from django_leasequeue.monitoring.workflow_stages import Box, Workflow
+from django_leasequeue.monitoring.workflow_stages import Box, FoldedWorkflow
 from django_leasequeue.states import Status
 from django_leasequeue.workflows.dependencies import REMOVED_STATUS
 
@@ -76,7 +76,7 @@ def render_progress(counts: Mapping[str, int], get_url: Callable[[str], str]) ->
     return render_to_string("admin/leasequeue/progress.html", {"segments": segments})
 
 
-def render_workflow_progress(workflow: Workflow, site: str) -> str:
+def render_workflow_progress(workflow: FoldedWorkflow, site: str) -> str:
     """Render the bar of all jobs of a workflow."""
     start = workflow.graph.start
     return render_progress(
@@ -85,7 +85,7 @@ def render_workflow_progress(workflow: Workflow, site: str) -> str:
     )
 
 
-def render_workflow(workflow: Workflow, site: str) -> str:
+def render_workflow(workflow: FoldedWorkflow, site: str) -> str:
     """Render the picture of a workflow, with notices about anything that it leaves out."""
     describer = _BoxDescriber(workflow, site)
     lines = {box: list(describer.get_lines(box)) for box in workflow.boxes}
@@ -155,7 +155,7 @@ class _Line(NamedTuple):
 class _BoxDescriber:
     """Provides the text and the links of a workflow's boxes."""
 
-    def __init__(self, workflow: Workflow, site: str) -> None:
+    def __init__(self, workflow: FoldedWorkflow, site: str) -> None:
         self.start, self.site = workflow.graph.start, site
         tasks = {task for box in workflow.boxes for task in box.tasks}
         self.name_counts = Counter(task.rpartition(".")[2] for task in tasks)

@@ -7,6 +7,8 @@ unless the search starts there.
 The search takes no locks and reads a limited number of rows, all through indexes.
 """
 
+from __future__ import annotations
+
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -17,7 +19,7 @@ from django.db.models.lookups import IsNull
 
 from django_leasequeue import db
 from django_leasequeue.jobs.batching import BATCH_SIZE
-from django_leasequeue.models import Job
+from django_leasequeue.models import Dependency, GroupWait, Job
 from django_leasequeue.monitoring.group_list import (
     MAX_SAMPLED_JOBS,
     sample_grouped_jobs,
@@ -238,7 +240,7 @@ class _GraphSearch:
             if label:
                 self._add_edge(label, pk, even_if_failed=True)
 
-    def _fetch(self, matches: QuerySet[Any, Any]) -> list[Any]:
+    def _fetch(self, matches: QuerySet[Dependency | GroupWait, Any]) -> list[Any]:
         limit = self.limits.rows_per_read
         fetched = list(matches[: limit + 1])
         self.rows_read += len(fetched)

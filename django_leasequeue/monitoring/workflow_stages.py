@@ -80,7 +80,7 @@ class Row:
 
 
 @dataclass(frozen=True)
-class Workflow:
+class FoldedWorkflow:
     """A folded workflow. A box follows only boxes of earlier rows."""
 
     graph: WorkflowGraph
@@ -106,7 +106,7 @@ class Workflow:
 
 def get_workflow(
     rows: QuerySet[Job], start: Node, limits: SearchLimits = DEFAULT_LIMITS
-) -> Workflow:
+) -> FoldedWorkflow:
     """Read and fold the workflow of the job with this id, or of the group with this label."""
     workflow = fold_workflow(read_workflow_graph(rows, start, limits))
     first_failures = {
@@ -130,7 +130,7 @@ def get_exception_classes(rows: QuerySet[Job], ids: Iterable[int]) -> dict[int, 
     }
 
 
-def fold_workflow(graph: WorkflowGraph) -> Workflow:
+def fold_workflow(graph: WorkflowGraph) -> FoldedWorkflow:
     """Arrange the nodes in rows, and fold wide rows and long runs of rows."""
     edges = _get_edges_to_show(graph)
     levels, cycles = _assign_levels(edges)
@@ -148,7 +148,7 @@ def fold_workflow(graph: WorkflowGraph) -> Workflow:
     if len(rows) > MAX_UNFOLDED_ROWS:
         rows = _fold_consecutive_rows(graph, rows)
 
-    workflow = Workflow(graph, rows, cycles[:MAX_REPORTED_CYCLES])
+    workflow = FoldedWorkflow(graph, rows, cycles[:MAX_REPORTED_CYCLES])
     box_of = {node: box for box in workflow.boxes for node in box.nodes}
     for number, box in enumerate(workflow.boxes, 1):
         box.number = number
