@@ -170,7 +170,7 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             raise IncorrectLookupParameters from error
         if not changelist.is_popup:
             # Django's "Select … to view" would leave no room for the links beside it.
-            changelist.title = capfirst(self.opts.verbose_name_plural)
+            changelist.title = str(capfirst(self.opts.verbose_name_plural))
         return changelist
 
     def get_page_context(
