@@ -135,9 +135,12 @@ def test_too_large_workflow_points_to_the_command(admin_client, broken, monkeypa
     assert 'name="jobs"' not in html
 
 
-def test_button_reads_a_bounded_part_of_a_long_chain(admin_client):
+def test_button_reads_a_bounded_part_of_a_long_chain(client, user):
     jobs = dispatch(*chain(*[spec() for _ in range(60)]))
     finish("failed", jobs[0])
+    with capture_statements() as without_button:
+        assert not has_button(client, jobs[-1])
+    grant_permissions(user, "retry_job")
     with capture_statements() as statements:
-        assert has_button(admin_client, jobs[-1])
-    assert len(statements) < 50
+        assert has_button(client, jobs[-1])
+    assert len(statements) - len(without_button) <= job_resume.BUTTON_READ_LIMIT.queries

@@ -21,7 +21,8 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 DOC_TEXT = (ROOT / "docs/jobs.md").read_text()
 BLOCKS = documents.blocks("python", DOC_TEXT)
-WAIT, GROUP, AFTER_GROUP, AFTER, CHAIN, CANCEL, CHANGE, RETRY, RELEASE, ORIGIN = BLOCKS
+WAIT, GROUP, AFTER_GROUP, AFTER, CHAIN, RESUME = BLOCKS[:6]
+CANCEL, CHANGE, RETRY, RELEASE, ORIGIN = BLOCKS[6:]
 
 
 def run_example(code, name="done", **names):
@@ -76,6 +77,12 @@ def test_after_and_chain():
         exec(f"{AFTER}\n{CHAIN}", names)
         run_jobs()
     assert (names["job"].wait(0), names["last"].job.wait(0)) == (6, 12)
+
+
+def test_resume():
+    job, member = JobFactory(failed=True), JobFactory(failed=True, group="import:7")
+    assert run_example(RESUME, job=job).retried == {member.pk}
+    assert job.status == "pending"
 
 
 def test_cancel():

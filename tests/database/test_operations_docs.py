@@ -32,7 +32,7 @@ from tests.support.processes import ROOT
 TROUBLESHOOTING_PAGE = (ROOT / "docs/troubleshooting.md").read_text()
 COMMANDS_PAGE = (ROOT / "docs/commands.md").read_text()
 JOBS_COMMAND_SECTION = COMMANDS_PAGE.partition("\n## jobs\n")[2].partition("\n## ")[0]
-[JOBS] = documents.blocks("console", JOBS_COMMAND_SECTION)
+JOBS, _DISPATCH = documents.blocks("console", JOBS_COMMAND_SECTION)
 [REDACT] = documents.blocks("python", (ROOT / "docs/admin.md").read_text())
 WHY, TIMELINE = documents.blocks("python", TROUBLESHOOTING_PAGE)
 MONITORING_PAGE = (ROOT / "docs/monitoring.md").read_text()
@@ -65,7 +65,7 @@ def test_documented_jobs_commands_run(capsys):
     JobFactory(group="import-2049")
     codes = [run_documented_command(line) for line in JOBS.splitlines()]
     # Commands without --yes exit with 2, as there is no terminal for the confirmation prompt.
-    assert codes == [0, 0, 2, 2, 0, 0]
+    assert codes == [0, 0, 0, 0, 2, 0, 2, 0, 0, 0, 0]
 
 
 def test_documented_subcommands_and_limits():
