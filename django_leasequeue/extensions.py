@@ -72,9 +72,8 @@ def register_task(
     again to replace the options. `name` is required. `module` is the task module whose
     import registers the same task in a worker.
 
-    `sender` replaces the plain dispatch when a user starts the task by hand. Its
-    `function` has the signature to offer, and its `scalar_classes` are the argument types
-    besides JSON's. Its `send(args, kwargs, options, using)` returns a Dispatch.
+    `sender` replaces the plain dispatch when a user starts the task by hand. See
+    TaskSender for its interface.
     """
     keywords: dict[str, Any] = {**options}
     task_options = TaskOptions(

@@ -295,6 +295,17 @@ class DjangoTaskSender:
     def __init__(self, alias: str, task: "Task[..., Any]") -> None:
         self._alias, self._task = alias, task
 
+    @property
+    def _backend(self) -> LeaseQueueBackend:
+        backend = task_backends[self._alias]
+        assert isinstance(backend, LeaseQueueBackend)
+        return backend
+
+    @property
+    def database(self) -> str | None:
+        """The backend's `database` option."""
+        return self._backend.database
+
     def send(
         self,
         args: list[Any],
@@ -302,10 +313,9 @@ class DjangoTaskSender:
         options: dict[str, Any],
         using: str,
     ) -> "Dispatch":
-        """Enqueue the task. The backend's `database` option takes precedence over `using`."""
-        backend = task_backends[self._alias]
-        assert isinstance(backend, LeaseQueueBackend)
-        jobs = backend._get_job_queryset().using(backend.database or using)
+        """Enqueue the task in the database `using`."""
+        backend = self._backend
+        jobs = backend._get_job_queryset().using(using)
         try:
             task = self._task.using(
                 backend=self._alias,

@@ -93,9 +93,12 @@ class ManualTask:
         `options` may have `queue`, `priority`, `delay` and `run_at`. Raise
         DispatchRefused for any error that isn't the database's.
         """
+        sender = self.options.sender
+        if sender and sender.database:
+            jobs = jobs.using(sender.database)
         # Another framework runs the project's code after it has stored the job, such as
         # signal receivers. If that code raises, the job must not stay.
-        with db.write_transaction(jobs) if self.options.sender else nullcontext():
+        with db.write_transaction(jobs) if sender else nullcontext():
             try:
                 return self._dispatch(jobs, args, kwargs, options)
             except DatabaseError:

@@ -111,6 +111,11 @@ class TaskSender(Protocol):
         """The classes of typed_json.SCALAR_CLASSES that the framework takes as arguments."""
         ...
 
+    @property
+    def database(self) -> str | None:
+        """The alias of the database that overrides the user's choice, or None."""
+        ...
+
     def send(
         self,
         args: list[Any],

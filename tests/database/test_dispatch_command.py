@@ -156,8 +156,10 @@ def test_options_of_the_backend_apply(dispatch, enqueued, settings):
     assert (Job.objects.count(), Job.objects.using("other").count()) == (0, 1)
 
 
-@pytest.mark.django_db(transaction=True)
-def test_failing_receiver_leaves_no_job(dispatch, enqueued):
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_failing_receiver_leaves_no_job(dispatch, enqueued, settings):
     enqueued.side_effect = RuntimeError("no")
-    assert "RuntimeError: no" in dispatch(django_tasks.answer.module_path).err
-    assert not Job.objects.exists()
+    for options in ({}, {"database": "other"}):
+        settings.TASKS = {"default": settings.TASKS["default"] | {"OPTIONS": options}}
+        assert "RuntimeError: no" in dispatch(django_tasks.answer.module_path).err
+        assert not Job.objects.using(options.get("database")).exists()

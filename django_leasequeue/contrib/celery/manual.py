@@ -46,6 +46,7 @@ class CelerySender:
 
     # Celery's JSON has no form for a timedelta.
     scalar_classes = (UUID, Decimal, datetime, date, time)
+    database = None
 
     def __init__(self, celery_task: Any) -> None:
         self._task = celery_task
