@@ -20,7 +20,7 @@ from django.core.exceptions import ValidationError
 from django.utils import formats, timezone
 from django.utils.translation import gettext_lazy as _
 
-from django_leasequeue import parsing
+from django_leasequeue import parsing, typed_json
 from django_leasequeue.tasks.annotations import Choice
 from django_leasequeue.tasks.manual import ManualTask
 
@@ -35,14 +35,15 @@ class Notation(NamedTuple):
     # The help text, which is also the error message for invalid input.
     hint: Any
     attrs: Mapping[str, str] = {}
-    widget: type[forms.Widget] = forms.TextInput
+    is_json: bool = False
 
 
 class ArgumentField(forms.Field):
     """A field that parses its text with a Notation, and returns OMITTED if it is empty."""
 
     def __init__(self, notation: Notation, **kwargs: Any) -> None:
-        kwargs.setdefault("widget", notation.widget(attrs={**notation.attrs}))
+        widget = forms.Textarea if notation.is_json else forms.TextInput
+        kwargs.setdefault("widget", widget(attrs={**notation.attrs}))
         super().__init__(required=False, **kwargs)
         self.notation = notation
 
@@ -93,7 +94,7 @@ def _make_json_notation(cls: type, hint: Any) -> Notation:
             raise ValueError("The JSON has another type.")
         return value
 
-    return Notation(parse, hint, {"rows": "2", "spellcheck": "false"}, forms.Textarea)
+    return Notation(parse, hint, {"rows": "2", "spellcheck": "false"}, is_json=True)
 
 
 _NUMBER_HINT = _("Enter a number, such as 1234.5.")
@@ -101,7 +102,9 @@ TEXT = Notation(str, "")
 DURATION = Notation(
     _parse_timedelta, _("Enter a duration with its unit, such as 90s, 15m, 1.5h or 7d.")
 )
-JSON = _make_json_notation(object, _('Enter JSON, such as 7, "text", null or [1, 2].'))
+JSON = _make_json_notation(
+    object, _('Enter JSON, such as 7, "text", true, null or [1, 2].')
+)
 _JSON_LIST = _make_json_notation(list, _('Enter a JSON list, such as [7, "text"].'))
 _JSON_OBJECT = _make_json_notation(
     dict, _('Enter a JSON object, such as {"name": "text"}.')
@@ -163,7 +166,7 @@ def build_argument_field(
 
 
 def _get_all_values(task: ManualTask, choices: list[Choice]) -> dict[str, Any]:
-    """Return each value that an annotation allows, by its label, or {} if they aren't few."""
+    """Return the values that an annotation allows, by label, or {} if they can't be listed."""
     values: list[Any] = []
     for choice in choices:
         if choice.literal:
@@ -177,7 +180,7 @@ def _get_all_values(task: ManualTask, choices: list[Choice]) -> dict[str, Any]:
             values += choice.cls
         else:
             return {}
-    by_label = {format_value(value): value for value in values}
+    by_label = {_format_value(value): value for value in values}
     if task.options.sender is None:
         return by_label
     # Other frameworks pass only the value of a member.
@@ -198,8 +201,21 @@ def _build_select_field(values: dict[str, Any]) -> ArgumentField:
     return ArgumentField(notation, widget=forms.Select(choices=options))
 
 
-def format_value(value: Any) -> str:
-    """Return a value as the label of a choice, or as a default in a help text."""
+def format_default(notation: Notation, value: Any) -> str | None:
+    """Return a parameter's default for its help text, or None if it isn't plain data.
+
+    The repr() of another object could reveal a secret, run a query or raise an exception.
+    """
+    if isinstance(value, Enum):
+        return _format_value(value)
+    try:
+        text = typed_json.dumps(value, ensure_ascii=False)
+    except (TypeError, ValueError):
+        return None
+    return text if notation.is_json else _format_value(value)
+
+
+def _format_value(value: Any) -> str:
     if isinstance(value, Enum):
         return f"{type(value).__name__}.{value.name}"
     return str(value) if type(value) in _SCALAR_NOTATIONS else repr(value)

@@ -117,7 +117,7 @@ class DispatchForm(forms.Form):
             yield _("Required.")
         annotation = argument.parameter.annotation
         # The other fields show their type, but JSON could be anything.
-        if notation.widget is forms.Textarea and annotation is not Parameter.empty:
+        if notation.is_json and annotation is not Parameter.empty:
             if not isinstance(annotation, str):
                 annotation = inspect.formatannotation(annotation)
             yield _("Type: %(type)s.") % {"type": annotation}
@@ -127,12 +127,13 @@ class DispatchForm(forms.Form):
             yield f"{_describe_time_zone()}."
         if default is OMITTED:
             return
-        if not self._can_view_data:
+        text = argument_fields.format_default(notation, default)
+        if text is None or not self._can_view_data:
             yield _("Leave it empty for the default.")
         elif self._redaction is not None and self._redaction.hides(name, default):
             yield _describe_default(REDACTED_PLACEHOLDER)
         else:
-            yield _describe_default(argument_fields.format_value(default))
+            yield _describe_default(text)
 
     # --- For the view and its template
 

@@ -144,8 +144,11 @@ class DispatchPageAdmin(ReadOnlyAdmin):
         jobs = Job.objects.using(using)
         with db.write_transaction(jobs):
             if not _record_submission(using, token):
-                text = _("This form was already sent. It did not start the task again.")
-                self.message_user(request, text, messages.INFO)
+                text = _(
+                    "No job was added: this form was already submitted. To start the task "
+                    "again, open a new form."
+                )
+                self.message_user(request, text, messages.WARNING)
                 pk = submission.values_list("job", flat=True).first()
                 return self._redirect_to_job(using, pk)
             with dispatched_by(get_admin_user_label(request)):
@@ -186,6 +189,7 @@ def _record_submission(using: str, token: UUID) -> bool:
 
 
 def _delete_old_submissions(using: str) -> None:
+    """Delete expired submissions. The table stays small, so `created_at` needs no index."""
     submissions = Submission.objects.using(using)
     old = submissions.filter(created_at__lt=db.DatabaseNow(-SUBMISSION_RETENTION))
     # Delete by id, since InnoDB would otherwise lock the rows of concurrent requests too.

@@ -211,7 +211,10 @@ class ScheduleForm(forms.ModelForm):  # type: ignore[type-arg]
         data["task"] = schedule.task = task.name
         # A schedule that the project has created may still get other times and options.
         if not task.manual and {"task", "args", "kwargs"} & {*self.changed_data}:
-            text = _("The task “%(name)s” can't be started by hand.")
+            text = _(
+                "The task “%(name)s” has manual=False, so you can't schedule it or change its "
+                "arguments here."
+            )
             self.add_error("task", text % {"name": task.name})
         else:
             firing.validate_schedule(schedule)

@@ -130,9 +130,7 @@ def test_task_that_opts_out_is_neither_listed_nor_started(admin_client):
 
 def test_schedule_form_honours_the_opt_out(admin_client):
     with temporary_task(lambda a, b: None, name="wipe", manual=False):
-        assert "be started by hand" in form_errors(
-            add_schedule(admin_client, task="wipe")
-        )
+        assert "manual=False" in form_errors(add_schedule(admin_client, task="wipe"))
         assert not Schedule.objects.exists()
         schedule = Schedule.objects.put(
             "nightly", "wipe", every(seconds=60), args=[1, 2]
@@ -141,6 +139,9 @@ def test_schedule_form_honours_the_opt_out(admin_client):
             data = schedule_form_data(task="wipe", args=args)
             response = admin_client.post(schedule_url(schedule), data)
             assert (response.status_code == 302) is is_saved
+        other = Schedule.objects.put("other", ADD, every(seconds=60), args=[1, 2])
+        data = schedule_form_data(name="other", task="wipe", args="[1, 2]")
+        assert "manual=False" in admin_client.post(schedule_url(other), data).text
 
 
 def test_task_receives_the_annotated_type(admin_client):
@@ -255,6 +256,24 @@ def test_none_and_the_empty_string_have_checkboxes(admin_client):
     ]
 
 
+def test_defaults_of_json_fields_are_json_and_objects_are_not_shown(admin_client):
+    client, rows = mock.Mock(name=SECRET), Job.objects.all()
+
+    def sync(full=False, region="süd", key=ID, api=client, jobs=rows, n: int = client):
+        pass
+
+    with temporary_task(sync) as task:
+        form = admin_client.get(f"{DISPATCH}?task={task.name}").context["form"]
+    assert [
+        row["field"].help_text.rpartition(". ")[2] for row in form.argument_rows
+    ] == [
+        "Default: false",
+        'Default: "süd"',
+        f'Default: UUID("{ID}")',
+        *["Leave it empty for the default."] * 3,
+    ]
+
+
 def test_every_kind_of_parameter(admin_client):
     async def mixed(context, a=1, b=2, /, c=3, *rest, queue, **extra):
         return [a, b, c, rest, queue, extra]
@@ -309,7 +328,8 @@ def test_form_starts_one_job_however_often_it_is_sent(admin_client):
         )
     assert Job.objects.filter(task="keyed").count() == 1
     assert first.redirect_chain == second.redirect_chain
-    assert "already sent" in second.text
+    [message] = second.context["messages"]
+    assert message.level_tag == "warning" and "already submitted" in str(message)
 
 
 def test_old_submissions_are_deleted(admin_client):
@@ -346,7 +366,7 @@ def test_redacted_values_are_never_shown(admin_client, redact):
             admin_client, task, {"account": 7, "token": SECRET, "keys": keys}
         )
         refused = submit(admin_client, task, {"account": 7, "token": SECRET})
-    assert "Default: [hidden]" in html and "Default: 'north'" in unescape(html)
+    assert "Default: [hidden]" in html and 'Default: "north"' in unescape(html)
     assert SECRET not in html + invalid.text + refused.text
     assert errors(invalid) == {
         "arg-token": "Enter this hidden value again.",
