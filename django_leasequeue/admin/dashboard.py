@@ -212,7 +212,7 @@ def get_overview_context(
                 "label": model._meta.verbose_name_plural,
                 "url": urls.changelist_url(model),
             }
-            for model in (Job, Queue, Worker, Schedule)
+            for model in (Queue, Worker, Schedule)
             if urls.changelist_url(model)
         ],
         "figures": figures,
