@@ -32,7 +32,7 @@ from tests.support.processes import ROOT
 TROUBLESHOOTING_PAGE = (ROOT / "docs/troubleshooting.md").read_text()
 COMMANDS_PAGE = (ROOT / "docs/commands.md").read_text()
 JOBS_COMMAND_SECTION = COMMANDS_PAGE.partition("\n## jobs\n")[2].partition("\n## ")[0]
-JOBS, _DISPATCH = documents.blocks("console", JOBS_COMMAND_SECTION)
+[JOBS] = documents.blocks("console", JOBS_COMMAND_SECTION)
 [REDACT] = documents.blocks("python", (ROOT / "docs/admin.md").read_text())
 WHY, TIMELINE = documents.blocks("python", TROUBLESHOOTING_PAGE)
 MONITORING_PAGE = (ROOT / "docs/monitoring.md").read_text()
@@ -58,14 +58,26 @@ def documented_names(text, title):
     return ", ".join(starts).replace("`", "").split(", ")
 
 
-def test_documented_jobs_commands_run(capsys):
-    for pk in (41, 42):
-        JobFactory(pk=pk, failed=True)
+def test_documented_jobs_commands_run():
+    def send_receipt(order_id):
+        pass
+
+    JobFactory(pk=41, failed=True, group="import-2049")
+    JobFactory(pk=42, failed=True, errors=[{"exception_class": "builtins.KeyError"}])
     JobFactory(pk=43, scheduled=True)
-    JobFactory(group="import-2049")
-    codes = [run_documented_command(line) for line in JOBS.splitlines()]
+    with temporary_task(send_receipt, name="shop.tasks.send_receipt"):
+        codes = [
+            (line.split()[4], run_documented_command(line))
+            for line in JOBS.splitlines()
+        ]
     # Commands without --yes exit with 2, as there is no terminal for the confirmation prompt.
-    assert codes == [0, 0, 0, 0, 2, 0, 2, 0, 0, 0, 0]
+    assert [(verb, code) for verb, code in codes if code] == [
+        ("retry", 2),
+        ("retry", 2),
+        ("resume", 2),
+        ("change", 2),
+    ]
+    assert Job.objects.get(task="shop.tasks.send_receipt").args == [7]
 
 
 def test_documented_subcommands_and_limits():
