@@ -1,13 +1,14 @@
 """The admin page that shows a workflow, and the smaller picture on a job's page."""
 
 from typing import Any
+from urllib.parse import urlencode
 
 from django.contrib import admin
 from django.core.exceptions import BadRequest, PermissionDenied
 from django.core.paginator import Paginator
 from django.db import router
 from django.db.models import QuerySet
-from django.http import Http404, HttpRequest, HttpResponse
+from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path, reverse
 from django.utils.html import format_html
@@ -15,6 +16,7 @@ from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
+from django_leasequeue import db
 from django_leasequeue.admin import display
 from django_leasequeue.admin.job_resume import JobResumeAdmin
 from django_leasequeue.admin.sentence_links import get_change_url, get_group_url
@@ -25,7 +27,12 @@ from django_leasequeue.admin.workflow_picture import (
     render_workflow_progress,
 )
 from django_leasequeue.models import Job
-from django_leasequeue.monitoring.workflow_graph import Node, SearchLimits
+from django_leasequeue.monitoring.workflow_graph import (
+    Node,
+    SearchLimits,
+    WorkflowGraph,
+    read_workflow_graph,
+)
 from django_leasequeue.monitoring.workflow_stages import (
     FoldedWorkflow,
     get_exception_classes,
@@ -47,8 +54,10 @@ class WorkflowPageAdmin(JobResumeAdmin):
 
     def get_urls(self) -> list[URLPattern]:
         page = self.admin_site.admin_view(self.workflow_page)
+        resume = self.admin_site.admin_view(self._resume_workflow_view)
         return [
             path("workflow/", page, name="leasequeue_job_workflow"),
+            path("workflow/resume/", resume, name="leasequeue_job_workflow_resume"),
             *super().get_urls(),
         ]
 
@@ -78,7 +87,7 @@ class WorkflowPageAdmin(JobResumeAdmin):
             raise PermissionDenied
         rows, site = Job.objects.using(router.db_for_write(Job)), self.admin_site.name
         try:
-            start = request.GET.get("group") or int(request.GET.get("job", ""))
+            start = _parse_start(request)
             box = int(request.GET["box"]) if "box" in request.GET else None
             workflow = get_workflow(rows, start)
         except ValueError as error:
@@ -106,19 +115,35 @@ class WorkflowPageAdmin(JobResumeAdmin):
         self, request: HttpRequest, workflow: FoldedWorkflow
     ) -> str | None:
         """Return the URL of the button that resumes a workflow, or None for no button."""
-        start, jobs = workflow.graph.start, workflow.graph.jobs
-        if isinstance(start, str):
-            return self.get_group_resume_url(request, start, workflow.counts)
-        stopped = [
-            pk
-            for pk, job in jobs.items()
-            if job.status in (Status.FAILED, Status.CANCELLED)
-        ]
-        if not stopped or not self.has_retry_permission(request):
+        graph = workflow.graph
+        if isinstance(graph.start, str) and not graph.is_complete:
+            # The picture may lack the group's failed jobs.
+            return self.get_group_resume_url(request, graph.start, workflow.counts)
+        if not (self.has_retry_permission(request) and _get_unsuccessful_ids(graph)):
             return None
-        # A job that has succeeded may not lead to the jobs that haven't.
-        pk = start if start in stopped else min(stopped)
-        return reverse(f"{self.admin_site.name}:leasequeue_job_resume", args=[pk])
+        url = reverse(f"{self.admin_site.name}:leasequeue_job_workflow_resume")
+        key = "job" if isinstance(graph.start, int) else "group"
+        return f"{url}?{urlencode({key: graph.start})}"
+
+    def _resume_workflow_view(self, request: HttpRequest) -> HttpResponse:
+        """Confirm (GET) or resume (POST) every branch in the picture of a workflow.
+
+        Resuming one of its jobs would miss the branches that only share a successful
+        predecessor with that job.
+        """
+        self._check_resume_permission(request, None)
+        rows = Job.objects.using(router.db_for_write(Job))
+        try:
+            start = _parse_start(request)
+            graph = read_workflow_graph(rows, start)
+        except ValueError as error:
+            raise BadRequest("Invalid job id or group label.") from error
+        back_url = get_workflow_url(self.admin_site.name, start)
+        if request.method == "POST":
+            self._resume_confirmed_jobs(request)
+            return HttpResponseRedirect(back_url)
+        selected = db.filter_by_ids(rows, _get_unsuccessful_ids(graph))
+        return self._confirm_resume(request, selected, back_url=back_url)
 
     def _list_jobs(
         self,
@@ -157,3 +182,13 @@ class WorkflowPageAdmin(JobResumeAdmin):
                 for pk in page
             ],
         }
+
+
+def _parse_start(request: HttpRequest) -> Node:
+    """Return the group label or job id in the URL. Raise ValueError if it has neither."""
+    return request.GET.get("group") or int(request.GET.get("job", ""))
+
+
+def _get_unsuccessful_ids(graph: WorkflowGraph) -> list[int]:
+    statuses = Status.FAILED, Status.CANCELLED
+    return [pk for pk, job in graph.jobs.items() if job.status in statuses]

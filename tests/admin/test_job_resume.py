@@ -68,6 +68,19 @@ def test_confirm_and_resume(admin_client, broken, source):
     assert any("workflow by admin: admin" in str(e) for e in broken[1].timeline())
 
 
+def test_button_below_a_picture_resumes_every_branch(admin_client):
+    [root] = dispatch(spec())
+    cancelled, *failed = dispatch(*[spec(after=root) for _ in range(3)])
+    cancelled.cancel()
+    finish("succeeded", root)
+    finish("failed", *failed)
+    page = admin_client.get(f"{JOBS}workflow/", {"job": failed[0].pk})
+    url = page.context["resume_url"]
+    html = admin_client.get(url).text
+    assert listed_ids(html) == pks(*failed)
+    assert "2 jobs will run again." in confirm(admin_client, url, html)
+
+
 def test_followers_cancelled_while_the_page_is_open_are_resumed(admin_client):
     a, b = dispatch(*chain(spec(), spec()))
     finish("failed", a, check=False)
@@ -104,7 +117,7 @@ def test_button_appears_only_if_there_is_something_to_resume(admin_client, broke
 def test_resume_requires_retry_permission(client, user, broken):
     assert not has_button(client, broken[1])
     assert 'value="resume"' not in client.get(JOBS).text
-    for url in (resume_url(broken[1]), GROUP_URL):
+    for url in (resume_url(broken[1]), GROUP_URL, f"{JOBS}workflow/resume/?group=a"):
         assert client.get(url).status_code == 403
         assert client.post(url, {"jobs": broken[1].pk}).status_code == 403
     grant_permissions(user, "retry_job")
@@ -124,6 +137,7 @@ def test_jobs_that_the_admin_hides_are_not_changed(admin_client, broken, monkeyp
 
 def test_invalid_requests(admin_client, broken):
     assert admin_client.get(f"{JOBS}group/resume/").status_code == 400
+    assert admin_client.get(f"{JOBS}workflow/resume/?job=x").status_code == 400
     assert admin_client.post(GROUP_URL).status_code == 400
     assert "no longer exists" in admin_client.get(f"{JOBS}0/resume/", follow=True).text
 

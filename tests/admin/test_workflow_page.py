@@ -96,7 +96,6 @@ def test_pages_of_a_broken_workflow_offer_to_resume_it(client, user):
     grant_permissions(user, "view_job", "retry_job")
     urls = get_resume_urls()
     assert [client.get(url).status_code for url in urls] == [200] * 3
-    assert urls[0] == reverse("admin:leasequeue_job_resume", args=[failed.pk])
     failed.retry()
     assert not get_resume_urls()
 
