@@ -203,6 +203,13 @@ RESUME_ACTION = JobAction(
     effect_descriptions_by_status={},
     result_messages={
         **RETRY_ACTION.result_messages,
+        "busy": ngettext_lazy(
+            "%(count)d job was not changed because of another transaction's lock; resume it "
+            "from its own page: %(jobs)s.",
+            "%(count)d jobs were not changed because of another transaction's lock; select "
+            "and resume them: %(jobs)s.",
+            "count",
+        ),
         "left_cancelled": ngettext_lazy(
             "%(count)d job stays cancelled, since it was not cancelled because of a "
             "predecessor: %(jobs)s.",

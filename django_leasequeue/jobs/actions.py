@@ -95,10 +95,13 @@ RESUME = Action(
         "cannot_start": ResultMessages(
             "a job that they follow was removed or stays unsuccessful"
         ),
-        **{
-            field: RETRY.messages_by_field[field]
-            for field in ("conflicts", "busy", "gone")
-        },
+        "conflicts": RETRY.messages_by_field["conflicts"],
+        "busy": ResultMessages(
+            "another transaction has locked them, their dedup id or a predecessor; "
+            "resume them by id",
+            json_key="locked",
+        ),
+        "gone": _COMMON_RESULT_MESSAGES["gone"],
     },
 )
 RUN_NOW = Action(

@@ -21,10 +21,11 @@ from itertools import groupby
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db.models import QuerySet
+from django.db.models.functions import Greatest
 
 from django_leasequeue import db, dedup
 from django_leasequeue.exceptions import RetryRefused
-from django_leasequeue.fields import DATABASE_NOW
+from django_leasequeue.fields import DATABASE_NOW, UTCDateTimeField
 from django_leasequeue.jobs import dedup_takeover, events, row_updates
 from django_leasequeue.jobs.batching import (
     RETRY_SECONDS,
@@ -108,7 +109,8 @@ def retry(
     has the id, or else the newest.
 
     A retried job that depends on other jobs waits for them again. Its id is added to
-    the `followers` set. `is_resume` is recorded in each job's event.
+    the `followers` set. With `is_resume`, a job that isn't due yet keeps its `run_at`,
+    and each job's event records the resume.
     """
     request = _RetryRequest(selection, followers, is_resume)
     result = _retry_in_order(request, selection.ids)
@@ -241,8 +243,14 @@ def _record_skipped_job(
 
 
 def _build_retry_columns(now: datetime, is_resume: bool) -> JobColumns:
+    restart = build_restart_columns()
+    if is_resume:
+        # A follower that was dispatched for a later time must not start early.
+        restart["run_at"] = Greatest(
+            "run_at", db.DatabaseNow(), output_field=UTCDateTimeField()
+        )
     return {
-        **build_restart_columns(),
+        **restart,
         **events.build_user_event_update(
             events.RETRIED, now, resumed=is_resume or None
         ),

@@ -10,8 +10,10 @@ from django.core.management import CommandError, call_command
 from django.db import transaction
 
 from django_leasequeue import Group, chain, dispatched_by
+from django_leasequeue.jobs import batching
 from django_leasequeue.models import Job
 from django_leasequeue.testing import run_jobs
+from django_leasequeue.workflows import dependencies
 from tests.support.job_rows import temporary_task
 from tests.support.workflows import dispatch, finish, pks, select, spec, states
 
@@ -87,6 +89,35 @@ def test_dedup_conflict_skips_only_the_followers_that_need_the_job():
     done = both.resume()
     assert done.conflicts == {a.pk: holder.pk, both.pk: holder.pk}
     assert (done.retried, done.cannot_start) == (pks(b, only_b), set())
+
+
+def test_follower_keeps_its_delay():
+    a, b = dispatch(*chain(spec(), spec(delay=86_400)))
+    b.refresh_from_db()
+    run_at = b.run_at
+    finish("failed", a)
+    assert b.resume().retried == pks(a, b)
+    assert b.run_at == run_at
+
+
+def test_interrupted_resume_is_completed_by_resuming_the_cancelled_jobs(monkeypatch):
+    def fail_in_second_batch(rows, followers):
+        if second.pk in followers:
+            raise RuntimeError
+        block(rows, followers)
+
+    jobs = _, first, second = dispatch(*chain(spec(), [spec(), spec()]))
+    finish("failed", jobs[0])
+    block = dependencies.block_retried_dependent_jobs
+    with monkeypatch.context() as patch, pytest.raises(RuntimeError):
+        patch.setattr(batching, "BATCH_SIZE", 2)
+        patch.setattr(
+            dependencies, "block_retried_dependent_jobs", fail_in_second_batch
+        )
+        first.resume()
+    assert states(*jobs) == ["pending", "waiting", "cancelled"]
+    assert run_command("--status", "cancelled", "--yes") == "Resumed: 1 job."
+    assert states(*jobs) == ["pending", "waiting", "waiting"]
 
 
 def test_resume_continues_after_cancelled_job_was_retried():

@@ -353,7 +353,7 @@ class Replay:
                 sorted(still_startable.intersection(names)),
                 result | staying,
             )
-        result |= yield from self.action("retry", real, names)
+        result |= yield from self.action("retry", real, names, is_resume=True)
         result.pop("unfinished", None)
         return result
 

@@ -406,7 +406,7 @@ class Model:
 
         return _group_by_result(self._get_jobs(jobs), cancel)
 
-    def retry(self, jobs):
+    def retry(self, jobs, is_resume=False):
         """Make finished jobs pending again, unless another job now holds their dedup id.
 
         If a job is skipped because of such a conflict, its followers are skipped too.
@@ -423,8 +423,9 @@ class Model:
                 return "conflicts", holder.name
             if job.released_dedup_id:
                 job.dedup_id, job.released_dedup_id = job.released_dedup_id, None
+            run_at = max(job.run_at, self.now) if is_resume else self.now
             self._start_round(job)
-            job.awaits_jobs = bool(job.after)
+            job.run_at, job.awaits_jobs = run_at, bool(job.after)
             return "retried"
 
         def must_reacquire_dedup_id(job):
@@ -454,7 +455,7 @@ class Model:
     def resume_jobs(self, jobs):
         """Retry the failed jobs of these jobs' workflows, and the followers cancelled for them."""
         to_retry, staying = self._plan_resume(self._get_workflow(jobs))
-        return staying | self.retry(to_retry)
+        return staying | self.retry(to_retry, is_resume=True)
 
     def _get_workflow(self, names):
         """Return the names of the jobs in the workflows of the named jobs."""
