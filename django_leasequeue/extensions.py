@@ -1,6 +1,6 @@
 """Functions for apps that extend the queue, such as the Celery bridge."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Unpack
 
 from django_leasequeue.conf import clear_settings_caches, conf, get_global_setting
@@ -11,9 +11,11 @@ from django_leasequeue.tasks.decorator import ContextTask, Task
 from django_leasequeue.tasks.keywords import TaskKeywords
 from django_leasequeue.tasks.options import TaskOptions, TaskSender
 from django_leasequeue.validation import check_queue_name
+from django_leasequeue.workflows import resume_warnings
 
 __all__ = [
     "add_polling_task",
+    "add_resume_warning",
     "add_setting",
     "check_queue_name",
     "get_setting",
@@ -90,6 +92,15 @@ def add_polling_task(name: str) -> None:
     but leaves it pending and runs it again after other jobs.
     """
     immediate.polling_task_names.add(name)
+
+
+def add_resume_warning(message: str, select: Callable[[Any], Iterable[int]]) -> None:
+    """Make the admin and `jobs resume` show a warning before certain jobs are resumed.
+
+    `select` takes a queryset of jobs that will run again, and returns the ids of those
+    to list after `message`. The admin translates the message.
+    """
+    resume_warnings.selectors_by_message[message] = select
 
 
 def is_storable_result(value: Any) -> bool:

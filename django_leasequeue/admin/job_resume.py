@@ -47,6 +47,7 @@ from django_leasequeue.workflows.resume_plan import (
     Workflow,
     list_jobs_by_kind,
 )
+from django_leasequeue.workflows.resume_warnings import get_resume_warnings
 
 logger = logging.getLogger("django_leasequeue.admin")
 # How much of a workflow is read to decide whether a page gets the button.
@@ -207,6 +208,7 @@ class JobResumeAdmin(JobActionsAdmin):
             visible = self._get_visible_ids(request, workflow)
             plan = workflow.plan(only=visible)
             kinds = list(list_jobs_by_kind(workflow.rows, plan.to_retry).items())
+            warnings = get_resume_warnings(workflow.rows, plan.to_retry)
             context |= {
                 "rows": [
                     {
@@ -221,6 +223,9 @@ class JobResumeAdmin(JobActionsAdmin):
                     [pk for _kind, ids in kinds[MAX_TABLE_ROWS:] for pk in ids]
                 ),
                 "retry_count": len(plan.to_retry),
+                "warnings": [
+                    (_(text), _summarize_ids(ids)) for text, ids in warnings.items()
+                ],
                 "waiting": _summarize_ids(plan.waiting),
                 "cannot_start": _summarize_ids(plan.cannot_start),
                 "left_cancelled": _summarize_ids(plan.left_cancelled & visible),

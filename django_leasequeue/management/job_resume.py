@@ -32,6 +32,7 @@ from django_leasequeue.workflows.resume_plan import (
     Workflow,
     list_jobs_by_kind,
 )
+from django_leasequeue.workflows.resume_warnings import get_resume_warnings
 
 HELP = (
     "Resume the workflows of the given jobs: run their failed jobs again, with all followers "
@@ -68,6 +69,8 @@ def run(context: CommandContext) -> str | None:
     workflow = Workflow(context.jobs, _select_jobs(context))
     plan = workflow.plan()
     missing = set(arguments["ids"]) - workflow.selected_ids
+    for message, ids in get_resume_warnings(context.jobs, plan.to_retry).items():
+        context.stderr.write_text(f"{message} {format_job_ids(ids)}")
     if arguments["dry_run"]:
         result = ResumeResult(
             set(), plan.cannot_start, plan.left_cancelled, {}, set(), set()

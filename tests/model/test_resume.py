@@ -18,6 +18,8 @@ def random_spec(rng, name):
     spec = {"name": name}
     if rng.random() < 0.5:
         spec["group"] = f"g{name // 3}"
+    if rng.random() < 0.3:
+        spec["dedup"] = {"id": str(name)}
     earlier = [*range(1, name), *(f"g{number}" for number in range(name // 3))]
     if earlier and rng.random() < 0.75:
         spec["after"] = rng.sample(earlier, min(len(earlier), rng.choice([1, 1, 2])))
@@ -40,12 +42,20 @@ def test_resumed_jobs_of_random_workflow_finish(seed):
     rng, comparison = random.Random(seed), Comparison()
     step, model = comparison.step, comparison.model
     step(call("dispatch_many", specs=[random_spec(rng, name) for name in NAMES]))
-    step(call("cancel", jobs=rng.sample(NAMES, rng.choice([0, 0, 1]))))
+    cancelled = step(call("cancel", jobs=rng.sample(NAMES, rng.choice([0, 0, 1]))))
     run_ready_jobs(
         step, model, lambda: rng.choice([("Succeeded", 1), ("Failed", None)])
     )
-    step(call("remove", jobs=rng.sample(NAMES, rng.choice([0, 0, 1]))))
+    removed = step(call("remove", jobs=rng.sample(NAMES, rng.choice([0, 0, 1]))))
+    succeeded = {name for name, job in model.jobs.items() if job.status == "succeeded"}
     retried = step(call("job_resume", job=rng.choice(NAMES))).get("retried", ())
     run_ready_jobs(step, model, lambda: ("Succeeded", 1))
     comparison.compare()
     assert all(model.jobs[name].status == "succeeded" for name in retried)
+    # These assertions don't depend on how the model selects the jobs.
+    assert succeeded.isdisjoint(retried)
+    if not cancelled and not removed:
+        step(call("resume_jobs", jobs=list(NAMES)))
+        run_ready_jobs(step, model, lambda: ("Succeeded", 1))
+        comparison.compare()
+        assert {job.status for job in model.jobs.values()} == {"succeeded"}

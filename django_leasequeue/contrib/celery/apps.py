@@ -32,6 +32,6 @@ class CeleryBridgeConfig(AppConfig):
         conf.add_settings()
 
     def ready(self) -> None:
-        """Register the system checks and the signal receivers."""
-        from django_leasequeue.contrib.celery import checks, worker_signals  # noqa: F401
+        """Register the system checks, the signal receivers and the warning for resumed chords."""
+        from django_leasequeue.contrib.celery import checks, resume, worker_signals  # noqa: F401
         from django_leasequeue.contrib.celery.beat import ticks  # noqa: F401

@@ -57,6 +57,25 @@ def get_task_id(group: str | None) -> str | None:
     return group.removeprefix(_GROUP_PREFIX)
 
 
+def is_in_chord_header(meta: Any) -> bool:
+    """Return whether a job's `meta` shows that the body of a chord waits for the job.
+
+    This doesn't load a serialized body, which may be a pickle. Such a job counts if it
+    is in any Celery group.
+    """
+    try:
+        stored = meta["celery"]
+        if isinstance(stored, str):
+            return bool(json.loads(stored)["headers"].get("group"))
+        canvas = json.loads(stored["canvas"])
+        # If the header contains a chain, only the chain's last task names the body.
+        later_options = [signature["options"] for signature in canvas["chain"] or ()]
+        return any(options.get("chord") for options in (canvas, *later_options))
+    except (KeyError, TypeError, ValueError):
+        # The job has no canvas, or Celery didn't send it.
+        return False
+
+
 class JobFields(NamedTuple):
     """The fields of a job that hold a message."""
 
