@@ -62,6 +62,8 @@ _FINE_INDEXES = tuple(
         )
     )
 )
+# The fraction of a bucket's durations that must have fine counts for a precise estimate.
+_MIN_FINE_COVERAGE = 0.9
 
 
 @dataclass(slots=True)
@@ -137,10 +139,13 @@ class Histogram:
         return lower + (upper - lower) * position
 
     def is_precise(self, fraction: float) -> bool:
-        """Return whether quantile() has fine counts for its estimate."""
-        return not self.count or not self._get_fine_counts().keys().isdisjoint(
-            _FINE_INDEXES[_find_rank(self.bucket_counts, fraction)[0]]
-        )
+        """Return whether quantile() has enough fine counts for its estimate."""
+        if not self.count:
+            return True
+        bucket, _ = _find_rank(self.bucket_counts, fraction)
+        counts = self._get_fine_counts()
+        covered = sum([counts.get(index, 0) for index in _FINE_INDEXES[bucket]])
+        return covered >= _MIN_FINE_COVERAGE * self.bucket_counts[bucket]
 
     def _get_fine_counts(self) -> dict[int, int]:
         counts = self._fine_counts

@@ -101,7 +101,7 @@ def build_task_charts(history: TaskHistory) -> list[dict[str, Any]]:
         rows = [
             {
                 "x": format_coord(LEFT_MARGIN + n * bar_width),
-                "time": f"{timezone.localtime(start):%Y-%m-%d %H:%M}",
+                "time": f"{timezone.localtime(start):%Y-%m-%d %H:%M %Z}",
                 "cells": [
                     {
                         "label": measure.label,
@@ -167,14 +167,15 @@ def _build_panel(
 
 
 def _build_time_labels(history: TaskHistory) -> list[dict[str, str]]:
-    """Return a label for every fourth hour of a day, or for each midnight of a week."""
+    """Return a label for every fourth hour of a day, or for each noon of a week."""
     hours = history.period.step * history.period.step_count // _HOUR
     labels = []
+    is_day = history.period is DAY
     # A label at the very end would be cut off.
     for n in range(hours - hours // 24):
         at = timezone.localtime(history.start + n * _HOUR)
-        if at.hour % (4 if history.period is DAY else 24) == 0:
-            text = f"{at:%H:%M}" if history.period is DAY else date_format(at, "D")
+        if at.hour in (range(0, 24, 4) if is_day else [12]):
+            text = f"{at:%H:%M}" if is_day else date_format(at, "D")
             x = LEFT_MARGIN + _PLOT_WIDTH * n / hours
             labels.append({"x": format_coord(x), "text": text})
     return labels

@@ -41,7 +41,10 @@ _PREVIOUS_LABELS = {
     "day": gettext_lazy("Day before"),
     "week": gettext_lazy("Week before"),
 }
-_STEP_LABELS = {"day": gettext_lazy("per hour"), "week": gettext_lazy("per six hours")}
+_STEP_LABELS = {
+    "day": gettext_lazy("hour by hour"),
+    "week": gettext_lazy("in steps of six hours"),
+}
 # The list's columns by their value of `?sort=`, each with its title and its sort key.
 _COLUMNS: dict[str, tuple[Any, Callable[[TaskComparison], Any]]] = {
     "task": (gettext_lazy("Task"), lambda task: task.task),
@@ -95,6 +98,7 @@ class TaskPagesAdmin(ReadOnlyAdmin):
         tasks = [*history.tasks, *map(TaskComparison, idle)]
         tasks.sort(key=_COLUMNS[sort][1])
         urls = AdminUrlBuilder(self.admin_site, request)
+        fragment = "" if period is DAY else f"#leasequeue-{period.name}"
         context = {
             **self.get_page_context(request, capfirst(_("tasks"))),
             "period": _get_period_context(history),
@@ -117,10 +121,9 @@ class TaskPagesAdmin(ReadOnlyAdmin):
             "tasks": [
                 {
                     "name": display.truncate_name(task.task),
-                    "url": f"{urls.task_url(task.task)}#leasequeue-{period.name}"
-                    if period is not DAY
-                    else urls.task_url(task.task),
+                    "url": urls.task_url(task.task) + fragment,
                     "has_runs": task.has_runs,
+                    "has_too_few_runs": task.has_too_few_runs,
                     "changes": _describe_changes(task),
                     "cells": _build_cells(task),
                 }
@@ -138,10 +141,8 @@ class TaskPagesAdmin(ReadOnlyAdmin):
         name = request.GET.get("name", "")
         if not name or find_unstorable_character(name):
             raise BadRequest("Invalid task name.")
-        using, urls = (
-            router.db_for_write(Job),
-            AdminUrlBuilder(self.admin_site, request),
-        )
+        using = router.db_for_write(Job)
+        urls = AdminUrlBuilder(self.admin_site, request)
         options = registry.find(name)
         title = _("Task “%(name)s”") % {"name": display.truncate_and_escape(name, 255)}
         context = {
@@ -168,7 +169,8 @@ def _get_period_context(history: TaskHistory) -> dict[str, Any]:
         "previous_label": _PREVIOUS_LABELS[name],
         "step_label": _STEP_LABELS[name],
         "start": format_local_time(history.start),
-        "previous_start": format_local_time(history.previous_start),
+        "end": format_local_time(history.end),
+        "overflow_limit": history.has_overflow and MAX_QUEUE_TASK_PAIRS,
         "counted_since": first and not history.is_complete and format_local_time(first),
         "is_precise": all(task.is_precise for task in history.tasks),
     }
@@ -177,12 +179,7 @@ def _get_period_context(history: TaskHistory) -> dict[str, Any]:
 def _build_section(history: TaskHistory) -> dict[str, Any]:
     [task] = history.tasks
     runs, failures, *times = _build_cells(task)
-    rates = [
-        display.EMPTY_VALUE_DISPLAY
-        if rate is None
-        else number_format(round(rate, 1), 1, force_grouping=True)
-        for rate in history.get_hourly_rates(task)
-    ]
+    rates = [*map(_format_rate, history.get_hourly_rates(task))]
     final = [
         display.format_count(stats.outcome_counts["failed"])
         for stats in (task.current, task.previous)
@@ -200,6 +197,14 @@ def _build_section(history: TaskHistory) -> dict[str, Any]:
         ],
         "charts": build_task_charts(history),
     }
+
+
+def _format_rate(rate: float | None) -> str:
+    if rate is None:
+        return display.EMPTY_VALUE_DISPLAY
+    # One run in a week is 0.006 per hour.
+    digits = 3 if 0 < rate < 1 else 1
+    return number_format(f"{rate:.{digits}f}", force_grouping=True)
 
 
 def _build_cell(

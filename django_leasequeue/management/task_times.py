@@ -5,6 +5,7 @@ from typing import Any
 
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.management.job_selection import CommandContext
+from django_leasequeue.monitoring.run_counts import MAX_QUEUE_TASK_PAIRS, OVERFLOW_LABEL
 from django_leasequeue.monitoring.task_history import (
     QUANTILES,
     TaskComparison,
@@ -34,9 +35,11 @@ def history_as_dict(history: TaskHistory, limit: int | None) -> dict[str, Any]:
     return {
         "period": history.period.name,
         "start": history.start,
+        "end": history.end,
         "previous_start": history.previous_start,
         "first_counted_at": history.first_counted_at,
         "complete": history.is_complete,
+        "overflow": history.has_overflow,
         "tasks": [_task_as_dict(history, task) for task in tasks],
         "more_tasks": len(history.tasks) - len(tasks),
     }
@@ -46,14 +49,17 @@ def print_history(
     context: CommandContext, history: TaskHistory, limit: int | None
 ) -> None:
     """Print a table of the tasks, unless none has run in either period."""
-    if not history.tasks:
+    if not history.tasks and not history.has_overflow:
         return
     out, tasks = context.stdout, history.tasks[: limit or _DEFAULT_LIMIT]
     name = history.period.name
     out.write_blank_line()
     out.write_text(
         f"Runs in the last {name}, since {format_local_time(history.start)} "
-        f"(in brackets: the {name} before):"
+        f"(in brackets: the {name} before)."
+    )
+    out.write_text(
+        f"Counts may be lower, because this period lasts until {format_local_time(history.end)}."
     )
     out.write_table_or_lines(_TITLES, [*map(_build_table_row, tasks)])
     if len(tasks) < len(history.tasks):
@@ -65,6 +71,11 @@ def print_history(
         out.write_text(
             f"No runs are recorded before {format_local_time(history.first_counted_at)}, so "
             "the periods are not fully covered."
+        )
+    if history.has_overflow:
+        out.write_text(
+            f"Some of a task's runs may be missing: beyond {MAX_QUEUE_TASK_PAIRS} combinations "
+            f"of queue and task, runs are counted as {OVERFLOW_LABEL}."
         )
     if not all(task.is_precise for task in tasks):
         out.write_text(
@@ -99,6 +110,8 @@ def _build_table_row(task: TaskComparison) -> tuple[Any, ...]:
         _format_figures(task.current), _format_figures(task.previous), strict=True
     )
     changes = ", ".join(text for _, text in task.describe_changes())
+    if task.has_too_few_runs:
+        changes = "too few runs"
     return task.task, *(f"{new} ({old})" for new, old in pairs), changes or None
 
 

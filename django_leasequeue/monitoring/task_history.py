@@ -67,6 +67,12 @@ class TaskComparison:
         return bool(self.current.run_times.count or self.previous.run_times.count)
 
     @property
+    def has_too_few_runs(self) -> bool:
+        """Whether the task ran in both periods, but too rarely to find a change."""
+        count = min(self.current.run_times.count, self.previous.run_times.count)
+        return 0 < count < _MIN_RUNS_TO_COMPARE
+
+    @property
     def run_change(self) -> float | None:
         """The factor by which runs got slower (above 1) or faster, if they clearly did."""
         return _get_main_change(self.run_changes)
@@ -124,6 +130,7 @@ class TaskHistory:
     - `first_counted_at`: about when the oldest stored run was counted, or None.
     - `tasks`: the tasks that ran in either period, those that got slower first.
     - `steps`: the runs in each step of both periods, if a single task was requested.
+    - `has_overflow`: whether any runs lost their queue and task to MAX_QUEUE_TASK_PAIRS.
     """
 
     period: Period
@@ -132,6 +139,12 @@ class TaskHistory:
     first_counted_at: datetime | None
     tasks: list[TaskComparison]
     steps: list[RunStats]
+    has_overflow: bool
+
+    @property
+    def end(self) -> datetime:
+        """The end of the last step, which is in the future."""
+        return self.start + self.period.step * self.period.step_count
 
     @property
     def previous_start(self) -> datetime:
@@ -169,11 +182,13 @@ def read_task_history(
     start = last_step - period.step * (period.step_count - 1)
     halves = [defaultdict[str, list[Any]](list) for _half in ("previous", "current")]
     steps = [] if task is None else [RunStats() for _ in range(2 * period.step_count)]
+    has_overflow = False
     for row_start, counts in rows:
         index = (row_start - start) // period.step + period.step_count
         if not 0 <= index < 2 * period.step_count:
             continue
         for queue, name, stored in counts:
+            has_overflow |= queue == run_counts.OVERFLOW_LABEL
             if task in (None, name) and (not queues or queue in queues):
                 halves[index // period.step_count][name].append(stored)
                 if steps:
@@ -183,7 +198,7 @@ def read_task_history(
     tasks = [_compare(name, current[name], previous[name]) for name in names]
     tasks.sort(key=get_slowdown_sort_key)
     first_counted_at = run_counts.read_first_count_time(using)
-    return TaskHistory(period, start, now, first_counted_at, tasks, steps)
+    return TaskHistory(period, start, now, first_counted_at, tasks, steps, has_overflow)
 
 
 def get_slowdown_sort_key(task: TaskComparison) -> tuple[float, float, float, str]:

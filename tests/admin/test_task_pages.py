@@ -1,15 +1,19 @@
 """Tests for the list of tasks and the page of a task."""
 
 import re
+from datetime import UTC, datetime
 from urllib.parse import urlencode
 
 import pytest
 from django.test import Client
+from django.utils import timezone
 
 from django_leasequeue.admin import task_pages
-from django_leasequeue.admin.task_charts import Measure
+from django_leasequeue.admin.task_charts import Measure, build_task_charts
 from django_leasequeue.models import RunCount
 from django_leasequeue.monitoring import run_counts
+from django_leasequeue.monitoring.task_history import DAY, WEEK, TaskHistory
+from django_leasequeue.run_stats import RunStats
 from tests.admin.actions import grant_permissions
 from tests.admin.pages import JOBS, get_job_page, page, page_queries
 from tests.support.factories import JobFactory
@@ -40,7 +44,7 @@ def test_list_shows_the_task_that_got_slower_first(history, client, user):
     slower, waiting, rare, *idle = rows(client)
     assert slower.startswith("slower 2.9× slower 10 was 10 0 was 0 ▲ 3.1 s was 1.1 s")
     assert waiting.startswith("waiting waits 10× longer ")
-    assert rare.startswith("rare - 1 was 1 1 was 1 ") and "▲" not in rare
+    assert rare.startswith("rare too few runs 1 was 1 1 was 1 ") and "▲" not in rare
     assert "tests.tasks.add - 0 0 - - - -" in idle
     assert rows(client, "?period=week")[0].startswith("rare - 2 was 0 ")
 
@@ -62,6 +66,7 @@ def test_task_page_shows_day_and_week_beside_the_period_before(history, client, 
     _, day, week = map(text_of, response.content.decode().split("<section"))
     assert "Runs 10 was 10" in day and "Run, 95th 3.1 s was 1.1 s" in day
     assert "2.9× slower" in day and "not fully covered" in day
+    assert "this period lasts until" in day and "may be missing" not in day
     assert "Runs 20 was 0" in week and "× slower" not in week
     chart = response.context["sections"][0]["charts"][1]
     median = chart["panels"][1]
@@ -70,6 +75,10 @@ def test_task_page_shows_day_and_week_beside_the_period_before(history, client, 
     cells = [row["cells"][1] for row in chart["rows"]]
     [current] = [n for n, cell in enumerate(cells) if cell["current"] == "3.1 s"]
     assert cells[current - 6]["previous"] == "1.1 s"
+
+
+def test_rate_of_a_daily_task_is_not_rounded_to_zero(history, admin_client):
+    assert "Runs per hour 0.04" in text_of(page(admin_client, f"{TASK}?name=rare"))
 
 
 def test_registered_and_removed_tasks_both_have_a_page(admin_client):
@@ -119,6 +128,34 @@ def test_pages_explain_other_tasks_and_rough_times(admin_client):
     for url in (TASKS, f"{TASK}?name=(other)"):
         html = page(admin_client, url)
         assert "stands for unknown tasks" in html and "Some times are rough" in html
+
+
+def test_task_page_says_that_runs_are_counted_under_another_name(admin_client):
+    report_runs(run_counts.OVERFLOW_LABEL, [1], queue=run_counts.OVERFLOW_LABEL)
+    assert "may be missing" in page(admin_client, f"{TASK}?name=tests.tasks.add")
+
+
+def test_charts_follow_a_change_of_the_clocks():
+    """Berlin repeats the hour after 02:00 on 25 October 2026."""
+
+    def build_chart(period, start):
+        steps = [RunStats()] * 2 * period.step_count
+        history = TaskHistory(period, start, start, None, [], steps, False)
+        with timezone.override("Europe/Berlin"):
+            return build_task_charts(history)[0]
+
+    day = build_chart(DAY, datetime(2026, 10, 25, tzinfo=UTC))
+    assert [row["time"] for row in day["rows"][:2]] == [
+        "2026-10-25 02:00 CEST",
+        "2026-10-25 02:00 CET",
+    ]
+    # A day's name is centred on its noon: 10 hours after the start, and then 25 more.
+    week = build_chart(WEEK, datetime(2026, 10, 24, tzinfo=UTC))
+    hour_width = (week["right"] - week["left"]) / 168
+    assert [
+        (label["text"], round((float(label["x"]) - week["left"]) / hour_width))
+        for label in week["labels"][:2]
+    ] == [("Sat", 10), ("Sun", 35)]
 
 
 def test_pages_do_not_read_the_job_table(history, admin_client):

@@ -2,7 +2,7 @@
 
 import json
 import random
-from datetime import timedelta
+from datetime import datetime, timedelta
 from io import StringIO
 
 import pytest
@@ -13,6 +13,7 @@ from django_leasequeue.models import RunCount
 from django_leasequeue.monitoring import run_counts
 from django_leasequeue.monitoring.task_history import DAY, WEEK, read_task_history
 from django_leasequeue.testing.clock import moving_clock
+from django_leasequeue.time_formats import format_local_time
 from tests.support.factories import JobFactory
 from tests.support.run_counts import report_runs
 
@@ -113,6 +114,36 @@ def test_stats_compare_each_task_with_the_period_before():
     assert "changed" not in stats("--queue=other")
     assert "1 of 2 tasks" in stats("--limit=1")
     assert json.loads(stats("--json", "--limit=1"))["times"]["more_tasks"] == 1
+
+
+def test_stats_say_that_the_period_is_not_over():
+    """A daily task that is due later in this hour has no run in the current period."""
+    report_runs("daily", [1], hours_ago=23.5)
+    end = read_task_history("default", DAY).start + 24 * HOUR
+    assert " 0 (1) " in stats()
+    assert f"this period lasts until {format_local_time(end)}" in stats()
+    printed = json.loads(stats("--json"))["times"]["end"]
+    assert datetime.fromisoformat(printed) == end
+
+
+def test_stats_tell_too_few_runs_from_no_change():
+    report_runs("nightly", [3000])
+    assert "too few runs" not in stats()
+    report_runs("nightly", [300], hours_ago=24)
+    assert "too few runs" in stats()
+
+
+def test_stats_say_that_runs_are_counted_under_another_name(monkeypatch):
+    monkeypatch.setattr(run_counts, "MAX_QUEUE_TASK_PAIRS", 2)
+    report_runs(run_counts.OVERFLOW_LABEL, [1])
+    report_runs("t", [1], queue="a")
+    merge()
+    assert "may be missing" not in stats("--task=t")
+    report_runs("t", [1], queue="b")
+    merge()
+    assert "may be missing" in stats("--task=t", "--queue=b")
+    assert "may be missing" in stats("--queue=b")
+    assert json.loads(stats("--json"))["times"]["overflow"] is True
 
 
 def test_stats_of_one_task():

@@ -84,6 +84,14 @@ def test_runs_without_fine_counts_keep_their_weight():
     assert histogram.quantile(0.45) == 7.5 and not histogram.is_precise(0.45)
 
 
+def test_a_few_fine_counts_are_not_precise():
+    """After an upgrade, a period has runs of both releases."""
+    before = merged(store([290] * 500, False), store([70])).run_times
+    assert not before.is_precise(0.5)
+    assert find_changes(times([290] * 500), before, 0.01) == {}
+    assert merged(store([290], False), store([290] * 500)).run_times.is_precise(0.5)
+
+
 @pytest.mark.parametrize(
     ("current", "previous", "expected"),
     [
