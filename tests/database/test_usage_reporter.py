@@ -19,6 +19,7 @@ from django_leasequeue.worker.in_process import InProcessWorker
 from django_leasequeue.worker.stopping import StopLevel
 from django_leasequeue.worker.supervisor import heartbeat
 from tests import tasks
+from tests.support.executor import ExecutorHarness
 from tests.support.factories import make_worker
 from tests.support.helpers import eventually, in_thread
 from tests.support.workers import options
@@ -60,6 +61,16 @@ def test_row_counts_started_jobs_by_kind(monkeypatch, settings, announcement):
         finally:
             worker.stop.request(StopLevel.GRACEFUL, "the test is done")
             announcement.release(5)
+
+
+def test_process_that_is_being_replaced_has_no_spare_threads():
+    harness = ExecutorHarness()
+    try:
+        assert harness.executor.measure_usage() == (1, 0, 1, 0)
+        harness.stop.retire("a job timed out")
+        assert harness.executor.measure_usage().is_full
+    finally:
+        harness.executor.close(60, 0)
 
 
 def test_one_statement_stores_each_workers_usage(django_assert_num_queries):
