@@ -134,6 +134,10 @@ class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         """Return False: JobAdmin deletes jobs with its own "remove" action instead."""
         return False
 
+    def has_see_arguments_permission(self, request: HttpRequest) -> bool:
+        """Return whether the user may view the arguments and results of jobs."""
+        return user_has_perm(request, "leasequeue.view_job_arguments")
+
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> Any:
         return flatten_fieldsets(self.fieldsets or ())
 

@@ -95,7 +95,7 @@ class DispatchPageAdmin(ReadOnlyAdmin):
         form = DispatchForm(
             task,
             request.POST if request.method == "POST" else None,
-            can_view_data=user_has_perm(request, "leasequeue.view_job_arguments"),
+            can_view_data=self.has_see_arguments_permission(request),
         )
         if form.is_valid():
             try:

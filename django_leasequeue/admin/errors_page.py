@@ -17,7 +17,7 @@ from django.utils.translation import gettext_lazy
 
 from django_leasequeue import db
 from django_leasequeue.admin import display
-from django_leasequeue.admin.base import ReadOnlyAdmin, user_has_perm
+from django_leasequeue.admin.base import ReadOnlyAdmin
 from django_leasequeue.admin.job_range import (
     InvalidTimeParameter,
     get_queue_names,
@@ -87,7 +87,7 @@ class ErrorsPageAdmin(ReadOnlyAdmin):
         jobs_url = reverse(f"{self.admin_site.name}:leasequeue_job_changelist")
         # Fix both ends of the period, so that a link keeps leading to the counted jobs.
         period = {"ended_since": since.isoformat(), "ended_until": until.isoformat()}
-        can_view_data = user_has_perm(request, "leasequeue.view_job_arguments")
+        can_view_data = self.has_see_arguments_permission(request)
         groups = report.groups[:MAX_SHOWN_CAUSES]
         # A subclass may have removed actions, or may decide on permissions differently.
         actions = self.get_actions(request)

@@ -309,7 +309,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
         """
         if job_action.form is None:
             return None
-        can_view_data = user_has_perm(request, "leasequeue.view_job_arguments")
+        can_view_data = self.has_see_arguments_permission(request)
         jobs = self.get_queryset(request)
         return job_action.form(data, jobs, ids, job=job, can_view_data=can_view_data)
 

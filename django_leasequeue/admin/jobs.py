@@ -20,7 +20,7 @@ from django_leasequeue.admin import (
     job_search,
     sentence_links,
 )
-from django_leasequeue.admin.base import AnnotatedJob, CappedPaginator, user_has_perm
+from django_leasequeue.admin.base import AnnotatedJob, CappedPaginator
 from django_leasequeue.admin.dashboard import DashboardAdmin
 from django_leasequeue.admin.dispatch_page import DispatchPageAdmin
 from django_leasequeue.admin.display import collapsed_fieldset, fieldset
@@ -236,10 +236,6 @@ class JobAdmin(
 
     class Media:
         css = {"all": ["leasequeue/lists.css", "leasequeue/job_list.css"]}
-
-    def has_see_arguments_permission(self, request: HttpRequest) -> bool:
-        """Return whether the user may view the arguments and results of jobs."""
-        return user_has_perm(request, "leasequeue.view_job_arguments")
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         """Return the jobs. On a job's page, annotate them with `has_dependencies`."""

@@ -11,7 +11,7 @@ from django.urls import URLPattern, path, reverse
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 
-from django_leasequeue.admin.base import ReadOnlyAdmin, user_has_perm
+from django_leasequeue.admin.base import ReadOnlyAdmin
 from django_leasequeue.admin.job_log import render_log
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import stack_requests
@@ -24,10 +24,6 @@ _LOCK_TIMEOUT_SECONDS = 3.0
 
 class StackPageAdmin(ReadOnlyAdmin):
     """Adds the button "Show stack" and its page to JobAdmin."""
-
-    def has_stack_permission(self, request: HttpRequest) -> bool:
-        """Return whether the user may see stacks, which are as sensitive as tracebacks."""
-        return user_has_perm(request, "leasequeue.view_job_arguments")
 
     def get_urls(self) -> list[URLPattern]:
         page = self.admin_site.admin_view(self.stack_page)
@@ -48,7 +44,11 @@ class StackPageAdmin(ReadOnlyAdmin):
         obj: Job | None = None,
     ) -> HttpResponse:
         """Render the job's page, with the button if the job is running."""
-        if obj and obj.status == Status.RUNNING and self.has_stack_permission(request):
+        if (
+            obj
+            and obj.status == Status.RUNNING
+            and self.has_see_arguments_permission(request)
+        ):
             context["stack_url"] = self._reverse_job_url("stack", obj.pk)
         return super().render_change_form(request, context, add, change, form_url, obj)
 
@@ -60,7 +60,7 @@ class StackPageAdmin(ReadOnlyAdmin):
         job = self.get_object(request, str(pk))
         if not (
             self.has_view_permission(request, job)
-            and self.has_stack_permission(request)
+            and self.has_see_arguments_permission(request)
         ):
             raise PermissionDenied
         list_url = self._reverse_job_url("changelist")
