@@ -1,5 +1,6 @@
 """Tests of a child's reply to a request for a job's stack."""
 
+import threading
 from queue import SimpleQueue
 
 import pytest
@@ -34,3 +35,10 @@ def test_reply_for_a_running_a_queued_and_an_ended_run(announcement):
     harness.executor.close(DEADLINE, 0)
     assert harness.running.get_run(jobs[0].token, jobs[0].id) is None
     assert get_reply(running) == get_reply(None) == {"problem": "run_ended"}
+
+
+def test_caller_does_not_wait_for_the_reply():
+    """The caller renews leases, and a source file or the pipe may block."""
+    threads = SimpleQueue()
+    reply_in_thread(None, lambda _: threads.put(threading.current_thread()))
+    assert threads.get(timeout=DEADLINE) is not threading.current_thread()

@@ -3,7 +3,8 @@
 import asyncio
 import re
 import threading
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, aclosing, asynccontextmanager
+from unittest.mock import Mock
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
@@ -79,6 +80,14 @@ def test_stack_starts_at_the_task_and_has_source_but_no_values(start, options):
     assert names[:2] == ["task", "block"]
 
 
+def test_stack_survives_a_loader_that_raises(start, monkeypatch):
+    job = start(block)
+    monkeypatch.setattr(
+        stacks, "linecache", Mock(getline=Mock(side_effect=RuntimeError))
+    )
+    assert "in block\n  File" in wait_for_stacks(job, [MAIN, "block"])
+
+
 def test_ended_run_has_no_stack(start):
     job = start(block)
     wait_for_stacks(job, [MAIN, "block"])
@@ -127,6 +136,31 @@ def test_await_chain_passes_through_generators_and_custom_awaitables(start):
             pass
 
     wait_for_stacks(start(task), [MAIN, "task", "session", "rows", "suspend"])
+
+
+def test_await_chain_passes_through_anext_and_aclose(start):
+    async def rows():
+        try:
+            yield
+        finally:
+            await suspend()
+
+    async def pages():
+        async with aclosing(rows()) as iterator:
+            await anext(iterator)
+        yield
+
+    async def task():
+        await anext(pages(), None)
+
+    wait_for_stacks(start(task), [MAIN, "task", "pages", "rows", "suspend"])
+
+
+def test_await_chain_ends_at_an_arbitrary_iterator():
+    """Following what any built-in object refers to would never end in a cycle."""
+    cycle = []
+    cycle.append(cycle)
+    assert stacks._inspect_awaitable(iter(cycle)) == (None, False, None)
 
 
 @pytest.mark.parametrize("thread_sensitive", [True, False])

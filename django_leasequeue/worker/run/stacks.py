@@ -48,6 +48,16 @@ _RUNNER_MODULE = "django_leasequeue.worker.run.runner"
 _CALLER_PACKAGES = frozenset(
     ("django_leasequeue", "asgiref", "asyncio", "concurrent", "selectors", "threading")
 )
+# The built-in types in which `async for`, anext() and __await__() wrap an awaitable.
+# They have no attribute that returns it.
+_AWAITABLE_WRAPPER_TYPES = frozenset(
+    (
+        "anext_awaitable",
+        "async_generator_asend",
+        "async_generator_athrow",
+        "coroutine_wrapper",
+    )
+)
 # The job for which each thread of the event loop's default executor is working.
 _jobs_by_helper_thread: dict[int, ClaimedJob | None] = {}
 
@@ -62,10 +72,10 @@ def format_run_stack(job: ClaimedJob) -> str:
     if thread_id is None:
         return ""
     try:
-        stacks = list(_StackCollector(job).collect(thread_id, loop))
         # Read the line numbers first, since the job continues while files are read.
         positions = [
-            (title, tuple(map(_get_position, stack))) for title, stack in stacks
+            (title, tuple(map(_get_position, stack)))
+            for title, stack in _StackCollector(job).collect(thread_id, loop)
         ]
         # If the run has just ended, its thread may already be running another job.
         if job.thread_id is None:
@@ -254,8 +264,7 @@ def _inspect_awaitable(awaitable: Any) -> tuple[FrameType | None, bool, Any]:
     if inspect.isasyncgen(awaitable):
         # `ag_running` is also true while the generator is suspended in an `await`.
         return awaitable.ag_frame, False, awaitable.ag_await
-    # `async for` and __await__() use built-in wrappers, which have no public attributes.
-    if type(awaitable).__module__ == "builtins":
+    if type(awaitable).__name__ in _AWAITABLE_WRAPPER_TYPES:
         return None, False, next(iter(gc.get_referents(awaitable)), None)
     return None, False, None
 
@@ -302,7 +311,14 @@ def _format_stacks(counts: Counter[tuple[str, tuple[_Position, ...]]]) -> Iterat
                     yield f"  … ({omitted:,} frames cut) …"
                 continue
             yield f'  File "{file}", line {line}, in {function}'
-            if source := linecache.getline(file, line or 0).strip():
-                yield f"    {source[:_MAX_SOURCE_LINE_LENGTH]}"
+            if source := _read_source_line(file, line or 0):
+                yield f"    {source}"
     if omitted := sum(count for _, count in items[MAX_OTHER_STACKS + 1 :]):
         yield f"… ({omitted:,} more stacks cut) …"
+
+
+def _read_source_line(file: str, line: int) -> str:
+    try:
+        return linecache.getline(file, line).strip()[:_MAX_SOURCE_LINE_LENGTH]
+    except Exception:  # A module's loader may raise when reading source.
+        return ""
