@@ -1,7 +1,7 @@
 """Ask a worker for the present stack of a running job, and interpret its reply.
 
 The request is a StackRequest row. worker/supervisor/stack_relay.py polls for it and
-stores the reply.
+stores the reply, and pruning deletes the row.
 """
 
 import contextlib
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-from django.db import Error, connections, transaction
+from django.db import Error, connections
 from django.utils.translation import gettext as _
 
 from django_leasequeue import clock, db
@@ -110,14 +110,9 @@ def request_stack(job_id: int, using: str, seconds: float) -> int:
         raise StackUnavailable(StackProblem.OLD_RELEASE, job_id, worker)
     try:
         with db.limit_busy_timeout(connections[using], seconds):
-            with transaction.atomic(using=using):
-                request = StackRequest.objects.using(using).create(
-                    job_id=job_id,
-                    token=token,
-                    worker=worker,
-                    requested_at=db.DatabaseNow(),
-                )
-            delete_expired_requests(using)
+            request = StackRequest.objects.using(using).create(
+                job_id=job_id, token=token, worker=worker, requested_at=db.DatabaseNow()
+            )
     except Error as error:
         if db.has_row_locks(jobs) or not db.is_transient(error, connections[using]):
             raise

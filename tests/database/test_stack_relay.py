@@ -1,14 +1,16 @@
 """Tests of how a supervisor passes on requests for stacks and stores the replies."""
 
+import contextlib
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
+from django.db import ProgrammingError, connection
 
 from django_leasequeue import clock
-from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import StackRequest
 from django_leasequeue.monitoring.stack_requests import request_stack
+from django_leasequeue.worker.supervisor.lease_keeper import LeaseKeeper
 from django_leasequeue.worker.supervisor.lease_table import LeaseTable
 from django_leasequeue.worker.supervisor.stack_relay import StackRelay
 from django_leasequeue.worker.supervisor.supervisor import Supervisor
@@ -31,6 +33,19 @@ def worker(monkeypatch):
     return worker
 
 
+def deny(verb, attempts=None):
+    """Return an execute wrapper that rejects this kind of statement on the requests."""
+
+    def wrapper(execute, sql, *args):
+        if sql.startswith(verb) and "leasequeue_stackrequest" in sql:
+            if attempts is not None:
+                attempts.append(sql)
+            raise ProgrammingError("permission denied")
+        return execute(sql, *args)
+
+    return wrapper
+
+
 def test_only_a_long_job_costs_a_statement_each_second(
     worker, django_assert_num_queries
 ):
@@ -44,7 +59,7 @@ def test_only_a_long_job_costs_a_statement_each_second(
     assert not worker.relay.has_due_work
 
 
-def test_request_for_an_own_run_is_forwarded_once_and_deleted_later(worker):
+def test_request_for_an_own_run_is_forwarded_once(worker):
     job, relay = worker.job, worker.relay
     request_stack(JobFactory(leased=True).pk, "default", 1)
     own = request_stack(job.pk, "default", 1)
@@ -59,13 +74,32 @@ def test_request_for_an_own_run_is_forwarded_once_and_deleted_later(worker):
     assert list(received.values_list("pk", "reply")) == [
         (own, {"problem": "run_ended"})
     ]
-    worker.leases.remove_child("child")
-    StackRequest.objects.update(requested_at=DatabaseNow(-601))
-    worker.now += 600
-    assert relay.has_due_work
-    relay.do_due_work()
-    assert not StackRequest.objects.exists()
-    assert not relay.has_due_work
+
+
+def test_request_is_not_forwarded_until_it_is_marked_as_received(worker):
+    request_stack(worker.job.pk, "default", 1)
+    worker.now += 2
+    with connection.execute_wrapper(deny("UPDATE")), pytest.raises(ProgrammingError):
+        worker.relay.do_due_work()
+    assert worker.forwarded == []
+
+
+@pytest.mark.django_db(transaction=True)
+def test_keeper_without_privileges_backs_off_and_recovers(worker, caplog):
+    listener, attempts = mock.Mock(), []
+    keeper = LeaseKeeper("default", worker.leases, listener)
+    request_stack(worker.job.pk, "default", 1)
+    # The test's thread must keep the usual settings of its connection.
+    keeper._statement_timeout = contextlib.nullcontext()
+    with connection.execute_wrapper(deny("SELECT", attempts)):
+        for _ in range(40):
+            worker.now += 1
+            keeper._do_due_work()
+    assert 8 <= len(attempts) <= 20
+    assert caplog.text.count("Cannot handle requests for stacks") == 1
+    worker.now += 5
+    keeper._do_due_work()
+    listener.on_stack_requested.assert_called_once()
 
 
 def test_supervisor_replies_for_a_child_of_an_older_release():

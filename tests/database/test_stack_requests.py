@@ -4,12 +4,14 @@ import json
 from uuid import uuid4
 
 import pytest
+from django.core.management import call_command
 from django.db import connection, transaction
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job, StackRequest
 from django_leasequeue.monitoring import stack_requests
 from django_leasequeue.monitoring.stack_requests import request_stack
+from django_leasequeue.worker.child.pruner import Pruner
 from tests.support.factories import JobFactory, make_worker
 from tests.support.job_rows import capture_statements, locked
 from tests.support.stacks import run_stack_command
@@ -137,12 +139,26 @@ def test_invalid_timeout_is_rejected(job, timeout):
     assert "--timeout" in run_stack_command(job, timeout=timeout)[1]
 
 
-def test_new_request_deletes_expired_ones_and_reads_jobs_only_by_id(job):
+@pytest.mark.parametrize(
+    "prune",
+    [
+        lambda: Pruner("default", "host:1")._prune_if_due(),
+        lambda: call_command("prunejobs", verbosity=0),
+    ],
+    ids=["worker", "command"],
+)
+def test_pruning_deletes_expired_requests(job, prune):
     old, recent = (request_stack(job.pk, "default", 1) for _ in range(2))
-    StackRequest.objects.filter(pk=old).update(requested_at=DatabaseNow(-601))
+    StackRequest.objects.filter(pk=old).update(
+        requested_at=DatabaseNow(-601), reply=REPLY
+    )
+    prune()
+    assert StackRequest.objects.get().pk == recent
+
+
+def test_jobs_are_read_only_by_id(job):
     with capture_statements() as statements:
         new = request_stack(job.pk, "default", 1)
         assert stack_requests.read_reply(job.pk, new, "default", 600) is None
-    assert set(StackRequest.objects.values_list("pk", flat=True)) == {recent, new}
     job_reads = [sql.replace("`", '"') for sql in statements if "leasequeue_job" in sql]
     assert ['"leasequeue_job"."id" = %s' in sql for sql in job_reads] == [True, True]

@@ -16,6 +16,7 @@ from django_leasequeue.management.arguments import (
 from django_leasequeue.management.terminal import convert_database_errors
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring.run_counts import merge_worker_reports
+from django_leasequeue.monitoring.stack_requests import delete_expired_requests
 from django_leasequeue.tasks import registry
 from django_leasequeue.worker.stopping import (
     StopState,
@@ -72,6 +73,7 @@ class Command(StrictOptionsCommand):
                 # overall totals. Workers normally do this periodically, but short-lived
                 # ones exit before they get to it.
                 merge_worker_reports(jobs.db)
+                delete_expired_requests(jobs.db)
             queues = [arguments["queue"]] if arguments["queue"] and not counts else []
             if find_unknown_queues(queues, jobs):
                 raise CommandError(

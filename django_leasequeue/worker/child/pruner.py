@@ -12,7 +12,12 @@ from django.db.models import QuerySet
 from django_leasequeue import clock
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Duty, Job, Tally
-from django_leasequeue.monitoring import known_errors, run_counts, trends
+from django_leasequeue.monitoring import (
+    known_errors,
+    run_counts,
+    stack_requests,
+    trends,
+)
 from django_leasequeue.worker.database_outage import DatabaseRetry
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.threads import BackgroundThread
@@ -138,6 +143,7 @@ class Pruner(BackgroundThread):
                 ", ".join(f"{n:,} {status}" for status, n in sorted(counts.items())),
                 extra={"removed": dict(counts), "database": self._database},
             )
+        stack_requests.delete_expired_requests(self._database)
 
     def _pause_and_renew_lease(self) -> bool:
         """Pause after a batch and renew the lease; return whether to continue pruning."""

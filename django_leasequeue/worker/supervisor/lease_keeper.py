@@ -105,6 +105,8 @@ class LeaseKeeper:
         self._renewal_retry_at = 0.0
         # The `clock.now()` time of the next poll for cancel requests.
         self._next_cancel_poll_at = 0.0
+        # The `clock.now()` time at which to retry after the stack relay has failed.
+        self._stack_retry_at = 0.0
         # When the thread must end; None until close() is called.
         self._shutdown_deadline: float | None = None
         self._thread = create_essential_thread(
@@ -213,9 +215,7 @@ class LeaseKeeper:
                 with self._heartbeat_retry, self._statement_timeout:
                     self._heartbeat.write_heartbeat_if_due()
             # This needs no wakeup of its own, since the poll for cancel requests has one.
-            if self._stack_relay.has_due_work:
-                with self._stack_retry, self._statement_timeout:
-                    self._stack_relay.do_due_work()
+            self._try_relay_stacks()
         for orphans in list(self._orphaned_jobs):
             if orphans.are_all_released or orphans.leases_have_expired:
                 self._orphaned_jobs.remove(orphans)
@@ -310,6 +310,14 @@ class LeaseKeeper:
         jobs = Job.objects.using(self._database)
         for token, ids in jobs.cancel_requested(list(children)).items():
             self._listener.on_cancel_requested(children[token], token, ids)
+
+    def _try_relay_stacks(self) -> None:
+        if self._stack_retry_at <= clock.now() and self._stack_relay.has_due_work:
+            with self._stack_retry, self._statement_timeout:
+                self._stack_relay.do_due_work()
+            # Back off, since each failure closes the connection that renews leases, and
+            # an error such as a missing privilege persists.
+            self._stack_retry_at = clock.now() + self._stack_retry.retry_delay
 
     def _try_release_orphaned_jobs(self, orphans: OrphanedJobs) -> None:
         """Try to release an exited child's remaining jobs, if an attempt is due."""

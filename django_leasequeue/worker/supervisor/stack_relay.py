@@ -5,16 +5,11 @@ The lease keeper's thread does the database work, so that no further connection 
 
 from collections import deque
 from collections.abc import Callable
-from math import inf
 from typing import Any
 from uuid import UUID
 
 from django_leasequeue import clock, db
 from django_leasequeue.models import StackRequest
-from django_leasequeue.monitoring.stack_requests import (
-    RETENTION_SECONDS,
-    delete_expired_requests,
-)
 from django_leasequeue.worker.supervisor.lease_table import LeaseTable
 
 # Poll only for jobs that were claimed this many seconds ago, so that short jobs cost nothing.
@@ -40,8 +35,6 @@ class StackRelay:
         self._database, self._lease_table, self._forward = database, leases, forward
         self._replies: deque[tuple[int, dict[str, Any]]] = deque()
         self._next_poll_at = 0.0
-        # When each batch of requests that this worker has received expires, oldest first.
-        self._expiry_times: deque[float] = deque()
 
     def add_reply(self, request_id: int, reply: dict[str, Any]) -> None:
         """Queue a reply for storing. Any thread may call this."""
@@ -50,13 +43,10 @@ class StackRelay:
     @property
     def has_due_work(self) -> bool:
         """Whether do_due_work() would use the database."""
-        return (
-            bool(self._replies or self._get_children_to_poll_for())
-            or self._has_expired_requests
-        )
+        return bool(self._replies or self._get_children_to_poll_for())
 
     def do_due_work(self) -> None:
-        """Store replies, poll for requests and delete old ones. Database errors are propagated."""
+        """Store replies and poll for requests. Database errors are propagated."""
         requests = StackRequest.objects.using(self._database)
         while self._replies:
             # Don't retry after an error. A reply that the database rejects would block the others.
@@ -65,13 +55,6 @@ class StackRelay:
         if children := self._get_children_to_poll_for():
             self._next_poll_at = clock.now() + _POLL_INTERVAL_SECONDS
             self._forward_new_requests(children)
-        if self._has_expired_requests:
-            self._expiry_times.popleft()
-            delete_expired_requests(self._database)
-
-    @property
-    def _has_expired_requests(self) -> bool:
-        return next(iter(self._expiry_times), inf) <= clock.now()
 
     def _get_children_to_poll_for(self) -> dict[UUID, Any]:
         now = clock.now()
@@ -81,12 +64,13 @@ class StackRelay:
 
     def _forward_new_requests(self, children: dict[UUID, Any]) -> None:
         requests = StackRequest.objects.using(self._database)
-        new = requests.filter(token__in=children, received_at=None)
-        rows = list(new.values_list("pk", "token", "job_id")[:_MAX_REQUESTS_PER_POLL])
+        # Compare the tokens here, since a worker may have thousands and the table is tiny.
+        new = requests.filter(received_at=None).values_list("pk", "token", "job_id")
+        rows = [row for row in new if row[1] in children][:_MAX_REQUESTS_PER_POLL]
         if not rows:
             return
-        self._expiry_times.append(clock.now() + RETENTION_SECONDS)
-        for request_id, token, job_id in rows:
-            self._forward(children[token], token, job_id, request_id)
+        # Write first, or each poll would forward the requests again if the write fails.
         received = db.filter_by_ids(requests, [request_id for request_id, *_ in rows])
         received.update(received_at=db.DatabaseNow())
+        for request_id, token, job_id in rows:
+            self._forward(children[token], token, job_id, request_id)
