@@ -52,11 +52,11 @@ _COLUMNS: dict[str, tuple[Any, Callable[[TaskComparison], Any]]] = {
     "runs": (gettext_lazy("Runs"), lambda task: -task.current.run_times.count),
     "failures": (gettext_lazy("Failures"), lambda task: -count_failures(task.current)),
     "run_p50": (
-        gettext_lazy("Run, median"),
+        gettext_lazy("Run time, median"),
         lambda task: -(task.current.run_times.quantile(0.5) or 0),
     ),
     "run_p95": (
-        gettext_lazy("Run, 95th"),
+        gettext_lazy("Run time, p95"),
         lambda task: -(task.current.run_times.quantile(0.95) or 0),
     ),
     "wait_p50": (
@@ -64,7 +64,7 @@ _COLUMNS: dict[str, tuple[Any, Callable[[TaskComparison], Any]]] = {
         lambda task: -(task.current.wait_times.quantile(0.5) or 0),
     ),
     "wait_p95": (
-        gettext_lazy("Wait, 95th"),
+        gettext_lazy("Wait, p95"),
         lambda task: -(task.current.wait_times.quantile(0.95) or 0),
     ),
 }
@@ -192,7 +192,7 @@ def _build_section(history: TaskHistory) -> dict[str, Any]:
             runs,
             _build_cell(_("Runs per hour"), rates),
             failures,
-            _build_cell(_("Failed for good"), final),
+            _build_cell(_("Failed permanently"), final),
             *times,
         ],
         "charts": build_task_charts(history),

@@ -64,7 +64,7 @@ def test_list_is_sorted_before_it_is_cut(history, admin_client, monkeypatch):
 def test_task_page_shows_day_and_week_beside_the_period_before(history, client, user):
     response = client.get(TASK, {"name": "slower"})
     _, day, week = map(text_of, response.content.decode().split("<section"))
-    assert "Runs 10 was 10" in day and "Run, 95th 3.1 s was 1.1 s" in day
+    assert "Runs 10 was 10" in day and "Run time, p95 3.1 s was 1.1 s" in day
     assert "2.9× slower" in day and "not fully covered" in day
     assert "this period lasts until" in day and "may be missing" not in day
     assert "Runs 20 was 0" in week and "× slower" not in week
