@@ -26,7 +26,6 @@ from django_leasequeue.monitoring.workflow_stages import get_workflow
 from django_leasequeue.states import Status
 from django_leasequeue.tasks.job_spec import MAX_GROUP_LABEL_LENGTH
 from django_leasequeue.time_formats import format_local_time
-from django_leasequeue.workflows import groups
 
 
 class GroupPageAdmin(JobResumeAdmin):
@@ -51,7 +50,7 @@ class GroupPageAdmin(JobResumeAdmin):
         label = request.GET.get("label", "")
         rows, site = Job.objects.using(router.db_for_write(Job)), self.admin_site.name
         try:
-            group = groups.get_group_summary(rows, label)
+            group = group_list.get_group_progress(rows, label)
         except ValueError as error:
             raise BadRequest("Invalid group label.") from error
         workflow = get_workflow(rows, label)
@@ -102,6 +101,7 @@ class GroupPageAdmin(JobResumeAdmin):
         context |= {
             "page": page,
             "groups": [self._get_group_row(group) for group in page.groups],
+            "has_partial_counts": any(group.is_partial for group in page.groups),
             "prefix": prefix,
             "max_length": str(MAX_GROUP_LABEL_LENGTH),
             "status": status,

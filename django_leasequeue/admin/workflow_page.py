@@ -42,7 +42,9 @@ from django_leasequeue.states import Status
 from django_leasequeue.workflows.dependencies import REMOVED_STATUS
 
 # A job's page only links to a workflow that exceeds these limits.
-JOB_PAGE_LIMITS = SearchLimits(rows_per_read=1_000, rows=3_000, rounds=16)
+JOB_PAGE_LIMITS = SearchLimits(
+    rows_per_read=1_000, rows=3_000, rounds=16, allow_partial=False
+)
 JOBS_PER_PAGE = 100
 
 

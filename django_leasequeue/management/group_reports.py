@@ -150,7 +150,7 @@ def list_groups(context: CommandContext) -> str | None:
 
 
 def _build_group_table_row(group: group_list.GroupProgress) -> tuple[Any, ...]:
-    suffix = f" (the newest {group.total})" if group.is_partial else ""
+    suffix = " (not all were counted)" if group.is_partial else ""
     return (
         group.label,
         format_counts(group.counts) + suffix,

@@ -9,6 +9,7 @@ import unicodedata
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
+from itertools import chain
 from typing import Any, NamedTuple
 
 from django.db import connections
@@ -34,12 +35,14 @@ STATUS_ORDER: tuple[str, ...] = (
 ACTIVE = "active"
 STATUS_FILTERS = (Status.FAILED.value, Status.CANCELLED.value, ACTIVE)
 PAGE_SIZE, MAX_PAGE_SIZE = 50, 500
-# Only the newest jobs of a larger group are counted.
-MAX_COUNTED_JOBS_PER_GROUP = 20_000
-# A page ends early once its groups have this many jobs.
-MAX_COUNTED_JOBS_PER_PAGE = 100_000
+# Of a larger group, only the newest jobs and the latest failures are counted.
+MAX_COUNTED_JOBS_PER_GROUP = 10_000
+# A page ends early once its groups have this many jobs. A group's own page counts as many.
+MAX_COUNTED_JOBS_PER_PAGE = 30_000
+# The sizes of this many groups are read in one query.
+SIZE_BATCH_SIZE = 10
 # Maximum number of jobs that a filter by status reads from one index.
-MAX_SAMPLED_JOBS = 10_000
+MAX_SAMPLED_JOBS = 5_000
 # Maximum number of queues, or of (queue, task) pairs, whose jobs are sampled.
 MAX_INDEX_RANGES = 200
 # Maximum number of queries for the labels of one page.
@@ -53,7 +56,7 @@ _AFTER_CELERY_LABELS = f"{CELERY_PREFIX}zzzz"
 
 @dataclass
 class GroupProgress:
-    """A group's jobs by status. If `is_partial` is true, only the newest were counted."""
+    """A group's jobs by status. If `is_partial` is true, only some were counted."""
 
     label: str
     counts: dict[str, int] = field(
@@ -66,6 +69,16 @@ class GroupProgress:
     @property
     def total(self) -> int:
         return sum(self.counts.values())
+
+    @property
+    def finished(self) -> int:
+        return sum(self.counts[status] for status in FINAL)
+
+
+class SampledJob(NamedTuple):
+    pk: int
+    group: str
+    status: str
 
 
 class GroupPage(NamedTuple):
@@ -84,7 +97,6 @@ class _Labels(NamedTuple):
     starts: dict[str, str]
     # The `start` at which the search for labels can go on, if it stopped at a limit.
     resume_at: str | None = None
-    is_complete: bool = True
     skipped_celery_groups: bool = False
 
 
@@ -112,19 +124,40 @@ def list_groups(
     rows = rows.order_by()
     with db.force_index_scans(rows.db):
         if status is None:
+            samples, is_complete = {}, True
             found = _find_labels(rows, prefix, start or prefix, limit + 1)
         else:
-            found = _find_labels_by_status(rows, prefix, status, start)
+            jobs, is_complete = sample_grouped_jobs(rows, status)
+            samples = {status: jobs}
+            found = _find_labels_of_jobs(jobs, prefix, start)
         labels = list(found.starts)
-        groups = _count_jobs(rows, labels[:limit])
+        groups = _count_jobs(rows, labels[:limit], MAX_COUNTED_JOBS_PER_GROUP, samples)
     remaining = labels[len(groups) :]
     return GroupPage(
         # A group may have lost its last job since its label was read.
         [group for group in groups if group.total],
         found.starts[remaining[0]] if remaining else found.resume_at,
-        found.is_complete,
+        is_complete,
         found.skipped_celery_groups,
     )
+
+
+def get_group_progress(rows: QuerySet[Job], label: str) -> GroupProgress:
+    """Count the jobs of one group. Raise ValueError for an invalid label."""
+    check_storable_string("group", label, MAX_GROUP_LABEL_LENGTH)
+    with db.force_index_scans(rows.db):
+        [group] = _count_jobs(rows.order_by(), [label], MAX_COUNTED_JOBS_PER_PAGE, {})
+    return group
+
+
+def get_newest_members(rows: QuerySet[Job], labels: list[str]) -> QuerySet[Job]:
+    """Return the jobs of these groups, group by group and newest first."""
+    if connections[rows.db].vendor == "postgresql":
+        # With a single label, the planner would consider only the order of the ids, and
+        # might walk through the whole table. So add a label that is too long to exist.
+        labels = [*labels, "-" * (MAX_GROUP_LABEL_LENGTH + 1)]
+    members = db.force_index(rows, "leasequeue_group").filter(group__in=labels)
+    return members.order_by("-group", "-pk")
 
 
 def _is_skipped(label: str, prefix: str) -> bool:
@@ -178,24 +211,22 @@ def _keep_letters_and_digits(text: str) -> str:
 # --- Labels by the status of their jobs
 
 
-def _find_labels_by_status(
-    rows: QuerySet[Job], prefix: str, status: str, start: str
-) -> _Labels:
-    jobs, is_complete = sample_grouped_jobs(rows, status)
-    newest = {label: pk for pk, label in sorted(jobs) if label.startswith(prefix)}
+def _find_labels_of_jobs(jobs: list[SampledJob], prefix: str, start: str) -> _Labels:
+    """Return the labels of these jobs, sorted by each group's newest job."""
+    newest = {label: pk for pk, label, _ in sorted(jobs) if label.startswith(prefix)}
     starts = {
         label: str(pk)
         for label, pk in sorted(newest.items(), key=lambda item: -item[1])
         if not _is_skipped(label, prefix) and (not start or pk <= int(start))
     }
     has_skipped = any(_is_skipped(label, prefix) for label in newest)
-    return _Labels(starts, None, is_complete, has_skipped)
+    return _Labels(starts, skipped_celery_groups=has_skipped)
 
 
 def sample_grouped_jobs(
     rows: QuerySet[Job], status: str
-) -> tuple[list[tuple[int, str]], bool]:
-    """Return the (id, group) of jobs in one of STATUS_FILTERS, and whether those are all.
+) -> tuple[list[SampledJob], bool]:
+    """Return the jobs that have a group and one of STATUS_FILTERS, and whether those are all.
 
     If too many jobs have finished, the latest of each queue and task are returned.
     """
@@ -215,11 +246,12 @@ def sample_grouped_jobs(
         ids.update(waiting)
         is_complete &= len(waiting) <= MAX_SAMPLED_JOBS
     return [
-        (pk, label)
+        SampledJob(pk, label, job_status)
         for batch in sorted_id_batches(ids)
-        for pk, label in db.filter_by_ids(rows, batch, status__in=statuses).values_list(
-            "pk", "group"
-        )
+        for pk, label, job_status in db.filter_by_ids(
+            rows, batch, status__in=statuses
+        ).values_list(*SampledJob._fields)
+        # As an SQL condition, this could make PostgreSQL scan the whole group index.
         if label is not None
     ], is_complete
 
@@ -249,27 +281,36 @@ def _get_index_ranges(
 # --- Counting
 
 
-def _count_jobs(rows: QuerySet[Job], labels: list[str]) -> list[GroupProgress]:
-    """Count the jobs of the first groups, as many as MAX_COUNTED_JOBS_PER_PAGE allows."""
-    limit = MAX_COUNTED_JOBS_PER_GROUP
-    filters = [{"group": label} for label in labels]
-    sizes = db.count_up_to_limit(rows, "leasequeue_group", filters, limit + 1)
+def _count_jobs(
+    rows: QuerySet[Job],
+    labels: list[str],
+    limit: int,
+    samples: dict[str, list[SampledJob]],
+) -> list[GroupProgress]:
+    """Count up to `limit` jobs of each group, until MAX_COUNTED_JOBS_PER_PAGE is reached.
+
+    `samples` has the results of sample_grouped_jobs() that the caller has already read.
+    """
     groups: dict[str, GroupProgress] = {}
     counted = 0
-    for label, size in zip(labels, sizes, strict=True):
-        if counted >= MAX_COUNTED_JOBS_PER_PAGE:
-            break
+    for label, size in _iter_sizes(rows, labels, limit + 1):
         groups[label] = GroupProgress(label, is_partial=size > limit)
         counted += size
+        if counted >= MAX_COUNTED_JOBS_PER_PAGE:
+            break
 
     members = db.force_index(rows, "leasequeue_group")
     small = [label for label, group in groups.items() if not group.is_partial]
     selections = [members.filter(group__in=small)]
+    last_uncounted_ids = {}
     for label in groups.keys() - small:
-        [newest] = db.get_first_pks(
-            rows, "leasequeue_group", [{"group": label}], limit, ["-group", "-pk"]
-        )
-        selections.append(members.filter(group=label, pk__gte=min(newest, default=0)))
+        newest = get_newest_members(rows, [label])
+        pk = newest.values_list("pk", flat=True)[limit:].first() or 0
+        last_uncounted_ids[label] = pk
+        selections.append(members.filter(group=label, pk__gt=pk))
+        groups[label].first_dispatch = newest.values_list(
+            "created_at", flat=True
+        ).last()
     for jobs in selections:
         for label, status, count, first, last in jobs.values_list(
             "group", "status"
@@ -278,4 +319,22 @@ def _count_jobs(rows: QuerySet[Job], labels: list[str]) -> list[GroupProgress]:
             group.counts[status] = count
             group.first_dispatch = min(first, group.first_dispatch or first)
             group.last_end = max(filter(None, (last, group.last_end)), default=None)
+
+    # A large group must not look successful just because its failures are old.
+    if last_uncounted_ids and Status.FAILED not in samples:
+        samples = samples | {Status.FAILED: sample_grouped_jobs(rows, Status.FAILED)[0]}
+    for job in chain.from_iterable(samples.values()):
+        if job.pk <= last_uncounted_ids.get(job.group, 0):
+            groups[job.group].counts[job.status] += 1
     return list(groups.values())
+
+
+def _iter_sizes(
+    rows: QuerySet[Job], labels: list[str], limit: int
+) -> Iterator[tuple[str, int]]:
+    """Yield each label with the number of its jobs, up to `limit`."""
+    for offset in range(0, len(labels), SIZE_BATCH_SIZE):
+        batch = labels[offset : offset + SIZE_BATCH_SIZE]
+        filters = [{"group": label} for label in batch]
+        sizes = db.count_up_to_limit(rows, "leasequeue_group", filters, limit)
+        yield from zip(batch, sizes, strict=True)

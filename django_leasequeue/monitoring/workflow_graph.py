@@ -10,8 +10,9 @@ The search takes no locks and reads a limited number of rows, all through indexe
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, NamedTuple
 
 from django.db.models import Q, QuerySet
@@ -19,9 +20,10 @@ from django.db.models.lookups import IsNull
 
 from django_leasequeue import db
 from django_leasequeue.jobs.batching import BATCH_SIZE
-from django_leasequeue.models import Dependency, GroupWait, Job
+from django_leasequeue.models import Job
 from django_leasequeue.monitoring.group_list import (
-    MAX_SAMPLED_JOBS,
+    SampledJob,
+    get_newest_members,
     sample_grouped_jobs,
 )
 from django_leasequeue.states import AWAITING_GROUP_STATES, Status
@@ -44,9 +46,11 @@ class SearchLimits(NamedTuple):
     rows_per_read: int
     rows: int
     rounds: int
+    # False if the caller has no use for a part of a workflow, so the search can stop early.
+    allow_partial: bool = True
 
 
-DEFAULT_LIMITS = SearchLimits(rows_per_read=20_000, rows=100_000, rounds=60)
+DEFAULT_LIMITS = SearchLimits(rows_per_read=3_000, rows=15_000, rounds=60)
 # A chain would take one round for each link. Its jobs usually have consecutive ids, so a
 # search that has taken this many rounds also reads the jobs with nearby ids.
 READ_AHEAD_AFTER_ROUNDS = 6
@@ -74,9 +78,12 @@ class WorkflowGraph:
     predecessors: dict[Node, dict[Node, bool]]
     # For each group, the number of jobs that were deleted although a job waited for them.
     removed_member_counts: dict[str, int]
-    # The nodes that are known to have neighbours which weren't read.
+    # The nodes that may have neighbours which weren't read.
     truncated_nodes: set[Node]
-    is_complete: bool
+
+    @property
+    def is_complete(self) -> bool:
+        return not self.truncated_nodes
 
 
 def is_in_workflow_condition(rows: QuerySet[Job]) -> Q:
@@ -104,6 +111,23 @@ def read_workflow_graph(
         return _GraphSearch(rows.order_by(), limits).run(start)
 
 
+# Takes some nodes, and returns their rows, node by node. A row's first column is its node.
+_Select = Callable[[list[Any]], QuerySet[Any, Any]]
+_DEPENDENCY_COLUMNS = (
+    "job_id",
+    "predecessor_id",
+    "group",
+    "even_if_failed",
+    "member_count",
+    "last_member_id",
+)
+
+
+def _select_by(table: QuerySet[Any], key: str, columns: Iterable[str]) -> _Select:
+    rows = table.order_by(key).values_list(key, *columns)
+    return lambda nodes: rows.filter(**{f"{key}__in": nodes})
+
+
 class _GraphSearch:
     """A breadth-first search that follows dependencies in both directions."""
 
@@ -112,16 +136,16 @@ class _GraphSearch:
         self.dependencies = get_dependency_queryset(rows)
         self.waits = get_group_wait_queryset(rows)
         self.rows_read = 0
-        self.has_truncated_read = False
         self.jobs: dict[int, JobRow] = {}
-        self.members: dict[str, list[int]] = {}
+        self.members: dict[str, set[int]] = {}
         self.predecessors: defaultdict[Node, dict[Node, bool]] = defaultdict(dict)
         self.neighbours: defaultdict[Node, set[Node]] = defaultdict(set)
         # The groups whose followers have been read.
         self.checked_groups: set[str] = set()
         # The (number of members, highest id) that followers have recorded for each group.
         self.recorded_sizes: dict[str, tuple[int, int]] = {}
-        self.truncated_groups: set[str] = set()
+        # This may include nodes that were read ahead and are not part of the workflow.
+        self.truncated_nodes: set[Node] = set()
         # These members are read last, so that a huge group can't use up the limit first.
         self.deferred_ids: set[int] = set()
 
@@ -137,6 +161,8 @@ class _GraphSearch:
             self._read_jobs(ids)
             self._read_groups([node for node in frontier if isinstance(node, str)])
             frontier = self._advance(frontier, reached)
+            if not self.limits.allow_partial and self.truncated_nodes & reached:
+                break
         return self._build_graph(start, reached, frontier)
 
     def _advance(self, frontier: set[Node], reached: set[Node]) -> set[Node]:
@@ -174,9 +200,9 @@ class _GraphSearch:
             }
             self.rows_read += len(found)
             self.jobs |= dict.fromkeys(batch, REMOVED_JOB) | found
-            self._read_dependencies("leasequeue_follower", job_id__in=batch)
-            self._read_dependencies("leasequeue_followed_job", predecessor_id__in=batch)
-            self._read_group_waits("PRIMARY", job_id__in=batch)
+            self._read_dependencies("leasequeue_follower", "job_id", batch)
+            self._read_dependencies("leasequeue_followed_job", "predecessor_id", batch)
+            self._read_group_waits("PRIMARY", "job_id", batch)
             self._read_group_followers(job.group for job in found.values())
             for pk, job in found.items():
                 if job.group is not None and self.neighbours.get(job.group):
@@ -184,68 +210,77 @@ class _GraphSearch:
 
     def _read_groups(self, labels: list[str]) -> None:
         """Read the followers of groups and the ids of their members."""
-        if not labels:
-            return
         self._read_group_followers(labels)
-        limit = self.limits.rows_per_read
-        filters = [{"group": label} for label in labels]
-        # Many groups must share the limit, since one query reads them all.
-        limit = max(1, min(limit, self.limits.rows // 2 // len(labels)))
-        parts = db.get_first_pks(
-            self.rows, "leasequeue_group", filters, limit + 1, ["-group", "-pk"]
-        )
-        for label, ids in zip(labels, parts, strict=True):
-            self.members[label] = sorted(ids)[-limit:]
-            self.rows_read += len(ids)
-            self.deferred_ids.update(ids)
-            if len(ids) > limit:
-                self.truncated_groups.add(label)
-        truncated = self.truncated_groups.intersection(labels)
-        if truncated and self.rows_read + MAX_SAMPLED_JOBS <= self.limits.rows:
-            self.rows_read += MAX_SAMPLED_JOBS
+        members: dict[str, set[int]] = {label: set() for label in labels}
+        for label, pk in self._fetch(
+            labels,
+            lambda keys: get_newest_members(self.rows, keys).values_list("group", "pk"),
+        ):
+            members[label].add(pk)
+            self.deferred_ids.add(pk)
+        truncated = self.truncated_nodes.intersection(labels)
+        if truncated and self.limits.allow_partial:
             # Only the newest members were read, but an older failure must be shown too.
-            for pk, label in sample_grouped_jobs(self.rows, Status.FAILED)[0]:
-                if label in truncated:
-                    self.members[label].append(pk)
-                    self.deferred_ids.discard(pk)
-        for label in labels:
-            for pk in self.members[label]:
+            for job in self._failed_jobs:
+                if job.group in truncated:
+                    members[job.group].add(job.pk)
+                    self.deferred_ids.discard(job.pk)
+        self.members |= members
+        for label, ids in members.items():
+            for pk in ids:
                 self._add_edge(pk, label)
+
+    @cached_property
+    def _failed_jobs(self) -> list[SampledJob]:
+        return sample_grouped_jobs(self.rows, Status.FAILED)[0]
 
     def _read_group_followers(self, labels: Iterable[str | None]) -> None:
         unchecked = sorted({*filter(None, labels)} - self.checked_groups)
         self.checked_groups.update(unchecked)
-        for offset in range(0, len(unchecked), BATCH_SIZE):
-            batch = unchecked[offset : offset + BATCH_SIZE]
-            self._read_dependencies("leasequeue_followed_group", group__in=batch)
-            self._read_group_waits("leasequeue_group_wait", group__in=batch)
+        self._read_dependencies("leasequeue_followed_group", "group", unchecked)
+        self._read_group_waits("leasequeue_group_wait", "group", unchecked)
 
-    def _read_dependencies(self, index: str, **condition: Any) -> None:
-        matches = db.force_index(self.dependencies.filter(**condition), index)
-        for pk, predecessor, label, even_if_failed, count, last_id in self._fetch(
-            matches.values_list(
-                *("job_id", "predecessor_id", "group", "even_if_failed"),
-                *("member_count", "last_member_id"),
-            )
+    def _read_dependencies(self, index: str, column: str, keys: list[Any]) -> None:
+        select = _select_by(
+            db.force_index(self.dependencies, index), column, _DEPENDENCY_COLUMNS
+        )
+        for _, pk, predecessor, label, even_if_failed, count, last_id in self._fetch(
+            keys, select
         ):
             self._add_edge(predecessor or label, pk, even_if_failed)
             if count:
                 known = self.recorded_sizes.get(label, (0, 0))
                 self.recorded_sizes[label] = max(known, (count, last_id))
 
-    def _read_group_waits(self, index: str, **condition: Any) -> None:
-        matches = db.force_index(self.waits.filter(**condition), index)
-        for pk, label in self._fetch(matches.values_list("job_id", "group")):
+    def _read_group_waits(self, index: str, column: str, keys: list[Any]) -> None:
+        waits = db.force_index(self.waits, index)
+        select = _select_by(waits, column, ("job_id", "group"))
+        for _, pk, label in self._fetch(keys, select):
             # The label is empty for a job with `after`, whose edges are Dependency rows.
             if label:
                 self._add_edge(label, pk, even_if_failed=True)
 
-    def _fetch(self, matches: QuerySet[Dependency | GroupWait, Any]) -> list[Any]:
-        limit = self.limits.rows_per_read
-        fetched = list(matches[: limit + 1])
-        self.rows_read += len(fetched)
-        self.has_truncated_read |= len(fetched) > limit
-        return fetched
+    def _fetch(self, keys: list[Any], select: _Select) -> list[Any]:
+        """Return the rows of these nodes, and remember the nodes that have too many."""
+        limit, rows = self.limits.rows_per_read, list[Any]()
+        while keys:
+            batch, keys = keys[:BATCH_SIZE], keys[BATCH_SIZE:]
+            fetched = list(select(batch)[: limit + 1])
+            self.rows_read += len(fetched)
+            rows += fetched[:limit]
+            if len(fetched) > limit:
+                # The limit may have cut the last node short, which is read again unless
+                # it used up the limit by itself.
+                first, last = fetched[0][0], fetched[-1][0]
+                done = {row[0] for row in fetched} - {last}
+                if first == last:
+                    self.truncated_nodes.add(last)
+                    done.add(last)
+                keys = [key for key in batch if key not in done] + keys
+            if self.rows_read >= self.limits.rows:
+                self.truncated_nodes.update(keys)
+                break
+        return rows
 
     def _add_edge(
         self, source: Node, target: Node, even_if_failed: bool = False
@@ -258,7 +293,7 @@ class _GraphSearch:
         self, start: Node, reached: set[Node], unread: set[Node]
     ) -> WorkflowGraph:
         truncated = {node for other in unread for node in self.neighbours[other]}
-        truncated = (truncated | self.truncated_groups) & reached
+        truncated = (truncated | self.truncated_nodes) & reached
         return WorkflowGraph(
             start,
             jobs={pk: job for pk, job in self.jobs.items() if pk in reached},
@@ -274,12 +309,11 @@ class _GraphSearch:
                 label: self._count_removed_members(label) for label in self.members
             },
             truncated_nodes=truncated,
-            is_complete=not (unread or truncated or self.has_truncated_read),
         )
 
     def _count_removed_members(self, label: str) -> int:
         """Compare a group with its recorded size; see workflows/removed_members.py."""
-        if label in self.truncated_groups:
+        if label in self.truncated_nodes:
             return 0
         count, last_id = self.recorded_sizes.get(label, (0, 0))
         return max(0, count - sum(pk <= last_id for pk in self.members[label]))

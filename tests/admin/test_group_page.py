@@ -57,6 +57,16 @@ def test_bar_has_a_visible_segment_and_words_for_each_status(client, user):
     assert len(segments) == 5 and left == pytest.approx(100, abs=0.1)
 
 
+def test_page_of_a_large_group_says_that_it_counts_a_part(client, user, monkeypatch):
+    JobFactory(group=LABEL, failed=True)
+    JobFactory.create_batch(3, group=LABEL, succeeded=True)
+    assert "Of a large group" not in get_group_page(client).text
+    monkeypatch.setattr(group_list, "MAX_COUNTED_JOBS_PER_PAGE", 2)
+    text = get_group_page(client).text
+    assert "Of a large group" in text and "Finished jobs" not in text
+    assert "Succeeded: 2" in text and "Failed: 1" in text
+
+
 def test_list_of_groups_filters_searches_and_pages(client, user, monkeypatch):
     def get_labels(query):
         response = client.get(url + query)

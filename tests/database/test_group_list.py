@@ -124,7 +124,18 @@ def test_counts_are_limited_for_each_group_and_page(monkeypatch):
         (2, 2, False),
     ]
     assert page.next_start == "c"
-    assert "2 pending (the newest 2)" in run_command("groups")
+    assert "2 pending (not all were counted)" in run_command("groups")
+
+
+def test_large_group_shows_old_failures_and_its_first_dispatch(monkeypatch):
+    monkeypatch.setattr(group_list, "MAX_COUNTED_JOBS_PER_GROUP", 2)
+    oldest = JobFactory(group="a", cancelled=True)
+    for trait in "failed", "succeeded", "failed", "succeeded":
+        JobFactory(group="a", **{trait: True})
+    for status, cancelled in (None, 0), ("failed", 0), ("cancelled", 1):
+        [group] = get_page(status=status).groups
+        assert list(group.counts.values()) == [1, 2, cancelled, 0, 0]
+        assert group.is_partial and group.first_dispatch == oldest.created_at
 
 
 def test_commands_name_failed_and_cancelled_jobs():

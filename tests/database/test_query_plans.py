@@ -24,7 +24,10 @@ from django_leasequeue.monitoring import (
     overview,
     stuck,
 )
-from django_leasequeue.monitoring.workflow_graph import is_in_workflow_condition
+from django_leasequeue.monitoring.workflow_graph import (
+    SearchLimits,
+    is_in_workflow_condition,
+)
 from django_leasequeue.monitoring.workflow_stages import get_workflow
 from django_leasequeue.outcomes import Failed, Succeeded
 from django_leasequeue.workflows import dependencies
@@ -551,6 +554,20 @@ def test_reading_a_workflow_is_cheap():
         assert len(get_workflow(jobs, first.pk).graph.jobs) == 7
         assert jobs.filter(is_in_workflow_condition(jobs), pk=first.pk).exists()
     assert_cheap(seen)
+
+
+def test_reading_a_part_of_a_large_group_is_cheap(monkeypatch):
+    """The group's page reads neither all of its jobs, nor the newer jobs of the table."""
+    monkeypatch.setattr(group_list, "MAX_COUNTED_JOBS_PER_PAGE", 20)
+    monkeypatch.setattr(group_list, "MAX_SAMPLED_JOBS", 40)
+    for label in "a", None:
+        insert_copies(JobFactory(using="other", group=label), 1000, using="other")
+    jobs = Job.objects.using("other")
+    with capture_query_plans("other") as seen:
+        assert group_list.get_group_progress(jobs, "a").is_partial
+        assert not get_workflow(jobs, "a", SearchLimits(20, 100, 5)).graph.is_complete
+    for statement in seen:
+        assert statement.rows_read <= MAX_ROWS_READ, statement
 
 
 @pytest.mark.parametrize("status", [None, "failed", "active"])

@@ -105,7 +105,32 @@ def test_truncated_fan_out_is_incomplete():
     followers = [dispatch(after=first) for _ in range(4)]
     assert read(first, rows_per_read=4).is_complete
     graph = read(first, rows_per_read=2)
-    assert not graph.is_complete and len(graph.jobs) <= len(followers)
+    assert graph.truncated_nodes == {first} and len(graph.jobs) < len(followers)
+
+
+def test_limit_of_a_read_applies_to_each_node():
+    first = dispatch()
+    members = [dispatch(after=first, group=label) for label in "ab"]
+    for predecessor in [*members, Group("a"), Group("b")] * 2:
+        dispatch(after=predecessor)
+    graph = read(first, rows_per_read=3)
+    assert graph.is_complete and graph == read(first)
+
+
+def test_large_workflow_with_nearby_ids_does_not_truncate_a_chain():
+    ids, other = create_chain(10), dispatch()
+    for _ in range(15):
+        dispatch(after=other)
+    graph = read(ids[0], rows_per_read=12)
+    assert sorted(graph.jobs) == ids and graph.is_complete
+
+
+def test_search_can_stop_at_the_first_truncated_node():
+    first = dispatch()
+    for _ in range(3):
+        dispatch(after=first)
+    graph = read(first, rows_per_read=2, allow_partial=False)
+    assert list(graph.jobs) == [first] and not graph.is_complete
 
 
 def test_truncated_group_keeps_its_oldest_failure_and_its_follower():

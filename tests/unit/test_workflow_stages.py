@@ -26,7 +26,6 @@ def fold(predecessors, start, jobs=()):
         },
         removed_member_counts=dict.fromkeys(predecessors.keys() - ids, 0),
         truncated_nodes=set(),
-        is_complete=True,
     )
     return fold_workflow(graph)
 
