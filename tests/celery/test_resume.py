@@ -9,7 +9,7 @@ from django.urls import reverse
 
 from django_leasequeue.contrib.celery.messages import is_in_chord_header
 from django_leasequeue.models import Job
-from django_leasequeue.testing import run_jobs
+from tests.celery.helpers import run_all
 from tests.celery.shop.tasks import add, total
 
 pytestmark = pytest.mark.django_db
@@ -26,10 +26,10 @@ def fail_during_outage(value):
 def fail_and_resume(canvas):
     outages[:] = ["down"]
     result = canvas.delay()
-    run_jobs(raises=False)
+    run_all()
     assert result.state == "FAILURE"
     assert Job.objects.filter(status="failed").resume().retried
-    run_jobs(raises=False)
+    run_all()
     return result
 
 
@@ -60,7 +60,7 @@ def test_resume_warns_about_the_header_of_a_chord(
 ):
     outages[:] = ["down"]
     build_canvas(fail_during_outage).delay()
-    run_jobs(raises=False)
+    run_all()
     pk = Job.objects.get(status="failed").pk
     page = admin_client.get(reverse("admin:leasequeue_job_resume", args=[pk]))
     errors = StringIO()
