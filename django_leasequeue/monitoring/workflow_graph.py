@@ -20,7 +20,7 @@ from django.db.models.lookups import IsNull
 
 from django_leasequeue import db
 from django_leasequeue.jobs.batching import BATCH_SIZE
-from django_leasequeue.models import Job
+from django_leasequeue.models import Dependency, GroupWait, Job
 from django_leasequeue.monitoring.group_list import (
     SampledJob,
     get_newest_members,
@@ -112,7 +112,7 @@ def read_workflow_graph(
 
 
 # Takes some nodes, and returns their rows, node by node. A row's first column is its node.
-_Select = Callable[[list[Any]], QuerySet[Any, Any]]
+_Select = Callable[[list[Any]], QuerySet[Job | Dependency | GroupWait, Any]]
 _DEPENDENCY_COLUMNS = (
     "job_id",
     "predecessor_id",
@@ -123,7 +123,9 @@ _DEPENDENCY_COLUMNS = (
 )
 
 
-def _select_by(table: QuerySet[Any], key: str, columns: Iterable[str]) -> _Select:
+def _select_by(
+    table: QuerySet[Dependency | GroupWait], key: str, columns: Iterable[str]
+) -> _Select:
     rows = table.order_by(key).values_list(key, *columns)
     return lambda nodes: rows.filter(**{f"{key}__in": nodes})
 
