@@ -3,7 +3,7 @@
 import pytest
 from django.db import connection, transaction
 
-from django_leasequeue import chain
+from django_leasequeue import Group, chain
 from django_leasequeue.jobs import resume, retry
 from django_leasequeue.models import Job
 from tests.support.helpers import in_thread, paused, together
@@ -70,6 +70,28 @@ def test_retried_follower_that_is_cancelled_again_is_resumed_again(jobs):
         second.resume()
         call.result()
     assert states(*jobs, last) == ["pending", "waiting", "waiting", "waiting"]
+
+
+def test_follower_that_workers_keep_cancelling_is_not_retried_forever(monkeypatch):
+    """The group gets a failed member that the resume hasn't selected."""
+
+    def cancel_follower(*args, **kwargs):
+        assert rounds([follower])[0] < 10
+        finish("failed", *dispatch(spec(group="g")))
+
+    member, follower = dispatch(spec(group="g"), spec(after=Group("g")))
+    finish("failed", member)
+    monkeypatch.setattr(resume, "log_job_changes", cancel_follower)
+    member.resume()
+    assert rounds([member, follower]) == [2, 1 + resume.MAX_RETRIES_PER_JOB]
+
+
+def test_follower_is_unblocked_at_once_if_its_predecessor_has_succeeded_since(jobs):
+    Job.objects.start_after_groups()
+    jobs[0].retry()
+    finish("succeeded", jobs[0])
+    assert jobs[0].resume().retried == pks(*jobs[1:])
+    assert states(*jobs) == ["succeeded", "pending", "waiting"]
 
 
 @pytest.mark.parametrize("status", ["succeeded", "failed"])
