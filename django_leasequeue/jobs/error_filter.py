@@ -25,7 +25,7 @@ from django_leasequeue.fields import decode_json_column
 from django_leasequeue.jobs.batching import split_into_batches
 from django_leasequeue.jobs.causes import get_last_error
 from django_leasequeue.states import Status
-from django_leasequeue.tasks.error_places import Place, find_place
+from django_leasequeue.tasks.error_places import Place, find_chained_class, find_place
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 CAUSE_ID_LENGTH = 10
 # The jobs that can have a current error.
 MAY_HAVE_ERROR = Q(status=Status.FAILED) | Q(status=Status.PENDING, claims__gt=0)
+_RETRY_CLASS_PATH = "django_leasequeue.exceptions.Retry"
 # How each entry of the `errors` column begins. Inside a string, the quotes would be escaped.
 _ENTRY_START = '{"exception_class":'
 
@@ -52,13 +53,12 @@ class StoredError:
         """Build the error from an entry of `Job.errors`, which may be malformed."""
         error = get_last_error([entry])
         traceback = entry.get("traceback") if isinstance(entry, dict) else None
-        return cls(
-            task,
-            error["exception_class"],
-            error["message"],
-            traceback if isinstance(traceback, str) else "",
-            _parse_time(error["at"]),
-        )
+        traceback = traceback if isinstance(traceback, str) else ""
+        name = error["exception_class"]
+        if name == _RETRY_CLASS_PATH:
+            # Retry says nothing about the cause. Each retry of a Celery task raises it.
+            name = find_chained_class(traceback) or name
+        return cls(task, name, error["message"], traceback, _parse_time(error["at"]))
 
     @cached_property
     def place(self) -> Place | None:

@@ -8,22 +8,33 @@ same place, wherever the code is installed on its host.
 import re
 from collections.abc import Iterator
 from functools import lru_cache
+from itertools import pairwise
+from pkgutil import iter_modules
 from typing import NamedTuple
 
-from django_leasequeue.tasks.tracebacks import CAUSE_SEPARATOR, CONTEXT_SEPARATOR
+import django_leasequeue
+from django_leasequeue.tasks.tracebacks import (
+    CAUSE_SEPARATOR,
+    CONTEXT_SEPARATOR,
+    TRACEBACK_HEADER,
+)
 
-_HEADER = "Traceback (most recent call last):\n"
 _SEPARATOR_RE = re.compile(f"({CAUSE_SEPARATOR}|{CONTEXT_SEPARATOR})")
 # Only the indented lines directly below the header are frames. A message may quote some too.
-_STACK_RE = re.compile(rf"{re.escape(_HEADER)}(?:  .*\n)*")
+_STACK_RE = re.compile(rf"{re.escape(TRACEBACK_HEADER)}(?:  .*\n)*")
+_LAST_LINE_RE = re.compile(rf"(?:{_STACK_RE.pattern})?([\w.<>]+)[:\n]")
 _FRAME_RE = re.compile(r'^  File "(.+)", line (\d{1,9}), in (.+)$', re.MULTILINE)
 _FIRST_MEMBER_RE = re.compile(r"^  ---- 1 of \d+ ----\n((?:  (?!----).*\n)*)", re.M)
 _CUT_RE = re.compile(r"… \([\d,]+ characters cut\) …")
-_INSTALLED_RE = re.compile(r".*/(?:site|dist)-packages/")
+_INSTALLED_RE = re.compile(r"^.*/(?:site|dist)-packages/")
 _STANDARD_LIBRARY_RE = re.compile(
     r"^<|/lib(?:64)?/(?:python|pypy)\d[\d.]*t?/|^[A-Za-z]:.*/Lib/"
 )
-_PACKAGE_DIRECTORY = "/django_leasequeue/"
+# A file in a checkout of this package. A directory above the project may have its name too.
+_SUBPACKAGES = [m.name for m in iter_modules(django_leasequeue.__path__) if m.ispkg]
+_OWN_FILE_RE = re.compile(
+    rf"/django_leasequeue/(?:(?:{'|'.join(_SUBPACKAGES)})/|\w+\.py$)"
+)
 # Whether these have frames of their own depends on the version of Python.
 _COMPREHENSIONS = frozenset({"<listcomp>", "<setcomp>", "<dictcomp>", "<genexpr>"})
 # A traceback has at least this many characters of a message before it cuts the rest.
@@ -51,12 +62,22 @@ def find_place(
     installed package, or else None.
     """
     traceback = _repair_cut(traceback)
-    # Drop the message, which may quote another traceback. A group's members follow it.
+    # Drop the message, in which earlier releases don't indent a quoted traceback. A
+    # group's message must stay, because the members follow it.
     if message and not message.endswith(("sub-exception)", "sub-exceptions)")):
         last_line = f"\n{exception_class}: {message[:_UNCUT_MESSAGE_LENGTH]}"
         if (start := traceback.rfind(last_line)) >= 0:
             traceback = traceback[: start + 1]
     return _find_place_in_stacks(task, tuple(_iter_stacks(traceback)))
+
+
+def find_chained_class(traceback: str) -> str:
+    """Return the class of the exception that an error was raised from, or ""."""
+    *earlier, _last = _SEPARATOR_RE.split(_repair_cut(traceback))
+    if not earlier or earlier[-1] != CAUSE_SEPARATOR:
+        return ""
+    last_line = _LAST_LINE_RE.match(earlier[-2])
+    return last_line[1] if last_line else ""
 
 
 def _repair_cut(traceback: str) -> str:
@@ -66,7 +87,7 @@ def _repair_cut(traceback: str) -> str:
         if len(traceback) - cut.end() - cut.start() in (0, 1):
             head = traceback[: traceback.rfind("\n", 0, cut.start()) + 1]
             tail = traceback[cut.end() :].partition("\n")[2]
-            return f"{head}{CONTEXT_SEPARATOR}{_HEADER}{tail}"
+            return f"{head}{CONTEXT_SEPARATOR}{TRACEBACK_HEADER}{tail}"
     return traceback
 
 
@@ -95,32 +116,40 @@ def _find_place_in_stacks(task: str, stacks: tuple[str, ...]) -> Place | None:
         if function not in _COMPREHENSIONS
     ]
     paths = [frame.file for frame in frames]
-    own_directory, project_root = _find_own_directory(paths), _find_root(task, paths)
     task_package = task.partition(".")[0]
+    # A task may be named after a library that it calls, such as "stripe.sync".
+    is_task_installed = not any(
+        _get_installed_package(called) == task_package and _is_project_file(caller)
+        for called, caller in pairwise(paths)
+    )
     fallback = None
     for frame in frames:
-        if own_directory and frame.file.startswith(own_directory):
-            continue
-        if installed := _INSTALLED_RE.match(frame.file):
-            place = frame._replace(file=frame.file[installed.end() :])
-            # The task's package is the project's code even if it is installed.
-            if place.file.partition("/")[0].removesuffix(".py") == task_package:
+        if _is_project_file(frame.file):
+            root = _find_root(task, paths)
+            return frame._replace(file=_shorten_path(frame.file, root))
+        if package := _get_installed_package(frame.file):
+            place = frame._replace(file=_INSTALLED_RE.sub("", frame.file))
+            if is_task_installed and package == task_package:
                 return place
-            fallback = fallback or place
-        elif not _STANDARD_LIBRARY_RE.search(frame.file):
-            return frame._replace(file=_shorten_path(frame.file, project_root))
+            if package != "django_leasequeue":
+                fallback = fallback or place
     return fallback
 
 
-def _find_own_directory(paths: list[str]) -> str:
-    """Return the directory of this package, or "" if none of the paths is in it."""
-    # Take the longest, because a directory above the project may have the same name.
-    directories = [
-        path[: path.rindex(_PACKAGE_DIRECTORY) + len(_PACKAGE_DIRECTORY)]
-        for path in paths
-        if _PACKAGE_DIRECTORY in path
-    ]
-    return max(directories, key=len, default="")
+def _is_project_file(path: str) -> bool:
+    """Return whether a file is neither installed, nor Python's, nor this package's."""
+    return not (
+        _INSTALLED_RE.match(path)
+        or _STANDARD_LIBRARY_RE.search(path)
+        or _OWN_FILE_RE.search(path)
+    )
+
+
+def _get_installed_package(path: str) -> str:
+    """Return the top-level package of an installed file, or "" for any other file."""
+    if installed := _INSTALLED_RE.match(path):
+        return path[installed.end() :].partition("/")[0].removesuffix(".py")
+    return ""
 
 
 def _find_root(task: str, paths: list[str]) -> str:

@@ -72,6 +72,7 @@ MAX_OUTER_FRAMES, MAX_INNER_FRAMES = 15, 25
 MAX_EXCEPTION_GROUP_MEMBERS, MAX_EXCEPTION_GROUP_DEPTH = 5, 2
 MAX_TRACEBACK_MESSAGE_LENGTH = 1_000
 MAX_EXCEPTION_NOTES = 10
+TRACEBACK_HEADER = "Traceback (most recent call last):\n"
 CAUSE_SEPARATOR = (
     "\nThe above exception was the direct cause of the following exception:\n\n"
 )
@@ -145,15 +146,24 @@ def _format_exception(
     exc: BaseException, depth: int, redact: Callable[[str], str]
 ) -> Iterator[str]:
     if exc.__traceback__ is not None:
-        yield "Traceback (most recent call last):\n"
+        yield TRACEBACK_HEADER
         yield from _format_frames(exc.__traceback__)
-    message = make_storable_text(redact(safe_str(exc)), MAX_TRACEBACK_MESSAGE_LENGTH)
+    message = _format_message(redact(safe_str(exc)))
     name = get_class_path(type(exc))
     yield f"{name}: {message}\n" if message else f"{name}\n"
     for note in get_exception_notes(exc):
-        yield f"{make_storable_text(redact(note), MAX_TRACEBACK_MESSAGE_LENGTH)}\n"
+        yield f"{_format_message(redact(note))}\n"
     if isinstance(exc, BaseExceptionGroup):
         yield from _format_exception_group(exc, depth, redact)
+
+
+def _format_message(text: str) -> str:
+    """Truncate a message or note, and indent any traceback that it quotes.
+
+    The quoted frames would otherwise be mistaken for those of the error itself.
+    """
+    text = make_storable_text(text, MAX_TRACEBACK_MESSAGE_LENGTH)
+    return text.replace("\n", "\n    ") if TRACEBACK_HEADER in text else text
 
 
 def get_exception_notes(exc: BaseException) -> list[str]:

@@ -5,13 +5,16 @@ from datetime import UTC, datetime
 
 import pytest
 
+from django_leasequeue.exceptions import Retry
 from django_leasequeue.jobs.error_filter import StoredError
 from django_leasequeue.tasks.error_places import Place, find_place
-from django_leasequeue.tasks.tracebacks import describe_error
+from django_leasequeue.tasks.tracebacks import CONTEXT_SEPARATOR, describe_error
 from tests.support.errors import TASK, build_traceback
 
 PACKAGES = "/srv/venv/lib/python3.13/site-packages"
 RUNNER = (f"{PACKAGES}/django_leasequeue/worker/run/runner.py", 90, "run")
+SECRET = build_traceback(("/srv/secret.py", 1, "secret"))
+QUOTED = f"The server said:\n{SECRET}{CONTEXT_SEPARATOR}{SECRET}"
 
 
 def place_of(*frames, task=TASK):
@@ -75,16 +78,26 @@ def test_installed_project():
     task, helper = (f"{PACKAGES}/shop/{name}.py" for name in ("tasks", "prices"))
     library = (f"{PACKAGES}/requests/api.py", 5, "post")
     middleware = ("/srv/site/middleware.py", 2, "call")
-    frames = [RUNNER, middleware, (task, 7, "charge"), (helper, 3, "total"), library]
-    assert place_of(*frames) == Place("shop/prices.py", "total", 3)
+    frames = [RUNNER, (task, 7, "charge"), (helper, 3, "total"), library]
+    assert place_of(RUNNER, middleware, *frames) == Place("shop/prices.py", "total", 3)
     assert place_of(RUNNER, library, task="other").file == "requests/api.py"
 
 
-def test_this_package_is_skipped_even_in_a_directory_of_its_name():
-    root = "/home/ann/django_leasequeue"
-    own = (f"{root}/django_leasequeue/jobs/wait.py", 1, "wait")
-    place = place_of(own, (f"{root}/shop/tasks.py", 7, "charge"), own)
-    assert place == Place("shop/tasks.py", "charge", 7)
+def test_task_that_is_named_after_a_library():
+    frames = [
+        ("/srv/shop/tasks.py", 7, "sync"),
+        (f"{PACKAGES}/stripe/api.py", 5, "get"),
+    ]
+    assert place_of(RUNNER, *frames, task="stripe.sync").function == "sync"
+
+
+@pytest.mark.parametrize("checkout", ["/src", "/home/ann/django_leasequeue", PACKAGES])
+def test_this_package_is_skipped_but_not_a_project_in_a_directory_of_its_name(checkout):
+    own = (f"{checkout}/django_leasequeue/jobs/wait.py", 1, "wait")
+    task = ("/home/ann/django_leasequeue/site/shop/tasks.py", 7, "charge")
+    # The traceback of a timeout begins at the task.
+    for frames in ([own, task, own], [task, own], [task]):
+        assert place_of(*frames) == Place("shop/tasks.py", "charge", 7)
 
 
 def test_windows_paths():
@@ -123,6 +136,23 @@ def test_error_in_a_handler_is_its_own_cause(message):
     assert raise_and_store(handle).place.function == "handle"
 
 
+@pytest.mark.parametrize("message", [(), ("currency",), (QUOTED,)])
+def test_retry_has_the_class_that_it_was_raised_from(message):
+    def class_of(is_chained):
+        def retry():
+            try:
+                raise OSError(*message)
+            except OSError as error:
+                if is_chained:
+                    raise Retry from error
+                raise Retry  # noqa: B904
+
+        return raise_and_store(retry).exception_class
+
+    assert class_of(is_chained=True) == "builtins.OSError"
+    assert class_of(is_chained=False) == "django_leasequeue.exceptions.Retry"
+
+
 def test_exception_group_has_the_place_of_its_first_member():
     def gather():
         try:
@@ -134,17 +164,31 @@ def test_exception_group_has_the_place_of_its_first_member():
     assert raise_and_store(gather).place.function == "look_up"
 
 
-def test_traceback_in_the_message_is_ignored():
-    """Otherwise a part of the message would be shown to users who may not see it."""
-    quoted = build_traceback(("/srv/secret.py", 1, "secret"))
-    separator = (
-        "\nDuring handling of the above exception, another exception occurred:\n\n"
-    )
+@pytest.mark.parametrize("where", ["message", "note", "cause", "member"])
+def test_quoted_traceback_is_ignored(where):
+    """Otherwise a part of a message would be shown to users who may not see it."""
 
     def report():
-        raise RuntimeError(f"The server said:\n{quoted}{separator}{quoted}")
+        try:
+            raise RuntimeError(QUOTED)
+        except RuntimeError as error:
+            if where == "message":
+                raise
+            if where == "cause":
+                raise ValueError from error
+            if where == "member":
+                raise ExceptionGroup("all", [error]) from None
+        noted = ValueError()
+        noted.add_note(QUOTED)
+        raise noted
 
     assert raise_and_store(report).place.function == "report"
+
+
+def test_quoted_traceback_is_ignored_in_a_message_of_an_earlier_release():
+    frame = ("/srv/shop/tasks.py", 7, "charge")
+    text = build_traceback(frame, last_line=f"builtins.OSError: {QUOTED}")
+    assert find_place(TASK, "builtins.OSError", QUOTED, text).function == "charge"
 
 
 def test_traceback_whose_middle_was_cut():
