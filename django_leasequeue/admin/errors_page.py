@@ -87,8 +87,8 @@ class ErrorsPageAdmin(ReadOnlyAdmin):
         jobs_url = reverse(f"{self.admin_site.name}:leasequeue_job_changelist")
         # Fix both ends of the period, so that a link keeps leading to the counted jobs.
         period = {"ended_since": since.isoformat(), "ended_until": until.isoformat()}
-        can_view_data = self.has_see_arguments_permission(request)
         groups = report.groups[:MAX_SHOWN_CAUSES]
+        readable_ids = self._filter_readable(request, [g.latest.job_id for g in groups])
         # A subclass may have removed actions, or may decide on permissions differently.
         actions = self.get_actions(request)
         context = {
@@ -128,7 +128,7 @@ class ErrorsPageAdmin(ReadOnlyAdmin):
                 for task in report.truncated_tasks
             ],
             "causes": [
-                _build_cause_row(group, jobs_url, scope, period, can_view_data)
+                _build_cause_row(group, jobs_url, scope, period, readable_ids)
                 for group in groups
             ],
             "omitted_count": len(report.groups) - len(groups),
@@ -136,6 +136,13 @@ class ErrorsPageAdmin(ReadOnlyAdmin):
             "may_cancel": "cancel" in actions,
         }
         return TemplateResponse(request, "admin/leasequeue/job/causes.html", context)
+
+    def _filter_readable(self, request: HttpRequest, ids: list[int]) -> set[int]:
+        """Return those of the ids whose error messages the user may see on the job's page."""
+        if not self.has_see_arguments_permission(request):
+            return set()
+        rows = self.get_queryset(request).filter(pk__in=ids).order_by()
+        return set(rows.values_list("pk", flat=True))
 
 
 def _parse_period(params: dict[str, str], now: datetime) -> tuple[datetime, datetime]:
@@ -175,13 +182,14 @@ def _build_cause_row(
     jobs_url: str,
     scope: dict[str, str],
     period: dict[str, str],
-    can_view_data: bool,
+    readable_ids: set[int],
 ) -> dict[str, Any]:
     error = group.latest.error
     query = {**scope, "task": error.task, "error": error.cause_id}
     failed = {"status__exact": Status.FAILED, **query, **period}
     waiting = {"status__exact": Status.PENDING, **query}
-    message = truncate_to_first_line(error.message) if can_view_data else ""
+    is_readable = group.latest.job_id in readable_ids
+    message = truncate_to_first_line(error.message) if is_readable else ""
     return {
         "id": error.cause_id,
         "is_new": group.is_new,
@@ -192,6 +200,7 @@ def _build_cause_row(
         "place": error.place and display.truncate_and_escape(str(error.place), 200),
         "job": str(group.latest.job_id),
         "first": format_local_time(group.first_at),
+        "may_be_older": group.failed_more,
         "last": format_local_time(group.latest.at),
         "failed": group.failed
         and display.format_count(group.failed, group.failed_more),

@@ -41,9 +41,9 @@ DISPATCHED_VAR, START_ID_VAR, SUBSTRING_VAR = "dispatched", "from", "parts"
 FINISH_TIME_QUERY_PARAMS = ("ended_since", "ended_until")
 # Maps the URL parameter of each filter that can use a database index to the filter's
 # name in IndexableJobFilters. The names are the same, except for "status__exact".
-_FILTER_FIELDS_BY_QUERY_PARAM = dict(
-    zip(IndexableJobFilters._fields, IndexableJobFilters._fields, strict=True)
-) | {"status__exact": "status"}
+_FILTER_FIELDS_BY_QUERY_PARAM = {
+    name: name for name in IndexableJobFilters._fields if name != "has_error"
+} | {"status__exact": "status"}
 
 
 class IdListPaginator(CappedPaginator):
@@ -194,7 +194,7 @@ class JobChangeList(OnlyListedFieldsChangeList):
         scope = job_search.search_substring(rows, search, scope)
         if search.error_filter:
             with_errors = job_range.build_search_scope(
-                jobs, index_filters._replace(error=""), self.id_range, False
+                jobs, index_filters._replace(has_error=True), self.id_range, False
             )
             found = job_search.search_errors(rows, search.error_filter, with_errors)
             matches = scope.matched_ids | found.matched_ids
@@ -265,8 +265,7 @@ class JobChangeList(OnlyListedFieldsChangeList):
         }
         if filters.get("status") not in Status.values:
             filters.pop("status", None)
-        filters.pop("error", None)
-        return IndexableJobFilters(**filters, error="" if self.error_filter else None)
+        return IndexableJobFilters(**filters, has_error=bool(self.error_filter) or None)
 
     # --- Template context
 

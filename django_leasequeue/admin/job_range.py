@@ -7,7 +7,7 @@ jobs. Otherwise, a limited number of consecutive rows is scanned. See build_sear
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
 
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.db.models import QuerySet
@@ -68,8 +68,8 @@ class IndexableJobFilters(NamedTuple):
     state: str | None = None
     ended_since: str | None = None
     ended_until: str | None = None
-    # Any value restricts the lookups to the jobs that can have a current error.
-    error: str | None = None
+    # Whether to look up only the jobs that can have a current error.
+    has_error: Literal[True] | None = None
 
 
 class IdRange(NamedTuple):
@@ -173,14 +173,16 @@ def build_search_scope(
             else candidates
         ).update(lookup.ids)
     ids = id_range.filter_and_sort(candidates)
+    # The page of errors counts the jobs that failed last, whatever their ids. Keep them
+    # all, so that its links find those jobs.
+    keeps_all = filters.has_error and filters.group is None and filters.schedule is None
+    count = len(ids) if keeps_all else base.MAX_LISTED_JOBS
     if all(lookup.is_complete for lookup in lookups):
-        return build_search_scope_from_ids(
-            id_range, ids, base.MAX_LISTED_JOBS, frozenset(matched)
-        )
+        return build_search_scope_from_ids(id_range, ids, count, frozenset(matched))
     scan_range, last = get_next_id_range_to_scan(jobs, id_range, MAX_SCANNED_ROWS)
     return SearchScope(
         id_range,
-        ids[: base.MAX_LISTED_JOBS],
+        ids[:count],
         frozenset(matched),
         scan_range,
         last,
@@ -294,7 +296,7 @@ def _find_job_ids_by_status(
     statuses = list(Status) if filters.status is None else [filters.status]
     if filters.state is not None:
         statuses = [status for status in statuses if status == Status.PENDING]
-    if filters.error is not None:
+    if filters.has_error:
         statuses = [s for s in statuses if s in (Status.FAILED, Status.PENDING)]
     if filters.ended_since or filters.ended_until:
         statuses = [status for status in statuses if status in FINAL]
@@ -304,7 +306,7 @@ def _find_job_ids_by_status(
         jobs = jobs.filter(finished_at__lt=parse_url_datetime(filters.ended_until))
     final = sorted(FINAL.intersection(statuses))
     is_exact = filters.task is None and filters.queue is None
-    if final and filters.error is not None:
+    if final and filters.has_error:
         # Find jobs with errors as the page of errors does, since its links lead here.
         tasks = () if filters.task is None else [filters.task]
         failed = find_failed_jobs(
@@ -322,7 +324,7 @@ def _find_job_ids_by_status(
             jobs, "leasequeue_lease", [{}], base.MAX_LISTED_JOBS
         )
         yield JobIdsFromDatabaseIndex(ids, is_exact, is_complete)
-    if Status.PENDING in statuses and filters.error is not None:
+    if Status.PENDING in statuses and filters.has_error:
         found, is_complete = find_pending_jobs(jobs, MAX_EXAMINED_JOBS, filters.queue)
         yield JobIdsFromDatabaseIndex({*found}, False, is_complete)
     elif Status.PENDING in statuses:

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from django.db.models import QuerySet
 
-from django_leasequeue import clock
+from django_leasequeue import clock, db
 from django_leasequeue.admin import base
 from django_leasequeue.admin.job_range import (
     IdRange,
@@ -105,12 +105,17 @@ def search_errors(
 ) -> SearchScope:
     """Narrow `scope` to the jobs of `rows` whose current error passes the filter.
 
-    At most MAX_LISTED_JOBS errors are read. The result records where the search stopped.
+    The errors of all candidates from an index are read, and those of at most
+    MAX_LISTED_JOBS other jobs. The result records where the search stopped.
     """
-    ids = scope.find_matching_ids(rows.filter(MAY_HAVE_ERROR), base.MAX_LISTED_JOBS)
-    examined = build_search_scope_from_ids(scope.id_range, ids, base.MAX_LISTED_JOBS)
-    matches = error_filter.filter_ids(rows, examined.candidate_ids)
-    return combine_searches(matches, scope, examined)
+    ids = replace(scope, candidate_ids=[]).find_matching_ids(
+        rows.filter(MAY_HAVE_ERROR), base.MAX_LISTED_JOBS
+    )
+    others = build_search_scope_from_ids(scope.id_range, ids, base.MAX_LISTED_JOBS)
+    candidates = db.force_index(db.filter_by_ids(rows.order_by(), scope.candidate_ids))
+    examined = {*others.candidate_ids, *candidates.values_list("pk", flat=True)}
+    matches = error_filter.filter_ids(rows, sorted(examined))
+    return combine_searches(matches, scope, others)
 
 
 def combine_searches(matches: Iterable[int], *scopes: SearchScope) -> SearchScope:

@@ -71,7 +71,10 @@ def run(context: CommandContext) -> str | None:
     """Print the causes of a period's errors."""
     arguments = context.arguments
     until = arguments["until"] or db.database_now(context.database)
-    since = arguments["since"] or until - DEFAULT_PERIOD
+    try:
+        since = arguments["since"] or until - DEFAULT_PERIOD
+    except OverflowError:
+        raise usage_error("--until is too far in the past.") from None
     if since >= until:
         raise usage_error("--since must be in the past, and before --until.")
     task, limit = arguments["task"], arguments["limit"]
@@ -118,11 +121,12 @@ def _print_group(context: CommandContext, group: ErrorGroup) -> None:
         if count
     )
     summary = {"exception_class": error.exception_class, "message": error.message}
+    earlier = " or earlier" if group.failed_more else ""
     for line in (
         f"{error.cause_id}  {'new' if group.is_new else 'known'}  {counts}",
         f"  {summarize_error(summary)}",
         f"  task {error.task}" + (f", at {error.place}" if error.place else ""),
-        f"  first {format_local_time(group.first_at)}, "
+        f"  first {format_local_time(group.first_at)}{earlier}, "
         f"last {format_local_time(group.latest.at)} (job {group.latest.job_id})",
     ):
         context.stdout.write_text(line)

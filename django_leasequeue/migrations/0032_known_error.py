@@ -13,7 +13,7 @@ class Migration(migrations.Migration):
             name='KnownError',
             fields=[
                 ('cause_id', django_leasequeue.fields.ExactCharField(max_length=16, primary_key=True, serialize=False)),
-                ('exception_class', models.CharField(max_length=255)),
+                ('exception_class', django_leasequeue.fields.ExactCharField(max_length=255)),
                 ('first_seen_at', django_leasequeue.fields.UTCDateTimeField()),
                 ('last_seen_at', django_leasequeue.fields.UTCDateTimeField()),
             ],

@@ -67,7 +67,7 @@ class KnownError(models.Model):
     """A cause of errors that workers have seen. See monitoring/known_errors.py."""
 
     cause_id = ExactCharField(max_length=16, primary_key=True)
-    exception_class = models.CharField(max_length=255)
+    exception_class = ExactCharField(max_length=255)
     first_seen_at = UTCDateTimeField()
     last_seen_at = UTCDateTimeField()
 

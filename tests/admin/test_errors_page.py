@@ -5,7 +5,7 @@ from html import unescape
 
 import pytest
 
-from django_leasequeue.admin import base
+from django_leasequeue.admin import JobAdmin, base, job_range
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import error_groups, known_errors
 from tests.admin.actions import confirm_action, grant_permissions, log_entries
@@ -101,6 +101,13 @@ def test_permissions(client, user):
     page(client, ERRORS, 403)
 
 
+@pytest.mark.parametrize("method", ["has_see_arguments_permission", "get_queryset"])
+def test_subclass_can_hide_messages(admin_client, monkeypatch, method):
+    create_failed(DECLINED)
+    monkeypatch.setattr(JobAdmin, method, lambda self, request: Job.objects.none())
+    assert "card declined" not in page(admin_client, ERRORS)
+
+
 def test_filter_and_search_by_error(admin_client):
     failed, waiting, declined = (
         create_failed(),
@@ -125,6 +132,7 @@ def test_filter_and_search_by_error(admin_client):
 @pytest.mark.parametrize("query", ["?error=KeyError", "?q=currency"])
 def test_list_continues_after_its_limit(admin_client, monkeypatch, query):
     monkeypatch.setattr(base, "MAX_LISTED_JOBS", 2)
+    monkeypatch.setattr(job_range, "MAX_INDEX_ENTRIES_READ", 1)
     jobs = [
         create_failed(e) for e in (build_error(), DECLINED, DECLINED, build_error())
     ]
@@ -133,13 +141,33 @@ def test_list_continues_after_its_limit(admin_client, monkeypatch, query):
     assert listed_ids(admin_client, changelist.continue_search_url) == [jobs[0].pk]
 
 
+@pytest.mark.parametrize("max_entries", [4, 20])
+def test_link_finds_an_old_job_that_failed_during_a_mass_failure(
+    admin_client, monkeypatch, max_entries
+):
+    monkeypatch.setattr(base, "MAX_LISTED_JOBS", 2)
+    monkeypatch.setattr(error_groups, "MAX_EXAMINED_JOBS", 2)
+    monkeypatch.setattr(job_range, "MAX_INDEX_ENTRIES_READ", max_entries)
+    rare = create_failed(DECLINED)
+    for _ in range(6):
+        create_failed(ago=60)
+    assert follow(admin_client, get_cause(admin_client, rare)["failed_url"]) == [
+        rare.pk
+    ]
+
+
 def test_page_says_when_it_stopped(admin_client, monkeypatch):
     monkeypatch.setattr(error_groups, "MAX_EXAMINED_JOBS", 2)
     for _ in range(4):
         create_failed()
         JobFactory()
     html = page(admin_client, ERRORS)
-    for text in ("3 or more", "Only the latest failures", "Not all pending jobs"):
+    for text in (
+        "3 or more",
+        "or earlier",
+        "Only the latest failures",
+        "Not all pending jobs",
+    ):
         assert text in html
 
 

@@ -93,6 +93,8 @@ def test_period_queue_and_task():
     assert "No errors from" in jobs("errors", "--task", "other")
     with pytest.raises(CommandError, match="before --until"):
         jobs("errors", "--since", "1h", "--until", "2h")
+    with pytest.raises(CommandError, match="too far in the past"):
+        jobs("errors", "--until", "0001-01-01T12:00")
 
 
 def test_errors_of_real_runs():
@@ -143,6 +145,7 @@ def test_lower_bounds_are_marked(monkeypatch):
     text = jobs("errors", "--limit", 1)
     for part in ("or more failed", f"causes: {TASK}.", "Not all pending", "1 of 2"):
         assert part in text
+    assert " or earlier, last " in text
 
 
 def test_cause_is_known_from_stored_jobs():
