@@ -9,10 +9,10 @@ import re
 from collections.abc import Iterator
 from functools import lru_cache
 from itertools import pairwise
+from pathlib import Path
 from pkgutil import iter_modules
 from typing import NamedTuple
 
-import django_leasequeue
 from django_leasequeue.tasks.tracebacks import (
     CAUSE_SEPARATOR,
     CONTEXT_SEPARATOR,
@@ -31,7 +31,9 @@ _STANDARD_LIBRARY_RE = re.compile(
     r"^<|/lib(?:64)?/(?:python|pypy)\d[\d.]*t?/|^[A-Za-z]:.*/Lib/"
 )
 # A file in a checkout of this package. A directory above the project may have its name too.
-_SUBPACKAGES = [m.name for m in iter_modules(django_leasequeue.__path__) if m.ispkg]
+_SUBPACKAGES = [
+    m.name for m in iter_modules([str(Path(__file__).parents[1])]) if m.ispkg
+]
 _OWN_FILE_RE = re.compile(
     rf"/django_leasequeue/(?:(?:{'|'.join(_SUBPACKAGES)})/|\w+\.py$)"
 )
