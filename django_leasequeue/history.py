@@ -121,14 +121,14 @@ class Event:
     data: dict[str, Any] = field(default_factory=dict)
 
     def __str__(self) -> str:
-        return self.words
+        return str(self.words)
 
     def as_dict(self) -> dict[str, Any]:
         """Return a JSON-serializable dict, with times in ISO 8601."""
         return {
             "at": None if self.at is None else self.at.isoformat(),
             "kind": self.kind.value,
-            "words": self.words,
+            "words": str(self),
             "detail": self.detail,
             "data": serialize_datetimes(self.data),
         }

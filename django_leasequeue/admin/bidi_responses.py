@@ -9,6 +9,7 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any
 
+from asgiref.sync import iscoroutinefunction
 from django.http import HttpResponse
 from django.template.response import SimpleTemplateResponse
 from django.utils.translation import get_language_bidi
@@ -24,6 +25,8 @@ _LABEL_ATTRIBUTE_RE = re.compile(r'\s(?:title|aria-label|alt|data-label)="[^"]*"
 
 def escape_bidi_in_responses(view: Callable[..., Any]) -> Callable[..., Any]:
     """Decorate a view so that the text of its HTML responses has no bidirectional controls."""
+    if iscoroutinefunction(view):
+        return view  # Only a project's subclass can have an async view.
 
     @wraps(view)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
@@ -38,7 +41,8 @@ def escape_bidi_in_responses(view: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _escape_response(response: HttpResponse) -> None:
-    if not response.get("Content-Type", "").startswith("text/html"):
+    is_html = response.get("Content-Type", "").startswith("text/html")
+    if not is_html or response.has_header("Content-Encoding"):
         return
     html = response.content.decode(response.charset)
     if not has_bidi_controls(html):

@@ -102,7 +102,7 @@ def omit_empty_fields(
 
     for title, options in fieldsets:
         lines = [
-            tuple(filter(is_shown, line if isinstance(line, tuple) else (line,)))
+            tuple(filter(is_shown, line if isinstance(line, list | tuple) else [line]))
             for line in options["fields"]
         ]
         if any(lines):

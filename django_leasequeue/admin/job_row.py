@@ -18,6 +18,7 @@ from django_leasequeue.admin.short_arguments import load_short_arguments
 from django_leasequeue.dedup import job_has_expired
 from django_leasequeue.history import get_run_duration
 from django_leasequeue.jobs.causes import get_last_error, summarize_error
+from django_leasequeue.jobs.error_filter import read_last_errors
 from django_leasequeue.jobs.obstacles import (
     Obstacle,
     get_obstacles,
@@ -54,9 +55,9 @@ def prefetch_row_data(jobs: QuerySet[AnnotatedJob], can_view_data: bool) -> None
         if job.status == Status.FAILED or is_retrying(job, job.read_at)
     }
     rows = Job.objects.using(jobs.db).filter(pk__in=failed).order_by()
-    errors = dict(rows.values_list("pk", "errors"))
+    errors = read_last_errors(rows)
     for pk, job in failed.items():
-        error = get_last_error(errors.get(pk))
+        error = errors.get(pk) or get_last_error([])
         job.last_error = summarize_error(
             error if can_view_data else {**error, "message": ""}
         )

@@ -180,7 +180,7 @@ class QueueAdmin(ReadOnlyAdmin):
     actions = ("pause", "resume")
 
     fieldsets = (
-        fieldset(None, ("name", "state"), (*JOB_COUNT_FIELDS, WORKER_COUNT_FIELD)),
+        fieldset(None, ("name", "state", WORKER_COUNT_FIELD), JOB_COUNT_FIELDS),
         fieldset(
             _("Paused"), (*_make_datetime_displays("paused_at"), "paused_by"), "reason"
         ),

@@ -148,10 +148,11 @@ class WorkerAdmin(ReadOnlyAdmin):
 
     def get_fieldsets(self, request: HttpRequest, obj: Worker | None = None) -> Any:
         """Return the fieldsets, without the fields that are empty for this worker."""
+        fieldsets = super().get_fieldsets(request, obj)
         if obj is None:
-            return self.fieldsets
+            return fieldsets
         optional = {name: (name,) for name in ("stalled_at", "exclude", "versions")}
-        return list(display.omit_empty_fields(obj, self.fieldsets, optional))
+        return list(display.omit_empty_fields(obj, fieldsets, optional))
 
     def render_change_form(
         self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any

@@ -104,12 +104,12 @@ class Cause:
     data: dict[str, Any] = field(default_factory=dict)
 
     def __str__(self) -> str:
-        return self.sentence
+        return str(self.sentence)
 
     def as_dict(self) -> dict[str, Any]:
         """Return the cause as a JSON-serializable dict, with times in ISO 8601 format."""
         data = serialize_datetimes(self.data)
-        return {"kind": self.kind.value, "sentence": self.sentence, "data": data}
+        return {"kind": self.kind.value, "sentence": str(self), "data": data}
 
 
 class AvailableWorker(NamedTuple):

@@ -36,6 +36,7 @@ MAY_HAVE_ERROR = Q(status=Status.FAILED) | Q(status=Status.PENDING, claims__gt=0
 _RETRY_CLASS_PATH = "django_leasequeue.exceptions.Retry"
 # How each entry of the `errors` column begins. Inside a string, the quotes would be escaped.
 _ENTRY_START = '{"exception_class":'
+_END_OF_ERRORS = TextAfterLast("errors", f",{_ENTRY_START}")
 
 
 @dataclass(frozen=True)
@@ -112,9 +113,7 @@ def read_current_errors(jobs: QuerySet[Job], ids: Iterable[int]) -> Iterator[Job
         rows: Any = db.force_index(db.filter_by_ids(table, batch)).filter(
             db.prevent_index_use(MAY_HAVE_ERROR, using=jobs.db)
         )
-        for row in rows.annotate(
-            last_errors=TextAfterLast("errors", f",{_ENTRY_START}")
-        ).values_list(
+        for row in rows.annotate(last_errors=_END_OF_ERRORS).values_list(
             *("pk", "queue", "task", "status", "round", "claims", "attempts"),
             *("recoveries", "finished_at", "run_at", "last_errors"),
             named=True,
@@ -126,6 +125,14 @@ def read_current_errors(jobs: QuerySet[Job], ids: Iterable[int]) -> Iterator[Job
                 yield JobError(
                     row.pk, row.queue, row.status, row.round, row.claims, at, error
                 )
+
+
+def read_last_errors(jobs: QuerySet[Job]) -> dict[int, dict[str, Any]]:
+    """Return get_last_error() of each job by id, without fetching its earlier errors."""
+    return {
+        pk: get_last_error([_decode_last_entry(text)])
+        for pk, text in jobs.values_list("pk", _END_OF_ERRORS)
+    }
 
 
 def _decode_last_entry(text: str) -> dict[str, Any]:

@@ -386,3 +386,12 @@ def test_search_respects_filters(admin_client):
     failed = JobFactory(failed=True)
     query = {"q": "tasks.add", "status__exact": "failed"}
     assert list(admin_client.get(JOBS, query).context["cl"].result_list) == [failed]
+
+
+def test_list_reads_only_the_last_error(admin_client):
+    """Each earlier error may have a long traceback and log."""
+    errors = [{"exception_class": "KeyError", "message": text} for text in "ab"]
+    JobFactory(failed=True, errors=errors)
+    assert "KeyError: b" in page(admin_client, JOBS)
+    for sql in page_queries(admin_client, JOBS):
+        assert not re.search(r"AS .errors.", sql)

@@ -83,3 +83,9 @@ def test_sentence_is_pickled_as_a_plain_string():
     [cause] = JobFactory(leased=True).why()
     assert b"Sentence" not in pickle.dumps(cause)
     assert pickle.loads(pickle.dumps(cause)) == cause
+
+
+def test_cause_converts_to_plain_strings():
+    """Serializers such as PyYAML's safe_dump() reject subclasses of str."""
+    [cause] = JobFactory(leased=True).why()
+    assert type(str(cause)) is type(cause.as_dict()["sentence"]) is str
