@@ -101,6 +101,24 @@ def test_lists_fit_a_phone_and_a_desktop(visitor, settings):
             assert_columns_fit(visitor, dict.fromkeys(columns, 40))
 
 
+def test_links_do_not_cover_the_title(visitor, settings):
+    settings.LANGUAGE_CODE = "de"
+    job = JobFactory(failed=True, task=LONG_TASK)
+    visitor.set_viewport((1280, 900))
+    for path in ("queue/", f"job/task/?name={LONG_TASK}", f"job/{job.pk}/change/"):
+        visitor.open(f"/admin/leasequeue/{path}")
+        assert visitor.run(
+            "const range = document.createRange();"
+            "const links = document.querySelector('.object-tools').getBoundingClientRect();"
+            "return [...document.querySelectorAll('#content :is(h1, h2)')].every(one => {"
+            "  range.selectNodeContents(one);"
+            "  const text = range.getBoundingClientRect();"
+            "  return text.right + 8 <= links.left"
+            "    || text.bottom <= links.top || text.top >= links.bottom;"
+            "});"
+        ), path
+
+
 @pytest.mark.slow
 def test_no_page_is_wider_than_a_phone(visitor, admin_client):
     """Wide tables and long lines must scroll inside their own containers."""
