@@ -426,7 +426,7 @@ def _build_failing_task_row(
             "pk": str(last.job),
             "url": urls.change_url(Job, last.job),
             "ago": _("%(span)s ago") % {"span": format_duration(last.ago)},
-            "error": last.exception_class,
+            "error": last.exception_class.rpartition(".")[2],
         },
     }
 

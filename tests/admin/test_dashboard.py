@@ -245,7 +245,7 @@ def test_failure_table(admin_client):
     JobFactory(task="old", failed=True, finished_at=DatabaseNow(-4000))
     html = page(admin_client, DASHBOARD)
     assert section_rows(html, "failures") == [
-        f"tests.tasks.add mail 3 {last.pk} builtins.ValueError 0 seconds ago",
+        f"tests.tasks.add mail 3 {last.pk} ValueError 0 seconds ago",
         f"tests.tasks.add post 1 {other.pk} 3 minutes ago",
     ]
     assert "as asked" not in html

@@ -395,3 +395,9 @@ def test_list_reads_only_the_last_error(admin_client):
     assert "KeyError: b" in page(admin_client, JOBS)
     for sql in page_queries(admin_client, JOBS):
         assert not re.search(r"AS .errors.", sql)
+
+
+def test_row_of_links_marks_the_current_page(admin_client):
+    html = page(admin_client, JOBS)
+    current = re.findall(r'leasequeue-tool"><a href="([^"]*)" aria-current', html)
+    assert current == [JOBS]
