@@ -168,7 +168,7 @@ def _build_literal_condition(
 # For MIN(), PostgreSQL would read all larger values if its statistics expected only a few.
 _DISTINCT_RECURSIVE_SQL = """
 WITH RECURSIVE found(value, number) AS (
-    SELECT (SELECT {column} FROM {table} {where} ORDER BY 1 LIMIT 1), 1
+    SELECT (SELECT {column} FROM {table} WHERE {column} >= %s ORDER BY 1 LIMIT 1), 1
     UNION ALL
     SELECT (SELECT {column} FROM {table} WHERE {column} > f.value ORDER BY 1 LIMIT 1),
            f.number + 1
@@ -178,18 +178,18 @@ SELECT value FROM found WHERE value IS NOT NULL
 """
 # MySQL and MariaDB use a loose index scan for a GROUP BY on the first column of an
 # index. They would scan all rows for the correlated subquery of the recursive query.
-_DISTINCT_GROUP_BY_SQL = (
-    "SELECT {column} FROM {table} {where} GROUP BY {column} ORDER BY {column} LIMIT %s"
-)
+_DISTINCT_GROUP_BY_SQL = """
+SELECT {column} FROM {table} WHERE {column} >= %s
+GROUP BY {column} ORDER BY {column} LIMIT %s
+"""
 
 
 def get_distinct_values(
-    table: str, column: str, limit: int, using: str, start: str | None = None
+    table: str, column: str, limit: int, using: str, start: str = ""
 ) -> list[str]:
-    """Return up to `limit` distinct values of a column in ascending order, from `start` on.
+    """Return up to `limit` distinct values of a text column in ascending order, from `start` on.
 
-    This is fast for any number of rows if the column leads an index. If the column can be
-    NULL, `start` is required.
+    This is fast for any number of rows if the column leads an index.
     """
     connection = connections[using]
     statement = (
@@ -198,11 +198,9 @@ def get_distinct_values(
         else _DISTINCT_RECURSIVE_SQL
     )
     quote = connection.ops.quote_name
-    where = "" if start is None else f"WHERE {quote(column)} >= %s"
     with connection.cursor() as cursor:
         cursor.execute(
-            statement.format(table=quote(table), column=quote(column), where=where),
-            [limit] if start is None else [start, limit],
+            statement.format(table=quote(table), column=quote(column)), [start, limit]
         )
         return [value for (value,) in cursor.fetchall()]
 
