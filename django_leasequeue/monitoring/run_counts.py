@@ -113,7 +113,8 @@ def read_total_run_stats(using: str) -> StatsByQueueAndTask:
 def read_task_stats(using: str) -> tuple[dict[str, RunStats], dict[str, RunStats]]:
     """Return the run statistics by task for the last hour and the last day. Runs one query.
 
-    The hour may include up to ten extra minutes, and the day up to one extra hour.
+    The hour is six steps of ten minutes and the day 24 steps of an hour, as in
+    task_history.py. The last step is still in progress.
     """
     stored = {
         kind: defaultdict[str, list[Any]](list) for kind in _WINDOW_AND_PERIOD_SECONDS
@@ -124,9 +125,9 @@ def read_task_stats(using: str) -> tuple[dict[str, RunStats], dict[str, RunStats
         .values_list("kind", "start", DATABASE_NOW, "counts")
     )
     for row_kind, start, now, counts in rows:
-        age = (now - start).total_seconds()
         for kind, (window, period) in _WINDOW_AND_PERIOD_SECONDS.items():
-            if row_kind in (kind, _REPORT) and age < window + period:
+            step_age = now.timestamp() - start.timestamp() // period * period
+            if row_kind in (kind, _REPORT) and step_age < window:
                 for _, task, stored_stats in counts:
                     stored[kind][task].append(stored_stats)
     return dict(sum_stored_stats(stored["hour"])), dict(sum_stored_stats(stored["day"]))

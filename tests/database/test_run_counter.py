@@ -161,6 +161,14 @@ def test_old_runs_leave_time_windows_but_stay_in_totals():
     assert RunCount.objects.exclude(kind__startswith="past").count() == 4
 
 
+def test_last_day_has_the_same_start_as_on_the_task_pages():
+    send_report()
+    RunCount.objects.update(start=db.DatabaseNow(-24 * 3600 - 1))
+    for _ in range(2):
+        assert run_counts.read_task_stats("default") == ({}, {})
+        run_counts.merge_worker_reports("default")
+
+
 def test_number_of_metric_labels_is_limited(monkeypatch):
     monkeypatch.setattr(run_counts, "MAX_QUEUE_TASK_PAIRS", 1)
     for task in "abca":
