@@ -2,17 +2,16 @@
 
 from django.contrib import admin
 
-from django_leasequeue.admin.dashboard import DashboardIndexLinkAdmin
+from django_leasequeue.admin.index_links import MODELS_BY_URL_NAME, IndexLinkAdmin
 from django_leasequeue.admin.jobs import JobAdmin
 from django_leasequeue.admin.queues import QueueAdmin
 from django_leasequeue.admin.schedules import ScheduleAdmin
 from django_leasequeue.admin.workers import WorkerAdmin
 from django_leasequeue.models import Job, Queue, Schedule, Worker
-from django_leasequeue.models.queue import Dashboard
 
 __all__ = ["JobAdmin", "QueueAdmin", "ScheduleAdmin", "WorkerAdmin"]
 
-admin.site.register(Dashboard, DashboardIndexLinkAdmin)
+admin.site.register(MODELS_BY_URL_NAME.values(), IndexLinkAdmin)
 admin.site.register(Job, JobAdmin)
 admin.site.register(Queue, QueueAdmin)
 admin.site.register(Schedule, ScheduleAdmin)

@@ -77,9 +77,6 @@ class DashboardAdmin(ReadOnlyAdmin):
         page = self.admin_site.admin_view(self.dashboard)
         return [
             path("dashboard/", page, name=DASHBOARD_URL_NAME),
-            # Register the view under a second name, which Django's admin index uses to
-            # build the link to the dashboard.
-            path("dashboard/", page, name=f"{DASHBOARD_URL_NAME}_changelist"),
             *super().get_urls(),
         ]
 
@@ -154,19 +151,6 @@ class DashboardAdmin(ReadOnlyAdmin):
         else:
             text = _("“%(name)s” was already in that state; nothing was changed.")
             self.message_user(request, text % {"name": name}, messages.WARNING)
-
-
-class DashboardIndexLinkAdmin(ReadOnlyAdmin):
-    """A placeholder admin that lists the dashboard in the admin index and sidebar."""
-
-    def get_urls(self) -> list[URLPattern]:
-        return []
-
-    def has_view_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Return whether this admin site has the dashboard and the user may view it."""
-        site = self.admin_site
-        jobs = site.get_model_admin(Job) if site.is_registered(Job) else None
-        return isinstance(jobs, DashboardAdmin) and jobs.has_view_permission(request)
 
 
 # --- Template context for the dashboard's tables

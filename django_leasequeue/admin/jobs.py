@@ -26,6 +26,7 @@ from django_leasequeue.admin.dispatch_page import DispatchPageAdmin
 from django_leasequeue.admin.display import collapsed_fieldset, fieldset
 from django_leasequeue.admin.errors_page import ErrorsPageAdmin
 from django_leasequeue.admin.group_page import GroupPageAdmin
+from django_leasequeue.admin.index_links import IndexUrlNamesAdmin
 from django_leasequeue.admin.job_filters import (
     ErrorClassFilter,
     ErrorMessageFilter,
@@ -103,6 +104,7 @@ TIMEOUT_FIELD = display.make_row_display(Job, "timeout", format_timeout)
 
 
 class JobAdmin(
+    IndexUrlNamesAdmin,
     DashboardAdmin,
     ErrorsPageAdmin,
     TaskPagesAdmin,

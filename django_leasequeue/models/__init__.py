@@ -8,6 +8,7 @@ if apps.apps_ready and not apps.is_installed("django_leasequeue"):
         'Add "django_leasequeue" to INSTALLED_APPS, and run "manage.py migrate".'
     )
 
+from django_leasequeue.models import index_links  # noqa: F401
 from django_leasequeue.models.job import Dependency, GroupWait, Job, Slots, Step
 from django_leasequeue.models.line import WaitingJob, WaitingLine
 from django_leasequeue.models.queue import Queue

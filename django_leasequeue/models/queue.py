@@ -94,12 +94,3 @@ class Queue(models.Model):
     def is_paused(self) -> bool:
         """Whether the queue is paused, so that none of its jobs start."""
         return self.paused_at is not None
-
-
-class Dashboard(Queue):
-    """A proxy model that adds the dashboard to the admin index, which only lists models."""
-
-    class Meta:  # pyright: ignore[reportIncompatibleVariableOverride]
-        proxy = True
-        verbose_name = verbose_name_plural = _("Dashboard")
-        default_permissions = ()

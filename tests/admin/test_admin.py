@@ -291,4 +291,4 @@ def test_no_form_loads_related_table(admin_client):
         create_schedule(name=f"s{number}")
     assert [len(page_queries(admin_client, url)) for url in pages] == before
     html = page(admin_client, pages[1])
-    assert html.count("/leasequeue/job/") < 15
+    assert 0 < len(re.findall(r"/leasequeue/job/\d+/", html)) < 15

@@ -392,6 +392,16 @@ def test_admin_pages_link_to_dashboard(admin_client):
         assert f'href="{DASHBOARD}">Dashboard</a>' in page(admin_client, url)
 
 
+def test_admin_index_links_to_pages_without_a_model(client, user):
+    pages = {"errors": "Errors", "groups": "Job groups", "tasks": "Tasks"}
+    links = [f'href="{JOBS}{name}/">{label}</a>' for name, label in pages.items()]
+    user("view_queue")
+    assert not any(link in page(client, "/admin/") for link in links)
+    user("view_job")
+    html = page(client, "/admin/")
+    assert all(link in html for link in links)
+
+
 @pytest.mark.urls("tests.admin.test_dashboard")
 def test_dashboard_on_custom_site(admin_client):
     """On a site that registers only Job, the dashboard doesn't link to other models."""

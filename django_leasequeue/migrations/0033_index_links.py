@@ -1,0 +1,53 @@
+from django.db import migrations
+
+
+class Migration(migrations.Migration):
+
+    dependencies = [
+        ('leasequeue', '0032_known_error'),
+    ]
+
+    operations = [
+        migrations.CreateModel(
+            name='ErrorList',
+            fields=[
+            ],
+            options={
+                'verbose_name': 'errors',
+                'verbose_name_plural': 'errors',
+                'proxy': True,
+                'default_permissions': (),
+                'indexes': [],
+                'constraints': [],
+            },
+            bases=('leasequeue.queue',),
+        ),
+        migrations.CreateModel(
+            name='GroupList',
+            fields=[
+            ],
+            options={
+                'verbose_name': 'job groups',
+                'verbose_name_plural': 'job groups',
+                'proxy': True,
+                'default_permissions': (),
+                'indexes': [],
+                'constraints': [],
+            },
+            bases=('leasequeue.queue',),
+        ),
+        migrations.CreateModel(
+            name='TaskList',
+            fields=[
+            ],
+            options={
+                'verbose_name': 'tasks',
+                'verbose_name_plural': 'tasks',
+                'proxy': True,
+                'default_permissions': (),
+                'indexes': [],
+                'constraints': [],
+            },
+            bases=('leasequeue.queue',),
+        ),
+    ]
