@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from enum import Enum, Flag
+from enum import Enum
 from types import NoneType
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -22,7 +22,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_leasequeue import parsing, typed_json
 from django_leasequeue.tasks.annotations import Choice
-from django_leasequeue.tasks.manual import ManualTask
+from django_leasequeue.tasks.manual import ManualTask, list_values
 
 # The value of an empty field. None and "" can't stand for that, since they are arguments.
 OMITTED: Any = inspect.Parameter.empty
@@ -151,8 +151,8 @@ def build_argument_field(
     if values := _get_all_values(task, choices):
         return _build_select_field(values), []
     classes = {choice.cls for choice in choices}
-    notations = _NOTATIONS | {
-        cls: _SCALAR_NOTATIONS[cls] for cls in task.scalar_classes
+    notations = {
+        cls: (_NOTATIONS | _SCALAR_NOTATIONS)[cls] for cls in task.known_classes
     }
     # With `int | str`, only JSON can tell 7 from "7".
     others = classes - {NoneType}
@@ -167,26 +167,13 @@ def build_argument_field(
 
 def _get_all_values(task: ManualTask, choices: list[Choice]) -> dict[str, Any]:
     """Return the values that an annotation allows, by label, or {} if they can't be listed."""
-    values: list[Any] = []
-    for choice in choices:
-        if choice.literal:
-            values += choice.literal
-        elif choice.cls is NoneType:
-            values.append(None)
-        elif choice.cls is bool:
-            values += (True, False)
-        # The members of a Flag can be combined.
-        elif issubclass(choice.cls, Enum) and not issubclass(choice.cls, Flag):
-            values += choice.cls
-        else:
-            return {}
-    by_label = {_format_value(value): value for value in values}
-    if task.options.sender is None:
-        return by_label
-    # Other frameworks pass only the value of a member.
+    lists = [*map(list_values, choices)]
+    if not all(lists):
+        return {}
     return {
-        label: value.value if isinstance(value, Enum) else value
-        for label, value in by_label.items()
+        _format_value(value): task.to_argument(value)
+        for values in lists
+        for value in values
     }
 
 

@@ -6,6 +6,7 @@ from typing import Any
 from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.exceptions import UnknownTask
 from django_leasequeue.jobs.causes import CauseKind
+from django_leasequeue.management.argument_types import iter_type_errors
 from django_leasequeue.management.arguments import (
     parse_datetime_argument,
     validate_nonempty_argument,
@@ -54,12 +55,15 @@ def add_arguments(parser: ArgumentParser) -> None:
         "--args",
         dest="task_args",
         metavar="JSON",
-        help="Positional arguments, such as '[7]'.",
+        help="Positional arguments, such as '[7]'. They must fit the task's annotations. "
+        'Write other types as Decimal("1.10"), UUID("…"), date("2049-01-31"), '
+        'time("08:30"), datetime("2049-01-31T08:30+01:00") or timedelta("PT15M"), and an '
+        'enum member with its class and value, as Color("red").',
     )
     add(
         "--kwargs",
         metavar="JSON",
-        help="Keyword arguments, such as '{\"full\": true}'.",
+        help="Keyword arguments, such as '{\"full\": true}', written like --args.",
     )
     add(
         "--queue",
@@ -113,6 +117,8 @@ def run(context: CommandContext) -> str | None:
         task = get_manual_task(arguments["task"])
         args = _parse_arguments(task, "--args", arguments["task_args"], list)
         kwargs = _parse_arguments(task, "--kwargs", arguments["kwargs"], dict)
+        if errors := [*iter_type_errors(task, args, kwargs)]:
+            raise DispatchRefused("\n".join(errors))
         with dispatched_by(f"manage.py jobs dispatch: {by}".removesuffix(": ")):
             job, outcome = task.dispatch(
                 Job.objects.using(context.database), args, kwargs, options

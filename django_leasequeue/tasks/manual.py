@@ -6,7 +6,9 @@ import inspect
 from collections.abc import Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass
+from enum import Enum, Flag
 from functools import cached_property, partial
+from types import NoneType
 from typing import TYPE_CHECKING, Any
 
 from django.db import Error as DatabaseError
@@ -16,7 +18,7 @@ from django_leasequeue.conf import conf
 from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.exceptions import LeaseQueueError
 from django_leasequeue.tasks import registry
-from django_leasequeue.tasks.annotations import TaskAnnotations
+from django_leasequeue.tasks.annotations import Choice, TaskAnnotations
 from django_leasequeue.tasks.arguments import dump_typed_arguments
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.tasks.tracebacks import safe_str
@@ -69,10 +71,16 @@ class ManualTask:
         return " ".join(docstring.partition("\n\n")[0].split())
 
     @property
-    def scalar_classes(self) -> tuple[type, ...]:
-        """The classes besides JSON's own, such as UUID, that an argument may have."""
+    def known_classes(self) -> tuple[type, ...]:
+        """The classes for which the form has a field, and which the command enforces."""
         sender = self.options.sender
-        return typed_json.SCALAR_CLASSES if sender is None else sender.scalar_classes
+        scalars = typed_json.SCALAR_CLASSES if sender is None else sender.scalar_classes
+        return str, int, float, list, dict, *scalars
+
+    def to_argument(self, value: Any) -> Any:
+        """Return the argument to pass for one of the values of list_values()."""
+        # Other frameworks pass only the value of a member.
+        return value.value if self.options.sender and isinstance(value, Enum) else value
 
     def check_values(self, args: list[Any], kwargs: dict[str, Any]) -> None:
         """Raise TypeError or ValueError if a job can't store these values.
@@ -148,6 +156,20 @@ class ManualTask:
         rebuilt = self.annotations.rebuild_arguments(args, kwargs)
         message = redaction.get_message_redactor(args, kwargs, rebuilt)(message)
         return redaction.get_message_redactor([], defaults)(message)
+
+
+def list_values(choice: Choice) -> list[Any]:
+    """Return the values of an annotation's alternative, or [] if they can't be listed."""
+    if choice.literal:
+        return [*choice.literal]
+    if choice.cls is NoneType:
+        return [None]
+    if choice.cls is bool:
+        return [True, False]
+    # The members of a Flag can be combined.
+    if issubclass(choice.cls, Enum) and not issubclass(choice.cls, Flag):
+        return [*choice.cls]
+    return []
 
 
 def get_manual_task(name: str) -> ManualTask:

@@ -1,5 +1,7 @@
 """Tests for starting a Celery task by hand."""
 
+from datetime import timedelta
+from enum import Enum
 from io import StringIO
 from uuid import UUID, uuid4
 
@@ -39,6 +41,20 @@ def test_form_has_the_signature_of_the_celery_task(admin_client, celery_task):
     assert (job.priority, job.dispatched_by) == (50, "admin: admin")
     run_all()
     assert lookup.AsyncResult(job.group.removeprefix("celery:")).get() == [7, 1]
+
+
+def test_command_asks_only_for_types_that_celery_can_send(celery_task):
+    colours = Enum("Colour", {"RED": "red"})
+
+    @celery_task(name="paint", bind=True)
+    def paint(self, colour: colours, wait: timedelta):
+        pass
+
+    registration.register("paint")
+    with pytest.raises(CommandError, match=r"""^Argument 'colour' must be "red"\.$"""):
+        dispatch("paint", "--args", '["pink", 60]')
+    dispatch("paint", "--args", '["red", 60]')
+    assert Job.objects.count() == 1
 
 
 def test_task_without_a_docstring_has_no_summary(admin_client, celery_task):

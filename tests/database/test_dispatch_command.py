@@ -1,14 +1,19 @@
 """Tests for `manage.py jobs dispatch`."""
 
+import enum
 import getpass
+import re
 from datetime import UTC, date, datetime
+from decimal import Decimal
+from typing import Literal
 from unittest import mock
 
 import pytest
 
-from django_leasequeue import task
+from django_leasequeue import task, typed_json
 from django_leasequeue.models import Job, Queue
 from django_leasequeue.tasks import registry
+from django_leasequeue.testing import run_jobs
 from tests.database.test_jobs_command import jobs  # noqa: F401
 from tests.support import tasks_framework
 from tests.support.factories import make_worker
@@ -120,6 +125,93 @@ def test_errors_quote_no_redacted_value(dispatch):
         invalid = dispatch(connect_task.name, "--args", f'[1, "{SECRET}"')
     assert "(account, token='[hidden]', region='north')" in missing.err
     assert invalid.code == 2 and SECRET not in invalid.err
+
+
+# --- Annotations
+
+
+class Reason(enum.StrEnum):
+    LATE = "late"
+    BROKEN = "broken"
+
+
+class Size(enum.Enum):
+    A4 = (210, 297)
+
+
+def annotated_task(annotation, calls):
+    def receive(value):
+        calls.append(value)
+
+    receive.__annotations__["value"] = annotation
+    return temporary_task(receive, name="receive")
+
+
+def test_each_argument_of_another_type_is_reported_without_its_value(dispatch):
+    def refund(
+        order_id: int,
+        amount: Decimal,
+        reason: Reason,
+        token: int,
+        limit: int = None,  # noqa: RUF013
+        *rest: str,
+        notify: bool = True,
+        mode: Literal["card", "credit"] = "card",
+    ):
+        pass
+
+    args = ["abc", 12.5, "late", SECRET, None, "x"]
+    with temporary_task(refund, name="refund", redact=["token"]) as refund_task:
+        output = dispatch(
+            *("refund", "--args", typed_json.dumps(args)),
+            *("--kwargs", '{"notify": "false", "mode": "cash"}'),
+        )
+        assert output.code == 2 and not Job.objects.exists()
+        assert refund_task.dispatch(*args).added
+    assert SECRET not in output.err
+    assert re.findall("Argument (.*)", output.err) == [
+        "'order_id' must be a whole number such as 7.",
+        """'amount' must be a decimal such as Decimal("1.10").""",
+        """'reason' must be Reason("late") or Reason("broken").""",
+        "'token' must be a whole number such as 7.",
+        "'notify' must be true or false.",
+        """'mode' must be "card" or "credit".""",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "wrong", "right", "expected"),
+    [
+        (int, "true", "1", 1),
+        (bool, "0", "false", False),
+        (float, '"1"', "1", 1),
+        (str, "null", '"7"', "7"),
+        ("int | str | None", "1.0", "null", None),
+        (Literal[1] | str, "true", "1", 1),
+        (date, 'datetime("2049-07-01")', 'date("2049-07-01")', date(2049, 7, 1)),
+        (Reason, 'Reason("nope")', 'Reason("late")', Reason.LATE),
+        (Size, "[210, 297]", 'Size("A4")', Size.A4),
+        (int | tuple[int], "Other(1)", "tuple([1])", (1,)),
+    ],
+)
+def test_only_the_annotated_type_is_accepted(
+    dispatch, annotation, wrong, right, expected
+):
+    calls = []
+    with annotated_task(annotation, calls):
+        assert dispatch("receive", "--args", f"[{wrong}]").code == 2
+        dispatch("receive", "--args", f"[{right}]")
+        run_jobs()
+    assert repr(calls) == repr([expected])
+
+
+@pytest.mark.parametrize("cls", [int, float, list, dict, *typed_json.SCALAR_CLASSES])
+def test_example_in_the_error_is_accepted(dispatch, cls):
+    with annotated_task(cls, []):
+        error = dispatch("receive", "--args", '["x"]').err
+        [example] = re.findall(r"such as (.*)\.", error)
+        dispatch("receive", "--args", f"[{example}]")
+    assert type(Job.objects.get().args[0]) is cls
 
 
 # --- Tasks of django.tasks
