@@ -66,13 +66,9 @@ class DispatchForm(forms.Form):
         widget=forms.DateTimeInput({"type": "datetime-local"}),
     )
 
-    def __init__(
-        self, task: ManualTask, data: Mapping[str, Any] | None, *, can_view_data: bool
-    ) -> None:
-        """Set up the form. If `can_view_data` is false, it doesn't show the defaults."""
+    def __init__(self, task: ManualTask, data: Mapping[str, Any] | None) -> None:
         super().__init__(data)
         self._task, self._redaction = task, task.options.redaction
-        self._can_view_data = can_view_data
         # The arguments of the job, once the form is valid.
         self.args: list[Any] = []
         self.kwargs: dict[str, Any] = {}
@@ -128,7 +124,7 @@ class DispatchForm(forms.Form):
         if default is OMITTED:
             return
         text = argument_fields.format_default(notation, default)
-        if text is None or not self._can_view_data:
+        if text is None:
             yield _("Leave it empty for the default.")
         elif self._redaction is not None and self._redaction.hides(name, default):
             yield _describe_default(REDACTED_PLACEHOLDER)

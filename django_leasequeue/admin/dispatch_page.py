@@ -92,11 +92,7 @@ class DispatchPageAdmin(ReadOnlyAdmin):
             self.message_user(request, text % {"name": name}, messages.ERROR)
             return HttpResponseRedirect(self._get_dispatch_url())
         task = ManualTask(options)
-        form = DispatchForm(
-            task,
-            request.POST if request.method == "POST" else None,
-            can_view_data=self.has_see_arguments_permission(request),
-        )
+        form = DispatchForm(task, request.POST if request.method == "POST" else None)
         if form.is_valid():
             try:
                 return self._dispatch_once(request, task, form)

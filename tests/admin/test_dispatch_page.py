@@ -402,10 +402,11 @@ def test_error_report_has_no_entered_values(admin_user):
     assert "broken" in html and "arg-token" in html and SECRET not in html
 
 
-def test_defaults_need_the_permission_to_see_arguments(client, user):
+def test_defaults_are_shown_without_the_permission_to_see_arguments(client, user):
     grant_permissions(user, "dispatch_job")
-    with temporary_task(connect) as task:
-        assert "north" not in page(client, f"{DISPATCH}?task={task.name}")
+    with temporary_task(connect, redact=["token"]) as task:
+        html = unescape(page(client, f"{DISPATCH}?task={task.name}"))
+    assert 'Default: "north"' in html and SECRET not in html
 
 
 # --- With other settings
