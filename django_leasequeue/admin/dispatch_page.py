@@ -38,6 +38,7 @@ from django_leasequeue.tasks.manual import (
 # How long a form that has started a task is refused if it is submitted again.
 SUBMISSION_RETENTION = timedelta(days=7)
 _MAX_SUBMISSIONS_PER_DELETE = 100
+_RETRY_SECONDS = 5.0
 _TITLE = _("Start a task")
 _OUTCOME_MESSAGES = {
     DispatchOutcome.ADDED: _("Job %(job)s was dispatched."),
@@ -94,8 +95,13 @@ class DispatchPageAdmin(ReadOnlyAdmin):
         task = ManualTask(options)
         form = DispatchForm(task, request.POST if request.method == "POST" else None)
         if form.is_valid():
+            using = router.db_for_write(Job)
             try:
-                return self._dispatch_once(request, task, form)
+                # On InnoDB, requests that wait for the same token deadlock with each
+                # other if the first one is rolled back.
+                return db.retry_transient(
+                    using, _RETRY_SECONDS, self._dispatch_once, request, task, form
+                )
             except DispatchRefused as error:
                 form.add_error(None, str(error))
         if form.is_bound:
