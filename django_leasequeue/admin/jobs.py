@@ -236,7 +236,7 @@ class JobAdmin(
         ),
     )
 
-    class Media:
+    class Media:  # pyright: ignore[reportIncompatibleVariableOverride]
         css = {"all": ["leasequeue/lists.css", "leasequeue/job_list.css"]}
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:

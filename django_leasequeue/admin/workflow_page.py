@@ -51,7 +51,7 @@ JOBS_PER_PAGE = 100
 class WorkflowPageAdmin(JobResumeAdmin):
     """Adds the workflow view, and the field `workflow` of a job's page, to JobAdmin."""
 
-    class Media:
+    class Media:  # pyright: ignore[reportIncompatibleVariableOverride]
         css = {"all": ["leasequeue/workflows.css"]}
 
     def get_urls(self) -> list[URLPattern]:

@@ -143,7 +143,7 @@ def read_reply(
         job_id=job_id,
         requested_at__gt=db.DatabaseNow(-RETENTION_SECONDS),
     )
-    request = requests.annotate(read_at=DATABASE_NOW).first()
+    request: Any = requests.annotate(read_at=DATABASE_NOW).first()
     if request is None:
         raise StackUnavailable(StackProblem.REQUEST_EXPIRED, job_id)
     match request.reply:

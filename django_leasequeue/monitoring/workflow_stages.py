@@ -239,8 +239,9 @@ def _fold_row(
         get_task,
         lambda node: None,
     ]
+    similar = defaultdict[Hashable, list[Node]](list)
     for get_key in keys:
-        similar = defaultdict(list)
+        similar.clear()
         for node in nodes:
             similar[(node,) if node in unfolded else (None, get_key(node))].append(node)
         if len(similar) <= MAX_BOXES_PER_ROW:
