@@ -376,7 +376,8 @@ class QueueAdmin(ReadOnlyAdmin):
         }
         if not self._can_view_jobs(request):
             optional |= {field.__name__: () for field in JOB_COUNT_FIELDS}
-        return list(display.omit_empty_fields(obj, self.fieldsets or (), optional))
+        fieldsets = super().get_fieldsets(request, obj)
+        return list(display.omit_empty_fields(obj, fieldsets, optional))
 
     def get_readonly_fields(
         self, request: HttpRequest, obj: Queue | None = None
