@@ -481,12 +481,24 @@ def _iter_claim_events(job: Job, now: datetime) -> Iterator[Event]:
         )
     unrecorded_count = job.claims - len(claims_by_time)
     if unrecorded_count > 0:
-        message_template = ngettext(
-            "In between it was claimed %(count)d more time. The time was not recorded.",
-            "In between it was claimed %(count)d more times. The times were not recorded.",
-            unrecorded_count,
-        )
-        data: dict[str, Any] = {"count": unrecorded_count}
+        # Releasing a job that has never started clears `started_at`. So no claim before
+        # `started_at` called the task. For later claims, nothing shows whether they did.
+        is_unstarted = job.started_at in (None, job.last_attempted_at)
+        if is_unstarted:
+            message_template = ngettext(
+                "Claimed %(count)d time and released without starting its task.",
+                "Claimed %(count)d times and released without starting its task.",
+                unrecorded_count,
+            )
+        else:
+            message_template = ngettext(
+                "Claimed %(count)d more time; no details were recorded. A claim is not "
+                "always a run: a busy worker releases jobs that it has not started.",
+                "Claimed %(count)d more times; no details were recorded. A claim is not "
+                "always a run: a busy worker releases jobs that it has not started.",
+                unrecorded_count,
+            )
+        data: dict[str, Any] = {"count": unrecorded_count, "unstarted": is_unstarted}
         workers = sorted(set(job.worker_ids.split("\n")) - {""})
         data["workers"] = workers
         yield Event(

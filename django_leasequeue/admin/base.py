@@ -280,6 +280,7 @@ if TYPE_CHECKING:
         recent_steps_cache: list[StepWithResultPrefix]
         last_error: str
         site_name: str
+        admin_urls: AdminUrlBuilder
         short_arguments: str
         live_worker_id: int | None
         relations: list[tuple[str, Any]]

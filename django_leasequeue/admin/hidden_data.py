@@ -7,12 +7,6 @@ from typing import Any
 
 from django_leasequeue.admin.base import AnnotatedJob
 from django_leasequeue.jobs import events
-from django_leasequeue.jobs.causes import (
-    Cause,
-    CauseKind,
-    summarize_error,
-    truncate_to_first_line,
-)
 from django_leasequeue.models import Job, Schedule
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.redaction import (
@@ -123,28 +117,6 @@ def redact_step_result_preview(
     if job.redaction is None:
         return prefix
     return job.redaction.redact_result_json(prefix, is_complete)
-
-
-def redact_job_explanation(job: AnnotatedJob, cause: Cause) -> str:
-    """Return the message that explains a job's state, hiding what the user may not see.
-
-    The message is taken from `cause`. It may quote an error message or a cancellation
-    reason, which are hidden from users who may not view job data.
-    """
-    if job.user_can_view_data:
-        return cause.sentence
-    if cause.kind is CauseKind.CANCELLED and cause.data.get("reason"):
-        # The message is a fixed phrase followed by the cancellation reason. Replace
-        # only the last match, in case the reason's words also occur in the fixed
-        # phrase.
-        before, _, after = cause.sentence.rpartition(
-            truncate_to_first_line(cause.data["reason"])
-        )
-        return f"{before}{REDACTED_PLACEHOLDER}{after}"
-    if not cause.data.get("message"):
-        return cause.sentence
-    hidden = {**cause.data, "message": REDACTED_PLACEHOLDER}
-    return cause.sentence.replace(summarize_error(cause.data), summarize_error(hidden))
 
 
 def _set_attributes(row: Job | Schedule, values: dict[str, Any]) -> None:

@@ -218,7 +218,8 @@ class JobChangeList(OnlyListedFieldsChangeList):
         if self.matching_ids is None:
             self.is_truncated = self.paginator.is_truncated
         can_view_data = self.model_admin.has_see_arguments_permission(request)
-        job_row.prefetch_row_data(self.result_list, can_view_data)
+        urls = base.AdminUrlBuilder(self.model_admin.admin_site, request)
+        job_row.prefetch_row_data(self.result_list, can_view_data, urls)
 
     # --- Choosing the range of ids to search
 

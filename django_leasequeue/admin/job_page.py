@@ -26,7 +26,6 @@ from django_leasequeue.admin.display import (
     format_json,
     render_json,
 )
-from django_leasequeue.admin.hidden_data import redact_job_explanation
 from django_leasequeue.admin.job_log import render_log
 from django_leasequeue.admin.sentence_links import (
     get_group_url,
@@ -40,9 +39,11 @@ from django_leasequeue.dedup import (
     job_has_expired,
 )
 from django_leasequeue.history import MAX_STEP_RESULT_CHARS
+from django_leasequeue.jobs.causes import JobDiagnostics
 from django_leasequeue.jobs.sentences import Sentence
 from django_leasequeue.jobs.stored_logs import LOG_KEYS
-from django_leasequeue.models import GroupWait, Job, Step
+from django_leasequeue.jobs.why import explain_job
+from django_leasequeue.models import GroupWait, Job, Schedule, Step
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.time_formats import format_local_time
 from django_leasequeue.workflows import dependencies
@@ -76,7 +77,7 @@ _EVENT_TIME_RE = re.compile(r'(?<=["_]at":")[-\d]+T[-+:.\d]+(?=")')
 def render_filtered_job_list_link(job: Job, column: str, site: str) -> str:
     """Render the job's task or queue as a link to all jobs with the same value."""
     value = getattr(job, column)
-    return _render_changelist_link(site, "job", value, **{column: value})
+    return _render_changelist_link(site, value, **{column: value})
 
 
 def render_task_links(job: Job, site: str) -> str:
@@ -89,23 +90,22 @@ def render_task_links(job: Job, site: str) -> str:
     )
 
 
-def render_worker_link(job: Job, site: str) -> str:
-    """Render the job's worker name, as a link if the worker still has an admin page."""
+def render_worker_link(job: AnnotatedJob) -> str:
+    """Render the job's worker name, as a link if the user can open the worker's page."""
     if not job.worker:
         return EMPTY_VALUE_DISPLAY
-    return render_worker_name(job.worker, site, job._state.db)
+    return render_worker_name(job.worker, job)
 
 
-def render_why_not_running(job: AnnotatedJob, site: str) -> str:
+def render_why_not_running(job: AnnotatedJob) -> str:
     """Render an explanation of why the job is not running, with the main reason first."""
-    reasons = Job.objects.using(job._state.db).why(job.pk)
+    # Explain this instance. The row may have changed since, and isn't redacted.
+    rows = Job.objects.using(job._state.db)
+    reasons = explain_job(JobDiagnostics(job, job.read_at, rows))
     lines = format_html_join(
         "",
         "<li>{}</li>",
-        (
-            (render_sentence(redact_job_explanation(job, cause), site, job._state.db),)
-            for cause in reasons
-        ),
+        ((render_sentence(cause.sentence, job),) for cause in reasons),
     )
     return format_html('<ul class="leasequeue-why">{}</ul>', lines)
 
@@ -141,13 +141,11 @@ def _iter_dispatched_by_links(job: Job, site: str) -> Iterator[tuple[str, Any]]:
         yield _("dispatched by"), job.dispatched_by
 
 
-def _iter_schedule_links(job: Job, site: str) -> Iterator[tuple[str, Any]]:
+def _iter_schedule_links(job: AnnotatedJob, site: str) -> Iterator[tuple[str, Any]]:
     if job.schedule is None:
         return
-    yield (
-        _("schedule"),
-        _render_changelist_link(site, "schedule", job.schedule, name=job.schedule),
-    )
+    url = job.admin_urls.changelist_url(Schedule, name=job.schedule)
+    yield _("schedule"), display.render_link(url, job.schedule)
     if job.tick is None:
         return
     others = Job.objects.using(job._state.db).filter(schedule=job.schedule)
@@ -183,7 +181,7 @@ def _iter_group_links(job: Job, site: str) -> Iterator[tuple[str, Any]]:
             "count": MAX_COUNTED_JOBS,
             "counts": counts,
         }
-    group = _render_changelist_link(site, "job", job.group, group=job.group)
+    group = _render_changelist_link(site, job.group, group=job.group)
     page = _render_group_page_link(site, job.group, _("progress"))
     yield _("group"), format_html("{} ({}) · {}", group, counts, page)
     waits = GroupWait.objects.using(job._state.db).filter(group=job.group)
@@ -250,8 +248,8 @@ def _render_job_links(ids: list[int], site: str) -> str:
     return format_html("{} …", links) if len(ids) > MAX_LINKED_JOBS else links
 
 
-def _render_changelist_link(site: str, model: str, text: str, **filters: str) -> str:
-    url = reverse(f"{site}:leasequeue_{model}_changelist")
+def _render_changelist_link(site: str, text: str, **filters: str) -> str:
+    url = reverse(f"{site}:leasequeue_job_changelist")
     return display.render_link(f"{url}?{urlencode(filters)}", text)
 
 
@@ -267,7 +265,7 @@ def timeline(job: AnnotatedJob) -> str:
             "iso": "" if event.at is None else event.at.isoformat(),
             "is_future": event.at is not None and event.at > job.read_at,
             "kind": event.kind.value,
-            "description": render_sentence(event.words, job.site_name, job._state.db)
+            "description": render_sentence(event.words, job)
             if isinstance(event.words, Sentence)
             else display.truncate_and_escape(event.words, MAX_SUMMARY_TEXT_LENGTH),
             "detail": display.truncate_and_escape(

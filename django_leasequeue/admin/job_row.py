@@ -11,9 +11,8 @@ from django.utils.translation import gettext_lazy, ngettext
 
 from django_leasequeue import history
 from django_leasequeue.admin import display
-from django_leasequeue.admin.base import AnnotatedJob
+from django_leasequeue.admin.base import AdminUrlBuilder, AnnotatedJob
 from django_leasequeue.admin.display import EMPTY_VALUE_DISPLAY
-from django_leasequeue.admin.sentence_links import get_change_url
 from django_leasequeue.admin.short_arguments import load_short_arguments
 from django_leasequeue.dedup import job_has_expired
 from django_leasequeue.history import get_run_duration
@@ -44,7 +43,9 @@ _MESSAGES_BY_WAIT_REASON = {
 }
 
 
-def prefetch_row_data(jobs: QuerySet[AnnotatedJob], can_view_data: bool) -> None:
+def prefetch_row_data(
+    jobs: QuerySet[AnnotatedJob], can_view_data: bool, urls: AdminUrlBuilder
+) -> None:
     """Load the data that the cells need, in bulk for one page of jobs.
 
     Arguments and error messages are left out unless `can_view_data` is true.
@@ -68,6 +69,7 @@ def prefetch_row_data(jobs: QuerySet[AnnotatedJob], can_view_data: bool) -> None
     live = dict(workers.live().values_list("name", "pk"))
     for job in running:
         job.live_worker_id = live.get(job.worker)
+        job.admin_urls = urls
     prefetch_paused_queues(list(jobs), jobs.db)
     ids = [job.pk for job in jobs] if can_view_data else []
     arguments = load_short_arguments(ids, jobs.db)
@@ -115,13 +117,13 @@ def render_queue(job: AnnotatedJob) -> str:
     )
 
 
-def render_details_column(job: AnnotatedJob, site: str) -> str:
-    """Render the job list's "details" cell. `site` is the name of the admin site.
+def render_details_column(job: AnnotatedJob) -> str:
+    """Render the job list's "details" cell.
 
     It shows the job's last error, its worker, or the reason why it is blocked. It also
     says how long the job has waited or run.
     """
-    parts = [*_iter_state_details(job, site), render_wait_or_run_time(job)]
+    parts = [*_iter_state_details(job), render_wait_or_run_time(job)]
     if job.recoveries:
         text = ngettext("%(n)d recovery", "%(n)d recoveries", job.recoveries)
         parts.append(display.render_clipped(text % {"n": job.recoveries}))
@@ -131,7 +133,7 @@ def render_details_column(job: AnnotatedJob, site: str) -> str:
     return format_html_join(" ", "{}", zip(parts))
 
 
-def _iter_state_details(job: AnnotatedJob, site: str) -> Iterator[str]:
+def _iter_state_details(job: AnnotatedJob) -> Iterator[str]:
     obstacles = get_obstacles(job, job.read_at, job.paused_queues)
     if job.status == Status.FAILED or is_retrying(job, job.read_at):
         error = display.truncate_and_escape(job.last_error, MAX_ERROR_SUMMARY_LENGTH)
@@ -141,7 +143,7 @@ def _iter_state_details(job: AnnotatedJob, site: str) -> Iterator[str]:
             text = _("%s (not seen for a minute)") % job.worker
             yield display.render_clipped(text, "leasequeue-failed")
         else:
-            url = get_change_url(site, "worker", job.live_worker_id)
+            url = job.admin_urls.change_url(Worker, job.live_worker_id)
             yield display.render_link(url, _("%s (alive)") % job.worker)
         if job.cancel_requested_at is not None:
             yield display.render_clipped(_("cancel requested"), "leasequeue-cancelled")

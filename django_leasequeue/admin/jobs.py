@@ -20,7 +20,7 @@ from django_leasequeue.admin import (
     job_search,
     sentence_links,
 )
-from django_leasequeue.admin.base import AnnotatedJob, CappedPaginator
+from django_leasequeue.admin.base import AdminUrlBuilder, AnnotatedJob, CappedPaginator
 from django_leasequeue.admin.dashboard import DashboardAdmin
 from django_leasequeue.admin.dispatch_page import DispatchPageAdmin
 from django_leasequeue.admin.display import collapsed_fieldset, fieldset
@@ -261,6 +261,7 @@ class JobAdmin(
             hidden_data.hide_job_data(job, self.has_see_arguments_permission(request))
             job_row.prefetch_paused_queues([job], job._state.db)
             job.site_name = self.admin_site.name
+            job.admin_urls = AdminUrlBuilder(self.admin_site, request)
         return job
 
     def get_fieldsets(
@@ -325,7 +326,7 @@ class JobAdmin(
         It has the job's last error, its worker, or what is blocking it. It also says
         how long the job has waited or run.
         """
-        return job_row.render_details_column(job, self.admin_site.name)
+        return job_row.render_details_column(job)
 
     @admin.display(description=_("arguments"))
     def short_arguments(self, job: AnnotatedJob) -> str:
@@ -352,12 +353,12 @@ class JobAdmin(
     @admin.display(description=_("worker"))
     def worker_link(self, job: AnnotatedJob) -> str:
         """Show the worker that last claimed the job, as a link to its page."""
-        return job_page.render_worker_link(job, self.admin_site.name)
+        return job_page.render_worker_link(job)
 
     @admin.display(description=_("why"))
     def why(self, job: AnnotatedJob) -> str:
         """Explain why the job is not running, or what it is currently doing."""
-        return render_why_not_running(job, self.admin_site.name)
+        return render_why_not_running(job)
 
     @admin.display(description=_("related jobs"))
     def neighbours(self, job: AnnotatedJob) -> str:

@@ -9,22 +9,23 @@ from django.utils.html import escape, format_html_join
 from django.utils.safestring import mark_safe
 
 from django_leasequeue.admin import display
+from django_leasequeue.admin.base import AnnotatedJob
 from django_leasequeue.jobs.sentences import Sentence
-from django_leasequeue.models import Job, Worker
+from django_leasequeue.models import Job, Queue, Worker
 
 _JOB_PARAMS = ("job", "jobs", "failed", "obstacle")
 
 
-def render_sentence(sentence: str, site: str, using: str | None) -> str:
-    """Render a sentence. In a Sentence, link the jobs, group, queue and worker.
+def render_sentence(sentence: str, job: AnnotatedJob) -> str:
+    """Render a sentence about a job. In a Sentence, link the jobs, group, queue and worker.
 
-    The translated template is filled in again, with escaped values. `site` is the name
-    of the admin site.
+    The translated template is filled in again, with escaped values. A queue or worker
+    is only linked if the user may view it.
     """
     if not isinstance(sentence, Sentence):
         return escape(display.truncate_and_escape(sentence))
     params = {
-        name: _render_param(name, value, site, using)
+        name: _render_param(name, value, job)
         for name, value in sentence.params.items()
         # Skip unused parameters, since a link may cost a query.
         if f"%({name})" in sentence.template
@@ -32,7 +33,8 @@ def render_sentence(sentence: str, site: str, using: str | None) -> str:
     return mark_safe(escape(sentence.template) % params)
 
 
-def _render_param(name: str, value: Any, site: str, using: str | None) -> Any:
+def _render_param(name: str, value: Any, job: AnnotatedJob) -> Any:
+    site, using = job.site_name, job._state.db
     if name in _JOB_PARAMS:
         return render_job_ids(
             value if isinstance(value, list) else [value], site, using
@@ -41,11 +43,11 @@ def _render_param(name: str, value: Any, site: str, using: str | None) -> Any:
         return value  # The template may format it with %d.
     text = display.truncate_and_escape(str(value))
     if name == "worker":
-        return render_worker_name(value, site, using)
+        return render_worker_name(value, job)
     if name == "group":
         return display.render_link(get_group_url(value, site), text)
     if name == "queue":
-        return display.render_link(get_change_url(site, "queue", value), text)
+        return display.render_link(job.admin_urls.change_url(Queue, value), text)
     return display.isolate(text)
 
 
@@ -58,10 +60,14 @@ def render_job_ids(ids: list[Any], site: str, using: str | None) -> str:
     return format_html_join(", ", "{}", zip(map(display.render_link, urls, ids)))
 
 
-def render_worker_name(name: str, site: str, using: str | None) -> str:
-    """Render a worker's name, as a link if the worker still has an admin page."""
-    ids = Worker.objects.using(using).filter(name=name).values_list("pk", flat=True)
-    url = next((get_change_url(site, "worker", pk) for pk in ids), "")
+def render_worker_name(name: str, job: AnnotatedJob) -> str:
+    """Render a worker's name, as a link if it has a page that the user may view."""
+    ids = (
+        Worker.objects.using(job._state.db)
+        .filter(name=name)
+        .values_list("pk", flat=True)
+    )
+    url = next((job.admin_urls.change_url(Worker, pk) for pk in ids), "")
     return display.render_link(url, name)
 
 

@@ -68,7 +68,7 @@ class WorkflowPageAdmin(JobResumeAdmin):
         """Show the picture of the job's workflow or, if that is large, only a link to it."""
         site = self.admin_site.name
         workflow = get_workflow(
-            Job.objects.using(job._state.db), job.pk, JOB_PAGE_LIMITS
+            Job.objects.using(job._state.db), job.pk, JOB_PAGE_LIMITS, status=job.status
         )
         url = get_workflow_url(site, job.pk)
         if not workflow.graph.is_complete:

@@ -25,7 +25,11 @@ from django_leasequeue.jobs.queues import worker_serves_queue
 from django_leasequeue.jobs.sentences import Sentence
 from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
-from django_leasequeue.time_formats import format_local_time, serialize_datetimes
+from django_leasequeue.time_formats import (
+    format_duration,
+    format_local_time,
+    serialize_datetimes,
+)
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job, Queue, Worker
@@ -36,6 +40,8 @@ if TYPE_CHECKING:
 MAX_WORKERS_TO_READ = 1000
 # Maximum number of characters quoted from an error message or a cancel reason.
 _MAX_EXCERPT_LENGTH = 200
+# Once a job has run for this long, its explanation says how to get its stack.
+_STACK_HINT_SECONDS = 60
 # Potentially large columns that aren't needed to explain a job's state, and so aren't loaded.
 _LARGE_COLUMNS = {
     "args",
@@ -337,6 +343,15 @@ def explain_running_job(diagnostics: JobDiagnostics) -> list[Cause]:
             running_sentence = _(
                 "%(worker)s holds its lease until %(until)s, but has not been seen for a minute. "
                 "Unless it renews the lease, another worker will run the job."
+            )
+        seconds = (
+            diagnostics.now - (job.last_attempted_at or diagnostics.now)
+        ).total_seconds()
+        if seconds >= _STACK_HINT_SECONDS:
+            params |= {"span": format_duration(seconds), "id": str(job.pk)}
+            running_sentence += " " + _(
+                "It has been running for %(span)s. To see where it is, use “Show stack” in "
+                "the admin or manage.py jobs stack %(id)s."
             )
         return [
             Cause(CauseKind.RUNNING, Sentence(running_sentence, params), data),

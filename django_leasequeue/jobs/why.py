@@ -77,7 +77,7 @@ def why(rows: QuerySet[Job], identity: dict[str, Any]) -> list[Cause]:
     diagnostics = load_job_diagnostics(rows, identity)
     if diagnostics is None:
         return [_explain_missing_job(rows, identity["pk"])]
-    return _explain_job_by_status(diagnostics)
+    return explain_job(diagnostics)
 
 
 def why_not_runnable(rows: QuerySet[Job], pk: int) -> Cause | None:
@@ -91,7 +91,7 @@ def why_not_runnable(rows: QuerySet[Job], pk: int) -> Cause | None:
     if diagnostics is None:
         return _explain_missing_job(rows, pk)
     if diagnostics.job.status != Status.PENDING:
-        return _explain_job_by_status(diagnostics)[0]
+        return explain_job(diagnostics)[0]
     for obstacle in get_obstacles(diagnostics.job, diagnostics.now):
         if obstacle not in _OBSTACLES_IGNORED_BY_RUN_JOB:
             return _explain_obstacle(obstacle, diagnostics)[0]
@@ -101,7 +101,8 @@ def why_not_runnable(rows: QuerySet[Job], pk: int) -> Cause | None:
     )
 
 
-def _explain_job_by_status(diagnostics: JobDiagnostics) -> list[Cause]:
+def explain_job(diagnostics: JobDiagnostics) -> list[Cause]:
+    """Return the causes of why() for a job that has already been read."""
     status = diagnostics.job.status
     if status in FINAL:
         return _explain_outdated_dependency_failure(
@@ -203,7 +204,7 @@ def _explain_obstacle(obstacle: Obstacle, diagnostics: JobDiagnostics) -> list[C
             key, limit = job.concurrency_key or "", job.concurrency_limit or 1
             return [
                 _explain_concurrency_slot_wait(
-                    key, limit, slots.get_job_ids_holding_slots(diagnostics.rows, key)
+                    key, limit, _get_slot_holders(diagnostics, key)
                 )
             ]
         case Obstacle.AWAITS_LIMIT:
@@ -317,6 +318,12 @@ def _explain_paused_queue(diagnostics: JobDiagnostics) -> Cause:
     return Cause(CauseKind.QUEUE_PAUSED, Sentence(sentence, params), data)
 
 
+def _get_slot_holders(diagnostics: JobDiagnostics, key: str) -> list[int]:
+    # The job itself holds a slot if it has started since its row was read.
+    ids = slots.get_job_ids_holding_slots(diagnostics.rows, key)
+    return [pk for pk in ids if pk != diagnostics.job.pk]
+
+
 def _explain_concurrency_slot_wait(key: str, limit: int, jobs: list[int]) -> Cause:
     data = {"key": key, "limit": limit, "jobs": jobs}
     params: dict[str, Any] = {
@@ -376,11 +383,7 @@ def _explain_exhausted_limits(
         params = data | {"per": f"{rate.per:.12g}", "at": format_local_time(next_start)}
         causes.append(Cause(CauseKind.RATE_LIMITED, Sentence(sentence, params), data))
     for key, limit, per in limits:
-        if (
-            per is None
-            and len(jobs := slots.get_job_ids_holding_slots(diagnostics.rows, key))
-            >= limit
-        ):
+        if per is None and len(jobs := _get_slot_holders(diagnostics, key)) >= limit:
             causes.append(_explain_concurrency_slot_wait(key, limit, jobs))
     return causes
 
@@ -389,9 +392,11 @@ def _explain_wait_for_group(diagnostics: JobDiagnostics) -> Cause:
     """Describe the group that the job waits for, and count its unfinished jobs."""
     job_row = diagnostics.rows.filter(pk=diagnostics.job.pk).order_by()
     group = job_row.values_list("group_wait__group", flat=True).first()
+    if group is None:  # The job was unblocked since its row was read.
+        return _explain_wait_for_predecessors(diagnostics)
     unfinished = [Status.PENDING, Status.RUNNING]
     members = diagnostics.rows.filter(group=group, status__in=unfinished).order_by()
-    count = members[: MAX_COUNTED_GROUP_JOBS + 1].count() if group is not None else 0
+    count = members[: MAX_COUNTED_GROUP_JOBS + 1].count()
     data = {"group": group, "left": min(count, MAX_COUNTED_GROUP_JOBS)}
     if count > MAX_COUNTED_GROUP_JOBS:
         data["more"] = True

@@ -437,6 +437,10 @@ def _check_long_runs(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
             "concurrency": _("Other jobs are waiting for its concurrency key."),
             "followers": _("Its followers are waiting for it."),
         }[holds]
+        advice = _(
+            "To see where it is, use “Show stack” on its page in the admin or manage.py "
+            "jobs stack %(job)s."
+        )
         data = {
             "job": job.job,
             "task": job.task,
@@ -449,7 +453,7 @@ def _check_long_runs(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
         }
         yield _make_problem(
             "long_run",
-            f"{sentence} {reason}",
+            f"{sentence} {reason} {advice}",
             data,
             seconds=format_duration(job.seconds),
             usual_seconds=format_duration(max(1, ceil(usual_seconds))),

@@ -40,8 +40,8 @@ def _get_message(problem: StackProblem) -> str:
     return {
         StackProblem.JOB_NOT_FOUND: _("There is no job %(job)s."),
         StackProblem.NOT_RUNNING: _(
-            "Job %(job)s is not running, so it has no stack. Its timeline shows what "
-            "happened to it."
+            "Job %(job)s is not running, so it has no stack. If it failed or timed out, "
+            "the traceback is on its page in the admin and in manage.py jobs show %(job)s."
         ),
         StackProblem.DATABASE_LOCKED: _(
             "The request could not be stored, because the database is locked. SQLite "
@@ -56,8 +56,8 @@ def _get_message(problem: StackProblem) -> str:
             "threads or its event loop are busy. Ask for the stacks of its other jobs."
         ),
         StackProblem.RUN_ENDED: _(
-            "The run of job %(job)s ended before its stack was read. Its timeline shows "
-            "the outcome once the worker has stored it."
+            "The run of job %(job)s ended before its stack was read. Once the worker has "
+            "stored the outcome, see its page in the admin or manage.py jobs show %(job)s."
         ),
         StackProblem.OLD_RELEASE: _(
             "Worker %(worker)s runs an older release, which cannot report stacks. Use a "

@@ -105,10 +105,20 @@ class FoldedWorkflow:
 
 
 def get_workflow(
-    rows: QuerySet[Job], start: Node, limits: SearchLimits = DEFAULT_LIMITS
+    rows: QuerySet[Job],
+    start: Node,
+    limits: SearchLimits = DEFAULT_LIMITS,
+    *,
+    status: str | None = None,
 ) -> FoldedWorkflow:
-    """Read and fold the workflow of the job with this id, or of the group with this label."""
-    workflow = fold_workflow(read_workflow_graph(rows, start, limits))
+    """Read and fold the workflow of the job with this id, or of the group with this label.
+
+    A caller that has already read the job passes its `status`, so that the two agree.
+    """
+    graph = read_workflow_graph(rows, start, limits)
+    if status is not None and isinstance(start, int) and start in graph.jobs:
+        graph.jobs[start] = graph.jobs[start]._replace(status=status)
+    workflow = fold_workflow(graph)
     first_failures = {
         box.ids_by_status[Status.FAILED][0]: box
         for box in workflow.boxes

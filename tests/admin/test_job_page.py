@@ -14,13 +14,16 @@ from django.db.models import Value
 from django.utils import timezone
 from django.utils.html import escape, strip_tags
 
-from django_leasequeue import Dedup, time_formats
+from django_leasequeue import Concurrency, Dedup, time_formats
 from django_leasequeue.admin import JobAdmin, WorkerAdmin, display, job_page
 from django_leasequeue.concurrency import slots
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.dedup import annotate_dedup_window_and_expiry, holds_dedup_id
+from django_leasequeue.jobs.causes import load_job_diagnostics
+from django_leasequeue.jobs.why import explain_job
 from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.outcomes import Succeeded
+from django_leasequeue.states import Blocked
 from tests.admin.actions import grant_permissions
 from tests.admin.pages import (
     JOBS,
@@ -60,9 +63,9 @@ def test_page_formats_values(admin_client):
         meta={"tenant": 7},
         dedup_ttl=timedelta(minutes=5),
     )
-    # The queries read the session, the user, the job, the data for why() and the steps.
+    # The queries read the session, the user, the job and the steps.
     # Three more look for a workflow to resume.
-    assert len(page_queries(admin_client, f"{JOBS}{job.pk}/change/")) == 8
+    assert len(page_queries(admin_client, f"{JOBS}{job.pk}/change/")) == 7
     html = get_job_page(admin_client, job)
     assert field_text(html, "status") == "Failed"
     assert field_text(html, "args").replace("&quot;", "") == (
@@ -92,6 +95,42 @@ def test_page_explains_why_job_is_not_running(admin_client):
     assert field_text(get_job_page(admin_client, running), "why").startswith(
         "another worker holds"
     )
+
+
+def change_after_read(monkeypatch, **values):
+    """Update the job's row as soon as the page has read it."""
+    get_object = JobAdmin.get_object
+
+    def get_object_and_update(*args):
+        job = get_object(*args)
+        Job.objects.filter(pk=job.pk).update(**values)
+        return job
+
+    monkeypatch.setattr(JobAdmin, "get_object", get_object_and_update)
+
+
+def test_page_is_consistent_if_the_job_ends_meanwhile(admin_client, monkeypatch):
+    job = JobFactory(leased=True)
+    add.using(after=job).dispatch(1, 2)
+    change_after_read(
+        monkeypatch,
+        status="succeeded",
+        finished_at=DatabaseNow(),
+        processing_until=None,
+        processing_token=None,
+    )
+    html = get_job_page(admin_client, job)
+    assert field_text(html, "status") == "Running"
+    assert "holds its lease" in field_text(html, "why")
+    assert "Running" in field_text(html, "workflow")
+
+
+def test_job_that_starts_meanwhile_does_not_wait_for_itself(db):
+    job = add.using(concurrency=Concurrency("key")).dispatch(1, 2).job
+    diagnostics = load_job_diagnostics(Job.objects.all(), {"pk": job.pk})
+    diagnostics.job.blocked = Blocked.AWAITS_SLOT
+    claim()
+    assert explain_job(diagnostics)[0].data["jobs"] == []
 
 
 def test_steps_of_current_round(admin_client):

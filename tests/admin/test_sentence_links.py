@@ -11,7 +11,8 @@ from django.utils.html import strip_tags
 from django_leasequeue import Concurrency
 from django_leasequeue.models import Queue
 from django_leasequeue.worker.child.dependency_checker import DependencyChecker
-from tests.admin.pages import JOBS, QUEUES, WORKERS, get_job_page
+from tests.admin.actions import grant_permissions
+from tests.admin.pages import JOBS, QUEUES, WORKERS, get_job_page, page
 from tests.support.factories import JobFactory, make_worker
 from tests.support.job_rows import claim
 from tests.tasks import add
@@ -77,6 +78,25 @@ def test_worker_and_superseding_job(admin_client):
     assert get_links(admin_client, job) == expected
     worker.delete()
     assert get_links(admin_client, job) == link_to(newer)
+
+
+@pytest.mark.parametrize(
+    "permission", ["", "view_queue", "view_worker", "view_schedule"]
+)
+def test_only_pages_that_the_user_may_view_are_linked(
+    client, django_user_model, permission
+):
+    user = django_user_model.objects.create(username="ann", is_staff=True)
+    grant_permissions(user, "view_job", permission)
+    client.force_login(user)
+    Queue.objects.pause("mail")
+    waiting = JobFactory(queue="mail", schedule="nightly")
+    running = JobFactory(leased=True, worker=make_worker().name)
+    html = get_job_page(client, waiting) + get_job_page(client, running)
+    html += page(client, JOBS)
+    # Leave out the navigation, whose links end with the model's name.
+    models = re.findall(r'href="[^"]*/leasequeue/(queue|worker|schedule)/[^"]', html)
+    assert {f"view_{model}" for model in models} == {permission} - {""}
 
 
 def test_sentence_is_pickled_as_a_plain_string():

@@ -15,7 +15,7 @@ from django_leasequeue.exceptions import JobFailed
 from django_leasequeue.history import Kind
 from django_leasequeue.jobs import events
 from django_leasequeue.models import Job, Schedule
-from django_leasequeue.outcomes import RetryLater, Snoozed, Succeeded
+from django_leasequeue.outcomes import Released, RetryLater, Snoozed, Succeeded
 from django_leasequeue.testing import run_jobs
 from tests.admin.pages import create_step
 from tests.support.factories import JobFactory
@@ -265,8 +265,20 @@ def test_unrecorded_claims_are_summarized():
         settle(*claim(), Snoozed(timedelta(0)))
     assert event_kinds(job) == ["dispatched", "claimed", "more_claims", "claimed"]
     event = job.timeline()[2]
-    assert (event.at, event.data) == (None, {"count": 2, "workers": [WORKER]})
-    assert event.words.startswith("In between it was claimed 2 more times")
+    assert event.at is None
+    assert event.data == {"count": 2, "unstarted": False, "workers": [WORKER]}
+    assert event.words.startswith("Claimed 2 more times; no details were recorded.")
+
+
+def test_claims_before_the_first_start_are_known_to_be_unstarted():
+    job = add.dispatch(1, 2).job
+    settle(*claim(), Released())  # As a child releases a prefetched job.
+    Job.objects.release(claim()[0].token)  # As a supervisor does.
+    settle(*claim())
+    assert event_kinds(job) == ["dispatched", "more_claims", "claimed", "succeeded"]
+    event = job.timeline()[1]
+    assert event.words == "Claimed 2 times and released without starting its task."
+    assert event.data["unstarted"] is True
 
 
 def test_steps_and_progress():

@@ -60,7 +60,8 @@ def test_checkjobs_names_the_job_and_still_succeeds(job, capsys):
     assert capsys.readouterr().out == (
         f"Warning: Job {job.pk} (tests.tasks.add) has been running for 10 minutes, but its "
         "task usually takes at most 3 seconds. Jobs in queue 'mail' are waiting for a free "
-        "thread.\n"
+        "thread. To see where it is, use “Show stack” on its page in the admin or "
+        f"manage.py jobs stack {job.pk}.\n"
     )
     call_command("checkjobs", "--json")
     report = json.loads(capsys.readouterr().out)

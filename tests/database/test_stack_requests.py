@@ -4,7 +4,7 @@ import json
 from uuid import uuid4
 
 import pytest
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.db import connection, transaction
 
 from django_leasequeue.db import DatabaseNow
@@ -100,6 +100,12 @@ def test_control_characters_are_escaped(after_request):
 def test_job_that_is_missing_or_not_running():
     assert get_problem(Job(id=10**30)) == "gone"
     assert get_problem(JobFactory()) == "not_running"
+
+
+def test_failed_job_points_to_its_traceback():
+    job = JobFactory(failed=True)
+    with pytest.raises(CommandError, match=f"traceback .* jobs show {job.pk}"):
+        call_command("jobs", "stack", str(job.pk))
 
 
 @pytest.mark.parametrize("versions", [{}, {"protocol": 1}])

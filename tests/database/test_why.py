@@ -158,6 +158,13 @@ def test_running(worker):
     assert format_local_time(job.processing_until) in cause.sentence
 
 
+@pytest.mark.parametrize(("seconds", "has_hint"), [(0, False), (600, True)])
+def test_long_run_points_to_its_stack(seconds, has_hint):
+    job = JobFactory(leased=True, last_attempted_at=DatabaseNow(-seconds))
+    cause = get_only_cause(job, CauseKind.RUNNING)
+    assert (f"manage.py jobs stack {job.pk}." in cause.sentence) is has_hint
+
+
 def test_running_on_a_worker_without_recent_heartbeat(worker):
     job = JobFactory(leased=True, worker="gone:1")
     cause = get_only_cause(job, CauseKind.RUNNING)
