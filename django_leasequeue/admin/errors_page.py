@@ -18,12 +18,12 @@ from django.utils.translation import gettext_lazy
 from django_leasequeue import db
 from django_leasequeue.admin import display
 from django_leasequeue.admin.base import ReadOnlyAdmin
+from django_leasequeue.admin.cause_descriptions import describe_causes
 from django_leasequeue.admin.job_range import (
     InvalidTimeParameter,
     get_queue_names,
     parse_url_datetime,
 )
-from django_leasequeue.jobs.causes import truncate_to_first_line
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring.error_groups import (
     DEFAULT_PERIOD,
@@ -88,7 +88,7 @@ class ErrorsPageAdmin(ReadOnlyAdmin):
         # Fix both ends of the period, so that a link keeps leading to the counted jobs.
         period = {"ended_since": since.isoformat(), "ended_until": until.isoformat()}
         groups = report.groups[:MAX_SHOWN_CAUSES]
-        readable_ids = self._filter_readable(request, [g.latest.job_id for g in groups])
+        descriptions = describe_causes(self, request, groups)
         # A subclass may have removed actions, or may decide on permissions differently.
         actions = self.get_actions(request)
         context = {
@@ -128,21 +128,21 @@ class ErrorsPageAdmin(ReadOnlyAdmin):
                 for task in report.truncated_tasks
             ],
             "causes": [
-                _build_cause_row(group, jobs_url, scope, period, readable_ids)
-                for group in groups
+                description | _build_cause_row(group, jobs_url, scope, period)
+                for group, description in zip(groups, descriptions, strict=True)
             ],
             "omitted_count": len(report.groups) - len(groups),
-            "may_retry": "retry" in actions,
-            "may_cancel": "cancel" in actions,
+            "failed_buttons": {"retry": _("Retry these")} if "retry" in actions else {},
+            "waiting_buttons": {
+                name: label
+                for name, label in (
+                    ("run", _("Run now")),
+                    ("cancel", _("Cancel these")),
+                )
+                if name in actions
+            },
         }
         return TemplateResponse(request, "admin/leasequeue/job/causes.html", context)
-
-    def _filter_readable(self, request: HttpRequest, ids: list[int]) -> set[int]:
-        """Return those of the ids whose error messages the user may see on the job's page."""
-        if not self.has_see_arguments_permission(request):
-            return set()
-        rows = self.get_queryset(request).filter(pk__in=ids).order_by()
-        return set(rows.values_list("pk", flat=True))
 
 
 def _parse_period(params: dict[str, str], now: datetime) -> tuple[datetime, datetime]:
@@ -182,23 +182,13 @@ def _build_cause_row(
     jobs_url: str,
     scope: dict[str, str],
     period: dict[str, str],
-    readable_ids: set[int],
 ) -> dict[str, Any]:
     error = group.latest.error
     query = {**scope, "task": error.task, "error": error.cause_id}
     failed = {"status__exact": Status.FAILED, **query, **period}
     waiting = {"status__exact": Status.PENDING, **query}
-    is_readable = group.latest.job_id in readable_ids
-    message = truncate_to_first_line(error.message) if is_readable else ""
     return {
-        "id": error.cause_id,
         "is_new": group.is_new,
-        "exception_class": display.truncate_and_escape(error.exception_class),
-        "name": display.truncate_name(error.exception_class.rpartition(".")[2]),
-        "message": display.truncate_and_escape(message),
-        "task": display.truncate_name(error.task),
-        "place": error.place and display.truncate_and_escape(str(error.place), 200),
-        "job": str(group.latest.job_id),
         "first": format_local_time(group.first_at),
         "may_be_older": group.failed_more,
         "last": format_local_time(group.latest.at),

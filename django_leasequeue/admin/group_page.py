@@ -1,5 +1,6 @@
 """The admin pages that list groups of jobs, and that show the progress of one."""
 
+from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 from urllib.parse import urlencode
@@ -16,6 +17,7 @@ from django_leasequeue.admin import display
 from django_leasequeue.admin.job_resume import JobResumeAdmin
 from django_leasequeue.admin.sentence_links import get_group_url
 from django_leasequeue.admin.workflow_picture import (
+    format_status_count,
     render_progress,
     render_workflow,
     render_workflow_progress,
@@ -68,7 +70,14 @@ class GroupPageAdmin(JobResumeAdmin):
             "resume_url": self.get_group_resume_url(request, label, group.counts),
             "picture": not workflow.is_empty and render_workflow(workflow, site),
         }
-        if any(job.group != label for job in workflow.graph.jobs.values()):
+        if outside := Counter(
+            job.status for job in workflow.graph.jobs.values() if job.group != label
+        ):
+            context["unsuccessful_outside"] = ", ".join(
+                format_status_count(status, outside[status])
+                for status in (Status.FAILED, Status.CANCELLED)
+                if outside[status]
+            )
             context["workflow_progress"] = render_workflow_progress(workflow, site)
         return TemplateResponse(request, "admin/leasequeue/group.html", context)
 

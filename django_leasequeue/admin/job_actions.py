@@ -48,6 +48,7 @@ from django_leasequeue.admin.base import (
     get_admin_user_label,
     user_has_perm,
 )
+from django_leasequeue.admin.cause_descriptions import describe_selected_causes
 from django_leasequeue.admin.change_form import JobChangeForm
 from django_leasequeue.admin.job_search import MAX_JOB_ID
 from django_leasequeue.jobs import retry
@@ -350,6 +351,11 @@ class JobActionsAdmin(ReadOnlyAdmin):
             for job in jobs_by_id.values()
             if job.status in job_action.action.allowed_statuses
         ).most_common()
+        changeable_ids = [
+            pk
+            for pk, job in jobs_by_id.items()
+            if job.status in job_action.action.allowed_statuses
+        ]
         order = [*(value for value in Status.values if value in status_counts)]
         order += sorted(status_counts.keys() - set(order))
         unknown = _("not changed: its status is from a newer release")
@@ -371,9 +377,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
                 }
                 for status in order
             ],
-            "changeable_count": sum(
-                status_counts[status] for status in job_action.action.allowed_statuses
-            ),
+            "changeable_count": len(changeable_ids),
             "form": form,
             "truncated_count": len(jobs_by_id) if is_truncated else None,
             "is_partial": is_partial,
@@ -386,9 +390,23 @@ class JobActionsAdmin(ReadOnlyAdmin):
             ),
             "hidden_fields": (hidden_fields or {}).items(),
             "back_url": back_url,
+            **describe_selected_causes(self, request, changeable_ids),
+            **self._get_extra_confirmation_context(
+                request, job_action, changeable_ids, subtitle
+            ),
         }
         request.current_app = self.admin_site.name
         return TemplateResponse(request, "admin/leasequeue/job/confirm.html", context)
+
+    def _get_extra_confirmation_context(
+        self,
+        request: HttpRequest,
+        job_action: JobAction,
+        ids: list[int],
+        job: Job | None,
+    ) -> dict[str, Any]:
+        """Return more context for confirming an action. `job` is None in the change list."""
+        return {}
 
     def _get_breadcrumbs(self, job: Job | None) -> Iterator[dict[str, Any]]:
         site = self.admin_site.name

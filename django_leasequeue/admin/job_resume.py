@@ -23,12 +23,15 @@ from django_leasequeue import db
 from django_leasequeue.admin import display
 from django_leasequeue.admin.action_descriptions import (
     RESUME_ACTION,
+    RETRY_ACTION,
+    JobAction,
     get_ids_by_outcome,
 )
 from django_leasequeue.admin.base import (
     AnnotatedJob,
     get_admin_user_label,
 )
+from django_leasequeue.admin.cause_descriptions import describe_selected_causes
 from django_leasequeue.admin.job_actions import (
     MAX_ITEMS_IN_SUMMARY,
     MAX_JOBS_PER_ACTION,
@@ -42,6 +45,8 @@ from django_leasequeue.origins import dispatched_by
 from django_leasequeue.states import Status
 from django_leasequeue.tasks.job_spec import MAX_GROUP_LABEL_LENGTH
 from django_leasequeue.validation import check_storable_string
+from django_leasequeue.workflows.dependencies import get_cancelled_dependent_ids
+from django_leasequeue.workflows.followers import MAX_REPORTED_CANCELLED_JOBS
 from django_leasequeue.workflows.resume_plan import (
     ReadLimit,
     Workflow,
@@ -117,6 +122,36 @@ class JobResumeAdmin(JobActionsAdmin):
         url = reverse(f"{self.admin_site.name}:leasequeue_group_resume")
         return f"{url}?{urlencode({'label': label})}"
 
+    def _get_extra_confirmation_context(
+        self,
+        request: HttpRequest,
+        job_action: JobAction,
+        ids: list[int],
+        job: Job | None,
+    ) -> dict[str, Any]:
+        """Warn if a retry would leave followers cancelled, and offer to resume instead."""
+        if job_action is not RETRY_ACTION:
+            return {}
+        limit = MAX_REPORTED_CANCELLED_JOBS
+        count = len(get_cancelled_dependent_ids(_get_job_table(), ids, limit))
+        if not count:
+            return {}
+        context: dict[str, Any] = {
+            "cancelled_followers": display.format_count(count, count == limit)
+        }
+        if job is not None:
+            context["resume_url"] = reverse(
+                f"{self.admin_site.name}:leasequeue_job_resume", args=[job.pk]
+            )
+        elif "resume" in self.get_actions(request):
+            # Submit the same selection again, with the other action.
+            context["resume_fields"] = [("action", "resume")] + [
+                (name, value)
+                for name in ("select_across", ACTION_CHECKBOX_NAME)
+                for value in request.POST.getlist(name)
+            ]
+        return context
+
     # --- Views
 
     @admin.action(description=RESUME_ACTION.action_menu_label, permissions=["retry"])
@@ -141,6 +176,7 @@ class JobResumeAdmin(JobActionsAdmin):
                 "select_across": "1",
                 ACTION_CHECKBOX_NAME: str(next(iter(selected), "")),
             }.items(),
+            **describe_selected_causes(self, request, selected),
         )
 
     def _resume_job_view(self, request: HttpRequest, pk: int) -> HttpResponse:

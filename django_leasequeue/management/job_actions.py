@@ -20,6 +20,7 @@ from django_leasequeue.management.arguments import (
     parse_datetime_argument,
     parse_json_argument,
 )
+from django_leasequeue.management.job_errors import print_selected_causes
 from django_leasequeue.management.job_selection import (
     CommandContext,
     add_common_arguments,
@@ -36,7 +37,7 @@ from django_leasequeue.management.job_selection import (
 from django_leasequeue.models import Job
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.worker.log import plural
-from django_leasequeue.workflows import followers
+from django_leasequeue.workflows import dependencies, followers
 
 # Maximum number of jobs that one invocation of the command changes.
 MAX_JOBS_PER_ACTION = 10_000
@@ -179,7 +180,7 @@ def run_action(subcommand: ActionSubcommand, context: CommandContext) -> str | N
     selected = _fetch_selected_jobs(context, matching)
     if subcommand.options:
         _validate_new_values(context, options, selected)
-    if selected and not _ask_for_confirmation(context, action.label, selected):
+    if selected and not _ask_for_confirmation(context, action, selected):
         return "Nothing was changed."
     ids_by_outcome: dict[str, set[int]] = {
         field: set() for field in action.messages_by_field
@@ -278,12 +279,13 @@ def _fetch_selected_jobs(
 
 
 def _ask_for_confirmation(
-    context: CommandContext, action_label: str, selected: dict[int, Any]
+    context: CommandContext, action: Action, selected: dict[int, Any]
 ) -> bool:
     """Summarize the selected jobs and ask for confirmation, unless --yes was given."""
     if context.arguments["yes"]:
         return True
     require_terminal(context)
+    print_selected_causes(context, selected)
     task_counts = Counter(
         (job.task, job.queue) for job in selected.values()
     ).most_common()
@@ -291,12 +293,28 @@ def _ask_for_confirmation(
         context.stdout.write_text(f"{plural(count, 'job')} of {task} in queue {queue}")
     if others := sum(count for _, count in task_counts[_MAX_ITEMS_IN_SUMMARY:]):
         context.stdout.write_text(f"{plural(others, 'job')} of other tasks and queues")
+    if action is actions.RETRY:
+        _warn_about_cancelled_followers(context, selected)
     status_counts = Counter(job.status for job in selected.values())
     parts = ", ".join(
         f"{number} {status}" for status, number in sorted(status_counts.items())
     )
-    question = f"{action_label} {plural(len(selected), 'job')} ({parts})?"
+    question = f"{action.label} {plural(len(selected), 'job')} ({parts})?"
     return ask_yes_or_no(context, question)
+
+
+def _warn_about_cancelled_followers(
+    context: CommandContext, selected: dict[int, Any]
+) -> None:
+    """Before a retry, print the number of followers that it would leave cancelled."""
+    ids = [pk for pk, job in selected.items() if job.status in FINAL]
+    limit = followers.MAX_REPORTED_CANCELLED_JOBS
+    if count := len(dependencies.get_cancelled_dependent_ids(context.jobs, ids, limit)):
+        context.stdout.write_text(
+            f"{'At least ' if count == limit else ''}{plural(count, 'follower')} would stay "
+            "cancelled. Use 'jobs resume' instead to also run the followers that were "
+            "cancelled because of a failure."
+        )
 
 
 def require_terminal(context: CommandContext) -> None:

@@ -1,6 +1,7 @@
 """`manage.py jobs errors`, which groups failures by cause."""
 
 from argparse import ArgumentParser
+from collections.abc import Iterable, Iterator
 
 from django_leasequeue import db
 from django_leasequeue.jobs.causes import summarize_error
@@ -22,10 +23,13 @@ from django_leasequeue.monitoring.error_groups import (
     DEFAULT_PERIOD,
     ErrorGroup,
     ErrorReport,
+    group_jobs_by_cause,
     read_error_groups,
 )
 from django_leasequeue.time_formats import format_local_time
+from django_leasequeue.worker.log import plural
 
+_MAX_CAUSES_IN_PROMPT = 5
 HELP = (
     "Group failed jobs and waiting retries by cause: task, exception class and place in "
     "the project's code. Pass a cause's id to --error of list, retry or cancel."
@@ -110,6 +114,31 @@ def run(context: CommandContext) -> str | None:
     return None
 
 
+def print_selected_causes(context: CommandContext, ids: Iterable[int]) -> None:
+    """Before a prompt, print the causes of jobs that --error or --message selected."""
+    if not get_error_filter(context):
+        return
+    groups = group_jobs_by_cause(context.jobs, ids)
+    for group in groups[:_MAX_CAUSES_IN_PROMPT]:
+        heading = f"Cause {group.latest.error.cause_id}, {plural(group.total, 'job')}:"
+        for line in (heading, *_describe_cause(group)):
+            context.stdout.write_text(line)
+    if others := sum(group.total for group in groups[_MAX_CAUSES_IN_PROMPT:]):
+        context.stdout.write_text(f"Other causes: {plural(others, 'job')}")
+
+
+def _describe_cause(group: ErrorGroup) -> Iterator[str]:
+    """Yield indented lines with the class, the most frequent messages and the place."""
+    error, messages = group.latest.error, group.get_frequent_messages()
+    for message in messages:
+        summary = {"exception_class": error.exception_class, "message": message.text}
+        count = f"{message.jobs:,} x " if len(messages) > 1 else ""
+        yield f"  {count}{summarize_error(summary)}"
+    if others := group.total - sum(message.jobs for message in messages):
+        yield f"  and {others:,} with other messages"
+    yield f"  task {error.task}" + (f", at {error.place}" if error.place else "")
+
+
 def _print_group(context: CommandContext, group: ErrorGroup) -> None:
     error = group.latest.error
     counts = ", ".join(
@@ -120,12 +149,10 @@ def _print_group(context: CommandContext, group: ErrorGroup) -> None:
         )
         if count
     )
-    summary = {"exception_class": error.exception_class, "message": error.message}
     earlier = " or earlier" if group.failed_more else ""
     for line in (
         f"{error.cause_id}  {'new' if group.is_new else 'known'}  {counts}",
-        f"  {summarize_error(summary)}",
-        f"  task {error.task}" + (f", at {error.place}" if error.place else ""),
+        *_describe_cause(group),
         f"  first {format_local_time(group.first_at)}{earlier}, "
         f"last {format_local_time(group.latest.at)} (job {group.latest.job_id})",
     ):

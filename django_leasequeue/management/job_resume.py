@@ -15,6 +15,7 @@ from django_leasequeue.management.job_actions import (
     require_ids_or_filters,
     require_terminal,
 )
+from django_leasequeue.management.job_errors import print_selected_causes
 from django_leasequeue.management.job_selection import (
     CommandContext,
     add_common_arguments,
@@ -77,7 +78,7 @@ def run(context: CommandContext) -> str | None:
         )
         if not context.wants_json:
             _print_plan(context, plan)
-    elif plan.to_retry and not _ask_for_confirmation(context, plan):
+    elif plan.to_retry and not _ask_for_confirmation(context, workflow, plan):
         return "Nothing was changed."
     else:
         result = resume(workflow, plan)
@@ -141,9 +142,12 @@ def _print_plan(context: CommandContext, plan: ResumePlan) -> None:
         )
 
 
-def _ask_for_confirmation(context: CommandContext, plan: ResumePlan) -> bool:
+def _ask_for_confirmation(
+    context: CommandContext, workflow: Workflow, plan: ResumePlan
+) -> bool:
     if context.arguments["yes"]:
         return True
     require_terminal(context)
+    print_selected_causes(context, workflow.selected_ids)
     _print_plan(context, plan)
     return ask_yes_or_no(context, f"Run {plural(len(plan.to_retry), 'job')} again?")

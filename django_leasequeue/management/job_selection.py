@@ -158,9 +158,9 @@ def has_filters(context: CommandContext) -> bool:
 
 
 def warn_about_misspelt_filters(context: CommandContext) -> None:
-    """Warn if --task or --queue may be misspelt. Called when no job matched.
+    """Warn if --task, --queue or --error may be misspelt. Called when no job matched.
 
-    Nothing is printed if the project's tasks can't be imported.
+    The first two aren't checked if the project's tasks can't be imported.
     """
     arguments = context.arguments
     with contextlib.suppress(Exception):
@@ -173,6 +173,11 @@ def warn_about_misspelt_filters(context: CommandContext) -> None:
     if arguments["queue"] is not None:
         for text in get_unknown_queue_warnings([arguments["queue"]], context.jobs):
             context.stderr.write_text(text)
+    if arguments["error"] is not None:
+        context.stderr.write_text(
+            "--error takes the exact name of a class (case-sensitive, such as KeyError) or "
+            "the id of a cause. 'jobs errors' without it lists both."
+        )
 
 
 def get_unknown_queue_warnings(names: Iterable[str], jobs: QuerySet[Job]) -> list[str]:

@@ -1,13 +1,15 @@
 """Group failed jobs and waiting retries by cause: task, exception class and place."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import Any
+from heapq import nlargest
+from typing import Any, NamedTuple
 
 from django.db.models import QuerySet
 
 from django_leasequeue import db
+from django_leasequeue.jobs.causes import truncate_to_first_line
 from django_leasequeue.jobs.error_filter import (
     ErrorFilter,
     JobError,
@@ -27,6 +29,15 @@ MAX_EXAMINED_JOBS = 10_000
 # The maximum number of failures before the period, and of jobs with earlier errors, that
 # are examined for causes which workers haven't recorded.
 MAX_EARLIER_FAILURES, MAX_REPEATED_JOBS = 2_000, 100
+MAX_MESSAGES_PER_CAUSE = 3
+
+
+class MessageCount(NamedTuple):
+    """The first line of a message, the number of jobs that have it, and the newest of them."""
+
+    jobs: int
+    job_id: int
+    text: str
 
 
 @dataclass
@@ -47,22 +58,42 @@ class ErrorGroup:
     queues: set[str] = field(default_factory=set)
     # A job that has run more than once, and so may have had this error earlier too.
     repeated_job_id: int | None = None
+    job_ids_by_message: dict[str, list[int]] = field(default_factory=dict)
+
+    @property
+    def total(self) -> int:
+        """The number of failed and waiting jobs."""
+        return self.failed + self.waiting
 
     def add(self, job: JobError) -> None:
         """Count a job of this cause."""
         self.waiting += job.is_waiting
         self.failed += not job.is_waiting
         self.queues.add(job.queue)
+        message = truncate_to_first_line(job.error.message)
+        self.job_ids_by_message.setdefault(message, []).append(job.job_id)
         self.first_at = min(self.first_at, job.at)
         if (job.at, job.job_id) > (self.latest.at, self.latest.job_id):
             self.latest = job
         if job.claims > 1:
             self.repeated_job_id = min(job.job_id, self.repeated_job_id or job.job_id)
 
+    def get_frequent_messages(self) -> list[MessageCount]:
+        """Return the most frequent messages, in descending order."""
+        counts = (
+            MessageCount(len(ids), max(ids), text)
+            for text, ids in self.job_ids_by_message.items()
+        )
+        return nlargest(MAX_MESSAGES_PER_CAUSE, counts)
+
     def as_dict(self) -> dict[str, Any]:
         """Return the group for JSON output."""
         return {
             **self.latest.error.as_dict(),
+            "messages": [
+                {"message": message.text, "count": message.jobs}
+                for message in self.get_frequent_messages()
+            ],
             "task": self.latest.error.task,
             "queues": sorted(self.queues),
             "job": self.latest.job_id,
@@ -141,8 +172,17 @@ def read_error_groups(
     )
 
 
+def group_jobs_by_cause(jobs: QuerySet[Job], ids: Iterable[int]) -> list[ErrorGroup]:
+    """Group the jobs with these ids by cause, largest first. `is_new` is not determined."""
+    groups: dict[str, ErrorGroup] = {}
+    with db.force_index_scans(jobs.db):
+        for job in read_current_errors(jobs, ids):
+            groups.setdefault(job.error.cause_id, ErrorGroup(job, job.at)).add(job)
+    return sorted(groups.values(), key=_get_sort_key)
+
+
 def _get_sort_key(group: ErrorGroup) -> tuple[bool, int, int]:
-    return not group.is_new, -group.failed - group.waiting, -group.latest.job_id
+    return not group.is_new, -group.total, -group.latest.job_id
 
 
 def _find_causes_before(

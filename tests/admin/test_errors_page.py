@@ -8,7 +8,12 @@ import pytest
 from django_leasequeue.admin import JobAdmin, base, job_range
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import error_groups, known_errors
-from tests.admin.actions import confirm_action, grant_permissions, log_entries
+from tests.admin.actions import (
+    confirm_action,
+    grant_permissions,
+    log_entries,
+    request_action,
+)
 from tests.admin.pages import JOBS, listed_ids, page, page_queries
 from tests.support.errors import (
     TASK,
@@ -79,13 +84,49 @@ def test_retry_these_and_cancel_these(admin_client):
     assert Job.objects.get(pk=changed.pk).status == "failed"
 
 
+def test_run_now(client, user):
+    grant_permissions(user, "run_job")
+    create_near_misses()
+    waiting = create_waiting()
+    url, html = press(client, waiting, "Run now")
+    confirm_action(client, html, url)
+    assert [pk for pk, _text in log_entries()] == [waiting.pk]
+
+
+@pytest.mark.parametrize("action", ["retry", "resume"])
+def test_confirmation_names_the_cause(client, user, action):
+    grant_permissions(user, "retry_job")
+    job, _other = create_failed(DECLINED), create_failed()
+    url = f"{JOBS}?error={get_cause_id(job)}"
+    html = request_action(client, action, job, url=url, select_across="1")
+    assert "Declined" in html
+    assert "shop/prices.py:3 in total" in html
+    assert "card declined" not in html
+    assert "KeyError" not in html
+    grant_permissions(user, "view_job_arguments")
+    assert "card declined" in request_action(client, action, job, url=url)
+
+
+def test_most_frequent_messages_are_counted(client, user):
+    for message in ("CH", "CH", "CH", "NO", "NO", "SE", "FI", "<i>"):
+        create_failed(build_error(message=message))
+    html = page(client, ERRORS)
+    assert "<bdi>CH" not in html
+    assert "other messages" not in html
+    grant_permissions(user, "view_job_arguments")
+    html = page(client, ERRORS)
+    counts = re.findall(r"(\d+)&nbsp;. <bdi>(.*?)</bdi>", html)
+    assert counts == [("3", "CH"), ("2", "NO"), ("1", "&lt;i&gt;")]
+    assert "and 2 with other messages" in html
+
+
 def test_permissions(client, user):
     job = create_failed(DECLINED)
     create_waiting(DECLINED)
     html = page(client, ERRORS)
     assert "Declined" in html
     assert "shop/prices.py:3 in total" in html
-    for text in ("card declined", "Retry these", "Cancel these"):
+    for text in ("card declined", "Retry these", "Cancel these", "Run now"):
         assert text not in html
     assert listed_ids(client, "?q=Declined&status__exact=failed") == [job.pk]
     assert listed_ids(client, "?q=card") == []
@@ -95,6 +136,7 @@ def test_permissions(client, user):
     assert "card declined" in html
     assert "Retry these" in html
     assert "Cancel these" not in html
+    assert "Run now" not in html
     assert len(listed_ids(client, "?q=card")) == 2
     assert len(listed_ids(client, "?message=card")) == 2
     user.user_permissions.clear()

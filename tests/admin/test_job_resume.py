@@ -11,6 +11,7 @@ from django_leasequeue.models import Job
 from django_leasequeue.workflows.resume_plan import ReadLimit
 from tests.admin.actions import grant_permissions, log_entries, request_action
 from tests.admin.pages import JOBS
+from tests.support.factories import JobFactory
 from tests.support.job_rows import capture_statements
 from tests.support.workflows import dispatch, finish, pks, select, spec, states
 
@@ -158,3 +159,33 @@ def test_button_reads_a_bounded_part_of_a_long_chain(client, user):
     with capture_statements() as statements:
         assert has_button(client, jobs[-1])
     assert len(statements) - len(without_button) <= job_resume.BUTTON_READ_LIMIT.queries
+
+
+@pytest.mark.parametrize("select_across", ["0", "1"])
+def test_retry_confirmation_offers_to_resume(admin_client, broken, select_across):
+    other, url = JobFactory(failed=True), f"{JOBS}?status__exact=failed"
+    html = request_action(
+        admin_client, "retry", broken[1], url=url, select_across=select_across
+    )
+    assert "Followers that would stay cancelled: 2." in html
+    html = confirm(admin_client, url, html.partition("Resume workflow instead")[0])
+    expected = pks(*broken[1:], *([other] if select_across == "1" else []))
+    assert listed_ids(html) == expected
+    assert f"{len(expected)} jobs will run again" in confirm(admin_client, url, html)
+
+
+def test_only_a_retry_that_leaves_followers_cancelled_warns(admin_client, broken):
+    html = admin_client.get(f"{JOBS}{broken[1].pk}/retry/").text
+    assert f'<form method="get" action="{resume_url(broken[1])}">' in html
+    assert "stay cancelled" not in request_action(admin_client, "retry", *broken)
+    assert "stay cancelled" not in request_action(admin_client, "remove", broken[1])
+
+
+def test_successful_group_reports_its_cancelled_followers(admin_client, broken):
+    select(broken[1]).retry()
+    finish("succeeded", broken[1])
+    url = f"{JOBS}group/?label=a"
+    top = admin_client.get(url).text.partition("leasequeue-progress")[0]
+    assert "unsuccessful jobs outside this group (Cancelled: 2)." in top
+    select(broken[1]).resume()
+    assert "outside this group" not in admin_client.get(url).text

@@ -11,7 +11,7 @@ from django.db.models import QuerySet
 
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.management import job_actions
-from django_leasequeue.models import Job, KnownError, Tally
+from django_leasequeue.models import Dependency, Job, KnownError, Tally
 from django_leasequeue.monitoring import error_groups, known_errors
 from django_leasequeue.testing import run_jobs
 from django_leasequeue.worker.child.pruner import FinishedJobCounter
@@ -61,6 +61,10 @@ def test_groups_have_counts_times_and_a_sample():
         "exception_class": "builtins.KeyError",
         "place": {"file": "shop/prices.py", "function": "total", "line": 3},
         "message": "'latest'",
+        "messages": [
+            {"message": "'currency'", "count": 2},
+            {"message": "'latest'", "count": 1},
+        ],
         "job": last.pk,
         "queues": ["default", "mail"],
         "failed": 2,
@@ -75,6 +79,39 @@ def test_groups_have_counts_times_and_a_sample():
     assert f"{group['cause']}  new  2 failed, 1 waiting for a retry\n" in text
     assert f"KeyError: 'latest'\n  task {TASK}, at shop/prices.py:3 in total" in text
     assert causes("--error", "Declined") == causes("--message", "card") == [declined]
+
+
+def test_most_frequent_messages_are_counted():
+    for message in ("CH", "CH\nmore", "NO", "NO", "CH\nother", "CH\n.", "SE", "DK"):
+        create_failed(build_error(message=message))
+    create_failed(DECLINED)
+    text = jobs("errors")
+    assert (
+        "  3 x KeyError: CH…\n  2 x KeyError: NO\n  1 x KeyError: DK\n"
+        "  and 2 with other messages\n"
+    ) in text
+    assert "failed\n  Declined: card declined\n  task" in text
+
+
+@pytest.mark.parametrize("verb", ["retry", "resume", "delete"])
+def test_prompt_names_the_cause_and_the_cancelled_followers(verb, monkeypatch, capsys):
+    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+    monkeypatch.setattr("builtins.input", lambda question: "n")
+    job, _other = create_failed(DECLINED), create_failed()
+    Dependency.objects.create(job=JobFactory(cancelled=True), predecessor=job)
+    with pytest.raises(CommandError, match="Nothing was changed"):
+        call_command("jobs", verb, "--error", get_cause_id(job))
+    text = capsys.readouterr().out
+    assert f"Declined: card declined\n  task {TASK}, at shop/prices.py:3" in text
+    assert "KeyError" not in text
+    assert ("1 follower would stay cancelled" in text) == (verb == "retry")
+
+
+@pytest.mark.parametrize("name", ["keyerror", "KeyError"])
+def test_hint_if_no_class_matches(name, capsys):
+    create_failed()
+    call_command("jobs", "errors", "--error", name)
+    assert ("case-sensitive" in capsys.readouterr().err) == (name == "keyerror")
 
 
 def test_period_queue_and_task():
