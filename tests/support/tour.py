@@ -5,6 +5,7 @@ installed.
 """
 
 import io
+from uuid import uuid4
 
 from django.core.management import call_command
 from django.db import transaction
@@ -101,8 +102,14 @@ def use_a_schedule():
 
 
 def run_commands():
-    for arguments in (["jobs", "stats"], ["jobs", "schedules"], ["prunejobs"]):
-        call_command(*arguments, stdout=io.StringIO())
+    for command in (
+        "jobs stats",
+        "jobs schedules",
+        "jobs groups",
+        "jobs workflow --group atomic",
+        "prunejobs",
+    ):
+        call_command(*command.split(), stdout=io.StringIO())
     output = io.StringIO()
     call_command("jobs", "list", "--status", "failed", stdout=output)
     assert "ValueError" in output.getvalue()
@@ -114,12 +121,16 @@ def run_commands():
 def use_the_admin(client):
     job = double.using(delay=600).dispatch(1).job
     pages = ["job/dashboard/", "job/", "job/?q=double", f"job/{job.pk}/change/"]
+    pages += ["job/errors/", "job/?error=ValueError", "job/tasks/"]
+    pages += ["job/groups/?status=active", "job/group/?label=atomic"]
     for page in [*pages, "queue/", "schedule/", "worker/"]:
         assert client.get(f"{ADMIN_URL}/{page}").status_code == 200, page
     url = f"{ADMIN_URL}/job/{job.pk}/cancel/"
     client.post(url, hidden_fields(client.get(url).text))
     job.refresh_from_db()
     assert job.status == "cancelled"
+    client.post(f"{ADMIN_URL}/job/dispatch/?task={fail.name}", {"token": uuid4()})
+    assert Job.objects.filter(task=fail.name, status="pending").count() == 1
 
 
 def exercise_all_features(client):
