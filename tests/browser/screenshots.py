@@ -35,12 +35,14 @@ from tests.browser.visitor import Visitor  # noqa: E402
 IMAGES = ROOT / "docs" / "images"
 COLOURS = 128
 JOBS = "/admin/leasequeue/job/"
-TALL_DESKTOP = (1280, 1000)
+TALL_DESKTOP, SHORT_DESKTOP = (1280, 1000), (1280, 560)
 # The screenshots used in the docs. Maps each image name to (page, size, theme).
 DOCS_SCREENSHOTS = {
     "job-list": ("jobs", chrome.DESKTOP, "light"),
     "job-list-phone": ("jobs", chrome.PHONE, "dark"),
     "job-page": ("job", TALL_DESKTOP, "light"),
+    "errors": ("errors", SHORT_DESKTOP, "light"),
+    "workflow": ("group", TALL_DESKTOP, "light"),
     "dashboard": ("dashboard", TALL_DESKTOP, "dark"),
     "dashboard-phone": ("dashboard", chrome.PHONE, "light"),
 }
@@ -87,6 +89,12 @@ def get_page_urls():
         "workers": "/admin/leasequeue/worker/",
         "worker": "/admin/leasequeue/worker/1/change/",
         "dashboard": f"{JOBS}dashboard/",
+        "errors": f"{JOBS}errors/",
+        "tasks": f"{JOBS}tasks/",
+        "task": f"{JOBS}task/?name={shop.STOCK_TASK}",
+        "groups": f"{JOBS}groups/",
+        "group": f"{JOBS}group/?label=month-end:stock",
+        "dispatch": f"{JOBS}dispatch/?task={shop.MAIL_TASK}",
         "index": "/admin/",
     }
 
