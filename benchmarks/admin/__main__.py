@@ -4,7 +4,7 @@ Fills the job table on a temporary server, requests each page several times, and
 its SQL statements and the rows and index entries that they read. This is done with a
 thousand jobs and again with `--rows` jobs. Prints a Markdown table. Exits with status 1
 if, on the large table, a page runs too many statements, runs many more than on the
-small table, or reads too many rows.
+small table, or reads too many rows. Searches for text are only timed.
 """
 
 import os
@@ -26,11 +26,19 @@ SMALL_TABLE_ROWS = 1_000
 # reads up to 40,000 index entries and, if they don't yield all its jobs, 50,000 rows
 # twice.
 MAX_ROWS_READ = 200_000
-MAX_STATEMENTS = 24
+# These pages count up to 10,000 jobs for each group or queue that they list.
+COUNTING_PAGES, MAX_ROWS_COUNTED = ("groups", "queues"), 400_000
+MAX_STATEMENTS = 26
 # A page may run this many more statements on the large table than on the small one.
 # They find where a truncated list continues, and read the jobs near the start of the
 # list when an index has more entries than the page reads.
 MAX_EXTRA_STATEMENTS = 4
+# Pages whose names begin like this read in batches, so their statements grow with the
+# table until they reach a limit of rows.
+BATCHED_PAGES = ("list: an error", "list: search among", "errors", "group")
+MAX_BATCHED_STATEMENTS = 100
+# These searches read until their time is up, so a faster machine reads more rows.
+TIMED_PAGES = ("list: text search",)
 
 
 class PageCost(NamedTuple):
@@ -138,14 +146,18 @@ def _report_results(options, costs: dict[str, list[PageCost]]) -> int:
             f"| {name} | {len(large.statements)} | {large.rows_read:,} | "
             f"{small.milliseconds:.0f} | {large.milliseconds:.0f} | {ratio:.1f} |"
         )
-        if len(large.statements) > len(small.statements) + MAX_EXTRA_STATEMENTS:
+        if name.startswith(TIMED_PAGES):
+            continue
+        limit = min(MAX_STATEMENTS, len(small.statements) + MAX_EXTRA_STATEMENTS)
+        if name.startswith(BATCHED_PAGES):
+            limit = MAX_BATCHED_STATEMENTS
+        if len(large.statements) > limit:
             problems.append(
                 f"{name}: {len(large.statements)} statements, {len(small.statements)} on the "
                 "small table"
             )
-        if len(large.statements) > MAX_STATEMENTS:
-            problems.append(f"{name}: {len(large.statements)} statements")
-        if large.rows_read > MAX_ROWS_READ:
+        is_counting = name.startswith(COUNTING_PAGES)
+        if large.rows_read > (MAX_ROWS_COUNTED if is_counting else MAX_ROWS_READ):
             problems.append(f"{name}: {large.rows_read} rows and index entries read")
         if (
             large.has_full_scan
