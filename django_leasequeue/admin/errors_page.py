@@ -60,6 +60,20 @@ class ErrorsPageAdmin(ReadOnlyAdmin):
             *super().get_urls(),
         ]
 
+    def response_action(self, request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
+        """Run an action of the job list. After one on a cause, remove the period's end.
+
+        The links of this page end the period at the time of their counts, which would
+        hide the retried jobs that fail again.
+        """
+        response = super().response_action(request, *args, **kwargs)
+        is_confirmed = "jobs" in request.POST
+        if is_confirmed and isinstance(response, HttpResponseRedirect):
+            params = request.GET.copy()
+            if params.get("error") and params.pop("ended_until", None):
+                return HttpResponseRedirect(f"{request.path}?{params.urlencode()}")
+        return response
+
     def errors_page(self, request: HttpRequest) -> HttpResponse:
         """Render the causes of errors, filtered by `since`, `until`, `queue` and `task`."""
         if not self.has_view_permission(request):

@@ -160,7 +160,11 @@ def _parse_arguments(task: ManualTask, flag: str, value: Any, cls: type) -> Any:
         except ValueError as error:
             if task.options.redaction is None:
                 raise usage_error(f"{flag}: {format_error(error)}") from None
-            raise usage_error(f"{flag} is not valid JSON, or repeats a key.") from None
+            # The error may quote a value that the task redacts.
+            raise usage_error(
+                f"{flag} is not valid JSON, or repeats a key. See --help for how to write "
+                "decimals, times and enum members."
+            ) from None
     if not isinstance(value, cls):
         example = (
             "list, such as '[7]'" if cls is list else "object, such as '{\"a\": 7}'"

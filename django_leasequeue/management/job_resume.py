@@ -65,6 +65,9 @@ def run(context: CommandContext) -> str | None:
     """
     arguments = context.arguments
     require_ids_or_filters(context)
+    group = arguments["group"]
+    if group is not None and not context.jobs.filter(group=group).exists():
+        return f"The group {group!r} has no jobs."
     if not (context.is_quiet and arguments["yes"]):
         context.print_resolved_times()
     workflow = Workflow(context.jobs, _select_jobs(context))

@@ -94,19 +94,21 @@ class TaskComparison:
 
     def describe_changes(self) -> Iterator[tuple[float, str]]:
         """Yield the factor and a description of `run_change` and `wait_change`, if set."""
-        for change, more, less in (
-            (self.run_change, _("%(factor)s× slower"), _("%(factor)s× faster")),
+        for changes, more, less in (
+            (self.run_changes, _("%(factor)s× slower"), _("%(factor)s× faster")),
             (
-                self.wait_change,
+                self.wait_changes,
                 _("waits %(factor)s× longer"),
                 _("waits %(factor)s× shorter"),
             ),
         ):
-            if change is not None:
+            if (change := _get_main_change(changes)) is not None:
                 factor = max(change, 1 / change)
                 digits = 1 if factor < 10 else 0
                 text = number_format(f"{factor:.{digits}f}", force_grouping=True)
-                yield change, (more if change > 1 else less) % {"factor": text}
+                text = (more if change > 1 else less) % {"factor": text}
+                # Say so if only the slowest runs have changed, and not the median.
+                yield change, text if "p50" in changes else f"{text} (p95)"
 
     def as_dict(self) -> dict[str, Any]:
         """Return a JSON-serializable dict."""

@@ -6,11 +6,13 @@ from html import unescape
 import pytest
 
 from django_leasequeue.admin import JobAdmin, base, job_range
+from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job
 from django_leasequeue.monitoring import error_groups, known_errors
 from tests.admin.actions import (
     confirm_action,
     grant_permissions,
+    hidden_fields,
     log_entries,
     request_action,
 )
@@ -82,6 +84,15 @@ def test_retry_these_and_cancel_these(admin_client):
     confirm_action(admin_client, html, url)
     assert log_entries() == [(failed.pk, "Requeued."), (waiting.pk, "Cancelled.")]
     assert Job.objects.get(pk=changed.pk).status == "failed"
+
+
+def test_list_after_a_retry_shows_the_jobs_that_fail_again(admin_client):
+    job = create_failed()
+    url, html = press(admin_client, job, "Retry these")
+    url = admin_client.post(url, hidden_fields(html))["Location"]
+    assert follow(admin_client, url) == []
+    Job.objects.update(status="failed", finished_at=DatabaseNow(1))
+    assert follow(admin_client, url) == [job.pk]
 
 
 def test_run_now(client, user):

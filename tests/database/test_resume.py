@@ -154,6 +154,12 @@ def test_command_resumes_by_filter(broken, selection):
     assert run_command(*selection, "--yes") == "There is nothing to resume."
 
 
+def test_command_reports_an_unknown_group(broken):
+    with pytest.raises(CommandError, match="The group 'c' has no jobs") as raised:
+        run_command("--group", "c", "--yes")
+    assert raised.value.returncode == 1
+
+
 def test_command_lists_jobs_and_changes_only_those(broken, answer):
     _, failed, second, third = broken
     late = []

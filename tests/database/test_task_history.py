@@ -74,7 +74,7 @@ def test_rows_are_bounded_and_other_readers_skip_the_archive(django_assert_num_q
         read_task_history("default", WEEK)
     RunCount.objects.filter(kind__startswith="past").update(counts=["unreadable"])
     assert run_counts.read_total_run_stats("default")["q", "t"].run_times.count == 120
-    assert run_counts.read_task_stats("default")[1]["t"].run_times.count == 7
+    assert run_counts.read_task_stats("default")[1]["t"].run_times.count == 6
 
 
 def test_short_history_is_noted_and_rates_cover_only_the_counted_time():
@@ -124,6 +124,12 @@ def test_stats_say_that_the_period_is_not_over():
     assert f"this period lasts until {format_local_time(end)}" in stats()
     printed = json.loads(stats("--json"))["times"]["end"]
     assert datetime.fromisoformat(printed) == end
+
+
+def test_stats_say_if_only_the_slowest_runs_changed():
+    report_runs("t", [1] * 200, hours_ago=24)
+    report_runs("t", [1] * 160 + [4] * 40)
+    assert "× slower (p95)" in stats()
 
 
 def test_stats_tell_too_few_runs_from_no_change():
