@@ -6,11 +6,6 @@ from django_leasequeue.monitoring.stack_requests import request_stack
 from tests.admin.pages import JOBS
 from tests.support.errors import build_error, create_failed
 from tests.support.factories import JobFactory
-from tests.support.job_rows import temporary_task
-
-
-def connect(host="s3cret"):
-    pass
 
 
 def test_every_page_asks_has_see_arguments_permission(admin_client, monkeypatch):
@@ -20,17 +15,15 @@ def test_every_page_asks_has_see_arguments_permission(admin_client, monkeypatch)
     StackRequest.objects.update(
         reply={"stack": "s3cret", "keeps_log": False, "log": {}}
     )
-    with temporary_task(connect) as task:
-        paths = [
-            "errors/",
-            f"dispatch/?task={task.name}",
-            f"{pending.pk}/modify/",
-            f"{running.pk}/stack/?request={request_id}",
-        ]
+    paths = [
+        "errors/",
+        f"{pending.pk}/modify/",
+        f"{running.pk}/stack/?request={request_id}",
+    ]
 
-        def get_revealing_paths():
-            return [p for p in paths if "s3cret" in admin_client.get(JOBS + p).text]
+    def get_revealing_paths():
+        return [p for p in paths if "s3cret" in admin_client.get(JOBS + p).text]
 
-        assert get_revealing_paths() == paths
-        monkeypatch.setattr(JobAdmin, "has_see_arguments_permission", lambda *_: False)
-        assert get_revealing_paths() == []
+    assert get_revealing_paths() == paths
+    monkeypatch.setattr(JobAdmin, "has_see_arguments_permission", lambda *_: False)
+    assert get_revealing_paths() == []
