@@ -1,4 +1,4 @@
-"""Tests that the Python examples in docs/databases.md behave as documented."""
+"""Tests that the Python examples in docs/databases.md and docs/scaling.md behave as documented."""
 
 from contextlib import closing
 
@@ -13,7 +13,12 @@ from tests.support import documents
 from tests.support.processes import ROOT
 
 DOC_TEXT = (ROOT / "docs/databases.md").read_text()
-SQLITE, POOL, PREPARED, ROUTER = documents.blocks("python", DOC_TEXT)
+SQLITE, POOL, PREPARED = documents.blocks("python", DOC_TEXT)
+[ROUTER] = [
+    block
+    for block in documents.blocks("python", (ROOT / "docs/scaling.md").read_text())
+    if "class JobsRouter" in block
+]
 ON_COMMIT = documents.blocks("python", (ROOT / "docs/transactions.md").read_text())[1]
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
