@@ -33,6 +33,12 @@ class Row(models.Model):
     changes = models.IntegerField(default=0)
 
 
+class InsertedRow(models.Model):
+    """A row that a benchmark task inserts."""
+
+    number = models.IntegerField()
+
+
 class ChaosEffect(models.Model):
     """A side effect of a benchmarks.chaos task: one row is written by each run.
 

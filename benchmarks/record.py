@@ -4,10 +4,12 @@ The first job in each process blocks until the benchmark gives the start signal.
 keeps startup time out of the measurement and lets several processes begin together.
 """
 
+import contextlib
 import os
 import struct
 import threading
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 # A record holds the job's number and the CLOCK_MONOTONIC time in nanoseconds.
@@ -15,6 +17,7 @@ RECORD = struct.Struct("<qq")
 
 _lock = threading.Lock()
 _file: int | None = None
+_ends_file: int | None = None
 
 
 def record_start(number: int) -> None:
@@ -24,13 +27,22 @@ def record_start(number: int) -> None:
     os.write(_file, RECORD.pack(number, time.monotonic_ns()))
 
 
+@contextlib.contextmanager
+def record_run(number: int) -> Iterator[None]:
+    """Record the start and the end of the job with this number."""
+    record_start(number)
+    yield
+    os.write(_ends_file, RECORD.pack(number, time.monotonic_ns()))
+
+
 def _open() -> None:
-    global _file
+    global _file, _ends_file
     with _lock:
         if _file is not None:
             return
         directory = Path(os.environ["BENCHMARK_FOLDER"])
         flags = os.O_CREAT | os.O_WRONLY | os.O_APPEND
+        _ends_file = os.open(directory / f"ended.{os.getpid()}", flags, 0o600)
         opened = os.open(directory / f"ran.{os.getpid()}", flags, 0o600)
         # Polling is cheap here: the directory is local, and timing hasn't started yet.
         while not (directory / "go").exists():
@@ -61,11 +73,18 @@ class StartRecords:
 
     def all(self) -> list[tuple[int, int]]:
         """Return (job number, start time) for every start, grouped by process."""
+        return self._read("ran")
+
+    def ends(self) -> list[tuple[int, int]]:
+        """Return (job number, end time) for every run that `record_run()` has completed."""
+        return self._read("ended")
+
+    def _read(self, prefix: str) -> list[tuple[int, int]]:
         return [
             record
-            for file in self._files()
+            for file in self._files(prefix)
             for record in RECORD.iter_unpack(file.read_bytes())
         ]
 
-    def _files(self) -> list[Path]:
-        return list(self._directory.glob("ran.*"))
+    def _files(self, prefix: str = "ran") -> list[Path]:
+        return list(self._directory.glob(f"{prefix}.*"))

@@ -57,6 +57,12 @@ def export(commit: str, directory: str) -> None:
     subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
 
 
+def import_path(version: Path) -> dict[str, str]:
+    """Return the environment variables that make a process import the package from `version`."""
+    # Without PYTHONSAFEPATH the working directory, which is this checkout, would come first.
+    return {"PYTHONPATH": f"{version}{os.pathsep}{ROOT}", "PYTHONSAFEPATH": "1"}
+
+
 def compare(db_settings, kind: str, baseline: Path, options) -> None:
     """Measure both versions in alternating order, and print their row."""
     name, scale = JOBS[kind]
@@ -87,9 +93,7 @@ def drain(db_settings, name: str, count: int, version: Path) -> tuple[float, flo
     Row.objects.bulk_create(Row(pk=number) for number in range(count))
     Job.objects.dispatch_many(map(getattr(tasks, name).spec, range(count)))
     state.analyze(state.JOB_TABLE)
-    # Without PYTHONSAFEPATH the working directory, which is this checkout, would come first.
-    path = {"PYTHONPATH": f"{version}{os.pathsep}{ROOT}", "PYTHONSAFEPATH": "1"}
-    with run_workers(RUNJOBS, db_settings, extra_env=path) as running:
+    with run_workers(RUNJOBS, db_settings, extra_env=import_path(version)) as running:
         records = running.records
         running.wait_for(lambda: records.processes == 1)
         cpu_before, started = running.cpu_seconds(), records.release_workers()

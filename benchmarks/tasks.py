@@ -9,8 +9,8 @@ import time
 from django.db import Error, connections
 from django.db.models import F
 
-from benchmarks.models import ChaosEffect, Row
-from benchmarks.record import record_start
+from benchmarks.models import ChaosEffect, InsertedRow, Row
+from benchmarks.record import record_run, record_start
 from django_leasequeue import Retry, Snooze, clock, task
 
 # The number of steps in a `chaos_steps` job.
@@ -28,6 +28,13 @@ def real(number: int) -> None:
     """Update one row with the ORM."""
     Row.objects.filter(pk=number).update(changes=F("changes") + 1)
     record_start(number)
+
+
+@task(name="insert")
+def insert(number: int) -> None:
+    """Insert one row with the ORM."""
+    with record_run(number):
+        InsertedRow.objects.create(number=number)
 
 
 @task(name="read_and_write")

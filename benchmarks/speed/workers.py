@@ -52,6 +52,11 @@ class RunningWorkers:
                 raise WorkersNotReady(f"The workers are not ready:\n{log[-3000:]}")
             time.sleep(0.002)
 
+    def stop(self) -> None:
+        """Stop the workers gracefully. Their records can still be read."""
+        for process in self._processes:
+            _stop(process)
+
     def memory(self) -> int:
         """Return the total resident memory of the workers and their children, in bytes."""
         pages = sum(int(fields[21]) for fields in self._stats())

@@ -1,0 +1,1 @@
+"""The speed of jobs with concurrency keys, rates or predecessors, relative to plain jobs."""
