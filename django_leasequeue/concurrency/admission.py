@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from django.db.models import Case, Q, QuerySet, TextField, Value, When
+from django.db.models import QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.claim_order import CLAIM_ORDER, claim_sort_key
 from django_leasequeue.concurrency import Limit, get_waiting_line_id, parse_limits
 from django_leasequeue.concurrency.slots import (
-    AWAITS_SLOT_INDEX_NAME,
     PENDING_JOBS_FILTER,
     SlotHolder,
-    first_waiting_job_subquery,
-    get_running_slot_holders,
+    get_runs_with_lease,
     ignore_database_errors,
     iter_slot_row_lock_attempts,
     parse_slot_holders,
@@ -27,7 +26,7 @@ from django_leasequeue.concurrency.waiting_lines import (
     LockedWaitingLines,
     request_wake_for_freed_slots,
 )
-from django_leasequeue.fields import JSONTextField, decode_json_column
+from django_leasequeue.fields import decode_json_column
 from django_leasequeue.states import Blocked
 
 if TYPE_CHECKING:
@@ -52,10 +51,11 @@ class _ConcurrencyKeyState:
     # The jobs that count towards this key's limit: running jobs, and those that this
     # claim is starting.
     slot_holders: list[SlotHolder]
-    # `has_waiting_jobs`: some jobs are blocked because this key's limit was reached.
-    # `has_recently_woken_job`: since the last claim, the periodic check for missed
-    # wake-ups has unblocked one of them.
-    has_waiting_jobs: bool
+    # The queue for which the key's row was locked, and the sort key of the first job
+    # that waited for this key there. None if no job did.
+    queue: str
+    first_waiting_job: tuple[int, db.RawTimestamp, int] | None
+    # Since the last claim, the periodic check for missed wake-ups has unblocked a job.
     has_recently_woken_job: bool
     needs_saving: bool = False
     # The ids of waiting jobs that this claim has unblocked, because they should run
@@ -69,6 +69,12 @@ class _ConcurrencyKeyState:
         this job can't take their place.
         """
         return len(self.slot_holders) + len(self.woken_job_ids - {job.id}) >= limit
+
+    def may_have_waiting_job_before(self, job: db.ClaimedJobRow) -> bool:
+        """Return False if no blocked job with this concurrency key should start before `job`."""
+        return job.queue != self.queue or (
+            self.first_waiting_job is not None and self.first_waiting_job < job.sort_key
+        )
 
     def assign_slot_to(self, job: db.ClaimedJobRow) -> None:
         """Count the job as running under this concurrency key."""
@@ -105,6 +111,7 @@ class LimitEnforcer:
         )
         self._contended_limit_count_at_start = len(self._contended_limit_ids)
         self._job_queryset, self._should_block_and_wake_jobs = rows, manage_waiting
+        self._statements = db.LimitStatements(rows)
         # The state of each concurrency key whose database row this transaction has locked.
         self._locked_slots_by_key: dict[str, _ConcurrencyKeyState] = {}
         # Concurrency keys for which this claim has marked at least one job as blocked.
@@ -162,7 +169,8 @@ class LimitEnforcer:
             for limit in job_limits
             if limit.per is None
         }
-        self._lock_slot_rows(keys)
+        if keys:
+            self._lock_slot_rows(keys, jobs[0].queue)
         others = [job for job in jobs if job.id not in limits]
         admitted, query_again = self._apply_single_key_limits(others, max_jobs)
         if limits:
@@ -172,7 +180,8 @@ class LimitEnforcer:
                 lines, limited, limits, max_jobs - len(admitted)
             )
             # Give the jobs exactly the start time that was counted towards their rate limit.
-            admitted = [job._replace(claimed_at=lines.now) for job in admitted]
+            if (now := lines.now) is not None:
+                admitted = [job._replace(claimed_at=now) for job in admitted]
             query_again |= lines.has_blocked_or_woken_jobs
         self._save_slot_holders()
         query_again |= len(self._skipped_job_ids) > skipped_before
@@ -303,31 +312,23 @@ class LimitEnforcer:
         """
         request_wake_for_freed_slots(self._job_queryset, self._used_slots_by_key)
         if self._keys_without_free_slots:
-            full = Q(key__in=sorted(self._keys_without_free_slots))
             with ignore_database_errors():
-                wake_jobs_for_free_slots(self._job_queryset, full)
+                wake_jobs_for_free_slots(
+                    self._job_queryset, self._keys_without_free_slots
+                )
 
-    def _lock_slot_rows(self, keys: set[str]) -> None:
+    def _lock_slot_rows(self, keys: set[str], queue: str) -> None:
         """Lock the database rows of these concurrency keys, and load each key's running jobs.
 
-        A key is skipped if another worker keeps its row locked.
+        A key is skipped if another worker keeps its row locked. `queue` is the queue of
+        the jobs that are being claimed.
         """
         slots = slots_queryset(self._job_queryset)
-        # For each key whose row is now locked: the jobs recorded as running under it,
-        # and whether the periodic check has unblocked one of its jobs since the last
-        # claim.
-        held: dict[str, tuple[object, bool]] = {}
+        locked: list[db.LockedSlotsRow] = []
         remaining = keys - self._locked_slots_by_key.keys()
         for _ in iter_slot_row_lock_attempts() if remaining else ():
-            queryset = slots.filter(key__in=sorted(remaining)).order_by("key")
-            locked = {
-                key: (holders, woken_at is not None)
-                for key, holders, woken_at in db.lock_available_rows(
-                    queryset.values_list("key", "holders", "called_at")
-                )
-            }
-            held |= locked
-            remaining -= locked.keys()
+            locked += self._statements.lock_slots(remaining, queue)
+            remaining -= {row.key for row in locked}
             if not remaining:
                 break
             existing = slots.filter(key__in=sorted(remaining)).values_list(
@@ -338,22 +339,27 @@ class LimitEnforcer:
             if not self._should_retry_locked_rows:
                 self._contended_limit_ids.update(map(get_waiting_line_id, remaining))
                 break
-        if not held:
-            return
-        stored = [holders for holders, _ in held.values()]
-        live = get_running_slot_holders(self._job_queryset, stored, locking=True)
-        heads = slots.filter(key__in=sorted(held)).annotate(
-            head=first_waiting_job_subquery(self._job_queryset, "pk")
-        )
-        keys_with_waiters = {
-            key for key, head in heads.values_list("key", "head") if head is not None
+        self._load_key_states(locked, queue)
+
+    def _load_key_states(self, locked: list[db.LockedSlotsRow], queue: str) -> None:
+        """Read the running jobs and the first waiting job of each locked key, with one query."""
+        holders = {
+            row.key: parse_slot_holders(decode_json_column(row.holders))
+            for row in locked
         }
-        for key, (holders, was_woken) in held.items():
-            live_holders = [
-                holder for holder in parse_slot_holders(holders) if holder in live
-            ]
-            self._locked_slots_by_key[key] = _ConcurrencyKeyState(
-                live_holders, key in keys_with_waiters, was_woken
+        ids = {pk for key_holders in holders.values() for pk, _ in key_holders}
+        ids.update(filter(None, (row.first_waiting_job_id for row in locked)))
+        jobs = self._statements.read_slot_jobs(ids)
+        live = get_runs_with_lease(self._job_queryset, jobs, locking=True)
+        sort_keys = {
+            job.id: claim_sort_key(job.priority, job.run_at, job.id) for job in jobs
+        }
+        for row in locked:
+            self._locked_slots_by_key[row.key] = _ConcurrencyKeyState(
+                [holder for holder in holders[row.key] if holder in live],
+                queue,
+                sort_keys.get(row.first_waiting_job_id or 0),
+                bool(row.has_recently_woken_job),
             )
 
     def _wake_earlier_waiting_jobs(self, job: db.ClaimedJobRow, key: Limit) -> bool:
@@ -362,14 +368,16 @@ class LimitEnforcer:
         Return whether any job was woken.
         """
         slots, woken = self._locked_slots_by_key[key.key], False
-        while slots.has_waiting_jobs and not slots.has_no_free_slot_for(job, key.limit):
+        while slots.may_have_waiting_job_before(job) and not slots.has_no_free_slot_for(
+            job, key.limit
+        ):
             heads = self._job_queryset.filter(
                 blocked=Blocked.AWAITS_SLOT,
                 concurrency_key=key.key,
                 queue=job.queue,
                 run_at__lte=db.DatabaseNow(),
             ).order_by(*CLAIM_ORDER)
-            heads = db.force_index(heads, AWAITS_SLOT_INDEX_NAME)
+            heads = db.force_index(heads, db.AWAITS_SLOT_INDEX_NAME)
             sort_values = heads.values_list(
                 "priority", db.SortableTimestamp("run_at"), "pk"
             )
@@ -391,22 +399,11 @@ class LimitEnforcer:
             for key, slots in self._locked_slots_by_key.items()
             if slots.needs_saving
         }
-        if not changed:
-            return
-        holders = Case(
-            *(
-                When(
-                    key=key,
-                    then=Value(slots.slot_holders, output_field=JSONTextField()),
-                )
+        self._statements.save_slot_holders(
+            {
+                key: json.dumps(slots.slot_holders, separators=(",", ":"))
                 for key, slots in changed.items()
-            ),
-            output_field=TextField(),
+            }
         )
-        table = slots_queryset(self._job_queryset)
-        with db.force_index_in_writes(table):
-            table.filter(key__in=sorted(changed)).update(
-                holders=holders, used_at=db.DatabaseNow(), called_at=None
-            )
         for slots in changed.values():
             slots.needs_saving = slots.has_recently_woken_job = False

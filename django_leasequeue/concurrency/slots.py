@@ -20,14 +20,15 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
-from django.db import Error
-from django.db.models import Exists, OuterRef, Q, QuerySet, Subquery, Value
-from django.db.models.expressions import Combinable
+from django.db import Error, connections
+from django.db.models import OuterRef, Q, QuerySet, Subquery, Value
 from django.db.models.functions import Coalesce
 
 from django_leasequeue import db
 from django_leasequeue.claim_order import CLAIM_ORDER
 from django_leasequeue.concurrency import get_waiting_line_id
+from django_leasequeue.db import AWAITS_SLOT_INDEX_NAME
+from django_leasequeue.fields import decode_json_column
 from django_leasequeue.states import Blocked, Status
 
 if TYPE_CHECKING:
@@ -48,9 +49,6 @@ KEY_BATCH_SIZE = 500
 # How often to try to lock a row that another claim has locked, and the pause between tries.
 _LOCK_ATTEMPTS, _LOCK_PAUSE_SECONDS = 5, 0.003
 _CONCURRENCY_LIMIT_OR_DEFAULT = Coalesce("concurrency_limit", Value(1))
-# The database index of the jobs that wait for a slot. It is ordered by key, by queue,
-# and then in the order in which jobs are claimed.
-AWAITS_SLOT_INDEX_NAME = "leasequeue_awaits_slot"
 # Every UPDATE that blocks or wakes jobs uses this filter, because it must only change
 # pending jobs.
 PENDING_JOBS_FILTER = {"status": Status.PENDING}
@@ -85,14 +83,19 @@ def get_running_slot_holders(
         for stored_holders in stored
         for holder in parse_slot_holders(stored_holders)
     }
-    if not candidates:
-        return set()
-    running = db.filter_by_ids(
-        rows, sorted({pk for pk, _ in candidates}), status=Status.RUNNING
-    )
-    running = running.annotate(past=Q(processing_until__lte=db.DatabaseNow()))
-    job_states = list(running.order_by().values_list("pk", "claims", "past"))
-    expired_ids = {pk for pk, _, is_past in job_states if is_past}
+    jobs = db.LimitStatements(rows).read_slot_jobs({pk for pk, _ in candidates})
+    return candidates & get_runs_with_lease(rows, jobs, locking=locking)
+
+
+def get_runs_with_lease(
+    rows: QuerySet[Job], jobs: list[db.SlotJobRow], *, locking: bool
+) -> set[SlotHolder]:
+    """Return the runs of those jobs that are running and have a lease.
+
+    For `locking`, see get_running_slot_holders().
+    """
+    running = [job for job in jobs if job.is_running]
+    expired_ids = {job.id for job in running if job.has_expired_lease}
     if expired_ids and locking:
         expired_filter = {
             "status": Status.RUNNING,
@@ -104,9 +107,7 @@ def get_running_slot_holders(
         expired_ids = set(
             db.lock_available_rows(expired_jobs.values_list("pk", flat=True))
         )
-    return candidates & {
-        (pk, claims) for pk, claims, _ in job_states if pk not in expired_ids
-    }
+    return {(job.id, job.claims) for job in running if job.id not in expired_ids}
 
 
 def parse_slot_holders(stored: object) -> list[SlotHolder]:
@@ -148,19 +149,16 @@ def iter_slot_row_lock_attempts() -> Iterator[None]:
         yield
 
 
-def first_waiting_job_subquery(
-    rows: QuerySet[Job], column: str | Combinable, *, last: bool = False
-) -> Subquery:
-    """Return a subquery for `column` of the first job that is blocked by a concurrency key.
+def _first_waiting_job_subquery(rows: QuerySet[Job]) -> Subquery:
+    """Return a subquery for the id of the first job that is blocked by a concurrency key.
 
-    The key is taken from the outer query's `key` column. If `last` is true, the last
-    such job is used instead. The ordering lists all columns of the index, because MySQL
-    would otherwise sort.
+    The key is taken from the outer query's `key` column. The ordering lists all columns
+    of the index, because MySQL would otherwise sort.
     """
     waiting = rows.filter(blocked=Blocked.AWAITS_SLOT, concurrency_key=OuterRef("key"))
     waiting = db.force_index(waiting, AWAITS_SLOT_INDEX_NAME)
     ordered = waiting.order_by("blocked", "concurrency_key", "queue", *CLAIM_ORDER)
-    return Subquery((ordered.reverse() if last else ordered).values_list(column)[:1])
+    return Subquery(ordered.values_list("pk")[:1])
 
 
 def create_slot_rows(
@@ -195,7 +193,9 @@ def wake_waiting_jobs(rows: QuerySet[Job], counts: Mapping[str, int]) -> None:
     """
     if counts:
         with ignore_database_errors():
-            _wake_jobs_with_retries(rows, counts)
+            db.retry_transient(
+                rows.db, RETRY_SECONDS, _wake_jobs_per_concurrency_key, rows, counts
+            )
 
 
 def wake_waiting_jobs_on_commit(rows: QuerySet[Job], counts: Mapping[str, int]) -> None:
@@ -218,55 +218,53 @@ def ignore_database_errors() -> contextlib.AbstractContextManager[None]:
 
 
 def wake_jobs_for_free_slots(
-    rows: QuerySet[Job], key_filter: Q, *, record_time: bool = False
+    rows: QuerySet[Job], keys: Collection[str], *, record_time: bool = False
 ) -> None:
-    """Unblock as many waiting jobs as each matching concurrency key has room for.
+    """Unblock as many waiting jobs as each of these concurrency keys has room for.
 
     If `record_time` is true, also save the current time in each key's row, so that the
     periodic check skips the key for a while.
     """
-    queryset = slots_queryset(rows).filter(key_filter).order_by()
-    queryset = queryset.annotate(
-        limit=first_waiting_job_subquery(rows, _CONCURRENCY_LIMIT_OR_DEFAULT),
-        first_queue=first_waiting_job_subquery(rows, "queue"),
-        last_queue=first_waiting_job_subquery(rows, "queue", last=True),
-    )
-    key_rows = list(
-        queryset.values_list("key", "holders", "limit", "first_queue", "last_queue")
-    )
-    with_waiters = [row for row in key_rows if row[2] is not None]
-    if not with_waiters:
-        return
-    live = get_running_slot_holders(rows, [stored for _, stored, *_ in with_waiters])
+    key_rows = db.LimitStatements(rows).read_awaited_keys(keys, (), with_limit=True)
+    stored = {
+        row.key: decode_json_column(row.holders)
+        for row in key_rows
+        if row.limit is not None
+    }
+    live = get_running_slot_holders(rows, stored.values())
     counts = {}
-    for key, stored, max_running, first_queue, last_queue in with_waiters:
-        if first_queue != last_queue:
+    for row in key_rows:
+        if (max_running := row.limit) is None:
+            continue
+        if row.first_queue != row.last_queue:
             # Jobs with the same key can have different limits, and here they wait in
             # several queues. The very first job may be in a queue that no worker
             # serves. So take the first job of each queue, and use the highest of their
             # limits.
-            max_running = max(
-                (limit for _, limit in _iter_concurrency_limit_per_queue(rows, key)),
-                default=0,
-            )
-        free = max_running - len(live.intersection(parse_slot_holders(stored)))
+            limits = _iter_concurrency_limit_per_queue(rows, row.key)
+            max_running = max((limit for _, limit in limits), default=0)
+        # MariaDB returns the limit as a Decimal.
+        free = int(max_running) - len(live.intersection(parse_slot_holders(stored[row.key])))
         if free > 0:
-            counts[key] = free
+            counts[row.key] = free
     if counts and record_time:
         recorded_keys = db.retry_transient(
-            rows.db,
-            RETRY_SECONDS,
-            _record_wake_time,
-            rows,
-            key_filter,
-            set(counts),
+            rows.db, RETRY_SECONDS, _record_wake_time, rows, set(counts)
         )
         counts = {key: counts[key] for key in recorded_keys}
     if counts:
-        _wake_jobs_with_retries(rows, counts)
+        db.retry_transient(
+            rows.db, RETRY_SECONDS, _wake_jobs_per_concurrency_key, rows, counts
+        )
 
 
-def _record_wake_time(rows: QuerySet[Job], key_filter: Q, keys: set[str]) -> set[str]:
+def _not_recently_woken_condition() -> Q:
+    """Return a condition for the Slots rows that the periodic check may handle again."""
+    cutoff = db.DatabaseNow(-_MIN_WAKE_INTERVAL_SECONDS)
+    return Q(called_at__isnull=True) | Q(called_at__lt=cutoff)
+
+
+def _record_wake_time(rows: QuerySet[Job], keys: set[str]) -> set[str]:
     """Save the current time as these concurrency keys' last wake-up. Return the updated keys.
 
     A key is skipped if another worker has locked its row. Waiting could take forever if
@@ -274,7 +272,9 @@ def _record_wake_time(rows: QuerySet[Job], key_filter: Q, keys: set[str]) -> set
     """
     slots = slots_queryset(rows)
     with db.write_transaction(rows):
-        queryset = slots.filter(key_filter, key__in=sorted(keys)).order_by("key")
+        queryset = slots.filter(
+            _not_recently_woken_condition(), key__in=sorted(keys)
+        ).order_by("key")
         locked_keys = set(
             db.lock_available_rows(queryset.values_list("key", flat=True))
         )
@@ -286,12 +286,6 @@ def _record_wake_time(rows: QuerySet[Job], key_filter: Q, keys: set[str]) -> set
     return locked_keys
 
 
-def _wake_jobs_with_retries(rows: QuerySet[Job], counts: Mapping[str, int]) -> None:
-    db.retry_transient(
-        rows.db, RETRY_SECONDS, _wake_jobs_per_concurrency_key, rows, counts
-    )
-
-
 def _wake_jobs_per_concurrency_key(
     rows: QuerySet[Job], counts: Mapping[str, int]
 ) -> None:
@@ -299,39 +293,46 @@ def _wake_jobs_per_concurrency_key(
 
     That many jobs are woken in each queue, because not every worker serves every queue.
     """
-    queryset = slots_queryset(rows).filter(key__in=sorted(counts)).order_by()
-    lines = db.filter_by_ids(
-        waiting_lines_queryset(rows),
-        map(get_waiting_line_id, counts),
-        wake_at__isnull=False,
-        per=None,
+    statements = db.LimitStatements(rows)
+    key_rows = statements.read_awaited_keys(
+        counts, [get_waiting_line_id(key) for key in counts]
     )
-    queryset = queryset.annotate(
-        in_lines=Exists(lines),
-        head=first_waiting_job_subquery(rows, "pk"),
-        first_queue=first_waiting_job_subquery(rows, "queue"),
-        last_queue=first_waiting_job_subquery(rows, "queue", last=True),
-    )
-    key_rows = list(
-        queryset.values_list("key", "head", "first_queue", "last_queue", "in_lines")
-    )
-    if any(in_lines for *_, in_lines in key_rows):
+    if any(row.has_jobs_in_lines for row in key_rows):
         mark_waiting_lines_as_due(rows, counts)
-    per_queue_keys: set[str] = set()
-    key_by_first_job: dict[int, str] = {}
-    for key, head, first_queue, last_queue, _ in key_rows:
-        if head is not None and counts[key] == 1 and first_queue == last_queue:
-            key_by_first_job[head] = key
-        elif head is not None:
-            per_queue_keys.add(key)
-    if key_by_first_job:
-        woken_ids = wake_jobs(rows, list(key_by_first_job))
-        # If a key's first waiting job couldn't be woken because it is locked, wake another one.
-        per_queue_keys |= {
-            key for head, key in key_by_first_job.items() if head not in woken_ids
-        }
-    for key in sorted(per_queue_keys):
-        _wake_jobs_in_each_queue(rows, key, counts[key])
+    fronts = [
+        (row.key, queue, counts[row.key])
+        for row in sorted(key_rows)
+        for queue in _get_queues_with_waiting_jobs(rows, row)
+    ]
+    if fronts and not db.get_unwritable_job_ids(rows.db):
+        try:
+            statements.wake_first_waiting_jobs(fronts)
+        except Error as error:
+            if not db.is_row_specific_error(error, connections[rows.db]):
+                raise
+        else:
+            return
+    # The database refuses to update some rows. This slower way can skip them.
+    for key, queue, count in fronts:
+        waiting = rows.filter(
+            blocked=Blocked.AWAITS_SLOT, concurrency_key=key, queue=queue
+        )
+        wake = partial(
+            db.update_in_bulk_or_one_by_one,
+            waiting.order_by(*CLAIM_ORDER),
+            partial(_wake_unlocked_jobs, rows, AWAITS_SLOT_INDEX_NAME),
+        )
+        # The second call leaves out the rows that were refused during the first.
+        if missing := count - sum(map(len, wake(count))):
+            wake(missing)
+
+
+def _get_queues_with_waiting_jobs(
+    rows: QuerySet[Job], row: db.AwaitedKeyRow
+) -> list[str]:
+    if row.first_queue == row.last_queue:
+        return [] if row.first_queue is None else [row.first_queue]
+    return [queue for queue, _ in _iter_concurrency_limit_per_queue(rows, row.key)]
 
 
 def mark_waiting_lines_as_due(rows: QuerySet[Job], keys: Iterable[str]) -> None:
@@ -351,15 +352,6 @@ def mark_waiting_lines_as_due(rows: QuerySet[Job], keys: Iterable[str]) -> None:
         )
         if db.filter_by_ids(lines, locked_ids).update(wake_at=db.DatabaseNow()):
             db.notify_workers(rows.db, rows.model._meta.db_table)
-
-
-def _wake_jobs_in_each_queue(rows: QuerySet[Job], key: str, count: int) -> None:
-    waiting = rows.filter(blocked=Blocked.AWAITS_SLOT, concurrency_key=key)
-    for queue, _ in _iter_concurrency_limit_per_queue(rows, key):
-        in_queue = waiting.filter(queue=queue).order_by(*CLAIM_ORDER)
-        db.update_in_bulk_or_one_by_one(
-            in_queue, partial(_wake_unlocked_jobs, rows, AWAITS_SLOT_INDEX_NAME), count
-        )
 
 
 def _iter_concurrency_limit_per_queue(
@@ -415,21 +407,16 @@ def recover_missed_wakeups(rows: QuerySet[Job], after: str = "") -> tuple[str, b
     of `after` for the next call ("" after the last batch), and whether any concurrency
     keys exist.
     """
-    batch = list(
-        slots_queryset(rows)
-        .filter(key__gt=after)
-        .order_by("key")
-        .values_list("key", flat=True)[:KEY_BATCH_SIZE]
-    )
+    queryset = slots_queryset(rows).filter(key__gt=after).order_by("key")
+    queryset = queryset.annotate(is_due=_not_recently_woken_condition())
+    is_due_by_key = dict(queryset.values_list("key", "is_due")[:KEY_BATCH_SIZE])
+    batch = list(is_due_by_key)
     last = batch[-1] if len(batch) == KEY_BATCH_SIZE else ""
-    in_batch = Q(key__gt=after, key__lte=last) if last else Q(key__gt=after)
     removed = _find_keys_missing_slot_row(rows, after, batch, last)
     if removed:
         _restore_slot_rows(rows, removed)
-    if batch or removed:
-        cutoff = db.DatabaseNow(-_MIN_WAKE_INTERVAL_SECONDS)
-        due = Q(called_at__isnull=True) | Q(called_at__lt=cutoff)
-        wake_jobs_for_free_slots(rows, due & in_batch, record_time=True)
+    if due_keys := removed.union(key for key in batch if is_due_by_key[key]):
+        wake_jobs_for_free_slots(rows, due_keys, record_time=True)
     return last, bool(batch or after or removed)
 
 
@@ -494,7 +481,7 @@ def prune_unused_concurrency_keys(rows: QuerySet[Job]) -> int:
     while True:
         old = (
             slots.filter(unused)
-            .annotate(head=first_waiting_job_subquery(rows, "pk"))
+            .annotate(head=_first_waiting_job_subquery(rows))
             .order_by("used_at")
         )
         old = old.filter(head__isnull=True)

@@ -20,8 +20,9 @@ line.
 
 from __future__ import annotations
 
+import json
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
@@ -43,13 +44,13 @@ from django_leasequeue.concurrency.window import (
     datetime_to_micros,
     micros_to_datetime,
 )
-from django_leasequeue.fields import DATABASE_NOW
+from django_leasequeue.fields import DATABASE_NOW, decode_json_column
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.validation import MAX_INTEGER
 
 if TYPE_CHECKING:
     from django_leasequeue.models import Job
-    from django_leasequeue.models.line import WaitingJob, WaitingLine
+    from django_leasequeue.models.line import WaitingJob
 
 # Maximum number of jobs per queue that one limit unblocks ahead of time. Whenever one
 # of them starts, the next waiting job is unblocked.
@@ -64,6 +65,7 @@ MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = MICROS_PER_SECOND, 30 * MICROS_PER_SECOND
 # How long to keep a limit's database row once it is unused: no jobs wait for it, and
 # its last job start is too old to count towards the rate.
 _EMPTY_LINE_RETENTION_MICROS = 3600 * MICROS_PER_SECOND
+_USED_AT_PRECISION_MICROS = 60 * MICROS_PER_SECOND
 # The order of the jobs in a waiting line, and the index that provides it.
 WAITING_JOB_ORDERING = ("queue", "rank", "due", "job")
 WAITING_JOB_INDEX_NAME = "leasequeue_line_order"
@@ -107,6 +109,8 @@ class _WaitingLineState:
     shared_limit_ids: set[int]
     has_waiting_jobs: bool
     used_at: int
+    # The value of `used_at` in the database.
+    stored_used_at: int
     # The number of jobs that have stopped waiting for this limit during this
     # transaction, because they now wait for another of their limits.
     jobs_moved_to_other_lines: int = 0
@@ -129,6 +133,7 @@ class LockedWaitingLines:
     def __init__(self, rows: QuerySet[Job], slots_in_use: Callable[[str], int]) -> None:
         self._job_queryset, self._count_used_slots = rows, slots_in_use
         self._entry_queryset = slots.waiting_jobs_queryset(rows)
+        self._statements = db.LimitStatements(rows)
         self._locked_lines_by_id: dict[int, _WaitingLineState] = {}
         self._now_micros = self._candidate_job_count = 0
         # The WaitingJob rows of the jobs being claimed, as {job id: {waiting line id: row id}}.
@@ -146,9 +151,11 @@ class LockedWaitingLines:
         self.used_slots_by_key: dict[str, int] = {}
 
     @property
-    def now(self) -> datetime:
-        """The database time at which the lines were locked. It is used as the jobs' start time."""
-        return micros_to_datetime(self._now_micros)
+    def now(self) -> datetime | None:
+        """The database time at which lines were locked, if any. It is the jobs' start time."""
+        return (
+            micros_to_datetime(self._now_micros) if self._locked_lines_by_id else None
+        )
 
     def lock_lines_for_jobs(self, limits: dict[int, list[Limit]]) -> set[int]:
         """Lock the waiting line of each limit in `limits`, which maps job ids to their limits.
@@ -161,11 +168,10 @@ class LockedWaitingLines:
             for job_limits in limits.values()
             for limit in job_limits
         }
-        table = waiting_lines_queryset(self._job_queryset)
-        self.load_locked_lines(
-            db.lock_available_rows(db.filter_by_ids(table, needed).order_by("pk"))
-        )
+        if needed:
+            self.load_locked_lines(self._statements.lock_lines(needed))
         if contended := needed.keys() - self._locked_lines_by_id.keys():
+            table = waiting_lines_queryset(self._job_queryset)
             existing = db.filter_by_ids(table, contended).values_list("pk", flat=True)
             if missing := contended - set(existing):
                 raise MissingWaitingLinesError([needed[pk] for pk in missing])
@@ -176,22 +182,35 @@ class LockedWaitingLines:
                 self._entry_ids_by_job[job][line] = pk
         return contended
 
-    def load_locked_lines(self, locked: Iterable[WaitingLine]) -> None:
-        """Load WaitingLine rows that this transaction has locked, and read the database's clock."""
-        # Read the clock while holding the locks, so that the job starts of a rate limit
-        # are recorded in chronological order.
-        self._now_micros = datetime_to_micros(db.database_now(self._job_queryset.db))
+    def load_locked_lines(self, locked: list[db.LockedLineRow]) -> None:
+        """Load WaitingLine rows that this transaction has locked."""
+        if not locked:
+            return
+        # The clock was read just before the locks were taken, so another claim may have
+        # recorded a later start. RateWindow then allows no start, as if the clock had
+        # been set back, which keeps the starts in chronological order.
+        now = max(row.now for row in locked)
+        self._now_micros = datetime_to_micros(now)
         for row in locked:
-            if row.wake_at is not None and row.wake_at <= self.now:
-                self._line_ids_to_check.add(row.pk)
+            if row.wake_at is not None and row.wake_at <= now:
+                self._line_ids_to_check.add(row.id)
             window = (
                 None
                 if row.per is None
-                else RateWindow(row.starts, row.per, self._now_micros)
+                else RateWindow(
+                    decode_json_column(row.starts), row.per, self._now_micros
+                )
             )
-            has_jobs, used_at = row.wake_at is not None, datetime_to_micros(row.used_at)
-            self._locked_lines_by_id[row.pk] = _WaitingLineState(
-                row.pk, row.key, row.per, window, set(row.shared), has_jobs, used_at
+            used_at = datetime_to_micros(row.used_at)
+            self._locked_lines_by_id[row.id] = _WaitingLineState(
+                row.id,
+                row.key,
+                row.per,
+                window,
+                set(decode_json_column(row.shared)),
+                has_waiting_jobs=row.wake_at is not None,
+                used_at=used_at,
+                stored_used_at=used_at,
             )
 
     def has_locked_all_limits(self, limits: list[Limit]) -> bool:
@@ -294,6 +313,7 @@ class LockedWaitingLines:
         self._entry_queryset.bulk_create(
             self._entries_to_create, batch_size=MAX_WOKEN_JOBS
         )
+        changes: dict[int, dict[str, object]] = {}
         if self._job_ids_to_block:
             waiting = db.filter_by_ids(
                 self._job_queryset, self._job_ids_to_block, status=Status.PENDING
@@ -305,6 +325,14 @@ class LockedWaitingLines:
             # check, because this transaction has locked the key's waiting line.
             may_have_free_slot = line.has_waiting_jobs and line.rate_window is None
             if line.pk not in self._line_ids_to_check and not may_have_free_slot:
+                continue
+            # Starting a job changes only `used_at` in the empty line of a concurrency key.
+            # That needs saving just often enough to keep the row from being pruned.
+            if (
+                line.rate_window is None
+                and not line.has_waiting_jobs
+                and line.used_at - line.stored_used_at < _USED_AT_PRECISION_MICROS
+            ):
                 continue
             times = []
             for front, queue in (
@@ -321,15 +349,17 @@ class LockedWaitingLines:
                 round((line.rate_period_seconds or 0) * MICROS_PER_SECOND)
                 + _EMPTY_LINE_RETENTION_MICROS
             )
-            db.filter_by_ids(
-                waiting_lines_queryset(self._job_queryset), [line.pk]
-            ).update(
-                starts=line.rate_window.job_starts_to_save if line.rate_window else [],
-                shared=sorted(line.shared_limit_ids),
-                wake_at=micros_to_datetime(min(times)) if times else None,
-                used_at=micros_to_datetime(line.used_at),
-                kept_until=micros_to_datetime(line.used_at + retention),
-            )
+            starts = line.rate_window.job_starts_to_save if line.rate_window else []
+            changes[line.pk] = {
+                "starts": json.dumps(starts, separators=(",", ":")),
+                "shared": json.dumps(
+                    sorted(line.shared_limit_ids), separators=(",", ":")
+                ),
+                "wake_at": micros_to_datetime(min(times)) if times else None,
+                "used_at": micros_to_datetime(line.used_at),
+                "kept_until": micros_to_datetime(line.used_at + retention),
+            }
+        self._statements.save_lines(changes)
 
     def _wake_startable_jobs(
         self, line: _WaitingLineState, front: list[_WaitingJobEntry], queue: str
@@ -559,17 +589,10 @@ def wake_jobs_in_waiting_lines(rows: QuerySet[Job]) -> bool:
     # Find the due waiting lines without locking them. Then lock them by primary key, as claims do.
     ids = list(due.values_list("pk", flat=True)[: 25 * _WAITING_LINE_BATCH_SIZE])
     with db.write_transaction(rows):
-        locked_lines: list[WaitingLine] = []
+        locked_lines: list[db.LockedLineRow] = []
         while ids and not locked_lines:
-            batch = db.filter_by_ids(
-                waiting_lines_queryset(rows),
-                ids[:_WAITING_LINE_BATCH_SIZE],
-                wake_at__lte=db.DatabaseNow(),
-            )
-            locked_lines, ids = (
-                db.lock_available_rows(batch.order_by("pk")),
-                ids[_WAITING_LINE_BATCH_SIZE:],
-            )
+            batch, ids = ids[:_WAITING_LINE_BATCH_SIZE], ids[_WAITING_LINE_BATCH_SIZE:]
+            locked_lines = db.LimitStatements(rows).lock_lines(batch, only_due=True)
         if not locked_lines:
             return False
         for row in locked_lines:

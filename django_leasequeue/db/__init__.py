@@ -66,6 +66,14 @@ from django_leasequeue.db.inserts import (
     supports_update_order_by,
     update_in_order,
 )
+from django_leasequeue.db.limits import (
+    AWAITS_SLOT_INDEX_NAME,
+    AwaitedKeyRow,
+    LimitStatements,
+    LockedLineRow,
+    LockedSlotsRow,
+    SlotJobRow,
+)
 from django_leasequeue.db.locks import (
     blocks_other_writers,
     bulk_update_by_id,

@@ -76,8 +76,15 @@ def take_write_lock(rows: QuerySet[Model]) -> None:
     then writes, SQLite fails the transaction's first write immediately, regardless of
     the busy timeout.
     """
-    if not connections[rows.db].features.has_select_for_update:
-        rows.filter(pk=0).update(claims=models.F("claims"))
+    connection = connections[rows.db]
+    if not connection.features.has_select_for_update:
+        # The ORM would take several times longer to build this statement than SQLite to run it.
+        table = connection.ops.quote_name(rows.model._meta.db_table)
+        with connection.cursor() as cursor:
+            cursor.execute(
+                f'UPDATE {table} SET "claims" = {table}."claims" WHERE {table}."id" = %s',
+                [0],
+            )
 
 
 def has_row_locks(rows: QuerySet[Model, object]) -> bool:

@@ -89,7 +89,7 @@ def _sample_blocked_jobs(rows: QuerySet[Job]) -> set[int]:
     """
     for_slots = rows.filter(blocked=Blocked.AWAITS_SLOT)
     for_slots = for_slots.order_by("concurrency_key", "queue", *CLAIM_ORDER)
-    for_slots = db.force_index(for_slots, slots.AWAITS_SLOT_INDEX_NAME)
+    for_slots = db.force_index(for_slots, db.AWAITS_SLOT_INDEX_NAME)
     ids = _sample_ids_per_key(for_slots, "concurrency_key", "pk", "")
     places = slots.waiting_jobs_queryset(rows).order_by(
         "line", *waiting_lines.WAITING_JOB_ORDERING
