@@ -75,6 +75,21 @@ def atomic_noop(number: int) -> None:
     record_start(number)
 
 
+@task(name="sleep")
+def sleep(number: int, seconds: float) -> None:
+    """Record the start, and occupy a thread for `seconds`."""
+    record_start(number)
+    time.sleep(seconds)
+
+
+@task(name="sleep_in_steps", takes_context=True)
+def sleep_in_steps(context, number: int, seconds: float) -> None:
+    """Record the start, and occupy a thread for `seconds` in several steps."""
+    record_start(number)
+    for step in range(STEPS):
+        context.step(f"step {step}", time.sleep, seconds / STEPS)
+
+
 @task(name="hold", takes_context=True)
 def hold(
     context,

@@ -7,7 +7,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +29,7 @@ class RunningWorkers:
 
     def __init__(self, directory: Path, processes: list[subprocess.Popen]) -> None:
         self.records = StartRecords(directory)
-        self._directory, self._processes = directory, processes
+        self.directory, self._processes = directory, processes
 
     @property
     def pids(self) -> list[int]:
@@ -48,7 +48,7 @@ class RunningWorkers:
                 process for process in self._processes if process.poll() is not None
             ]
             if died or clock.now() > deadline:
-                log = (self._directory / "log").read_text(errors="replace")
+                log = (self.directory / "log").read_text(errors="replace")
                 raise WorkersNotReady(f"The workers are not ready:\n{log[-3000:]}")
             time.sleep(0.002)
 
@@ -82,10 +82,12 @@ def run_workers(
     db_settings: dict[str, Any],
     count: int = 1,
     extra_env: dict[str, str] | None = None,
+    own_arguments: Sequence[str] = (),
 ) -> Iterator[RunningWorkers]:
     """Start `count` processes of a module on the given database, and stop them on exit.
 
-    `extra_env` holds additional environment variables.
+    `extra_env` holds additional environment variables. `own_arguments` holds an
+    additional argument for each process.
     """
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
@@ -97,7 +99,12 @@ def run_workers(
             with (directory / "log").open("wb") as log:
                 processes += [
                     subprocess.Popen(
-                        [sys.executable, "-m", *module],
+                        [
+                            sys.executable,
+                            "-m",
+                            *module,
+                            *own_arguments[index : index + 1],
+                        ],
                         cwd=ROOT,
                         env=variables,
                         stdin=subprocess.DEVNULL,
@@ -105,7 +112,7 @@ def run_workers(
                         stderr=log,
                         start_new_session=True,
                     )
-                    for _ in range(count)
+                    for index in range(count)
                 ]
             yield RunningWorkers(directory, processes)
         finally:

@@ -62,6 +62,14 @@ def test_sessions_benchmark():
     )
 
 
+@pytest.mark.slow
+def test_many_workers_benchmark():
+    options = ["--workers=1", "--processes=2", "--seconds=0.5", "--settling=0"]
+    result = run_benchmark("many_workers", "--db", settings.DATABASE, *options)
+    assert re.search(r"\| idle: statements a second \| [1-9]", result.stdout)
+    assert "| 20 jobs a second: processes woken |" in result.stdout
+
+
 def test_limits_benchmark_with_killed_workers():
     """No key exceeds its concurrency limit and no slot leaks, whichever worker is killed."""
     result = run_benchmark("limits", "--db", settings.DATABASE, "--seconds", "5")
