@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypedDict
 from django.db import Error, IntegrityError, connections
 from django.db.models import F, QuerySet
 
-from django_leasequeue import db, typed_json
+from django_leasequeue import db, routing, typed_json
 from django_leasequeue.clock import Duration
 from django_leasequeue.concurrency import (
     Limit,
@@ -174,6 +174,8 @@ class ChangeRequest:
 
     def validate_against_tasks(self, rows: QuerySet[Job], ids: Iterable[int]) -> None:
         """Validate the new arguments and queue against the task of each pending job in `ids`."""
+        if "queue" in self._shared_column_values:
+            routing.check_queue_database([self._shared_column_values["queue"]], rows.db)
         # Moving a job to another queue can change its timeout, because queues can set a
         # default timeout. Only SQLite restricts timeouts, so skip this check on other
         # databases.

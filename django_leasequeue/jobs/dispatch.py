@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from django.db.models import QuerySet
 
-from django_leasequeue import db
+from django_leasequeue import db, routing
 from django_leasequeue.conf import conf
 from django_leasequeue.dedup import DispatchOutcome
 from django_leasequeue.jobs import expiry
@@ -92,6 +92,7 @@ def dispatch_series(rows: QuerySet[Job], series: JobSeries) -> list[Job]:
     This is a faster equivalent of dispatch_many() that builds the INSERT column by
     column.
     """
+    routing.check_queue_database([series.first.values["queue"]], rows.db)
     return db.retry_transient(
         rows.db, DISPATCH_TIMEOUT_SECONDS, insert_series, rows, series
     )
@@ -105,6 +106,7 @@ def _store_jobs(
     `is_single_row` is True for a dispatch() that writes only the job's row, and so may
     not need a transaction.
     """
+    routing.check_queue_database((job.values["queue"] for job in batch), rows.db)
     for prepared in batch:
         if prepared.sqlite_timeout_error and not db.has_row_locks(rows):
             raise ValueError(prepared.sqlite_timeout_error)

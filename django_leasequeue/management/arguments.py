@@ -2,14 +2,15 @@
 
 import sys
 from argparse import Action, ArgumentError, ArgumentParser, ArgumentTypeError, Namespace
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import wraps
 from typing import Any, TypeVar
 
+from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
 from django.db import connections, router
 
-from django_leasequeue import parsing
+from django_leasequeue import parsing, routing
 from django_leasequeue.models import Job
 from django_leasequeue.validation import check_boolean, check_queue_name
 
@@ -125,9 +126,14 @@ def add_database_argument(parser: ArgumentParser) -> None:
     )
 
 
-def get_database_alias(arguments: dict[str, Any]) -> str:
-    """Return the alias given as --database, or else the one that the routers choose."""
-    return arguments["database"] or router.db_for_write(Job)
+def get_database_alias(arguments: dict[str, Any], queues: Iterable[str] = ()) -> str:
+    """Return the alias given as --database, or else the routers' choice for `queues`."""
+    advice = "Run the command once for each database."
+    try:
+        alias = arguments["database"] or routing.get_common_database(queues, advice)
+    except (ImproperlyConfigured, ValueError) as error:
+        raise CommandError(str(error)) from error
+    return alias or router.db_for_write(Job)
 
 
 # --- Argument types

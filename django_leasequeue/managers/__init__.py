@@ -161,7 +161,7 @@ class JobQuerySet(WorkerQuerySetMethods):
             raise unexpected_option_error("JobQuerySet.dispatch", options)
         spec = JobSpec(task, args, kwargs, **options)
         prepared = prepare_job(spec)
-        rows = self._get_write_queryset()
+        rows = self._get_queryset_for_queues([prepared.values["queue"]])
         if spec.after is not None:
             resolve_batch_dependencies([spec], [prepared], rows.db)
         with db.add_migration_hint(rows):
@@ -198,7 +198,9 @@ class JobQuerySet(WorkerQuerySetMethods):
         in order, as if they were dispatched one by one. Raises what dispatch() raises.
         """
         spec_list, batch = prepare_batch(specs)
-        rows = self._get_write_queryset()
+        rows = self._get_queryset_for_queues(
+            series.first.values["queue"] for series in batch
+        )
         if (
             len(batch) == 1
             and spec_list[0].after is None

@@ -1,10 +1,11 @@
 """The base class and method decorators of this package's querysets."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
 from django.db import models, router
 
+from django_leasequeue import routing
 from django_leasequeue.jobs.selection import without_ordering
 from django_leasequeue.private_api.querysets import (
     get_explicit_db_alias,
@@ -47,6 +48,17 @@ class BaseQuerySet(models.QuerySet[ModelT]):
         # Read from the write database too, because a replica may not have the latest rows yet.
         alias = get_explicit_db_alias(self) or router.db_for_write(self.model)
         return models.QuerySet(self.model, using=alias)
+
+    def _get_queryset_for_queues(
+        self, queues: Iterable[str]
+    ) -> models.QuerySet[ModelT]:
+        """Like _get_write_queryset(), but follow a router that assigns queues to databases."""
+        rows = self._get_write_queryset()
+        alias = None
+        if get_explicit_db_alias(self) is None:
+            advice = "A transaction can't span them, so dispatch to each separately."
+            alias = routing.get_common_database(queues, advice)
+        return rows if alias is None else rows.using(alias)
 
     def _get_unfiltered_queryset(self) -> models.QuerySet[ModelT]:
         """Return a queryset of the whole table on the write database, ignoring any filter."""

@@ -11,7 +11,7 @@ from django_leasequeue.fields import ExactCharField, UTCDateTimeField
 from django_leasequeue.jobs import queues
 from django_leasequeue.managers.base import BaseQuerySet, alters_data
 from django_leasequeue.models.job import Job
-from django_leasequeue.validation import MAX_QUEUE_NAME_LENGTH
+from django_leasequeue.validation import MAX_QUEUE_NAME_LENGTH, check_queue_name
 
 
 class QueueQuerySet(BaseQuerySet["Queue"]):
@@ -33,7 +33,7 @@ class QueueQuerySet(BaseQuerySet["Queue"]):
         ValueError for an invalid queue name, and TypeError for a value that is not a
         str.
         """
-        rows = self._get_write_queryset()
+        rows = self._get_queryset_for_queues([check_queue_name(name)])
         with db.add_migration_hint(rows):
             return queues.pause(rows, name, by, reason)
 
@@ -44,7 +44,7 @@ class QueueQuerySet(BaseQuerySet["Queue"]):
         `by` (who resumed the queue) is stored for display. Returns False and changes
         nothing if the queue wasn't paused. Raises ValueError for an invalid queue name.
         """
-        rows = self._get_write_queryset()
+        rows = self._get_queryset_for_queues([check_queue_name(name)])
         with db.add_migration_hint(rows):
             return queues.resume(rows, name, by, Job._meta.db_table)
 

@@ -1,4 +1,4 @@
-"""Access to the internals of signals, requests, connection handlers and asgiref's threads."""
+"""Access to the internals of signals, requests, routers, connection handlers and asgiref."""
 
 from collections.abc import MutableMapping
 from concurrent.futures import Executor
@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any
 
 from asgiref.sync import SyncToAsync
+from django.db import router
 from django.dispatch import Signal
 from django.utils.functional import LazyObject, SimpleLazyObject, empty
 
@@ -14,6 +15,11 @@ def has_receivers(signal: Signal, sender: type | None = None) -> bool:
     """Return whether the signal has a receiver for `sender`. None stands for any sender."""
     # The list is usually empty, and reading it is much faster than has_listeners().
     return bool(signal.receivers) and (sender is None or signal.has_listeners(sender))
+
+
+def get_routers() -> list[Any]:
+    """Return the instances of the routers in DATABASE_ROUTERS, in order."""
+    return router.routers
 
 
 def get_loaded_user(request: Any) -> Any:

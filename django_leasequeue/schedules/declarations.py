@@ -34,7 +34,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.db import IntegrityError
 from django.db.models import Count, F, Max, QuerySet
 
-from django_leasequeue import db, typed_json
+from django_leasequeue import db, routing, typed_json
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Schedule, Worker
 from django_leasequeue.models.schedule import (
@@ -240,6 +240,14 @@ class ScheduleSynchronizer:
     def _get_definitions(self) -> dict[str, _ScheduleDefinition]:
         """Return the schedules declared in code, keyed by the name that their row should have."""
         declared = registry.get_declared_schedules()
+        if routing.has_queue_router():
+            # Otherwise each database's workers would create a job for the same tick.
+            declared = {
+                name: (task, rule)
+                for name, (task, rule) in declared.items()
+                if routing.get_queue_database(rule.queue or task.queue)
+                == self._schedule_rows.db
+            }
         known_by_workers = []
         if any(task.aliases for task, _ in declared.values()):
             live = Worker.objects.using(self._schedule_rows.db).live()

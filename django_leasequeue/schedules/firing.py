@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from django.db import Error, IntegrityError, router, transaction
 from django.db.models import Q, QuerySet
 
-from django_leasequeue import clock, db, signals
+from django_leasequeue import clock, db, routing, signals
 from django_leasequeue.concurrency import Concurrency, Rate, limit_option_from_json
 from django_leasequeue.dedup import (
     DEDUP_BOOLEAN_OPTIONS,
@@ -456,13 +456,13 @@ def validate_schedule(schedule: Schedule, using: str | None = None) -> None:
         # Raises for invalid dedup options, some of which the next call would accept.
         Dedup(**dedup)
     prepared = prepare_scheduled_job(schedule, schedule.args, schedule.kwargs, None, {})
-    if prepared.sqlite_timeout_error:
-        model = type(schedule)
-        rows: QuerySet[Schedule] = QuerySet(
-            model, using=using or router.db_for_write(model)
-        )
-        if not db.has_row_locks(rows):
-            raise ValueError(prepared.sqlite_timeout_error)
+    model = type(schedule)
+    rows: QuerySet[Schedule] = QuerySet(
+        model, using=using or router.db_for_write(model)
+    )
+    routing.check_queue_database([prepared.values["queue"]], rows.db)
+    if prepared.sqlite_timeout_error and not db.has_row_locks(rows):
+        raise ValueError(prepared.sqlite_timeout_error)
 
 
 def prepare_scheduled_job(

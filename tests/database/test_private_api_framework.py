@@ -62,6 +62,13 @@ def test_has_receivers_follows_connect_and_disconnect():
     assert not framework.has_receivers(signal)
 
 
+def test_routers_follow_the_setting(settings):
+    instance = object()
+    settings.DATABASE_ROUTERS = [instance, "collections.Counter"]
+    first, second = framework.get_routers()
+    assert first is instance and type(second).__name__ == "Counter"
+
+
 @pytest.mark.parametrize("is_async", [False, True])
 def test_user_is_returned_only_once_it_is_loaded(rf, is_async):
     request = rf.get("/")

@@ -143,6 +143,7 @@ NAMES_BY_TEST = {
     "test_has_receivers_follows_connect_and_disconnect": at(
         FRAMEWORK, "receivers has_listeners"
     ),
+    "test_routers_follow_the_setting": at(FRAMEWORK, "router.routers"),
     "test_user_is_returned_only_once_it_is_loaded": {
         **at(FRAMEWORK, "_wrapped _acached_user functional.empty"),
         **at(ANYWHERE, "LazyObject"),

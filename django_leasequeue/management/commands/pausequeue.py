@@ -41,8 +41,8 @@ class QueueCommand(StrictOptionsCommand):
 
     def handle(self, *args: Any, **arguments: Any) -> None:
         """Change the queue and print the result. Raise CommandError if the name is invalid."""
-        queues = Queue.objects.using(get_database_alias(arguments))
         name = arguments["name"]
+        queues = Queue.objects.using(get_database_alias(arguments, [name]))
         by = get_system_username() if arguments["by"] is None else arguments["by"]
         try:
             with convert_database_errors(queues):

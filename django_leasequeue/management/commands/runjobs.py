@@ -10,7 +10,7 @@ import sys
 from argparse import ArgumentParser, BooleanOptionalAction
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import fields
+from dataclasses import fields, replace
 from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
@@ -452,7 +452,7 @@ def build_worker_options(arguments: dict[str, Any]) -> WorkerOptions:
                 "--max-memory needs /proc, which this system does not have. Use --max-jobs "
                 "instead."
             )
-    database = get_database_alias(arguments)
+    requested_database, database = arguments["database"], get_database_alias(arguments)
     if database not in connections:
         raise CommandError(
             f"There is no database {database!r}. DATABASES has {', '.join(connections)}."
@@ -469,7 +469,7 @@ def build_worker_options(arguments: dict[str, Any]) -> WorkerOptions:
             if arguments[name] is None:
                 arguments[name] = getattr(conf, name)
         names = {field.name for field in fields(WorkerOptions)} & arguments.keys()
-        return WorkerOptions(**{name: arguments[name] for name in names})
+        options = WorkerOptions(**{name: arguments[name] for name in names})
     except InvalidOption as error:
         raise CommandError(
             f"{_format_option_flag(error.name)} {error.problem}"
@@ -478,6 +478,10 @@ def build_worker_options(arguments: dict[str, Any]) -> WorkerOptions:
         raise CommandError(str(error)) from error
     except ValueError as error:
         raise CommandError(f"--queues and --exclude: {error}") from error
+    if requested_database or not options.selection.named_queues:
+        return options
+    database = get_database_alias({"database": None}, options.selection.queues)
+    return replace(options, database=database)
 
 
 def _reject_child_process_options(arguments: dict[str, Any]) -> None:
