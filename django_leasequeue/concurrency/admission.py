@@ -36,7 +36,8 @@ if TYPE_CHECKING:
 class MissingSlotRowsError(Exception):
     """Raised if the database rows that track some concurrency keys don't exist yet.
 
-    The caller creates them with slots.create_slot_rows() and retries the claim.
+    A claim can't always create them in its own transaction. The caller then creates them
+    with slots.create_slot_rows() and retries the claim.
     """
 
     def __init__(self, keys: set[str]) -> None:
@@ -132,6 +133,11 @@ class LimitEnforcer:
         return bool(self._locked_slots_by_key or self._keys_without_free_slots)
 
     @property
+    def has_skipped_jobs(self) -> bool:
+        """Whether any job was left pending because another claim has locked one of its limits."""
+        return bool(self._skipped_job_ids)
+
+    @property
     def should_release_locks(self) -> bool:
         """Whether the transaction should end now, to release its locks to a competing claim."""
         return len(self._contended_limit_ids) > self._contended_limit_count_at_start
@@ -142,7 +148,7 @@ class LimitEnforcer:
         """Return up to `max_jobs` jobs that may start, and whether to query for more jobs.
 
         Jobs that a limit holds back are marked as blocked. Raise MissingSlotRowsError or
-        MissingWaitingLinesError if a limit has no row yet.
+        MissingWaitingLinesError if the row of a limit must be created first.
         """
         limits = {
             job.id: job_limits
@@ -175,7 +181,9 @@ class LimitEnforcer:
         admitted, query_again = self._apply_single_key_limits(others, max_jobs)
         if limits:
             limited = [job for job in jobs if job.id in limits]
-            lines = LockedWaitingLines(self._job_queryset, self._count_used_slots)
+            lines = LockedWaitingLines(
+                self._job_queryset, self._statements, self._count_used_slots
+            )
             admitted += self._apply_rate_and_multi_key_limits(
                 lines, limited, limits, max_jobs - len(admitted)
             )
@@ -323,23 +331,29 @@ class LimitEnforcer:
         A key is skipped if another worker keeps its row locked. `queue` is the queue of
         the jobs that are being claimed.
         """
-        slots = slots_queryset(self._job_queryset)
         locked: list[db.LockedSlotsRow] = []
         remaining = keys - self._locked_slots_by_key.keys()
         for _ in iter_slot_row_lock_attempts() if remaining else ():
             locked += self._statements.lock_slots(remaining, queue)
             remaining -= {row.key for row in locked}
+            if remaining:
+                locked += self._create_slot_rows(remaining, queue)
+                remaining -= {row.key for row in locked}
             if not remaining:
                 break
-            existing = slots.filter(key__in=sorted(remaining)).values_list(
-                "key", flat=True
-            )
-            if missing := remaining - set(existing):
-                raise MissingSlotRowsError(missing)
             if not self._should_retry_locked_rows:
                 self._contended_limit_ids.update(map(get_waiting_line_id, remaining))
                 break
         self._load_key_states(locked, queue)
+
+    def _create_slot_rows(self, keys: set[str], queue: str) -> list[db.LockedSlotsRow]:
+        """Create and return the missing rows of these keys, or raise MissingSlotRowsError."""
+        created = self._statements.create_slots(keys, queue)
+        if created is None:
+            existing = slots_queryset(self._job_queryset).filter(key__in=sorted(keys))
+            if missing := keys - set(existing.values_list("key", flat=True)):
+                raise MissingSlotRowsError(missing)
+        return created or []
 
     def _load_key_states(self, locked: list[db.LockedSlotsRow], queue: str) -> None:
         """Read the running jobs and the first waiting job of each locked key, with one query."""

@@ -244,7 +244,9 @@ def wake_jobs_for_free_slots(
             limits = _iter_concurrency_limit_per_queue(rows, row.key)
             max_running = max((limit for _, limit in limits), default=0)
         # MariaDB returns the limit as a Decimal.
-        free = int(max_running) - len(live.intersection(parse_slot_holders(stored[row.key])))
+        free = int(max_running) - len(
+            live.intersection(parse_slot_holders(stored[row.key]))
+        )
         if free > 0:
             counts[row.key] = free
     if counts and record_time:

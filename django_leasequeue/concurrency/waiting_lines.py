@@ -74,7 +74,8 @@ WAITING_JOB_INDEX_NAME = "leasequeue_line_order"
 class MissingWaitingLinesError(Exception):
     """Raised if the WaitingLine rows for some rate or concurrency limits don't exist yet.
 
-    The caller creates them with create_waiting_lines() and retries the claim.
+    A claim can't always create them in its own transaction. The caller then creates them
+    with create_waiting_lines() and retries the claim.
     """
 
     def __init__(self, limits: list[Limit]) -> None:
@@ -130,10 +131,15 @@ class LockedWaitingLines:
     currently count towards a concurrency key's limit.
     """
 
-    def __init__(self, rows: QuerySet[Job], slots_in_use: Callable[[str], int]) -> None:
+    def __init__(
+        self,
+        rows: QuerySet[Job],
+        statements: db.LimitStatements,
+        slots_in_use: Callable[[str], int],
+    ) -> None:
         self._job_queryset, self._count_used_slots = rows, slots_in_use
         self._entry_queryset = slots.waiting_jobs_queryset(rows)
-        self._statements = db.LimitStatements(rows)
+        self._statements = statements
         self._locked_lines_by_id: dict[int, _WaitingLineState] = {}
         self._now_micros = self._candidate_job_count = 0
         # The WaitingJob rows of the jobs being claimed, as {job id: {waiting line id: row id}}.
@@ -161,26 +167,38 @@ class LockedWaitingLines:
         """Lock the waiting line of each limit in `limits`, which maps job ids to their limits.
 
         Return the ids of the lines that another claim has locked. Raise
-        MissingWaitingLinesError if a line doesn't exist.
+        MissingWaitingLinesError if a line must be created first.
         """
         needed = {
             limit.waiting_line_id: limit
             for job_limits in limits.values()
             for limit in job_limits
         }
-        if needed:
-            self.load_locked_lines(self._statements.lock_lines(needed))
-        if contended := needed.keys() - self._locked_lines_by_id.keys():
-            table = waiting_lines_queryset(self._job_queryset)
-            existing = db.filter_by_ids(table, contended).values_list("pk", flat=True)
-            if missing := contended - set(existing):
-                raise MissingWaitingLinesError([needed[pk] for pk in missing])
+        locked = self._statements.lock_lines(needed) if needed else []
+        if remaining := needed.keys() - {row.id for row in locked}:
+            locked += self._create_lines({pk: needed[pk] for pk in remaining})
+        self.load_locked_lines(locked)
+        contended = needed.keys() - self._locked_lines_by_id.keys()
         self._candidate_job_count = len(limits)
         if any(line.has_waiting_jobs for line in self._locked_lines_by_id.values()):
             entries = self._entry_queryset.filter(job__in=list(limits))
             for pk, job, line in entries.values_list("pk", "job", "line"):
                 self._entry_ids_by_job[job][line] = pk
         return contended
+
+    def _create_lines(self, limits: dict[int, Limit]) -> list[db.LockedLineRow]:
+        """Create and return those lines that are missing, or raise MissingWaitingLinesError."""
+        created = self._statements.create_lines(
+            [(pk, limit.key, limit.per) for pk, limit in limits.items()],
+            _EMPTY_LINE_RETENTION_MICROS / MICROS_PER_SECOND,
+        )
+        if created is None:
+            existing = db.filter_by_ids(
+                waiting_lines_queryset(self._job_queryset), limits
+            )
+            if missing := limits.keys() - set(existing.values_list("pk", flat=True)):
+                raise MissingWaitingLinesError([limits[pk] for pk in missing])
+        return created or []
 
     def load_locked_lines(self, locked: list[db.LockedLineRow]) -> None:
         """Load WaitingLine rows that this transaction has locked."""
@@ -580,7 +598,8 @@ def wake_jobs_in_waiting_lines(rows: QuerySet[Job]) -> bool:
     checked, or if other workers have locked all that are.
     """
     in_use: dict[str, int] = {}
-    lines = LockedWaitingLines(rows, in_use.__getitem__)
+    statements = db.LimitStatements(rows)
+    lines = LockedWaitingLines(rows, statements, in_use.__getitem__)
     due = (
         waiting_lines_queryset(rows)
         .filter(wake_at__lte=db.DatabaseNow())
@@ -592,7 +611,7 @@ def wake_jobs_in_waiting_lines(rows: QuerySet[Job]) -> bool:
         locked_lines: list[db.LockedLineRow] = []
         while ids and not locked_lines:
             batch, ids = ids[:_WAITING_LINE_BATCH_SIZE], ids[_WAITING_LINE_BATCH_SIZE:]
-            locked_lines = db.LimitStatements(rows).lock_lines(batch, only_due=True)
+            locked_lines = statements.lock_lines(batch, only_due=True)
         if not locked_lines:
             return False
         for row in locked_lines:

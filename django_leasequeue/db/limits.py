@@ -6,6 +6,7 @@ to run them. The modules in concurrency/ decide which of them to run.
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import nullcontext
 from datetime import datetime
@@ -20,7 +21,11 @@ from django_leasequeue.db.statements import (
     can_write_without_transaction,
     get_job_statements,
 )
-from django_leasequeue.db.timestamps import adapt_datetime, parse_db_datetime
+from django_leasequeue.db.timestamps import (
+    DatabaseNow,
+    adapt_datetime,
+    parse_db_datetime,
+)
 from django_leasequeue.states import Blocked
 
 if TYPE_CHECKING:
@@ -39,6 +44,11 @@ _REVERSED_AWAITS_SLOT_ORDER = ", ".join(
 )
 # Maximum number of keys whose jobs one statement wakes. SQLite allows 500 terms in a UNION.
 _MAX_KEYS_PER_WAKE = 200
+# On PostgreSQL, a claim holds an advisory lock for each row that it creates. All sessions
+# share the server's lock table, which by default has room for 64 locks per connection.
+_MAX_ROWS_CREATED_IN_CLAIM = 25
+# The first key of those advisory locks: "LEQL" in ASCII. The second is a hash of the row's key.
+_CREATION_LOCK_KEY = 0x4C45514C
 
 
 class LockedSlotsRow(NamedTuple):
@@ -93,7 +103,10 @@ class LockedLineRow(NamedTuple):
 
 
 class LimitStatements:
-    """Builds and executes the SQL for the limits of the jobs in `rows`."""
+    """Builds and executes the SQL for the limits of the jobs in `rows`.
+
+    Use one instance for all statements of a transaction.
+    """
 
     def __init__(self, rows: QuerySet[Job]) -> None:
         self._rows = rows
@@ -101,22 +114,44 @@ class LimitStatements:
         self._connection = self._statements.connection
         self._vendor = self._connection.vendor
         self._key = self._connection.ops.quote_name("key")
+        # For each table, the primary keys of the rows that this transaction tried to create.
+        self._tried_to_create: dict[str, set[object]] = {}
 
     # --- Concurrency keys
 
     def lock_slots(self, keys: Collection[str], queue: str) -> list[LockedSlotsRow]:
         """Lock and return the rows of these keys, skipping any that are locked already."""
-        first_job = self._waiting_jobs_sql(
-            "id", f"concurrency_key = slots.{self._key} AND queue = %(queue)s"
-        )
         sql = f"""
-            SELECT {self._key}, holders, called_at IS NOT NULL, ({first_job} LIMIT 1)
-            FROM {SLOTS_TABLE} slots {self._force_primary_key}
+            SELECT {self._locked_slots_columns} FROM {SLOTS_TABLE} {self._force_primary_key}
             WHERE {self._key} {self._in_sql("keys", "text")}
             ORDER BY {self._key} {self._for_update}
         """
         values = {"keys": self._strings(keys), "queue": queue}
         return [LockedSlotsRow(*row) for row in self._fetch(sql, values)]
+
+    def create_slots(
+        self, keys: Collection[str], queue: str
+    ) -> list[LockedSlotsRow] | None:
+        """Create and return the missing rows of these keys. See _create_missing_rows()."""
+        created = self._create_missing_rows(
+            SLOTS_TABLE,
+            {
+                self._key: "column1",
+                "holders": "'[]'",
+                "used_at": self._statements.now_sql,
+            },
+            [(key,) for key in keys],
+            self._locked_slots_columns,
+            {"queue": queue},
+        )
+        return None if created is None else [LockedSlotsRow(*row) for row in created]
+
+    @property
+    def _locked_slots_columns(self) -> str:
+        first_job = self._waiting_jobs_sql(
+            "id", f"concurrency_key = {SLOTS_TABLE}.{self._key} AND queue = %(queue)s"
+        )
+        return f"{self._key}, holders, called_at IS NOT NULL, ({first_job} LIMIT 1)"
 
     def read_slot_jobs(self, ids: Collection[int]) -> list[SlotJobRow]:
         """Return the state of these jobs, without locking them."""
@@ -228,24 +263,44 @@ class LimitStatements:
         """Lock and return these waiting lines, skipping any that are locked already."""
         now = self._statements.now_sql
         sql = f"""
-            SELECT id, {self._key}, per, starts, shared, wake_at, used_at, {now}
-            FROM {LINE_TABLE} {self._force_primary_key}
+            SELECT {self._locked_line_columns} FROM {LINE_TABLE} {self._force_primary_key}
             WHERE id {self._in_sql("ids", "bigint")} {f"AND wake_at <= {now}" if only_due else ""}
             ORDER BY id {self._for_update}
         """
         values = {"ids": self._statements.ids_as_parameter(ids)}
-        return [
-            LockedLineRow._make(
-                (
-                    *row[:-3],
-                    *(
-                        at and parse_db_datetime(at, self._connection)
-                        for at in row[-3:]
-                    ),
-                )
-            )
-            for row in self._fetch(sql, values)
-        ]
+        return [self._build_line_row(row) for row in self._fetch(sql, values)]
+
+    def create_lines(
+        self, lines: Collection[tuple[int, str, float | None]], retention_seconds: float
+    ) -> list[LockedLineRow] | None:
+        """Create and return the missing (id, key, per) lines. See _create_missing_rows()."""
+        compile_time = getattr(DatabaseNow(retention_seconds), f"as_{self._vendor}")
+        kept_until, [retention] = compile_time(None, self._connection)
+        columns = {
+            "id": "column1",
+            self._key: "column2",
+            "per": "CAST(column3 AS DOUBLE PRECISION)",
+            "starts": "'[]'",
+            "shared": "'[]'",
+            "used_at": self._statements.now_sql,
+            "kept_until": kept_until.replace("%s", "%(retention)s"),
+        }
+        created = self._create_missing_rows(
+            LINE_TABLE,
+            columns,
+            lines,
+            self._locked_line_columns,
+            {"retention": retention},
+        )
+        return None if created is None else list(map(self._build_line_row, created))
+
+    @property
+    def _locked_line_columns(self) -> str:
+        return f"id, {self._key}, per, starts, shared, wake_at, used_at, {self._statements.now_sql}"
+
+    def _build_line_row(self, row: tuple[Any, ...]) -> LockedLineRow:
+        times = (at and parse_db_datetime(at, self._connection) for at in row[-3:])
+        return LockedLineRow._make((*row[:-3], *times))
 
     def save_lines(self, changes: Mapping[int, Mapping[str, object]]) -> None:
         """Store the column values of each waiting line. The rows must be locked."""
@@ -304,6 +359,47 @@ class LimitStatements:
     def _execute(self, sql: str, parameters: Sequence[object]) -> None:
         with self._connection.cursor() as cursor:
             cursor.execute(sql.strip(), parameters)  # type: ignore[arg-type]
+
+    def _create_missing_rows(
+        self,
+        table: str,
+        columns: Mapping[str, str],
+        rows: Collection[tuple[Any, ...]],
+        returning: str,
+        values: dict[str, object],
+    ) -> list[tuple[Any, ...]] | None:
+        """Insert the rows that don't exist, without waiting for another claim, and return them.
+
+        A row is left out if another claim is creating it. Return None if the rows can
+        only be created outside the transaction.
+
+        `columns` maps each column, starting with the primary key, to its SQL. There,
+        `column1`, `column2` and so on are the items of a tuple in `rows`.
+        """
+        primary_keys = {row[0] for row in rows}
+        if table in self._tried_to_create:
+            # Outside a claim, rows are inserted in sorted order and without the advisory
+            # locks. A second INSERT would break that order, and could deadlock.
+            return [] if primary_keys <= self._tried_to_create[table] else None
+        # On InnoDB, an INSERT can't avoid waiting for an uncommitted row with the same key.
+        if self._vendor == "mysql" or len(rows) > _MAX_ROWS_CREATED_IN_CLAIM:
+            return None
+        self._tried_to_create[table] = primary_keys
+        tuples = []
+        for number, row in enumerate(sorted(rows)):
+            named = {f"row_{number}_{index}": item for index, item in enumerate(row)}
+            values |= named
+            lock_id = zlib.crc32(str(row[0]).encode()) >> 1
+            tuples.append(f"({', '.join(f'%({name})s' for name in named)}, {lock_id})")
+        try_lock = f"AND PG_TRY_ADVISORY_XACT_LOCK({_CREATION_LOCK_KEY}, column{len(named) + 1})"
+        sql = f"""
+            INSERT INTO {table} ({", ".join(columns)})
+            SELECT {", ".join(columns.values())} FROM (VALUES {", ".join(tuples)}) wanted
+            WHERE (SELECT 1 FROM {table} WHERE {next(iter(columns))} = column1) IS NULL
+                {try_lock if self._is_postgresql else ""}
+            ON CONFLICT DO NOTHING RETURNING {returning}
+        """
+        return self._statements.fetch(sql, values)
 
     def _update_each(
         self,

@@ -327,7 +327,7 @@ def _start_with_limits(
                     if len(started) >= limit or admission.should_release_locks:
                         break
         # Each concurrency key and rate limit is tracked in a database row, which is
-        # created on first use. Create the missing rows and try again.
+        # created on first use. If the transaction couldn't do that, do it now and try again.
         except MissingSlotRowsError as error:
             slots.create_slot_rows(rows, error.keys)
         except waiting_lines.MissingWaitingLinesError as error:
