@@ -133,9 +133,14 @@ class LimitEnforcer:
         return bool(self._locked_slots_by_key or self._keys_without_free_slots)
 
     @property
-    def has_skipped_jobs(self) -> bool:
-        """Whether any job was left pending because another claim has locked one of its limits."""
-        return bool(self._skipped_job_ids)
+    def has_held_back_jobs(self) -> bool:
+        """Whether any job was blocked, woken or skipped, so that the due jobs have changed."""
+        return bool(
+            self._keys_without_free_slots
+            or self._skipped_job_ids
+            or self.has_blocked_or_woken_jobs
+            or any(state.woken_job_ids for state in self._locked_slots_by_key.values())
+        )
 
     @property
     def should_release_locks(self) -> bool:

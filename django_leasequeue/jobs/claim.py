@@ -145,6 +145,11 @@ class ClaimResult(NamedTuple):
     # Whether the claim processed jobs that were waiting for a rate or concurrency
     # limit. If so, another claim may find more jobs.
     processed_jobs_waiting_for_limits: bool = False
+    # Whether limits made the claim stop early, so that it may have left jobs that can start.
+    has_stopped_early: bool = False
+    # Whether the claim stopped because jobs with a rate limit or several concurrency keys
+    # had taken all free threads.
+    needs_free_threads: bool = False
 
 
 class _PollResult(NamedTuple):
@@ -166,6 +171,8 @@ class _StartedJobs(NamedTuple):
     rows: list[db.ClaimedJobRow]
     found_jobs_with_concurrency_key: bool = False
     processed_jobs_waiting_for_limits: bool = False
+    has_stopped_early: bool = False
+    needs_free_threads: bool = False
 
 
 def claim(rows: QuerySet[Job], request: ClaimRequest) -> ClaimResult:
@@ -210,6 +217,8 @@ def _claim_due_jobs(rows: QuerySet[Job], request: ClaimRequest) -> ClaimResult:
         may_have_more_expired_jobs=more_expired,
         processed_jobs_waiting_for_limits=poll.processed_jobs_waiting_for_limits
         or started.processed_jobs_waiting_for_limits,
+        has_stopped_early=started.has_stopped_early,
+        needs_free_threads=started.needs_free_threads,
     )
 
 
@@ -305,10 +314,13 @@ def _start_with_limits(
 
     If `marking` is True, jobs whose concurrency limit is reached are marked as blocked.
     """
+    if targets[0].is_limited and request.max_jobs_with_limits < 1:
+        return _StartedJobs([], has_stopped_early=True, needs_free_threads=True)
     busy = set[int]() if any(target.is_limited for target in targets) else None
     while True:
         admission = LimitEnforcer(rows, marking, busy)
         started: list[db.ClaimedJobRow] = []
+        needs_free_threads = False
         try:
             with db.write_transaction(rows):
                 for target in targets:
@@ -324,6 +336,7 @@ def _start_with_limits(
                     # claim lower-priority jobs. Those would be prefetched and take each
                     # thread as it becomes free, so the remaining jobs with limits would
                     # never start.
+                    needs_free_threads = target.is_limited and len(started) >= limit
                     if len(started) >= limit or admission.should_release_locks:
                         break
         # Each concurrency key and rate limit is tracked in a database row, which is
@@ -341,6 +354,8 @@ def _start_with_limits(
                     started,
                     admission.has_concurrency_keys,
                     admission.has_blocked_or_woken_jobs,
+                    needs_free_threads or admission.has_held_back_jobs,
+                    needs_free_threads,
                 )
 
 
@@ -403,7 +418,7 @@ def _start_jobs_one_by_one(
                 db.update_jobs_one_by_one(
                     rows, ids[: limit + _MAX_UNWRITABLE_ROWS], partial(start_job, lane)
                 )
-    return _StartedJobs(started)
+    return _StartedJobs(started, has_stopped_early=True)
 
 
 def _cancel_expired_at_queue_front(

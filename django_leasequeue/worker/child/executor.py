@@ -11,6 +11,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable
 from functools import partial
 from itertools import groupby
+from math import inf
 from uuid import UUID
 
 from django_leasequeue import clock
@@ -136,6 +137,9 @@ class Executor:
         # Wake the worker loop to claim more jobs once the free capacity reaches this
         # minimum. `_has_woken_loop` prevents waking it repeatedly.
         self._min_free_capacity_to_claim, self._has_woken_loop = 1, False
+        # Set once as many threads and coroutines are free as wait_for_capacity() needs.
+        self._awaited_capacity: float = inf
+        self._has_awaited_capacity = threading.Event()
         # Whether claiming is paused because this process holds too many jobs or pending callbacks.
         self._is_claiming_paused = False
         # The ids of finished jobs, in batches. The worker loop reads them to unblock
@@ -246,6 +250,14 @@ class Executor:
         if async_runs:
             self._coroutine_pool.start(async_runs)
         self._thread_pool.start(sync_runs)
+
+    def wait_for_capacity(self, capacity: int, seconds: float) -> None:
+        """Wait up to `seconds` until `capacity` jobs could start immediately."""
+        self._has_awaited_capacity.clear()
+        self._awaited_capacity = capacity
+        if self.free_capacity < capacity:
+            self._has_awaited_capacity.wait(seconds)
+        self._awaited_capacity = inf
 
     def release_unstarted_jobs(self) -> None:
         """Release prefetched jobs that haven't started in time, so other workers can run them."""
@@ -407,6 +419,11 @@ class Executor:
     def _on_capacity_freed(self) -> None:
         """Wake the loop once enough threads and coroutines are free for another claim."""
         if (
+            self._awaited_capacity < inf
+            and self.free_capacity >= self._awaited_capacity
+        ):
+            self._has_awaited_capacity.set()
+        if (
             not self._has_woken_loop
             and self.free_capacity >= self._min_free_capacity_to_claim
         ):
@@ -511,6 +528,9 @@ class Executor:
         )
         self.finished_job_id_batches.extend(ids_by_label.values())
         if self.should_wake_when_job_finishes:
+            self._wake_worker_loop()
+        if any(run.job.concurrency_key is not None for run in runs):
+            # A job may have been woken for the free slot.
             self._wake_worker_loop()
         self._wake_loop_if_waiting()
 

@@ -45,6 +45,9 @@ _OUTCOME_FLUSH_SECONDS, _IMMEDIATE_OUTCOME_FLUSH_SECONDS = 5.0, 1.0
 # their jobs. The longer value is used when the claim emptied the queue, because idle
 # threads take longer to wake up.
 _GIL_YIELD_SECONDS, _LONG_GIL_YIELD_SECONDS = 0.0001, 0.0005
+# Bounds on the seconds to wait for more free threads, before claiming jobs that can't be
+# prefetched.
+_MIN_THREAD_WAIT_SECONDS, _MAX_THREAD_WAIT_SECONDS = 0.005, 0.05
 # Seconds to wait at shutdown for the pruner and the scheduler. Unfinished work is rolled back.
 _BACKGROUND_THREAD_JOIN_SECONDS = 1.0
 # Seconds to wait at shutdown for the last tracing spans and log output to be flushed.
@@ -230,9 +233,8 @@ class WorkerLoop:
         # finishes just after an empty claim may make another job due, and the worker
         # must not report itself idle then.
         busy = len(self._held_runs) > 0
-        claim = self._claimer.claim(
-            1 if solo else limit, solo, self._executor.free_capacity
-        )
+        free_capacity, sent_at = self._executor.free_capacity, clock.now()
+        claim = self._claimer.claim(1 if solo else limit, solo, free_capacity)
         if claim is None:
             return
         self._isolation_policy.record_claim_result(solo, claim)
@@ -243,7 +245,9 @@ class WorkerLoop:
             self._idle_sleep.record_jobs_found()
             self._poll_backoff.reset()
             self._count_towards_job_limits(len(claim.jobs))
-            if self._executor.free_capacity >= 0:
+            if claim.needs_free_threads:
+                self._wait_to_fill_threads_together(free_capacity, sent_at)
+            elif self._executor.free_capacity >= 0:
                 # All claimed jobs can start now, so yield the GIL to their threads.
                 took_all = len(claim.jobs) < limit
                 time.sleep(_LONG_GIL_YIELD_SECONDS if took_all else _GIL_YIELD_SECONDS)
@@ -277,6 +281,16 @@ class WorkerLoop:
         self._idle_sleep.sleep(
             min(pause, max_sleep, max(self._dependency_checker.seconds_until_check, 0))
         )
+
+    def _wait_to_fill_threads_together(self, count: int, sent_at: float) -> None:
+        """Wait briefly until the `count` threads that a claim has just filled are free again.
+
+        Jobs with a rate limit can't be prefetched. If they are short, one claim for all
+        threads is faster than a claim for the first free thread and another for the
+        rest. Waiting pays only for about as long as the claim, sent at `sent_at`, took.
+        """
+        seconds = max(clock.now() - sent_at, _MIN_THREAD_WAIT_SECONDS)
+        self._executor.wait_for_capacity(count, min(seconds, _MAX_THREAD_WAIT_SECONDS))
 
     def _count_towards_job_limits(self, claimed: int) -> None:
         """Count claimed jobs against --stop-after and --max-jobs."""
