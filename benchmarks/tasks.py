@@ -6,7 +6,7 @@ import json
 import os
 import time
 
-from django.db import Error, connections
+from django.db import Error, connections, transaction
 from django.db.models import F
 
 from benchmarks.models import ChaosEffect, InsertedRow, Row
@@ -151,6 +151,16 @@ def chaos_steps(context, number: int, seconds: float) -> int:
         claims = context.step(f"step {step}", _step, context, step, claims, seconds)
         if context.fence[1] == 1:
             raise Snooze(0)
+    return number
+
+
+@task(name="chaos_atomic", takes_context=True, atomic=True, timeout=60)
+def chaos_atomic(context, number: int, seconds: float) -> int:
+    """Write a ChaosEffect row in a savepoint of the transaction that stores the outcome."""
+    job, claim = context.fence
+    with transaction.atomic():
+        ChaosEffect.objects.create(job=job, claim=claim)
+    _sleep_with_checks(context, seconds)
     return number
 
 

@@ -62,8 +62,8 @@ PRECOMPILE_STEP = {
 }
 # This benchmark starts its own database server, because it kills the server.
 CHAOS_BENCHMARK = ["-m", "benchmarks.chaos", "--seconds", "60"]
-# This benchmark starts its own Galera cluster, which accounts for most of its time.
-CLUSTER_BENCHMARK = ["-m", "benchmarks.galera", "--seconds", "10", "--no-kills"]
+# This benchmark starts its own cluster, which accounts for most of its time.
+CLUSTER_BENCHMARK = ["-m", "benchmarks.cluster", "--seconds", "10", "--no-kills"]
 
 
 class Session:
@@ -327,12 +327,19 @@ class Session:
             for kind in dict.fromkeys(map(server_kind, self.options.db)):
                 command = [self.newest_python, *CHAOS_BENCHMARK, "--db", kind]
                 add("others", suite_runs.Run(f"chaos {kind}", command, is_pytest=False))
+            clusters = {
+                name: "group" for name in running if server_kind(name) == "mysql"
+            }
             if self.has_galera:
-                command = [self.newest_python, *CLUSTER_BENCHMARK]
-                program = servers.environment([running["mariadb-10.11"]])
+                clusters["mariadb-10.11"] = "galera"
+            for name, kind in clusters.items():
+                command = [self.newest_python, *CLUSTER_BENCHMARK, kind]
+                program = servers.environment([running[name]])
                 add(
                     "others",
-                    suite_runs.Run("cluster", command, program, is_pytest=False),
+                    suite_runs.Run(
+                        f"cluster {name}", command, program, is_pytest=False
+                    ),
                 )
         self.runs += [run for _, _, run in sorted(planned, key=lambda item: item[:2])]
 

@@ -108,7 +108,7 @@ class Server:
         for _ in range(3):
             self.port = free_port()
             self.process = self.spawn(self.command())
-            if self._wait_until_ready():
+            if self.wait_until(self.is_ready):
                 return
             self.stop_process()
         raise ServerFailed(f"{self.kind} did not start:\n{self.log_tail()}")
@@ -129,7 +129,7 @@ class Server:
         deadline = time.monotonic() + START_TIMEOUT_SECONDS
         while time.monotonic() < deadline:
             self.process = self.spawn(self.command())
-            if self._wait_until_ready():
+            if self.wait_until(self.is_ready):
                 return
             self.stop_process()
         raise ServerFailed(f"{self.kind} did not start again:\n{self.log_tail()}")
@@ -194,10 +194,11 @@ class Server:
     def is_ready(self):
         raise NotImplementedError
 
-    def _wait_until_ready(self):
+    def wait_until(self, condition):
+        """Poll `condition`, and return False if the server exits or the time runs out."""
         deadline = time.monotonic() + START_TIMEOUT_SECONDS
         while time.monotonic() < deadline and self.process.poll() is None:
-            if self.is_ready():
+            if condition():
                 return True
             time.sleep(0.05)
         return False
@@ -253,6 +254,8 @@ class MySQL(Server):
     def command(self):
         users = self.base / "users.sql"
         users.write_text(
+            # Each node of a cluster creates the user itself, so it must not be replicated.
+            "SET SESSION sql_log_bin = 0;\n"
             "CREATE USER IF NOT EXISTS leasequeue@'%';\n"
             "GRANT ALL ON *.* TO leasequeue@'%' WITH GRANT OPTION;\n"
         )
@@ -285,6 +288,20 @@ class MySQL(Server):
             with socket.create_connection(address, timeout=5) as connection:
                 return connection.recv(5)[4:] == b"\x0a"
         return False
+
+    def connect(self):
+        """Return a new connection to the server, in autocommit mode. This needs mysqlclient."""
+        import MySQLdb
+
+        address = {"host": "127.0.0.1", "port": self.port, "user": "leasequeue"}
+        return MySQLdb.connect(**address, connect_timeout=30, autocommit=True)
+
+    def query(self, statement, params=None):
+        """Run a statement on a new connection and return its rows."""
+        with contextlib.closing(self.connect()) as connection:
+            cursor = connection.cursor()
+            cursor.execute(statement, params)
+            return list(cursor.fetchall())
 
 
 class MariaDB(MySQL):

@@ -88,38 +88,21 @@ class Node(servers.MariaDB):
         return {**env, "PATH": path, "LD_LIBRARY_PATH": str(self.galera.libraries)}
 
     def is_ready(self):
+        return super().is_ready() and self.is_in_cluster()
+
+    def is_in_cluster(self):
         """Return whether the node is synced with the cluster and accepts queries."""
-        if not super().is_ready():
-            return False
-        with (
-            contextlib.suppress(Exception),
-            contextlib.closing(self.connect()) as connection,
-        ):
-            cursor = connection.cursor()
-            cursor.execute(
+        with contextlib.suppress(Exception):
+            rows = self.query(
                 "SELECT variable_value FROM information_schema.global_status "
                 "WHERE variable_name IN ('wsrep_ready', 'wsrep_local_state_comment')"
             )
-            return {value for (value,) in cursor.fetchall()} == {"ON", "Synced"}
+            return {value for (value,) in rows} == {"ON", "Synced"}
         return False
 
-    def connect(self):
-        """Return a new MySQLdb connection to this node."""
-        import MySQLdb
-
-        address = {"host": "127.0.0.1", "port": self.port}
-        return MySQLdb.connect(user="leasequeue", connect_timeout=5, **address)
-
-    def checksum(self, table: str) -> int:
-        """Return the checksum of the table's contents on this node."""
-        with contextlib.closing(self.connect()) as connection:
-            cursor = connection.cursor()
-            # Wait until this node has applied the other nodes' commits.
-            cursor.execute("SET SESSION wsrep_sync_wait = 1")
-            cursor.execute("SELECT 1")
-            cursor.fetchall()
-            cursor.execute(f"CHECKSUM TABLE {table}")
-            return cursor.fetchone()[1]
+    def read_latest(self, cursor):
+        """Make each read of this session wait for the other nodes' commits."""
+        cursor.execute("SET SESSION wsrep_sync_wait = 1")
 
     def crash(self):
         """Kill the server and any state transfer programs that it has started."""
@@ -129,18 +112,16 @@ class Node(servers.MariaDB):
 
     def isolate(self, isolated: bool):
         """Disconnect this node from the cluster, or reconnect it if `isolated` is false."""
-        with contextlib.closing(self.connect()) as connection:
-            option = f"gmcast.isolate={int(isolated)}"
-            connection.cursor().execute(
-                "SET GLOBAL wsrep_provider_options = %s", [option]
-            )
+        option = f"gmcast.isolate={int(isolated)}"
+        self.query("SET GLOBAL wsrep_provider_options = %s", [option])
 
-    def status(self, name: str) -> str:
-        """Return the value of a global status variable."""
-        with contextlib.closing(self.connect()) as connection:
-            cursor = connection.cursor()
-            cursor.execute("SHOW GLOBAL STATUS LIKE %s", [name])
-            return cursor.fetchone()[1]
+    def count_conflicts(self):
+        """Return how many of this node's transactions the cluster has refused."""
+        rows = self.query(
+            "SHOW GLOBAL STATUS WHERE variable_name IN "
+            "('wsrep_local_cert_failures', 'wsrep_local_bf_aborts')"
+        )
+        return sum(int(value) for _, value in rows)
 
 
 @contextlib.contextmanager

@@ -1,6 +1,7 @@
-"""Fault-injection test on a cluster: `python -m benchmarks.galera --seconds 300 --kill-nodes`.
+"""Fault-injection test on a cluster: `python -m benchmarks.cluster galera --kill-nodes`.
 
-Three MariaDB servers form a Galera cluster in which every node accepts writes. If two
+Three servers form a cluster in which every node accepts writes: MariaDB with Galera
+(`galera`), or MySQL with multi-primary Group Replication (`group`). If two
 nodes change the same row, one of them gets an error, but only at COMMIT. Each node has
 a dispatcher and a worker. The dispatchers compete for the same dedup ids, with single
 jobs, batches and transactions; the workers also create the jobs of a schedule. Worker
@@ -8,17 +9,18 @@ processes are killed at random. With --kill-nodes, nodes are also killed or temp
 isolated. Once all jobs have finished, every row is checked as in `benchmarks.chaos`.
 These checks are added:
 
-- callers saw only the errors that docs/databases.md lists;
+- callers saw only the errors that docs/scaling.md lists;
 - a row that a caller wrote and the job dispatched in its transaction both exist, or
   neither;
-- no concurrency limit was exceeded;
+- no concurrency or rate limit was exceeded;
+- the write of an atomic task was committed once;
 - a job that waits for a group ran only after the whole group had finished;
 - each step's stored result comes from its last run, and later steps used that result;
 - each tick of the schedule has exactly one job;
 - all nodes have the same rows.
 
-Prints one table row of figures. Exits with status 1 if a check failed or Galera isn't
-installed.
+Prints one table row of figures. Exits with status 1 if a check failed or the server
+isn't installed.
 """
 
 import contextlib
@@ -35,10 +37,10 @@ import django
 
 from benchmarks import database
 from benchmarks.chaos.workers import Worker
-from benchmarks.galera import cluster
+from benchmarks.cluster import galera
 from benchmarks.options import create_parser
 from django_leasequeue import clock
-from tests.support.databases import servers
+from tests.support.databases import group_replication, servers
 from tests.support.databases.server_programs import ServerMissing
 from tests.support.runner import system_packages
 
@@ -49,7 +51,8 @@ SETTINGS = json.dumps({"TASK_MODULES": ["benchmarks.tasks"]})
 
 def main(arguments=None):
     """Run the cluster test and return the exit code."""
-    parser = create_parser("galera", __doc__)
+    parser = create_parser("cluster", __doc__)
+    parser.add_argument("kind", choices=["galera", "group"])
     parser.add_argument("--seconds", type=float, default=60)
     parser.add_argument("--kill-nodes", action="store_true")
     parser.add_argument(
@@ -59,28 +62,33 @@ def main(arguments=None):
     options = parser.parse_args(arguments)
     servers.stop_on_signals()
     try:
-        system_packages.ensure_server("mariadb")
-        galera = system_packages.ensure_galera()
+        cluster = _create_cluster(options.kind, long_timeouts=options.no_kills)
     except ServerMissing as missing:
         sys.exit(str(missing))
-    with (
-        cluster.run_cluster(galera, long_timeouts=options.no_kills) as nodes,
-        tempfile.TemporaryDirectory() as directory,
-    ):
-        entries = [database.server_db_settings("mariadb", node.url) for node in nodes]
-        database.create_database("mariadb", entries[0])
+    with cluster as nodes, tempfile.TemporaryDirectory() as directory:
+        entries = [database.server_db_settings(node.kind, node.url) for node in nodes]
+        database.create_database(nodes[0].kind, entries[0])
         database.migrate(entries[0])
         os.environ.update(database.environment(entries[0], BENCHMARK_SETTINGS=SETTINGS))
         django.setup()
         return _run(options, nodes, entries, Path(directory))
 
 
+def _create_cluster(kind, **options):
+    """Return a context manager that runs the cluster, or raise ServerMissing."""
+    if kind == "group":
+        system_packages.ensure_server("mysql")
+        return group_replication.run_cluster(**options)
+    system_packages.ensure_server("mariadb")
+    return galera.run_cluster(system_packages.ensure_galera(), **options)
+
+
 def _run(options, nodes, entries, directory):
     from django.db import connections
 
     from benchmarks.chaos import verdict as chaos_verdict
-    from benchmarks.galera import verdict
-    from benchmarks.galera.faults import ClusterFaultInjector
+    from benchmarks.cluster import verdict
+    from benchmarks.cluster.faults import ClusterFaultInjector
     from benchmarks.ticking import schedule
     from django_leasequeue.models import Schedule
 
@@ -119,8 +127,7 @@ def _run(options, nodes, entries, directory):
         ]
         connections.close_all()
         with connections["default"].cursor() as cursor:
-            # Make each read wait until this node has applied the other nodes' commits.
-            cursor.execute("SET SESSION wsrep_sync_wait = 1")
+            nodes[0].read_latest(cursor)
         Schedule.objects.all().pause()
         faults_ended_at = clock.now()
         while (
@@ -148,7 +155,7 @@ def _run(options, nodes, entries, directory):
 
 
 def _start_dispatcher(db_settings, directory, seed):
-    command = [sys.executable, "-m", "benchmarks.galera.dispatcher"]
+    command = [sys.executable, "-m", "benchmarks.cluster.dispatcher"]
     return subprocess.Popen(
         [*command, directory / f"added-{seed}", seed, directory],
         stdin=subprocess.PIPE,

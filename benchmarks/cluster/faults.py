@@ -1,4 +1,4 @@
-"""Injects faults into the workers and the nodes of a Galera cluster."""
+"""Injects faults into the workers and the nodes of a cluster."""
 
 import time
 
@@ -28,7 +28,7 @@ class ClusterFaultInjector(FaultInjector):
 
     def _wait_for_all_nodes(self):
         deadline = clock.now() + REJOIN_TIMEOUT_SECONDS
-        while not all(node.is_ready() for node in self._nodes):
+        while not all(node.is_in_cluster() for node in self._nodes):
             assert clock.now() < deadline, "A node did not rejoin the cluster."
             time.sleep(0.2)
 
@@ -37,7 +37,7 @@ class ClusterFaultInjector(FaultInjector):
         return self._inject_node_fault(self._kill)
 
     def isolate(self, worker):
-        """Isolate a node from the cluster for a few seconds, so that it rejects all statements."""
+        """Isolate a node from the cluster for a few seconds, so that it rejects all writes."""
         return self._inject_node_fault(self._isolate)
 
     def _inject_node_fault(self, fault):

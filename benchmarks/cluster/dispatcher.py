@@ -1,11 +1,11 @@
-"""Dispatcher process for one node: `python -m benchmarks.galera.dispatcher FILE SEED FOLDER`.
+"""Dispatcher process for one node: `python -m benchmarks.cluster.dispatcher FILE SEED FOLDER`.
 
 Dispatches jobs until standard input is closed:
 
 - single jobs, batches and jobs in transactions, half of them with a dedup id that the
   dispatchers on all nodes compete for;
 - jobs with a concurrency key, whose tasks hold file locks in FOLDER;
-- jobs with steps;
+- jobs with a rate limit, jobs with steps, and atomic tasks;
 - groups of jobs, each with a job that waits for the group.
 
 The id of each job whose outcome is "added" is appended to FILE. On exit, it prints as
@@ -34,8 +34,8 @@ import django
     MAX_JOB_SECONDS,
     MAX_STEP_SECONDS,
 ) = 8, 40, 10, 3, 0.05, 0.5
-# The error code that a node returns while it is isolated from the cluster.
-NODE_NOT_READY_ERROR = 1047
+# The number of rate-limited jobs that may start in a second.
+RATE_LIMIT = 5
 
 
 class Dispatcher:
@@ -58,8 +58,12 @@ class Dispatcher:
             self.dispatch_batch,
             self.dispatch_in_transaction,
             self.dispatch_with_limit,
+            self.dispatch_with_rate,
+            self.dispatch_with_steps,
+            self.dispatch_atomic_task,
+            self.dispatch_group,
         ]
-        kind = self.rng.choice([*kinds, self.dispatch_with_steps, self.dispatch_group])
+        kind = self.rng.choice(kinds)
         return [job.pk for job, outcome in kind(Job, chaos) if outcome == "added"]
 
     def dispatch_single(self, Job, task):
@@ -96,6 +100,19 @@ class Dispatcher:
         """Dispatch a job with a concurrency limit of 1 or 3."""
         limit = self.rng.choice([1, 3])
         return Job.objects.dispatch_many([self.limited_job_spec(f"key {limit}", limit)])
+
+    def dispatch_with_rate(self, Job, task):
+        """Dispatch a job with the rate limit that all dispatchers share."""
+        from django_leasequeue import Rate
+
+        limited = task.using(rate=Rate("rate", RATE_LIMIT, per=1), meta={"rate": True})
+        return Job.objects.dispatch_many([limited.spec(*self.args())])
+
+    def dispatch_atomic_task(self, Job, task):
+        """Dispatch a job whose writes commit together with its outcome."""
+        from benchmarks.tasks import chaos_atomic
+
+        return [Job.objects.dispatch(chaos_atomic, self.args())]
 
     def dispatch_with_steps(self, Job, task):
         """Dispatch a job whose task runs in several steps."""
@@ -160,9 +177,8 @@ def main(path, seed, lock_dir):
             added = dispatcher.dispatch_random()
         except (Error, DispatchConflict) as error:
             details = getattr(error.__cause__, "args", error.args)
-            lost = db.is_connection_lost(error, connection) or details[:1] == (
-                NODE_NOT_READY_ERROR,
-            )
+            lost = db.is_connection_lost(error, connection)
+            lost |= db.is_read_only_or_full(error, connection)
             # dispatch() stops retrying after DISPATCH_TIMEOUT_SECONDS, so a transient
             # error after that long means that the machine stalled.
             refused = isinstance(error, DispatchConflict) or db.is_transient(

@@ -1,10 +1,12 @@
-"""Checks of the additional invariants that must hold after a run on a Galera cluster."""
+"""Checks of the additional invariants that must hold after a run on a cluster."""
 
+import contextlib
 import re
 from collections import Counter, defaultdict
 
 from django.db.models import Count, Max, Sum
 
+from benchmarks.cluster.dispatcher import RATE_LIMIT
 from benchmarks.models import ChaosEffect, FloorJob
 from benchmarks.tasks import STEPS
 from benchmarks.ticking.schedulers import check_ticks
@@ -12,6 +14,9 @@ from django_leasequeue.models import Job, Schedule, Step
 
 # Matches the line that a worker logs after it has stored a job's success.
 _SUCCEEDED = re.compile(r"Job (\d+) \(\w+\) succeeded")
+_UNHANDLED_CONFLICT = re.compile(
+    r"^.*(?:The database rejected updates|TransactionManagementError).*", re.MULTILINE
+)
 # These tables must have the same contents on all nodes.
 _TABLES = [
     model._meta.db_table for model in (Job, Step, Schedule, ChaosEffect, FloorJob)
@@ -33,6 +38,8 @@ def find_problems(reports, logs, nodes, lock_dir):
     problems += [
         f"Job {pk} was settled {n} times." for pk, n in settled.items() if n > 1
     ]
+    # A conflict must be retried at once, and not be taken for an outage or a bad row.
+    problems += [line for log in logs for line in _UNHANDLED_CONFLICT.findall(log)]
     overlaps = lock_dir / "overlaps"
     if overlaps.exists():
         problems += overlaps.read_text().splitlines()
@@ -43,6 +50,8 @@ def find_problems(reports, logs, nodes, lock_dir):
         + _find_partial_transactions()
         + _find_early_followers()
         + _find_repeated_steps()
+        + _find_exceeded_rate()
+        + _find_repeated_atomic_writes()
         + _find_diverged_tables(nodes)
     )
 
@@ -101,25 +110,55 @@ def _find_repeated_steps():
     return problems
 
 
+def _find_exceeded_rate():
+    """Return a message for each second in which too many rate-limited jobs started."""
+    jobs = Job.objects.filter(meta__rate=True).order_by("started_at")
+    starts = list(jobs.values_list("started_at", flat=True))
+    return [
+        f"More than {RATE_LIMIT} jobs started from {first} to {last}."
+        for first, last in zip(starts, starts[RATE_LIMIT:], strict=False)
+        if (last - first).total_seconds() < 1
+    ]
+
+
+def _find_repeated_atomic_writes():
+    """Return a message for each atomic task whose write wasn't committed exactly once."""
+    writes = Counter(ChaosEffect.objects.values_list("job", flat=True))
+    return [
+        f"The write of atomic job {pk} exists {writes[pk]} times."
+        for pk in Job.objects.filter(task="chaos_atomic").values_list("pk", flat=True)
+        if writes[pk] != 1
+    ]
+
+
 def _find_diverged_tables(nodes):
     """Return a message for each table whose contents differ between the nodes."""
     problems = []
     for table in _TABLES:
-        sums = {node.port: node.checksum(f"benchmark.{table}") for node in nodes}
+        sums = {node.port: _checksum(node, f"benchmark.{table}") for node in nodes}
         if len(set(sums.values())) > 1:
             problems.append(f"The nodes differ in {table}: {sums}.")
     return problems
 
 
+def _checksum(node, table):
+    """Return the checksum of the table once the node has applied the other nodes' commits."""
+    with contextlib.closing(node.connect()) as connection:
+        cursor = connection.cursor()
+        node.read_latest(cursor)
+        cursor.execute(f"SELECT 1 FROM {table} LIMIT 1")
+        cursor.execute(f"CHECKSUM TABLE {table}")
+        return cursor.fetchone()[1]
+
+
 def collect_counts(reports, nodes):
     """Return the counts for the printed results row."""
-    refusals = ("wsrep_local_cert_failures", "wsrep_local_bf_aborts")
     return {
         "steps": Step.objects.count(),
         "groups": Job.objects.aggregate(count=Count("group", distinct=True))["count"],
         "ticks": Schedule.objects.get().fired,
         "skipped": Job.objects.aggregate(sum=Sum("suppressed"))["sum"],
-        "refused": sum(int(node.status(name)) for node in nodes for name in refusals),
+        "refused": sum(node.count_conflicts() for node in nodes),
         "retries": sum(report["retries"] for report in reports),
         "outages": sum(report["outages"] for report in reports),
     }
