@@ -15,6 +15,10 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, models, router, transaction
 
 from django_leasequeue.checks import make_check_message
+from django_leasequeue.checks.servers import (
+    check_group_replication,
+    check_server_product,
+)
 from django_leasequeue.checks.tables import check_tables
 from django_leasequeue.conf import conf
 from django_leasequeue.db.locks import reads_see_latest_commits
@@ -78,6 +82,9 @@ def _check_database(alias: str) -> Iterator[CheckMessage]:
         return
     if alias != router.db_for_write(Job):
         yield from check_connection_settings(connection)
+    if error := check_server_product(connection):
+        yield error
+        return  # The server may not understand the queries of the other checks.
     app = apps.get_app_config(Job._meta.app_label)
     models = [model for model in app.get_models() if not model._meta.proxy]
     tables = [model._meta.db_table for model in models]
@@ -235,6 +242,7 @@ def check_server_configuration(
         yield from _check_connection_charset(connection)
         yield from _check_table_charsets(connection, tables)
         yield from _check_storage_engine(connection, tables)
+        yield from check_group_replication(connection)
 
 
 def _check_version(connection: Any) -> Iterator[CheckMessage]:

@@ -31,9 +31,14 @@ from django_leasequeue.private_api.connections import (
 )
 
 # MySQL error codes that are safe to retry: deadlock (Galera also reports it on COMMIT
-# and ROLLBACK), lock wait timeout, and row changed since the snapshot (MariaDB 10.6.18
-# and later with innodb_snapshot_isolation).
-_MYSQL_TRANSIENT_CODES = {1213, 1205, 1020}
+# and ROLLBACK), lock wait timeout, row changed since the snapshot (MariaDB 10.6.18
+# and later with innodb_snapshot_isolation), and a COMMIT that Group Replication refused.
+_MYSQL_TRANSIENT_CODES = {1213, 1205, 1020, 3101}
+# Group Replication rolls back a transaction whose locks are in the way of another node's
+# commit. If COMMIT, RELEASE SAVEPOINT or ROLLBACK TO SAVEPOINT comes next, MySQL raises a
+# generic error. These are the pairs of its code and InnoDB's code in its message: 149 is a
+# deadlock, and 153 a savepoint that was lost with the transaction.
+_MYSQL_FORCED_ROLLBACK_CODES = {(1180, 149), (1030, 153), (1181, 153)}
 # Lock wait timeout, and NOWAIT on a locked row. Both roll back only the statement.
 _MYSQL_LOCK_TIMEOUT_CODES = {1205, 3572}
 # serialization_failure, deadlock_detected, lock_not_available
@@ -41,8 +46,8 @@ _POSTGRES_TRANSIENT_CODES = {"40001", "40P01", "55P03"}
 _POSTGRES_LOCK_TIMEOUT_CODE = "55P03"
 # MySQL error codes for a lost connection: server has gone away, connection lost during
 # a query, connection refused, server shutdown, killed by an administrator, idle timeout
-# (MySQL 8 and MariaDB), and a COMMIT during which a Galera node lost contact with its
-# cluster.
+# (MySQL 8 and MariaDB), and a COMMIT during which a node of Galera or Group Replication
+# lost contact with its cluster.
 _MYSQL_CONNECTION_LOST_CODES = {
     2002,
     2003,
@@ -54,6 +59,7 @@ _MYSQL_CONNECTION_LOST_CODES = {
     3169,
     4031,
     1180,
+    3100,
 }
 # These codes mean that a new connection failed: too many connections (in total or for
 # this user), unknown host (which a DNS failover can cause for a while), blocked host,
@@ -61,12 +67,18 @@ _MYSQL_CONNECTION_LOST_CODES = {
 _MYSQL_CONNECTION_LOST_CODES |= {1040, 1203, 1226, 2005, 1129, 3032}
 # SQLITE_BUSY (the file is locked) and SQLITE_LOCKED (a table is locked in shared-cache mode).
 _SQLITE_TRANSIENT_MESSAGES = ("database is locked", "database table is locked")
-# A Galera node rejects all statements with this code while it is disconnected from its
-# cluster or still synchronizing.
-_GALERA_NODE_NOT_READY = 1047
+# A node rejects all statements with these codes while it is disconnected from its cluster
+# or still synchronizing: in Galera, and in Group Replication with synchronous reads.
+_MYSQL_NODE_NOT_READY_CODES = {1047, 3796}
 # The server is read-only (by an option, the transaction mode or the server mode), or
 # the disk or the table is full.
-_MYSQL_READ_ONLY_OR_FULL_CODES = {1290, 1792, 1836, 1021, 1114, _GALERA_NODE_NOT_READY}
+_MYSQL_READ_ONLY_OR_FULL_CODES = {
+    1290,
+    1792,
+    1836,
+    1021,
+    1114,
+} | _MYSQL_NODE_NOT_READY_CODES
 # read_only_sql_transaction, disk_full
 _POSTGRES_READ_ONLY_OR_FULL_CODES = {"25006", "53100"}
 _SQLITE_READ_ONLY_OR_FULL_MESSAGES = (
@@ -102,7 +114,9 @@ T = TypeVar("T")
 def is_transient(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
     """Return whether the statement was definitely rolled back and can safely be retried."""
     if connection.vendor == "mysql":
-        return _mysql_error_code(error) in _MYSQL_TRANSIENT_CODES
+        return _mysql_error_code(
+            error
+        ) in _MYSQL_TRANSIENT_CODES or _is_forced_rollback(error)
     if connection.vendor == "postgresql":
         return _sqlstate(error) in _POSTGRES_TRANSIENT_CODES
     return isinstance(error, OperationalError) and str(error).startswith(
@@ -114,7 +128,7 @@ def is_retryable(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
     """Return whether the statement had no effect and may succeed if it is retried soon."""
     if (
         connection.vendor == "mysql"
-        and _mysql_error_code(error) == _GALERA_NODE_NOT_READY
+        and _mysql_error_code(error) in _MYSQL_NODE_NOT_READY_CODES
     ):
         return True
     return is_transient(error, connection)
@@ -189,9 +203,9 @@ def is_lock_timeout(error: BaseException, connection: BaseDatabaseWrapper) -> bo
 def is_connection_lost(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
     """Return whether the connection was lost, which leaves the statement's outcome unknown."""
     if connection.vendor == "mysql":
-        return (
-            isinstance(error, InterfaceError)
-            or _mysql_error_code(error) in _MYSQL_CONNECTION_LOST_CODES
+        return isinstance(error, InterfaceError) or (
+            _mysql_error_code(error) in _MYSQL_CONNECTION_LOST_CODES
+            and not _is_forced_rollback(error)
         )
     if connection.vendor == "postgresql":
         cause: Any = error.__cause__
@@ -325,6 +339,17 @@ def _sqlstate(error: BaseException) -> str | None:
 def _mysql_error_code(error: BaseException) -> int | None:
     args = getattr(error, "args", ())
     return args[0] if args and isinstance(args[0], int) else None
+
+
+def _is_forced_rollback(error: BaseException) -> bool:
+    """Return whether InnoDB rolled back the transaction to apply another node's commit."""
+    # The message may be translated, as in "Got error 149 - 'Lock deadlock; …' during COMMIT".
+    engine_code = re.search(r"(\d+) - ", str(error))
+    return (
+        engine_code is not None
+        and (_mysql_error_code(error), int(engine_code[1]))
+        in _MYSQL_FORCED_ROLLBACK_CODES
+    )
 
 
 # --- Detecting outages. A job whose task failed only because of an outage runs again.

@@ -17,7 +17,7 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.core.exceptions import EmptyResultSet
-from django.db import DatabaseError, Error, connections, models, transaction
+from django.db import DatabaseError, Error, connections, models
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import Case, Model, Q, QuerySet, Value, When
 from django.db.models.expressions import RawSQL
@@ -29,6 +29,7 @@ from django_leasequeue.db.errors import (
     is_lock_timeout,
     is_transient,
 )
+from django_leasequeue.db.group_replication import checked_atomic
 from django_leasequeue.db.index_hints import force_index, force_index_in_writes
 from django_leasequeue.db.meta import get_column, get_field
 from django_leasequeue.db.transactions import (
@@ -61,7 +62,7 @@ def write_transaction(rows: QuerySet[Model]) -> Iterator[None]:
     """
     connection = connections[rows.db]
     if not connection.features.has_select_for_update or is_read_committed(connection):
-        begin: AbstractContextManager[None] = transaction.atomic(using=rows.db)
+        begin: AbstractContextManager[None] = checked_atomic(rows.db)
     else:
         begin = read_committed_transaction(rows.db)
     with begin:

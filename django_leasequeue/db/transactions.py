@@ -15,6 +15,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import Model, QuerySet
 
 from django_leasequeue.db.errors import in_transaction
+from django_leasequeue.db.group_replication import checked_atomic
 from django_leasequeue.db.timestamps import DatabaseNow
 from django_leasequeue.private_api.connections import get_isolation_level
 from django_leasequeue.private_api.transactions import (
@@ -58,10 +59,9 @@ def read_committed_transaction(using: str) -> Iterator[None]:
             transaction.on_commit(restore, using=using)
             yield
         return
-    with transaction.atomic(using=using):
-        # This must come first, because the level can't be changed after the first query.
-        with connection.cursor() as cursor:
-            cursor.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+    # This must come first, because the level can't be changed after the first query.
+    set_level = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
+    with checked_atomic(using, first_sql=set_level):
         yield
 
 
@@ -238,7 +238,7 @@ def atomic_with_lock_timeout(using: str, seconds: float) -> Iterator[None]:
     """
     connection = connections[using]
     is_savepoint = in_transaction(connection)
-    with transaction.atomic(using=using):
+    with checked_atomic(using):
         if connection.vendor != "postgresql":
             yield
             return

@@ -38,6 +38,7 @@ from django_leasequeue.jobs.insert import (
     insert,
     insert_jobs_with_related_rows,
 )
+from django_leasequeue.private_api.transactions import needs_rollback
 from django_leasequeue.tasks.job_spec import DedupKey, JobPositionInBatch, PreparedJob
 from django_leasequeue.workflows import dependencies
 
@@ -364,6 +365,11 @@ def dispatch_with_dedup(
                     "the job with this id",
                 ) from error
             raise
+        if needs_rollback(connection):
+            # Rolling back to the attempt's savepoint failed, and Django hid that error.
+            raise _build_conflict_error(
+                batch, "a conflict with another node rolled back the transaction"
+            ) from lost_insert
         if is_last:
             raise _build_conflict_error(
                 batch,

@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 from django.apps import apps
 from django.core.checks import run_checks
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.db import connection, connections
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.utils import ConnectionHandler
@@ -18,6 +18,7 @@ from django_leasequeue.checks.databases import (
     check_column_collations,
     check_server_configuration,
 )
+from django_leasequeue.checks.servers import check_group_replication
 from django_leasequeue.models import GroupWait, Queue
 from django_leasequeue.states import Blocked
 from django_leasequeue.tasks import registry
@@ -198,6 +199,79 @@ def test_w108_server_without_skip_locked():
     features = connection.features
     with mock.patch.object(features, "has_select_for_update_skip_locked", False):
         assert message_ids(run_server_checks()) == ["W108"]
+
+
+def reporting_version(version):
+    """Return a context manager in which the server reports this version."""
+
+    def wrapper(execute, sql, params, many, context):
+        if sql in ("SELECT VERSION()", "SELECT VERSION(), @@version_comment"):
+            sql, params = "SELECT %s", [version]
+        return execute(sql, params, many, context)
+
+    return connection.execute_wrapper(wrapper)
+
+
+@requires_row_locks
+@pytest.mark.parametrize(
+    ("version", "name"),
+    [
+        ("8.0.11-TiDB-v8.5.6", "TiDB"),
+        ("8.0.31 Dolt", "Dolt"),
+        ("5.7.32 SingleStoreDB source distribution", "SingleStore"),
+        ("CockroachDB CCL v25.2.0 (x86_64-pc-linux-gnu)", "CockroachDB"),
+    ],
+)
+def test_e121_server_without_row_locks(version, name):
+    with reporting_version(version):
+        [error] = run_server_checks()
+    assert message_ids([error]) == ["E121"]
+    assert f"'default' is {name}, which speaks" in error.msg
+
+
+@requires_row_locks
+@pytest.mark.parametrize(
+    "version",
+    [
+        "8.4.3-3 Percona Server (GPL), Release 3",
+        "8.0.39 Source distribution",
+        "8.0.30-Vitess",
+        "PostgreSQL 16.4 on aarch64-unknown-linux-gnu, compiled by gcc",
+    ],
+)
+def test_e121_accepts_servers_with_row_locks(version):
+    with reporting_version(version):
+        assert run_server_checks() == []
+
+
+@requires_row_locks
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+def test_runjobs_refuses_server_without_row_locks(settings):
+    with reporting_version("8.0.11-TiDB-v8.5.6"):
+        with pytest.raises(CommandError, match=r"is TiDB.*E121"):
+            call_command("runjobs", "--job=1")
+        settings.SILENCED_SYSTEM_CHECKS = ["leasequeue.E121"]
+        with pytest.raises(CommandError, match=r"[Jj]ob 1"):
+            call_command("runjobs", "--job=1")
+
+
+def group_check_ids(single_primary, consistency):
+    group = {"single_primary_mode": single_primary, "consistency": consistency}
+    with mock.patch(
+        "django_leasequeue.checks.servers.get_group_settings", return_value=group
+    ):
+        return message_ids(check_group_replication(connection))
+
+
+def test_w122_multi_primary_group():
+    assert group_check_ids("OFF", "BEFORE") == ["W122"]
+    assert group_check_ids("ON", "BEFORE") == []
+
+
+def test_w123_outdated_reads_in_a_group():
+    assert group_check_ids("ON", "EVENTUAL") == ["W123"]
+    assert group_check_ids("ON", "BEFORE_ON_PRIMARY_FAILOVER") == []
+    assert group_check_ids("OFF", "BEFORE_ON_PRIMARY_FAILOVER") == ["W122", "W123"]
 
 
 @mysql_only

@@ -104,6 +104,46 @@ def test_errors_of_isolated_galera_node(number, expected):
     assert categories(errors_raised[0]) == expected
 
 
+@pytest.mark.parametrize(
+    ("number", "message", "expected"),
+    [
+        (3101, "Plugin instructed the server to rollback", "passing"),
+        (
+            1180,
+            "Got error 149 - 'Lock deadlock; Retry transaction' during COMMIT",
+            "passing",
+        ),
+        (
+            1180,
+            "Fehler 149 - 'Lock deadlock; Retry transaction' beim COMMIT",
+            "passing",
+        ),
+        (
+            1030,
+            "Got error 153 - 'No savepoint with that name' from storage engine",
+            "passing",
+        ),
+        (
+            1181,
+            "Got error 153 - 'No savepoint with that name' during ROLLBACK",
+            "passing",
+        ),
+        (1180, "Got error 1 - 'Operation not permitted' during COMMIT", "lost"),
+        (1180, "Got error 1149 - 'Unknown error' during COMMIT", "lost"),
+        (
+            3100,
+            "Error on observer while running replication hook 'before_commit'.",
+            "lost",
+        ),
+        (3796, "The option group_replication_consistency cannot be used", "unwritable"),
+    ],
+)
+def test_errors_of_group_replication(number, message, expected):
+    """Only a certain rollback is transient. test_group_replication provokes the conflicts."""
+    mysql = SimpleNamespace(vendor="mysql")
+    assert categories(OperationalError(number, message), mysql) == {expected}
+
+
 @transactional
 def test_galera_node_not_ready_is_retried():
     """The error is retried outside a transaction, and raised inside the caller's."""

@@ -18,6 +18,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError
 from django.db import Error, InterfaceError, OperationalError, connections
 
+from django_leasequeue.checks.servers import check_server_product
 from django_leasequeue.conf import conf
 from django_leasequeue.db.transactions import is_same_database_in_subprocess
 from django_leasequeue.exceptions import JobNotRunnable
@@ -350,6 +351,7 @@ def _check_setup_and_build_options(arguments: dict[str, Any]) -> WorkerOptions:
     options = build_worker_options(arguments)
     if connections[options.database].in_atomic_block:
         raise CommandError(f"runjobs {IN_TRANSACTION_ERROR_MESSAGE}")
+    _refuse_unsupported_server(options.database)
     missing = get_unapplied_migrations(options.database)
     if missing:
         raise CommandError(
@@ -370,6 +372,24 @@ def _check_setup_and_build_options(arguments: dict[str, Any]) -> WorkerOptions:
     if not arguments["skip_checks"]:
         warn_about_unknown_queues(options)
     return options
+
+
+def _refuse_unsupported_server(database: str) -> None:
+    """Raise CommandError if the server lacks row locks, unless that check is silenced.
+
+    Django runs checks that query a database only on request.
+    """
+    connection = connections[database]
+    try:
+        with StatementTimeout(database):
+            error = check_server_product(connection)
+    except (InterfaceError, OperationalError):
+        connection.close()
+        return  # The worker waits for an unreachable server.
+    finally:
+        remove_statement_timeout(database)
+    if error and not error.is_silenced():
+        raise CommandError(f"{error.msg} {error.hint} ({error.id})")
 
 
 def _query_ignoring_database_errors(
