@@ -553,13 +553,16 @@ class RunningJob(AsDictMixin):
     lease_past: bool
 
 
-def running(using: str) -> tuple[list[RunningJob], bool]:
+def running(using: str, *, expired: bool = True) -> tuple[list[RunningJob], bool]:
     """Return the running jobs, longest-running first, and whether any were omitted.
 
-    Runs one query, using the lease index.
+    Runs one query, using the lease index. `expired=False` leaves out jobs whose lease has
+    expired, which also skips the index entries that an old snapshot retains.
     """
     rows = Job.objects.using(using)
     queryset = rows.filter(status=Status.RUNNING, processing_until__isnull=False)
+    if not expired:
+        queryset = queryset.filter(processing_until__gt=db.DatabaseNow())
     queryset = queryset.annotate(now=DATABASE_NOW).order_by("processing_until", "id")
     columns = ("id", "task", "queue", "worker", "last_attempted_at")
     queryset = db.force_index(queryset, "leasequeue_lease")

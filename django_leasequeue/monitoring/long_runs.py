@@ -98,8 +98,8 @@ def _read_unusually_long_jobs(using: str) -> dict[RunningJob, float]:
     """Return the jobs whose run is long, each with its task's usual duration."""
     jobs = [
         job
-        for job in running(using)[0]
-        if job.seconds >= MIN_RUN_SECONDS and not job.lease_past
+        for job in running(using, expired=False)[0]
+        if job.seconds >= MIN_RUN_SECONDS
     ]
     usual = _read_usual_seconds(using, {job.task for job in jobs}) if jobs else {}
     long_jobs = [

@@ -31,18 +31,18 @@ OLDEST_AND_NEWEST_SAMPLE_SIZE = 2000
 
 
 def find_stuck_jobs(
-    using: str, seconds: float, queues: Collection[str] = ()
+    using: str, seconds: float, queues: Collection[str] = (), *, expired: bool = True
 ) -> dict[str, list[int]]:
     """Return the ids of jobs that have been stuck for over `seconds`, by queue.
 
     `queues`: the queues to check; () means all. Reads a bounded sample of the blocked
     jobs, and takes no lock. If several jobs wait for the same limit, only the first one
-    can count as stuck.
+    can count as stuck. `expired=False` skips the search for jobs with an expired lease.
     """
     rows: QuerySet[Job] = QuerySet(Job, using=using).order_by()
     now = db.database_now(using)
     cutoff = now - timedelta(seconds=min(seconds, now.timestamp()))
-    stuck = _find_abandoned_running_jobs(rows, cutoff)
+    stuck = _find_abandoned_running_jobs(rows, cutoff) if expired else []
     if ids := _sample_blocked_jobs(rows):
         overdue = _get_jobs_blocked_since(rows, ids, cutoff)
         candidates = _find_needlessly_blocked_ids(rows, list(overdue), cutoff, now)
