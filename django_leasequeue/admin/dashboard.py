@@ -115,8 +115,9 @@ class DashboardAdmin(ReadOnlyAdmin):
         status = HTTPStatus.OK
         try:
             using = router.db_for_write(Job)
+            is_superuser = getattr(request.user, "is_superuser", False)
             snapshot, now = (
-                overview(using, FAILURE_WINDOW_SECONDS),
+                overview(using, FAILURE_WINDOW_SECONDS, session_details=is_superuser),
                 db.database_now(using),
             )
             urls = AdminUrlBuilder(self.admin_site, request)
@@ -252,7 +253,7 @@ def get_overview_context(
 
 def _build_problem_context(problem: Problem, urls: AdminUrlBuilder) -> dict[str, str]:
     """Return the message of a problem or warning, and a URL that lists the affected jobs."""
-    if problem.kind == "long_run" and "job" in problem.data:
+    if problem.kind in ("long_run", "old_snapshot") and problem.data.get("job"):
         return {
             "sentence": problem.sentence,
             "url": urls.change_url(Job, problem.data["job"]),

@@ -116,10 +116,20 @@ from django_leasequeue.db.schema import (
     add_partial_index,
     drop_partial_index,
     get_binary_collation,
+    reset_autovacuum_sql,
     reset_storage_parameters_sql,
+    set_autovacuum_sql,
     set_storage_parameters_sql,
 )
 from django_leasequeue.db.settles import mark_jobs_succeeded
+from django_leasequeue.db.snapshot_holders import (
+    SnapshotHolder,
+    estimate_lease_index_entries,
+    filter_written_since,
+    get_oldest_snapshot_holder,
+    get_retained_wal_bytes,
+    is_last_finished_job_written_since,
+)
 from django_leasequeue.db.statements import (
     bulk_exists,
     can_write_without_transaction,

@@ -193,6 +193,63 @@ def reset_storage_parameters_sql(
     )
 
 
+# Autovacuum normally waits until a fifth of a table's rows are dead. Every poll reads
+# past their index entries, and they are many in a table that keeps millions of jobs. A
+# lower value than this gains nothing, because VACUUM leaves the indexes alone until about
+# 2% of a table's pages have dead rows. See docs/performance.md for measurements.
+_SCALE_FACTOR_NAME, _SCALE_FACTOR = "autovacuum_vacuum_scale_factor", 0.02
+
+# Only the table's owner may change it, and tuning isn't worth failing a deploy.
+_ALTER_TABLE_IF_SQL = """
+DO $$ DECLARE
+    table_value float8 := (
+        SELECT option_value FROM pg_class, PG_OPTIONS_TO_TABLE(reloptions)
+        WHERE oid = '{table}'::regclass AND option_name = '{name}'
+    );
+BEGIN
+    IF {condition} THEN {statement}; END IF;
+EXCEPTION WHEN insufficient_privilege THEN
+    RAISE WARNING 'Only the owner of {table} can change its {name}.';
+END $$
+"""
+
+
+def set_autovacuum_sql(connection: BaseDatabaseWrapper, table: str) -> list[str]:
+    """Return the SQL that makes PostgreSQL vacuum a table sooner.
+
+    It keeps any value that the table has already, and a lower one of the server.
+    """
+    condition = (
+        "table_value IS NULL "
+        f"AND CURRENT_SETTING('{_SCALE_FACTOR_NAME}')::float8 > {_SCALE_FACTOR}"
+    )
+    change = f"SET ({_SCALE_FACTOR_NAME} = {_SCALE_FACTOR})"
+    return _alter_scale_factor_sql(connection, table, condition, change)
+
+
+def reset_autovacuum_sql(connection: BaseDatabaseWrapper, table: str) -> list[str]:
+    """Return the SQL that undoes set_autovacuum_sql(), unless the value was changed since."""
+    condition, change = (
+        f"table_value = {_SCALE_FACTOR}",
+        f"RESET ({_SCALE_FACTOR_NAME})",
+    )
+    return _alter_scale_factor_sql(connection, table, condition, change)
+
+
+def _alter_scale_factor_sql(
+    connection: BaseDatabaseWrapper, table: str, condition: str, change: str
+) -> list[str]:
+    return [
+        _ALTER_TABLE_IF_SQL.format(
+            table=connection.ops.quote_name(table),
+            name=_SCALE_FACTOR_NAME,
+            condition=condition,
+            statement=statement,
+        ).strip()
+        for statement in _alter_table_sql(connection, table, change)
+    ]
+
+
 def _alter_table_sql(
     connection: BaseDatabaseWrapper, table: str, change: str
 ) -> list[str]:

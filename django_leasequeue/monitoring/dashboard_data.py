@@ -44,14 +44,22 @@ class Overview(AsDictMixin):
         return {**figures, **health_values, **values}
 
 
-def overview(using: str, window: float = 3600.0) -> Overview:
-    """Read an Overview in about thirty queries, regardless of table size."""
+def overview(
+    using: str, window: float = 3600.0, *, session_details: bool = False
+) -> Overview:
+    """Read an Overview in about thirty queries, regardless of table size.
+
+    See health() for `session_details`.
+    """
     snapshot = figures(using, window)
-    running_jobs, is_capped = running(using)
+    # A job with an expired lease would have been counted as stranded.
+    running_jobs, is_capped = running(using, expired=bool(snapshot.stranded))
     schedule_list, more_schedules = read_schedules(using)
     return Overview(
         figures=snapshot,
-        health=evaluate_health(snapshot, Limits(window=window)),
+        health=evaluate_health(
+            snapshot, Limits(window=window), session_details=session_details
+        ),
         running=running_jobs,
         more_running=is_capped,
         last_failures=read_last_failures(using, snapshot.failures),

@@ -4,9 +4,10 @@ Each check is a generator that yields Problem objects, and evaluate_health() run
 all.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
 from math import ceil
 from typing import Any
 
@@ -26,6 +27,10 @@ from django_leasequeue.monitoring.failure_counts import (
     count_failed_jobs,
 )
 from django_leasequeue.monitoring.long_runs import find_long_runs
+from django_leasequeue.monitoring.old_snapshots import (
+    describe_old_snapshot,
+    find_old_snapshot,
+)
 from django_leasequeue.monitoring.stuck import find_stuck_jobs
 from django_leasequeue.schedules import firing
 from django_leasequeue.time_formats import format_duration
@@ -95,8 +100,8 @@ class Problem(AsDictMixin):
 
     - For a problem: "age", "stuck", "schedule", "failures", "silent", "stalled",
       "host", "workers" or "read_only".
-    - For a warning: "stranded", "no_worker", "long_run", "paused" or "blocked". If
-      `Limits.host` is set, "stalled" is a warning too.
+    - For a warning: "stranded", "no_worker", "long_run", "old_snapshot", "paused" or
+      "blocked". If `Limits.host` is set, "stalled" is a warning too.
 
     If there are very many problems of one kind, only the first ones are listed. A final
     entry then gives the number of the others in `data["further"]`.
@@ -138,16 +143,23 @@ class Health(AsDictMixin):
         }
 
 
-def health(using: str, limits: Limits) -> Health:
-    """Read the current statistics from the database and check them against the limits."""
-    return evaluate_health(figures(using, limits.window, limits.queues), limits)
+def health(using: str, limits: Limits, *, session_details: bool = False) -> Health:
+    """Read the current statistics from the database and check them against the limits.
+
+    `session_details`: whether the warning "old_snapshot" includes the user, application
+    and database of a session, which may belong to another project.
+    """
+    snapshot = figures(using, limits.window, limits.queues)
+    return evaluate_health(snapshot, limits, session_details=session_details)
 
 
-def evaluate_health(snapshot: Figures, limits: Limits) -> Health:
+def evaluate_health(
+    snapshot: Figures, limits: Limits, *, session_details: bool = False
+) -> Health:
     """Check a snapshot of the statistics against the limits, and return the result.
 
-    This runs additional queries for stuck jobs, long runs, late schedules and, if
-    `max_failures` is set, failed jobs.
+    This runs additional queries for stuck jobs, long runs, old snapshots, late schedules
+    and, if `max_failures` is set, failed jobs.
     """
     checks = [
         _check_database_writable,
@@ -159,10 +171,11 @@ def evaluate_health(snapshot: Figures, limits: Limits) -> Health:
         _check_unresponsive_workers,
         _check_host_has_live_worker,
     ]
-    warning_checks = [
+    warning_checks: list[Callable[[Figures, Limits], Iterator[Problem]]] = [
         _check_jobs_of_dead_workers,
         _check_no_live_worker,
         _check_long_runs,
+        partial(_check_old_snapshot, session_details=session_details),
         _check_paused_queues,
         _check_blocked_jobs,
     ]
@@ -271,8 +284,9 @@ def _check_stuck_jobs(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
     max_age = limits.max_age
     if max_age is None:
         return
+    # Under an old snapshot, each search for expired leases reads all retained entries.
     for queue, ids in find_stuck_jobs(
-        snapshot.database, max_age, limits.queues
+        snapshot.database, max_age, limits.queues, expired=bool(snapshot.stranded)
     ).items():
         # Skip a queue with a long backlog. Its workers are also slow to unblock jobs,
         # and the backlog is already reported as a problem.
@@ -460,6 +474,15 @@ def _check_long_runs(snapshot: Figures, limits: Limits) -> Iterator[Problem]:
         )
     if (omitted_count := len(long_runs) - MAX_NAMED_LONG_RUNS) > 0:
         yield _summarize_omitted_problems("long_run", omitted_count)
+
+
+def _check_old_snapshot(
+    snapshot: Figures, limits: Limits, session_details: bool
+) -> Iterator[Problem]:
+    using = snapshot.database
+    if old_snapshot := find_old_snapshot(using):
+        sentence, data = describe_old_snapshot(using, old_snapshot, session_details)
+        yield Problem("old_snapshot", sentence, data)
 
 
 def _check_paused_queues(snapshot: Figures, limits: Limits) -> Iterator[Problem]:

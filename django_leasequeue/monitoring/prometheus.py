@@ -16,7 +16,7 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from django_leasequeue import db
-from django_leasequeue.monitoring import current, run_counts
+from django_leasequeue.monitoring import current, old_snapshots, run_counts
 from django_leasequeue.outcomes import OUTCOME_NAMES
 from django_leasequeue.thread_usage import sum_thread_usage
 
@@ -84,6 +84,11 @@ class _QueueCollector(Collector):
             "database_writable",
             "1 if the database is writable.",
             db.accepts_writes(self._database_alias),
+        )
+        yield _build_gauge(
+            "old_snapshot",
+            "1 if a long transaction slows the queue down.",
+            old_snapshots.find_old_snapshot(self._database_alias) is not None,
         )
 
 

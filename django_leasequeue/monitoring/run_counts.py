@@ -15,7 +15,7 @@ Earlier releases maintain those hourly rows too, so the archive includes the rep
 they have merged, whereas it wouldn't if reports were added to it directly.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -31,6 +31,7 @@ __all__ = [
     "BUCKET_BOUNDS",
     "RunCountReport",
     "RunStats",
+    "count_runs_since",
     "merge_worker_reports",
     "read_archived_counts",
     "read_first_count_time",
@@ -131,6 +132,20 @@ def read_task_stats(using: str) -> tuple[dict[str, RunStats], dict[str, RunStats
                 for _, task, stored_stats in counts:
                     stored[kind][task].append(stored_stats)
     return dict(sum_stored_stats(stored["hour"])), dict(sum_stored_stats(stored["day"]))
+
+
+def count_runs_since(using: str, since: datetime) -> int:
+    """Return a lower bound of the number of runs that have ended after `since`. One query."""
+    # A report has the time at which it was stored, and its runs ended somewhat earlier.
+    rows = _get_queryset(using).filter(
+        kind__in=[_REPORT, *_WINDOW_AND_PERIOD_SECONDS],
+        start__gte=since + timedelta(minutes=1),
+    )
+    runs = Counter[str]()
+    for kind, counts in rows.values_list("kind", "counts"):
+        for stats in sum_stored_stats({kind: [entry[2] for entry in counts]}).values():
+            runs[kind] += sum(stats.outcome_counts.values())
+    return runs[_REPORT] + max(runs[kind] for kind in _WINDOW_AND_PERIOD_SECONDS)
 
 
 def read_archived_counts(using: str, kind: str) -> list[tuple[datetime, Any]]:

@@ -36,6 +36,13 @@ groups:
           severity: warning
         annotations:
           summary: A job in {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}.
+      - alert: LeaseQueueOldSnapshot
+        expr: leasequeue_old_snapshot == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A long transaction slows the queue down. "manage.py checkjobs" names its session.
       - alert: LeaseQueueTaskFails
         expr: |
           sum without (outcome) (rate(leasequeue_runs_total{outcome="failed"}[15m]))

@@ -14,7 +14,7 @@ from django.test import Client
 from django.urls import path
 from django.utils.html import strip_tags
 
-from django_leasequeue import monitoring
+from django_leasequeue import db, monitoring
 from django_leasequeue.admin import JobAdmin, dashboard, queue_rows
 from django_leasequeue.db import DatabaseNow, database_now
 from django_leasequeue.models import Job, Queue, RunCount, Schedule, Tally
@@ -487,8 +487,10 @@ def test_pausing_requires_csrf_token(admin_client, admin_user):
 # --- Queries
 
 
-def test_query_count_is_constant(admin_client):
+def test_query_count_is_constant(admin_client, monkeypatch):
     """The dashboard runs a fixed number of read-only queries, regardless of the data."""
+    # The queries for an old snapshot depend on the other sessions of the server.
+    monkeypatch.setattr(db, "get_oldest_snapshot_holder", lambda using: None)
     counts = set()
     for number in range(3):
         for name in "abc"[: number + 1]:
@@ -505,13 +507,13 @@ def test_query_count_is_constant(admin_client):
         for sql in queries:
             assert sql.split()[0] in ("SELECT", "WITH", "PRAGMA"), sql
             assert "FOR UPDATE" not in sql
-    assert counts == {35}
+    assert counts == {34}
 
 
 def test_database_error_returns_503(admin_client, caplog, monkeypatch):
     page(admin_client, DASHBOARD)
 
-    def refused(*args):
+    def refused(*args, **kwargs):
         raise OperationalError("gone")
 
     monkeypatch.setattr("django_leasequeue.admin.dashboard.overview", refused)

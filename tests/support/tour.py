@@ -108,6 +108,7 @@ def run_commands():
         "jobs groups",
         "jobs workflow --group atomic",
         "prunejobs",
+        "checkjobs --no-worker-needed",
     ):
         call_command(*command.split(), stdout=io.StringIO())
     output = io.StringIO()

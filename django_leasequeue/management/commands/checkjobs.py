@@ -168,7 +168,7 @@ def _fetch_health_report(database: str, limits: Limits) -> Health:
         # Use a timeout, since an unresponsive database is exactly what this command must report.
         jobs = Job.objects.using(database)
         with StatementTimeout(database), db.add_migration_hint(jobs):
-            return health(database, limits)
+            return health(database, limits, session_details=True)
     except Error as error:
         message = format_error(error)
         raise CommandError(

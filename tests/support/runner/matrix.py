@@ -127,6 +127,7 @@ DATABASE_SPECIFIC_TESTS = _test_paths(
     "outcome_writer",
     "scheduler",
     "session_reset",
+    "snapshot_holders",
     "idle_watch",
     "statement_cancel",
     "interruptible",
@@ -169,6 +170,7 @@ MYSQL_TESTS = _test_paths(
     "schedule_plans",
     "session_reset",
     "settle",
+    "snapshot_holders",
 )
 # Tests of processes, signals and options. Other tests cover their SQL on every server,
 # so the full matrix runs these only on SQLite and PostgreSQL.
