@@ -181,6 +181,23 @@ class LeaveRoom(_SQLOperation):
         return f"Lower the PostgreSQL fillfactor of {self.model}"
 
 
+class VacuumSooner(_SQLOperation):
+    """Lower a table's autovacuum scale factor on PostgreSQL, and do nothing elsewhere.
+
+    A value that your project has set on the table is kept, and no queries are blocked.
+    The operation is idempotent. `model` is the table's model, as "app_label.name".
+    """
+
+    _build_forwards_sql, _build_backwards_sql = (
+        db.set_autovacuum_sql,
+        db.reset_autovacuum_sql,
+    )
+    _migration_name_suffix = "vacuum_sooner"
+
+    def describe(self) -> str:
+        return f"Lower the PostgreSQL autovacuum scale factor of {self.model}"
+
+
 class AddPartialIndex(AddIndex):
     """Add an index only on databases that support partial indexes (not MySQL or MariaDB).
 

@@ -85,6 +85,12 @@ def test_long_drain_benchmark():
     assert re.search(r"\n\| 300 \| [\d,]+ \| \d+ \|", result.stdout), result.stdout
 
 
+@pytest.mark.skipif(settings.DATABASE != "postgres", reason="Requires PostgreSQL")
+def test_vacuum_benchmark():
+    result = run_benchmark("vacuum", "--n", "1000")
+    assert re.search(r"\n\| 0.02( \| [\d.]+){3} \|", result.stdout), result.stdout
+
+
 @pytest.mark.skipif(
     settings.DATABASE in ("sqlite", "mysql"),
     reason="Runs on PostgreSQL and MariaDB only: SQLite has no statement counter",
