@@ -121,7 +121,7 @@ from django_leasequeue.db.schema import (
     set_autovacuum_sql,
     set_storage_parameters_sql,
 )
-from django_leasequeue.db.settles import mark_jobs_succeeded
+from django_leasequeue.db.settles import first_follower_expression, mark_jobs_succeeded
 from django_leasequeue.db.snapshot_holders import (
     SnapshotHolder,
     estimate_lease_index_entries,

@@ -22,6 +22,9 @@ from django_leasequeue.states import (
 QUEUE_TABLE = "leasequeue_queue"
 # Maximum length of the `worker_ids` column, which is enough for about sixty worker names.
 MAX_WORKER_IDS_LENGTH = 4000
+# Maximum length of the `events` column, enough for about thirty entries. The oldest
+# text is cut off, possibly in the middle of an entry.
+MAX_EVENTS_LENGTH = 4000
 
 QUEUE_NOT_PAUSED_SQL = (
     f"queue NOT IN (SELECT name FROM {QUEUE_TABLE} WHERE paused_at IS NOT NULL)"
@@ -241,10 +244,10 @@ class BaseJobStatements(ABC):
 
     # --- Storing the outcome of a run
 
-    def mark_succeeded_sql(self) -> str:
-        """Return SQL that marks jobs as succeeded and returns their ids.
+    def mark_succeeded_sql(self, condition: str, column: str) -> str:
+        """Return SQL that marks jobs as succeeded, and returns their ids and `column`.
 
-        A job is skipped if the worker has lost its lease, or if a duplicate dispatch
-        has asked for the job to run again.
+        A job is skipped if the worker has lost its lease, if a duplicate dispatch has
+        asked for the job to run again, or if it doesn't meet `condition`.
         """
         raise NotImplementedError("An UPDATE can't return its rows on this database.")

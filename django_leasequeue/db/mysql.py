@@ -150,11 +150,16 @@ class MySQLStatements(BaseJobStatements):
             AND processing_until > {_NOW_SQL} + INTERVAL %(buffer)s SECOND
         """
 
-    def lock_leased_jobs_sql(self, first_ids: str, tokens: str) -> str:
-        """Return SQL that locks the jobs whose leases are still held, and selects their ids."""
+    def lock_leased_jobs_sql(
+        self, condition: str, column: str, first_ids: str, tokens: str
+    ) -> str:
+        """Return SQL that locks the jobs whose leases are still held and that meet `condition`.
+
+        It selects their ids and `column`.
+        """
         return f"""
-            SELECT id FROM {self.table} FORCE INDEX (PRIMARY)
-            WHERE {self._lease_is_held_condition(first_ids, tokens)}
+            SELECT id, {column} FROM {self.table} FORCE INDEX (PRIMARY)
+            WHERE {self._lease_is_held_condition(first_ids, tokens)} AND {condition}
             ORDER BY id {self.for_update_clause}
         """
 

@@ -198,7 +198,7 @@ class PostgreSQLStatements(BaseJobStatements):
             WHERE status = 'running' AND processing_token = %(token)s
         """
 
-    def mark_succeeded_sql(self) -> str:
+    def mark_succeeded_sql(self, condition: str, column: str) -> str:
         # The subquery is needed because only a SELECT can skip locked rows.
         # WIDTH_BUCKET finds a row's position in the sorted ids by binary search.
         index = "WIDTH_BUCKET(id, %(ids)s::bigint[])"
@@ -219,13 +219,13 @@ class PostgreSQLStatements(BaseJobStatements):
                 SELECT id FROM {self.table}
                 WHERE id = ANY(%(ids)s::bigint[])
                     AND processing_token = (%(tokens)s::uuid[])[{token_index}]
-                    AND status = 'running' AND NOT rerun
+                    AND status = 'running' AND NOT rerun AND {condition}
                     AND processing_until > {_NOW_SQL} + %(buffer)s * INTERVAL '1 second'
                 {self.for_update_clause}))
-            RETURNING id
+            RETURNING id, {column}
         """
 
-    def mark_one_succeeded_sql(self) -> str:
+    def mark_one_succeeded_sql(self, condition: str, column: str) -> str:
         """Return mark_succeeded_sql() for a single job, in a form whose plan can be reused."""
         return f"""
             UPDATE {self.table} SET
@@ -241,8 +241,8 @@ class PostgreSQLStatements(BaseJobStatements):
             WHERE id = (
                 SELECT id FROM {self.table}
                 WHERE id = %(id)s::bigint AND processing_token = %(token)s::uuid
-                    AND status = 'running' AND NOT rerun
+                    AND status = 'running' AND NOT rerun AND {condition}
                     AND processing_until > {_NOW_SQL} + %(buffer)s * INTERVAL '1 second'
                 {self.for_update_clause})
-            RETURNING id::bigint
+            RETURNING id::bigint, ({column})::bigint
         """

@@ -6,10 +6,14 @@ import contextlib
 import json
 from collections.abc import Mapping
 from itertools import groupby
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from django.db.models import QuerySet
+from django.db import connections
+from django.db.models import BigIntegerField, QuerySet
+from django.db.models.expressions import RawSQL
 
+from django_leasequeue.db.base import BaseJobStatements
+from django_leasequeue.db.followers import FollowerStatements
 from django_leasequeue.db.locks import write_transaction
 from django_leasequeue.db.mysql import MySQLStatements
 from django_leasequeue.db.postgresql import PostgreSQLStatements
@@ -42,16 +46,21 @@ def mark_jobs_succeeded(
     *,
     token_only: bool,
     in_block: bool,
-) -> list[int]:
-    """Mark jobs as succeeded, and return the ids of those that were updated.
+    unblock_event: str | None = None,
+) -> dict[int, bool]:
+    """Mark jobs as succeeded. Return, for each updated id, whether jobs may still wait for it.
 
     `successes` maps each job id to its run. A job is left unchanged if:
 
     - this worker has lost its lease, or the lease ends within `buffer` seconds;
     - another transaction has locked its row;
-    - a duplicate dispatch has asked for it to run again.
+    - a duplicate dispatch has asked for it to run again;
+    - another job names it in `after`, and `unblock_event` is None.
 
     No job is updated if the results are too long for one statement.
+
+    With `unblock_event`, followers are unblocked in the same transaction, and get that
+    line in their `events`; see followers.py.
 
     Pass `token_only` on SQLite if the transaction blocks all other writers. The lease
     may then have expired, as long as no other worker has taken the job over.
@@ -61,104 +70,147 @@ def mark_jobs_succeeded(
     call.
     """
     statements = get_job_statements(rows)
-    connection = statements.connection
-    results = {pk: result for pk, (_, result, _) in successes.items()}
-    distinct_results = set(results.values())
+    distinct_results = {result for _, result, _ in successes.values()}
     if (
         len(distinct_results) > 1
         and sum(len(text or "") for text in distinct_results) > MAX_TOTAL_RESULT_LENGTH
     ):
-        return []
-    if isinstance(statements, MySQLStatements):
-        return _lock_and_mark_succeeded(rows, statements, successes, buffer, in_block)
+        return {}
+    followers = FollowerStatements(statements)
+    condition = "TRUE" if unblock_event else f"{followers.first_follower_sql()} IS NULL"
+    column = followers.first_group_follower_sql()
+    can_skip_atomic = _can_skip_atomic(rows, len(successes), in_block, unblock_event)
+    with (
+        contextlib.suppress(_UnexpectedRowCount),
+        contextlib.nullcontext() if can_skip_atomic else write_transaction(rows),
+    ):
+        if isinstance(statements, PostgreSQLStatements):
+            written = _mark_succeeded_on_postgresql(
+                statements, successes, buffer, condition, column, unblock_event
+            )
+            return {pk: follower is not None for pk, follower in written}
+        if isinstance(statements, MySQLStatements):
+            written = _lock_and_mark_succeeded(
+                statements, successes, buffer, condition, column
+            )
+        else:
+            written = _mark_succeeded_on_sqlite(
+                statements, successes, buffer, condition, column, token_only
+            )
+        if written and unblock_event:
+            ids = [pk for pk, _ in written]
+            if not followers.unblock(ids, unblock_event):
+                return dict.fromkeys(ids, True)
+        return {pk: follower is not None for pk, follower in written}
+    return {}
 
-    can_skip_atomic = (
-        in_block if connection.in_atomic_block else can_write_without_transaction(rows)
+
+def first_follower_expression(rows: QuerySet[Job]) -> RawSQL:
+    """Return an expression for the id of a job that follows a job or its group, or NULL."""
+    followers = FollowerStatements(get_job_statements(rows))
+    sql = f"COALESCE({followers.first_follower_sql()}, {followers.first_group_follower_sql()})"
+    return RawSQL(sql, [], BigIntegerField())
+
+
+def _can_skip_atomic(
+    rows: QuerySet[Job], count: int, in_block: bool, unblock_event: str | None
+) -> bool:
+    """Return whether `count` successes can be stored without a new transaction or savepoint."""
+    connection = connections[rows.db]
+    if connection.in_atomic_block:
+        # A follower that can't be written must not break the caller's transaction.
+        can_break_transaction = in_block and not unblock_event
+        return can_break_transaction and (connection.vendor != "mysql" or count == 1)
+    is_one_statement = connection.vendor == "postgresql" or (
+        connection.vendor == "sqlite" and not unblock_event
     )
-    if isinstance(statements, PostgreSQLStatements) and len(successes) == 1:
-        with contextlib.nullcontext() if can_skip_atomic else write_transaction(rows):
-            return _mark_one_succeeded(statements, successes, buffer)
+    return is_one_statement and can_write_without_transaction(rows)
 
-    values: dict[str, object] = {"buffer": buffer, "token_only": token_only}
-    if connection.vendor == "sqlite":
-        values["runs"] = json.dumps(
-            {pk: (token, *(times or ())) for pk, (token, _, times) in successes.items()}
-        )
+
+def _mark_succeeded_on_postgresql(
+    statements: PostgreSQLStatements,
+    successes: Mapping[int, SuccessfulRun],
+    buffer: float,
+    condition: str,
+    column: str,
+    unblock_event: str | None,
+) -> list[tuple[Any, ...]]:
+    values: dict[str, object] = {"buffer": buffer, "event": unblock_event}
+    if len(successes) == 1:
+        [(pk, (token, result, times))] = successes.items()
+        delay, length = times or (None, None)
+        values.update(id=pk, token=token, result=result, delay=delay, length=length)
+        sql = statements.mark_one_succeeded_sql(condition, column)
+        # Prepare the statement for a single job, since planning would dominate.
+        fetch = statements.fetch_as_prepared_statement
     else:
         ids = sorted(successes)
         lists = _format_lease_tokens_for_sql(
             successes, ids, quote=""
         ) | _format_run_timings_for_sql(successes, ids)
         values |= {name: "{" + items + "}" for name, items in lists.items()}
-    if len(distinct_results) > 1:
-        # Don't escape non-ASCII characters, because not every database encoding can
-        # decode every JSON escape.
-        values.update(result=None, results=json.dumps(results, ensure_ascii=False))
-    else:
-        values.update(result=distinct_results.pop(), results=None)
-    with contextlib.nullcontext() if can_skip_atomic else write_transaction(rows):
-        return [
-            pk for (pk,) in statements.fetch(statements.mark_succeeded_sql(), values)
-        ]
+        values |= _format_results_for_sql(successes)
+        sql, fetch = statements.mark_succeeded_sql(condition, column), statements.fetch
+    if unblock_event:
+        sql = FollowerStatements(statements).succeed_and_unblock_sql(sql)
+    return fetch(sql, values)
 
 
-def _mark_one_succeeded(
-    statements: PostgreSQLStatements,
+def _mark_succeeded_on_sqlite(
+    statements: BaseJobStatements,
     successes: Mapping[int, SuccessfulRun],
     buffer: float,
-) -> list[int]:
-    """Mark a single job as succeeded with a prepared statement, since planning would dominate."""
-    [(pk, (token, result, times))] = successes.items()
-    delay, length = times or (None, None)
+    condition: str,
+    column: str,
+    token_only: bool,
+) -> list[tuple[Any, ...]]:
+    runs = {pk: (token, *(times or ())) for pk, (token, _, times) in successes.items()}
     values = {
-        "id": pk,
-        "token": token,
-        "result": result,
-        "delay": delay,
-        "length": length,
         "buffer": buffer,
+        "token_only": token_only,
+        "runs": json.dumps(runs),
+        **_format_results_for_sql(successes),
     }
-    sql = statements.mark_one_succeeded_sql()
-    return [pk for (pk,) in statements.fetch_as_prepared_statement(sql, values)]
+    return statements.fetch(statements.mark_succeeded_sql(condition, column), values)
 
 
 def _lock_and_mark_succeeded(
-    rows: QuerySet[Job],
     statements: MySQLStatements,
     successes: Mapping[int, SuccessfulRun],
     buffer: float,
-    in_block: bool,
-) -> list[int]:
+    condition: str,
+    column: str,
+) -> list[tuple[Any, ...]]:
     """Mark jobs as succeeded with a locking SELECT and an UPDATE, as MySQL has no RETURNING."""
-    can_skip_atomic = (
-        statements.connection.in_atomic_block and in_block and len(successes) == 1
+    ids = sorted(successes)
+    sql = statements.lock_leased_jobs_sql(
+        condition, column, **_format_lease_tokens_for_sql(successes, ids, quote="'")
     )
-    with (
-        contextlib.suppress(_UnexpectedRowCount),
-        contextlib.nullcontext() if can_skip_atomic else write_transaction(rows),
-    ):
-        ids = sorted(successes)
-        sql = statements.lock_leased_jobs_sql(
-            **_format_lease_tokens_for_sql(successes, ids, quote="'")
+    values = {"buffer": buffer, "ids": statements.ids_as_parameter(ids)}
+    locked = statements.fetch(sql, values)
+    if ids := sorted(pk for pk, _ in locked):
+        results = {f"result_{pk}": successes[pk][1] for pk in ids}
+        sql = statements.mark_locked_succeeded_sql(
+            results=",".join([f"%({name})s" for name in results]),
+            **_format_lease_tokens_for_sql(successes, ids, quote="'"),
+            **_format_run_timings_for_sql(successes, ids),
         )
-        values = {"buffer": buffer, "ids": statements.ids_as_parameter(ids)}
-        ids = sorted(pk for (pk,) in statements.fetch(sql, values))
-        if ids:
-            results = {f"result_{pk}": successes[pk][1] for pk in ids}
-            sql = statements.mark_locked_succeeded_sql(
-                results=",".join([f"%({name})s" for name in results]),
-                **_format_lease_tokens_for_sql(successes, ids, quote="'"),
-                **_format_run_timings_for_sql(successes, ids),
-            )
-            values = {
-                "buffer": buffer,
-                "ids": statements.ids_as_parameter(ids),
-                **results,
-            }
-            if statements.execute(sql, values) != len(ids):
-                raise _UnexpectedRowCount
-        return ids
-    return []
+        values = {"buffer": buffer, "ids": statements.ids_as_parameter(ids), **results}
+        if statements.execute(sql, values) != len(ids):
+            raise _UnexpectedRowCount
+    return locked
+
+
+def _format_results_for_sql(
+    successes: Mapping[int, SuccessfulRun],
+) -> dict[str, str | None]:
+    """Return either the `result` that all jobs share, or their `results` as a JSON object."""
+    results = {pk: result for pk, (_, result, _) in successes.items()}
+    if len(distinct_results := set(results.values())) == 1:
+        return {"result": distinct_results.pop(), "results": None}
+    # Don't escape non-ASCII characters, because not every database encoding can decode
+    # every JSON escape.
+    return {"result": None, "results": json.dumps(results, ensure_ascii=False)}
 
 
 def _format_lease_tokens_for_sql(

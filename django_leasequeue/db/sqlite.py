@@ -176,7 +176,7 @@ class SQLiteStatements(BaseJobStatements):
             WHERE status = 'running' AND processing_token = %(token)s
         """
 
-    def mark_succeeded_sql(self) -> str:
+    def mark_succeeded_sql(self, condition: str, column: str) -> str:
         # `runs` maps each job id to [token, microseconds from the claim to the start of the run,
         # microseconds that the run took].
         return f"""
@@ -193,8 +193,8 @@ class SQLiteStatements(BaseJobStatements):
                 processing_until = NULL
             FROM (SELECT CAST(key AS INTEGER) AS job, value AS run FROM JSON_EACH(%(runs)s))
             WHERE id = job AND processing_token = JSON_EXTRACT(run, '$[0]')
-                AND status = 'running' AND NOT rerun
+                AND status = 'running' AND NOT rerun AND {condition}
                 AND (%(token_only)s
                     OR processing_until > STRFTIME({_TIME_FORMAT}, 'now', %(buffer)s || ' seconds'))
-            RETURNING id
+            RETURNING id, {column}
         """

@@ -72,6 +72,11 @@ class ClaimedJob:
     # the DELETE is lost and the write is retried, this shows that the row is missing
     # because this worker deleted it.
     status_before_delete: Status | None = None
+    # Whether other jobs may follow this one. Storing the outcome finds that out. Until
+    # then it is a guess, true for a job that has waited for others, as in a chain.
+    may_have_followers: bool = False
+    # Whether storing the outcome has left jobs waiting for this job or its group.
+    has_waiting_followers: bool = False
     # Whether this run has tried to record a step.
     has_steps: bool = False
     # The run's latest progress as a JSON string, or None once it has been stored.
@@ -138,6 +143,10 @@ class ClaimedJob:
             due_at=row.run_at
             if row.unblocked_at is None
             else max(row.run_at, row.unblocked_at),
+            # A job with a concurrency key or limits has more probably waited for those.
+            may_have_followers=row.unblocked_at is not None
+            and row.concurrency_key is None
+            and row.limits is None,
             trace_context=row.trace_context,
             nonce=row.nonce,
             created_at=row.created_at,

@@ -20,13 +20,11 @@ from django.db.models import (
 from django.db.models.functions import Coalesce, Concat, Right
 
 from django_leasequeue import origins
+from django_leasequeue.db.base import MAX_EVENTS_LENGTH
 from django_leasequeue.db.expressions import build_per_row_text_expression
 from django_leasequeue.jobs.columns import JobColumns
 from django_leasequeue.states import Status
 
-# Maximum length of the `events` column, enough for about thirty entries. The oldest
-# text is cut off, possibly in the middle of an entry.
-MAX_EVENTS_LENGTH = 4000
 # Maximum size of the reason in an event, as (characters, bytes when encoded as JSON).
 MAX_REASON_SIZE = (500, 1500)
 # Event kinds. An event caused by a user also records its origin, as `by`.
@@ -71,11 +69,12 @@ def append_event(
     To add two events in one UPDATE, pass the expression that appends the first as
     `before`. Otherwise, pass None.
     """
-    line = Value(_format_event_line(kind, at, details), output_field=TextField())
+    line = Value(format_event_line(kind, at, details), output_field=TextField())
     return _append_event_line(line, before)
 
 
-def _format_event_line(kind: str, at: datetime, details: dict[str, Any]) -> str:
+def format_event_line(kind: str, at: datetime, details: dict[str, Any]) -> str:
+    """Return the line that stands for an event in the `events` column."""
     present = {name: value for name, value in details.items() if value is not None}
     return _to_json_line(
         {"kind": kind, "at": at.astimezone(UTC).isoformat(), **present}
@@ -113,7 +112,7 @@ def build_user_event_update_per_job(
     """
     by = origins.get_dispatch_origin()
     lines: dict[int, str | None] = {
-        pk: _format_event_line(kind, at, {"by": by, **job_details})
+        pk: format_event_line(kind, at, {"by": by, **job_details})
         for pk, job_details in details.items()
     }
     return _append_event_line(build_per_row_text_expression(lines))

@@ -10,6 +10,10 @@ row is therefore updated or deleted only if:
 
 Plain successes, the most common outcome, are written first with one UPDATE. All other
 outcomes are written in one transaction that locks their rows.
+
+The transaction that stores a plain success also unblocks the job's followers
+(db/followers.py). If followers remain, or after any other outcome of a job that has
+followers, ClaimedJob.has_waiting_followers tells the worker to check them immediately.
 """
 
 from __future__ import annotations
@@ -22,7 +26,7 @@ from itertools import groupby
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from django.db import IntegrityError
+from django.db import Error, IntegrityError, connections
 from django.db.models import Q, QuerySet
 
 from django_leasequeue import db
@@ -30,7 +34,7 @@ from django_leasequeue.concurrency import get_concurrency_keys, slots
 from django_leasequeue.conf.settings import RetentionRule
 from django_leasequeue.dedup import no_dedup_window_condition
 from django_leasequeue.exceptions import UnknownTask
-from django_leasequeue.jobs import deferred_writes
+from django_leasequeue.jobs import deferred_writes, events
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.columns import JobColumns
 from django_leasequeue.jobs.lease_guard import (
@@ -171,6 +175,7 @@ def _store_simple_successes(
     - Jobs that didn't succeed, have lost their lease or are locked.
     - Jobs that must run again or be deleted, or have progress or an event to store.
     - All but the last of several runs with the same job id.
+    - Jobs with followers, if the database refuses to update one of those.
 
     With `token_only`, a job is written even if its lease has ended, provided that it
     still has this run's claim token. With `in_block`, no savepoint is used, so an error
@@ -188,28 +193,62 @@ def _store_simple_successes(
     for buffer, results in by_buffer.items():
         deleted = set(jobs_to_delete_immediately(rows, list(results), Status.SUCCEEDED))
         jobs = {job.id: job for job in results if job not in deleted}
-        successes = {}
-        # Consecutive jobs usually share a token, so format it once per group: UUID.hex is slow.
-        for token, token_jobs in groupby(jobs.values(), attrgetter("token")):
-            token_hex = token.hex
-            for job in token_jobs:
-                successes[job.id] = (
-                    token_hex,
-                    results[job],
-                    job.start_delay_and_duration_micros(),
+        mark = partial(_mark_succeeded, rows, results, buffer, token_only, in_block)
+        # The first write is cheaper, and skips the jobs that have followers.
+        written.update(
+            mark([job for job in jobs.values() if not job.may_have_followers])
+        )
+        if followed := [job for job in jobs.values() if job not in written]:
+            now = followed[0].estimate_database_time()
+            try:
+                written.update(
+                    mark(followed, events.format_event_line(events.UNBLOCKED, now, {}))
                 )
-        if successes:
-            ids = db.retry_transient(
-                rows.db,
-                RETRY_SECONDS,
-                db.mark_jobs_succeeded,
-                rows,
-                successes,
-                buffer,
-                token_only=token_only,
-                in_block=in_block,
+            except Error as error:
+                # The database may have rejected a follower's row. The caller then stores
+                # these outcomes without touching any follower.
+                if not db.is_row_specific_error(error, connections[rows.db]):
+                    raise
+    return written
+
+
+def _mark_succeeded(
+    rows: QuerySet[Job],
+    results: dict[ClaimedJob, str | None],
+    buffer: float,
+    token_only: bool,
+    in_block: bool,
+    jobs: list[ClaimedJob],
+    unblock_event: str | None = None,
+) -> list[ClaimedJob]:
+    """Call db.mark_jobs_succeeded() for these jobs, and return those that were written."""
+    if not jobs:
+        return []
+    successes = {}
+    # Consecutive jobs usually share a token, so format it once per group: UUID.hex is slow.
+    for token, token_jobs in groupby(jobs, attrgetter("token")):
+        token_hex = token.hex
+        for job in token_jobs:
+            successes[job.id] = (
+                token_hex,
+                results[job],
+                job.start_delay_and_duration_micros(),
             )
-            written.update([jobs[pk] for pk in ids])
+    is_awaited_by_id = db.retry_transient(
+        rows.db,
+        RETRY_SECONDS,
+        db.mark_jobs_succeeded,
+        rows,
+        successes,
+        buffer,
+        token_only=token_only,
+        in_block=in_block,
+        unblock_event=unblock_event,
+    )
+    written = [job for job in jobs if job.id in is_awaited_by_id]
+    for job in written:
+        job.has_waiting_followers = is_awaited_by_id[job.id]
+        job.may_have_followers = job.has_waiting_followers or bool(unblock_event)
     return written
 
 
@@ -305,11 +344,11 @@ def _lock_jobs(
     for buffer_group in by_buffer.values():
         valid = (
             _rows_with_valid_leases(rows, buffer_group, token_only)
-            .annotate(can_delete=deletable)
+            .annotate(can_delete=deletable, follower=db.first_follower_expression(rows))
             .order_by("pk")
         )
         requests = ("rerun", "cancel_requested_at", "superseded_by")
-        columns = ("pk", "processing_token", *requests, "can_delete")
+        columns = ("pk", "processing_token", *requests, "can_delete", "follower")
         locked = db.lock_available_rows(valid.values_list(*columns, named=True))
         by_id = {row.pk: row for row in locked}
         for job in buffer_group:
@@ -318,6 +357,8 @@ def _lock_jobs(
                 held[job] = RequestsDuringRun(
                     *get_requests_during_run(row), row.can_delete
                 )
+                job.may_have_followers = row.follower is not None
+                job.has_waiting_followers = job.may_have_followers
     return held
 
 

@@ -3,13 +3,13 @@
 If job B is dispatched with `after=A`, B is a dependent job (or "follower") and A is its
 predecessor.
 
-After a process has committed that A finished, it checks the jobs that wait for A,
-through groups.unblock_jobs_with_finished_dependencies(). Because this happens after the
-commit, nothing is missed if two processes finish B's last two predecessors at once: the
-later check sees both. Other waiting jobs aren't read, so the cost doesn't grow with
-their number.
-Workers also periodically scan all waiting jobs, in case a process died before its
-check.
+Usually the transaction that stores A's success unblocks B (db/followers.py). This module
+handles all other cases. After a process has committed that A finished, it checks the
+jobs that still wait for A, through groups.unblock_jobs_with_finished_dependencies().
+Because this happens after the commit, nothing is missed if two processes finish B's last
+two predecessors at once: the later check sees both. Other waiting jobs aren't read, so
+the cost doesn't grow with their number. Workers also periodically scan all waiting jobs,
+in case a process died before its check.
 
 Each check reads the predecessors' statuses instead of decrementing a counter, so a
 crash can't leave a wrong count behind.

@@ -2,9 +2,9 @@
 
 A process checks for this after it commits, whenever it has finished jobs or added a
 waiting job. Checking inside the transaction wouldn't work: if a group's last two jobs
-finished concurrently, each would see the other as still running. It would also cost
-queries for groups that nobody waits for. After the commit, the later of the two checks
-sees both jobs as finished.
+finished concurrently, each would see the other as still running. After the commit, the
+later of the two checks sees both jobs as finished. The statement that stores an outcome
+reports whether any job waits for the group, and only then is the check immediate.
 
 Workers also check every few seconds, in case a job finished in some other way or a
 process died before its check.

@@ -1,20 +1,25 @@
 """Tests for followers (jobs that wait for other jobs) racing with other operations."""
 
 from contextlib import contextmanager
+from math import inf
 
 import pytest
 from django.db import connection
 
 from django_leasequeue import Group, chain, db
 from django_leasequeue.exceptions import JobGone
+from django_leasequeue.jobs import settle as settle_module
 from django_leasequeue.jobs.settle import SettleStatus
 from django_leasequeue.models import Job
 from django_leasequeue.outcomes import Failed, Succeeded
 from django_leasequeue.states import Blocked
+from django_leasequeue.worker.child import dependency_checker
+from django_leasequeue.worker.statement_timeout import remove_statement_timeout
 from django_leasequeue.workflows import dependencies, followers, groups
 from tests.support.factories import JobFactory
 from tests.support.helpers import in_thread, paused, together
 from tests.support.job_rows import claim, ids, locked, row, settle_with_retry
+from tests.support.workflows import finish
 from tests.tasks import add
 
 requires_row_locks = pytest.mark.skipif(
@@ -65,15 +70,70 @@ def test_concurrent_last_settles_start_follower_once(group):
 
     def end(number):
         settle_with_retry(claimed[number], Succeeded("7"))
-        return check_followers(claimed[number].id)
+        if claimed[number].has_waiting_followers:
+            check_followers(claimed[number].id)
 
-    assert sum(together(4, end)) == 1
+    together(4, end)
     assert ids(claim()) == [job.pk]
+    assert [event.kind for event in job.timeline()].count("unblocked") == 1
+
+
+@contextmanager
+def uncommitted_success(claimed):
+    """Store a success as an atomic task does, and commit it when the block ends."""
+
+    def work():
+        with db.write_transaction(Job.objects.all()):
+            Job.objects.settle([(claimed, Succeeded("7"))], with_writes=True)
+
+    with run_paused_at(settle_module, "settle", work, after=True) as thread:
+        yield
+    thread.result()
+
+
+@requires_row_locks
+def test_follower_is_unblocked_by_the_commit_of_the_success():
+    job = dispatch_follower(JobFactory())
+    with uncommitted_success(*claim()):
+        assert claim() == []
+    assert ids(claim()) == [job.pk]
+
+
+@requires_row_locks
+def test_overlapping_last_successes_both_ask_for_a_check():
+    """Neither transaction sees the other's success, so neither can unblock the follower."""
+    job = dispatch_follower(JobFactory.create_batch(2))
+    first, second = claim()
+    with uncommitted_success(first):
+        assert settle(second) is SettleStatus.WRITTEN
+        assert check_followers(second.id) == 0
+    assert first.has_waiting_followers and second.has_waiting_followers
+    assert (check_followers(first.id), ids(claim())) == (1, [job.pk])
+
+
+@requires_row_locks
+def test_worker_finds_follower_that_was_dispatched_during_the_settle(monkeypatch):
+    """The settle can't see the follower, and the dispatch can't see the success."""
+    monkeypatch.setattr(dependency_checker, "_CHECK_SECONDS", 0)
+    monkeypatch.setattr(dependency_checker, "_CHECK_DURATION_FACTOR", 0)
+    monkeypatch.setattr(dependency_checker, "_FULL_SCAN_INTERVAL_SECONDS", inf)
+    checker = dependency_checker.DependencyChecker("default")
+    first, [claimed] = JobFactory(), claim()
+    try:
+        checker.unblock_ready_jobs()
+        with uncommitted_success(claimed):
+            job = dispatch_follower(first)
+        assert (claimed.has_waiting_followers, claim()) == (False, [])
+        checker.record_finished_jobs([first.pk], [])
+        assert checker.seconds_until_check <= 0
+        assert (checker.unblock_ready_jobs(), ids(claim())) == (1, [job.pk])
+    finally:
+        remove_statement_timeout("default")
 
 
 def test_late_check_does_not_start_cancelled_follower():
     job = dispatch_follower(first := JobFactory())
-    settle(*claim())
+    finish("succeeded", first, check=False)
     with run_paused_at(
         followers, "_find_downstream_jobs", lambda: check_followers(first.pk)
     ) as late:
@@ -92,7 +152,7 @@ def test_late_check_does_not_cancel_retried_follower():
         Job.objects.all().retry()
     assert row(job)["blocked"] == row(last)["blocked"] == Blocked.AWAITS_JOBS
     settle(*claim())
-    assert check_followers(first.pk) == 1
+    assert ids(claim()) == [job.pk]
 
 
 @by_id_or_group
@@ -149,15 +209,17 @@ def test_slow_dispatch_does_not_block_worker_and_sees_outcome(group):
 
 
 @requires_row_locks
-def test_locked_follower_is_started_by_next_check():
+def test_locked_follower_does_not_block_the_settle_and_is_started_by_next_check():
     first = JobFactory()
-    job, _ = dispatch_follower(first), dispatch_follower(first)
-    settle(*claim())
+    job, other = dispatch_follower(first), dispatch_follower(first)
+    [claimed] = claim()
     state = groups.DependencyCheckState(
         backlog=followers.DependencyCheckBacklog(finished_job_ids={first.pk})
     )
     with locked([job]):
-        assert Job.objects.start_after_groups(state).started == 1
+        assert settle(claimed) is SettleStatus.WRITTEN
+        assert (claimed.has_waiting_followers, ids(claim())) == (True, [other.pk])
+        assert Job.objects.start_after_groups(state).started == 0
     assert Job.objects.start_after_groups(state).started == 1
 
 
@@ -165,19 +227,20 @@ def test_locked_follower_is_started_by_next_check():
 
 
 @by_id_or_group
-@pytest.mark.parametrize("outcome", [Succeeded("7"), Failed({"message": "as asked"})])
-def test_late_check_leaves_follower_of_retried_job_waiting(group, outcome):
+@pytest.mark.parametrize("status", ["succeeded", "failed"])
+def test_late_check_leaves_follower_of_retried_job_waiting(group, status):
     first = JobFactory(group="g")
     job = dispatch_follower(group or first)
     last = dispatch_follower(job)
-    Job.objects.settle([(*claim(), outcome)])
+    finish(status, first, check=False)
     with run_paused_at(
         followers, "_find_downstream_jobs", lambda: check_followers(first.pk)
     ):
         assert Job.objects.all().retry().retried == {first.pk}
     assert row(job)["blocked"] == row(last)["blocked"] == Blocked.AWAITS_JOBS
     settle(*claim())
-    assert check_followers(first.pk) == 1
+    check_followers(first.pk)
+    assert ids(claim()) == [job.pk]
 
 
 @requires_row_locks

@@ -25,6 +25,7 @@ from tests.support.job_rows import (
     row,
     temporary_task,
 )
+from tests.support.workflows import finish
 from tests.tasks import add, fail
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -60,15 +61,17 @@ def dispatch_chain(count):
 
 
 def settle_and_unblock(claimed, outcome=SUCCEEDED):
-    """Settle a job and check only its followers, as its worker does.
+    """Settle a job, and check its followers if any are left waiting, as its worker does.
 
     Return the number of followers that were unblocked.
     """
+    unblocked = Job.objects.filter(unblocked_at__isnull=False)
+    before = unblocked.count()
     Job.objects.settle([(claimed, outcome)])
-    seen = groups.DependencyCheckState(
-        backlog=followers.DependencyCheckBacklog(finished_job_ids={claimed.id})
-    )
-    return Job.objects.start_after_groups(seen).started
+    if claimed.has_waiting_followers:
+        backlog = followers.DependencyCheckBacklog(finished_job_ids={claimed.id})
+        Job.objects.start_after_groups(groups.DependencyCheckState(backlog=backlog))
+    return unblocked.count() - before
 
 
 def state(job):
@@ -228,9 +231,9 @@ def test_long_sweep_does_not_delay_chain(monkeypatch):
     monkeypatch.setattr(followers, "BATCH_SIZE", 2)
     monkeypatch.setattr(dependency_checker, "_MAX_DEPENDENT_CHECK_SECONDS", 0)
     _, (first, _) = dispatch_chain(6), dispatch_chain(2)
-    Job.objects.settle([(claim()[-1], SUCCEEDED)])
+    finish("succeeded", first, check=False)
     checker = dependency_checker.DependencyChecker("default")
-    checker.record_finished_jobs([first.pk])
+    checker.record_finished_jobs([first.pk], [first.pk])
     assert checker.unblock_ready_jobs() == 1
 
 

@@ -238,7 +238,6 @@ def test_query_counts():
     with capture_statements() as without:
         Job.objects.settle([(held, Succeeded())])
     assert len(with_group) == len(without)
-    assert not [sql for sql in with_group if "groupwait" in sql]
     with capture_statements() as sent:
         check_groups()
     assert len(sent) == 1

@@ -603,6 +603,16 @@ def test_checking_awaited_groups_is_cheap():
     assert_cheap(seen)
 
 
+@pytest.mark.parametrize("count", [1, LIMIT])
+def test_unblocking_followers_in_a_settle_is_cheap(count):
+    jobs, claimed = Job.objects.using("other"), claim_jobs("other")[:count]
+    follower = jobs.dispatch(add, [1, 2], after=[job.id for job in claimed]).job
+    with capture_query_plans("other") as seen:
+        jobs.settle([(job, Succeeded("7")) for job in claimed])
+    assert jobs.get(pk=follower.pk).unblocked_at
+    assert_cheap(seen)
+
+
 def test_checking_followers_is_cheap():
     """Checking whether a follower can start only reads its predecessors."""
     first, *_ = JobFactory.create_batch(5, using="other", group="a")

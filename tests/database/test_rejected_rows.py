@@ -9,6 +9,7 @@ from django_leasequeue.concurrency import slots
 from django_leasequeue.db import rejected_rows
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job
+from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.tasks import registry
 from tests import tasks
@@ -139,3 +140,18 @@ def test_prune_skips_rejected_row(settings):
     JobFactory.create_batch(3, succeeded=True)
     assert Job.objects.prune() == {"succeeded": 3}
     assert [*Job.objects.all()] == [bad]
+
+
+@pytest.mark.parametrize("with_writes", [False, True])
+def test_rejected_follower_does_not_fail_its_predecessor(with_writes):
+    first = JobFactory()
+    bad, good = (
+        tasks.add.using(after=first, group=group).dispatch(1, 2).job
+        for group in (REJECTED_GROUP, None)
+    )
+    [claimed] = claim()
+    Job.objects.settle([(claimed, Succeeded("7"))], with_writes=with_writes)
+    assert (row(first)["status"], row(first)["result"]) == (Status.SUCCEEDED, 7)
+    assert claimed.has_waiting_followers
+    Job.objects.start_after_groups()
+    assert (ids(claim()), row(bad)["blocked"]) == ([good.pk], Blocked.AWAITS_JOBS)

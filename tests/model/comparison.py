@@ -31,6 +31,8 @@ class Comparison:
         self.calls.append(call_)
         try:
             result = self.apply(call_)
+            if compare and call_.operation == "settle":
+                self._compare_waiting_followers()
             self.apply(call("check_followers"))
             if compare:
                 self.compare()
@@ -53,6 +55,13 @@ class Comparison:
         if not agrees(call_, real, expected, self.model):
             raise AssertionError(f"{call_} answers {real}, and the model {expected}.")
         return expected
+
+    def _compare_waiting_followers(self):
+        """Check that a settle has unblocked the right followers by itself."""
+        real = {name for name, row in self.driver.rows().items() if row["awaits_jobs"]}
+        expected = {name for name, job in self.model.jobs.items() if job.awaits_jobs}
+        if real != expected:
+            raise AssertionError(f"Jobs {real} wait, and in the model {expected}.")
 
     def compare(self):
         """Compare all rows, and compare why() for each job whose row or causes have changed."""

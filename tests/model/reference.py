@@ -881,7 +881,28 @@ class Model:
 
         Each item of `outcomes` is (run, name of the Outcome class, value).
         """
-        return [self._settle(*outcome) for outcome in outcomes]
+        unfinished = [job for job in self.jobs.values() if job.status == "running"]
+        results = [self._settle(*outcome) for outcome in outcomes]
+        self._unblock_followers(
+            [job for job in unfinished if job.status == "succeeded"]
+        )
+        return results
+
+    def _unblock_followers(self, succeeded):
+        """Unblock the followers of jobs that have just succeeded, in the same transaction.
+
+        Followers of a group, or of a job whose retention is 0, wait for check_followers().
+        """
+        fleeting = {job.name for job in succeeded if job.task == "fleeting"}
+        names = {job.name for job in succeeded} - fleeting
+        for job in self.jobs.values():
+            if names.intersection(job.after) and all(
+                name in self.jobs
+                and name not in fleeting
+                and self.jobs[name].status == "succeeded"
+                for name in job.after
+            ):
+                job.awaits_jobs = False
 
     def _settle(self, run, outcome, value):
         del self.runs[run]

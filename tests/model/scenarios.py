@@ -217,6 +217,24 @@ def _followers():
                     name,
                     Scenario(unchecked, call(operation, jobs=[job]), CHECK_FOLLOWERS),
                 )
+    running = [
+        dispatch(1),
+        dispatch(2),
+        dispatch(3, after=[1, 2]),
+        *(call("claim_job", token=job, job=job) for job in (1, 2)),
+    ]
+    yield "both_predecessors-settle", Scenario(running, settle(1), settle(2))
+    for name, competing_call in {
+        "follow": dispatch(8, after=[2]),
+        "cancel": call("cancel", jobs=[3]),
+        "remove": call("remove", jobs=[3]),
+        "retry": call("retry", jobs=[1]),
+        "check": CHECK_FOLLOWERS,
+    }.items():
+        yield (
+            f"last_predecessor-{name}",
+            Scenario([*running, settle(1)], competing_call, settle(2)),
+        )
     for name, wait in {"after": ["g"], "after_group": "g"}.items():
         unchecked = [
             dispatch(1, group="g"),

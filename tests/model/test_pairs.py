@@ -36,6 +36,7 @@ DEFAULT_SCENARIOS = [
     "actions-running-cancel-retry_later-atomic",
     "chains-succeeded_without_id-retry-check",
     "chains-just_failed-retry-check",
+    "followers-last_predecessor-cancel",
     "transactions-running-cancel_rerun-success",
 ]
 

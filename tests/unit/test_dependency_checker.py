@@ -4,6 +4,7 @@ import pytest
 
 from django_leasequeue.worker.child import dependency_checker
 from django_leasequeue.worker.child.dependency_checker import DependencyChecker
+from django_leasequeue.workflows.followers import DependencyCheckBacklog
 from django_leasequeue.workflows.groups import DependencyCheckResult
 
 
@@ -29,17 +30,19 @@ def checker(clock, monkeypatch):
     """Return a DependencyChecker whose database query is faked.
 
     Each check returns the next item of `found`, or raises it if it's an exception.
-    `made` counts the checks.
+    `checked_ids` has the finished jobs of each check.
     """
     checker = DependencyChecker("default")
-    checker.found, checker.made = [], 0
+    checker.found, checker.checked_ids, checker.seconds_per_check = [], [], 0
 
     class Jobs:
         def using(self, alias):
             return self
 
         def start_after_groups(self, seen):
-            checker.made += 1
+            checker.checked_ids.append(set(seen.backlog.finished_job_ids))
+            seen.backlog = DependencyCheckBacklog()
+            clock.time += checker.seconds_per_check
             answer = (
                 checker.found.pop(0)
                 if checker.found
@@ -62,23 +65,34 @@ def test_checks_at_startup_and_then_periodically(checker, clock):
     assert 8 <= checker.seconds_until_check <= 10
 
 
-def test_job_outcomes_trigger_at_most_one_check_per_second(checker, clock):
-    """While no job waits for a group, the number of outcomes makes no difference."""
+def test_jobs_without_followers_trigger_at_most_one_check_per_second(checker, clock):
     checker.unblock_ready_jobs()
-    checker.has_newly_finished_jobs = True
+    checker.record_finished_jobs([1], [])
     assert 0 < checker.seconds_until_check <= 1
     clock.time += 1
     assert checker.seconds_until_check <= 0
     checker.unblock_ready_jobs()
     assert checker.seconds_until_check > 1
-    assert checker.made == 2
+    assert checker.checked_ids == [set(), {1}]
 
 
-def test_checks_sooner_while_jobs_are_waiting(checker, clock):
-    checker.found = [DependencyCheckResult(0, has_waiting_jobs=True)]
+def test_awaited_job_is_checked_immediately_and_before_other_jobs(checker, clock):
     checker.unblock_ready_jobs()
-    checker.has_newly_finished_jobs = True
-    assert 0 < checker.seconds_until_check < 0.2
+    checker.record_finished_jobs([1, 2], [2])
+    assert checker.seconds_until_check <= 0
+    checker.unblock_ready_jobs()
+    assert 0 < checker.seconds_until_check <= 1
+    checker.unblock_ready_jobs(final=True)
+    assert checker.checked_ids == [set(), {2}, {1, 2}]
+
+
+@pytest.mark.parametrize(("started", "pause"), [(0, 0.05), (1, 0.01)])
+def test_pause_between_checks_depends_on_their_duration(checker, started, pause):
+    checker.found = [DependencyCheckResult(started, has_waiting_jobs=True)]
+    checker.seconds_per_check = 0.01
+    checker.unblock_ready_jobs()
+    checker.record_finished_jobs([1], [1])
+    assert checker.seconds_until_check == pytest.approx(pause)
 
 
 def test_failed_check_is_retried(checker, clock):

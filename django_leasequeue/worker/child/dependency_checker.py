@@ -10,25 +10,25 @@ from django_leasequeue.worker.log import logger, plural
 from django_leasequeue.worker.statement_timeout import StatementTimeout
 from django_leasequeue.workflows.groups import DependencyCheckState
 
-# Seconds between dependency checks while this process finishes no jobs. These checks
-# notice jobs that other workers have finished.
+# Seconds between scans of all waiting jobs. They find the jobs whose predecessor expired,
+# was superseded or deleted, or was finished by a process that died before its check.
 _FULL_SCAN_INTERVAL_SECONDS = 10.0
-# How often to check for jobs to unblock while this process is finishing jobs. The
-# normal interval is _CHECK_SECONDS. While any job waits for a group, it is
-# _SHORT_CHECK_SECONDS. To limit the load, that short interval is at least
-# _CHECK_DURATION_FACTOR times as long as the last check took.
-_CHECK_SECONDS, _SHORT_CHECK_SECONDS, _CHECK_DURATION_FACTOR = 1.0, 0.1, 5
+# Seconds between checks of all jobs that this process has finished. They find a follower
+# whose dispatch committed while its predecessor's outcome was being stored.
+_CHECK_SECONDS = 1.0
+# To limit the load, the pause after a check that unblocked nothing is at least this many
+# times as long as the check took.
+_CHECK_DURATION_FACTOR = 5
 # Maximum seconds that one check spends on dependent jobs (jobs that wait for other
 # jobs). It is short because the worker can't claim jobs meanwhile.
 _MAX_DEPENDENT_CHECK_SECONDS = 0.1
 
 
 class DependencyChecker:
-    """Unblocks jobs once the groups or jobs that they depend on have finished.
+    """Unblocks or cancels the waiting jobs that were left when outcomes were stored.
 
-    The worker loop calls it between claims. Finishing a job triggers a check, but
-    checks are throttled: while no job waits for a group, there is at most one per
-    second.
+    The worker loop calls it between claims. A check is due immediately if a stored
+    outcome has left jobs waiting. All other checks are a safety net.
     """
 
     def __init__(self, database: str) -> None:
@@ -38,47 +38,50 @@ class DependencyChecker:
             "unblock jobs that were waiting for a group", database
         )
         self._check_state = DependencyCheckState()
-        # Whether this process has finished any jobs since the last dependency check.
-        self.has_newly_finished_jobs = False
-        # The next dependency check is due at `_next_check_at` if this process has
-        # finished a job since the last check. Otherwise it is due at
-        # `_next_idle_check_at`.
-        self._next_check_at = self._next_idle_check_at = 0.0
+        # Finished jobs that no job seemed to wait for. They are checked at `_next_check_at`.
+        self._finished_job_ids: list[int] = []
+        self._next_check_at = 0.0
+        # Whether a check is due as soon as the pause after the last one has ended.
+        self._is_check_needed = False
+        self._pause_until = 0.0
         # When to start or resume the periodic scan of all jobs that wait for other jobs.
         self._next_full_scan_at = 0.0
 
     @property
-    def should_wake_when_job_finishes(self) -> bool:
-        """Whether to wake the worker loop when a job finishes, as that may unblock
-        dependent jobs.
-        """
-        return self._check_state.has_dependent_jobs and not self.has_newly_finished_jobs
+    def has_newly_finished_jobs(self) -> bool:
+        """Whether the followers of any job that this process has finished are unchecked."""
+        return bool(
+            self._is_check_needed
+            or self._finished_job_ids
+            or self._check_state.backlog.dependent_job_ids
+        )
 
-    def record_finished_jobs(self, ids: list[int]) -> None:
-        """Record finished jobs, so that the next check examines the jobs that wait for them."""
-        self.has_newly_finished_jobs = True
-        self._check_state.backlog.finished_job_ids.update(ids)
+    def record_finished_jobs(self, ids: list[int], awaited_ids: list[int]) -> None:
+        """Record finished jobs. Other jobs are known to wait for those in `awaited_ids`."""
+        self._finished_job_ids += ids
+        if awaited_ids:
+            self._is_check_needed = True
+            self._check_state.backlog.finished_job_ids.update(awaited_ids)
 
     @property
     def seconds_until_check(self) -> float:
         """Seconds until the next check is due; zero or negative if it is due now."""
-        at = (
-            self._next_check_at
-            if self.has_newly_finished_jobs
-            else self._next_idle_check_at
-        )
-        return at - clock.now()
+        at = 0.0 if self._is_check_needed else self._next_full_scan_at
+        if self.has_newly_finished_jobs:
+            at = min(at, self._next_check_at)
+        return max(at, self._pause_until) - clock.now()
 
-    def unblock_ready_jobs(self, *, thorough: bool = False) -> int:
+    def unblock_ready_jobs(self, *, thorough: bool = False, final: bool = False) -> int:
         """Unblock jobs whose dependencies have finished; return how many. Errors are logged.
 
         If `thorough` is true, there is no time limit, so a result of 0 means that every
-        dependent job was checked.
+        dependent job was checked. `final` is for the last check before the process exits.
         """
-        # Reset the flag before the check, not after it. A job that finishes during the
-        # check must trigger another one.
-        self.has_newly_finished_jobs = False
         began, state = clock.now(), self._check_state
+        if thorough or final or began >= self._next_check_at:
+            state.backlog.finished_job_ids.update(self._finished_job_ids)
+            self._finished_job_ids.clear()
+            self._next_check_at = began + _CHECK_SECONDS
         state.backlog_time_limit_seconds = (
             inf if thorough else _MAX_DEPENDENT_CHECK_SECONDS
         )
@@ -86,48 +89,39 @@ class DependencyChecker:
         try:
             with self._statement_timeout:
                 jobs = Job.objects.using(self._database)
-                started, others_wait = jobs.start_after_groups(state)
+                started = jobs.start_after_groups(state).started
                 if thorough and state.has_dependent_jobs and not started:
-                    started, others_wait = jobs.start_after_groups()
+                    started = jobs.start_after_groups().started
         except Exception as error:
-            self.has_newly_finished_jobs = True
-            self._next_check_at = began + max(
+            self._is_check_needed = True
+            self._pause_until = began + max(
                 _CHECK_SECONDS, self._database_retry.record_failure(error)
             )
             return 0
         self._database_retry.record_success()
-        now = clock.now()
-        pause = max(_SHORT_CHECK_SECONDS, _CHECK_DURATION_FACTOR * (now - began))
-        self._next_check_at = now + (
-            pause if others_wait or started else _CHECK_SECONDS
-        )
-        self._next_idle_check_at = now + max(
-            pause, random.uniform(0.8, 1) * _FULL_SCAN_INTERVAL_SECONDS
-        )
-        if is_sweep:
-            self._next_full_scan_at = self._next_idle_check_at
-        if state.has_dependent_jobs:
-            self._schedule_dependent_job_check(now, now - began, started)
+        self._schedule_next_check(clock.now() - began, started, is_sweep)
         if started:
             logger.debug(
                 "Unblocked %s whose groups have finished.", plural(started, "job")
             )
         return started
 
-    def _schedule_dependent_job_check(
-        self, now: float, duration: float, started: int
+    def _schedule_next_check(
+        self, duration: float, started: int, is_sweep: bool
     ) -> None:
-        """Bring the next check forward if jobs were just unblocked or some are still unchecked."""
-        backlog = self._check_state.backlog
-        self.has_newly_finished_jobs = bool(
-            backlog.finished_job_ids or backlog.dependent_job_ids
+        now, state = clock.now(), self._check_state
+        backlog, long_pause = state.backlog, _CHECK_DURATION_FACTOR * duration
+        # A check handles only a batch of groups, and followers only until its time limit.
+        # Followers also remain in the backlog if they are locked. Those are left for
+        # `_next_check_at`, once a check has unblocked nothing.
+        is_incomplete = bool(
+            backlog.finished_job_ids or (started and backlog.dependent_job_ids)
         )
-        if started or backlog.finished_job_ids:
-            self._next_check_at = now + duration
+        self._is_check_needed = is_incomplete or bool(state.last_checked_group)
+        self._pause_until = now + (duration if started or is_incomplete else long_pause)
         if backlog.is_full_scan_running:
-            self._next_full_scan_at = now + max(
-                _CHECK_SECONDS, _CHECK_DURATION_FACTOR * duration
+            self._next_full_scan_at = now + max(_CHECK_SECONDS, long_pause)
+        elif is_sweep:
+            self._next_full_scan_at = (
+                now + random.uniform(0.8, 1) * _FULL_SCAN_INTERVAL_SECONDS
             )
-        self._next_idle_check_at = min(
-            self._next_idle_check_at, self._next_full_scan_at
-        )

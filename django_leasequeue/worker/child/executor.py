@@ -142,11 +142,12 @@ class Executor:
         self._has_awaited_capacity = threading.Event()
         # Whether claiming is paused because this process holds too many jobs or pending callbacks.
         self._is_claiming_paused = False
-        # The ids of finished jobs, in batches. The worker loop reads them to unblock
-        # the jobs that depend on them. It sets `should_wake_when_job_finishes` if it
-        # wants to be woken for each new batch.
-        self.finished_job_id_batches: deque[list[int]] = deque()
-        self.should_wake_when_job_finishes = False
+        # Finished jobs, in batches of (all ids, ids that jobs are still waiting for). The
+        # worker loop reads them to unblock or cancel the waiting jobs.
+        self.finished_job_id_batches: deque[tuple[list[int], list[int]]] = deque()
+        # The worker loop sets this if its last claim left no due job. A free thread is then
+        # no reason to poll, but a stored outcome is: it may have made a job due.
+        self.is_queue_empty = False
         # At shutdown, the number of tasks with atomic=True that have committed but are
         # still running their on_commit() callbacks.
         self._runs_in_commit_hooks_count = 0
@@ -425,6 +426,7 @@ class Executor:
             self._has_awaited_capacity.set()
         if (
             not self._has_woken_loop
+            and not self.is_queue_empty
             and self.free_capacity >= self._min_free_capacity_to_claim
         ):
             self._has_woken_loop = True
@@ -526,8 +528,14 @@ class Executor:
         self._free_job_table_indexes.extend(
             [run.job_table_index for run in runs if run.job_table_index is not None]
         )
-        self.finished_job_id_batches.extend(ids_by_label.values())
-        if self.should_wake_when_job_finishes:
+        followed = [run.job for run in runs if run.job.may_have_followers]
+        self.finished_job_id_batches.append(
+            (
+                [run.job.id for run in runs],
+                [job.id for job in followed if job.has_waiting_followers],
+            )
+        )
+        if followed or self.is_queue_empty:
             self._wake_worker_loop()
         if any(run.job.concurrency_key is not None for run in runs):
             # A job may have been woken for the free slot.

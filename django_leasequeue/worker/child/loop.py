@@ -48,6 +48,8 @@ _GIL_YIELD_SECONDS, _LONG_GIL_YIELD_SECONDS = 0.0001, 0.0005
 # Bounds on the seconds to wait for more free threads, before claiming jobs that can't be
 # prefetched.
 _MIN_THREAD_WAIT_SECONDS, _MAX_THREAD_WAIT_SECONDS = 0.005, 0.05
+# Maximum seconds between a claim that took all due jobs and the next poll.
+_POLL_AFTER_CLAIM_SECONDS = 0.02
 # Seconds to wait at shutdown for the pruner and the scheduler. Unfinished work is rolled back.
 _BACKGROUND_THREAD_JOIN_SECONDS = 1.0
 # Seconds to wait at shutdown for the last tracing spans and log output to be flushed.
@@ -240,6 +242,7 @@ class WorkerLoop:
         self._isolation_policy.record_claim_result(solo, claim)
         if self._isolation_policy.needs_isolated_child_process(claim):
             self._supervisor_link.report_isolated_jobs_due()
+        self._executor.is_queue_empty = not solo and _has_emptied_queue(claim, limit)
         if claim.jobs:
             self._executor.start_jobs(claim.jobs)
             self._idle_sleep.record_jobs_found()
@@ -247,6 +250,10 @@ class WorkerLoop:
             self._count_towards_job_limits(len(claim.jobs))
             if claim.needs_free_threads:
                 self._wait_to_fill_threads_together(free_capacity, sent_at)
+            elif self._executor.is_queue_empty:
+                # One more poll is needed, to find out when the next delayed job is due.
+                # If these jobs are short, the poll after their outcomes serves for that.
+                self._idle_sleep.sleep(_POLL_AFTER_CLAIM_SECONDS)
             elif self._executor.free_capacity >= 0:
                 # All claimed jobs can start now, so yield the GIL to their threads.
                 took_all = len(claim.jobs) < limit
@@ -325,10 +332,7 @@ class WorkerLoop:
             and self._options.job is None
         )
         if is_due or (final and self._dependency_checker.has_newly_finished_jobs):
-            self._dependency_checker.unblock_ready_jobs()
-        self._executor.should_wake_when_job_finishes = (
-            self._dependency_checker.should_wake_when_job_finishes
-        )
+            self._dependency_checker.unblock_ready_jobs(final=final)
 
     def _check_all_dependencies(self) -> int:
         """Unblock every job whose dependencies have finished, and return how many there were."""
@@ -338,7 +342,7 @@ class WorkerLoop:
     def _forward_finished_job_ids(self) -> None:
         while self._executor.finished_job_id_batches:
             self._dependency_checker.record_finished_jobs(
-                self._executor.finished_job_id_batches.popleft()
+                *self._executor.finished_job_id_batches.popleft()
             )
 
     def _log_stop_reason(self) -> None:
@@ -370,6 +374,21 @@ class WorkerLoop:
             if remaining <= 0:
                 return
             self._wakeup.sleep(min(remaining, _HELD_JOB_CHECK_INTERVAL_SECONDS))
+
+
+def _has_emptied_queue(claim: ClaimResult, limit: int) -> bool:
+    """Return whether a claim for `limit` jobs has left no due job behind."""
+    if not claim.jobs:
+        return claim.seconds_until_due is None or claim.seconds_until_due > 0
+    # A claim that meets a concurrency or rate limit may stop early.
+    return len(claim.jobs) < limit and not (
+        claim.found_jobs_with_concurrency_key
+        or claim.needs_free_threads
+        or claim.processed_jobs_waiting_for_limits
+        or claim.may_have_more_expired_jobs
+        or claim.has_due_isolated_jobs
+        or claim.jobs[0].limits is not None
+    )
 
 
 class JobIsolationPolicy:
