@@ -15,6 +15,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, models, router, transaction
 
 from django_leasequeue.checks import make_check_message
+from django_leasequeue.checks.connection_limit import get_pool_sizes
 from django_leasequeue.checks.servers import (
     check_group_replication,
     check_server_product,
@@ -31,8 +32,6 @@ SUPPORTED_VENDORS = frozenset({"postgresql", "mysql", "sqlite"})
 # default of Python's sqlite3. Workers only hold the lock for milliseconds, but a slow
 # web request may hold it much longer.
 MIN_SQLITE_TIMEOUT_SECONDS = 5.0
-# The default size of a psycopg_pool connection pool.
-DEFAULT_POOL_SIZE = 4
 # The oldest versions in the test matrix, keyed by `connection.display_name`.
 MIN_DATABASE_VERSIONS = {
     "PostgreSQL": (15,),
@@ -180,10 +179,9 @@ def _check_driver_can_listen(connection: Any) -> Iterator[CheckMessage]:
 
 def _check_pool_size(alias: str, pool: Any) -> Iterator[CheckMessage]:
     """Warn if Django's per-process PostgreSQL pool has fewer connections than THREADS."""
-    if not pool:
+    if (sizes := get_pool_sizes(pool)) is None:
         return
-    options = pool if isinstance(pool, dict) else {}
-    pool_size = options.get("max_size") or options.get("min_size", DEFAULT_POOL_SIZE)
+    pool_size = sizes.max_size
     with suppress(ImproperlyConfigured):  # check_settings() reports invalid settings.
         if isinstance(pool_size, int) and pool_size < conf.threads:
             yield make_check_message(

@@ -14,6 +14,7 @@ from django.db.models import QuerySet
 
 from django_leasequeue import db
 from django_leasequeue.checks import make_check_message
+from django_leasequeue.checks.connection_limit import check_connection_limit
 from django_leasequeue.db.bounded_reads import get_distinct_values
 from django_leasequeue.models import GroupWait, Job, Schedule
 from django_leasequeue.states import Status
@@ -42,6 +43,7 @@ def check_tables(alias: str, tables: list[str]) -> Iterator[CheckMessage]:
         return
     yield from _check_broken_schedules(alias)
     yield from _check_pending_jobs(alias)
+    yield from check_connection_limit(alias)
     missing_tables = sorted(
         set(tables) - set(connections[alias].introspection.table_names())
     )

@@ -88,6 +88,11 @@ def copy_without_pool(connection: Any) -> Any:
     return other
 
 
+def allow_thread_sharing(connection: Any) -> None:
+    """Let any thread use the connection. The caller must ensure that only one does at a time."""
+    connection.inc_thread_sharing()
+
+
 def get_connection_factory(connection: Any) -> Callable[..., Any]:
     """Return get_new_connection(), which Django calls to open the driver connection."""
     return connection.get_new_connection

@@ -5,6 +5,7 @@ this thread never stops the worker.
 """
 
 import random
+from contextlib import nullcontext
 from contextvars import copy_context
 from datetime import datetime, timedelta
 from typing import NamedTuple
@@ -30,6 +31,10 @@ from django_leasequeue.worker.liveness import UserCodeBlock
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.run.connection_threads import (
     share_cache_and_backend_clients,
+)
+from django_leasequeue.worker.shared_connections import (
+    share_connections,
+    use_own_connection,
 )
 from django_leasequeue.worker.statement_timeout import StatementTimeout
 from django_leasequeue.worker.threads import BackgroundThread
@@ -72,6 +77,13 @@ class _PolledSchedule(NamedTuple):
         return (self.next_tick - self.read_at).total_seconds()
 
 
+def has_tick_receivers() -> bool:
+    """Return whether creating the job of a schedule calls the project's signal receivers."""
+    return has_receivers(signals.before_schedule, Schedule) or has_receivers(
+        signals.job_dispatched, Job
+    )
+
+
 class Scheduler(BackgroundThread):
     """A background thread that creates the jobs of schedules, from `start()` until `close()`.
 
@@ -106,14 +118,12 @@ class Scheduler(BackgroundThread):
 
     def run_until_stopped(self) -> None:
         share_cache_and_backend_clients()
-        try:
+        with share_connections(self._database):
             pause = random.uniform(0, 0.5)  # Stagger workers that start together.
             while not self._stop_event.wait(pause):
                 with self._database_retry:
                     pause = self.run_once()
                 pause = self._database_retry.retry_delay or pause
-        finally:
-            connections.close_all()
 
     def run_once(self) -> float:
         """Sync the schedules declared in code, and create the jobs that are due.
@@ -143,8 +153,10 @@ class Scheduler(BackgroundThread):
         pause = self._poll_schedules()
         if now >= self._next_sync_at:
             return _MIN_POLL_SECONDS  # The sync has more steps to run.
+        if pause is None or (pause >= _POLL_SECONDS and has_tick_receivers()):
+            # Don't leave the thread's own connection idle for long.
+            connections[self._database].close()
         if pause is None:
-            connections[self._database].close()  # Avoid a long-idle connection.
             return random.uniform(0.8, 1) * _IDLE_POLL_SECONDS
         return pause
 
@@ -156,11 +168,13 @@ class Scheduler(BackgroundThread):
         limit = _BATCH_SIZE if in_batch else _UNBATCHED_READ_LIMIT
         schedules = self._read_schedules(limit)
         due = [schedule for schedule in schedules if schedule.seconds_until_due <= 0]
-        busy = (
-            self._create_jobs_in_batch(due)
-            if in_batch and len(due) > 1
-            else self._create_jobs_individually(due)
-        )
+        # A receiver may hang or change its session, so it gets no shared connection.
+        with use_own_connection() if has_tick_receivers() else nullcontext():
+            busy = (
+                self._create_jobs_in_batch(due)
+                if in_batch and len(due) > 1
+                else self._create_jobs_individually(due)
+            )
         was_busy, self._lock_backoff_by_schedule = self._lock_backoff_by_schedule, {}
         if len(due) >= limit:
             # More schedules may be due than this query returned. Exclude the locked

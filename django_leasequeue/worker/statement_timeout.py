@@ -22,7 +22,12 @@ from django.db import (
 from django.db.backends.signals import connection_created
 
 from django_leasequeue import clock, db
+from django_leasequeue.exceptions import JobRunAborted
 from django_leasequeue.jobs.queues import QueueSelection, shortest_lease
+from django_leasequeue.worker.shared_connections import (
+    SharedConnections,
+    get_shared_connections,
+)
 
 # The worker's statements time out after the shortest lease duration divided by this
 # number, within the bounds below. That leaves time to try again if a lease renewal
@@ -57,34 +62,76 @@ class StatementTimeout:
 
     A block that takes too long fails with a lost-connection error. This does nothing on
     SQLite, which has no network connection, or inside the caller's transaction.
+
+    In a thread that shares connections, the block borrows one: see shared_connections.py.
     """
 
     def __init__(self, database: str) -> None:
         self._database = database
         self._timeout_seconds: float | None = None
         self._last_used_at = clock.now()
+        # While a connection is borrowed: its pool, and the thread's own connection.
+        self._loan: tuple[SharedConnections, Any] | None = None
+        self._has_failed_to_connect = False
 
     def __enter__(self) -> None:
+        assert self._loan is None, "Nested blocks need separate instances."
         connection = connections[self._database]
         if connection.vendor == "sqlite" or connection.in_atomic_block:
             return
         if self._timeout_seconds is None:
             self._timeout_seconds = _get_timeout_seconds()
+        self._has_failed_to_connect = False
+        pool = get_shared_connections(self._database)
+        # An enclosing block may have borrowed a connection already.
+        if pool is not None and not pool.is_borrowed(connection):
+            self._borrow_connection(pool, self._timeout_seconds)
+            return
         if connection not in _connection_timeouts:
             _configure_timeouts(connection, self._timeout_seconds)
-        elif clock.now() - self._last_used_at > self._timeout_seconds:
+        elif pool is None and clock.now() - self._last_used_at > self._timeout_seconds:
             # Reconnect after a long pause. The worker sets an idle timeout on its
             # sessions, so the server may have closed this one.
             connection.close()
-        _start_watchdog()
-        deadline = clock.now() + self._timeout_seconds
-        with _lock:
-            _active_database_calls[id(self)] = connection, deadline
+        self._set_deadline(connection, self._timeout_seconds)
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, _: object, error: BaseException | None, trace: object) -> None:
         with _lock:
             _active_database_calls.pop(id(self), None)
-        self._last_used_at = clock.now()
+        if self._loan is None:
+            self._last_used_at = clock.now()
+            return
+        (pool, own), self._loan = self._loan, None
+        borrowed, connections[self._database] = connections[self._database], own
+        # After other errors the connection may be broken, or lead to a former primary.
+        is_reusable = (
+            error is None
+            or isinstance(error, JobRunAborted)
+            or db.is_transient(error, borrowed)
+        )
+        pool.release(borrowed, is_reusable=is_reusable)
+
+    def _borrow_connection(self, pool: SharedConnections, seconds: float) -> None:
+        """Replace this thread's connection with an open one from the pool."""
+        own = connections[self._database]
+        connection = connections[self._database] = pool.borrow(seconds)
+        self._loan = pool, own
+        try:
+            if connection not in _connection_timeouts:
+                _configure_timeouts(connection, seconds)
+            self._set_deadline(connection, seconds)
+            if connection.connection is None:
+                connection.ensure_connection()
+        except BaseException as error:
+            self._has_failed_to_connect = True
+            self.__exit__(None, error, None)
+            raise
+
+    def _set_deadline(self, connection: Any, seconds: float) -> None:
+        _start_watchdog()
+        deadline = clock.now() + seconds
+        with _lock:
+            _active_database_calls[id(self)] = connection, deadline
 
     def is_outage(self, error: Error) -> bool:
         """Return whether the error is probably due to an outage rather than to the statement.
@@ -92,7 +139,9 @@ class StatementTimeout:
         If the error itself is inconclusive, test whether the server still responds.
         """
         connection = connections[self._database]
-        if db.is_transient(error, connection):
+        # A server that accepts no more connections would pass the test below on the
+        # other shared connection.
+        if self._has_failed_to_connect or db.is_transient(error, connection):
             return True
         # A full disk, or a server that is read-only after a failover, rejects every write.
         if db.is_read_only_or_full(error, connection):

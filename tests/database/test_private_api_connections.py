@@ -147,6 +147,22 @@ def test_copy_has_its_own_settings(fresh):
     assert other.settings_dict == fresh.settings_dict and other.connection is None
 
 
+def test_shared_connection_can_be_used_by_another_thread(fresh):
+    def query(_):
+        own, connections["default"] = connections["default"], fresh
+        try:
+            with connection.cursor() as cursor:
+                cursor.execute("SELECT 1")
+                return cursor.db, cursor.fetchone()[0]
+        finally:
+            connections["default"] = own
+
+    with pytest.raises(Error, match="same thread"):
+        together(1, query)
+    private.allow_thread_sharing(fresh)
+    assert together(1, query) == [(fresh, 1)]
+
+
 def test_connection_handler_lists_and_closes_the_connections_of_a_thread():
     def check(_):
         assert connections.all(initialized_only=True) == []

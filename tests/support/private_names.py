@@ -77,6 +77,9 @@ NAMES_BY_TEST = {
         **at(CONNECTIONS, "connection.copy"),
         **at(ANYWHERE, "settings_dict connections.settings"),
     },
+    "test_shared_connection_can_be_used_by_another_thread": at(
+        CONNECTIONS, "inc_thread_sharing"
+    ),
     "test_connection_handler_lists_and_closes_the_connections_of_a_thread": at(
         ANYWHERE, "connections.all connections.close_all"
     ),
@@ -149,7 +152,8 @@ NAMES_BY_TEST = {
         **at(ANYWHERE, "LazyObject"),
     },
     "test_lazy_connections_leave_used_aliases_alone": {
-        **at(FRAMEWORK, "handler._connections create_connection"),
+        **at(FRAMEWORK, "handler._connections"),
+        **at(ANYWHERE, "create_connection"),
         **at(FRAMEWORK, "SimpleLazyObject"),
     },
     "test_sync_to_async_uses_the_executor_of_its_context": {

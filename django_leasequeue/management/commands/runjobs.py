@@ -18,6 +18,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError
 from django.db import Error, InterfaceError, OperationalError, connections
 
+from django_leasequeue.checks.connection_limit import check_connection_limit
 from django_leasequeue.checks.servers import check_server_product
 from django_leasequeue.conf import conf
 from django_leasequeue.db.transactions import is_same_database_in_subprocess
@@ -371,6 +372,8 @@ def _check_setup_and_build_options(arguments: dict[str, Any]) -> WorkerOptions:
         pass
     if not arguments["skip_checks"]:
         warn_about_unknown_queues(options)
+        if options.job is None:
+            warn_about_connection_limit(options)
     return options
 
 
@@ -390,6 +393,24 @@ def _refuse_unsupported_server(database: str) -> None:
         remove_statement_timeout(database)
     if error and not error.is_silenced():
         raise CommandError(f"{error.msg} {error.hint} ({error.id})")
+
+
+def warn_about_connection_limit(options: WorkerOptions) -> None:
+    """Warn if this worker and the live ones could exceed the server's limit on connections."""
+    try:
+        with StatementTimeout(options.database):
+            messages = list(check_connection_limit(options.database, options))
+    finally:
+        remove_statement_timeout(options.database)
+    for message in messages:
+        if not message.is_silenced():
+            logger.warning(
+                "%s %s (%s)",
+                message.msg,
+                message.hint,
+                message.id,
+                extra={"database": options.database},
+            )
 
 
 def _query_ignoring_database_errors(

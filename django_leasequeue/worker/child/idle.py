@@ -334,6 +334,7 @@ class ChangeDetectingSleep(IdleSleep):
     def __init__(self, database: str, wakeup: Wakeup) -> None:
         super().__init__(wakeup)
         self._change_detector = db.DatabaseWriteDetector(database)
+        self._statement_timeout = StatementTimeout(database)
         # A value that changes whenever the database does, as read before the last poll for jobs.
         self._last_change_marker: Hashable | None = None
         self._is_change_detection_reliable = True
@@ -418,7 +419,8 @@ class ChangeDetectingSleep(IdleSleep):
 
     def _read_change_marker(self) -> Hashable | None:
         try:
-            return self._change_detector.read_change_marker()
+            with self._statement_timeout:
+                return self._change_detector.read_change_marker()
         except Exception:
             # Return a unique value, which counts as a change. The worker loop then
             # polls, gets the same database error and handles it.

@@ -30,9 +30,8 @@ from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.messages import SupervisorLink
 from django_leasequeue.worker.options import WorkerOptions
 from django_leasequeue.worker.run.callbacks import send_worker_signal
-from django_leasequeue.worker.run.connections import close_connections_outside_atomic
+from django_leasequeue.worker.shared_connections import share_connections
 from django_leasequeue.worker.sleeping import PollBackoff, Wakeup
-from django_leasequeue.worker.statement_timeout import remove_statement_timeout
 from django_leasequeue.worker.stopping import StopLevel, StopState
 from django_leasequeue.worker.threads import without_tracing
 
@@ -128,7 +127,7 @@ class WorkerLoop:
         """
         is_worker, using = self._options.job is None, self._options.database
         try:
-            with without_tracing(), ThreadWatch() as watched:
+            with without_tracing(), ThreadWatch() as watched, share_connections(using):
                 unfinished = self._run_jobs_and_shut_down(watched)
         finally:
             if is_worker and has_receivers(worker_stopped):
@@ -209,8 +208,6 @@ class WorkerLoop:
             for thread in self._background_threads:
                 thread.close(_BACKGROUND_THREAD_JOIN_SECONDS)
             self._idle_sleep.close()
-            remove_statement_timeout(self._options.database)
-            close_connections_outside_atomic()
         if unfinished:
             logger.warning(
                 "Releasing jobs that did not finish in time (%s): %s.",

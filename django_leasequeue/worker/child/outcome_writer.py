@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from queue import Empty, SimpleQueue
 
-from django.db import DataError, Error, IntegrityError, connections
+from django.db import DataError, Error, IntegrityError
 
 from django_leasequeue import clock
 from django_leasequeue.jobs.settle import SettleResult, SettleStatus
@@ -28,6 +28,7 @@ from django_leasequeue.worker.log import (
     log_rejected_outcome,
 )
 from django_leasequeue.worker.run import callbacks
+from django_leasequeue.worker.shared_connections import share_connections
 from django_leasequeue.worker.statement_timeout import StatementTimeout
 from django_leasequeue.worker.threads import create_essential_thread
 
@@ -134,7 +135,7 @@ class OutcomeWriter:
     def _write_outcomes_until_closed(self) -> None:
         closing = False
         self._stall_watch = ThreadWatch().start()
-        try:
+        with share_connections(self._job_queryset.db):
             while clock.now() < self._shutdown_flush_deadline:
                 closing = self._receive_queued_outcomes(closing) or closing
                 ready = self._pop_next_batch()
@@ -145,8 +146,6 @@ class OutcomeWriter:
                 elif closing and not self._pending_outcomes:
                     break
             self._stall_watch.stop()
-        finally:
-            connections.close_all()
 
     def _wait_to_fill_batch(self) -> None:
         """Sleep briefly while more outcomes are expected and the next batch isn't full."""

@@ -2,6 +2,9 @@
 
 Only one worker at a time does each of these maintenance tasks. An error in this thread
 never stops the worker.
+
+Only the holder of a task's lease opens a connection. It doesn't use a shared one, since
+its statements have no timeout, and pruning calls the project's signal receivers.
 """
 
 import random
@@ -20,6 +23,8 @@ from django_leasequeue.monitoring import (
 )
 from django_leasequeue.worker.database_outage import DatabaseRetry
 from django_leasequeue.worker.log import logger
+from django_leasequeue.worker.shared_connections import share_connections
+from django_leasequeue.worker.statement_timeout import StatementTimeout
 from django_leasequeue.worker.threads import BackgroundThread
 
 
@@ -34,6 +39,7 @@ class MaintenanceLease:
         self.holder, self.lease = holder, lease
         self._lease_queryset = Duty.objects.using(database)
         self._maintenance_task_name = name
+        self._statement_timeout = StatementTimeout(database)
 
     def acquire(self) -> bool:
         """Acquire the lease if it is free and the maintenance task is due; return True if so."""
@@ -41,14 +47,16 @@ class MaintenanceLease:
         available = self._lease_queryset.filter(
             name=self._maintenance_task_name, held_until__lte=now, due_at__lte=now
         )
-        # The maintenance task is usually not due, so check first with a SELECT, which
-        # takes no lock.
-        if not available.exists():
-            if self._lease_queryset.filter(name=self._maintenance_task_name).exists():
-                return False
-            duty = Duty(name=self._maintenance_task_name, held_until=now, due_at=now)
-            self._lease_queryset.bulk_create([duty], ignore_conflicts=True)
-        return self._write_lease(available)
+        with self._statement_timeout:
+            # The maintenance task is usually not due, so check first with a SELECT,
+            # which takes no lock.
+            if not available.exists():
+                name = self._maintenance_task_name
+                if self._lease_queryset.filter(name=name).exists():
+                    return False
+                duty = Duty(name=name, held_until=now, due_at=now)
+                self._lease_queryset.bulk_create([duty], ignore_conflicts=True)
+            return self._write_lease(available)
 
     def renew(self) -> bool:
         """Extend the lease; return False if it has already expired."""
@@ -103,17 +111,19 @@ class Pruner(BackgroundThread):
         self._next_lease_renewal_at = self._batch_started_at = 0.0
 
     def run_until_stopped(self) -> None:
+        with share_connections(self._database):
+            self._run_maintenance_periodically()
+
+    def _run_maintenance_periodically(self) -> None:
         # Wait a random time first, so that workers started together don't all check together.
         while not self._stop_event.wait(
             random.uniform(_PRUNE_INTERVAL_SECONDS / 2, _PRUNE_INTERVAL_SECONDS)
         ):
             # Count finished jobs before pruning deletes them.
             self._finished_job_counter.count_finished_jobs_if_due()
-            try:
-                with self._database_retry:
-                    self._prune_if_due()
-            finally:
-                connections.close_all()
+            with self._database_retry:
+                self._prune_if_due()
+            connections.close_all()
 
     def _prune_if_due(self) -> None:
         if not self._maintenance_lease.acquire():

@@ -3,12 +3,11 @@
 import threading
 from collections import defaultdict
 
-from django.db import connections
-
 from django_leasequeue.monitoring import run_counts
 from django_leasequeue.outcomes import OUTCOME_NAMES
 from django_leasequeue.worker.child.runs import Run
 from django_leasequeue.worker.database_outage import DatabaseRetry
+from django_leasequeue.worker.shared_connections import share_connections
 from django_leasequeue.worker.statement_timeout import StatementTimeout
 from django_leasequeue.worker.threads import BackgroundThread
 
@@ -46,12 +45,12 @@ class RunCounter(BackgroundThread):
 
     def run_until_stopped(self) -> None:
         is_last = False
-        while not is_last:
-            is_last = self._stop_event.wait(_STATS_FLUSH_INTERVAL_SECONDS)
-            if self._stats_by_queue_and_task or self._unsent_report:
-                with self._database_retry, self._statement_timeout:
-                    self.flush_stats()
-                connections.close_all()
+        with share_connections(self._database):
+            while not is_last:
+                is_last = self._stop_event.wait(_STATS_FLUSH_INTERVAL_SECONDS)
+                if self._stats_by_queue_and_task or self._unsent_report:
+                    with self._database_retry, self._statement_timeout:
+                        self.flush_stats()
 
     def flush_stats(self) -> None:
         """Store the counts collected since the last report. On error, the next call retries."""

@@ -1,7 +1,7 @@
 """Store the progress of running tasks from a separate thread.
 
-The thread has its own connection, so progress is visible before an atomic task commits, and a
-coroutine never waits for the database.
+The thread doesn't use the task's connection, so progress is visible before an atomic
+task commits, and a coroutine never waits for the database.
 """
 
 import threading
@@ -13,6 +13,7 @@ from django_leasequeue.jobs.lease_guard import row_with_claim_token
 from django_leasequeue.models import Job
 from django_leasequeue.worker.child.runs import Run
 from django_leasequeue.worker.log import logger
+from django_leasequeue.worker.shared_connections import share_connections
 from django_leasequeue.worker.statement_timeout import StatementTimeout
 from django_leasequeue.worker.threads import create_essential_thread
 
@@ -57,7 +58,7 @@ class ProgressWriter:
             self._thread.join(seconds)
 
     def _write_periodically(self) -> None:
-        try:
+        with share_connections(self._database):
             while True:
                 self._progress_reported_event.wait()
                 if self._close_event.is_set():
@@ -68,8 +69,6 @@ class ProgressWriter:
                 self._close_event.wait(
                     max(written_at + _WRITE_INTERVAL_SECONDS - clock.now(), 0)
                 )
-        finally:
-            connections.close_all()
 
     def _write_progress_reports(self) -> None:
         with self._lock:

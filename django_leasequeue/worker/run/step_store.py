@@ -1,7 +1,7 @@
 """Read and store the results of `context.step()` calls in a separate thread.
 
-The thread has its own connection, so a rollback in the task can't undo a stored result,
-and an async task never blocks on the database.
+The thread doesn't use the task's connection, so a rollback in the task can't undo a
+stored result, and an async task never blocks on the database.
 """
 
 import queue
@@ -10,11 +10,12 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
-from django.db import DataError, Error, IntegrityError, connections
+from django.db import DataError, Error, IntegrityError
 
 from django_leasequeue.worker.database_outage import DatabaseRetry
 from django_leasequeue.worker.liveness import ThreadWatch
 from django_leasequeue.worker.run.steps import BaseStepStore, StepStoreUnavailable
+from django_leasequeue.worker.shared_connections import share_connections
 from django_leasequeue.worker.statement_timeout import StatementTimeout
 from django_leasequeue.worker.threads import create_essential_thread
 
@@ -55,14 +56,12 @@ class StepStore(BaseStepStore):
         return future
 
     def _process_query_queue(self) -> None:
-        try:
+        with share_connections(self.database):
             while (request := self._query_queue.get()) is not None:
                 with ThreadWatch():
                     self._execute_query(*request)
                 # Don't keep the step's result in memory while waiting for the next request.
                 del request
-        finally:
-            connections.close_all()
 
     def _execute_query(self, call: Callable[[], Any], future: Future[Any]) -> None:
         if not future.set_running_or_notify_cancel():

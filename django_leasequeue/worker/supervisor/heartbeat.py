@@ -190,8 +190,8 @@ class Heartbeat:
                 "django": django.get_version(),
                 "django_leasequeue": _get_package_version(),
                 # Since 1, a worker records its schedules in the Declaration table. Since
-                # 2, it replies to a StackRequest.
-                "protocol": 2,
+                # 2, it replies to a StackRequest. Since 3, its threads share connections.
+                "protocol": 3,
             },
         }
 

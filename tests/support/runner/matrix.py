@@ -125,6 +125,8 @@ DATABASE_SPECIFIC_TESTS = _test_paths(
     "project_connections",
     "without_migrations",
     "outcome_writer",
+    "shared_connections",
+    "connection_limit",
     "scheduler",
     "session_reset",
     "snapshot_holders",
