@@ -209,7 +209,8 @@ class NotificationCounter:
     def read_count(self) -> int:
         """Return the number of notifications received since the last call."""
         self._listener.ping()
-        return self._listener.drain_notifications()
+        notifications = self._listener.drain_notifications()
+        return sum(not received.is_announcement for received in notifications)
 
     def close(self) -> None:
         """Close the listening connection."""

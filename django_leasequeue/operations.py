@@ -162,6 +162,19 @@ class ForgetWorkers(NotifyWorkers):
         return f"Drop the PostgreSQL NOTIFY trigger on {self.model}"
 
 
+class UpdateNotifyTriggers(_SQLOperation):
+    """Replace the PostgreSQL NOTIFY triggers with their current version.
+
+    Reversing the operation keeps them, since every release understands their notifications.
+    """
+
+    _build_forwards_sql = _build_backwards_sql = db.create_notify_triggers_sql
+    _migration_name_suffix = "update_notify_triggers"
+
+    def describe(self) -> str:
+        return f"Update the PostgreSQL NOTIFY trigger on {self.model}"
+
+
 class LeaveRoom(_SQLOperation):
     """Lower the job table's fillfactor on PostgreSQL, and do nothing on other databases.
 

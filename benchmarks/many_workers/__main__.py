@@ -66,11 +66,12 @@ def measure(
 
     with run_fleet(version, db_settings, options) as fleet:
         yield from fleet.measure_idle()
+        # The burst comes first, since a process that has run quick jobs would prefetch it.
+        if re.search(options.only, "burst"):
+            yield from fleet.measure_burst()
         for name, *arguments in TRICKLES:
             if re.search(options.only, name):
                 yield from fleet.measure_trickle(name, *arguments)
-        if re.search(options.only, "burst"):
-            yield from fleet.measure_burst()
         if re.search(options.only, "backlog"):
             yield from fleet.measure_busy()
 

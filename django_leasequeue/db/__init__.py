@@ -93,6 +93,7 @@ from django_leasequeue.db.locks import (
 from django_leasequeue.db.meta import get_field, get_model_from_same_app
 from django_leasequeue.db.notify import (
     DatabaseWriteDetector,
+    Notification,
     NotifyListener,
     PooledConnectionError,
     can_listen,

@@ -5,11 +5,12 @@ have no notifications. There, a DatabaseWriteDetector checks for writes so cheap
 be polled often.
 """
 
+import hashlib
 import os
 import re
 from collections.abc import Hashable
 from itertools import pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -169,6 +170,9 @@ class DatabaseWriteDetector:
 #
 # The lock and the channel are named after the table's OID, which is unique within a
 # database and doesn't change when a table or schema is renamed.
+#
+# The payload is the name of the job's queue. An empty payload, which the triggers of earlier
+# releases send too, stands for any queue.
 
 # The first key of the advisory lock: "LEQU" in ASCII. The second key is the table's OID.
 _NOTIFY_LOCK_KEY = 0x4C455155
@@ -187,13 +191,19 @@ BEGIN
         THEN pg_catalog.pg_advisory_unlock({_NOTIFY_LOCK_KEY}, TG_RELID::pg_catalog.int4)
         ELSE FALSE END)
     THEN
-        PERFORM pg_catalog.pg_notify('{_CHANNEL_PREFIX}' || TG_RELID, '');
+        IF TG_OP = 'INSERT' THEN
+            PERFORM pg_catalog.pg_notify('{_CHANNEL_PREFIX}' || TG_RELID, queue)
+            FROM (SELECT DISTINCT queue FROM inserted_jobs) queues;
+        ELSE
+            PERFORM pg_catalog.pg_notify('{_CHANNEL_PREFIX}' || TG_RELID, NEW.queue);
+        END IF;
     END IF;
     RETURN NULL;
 END $$
 """
 _CREATE_TRIGGERS_SQL = f"""
 CREATE OR REPLACE TRIGGER {_INSERT_TRIGGER} AFTER INSERT ON {{table}}
+REFERENCING NEW TABLE AS inserted_jobs
 FOR EACH STATEMENT EXECUTE FUNCTION leasequeue_notify();
 CREATE OR REPLACE TRIGGER {_UPDATE_TRIGGER} AFTER UPDATE OF status, run_at, blocked ON {{table}}
 FOR EACH ROW WHEN (
@@ -255,17 +265,27 @@ class PooledConnectionError(Exception):
     """The connection goes through a pooler, so it has no server session of its own."""
 
 
+class Notification(NamedTuple):
+    """A NOTIFY about new jobs, or a peer's announcement (see worker/child/peers.py)."""
+
+    is_announcement: bool
+    payload: str
+
+
 class NotifyListener:
     """Receives notifications about new jobs, on this thread's connection to `using`.
 
     Dispatches send notifications between start_waiting() and stop_waiting(). The
     methods may raise database errors, and the constructor may raise
-    PooledConnectionError.
+    PooledConnectionError. Listeners with the same `peer_group` receive each other's
+    announcements, and their own.
     """
 
-    def __init__(self, using: str, table: str, idle_seconds: int) -> None:
+    def __init__(
+        self, using: str, table: str, idle_seconds: int, peer_group: str = ""
+    ) -> None:
         self._connection = connections[using]
-        self._notification_count = 0
+        self._notifications: list[Notification] = []
         self.is_waiting = False
         with self._connection.cursor() as cursor:
             cursor.execute(
@@ -287,20 +307,34 @@ class NotifyListener:
                 [f"{idle_seconds}s"] * 2,
             )
             self._driver.add_notify_handler(self._on_notification)
+            # A channel's name is limited to 63 bytes.
+            digest = hashlib.sha256(peer_group.encode()).hexdigest()[:16]
+            self._peer_channel = f"{_CHANNEL_PREFIX}{table_oid}_{digest}"
             cursor.execute(f"LISTEN {_CHANNEL_PREFIX}{table_oid}")
+            cursor.execute(f"LISTEN {self._peer_channel}")
 
     def fileno(self) -> int:
         """Return the file descriptor that becomes readable when a notification arrives."""
         return self._driver.fileno()
 
-    def drain_notifications(self) -> int:
-        """Return the number of notifications received since the last call, without blocking."""
+    @property
+    def has_notifications(self) -> bool:
+        """Whether notifications came with a query's result, which fileno() doesn't show."""
+        return bool(self._notifications)
+
+    def drain_notifications(self) -> list[Notification]:
+        """Return the notifications received since the last call, without blocking."""
         server = self._driver.pgconn
         server.consume_input()
-        while server.notifies():
-            self._notification_count += 1
-        count, self._notification_count = self._notification_count, 0
-        return count
+        while received := server.notifies():
+            self._add_notification(received.relname.decode(), received.extra.decode())
+        notifications, self._notifications = self._notifications, []
+        return notifications
+
+    def announce(self, payload: str) -> None:
+        """Send a notification to the listeners of the same peer group."""
+        with self._connection.cursor() as cursor:
+            cursor.execute("SELECT pg_notify(%s, %s)", [self._peer_channel, payload])
 
     def start_waiting(self) -> None:
         """Take the shared advisory lock, which makes dispatches send notifications."""
@@ -323,6 +357,9 @@ class NotifyListener:
                 f"SELECT {function}(%s, %s)", [_NOTIFY_LOCK_KEY, self._table_oid]
             )
 
-    def _on_notification(self, _: Any) -> None:
+    def _on_notification(self, received: Any) -> None:
         # psycopg calls this for a notification that arrives along with a query result.
-        self._notification_count += 1
+        self._add_notification(received.channel, received.payload)
+
+    def _add_notification(self, channel: str, payload: str) -> None:
+        self._notifications.append(Notification(channel == self._peer_channel, payload))

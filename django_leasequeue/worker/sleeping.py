@@ -5,8 +5,14 @@ import random
 import socket
 from queue import Empty, SimpleQueue
 
+from django_leasequeue.conf import conf
 from django_leasequeue.worker.liveness import StallDetectionPause
 
+# Seconds between polls for a worker that is normally woken as soon as a job is
+# dispatched. It still has to poll because some jobs cause no wake-up, such as those
+# from a long transaction that began before the worker went to sleep. Random jitter
+# shortens the interval by up to 20%.
+FALLBACK_POLL_SECONDS = 1.25
 # If jobs are due but this worker got none, another worker is probably claiming them.
 # That claim may fail without any notification, so poll again soon. The delay grows
 # between these bounds.
@@ -72,6 +78,39 @@ class SelfPipe:
         """Close both ends."""
         self._writer.close()
         self._reader.close()
+
+
+class IdleSleep:
+    """Sleeps between polls after a claim found no job. Use it only in the loop's thread.
+
+    This base class doesn't wake up when a job is dispatched; its subclasses do.
+    """
+
+    def __init__(self, wakeup: Wakeup) -> None:
+        self._wakeup = wakeup
+
+    @property
+    def poll_interval(self) -> float:
+        """The maximum number of seconds that the loop should sleep between polls."""
+        return conf.poll_interval
+
+    @property
+    def relies_on_peers(self) -> bool:
+        """Whether other processes poll in time for a job that becomes due."""
+        return False
+
+    def sleep(self, seconds: float) -> None:
+        """Sleep for up to `seconds`. Return immediately if woken since the last poll."""
+        self._wakeup.sleep(seconds)
+
+    def record_jobs_found(self, seconds_overdue: float = 0.0) -> None:
+        """Record that a poll has found jobs, and how long the oldest had been due."""
+
+    def record_unavailable(self) -> None:
+        """Record that the loop can't claim jobs. This lasts until the next sleep()."""
+
+    def close(self) -> None:
+        """Stop watching for new jobs."""
 
 
 class PollBackoff:

@@ -2,17 +2,25 @@
 
 import os
 import signal
+from datetime import timedelta
 
 import pytest
 from django.db import connection, transaction
+from django.utils import timezone
 
 from django_leasequeue import db
-from django_leasequeue.models import Job, Queue
+from django_leasequeue.models import Job, Queue, Worker
 from django_leasequeue.states import Status
 from tests.support.helpers import DEADLINE, eventually
 from tests.support.job_rows import row
-from tests.support.notify_listeners import all_sessions_idle, listener_pids
-from tests.support.workers import SETTINGS, with_worker_tasks
+from tests.support.notify_listeners import (
+    all_sessions_idle,
+    listener_pids,
+    open_listening_session,
+    read_payloads,
+)
+from tests.support.tasks.worker_tasks import pass_gate
+from tests.support.workers import SETTINGS, gate, with_worker_tasks
 from tests.tasks import add
 
 # The poll interval is far longer than any wait in these tests, so polling can't make one pass.
@@ -169,3 +177,61 @@ def test_two_idle_workers_share_new_jobs(start_idle_worker):
     assert second.is_running, second.output
     # Don't check `claims`: a stalled process may have claimed a job ahead and released it.
     assert {(row(job)["attempts"], row(job)["recoveries"]) for job in jobs} == {(1, 0)}
+
+
+def test_worker_announces_its_load_and_evicts_frozen_peer(worker_process, tmp_path):
+    if connection.vendor != "postgresql":
+        pytest.skip("Requires PostgreSQL's LISTEN/NOTIFY")
+    with open_listening_session() as peer, gate(tmp_path) as closed:
+        seen = []
+
+        def read_announcements():
+            seen.extend(read_payloads(peer, announcements=True))
+            return seen
+
+        def wait_for(announcement):
+            eventually(lambda: announcement in read_announcements())
+            del seen[: seen.index(announcement) + 1]
+
+        process = worker_process("--processes=1", "--threads=2", settings=SETTINGS)
+        worker, load = eventually(read_announcements).pop().split()
+        assert load == "0"
+        pass_gate.dispatch(closed.path, "first")
+        wait_for(f"{worker} 1")
+        pass_gate.dispatch(closed.path, "second")
+        wait_for(worker)
+        closed.open()
+        wait_for(f"{worker} 0")
+
+        def is_evicted():
+            # The latest announcement ranks first.
+            peer.announce("frozen 0")
+            job = add.using(run_at=timezone.now() - timedelta(hours=1)).dispatch(1, 2)
+            wait_for_success(process, job.job)
+            return "frozen" in read_announcements()
+
+        eventually(is_evicted)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "fault", [None, signal.SIGSTOP, signal.SIGKILL, signal.SIGTERM]
+)
+def test_burst_spreads_over_all_working_processes(worker_process, tmp_path, fault):
+    """The process that started last ranks first, and is the one that fails."""
+    processes = []
+    for count in range(1, 4):
+        arguments = ["--in-process", "--threads=1"]
+        settings = {**SETTINGS, "PREFETCH": False}
+        processes.append(worker_process(*arguments, settings=settings))
+        eventually(lambda count=count: Worker.objects.count() == count)
+        if connection.vendor == "postgresql":
+            eventually(lambda count=count: len(listener_pids()) == count)
+    # A frozen process could hold SQLite's write lock.
+    if fault == signal.SIGSTOP and connection.vendor == "sqlite":
+        fault = signal.SIGKILL
+    if fault:
+        os.kill(processes.pop().pid, fault)
+    with gate(tmp_path) as closed:
+        Job.objects.dispatch_many(pass_gate.spec(closed.path, "") for _ in processes)
+        eventually(lambda: Job.objects.running().count() == len(processes))

@@ -5,6 +5,7 @@ A "mark" is a value that changes whenever the database is written to.
 
 import os
 from pathlib import Path
+from uuid import uuid4
 
 import pytest
 from django.db import connection
@@ -12,9 +13,12 @@ from django.db import connection
 from django_leasequeue import clock, db
 from django_leasequeue.conf import conf
 from django_leasequeue.db import notify
-from django_leasequeue.worker.child import idle
-from django_leasequeue.worker.child.idle import ChangeDetectingSleep
-from django_leasequeue.worker.sleeping import Wakeup
+from django_leasequeue.models import Worker
+from django_leasequeue.worker.child import idle, idle_watch
+from django_leasequeue.worker.child.idle_watch import ChangeDetectingSleep
+from django_leasequeue.worker.sleeping import FALLBACK_POLL_SECONDS, Wakeup
+from django_leasequeue.worker.statement_timeout import remove_statement_timeout
+from tests.support.factories import make_worker
 from tests.support.helpers import DEADLINE, eventually, in_thread
 from tests.support.workers import options
 from tests.tasks import add
@@ -30,7 +34,8 @@ requires_change_marker = pytest.mark.skipif(
 
 @pytest.fixture
 def watcher():
-    return ChangeDetectingSleep("default", Wakeup())
+    yield ChangeDetectingSleep(options(), Wakeup())
+    remove_statement_timeout("default")
 
 
 def poll():
@@ -183,11 +188,12 @@ def test_polls_caused_by_unrelated_statements_are_rate_limited(watcher, monkeypa
     monkeypatch.setattr(clock, "now", lambda: now)
     watcher.record_jobs_found()
     assert all(
-        watcher._acquire_poll_rate_token() for _ in range(int(idle._MAX_POLL_BURST))
+        watcher._acquire_poll_rate_token()
+        for _ in range(int(idle_watch._MAX_POLL_BURST))
     )
     watcher._poll_rate_tokens_updated_at = now
     assert not watcher._acquire_poll_rate_token()
-    watcher._poll_rate_tokens_updated_at -= 1 / idle._POLLS_PER_SECOND
+    watcher._poll_rate_tokens_updated_at -= 1 / idle_watch._POLLS_PER_SECOND
     assert watcher._acquire_poll_rate_token()
     assert not watcher._acquire_poll_rate_token()
     watcher.record_jobs_found()
@@ -202,7 +208,7 @@ def test_falls_back_to_polling_without_reliable_mark(watcher, monkeypatch, mark)
     if connection.vendor == "sqlite" and mark == 7:
         pytest.skip("SQLite has no server")
     watcher._last_job_found_at = clock.now() - VERY_LONG_SECONDS
-    assert watcher.poll_interval == idle.FALLBACK_POLL_SECONDS
+    assert watcher.poll_interval == FALLBACK_POLL_SECONDS
     watcher.sleep(0)
     watcher.sleep(0.001)
     assert watcher.poll_interval == conf.poll_interval
@@ -219,6 +225,65 @@ def test_database_error_ends_sleep(watcher, monkeypatch):
     catch_up(watcher)
     monkeypatch.setattr(watcher._change_detector, "read_change_marker", lost)
     watcher.sleep(VERY_LONG_SECONDS)
+
+
+# --- Many workers
+
+
+def make_peers(count, **values):
+    usage = {"threads": 4, "busy_threads": 3, "async_tasks": 4, "busy_async_tasks": 0}
+    for _ in range(count):
+        make_worker(name=uuid4().hex, **{"queues": ["*"], **usage, **values})
+
+
+@requires_change_marker
+def test_many_idle_workers_take_turns_instead_of_watching(watcher, monkeypatch):
+    make_peers(20)
+    monkeypatch.setattr(watcher, "_change_detector", None)
+    watcher.sleep(0.001)
+    assert watcher.relies_on_peers
+    polls_per_second = 20 / watcher.poll_interval
+    assert polls_per_second == pytest.approx(1 / watcher._check_interval)
+
+
+@requires_change_marker
+def test_workers_that_cannot_take_the_job_are_not_relied_on(watcher):
+    make_peers(1)
+    for values in [
+        {"queues": ["mail"]},
+        {"exclude": ["mail"]},
+        {"busy_threads": 4},
+        {"busy_async_tasks": 4},
+        {"threads": None, "busy_threads": None},
+        {"last_seen_at": db.DatabaseNow(-3600)},
+    ]:
+        make_peers(1, **values)
+    watcher.sleep(0)
+    assert watcher._peer_count == 1
+    assert not watcher.relies_on_peers
+
+
+@requires_change_marker
+def test_worker_watches_again_when_its_peers_are_gone(watcher, monkeypatch):
+    make_peers(20)
+    watcher.sleep(0)
+    Worker.objects.all().delete()
+    later = clock.now() + idle_watch._PEER_COUNT_INTERVAL_SECONDS
+    monkeypatch.setattr(clock, "now", lambda: later)
+    watcher.sleep(0)
+    assert not watcher.relies_on_peers
+
+
+@requires_change_marker
+@pytest.mark.parametrize(("poll_interval", "is_relied_on"), [(0.2, True), (60, False)])
+def test_turns_are_no_longer_than_the_fallback_poll(
+    watcher, settings, poll_interval, is_relied_on
+):
+    """With a long POLL_INTERVAL, even many workers have to watch for changes."""
+    settings.LEASEQUEUE = {"POLL_INTERVAL": poll_interval}
+    watcher._peer_count = 200
+    assert watcher.relies_on_peers is is_relied_on
+    assert watcher.poll_interval == max(poll_interval, FALLBACK_POLL_SECONDS)
 
 
 # --- Choosing the idle strategy
@@ -238,7 +303,7 @@ def test_database_error_ends_sleep(watcher, monkeypatch):
 )
 def test_idle_strategy_for_each_database(settings, changes, settings_, expected):
     settings.LEASEQUEUE = settings_
-    sleeper = idle.create_idle_sleep(options(**changes), Wakeup())
+    sleeper = idle.create_idle_sleep(options(**changes), Wakeup(), int)
     assert type(sleeper).__name__ == expected
     sleeper.close()
 
@@ -246,7 +311,7 @@ def test_idle_strategy_for_each_database(settings, changes, settings_, expected)
 @pytest.mark.django_db(transaction=False)
 def test_plain_sleep_is_used_inside_caller_transaction():
     """A transaction can neither see other sessions' changes nor notify them of its own."""
-    sleeper = idle.create_idle_sleep(options(), Wakeup())
+    sleeper = idle.create_idle_sleep(options(), Wakeup(), int)
     assert type(sleeper).__name__ == "IdleSleep"
     assert sleeper.poll_interval == conf.poll_interval
 

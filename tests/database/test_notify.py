@@ -9,17 +9,26 @@ from django.db import OperationalError, connection, connections, transaction
 from django.db.migrations.writer import MigrationWriter
 
 from django_leasequeue import db
-from django_leasequeue.db import DatabaseNow, notify
+from django_leasequeue.db import DatabaseNow
 from django_leasequeue.models import Job
-from django_leasequeue.operations import ForgetWorkers, NotifyWorkers
+from django_leasequeue.operations import (
+    ForgetWorkers,
+    NotifyWorkers,
+    UpdateNotifyTriggers,
+)
 from django_leasequeue.outcomes import RetryLater, Succeeded
 from django_leasequeue.worker.child import idle
 from django_leasequeue.worker.child.idle import NotificationSleep, NotifyListenerState
 from django_leasequeue.worker.sleeping import Wakeup
 from django_leasequeue.worker.statement_timeout import StatementTimeout
-from tests.support.helpers import DEADLINE, eventually, in_thread, new_connection
+from tests.support.helpers import DEADLINE, eventually, in_thread
 from tests.support.job_rows import claim
-from tests.support.notify_listeners import listener_pids
+from tests.support.notify_listeners import (
+    listener_pids,
+    open_listening_session,
+    read_payloads,
+)
+from tests.support.workers import options
 from tests.tasks import add
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -40,19 +49,9 @@ def listening_session():
         yield session
 
 
-@contextlib.contextmanager
-def open_listening_session(idle_seconds=600):
-    with new_connection() as own, mock.patch.object(notify, "connections") as all_:
-        all_.__getitem__.return_value = own
-        yield db.NotifyListener("default", Job._meta.db_table, idle_seconds)
-
-
 def count_notifications(session):
     """Return the number of new notifications from the transactions committed so far."""
-    # Run a query first: notifications arrive in commit order, before the result of any
-    # later statement.
-    session.ping()
-    return session.drain_notifications()
+    return len(read_payloads(session))
 
 
 # --- The triggers
@@ -73,6 +72,15 @@ def test_dispatch_many_notifies_once(listening_session):
     listening_session.start_waiting()
     Job.objects.dispatch_many([add.spec(1, n) for n in range(50)])
     assert count_notifications(listening_session) == 1
+
+
+def test_notification_names_each_queue_once(listening_session):
+    listening_session.start_waiting()
+    queues = ["mail", "default", "mail"]
+    Job.objects.dispatch_many([add.using(queue=name).spec(1, 2) for name in queues])
+    assert sorted(read_payloads(listening_session)) == ["default", "mail"]
+    Job.objects.filter(queue="mail").update(run_at=DatabaseNow(-60))
+    assert read_payloads(listening_session) == ["mail"]
 
 
 def test_notification_is_sent_on_commit(listening_session):
@@ -199,6 +207,8 @@ def test_trigger_operations_are_reversible_and_idempotent():
         (NotifyWorkers(), "database_backwards", set()),
         (ForgetWorkers(), "database_backwards", both),
         (NotifyWorkers(), "database_forwards", both),
+        (UpdateNotifyTriggers(), "database_forwards", both),
+        (UpdateNotifyTriggers(), "database_backwards", both),
         (ForgetWorkers(), "database_forwards", set()),
         (NotifyWorkers(), "database_forwards", both),
     ]:
@@ -239,11 +249,20 @@ def test_connection_pooler_is_detected_on_connect(listening_session):
 @pytest.fixture
 def listener():
     """Yield a Listener, with its Wakeup attached as `listener.wakeup`."""
+    with open_listener() as instance:
+        yield instance
+
+
+@contextlib.contextmanager
+def open_listener(**changes):
+    """Yield a NotificationSleep for a process that holds `instance.held_jobs` jobs."""
     wakeup = Wakeup()
-    instance = NotificationSleep("default", wakeup)
-    instance.wakeup = wakeup
-    yield instance
-    instance.close()
+    instance = NotificationSleep(options(**changes), wakeup, lambda: instance.held_jobs)
+    instance.wakeup, instance.held_jobs = wakeup, 0
+    try:
+        yield instance
+    finally:
+        instance.close()
     assert not instance._listener_thread.is_alive()
 
 
@@ -342,6 +361,136 @@ def test_listener_logs_and_polls_behind_pooler(listener, caplog):
         listener._listener_thread.join(DEADLINE)
     assert "Workers poll for jobs" in caplog.text
     assert listener.poll_interval == 0.2
+
+
+# --- Several listeners
+
+
+def wait_until_ranked(listener):
+    """Sleep as the worker does, until the listener waits and has announced its load."""
+    sleep_until_waiting(listener)
+    eventually(lambda: listener._peers.announced_load == listener.held_jobs)
+
+
+@pytest.fixture
+def two_peers():
+    """Yield two idle listeners in the order of their ranks."""
+    with open_listener() as second, open_listener() as first:
+        wait_until_ranked(second)
+        wait_until_ranked(first)
+        eventually(lambda: second.relies_on_peers)
+        yield first, second
+
+
+def is_notified(listener, queue="default"):
+    """Dispatch a job, and return whether it ends the listener's next sleep."""
+    listener._pending_notifications = listener._ignored_notifications = 0
+    add.using(queue=queue).dispatch(1, 2)
+    eventually(
+        lambda: listener._pending_notifications or listener._ignored_notifications
+    )
+    return bool(listener._pending_notifications)
+
+
+@pytest.mark.parametrize(
+    "selection", [{"queues": "default,other"}, {"exclude": "mail"}], ids=str
+)
+def test_job_of_another_queue_is_ignored(selection):
+    with open_listener(**selection) as listener:
+        sleep_until_waiting(listener)
+        assert not is_notified(listener, "mail")
+        assert is_notified(listener, "other")
+
+
+def test_notification_without_queue_wakes_workers_of_any_queue():
+    """The triggers of earlier releases send such notifications too."""
+    with open_listener(queues="mail") as listener:
+        sleep_until_waiting(listener)
+        db.notify_workers("default", Job._meta.db_table)
+        listener.sleep(FOREVER_SECONDS)
+
+
+def test_job_wakes_only_the_first_peer(two_peers):
+    first, second = two_peers
+    assert not is_notified(second)
+    eventually(lambda: first._pending_notifications)
+    assert not first.relies_on_peers
+
+
+def test_workers_of_overlapping_queues_do_not_rely_on_each_other():
+    with open_listener() as wildcard, open_listener(queues="mail") as mail:
+        wait_until_ranked(wildcard)
+        wait_until_ranked(mail)
+        assert is_notified(wildcard)
+
+
+def take_long_job(listener):
+    listener.held_jobs = 1
+    listener.record_jobs_found()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [take_long_job, NotificationSleep.record_unavailable, NotificationSleep.close],
+)
+def test_next_peer_takes_over_and_polls(two_peers, change):
+    first, second = two_peers
+    change(first)
+    eventually(lambda: not second.relies_on_peers)
+    assert second.wakeup.sleep(DEADLINE)
+    assert is_notified(second)
+
+
+@pytest.mark.parametrize(
+    ("is_woken", "seconds_overdue", "is_evicted"),
+    [(False, 1, True), (False, 0.001, False), (True, 1, False)],
+    ids=["neglected job", "new job", "job that it has unblocked"],
+)
+def test_only_neglected_job_evicts_first_peer(
+    listener, listening_session, is_woken, seconds_overdue, is_evicted
+):
+    wait_until_ranked(listener)
+    listening_session.announce("frozen 0")
+    eventually(lambda: listener.relies_on_peers)
+    with mock.patch.object(listener.wakeup, "sleep", return_value=is_woken):
+        listener.sleep(1)
+    listener.record_jobs_found(seconds_overdue)
+    # The listener sends any eviction before it announces this.
+    take_long_job(listener)
+    eventually(lambda: listener._peers.announced_load == 1)
+    assert listener.relies_on_peers is not is_evicted
+
+
+def test_evicted_listener_announces_itself_again(listener, listening_session):
+    wait_until_ranked(listener)
+    [announcement] = read_payloads(listening_session, announcements=True)
+    listening_session.announce(announcement.split()[0])
+    eventually(
+        lambda: announcement in read_payloads(listening_session, announcements=True)
+    )
+
+
+def test_listener_forgets_peers_when_its_connection_is_lost(
+    listener, listening_session
+):
+    """It would miss their announcements that they are full."""
+    wait_until_ranked(listener)
+    listening_session.announce("peer 0")
+    eventually(lambda: listener.relies_on_peers)
+    listener.record_unavailable()
+    eventually(lambda: listener._peers.announced_load is None)
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_terminate_backend(%s)", [*listener_pids()])
+    eventually(lambda: not listener.relies_on_peers)
+
+
+def test_listener_backs_off_after_many_ignored_notifications(monkeypatch):
+    monkeypatch.setattr(idle, "_IGNORED_NOTIFICATION_WINDOW_SECONDS", FOREVER_SECONDS)
+    with open_listener(queues="mail") as listener:
+        sleep_until_waiting(listener)
+        for _ in range(idle._MAX_IGNORED_NOTIFICATIONS):
+            add.dispatch(1, 2)
+        eventually(lambda: not listener_pids())
 
 
 def test_statement_timeout_connection_bypasses_pool():

@@ -5,6 +5,7 @@ from unittest import mock
 from django_leasequeue import clock
 from django_leasequeue.worker.child import idle
 from django_leasequeue.worker.sleeping import Wakeup
+from tests.support.workers import options
 
 
 def test_listener_polls_immediately_and_again_when_it_starts_waiting(monkeypatch):
@@ -12,7 +13,7 @@ def test_listener_polls_immediately_and_again_when_it_starts_waiting(monkeypatch
     monkeypatch.setattr(clock, "now", lambda: 1000.0)
     monkeypatch.setattr(idle, "StatementTimeout", mock.MagicMock())
     wakeup, line = Wakeup(), mock.Mock()
-    listener = idle.NotificationSleep("default", wakeup)
+    listener = idle.NotificationSleep(options(), wakeup, lambda: 0)
     listener._subscription_state, listener._is_worker_asleep = (
         idle.NotifyListenerState.READY,
         True,

@@ -2,13 +2,14 @@
 
 The worker loop sleeps after a claim that found nothing. On PostgreSQL, NotificationSleep ends
 the sleep when a dispatch sends a notification. On SQLite, MySQL and MariaDB,
-ChangeDetectingSleep ends it when the database changes. The base class, IdleSleep,
-simply polls every POLL_INTERVAL.
+ChangeDetectingSleep (idle_watch.py) ends it when the database changes. Their base class,
+IdleSleep, simply polls every POLL_INTERVAL.
 """
 
 import threading
-from collections.abc import Hashable
+from collections.abc import Callable
 from enum import Enum
+from math import inf
 from selectors import EVENT_READ, DefaultSelector
 
 from django.db import connections
@@ -16,18 +17,20 @@ from django.db import connections
 from django_leasequeue import clock, db
 from django_leasequeue.conf import conf
 from django_leasequeue.models import Job
+from django_leasequeue.worker.child.idle_watch import ChangeDetectingSleep
+from django_leasequeue.worker.child.peers import PeerRanking, get_peer_group
 from django_leasequeue.worker.database_outage import DatabaseRetry
 from django_leasequeue.worker.log import logger
 from django_leasequeue.worker.options import WorkerOptions
-from django_leasequeue.worker.sleeping import SelfPipe, Wakeup
+from django_leasequeue.worker.sleeping import (
+    FALLBACK_POLL_SECONDS,
+    IdleSleep,
+    SelfPipe,
+    Wakeup,
+)
 from django_leasequeue.worker.statement_timeout import StatementTimeout
 from django_leasequeue.worker.threads import call_without_tracing
 
-# Seconds between polls for a worker that is normally woken as soon as a job is
-# dispatched. It still has to poll because some jobs cause no wake-up, such as those
-# from a long transaction that began before the worker went to sleep. Random jitter
-# shortens the interval by up to 20%.
-FALLBACK_POLL_SECONDS = 1.25
 # Delays, in seconds, of extra polls after a worker has subscribed to notifications. A
 # job that was dispatched just before the subscription sends no notification, and its
 # transaction may commit after the first poll.
@@ -41,69 +44,40 @@ _SESSION_IDLE_TIMEOUT_SECONDS = 90
 # is awake, or when _MAX_EMPTY_WAKEUPS wake-ups in a row find no job.
 _MAX_PENDING_NOTIFICATIONS = 3
 _MAX_EMPTY_WAKEUPS = 20
+# A worker also turns them off if it ignores this many within this many seconds, because
+# they are for other queues or for a peer.
+_MAX_IGNORED_NOTIFICATIONS, _IGNORED_NOTIFICATION_WINDOW_SECONDS = 25, 0.5
 # Initial and maximum seconds for which a busy worker turns notifications off. The time
 # doubles while the worker stays overloaded. It polls _POLLS_PER_NOTIFICATION_PAUSE times during
 # each pause.
 _MIN_NOTIFICATION_PAUSE_SECONDS, _MAX_NOTIFICATION_PAUSE_SECONDS = 0.1, 1.6
 _POLLS_PER_NOTIFICATION_PAUSE = 10
+# Seconds for which a new load must last before it is announced, so that quick jobs cause
+# no announcements. Every peer receives them, so a process that would move up in the
+# ranking also waits for each peer. That limits all of them to about 100 a second.
+_ANNOUNCEMENT_DELAY_SECONDS, _ANNOUNCEMENT_DELAY_SECONDS_PER_PEER = 0.05, 0.01
+# If a process finds a job that has been due for this many seconds, the first of its peers
+# is probably frozen or dead.
+_NEGLECTED_JOB_SECONDS = 0.05
 # Seconds to wait at shutdown for the listener thread to close its connection.
 _THREAD_JOIN_TIMEOUT_SECONDS = 2.0
 
-# Seconds between checks of whether the database has changed, for SQLite and for
-# database servers. A new job waits half of this on average. A check costs about 0.1 ms
-# of CPU time, so fifty per second use 0.5% of a core.
-_SQLITE_CHANGE_CHECK_SECONDS, _SERVER_CHANGE_CHECK_SECONDS = 0.02, 0.05
-# For a while after finding a job, check SQLite for changes at this shorter interval.
-_SQLITE_FAST_CHANGE_CHECK_SECONDS = 0.008
-# On MySQL and MariaDB, an idle worker polls for jobs whenever the server's query
-# counter changes, which any client's query causes. These values limit the rate of those
-# polls: an initial burst, and then a steady rate. Finding a job allows a new burst.
-_MAX_POLL_BURST = 100.0
-_POLLS_PER_SECOND = 1.0
-# For this many seconds after finding a job, a worker on MySQL or MariaDB keeps polling
-# every POLL_INTERVAL. Otherwise it mainly watches the server's query counter, which can
-# miss jobs in a cluster, where each node counts only its own queries.
-_RECENT_JOB_WINDOW_SECONDS = 10.0
 
-
-class IdleSleep:
-    """Sleeps between polls after a claim found no job. Use it only in the loop's thread.
-
-    This base class doesn't wake up when a job is dispatched; its subclasses do.
-    """
-
-    def __init__(self, wakeup: Wakeup) -> None:
-        self._wakeup = wakeup
-
-    @property
-    def poll_interval(self) -> float:
-        """The maximum number of seconds that the loop should sleep between polls."""
-        return conf.poll_interval
-
-    def sleep(self, seconds: float) -> None:
-        """Sleep for up to `seconds`. Return immediately if woken since the last poll."""
-        self._wakeup.sleep(seconds)
-
-    def record_jobs_found(self) -> None:
-        """Record that a poll has found jobs."""
-
-    def close(self) -> None:
-        """Stop watching for new jobs."""
-
-
-def create_idle_sleep(options: WorkerOptions, wakeup: Wakeup) -> IdleSleep:
+def create_idle_sleep(
+    options: WorkerOptions, wakeup: Wakeup, count_held_jobs: Callable[[], int]
+) -> IdleSleep:
     """Return the IdleSleep implementation that suits the database."""
     connection = connections[options.database]
-    # There are two cases in which plain polling is enough. With --drain, the worker
-    # sleeps only briefly. Inside a transaction (as in a test), the next poll sees the
-    # jobs dispatched in that transaction.
-    if options.drain or connection.in_atomic_block:
+    # There are two cases in which plain polling is enough. With --drain or a single job,
+    # the worker sleeps only briefly. Inside a transaction (as in a test), the next poll
+    # sees the jobs dispatched in that transaction.
+    if options.drain or options.job is not None or connection.in_atomic_block:
         return IdleSleep(wakeup)
     if connection.vendor != "postgresql":
-        return ChangeDetectingSleep(options.database, wakeup)
+        return ChangeDetectingSleep(options, wakeup)
     if not (conf.notify and db.can_listen(connection)):
         return IdleSleep(wakeup)
-    return NotificationSleep(options.database, wakeup)
+    return NotificationSleep(options, wakeup, count_held_jobs)
 
 
 class NotifyListenerState(Enum):
@@ -118,12 +92,23 @@ class NotifyListenerState(Enum):
 class NotificationSleep(IdleSleep):
     """Sleeps between polls, but wakes early when PostgreSQL sends a NOTIFY about a new job.
 
-    A background thread listens on its own connection (see db.notify).
+    A background thread listens on its own connection (see db.notify). It ignores jobs of
+    other queues, and all jobs unless this process ranks first among its peers (see peers.py).
     """
 
-    def __init__(self, database: str, wakeup: Wakeup) -> None:
+    def __init__(
+        self, options: WorkerOptions, wakeup: Wakeup, count_held_jobs: Callable[[], int]
+    ) -> None:
         super().__init__(wakeup)
-        self._database = database
+        self._database, self._selection = options.database, options.selection
+        self._peer_group, self._peers = get_peer_group(options), PeerRanking()
+        self._count_held_jobs = count_held_jobs
+        self._is_available = False
+        self._is_fallback_poll = self._should_evict_first_peer = False
+        # When to announce a changed load.
+        self._announce_at = inf
+        # The number of notifications ignored since the time `_ignored_since`.
+        self._ignored_notifications, self._ignored_since = 0, -inf
         self._listener_wakeup_pipe = SelfPipe()
         self._lock = threading.Lock()
         self._subscription_state = NotifyListenerState.DISCONNECTED
@@ -151,29 +136,54 @@ class NotificationSleep(IdleSleep):
     def poll_interval(self) -> float:
         if self._subscription_state is NotifyListenerState.DISCONNECTED:
             return conf.poll_interval
-        if self._subscription_state is NotifyListenerState.SUSPENDED:
+        if (
+            self._subscription_state is NotifyListenerState.SUSPENDED
+            and self._peers.is_first
+        ):
             return min(
                 self._notification_pause_seconds / _POLLS_PER_NOTIFICATION_PAUSE,
                 conf.poll_interval,
             )
         return max(conf.poll_interval, FALLBACK_POLL_SECONDS)
 
-    def record_jobs_found(self) -> None:
+    @property
+    def relies_on_peers(self) -> bool:
+        return not self._peers.is_first
+
+    def record_jobs_found(self, seconds_overdue: float = 0.0) -> None:
         self._empty_wakeups = 0
+        if self._is_fallback_poll and seconds_overdue > _NEGLECTED_JOB_SECONDS:
+            self._should_evict_first_peer = True
+            self._listener_wakeup_pipe.wake()
+        self._is_fallback_poll = False
+        self._report_changed_load()
+
+    def record_unavailable(self) -> None:
+        if self._is_available:
+            self._is_available = False
+            self._listener_wakeup_pipe.wake()
 
     def sleep(self, seconds: float) -> None:
         if self._listener_thread.ident is None:
             self._listener_thread.start()
+        self._is_available = True
+        self._report_changed_load()
         with self._lock:
             self._is_worker_asleep = not self._pending_notifications
             # The next poll covers all notifications received so far.
             self._pending_notifications = 0
             if not self._is_worker_asleep:
                 return
-            must_register = self._subscription_state is NotifyListenerState.READY
+            must_register = (
+                self._subscription_state is NotifyListenerState.READY
+                and self._peers.is_first
+            )
         if must_register:
             self._listener_wakeup_pipe.wake()
-        self._wakeup.sleep(seconds)
+        # After a short or interrupted sleep, the next poll may find a job that this process
+        # has just unblocked. Such a job looks overdue, but no peer has neglected it.
+        was_woken = self._wakeup.sleep(seconds)
+        self._is_fallback_poll = not was_woken and seconds > _NEGLECTED_JOB_SECONDS
         with self._lock:
             self._is_worker_asleep = False
             if self._pending_notifications:
@@ -184,12 +194,22 @@ class NotificationSleep(IdleSleep):
             self._listener_wakeup_pipe.wake()
 
     def close(self) -> None:
-        self._is_stopping = True
+        self._is_available, self._is_stopping = False, True
         if self._listener_thread.ident is None:
             self._listener_wakeup_pipe.close()
             return
         self._listener_wakeup_pipe.wake()
         self._listener_thread.join(_THREAD_JOIN_TIMEOUT_SECONDS)
+
+    def _report_changed_load(self) -> None:
+        """Wake the listener thread if it has to schedule an announcement."""
+        if self._announce_at == inf and self._load != self._peers.announced_load:
+            self._listener_wakeup_pipe.wake()
+
+    @property
+    def _load(self) -> int | None:
+        """The number of jobs that this process holds, or None if it can take no more."""
+        return self._count_held_jobs() if self._is_available else None
 
     # Methods called in the listener thread.
 
@@ -202,6 +222,7 @@ class NotificationSleep(IdleSleep):
                         self._database,
                         Job._meta.db_table,
                         _SESSION_IDLE_TIMEOUT_SECONDS,
+                        self._peer_group,
                     )
                 retry.record_success()
                 self._listen_for_notifications(listener)
@@ -216,6 +237,7 @@ class NotificationSleep(IdleSleep):
                 break
             except Exception as error:
                 pause = retry.record_failure(error)
+                self._peers.clear()
                 self._set_subscription_state(NotifyListenerState.DISCONNECTED)
                 # Wake the worker loop so that it polls. It may be in a long sleep,
                 # waiting for notifications that can no longer arrive.
@@ -237,15 +259,40 @@ class NotificationSleep(IdleSleep):
                 deadline = self._get_next_wakeup_time(
                     checked_at + _KEEPALIVE_INTERVAL_SECONDS
                 )
-                ready = selector.select(max(deadline - clock.now(), 0))
+                if not listener.has_notifications:
+                    selector.select(max(deadline - clock.now(), 0))
                 self._listener_wakeup_pipe.clear()
-                if any(key.fileobj is listener for key, _ in ready):
-                    self._handle_notifications(listener.drain_notifications())
+                self._handle_notifications(listener.drain_notifications())
+                self._announce_load_if_due(listener)
                 if clock.now() >= checked_at + _KEEPALIVE_INTERVAL_SECONDS:
                     checked_at = clock.now()
                     with StatementTimeout(self._database):
                         listener.ping()
                 self._update_subscription(listener)
+        self._handle_notifications(listener.drain_notifications())
+        self._announce_load_if_due(listener)
+
+    def _announce_load_if_due(self, listener: db.NotifyListener) -> None:
+        """Announce a changed load, and evict a peer that has neglected a job."""
+        if self._should_evict_first_peer:
+            self._should_evict_first_peer = False
+            if not self._peers.is_first:
+                with StatementTimeout(self._database):
+                    listener.announce(self._peers.build_eviction())
+        # Reset the time before reading the load, so that sleep() reports any later change.
+        announce_at, self._announce_at = self._announce_at, inf
+        load, announced = self._load, self._peers.announced_load
+        if load == announced:
+            return
+        # A process that can take no more jobs hands over immediately.
+        if load is not None and clock.now() < announce_at:
+            delay = _ANNOUNCEMENT_DELAY_SECONDS
+            if announced is None or load < announced:
+                delay += len(self._peers) * _ANNOUNCEMENT_DELAY_SECONDS_PER_PEER
+            self._announce_at = min(announce_at, clock.now() + delay)
+            return
+        with StatementTimeout(self._database):
+            listener.announce(self._peers.build_announcement(load))
 
     def _update_subscription(self, listener: db.NotifyListener) -> None:
         """Enable or suspend notifications as needed, and wake the loop for extra polls."""
@@ -261,7 +308,7 @@ class NotificationSleep(IdleSleep):
         ):
             self._set_subscription_state(NotifyListenerState.READY)
         match self._subscription_state:
-            case NotifyListenerState.READY if asleep:
+            case NotifyListenerState.READY if asleep and self._peers.is_first:
                 with StatementTimeout(self._database):
                     listener.start_waiting()
                 self._set_subscription_state(NotifyListenerState.WAITING)
@@ -281,7 +328,8 @@ class NotificationSleep(IdleSleep):
                 self._set_subscription_state(NotifyListenerState.SUSPENDED)
                 self._extra_poll_times = []
                 # Without notifications, the worker loop must poll more often.
-                self._wakeup.wake()
+                if self._peers.is_first:
+                    self._wakeup.wake()
         while self._extra_poll_times and self._extra_poll_times[0] <= clock.now():
             del self._extra_poll_times[0]
             self._wakeup.wake()
@@ -290,15 +338,31 @@ class NotificationSleep(IdleSleep):
         if (
             self._pending_notifications >= _MAX_PENDING_NOTIFICATIONS
             or self._empty_wakeups >= _MAX_EMPTY_WAKEUPS
+            or self._ignored_notifications >= _MAX_IGNORED_NOTIFICATIONS
         ):
-            self._empty_wakeups = 0
+            self._empty_wakeups = self._ignored_notifications = 0
             return True
         return False
 
-    def _handle_notifications(self, notifications: int) -> None:
+    def _handle_notifications(self, notifications: list[db.Notification]) -> None:
+        for is_announcement, payload in notifications:
+            if not is_announcement:
+                self._handle_new_jobs(payload)
+            elif self._peers.record_announcement(payload):
+                self._wakeup.wake()
+
+    def _handle_new_jobs(self, queue: str) -> None:
+        is_served = not queue or self._selection.get_queue_position(queue) is not None
+        if is_served:
+            self._peers.record_dispatch()
+        if not (is_served and self._peers.is_first):
+            if clock.now() > self._ignored_since + _IGNORED_NOTIFICATION_WINDOW_SECONDS:
+                self._ignored_notifications, self._ignored_since = 0, clock.now()
+            self._ignored_notifications += 1
+            return
         with self._lock:
-            self._pending_notifications += notifications
-            wakes = self._is_worker_asleep and self._pending_notifications > 0
+            self._pending_notifications += 1
+            wakes = self._is_worker_asleep
         if wakes:
             self._wakeup.wake()
 
@@ -307,6 +371,7 @@ class NotificationSleep(IdleSleep):
             self._subscription_state, self._subscription_changed_at = state, clock.now()
 
     def _get_next_wakeup_time(self, latest_time: float) -> float:
+        latest_time = min(latest_time, self._announce_at)
         if self._extra_poll_times:
             latest_time = min(latest_time, self._extra_poll_times[0])
         if self._subscription_state is NotifyListenerState.SUSPENDED:
@@ -323,119 +388,3 @@ class NotificationSleep(IdleSleep):
             while not self._is_stopping and (remaining := deadline - clock.now()) > 0:
                 selector.select(remaining)
                 self._listener_wakeup_pipe.clear()
-
-
-class ChangeDetectingSleep(IdleSleep):
-    """Sleeps between polls, but wakes early when another connection writes to the database.
-
-    It is used for SQLite, MySQL and MariaDB, which have no notifications.
-    """
-
-    def __init__(self, database: str, wakeup: Wakeup) -> None:
-        super().__init__(wakeup)
-        self._change_detector = db.DatabaseWriteDetector(database)
-        self._statement_timeout = StatementTimeout(database)
-        # A value that changes whenever the database does, as read before the last poll for jobs.
-        self._last_change_marker: Hashable | None = None
-        self._is_change_detection_reliable = True
-        self._should_poll_again = False
-        self._poll_rate_tokens, self._poll_rate_tokens_updated_at = (
-            _MAX_POLL_BURST,
-            clock.now(),
-        )
-        self._last_job_found_at = clock.now()
-
-    @property
-    def poll_interval(self) -> float:
-        poll = conf.poll_interval
-        if not self._is_change_detection_reliable:
-            return poll
-        if self._change_detector.counts_own_statements and self._found_job_recently:
-            return poll
-        return max(poll, FALLBACK_POLL_SECONDS)
-
-    def record_jobs_found(self) -> None:
-        self._last_job_found_at, self._poll_rate_tokens = clock.now(), _MAX_POLL_BURST
-
-    def sleep(self, seconds: float) -> None:
-        if not self._check_for_changes_before_sleep():
-            return
-        interval = _SERVER_CHANGE_CHECK_SECONDS
-        if not self._change_detector.counts_own_statements:
-            interval = (
-                _SQLITE_FAST_CHANGE_CHECK_SECONDS
-                if self._found_job_recently
-                else _SQLITE_CHANGE_CHECK_SECONDS
-            )
-        deadline = clock.now() + seconds
-        while (remaining := deadline - clock.now()) > 0:
-            if self._wakeup.sleep(min(remaining, interval)):
-                break
-            if self._should_poll_again:
-                self._should_poll_again = False
-                break
-            if (
-                not self._is_change_detection_reliable
-                or self._change_detector.is_database_file_unchanged()
-            ):
-                continue
-            if self._has_database_changed() and self._acquire_poll_rate_token():
-                # Poll once more later: the writer's transaction may commit after the next poll.
-                self._should_poll_again = self._change_detector.counts_own_statements
-                break
-
-    @property
-    def _found_job_recently(self) -> bool:
-        return clock.now() - self._last_job_found_at < _RECENT_JOB_WINDOW_SECONDS
-
-    def _check_for_changes_before_sleep(self) -> bool:
-        """Check the database for changes; return False if the worker should poll
-        instead of sleeping.
-        """
-        if not self._change_detector.counts_own_statements:
-            return not self._has_database_changed()
-        previous, self._last_change_marker = (
-            self._last_change_marker,
-            self._read_change_marker(),
-        )
-        # On MySQL and MariaDB, changes are detected through the server's query counter.
-        # This worker has just polled, so the counter must have changed. If it hasn't, a
-        # proxy may be answering instead of the server, and the counter can't be
-        # trusted.
-        self._is_change_detection_reliable = (
-            self._last_change_marker is not None
-            and self._last_change_marker != previous
-        )
-        return True
-
-    def _has_database_changed(self) -> bool:
-        previous, self._last_change_marker = (
-            self._last_change_marker,
-            self._read_change_marker(),
-        )
-        if self._last_change_marker is None:
-            self._is_change_detection_reliable = False
-        return self._last_change_marker != previous
-
-    def _read_change_marker(self) -> Hashable | None:
-        try:
-            with self._statement_timeout:
-                return self._change_detector.read_change_marker()
-        except Exception:
-            # Return a unique value, which counts as a change. The worker loop then
-            # polls, gets the same database error and handles it.
-            return object()
-
-    def _acquire_poll_rate_token(self) -> bool:
-        if not self._change_detector.counts_own_statements:
-            return True
-        now = clock.now()
-        refill = (now - self._poll_rate_tokens_updated_at) * _POLLS_PER_SECOND
-        self._poll_rate_tokens, self._poll_rate_tokens_updated_at = (
-            min(self._poll_rate_tokens + refill, _MAX_POLL_BURST),
-            now,
-        )
-        if self._poll_rate_tokens < 1:
-            return False
-        self._poll_rate_tokens -= 1
-        return True

@@ -79,7 +79,7 @@ class WorkerLoop:
         self._supervisor_link, self._held_runs = link, held_runs
         self._stop_state, self._wakeup = stop, wakeup
         self._idle_sleep, self._poll_backoff = (
-            create_idle_sleep(options, wakeup),
+            create_idle_sleep(options, wakeup, held_runs.__len__),
             PollBackoff(),
         )
         # The number of jobs left before reaching --stop-after, and before --max-jobs
@@ -167,6 +167,7 @@ class WorkerLoop:
             ):
                 self._claim_and_start_jobs()
                 stall_watch.record_progress()
+            self._idle_sleep.record_unavailable()
             for thread in self._background_threads:
                 thread.stop()
             # This process is going to be replaced, so tell the supervisor that it can
@@ -226,6 +227,7 @@ class WorkerLoop:
             limit = limit if remaining is None else min(limit, remaining)
         solo = self._isolation_policy.should_claim_isolated_job(len(self._held_runs))
         if limit < 1 or solo is None:
+            self._idle_sleep.record_unavailable()
             self._wakeup.sleep(_HELD_JOB_CHECK_INTERVAL_SECONDS)
             return
         # Note whether jobs are running before the claim, not after it. A job that
@@ -235,6 +237,7 @@ class WorkerLoop:
         free_capacity, sent_at = self._executor.free_capacity, clock.now()
         claim = self._claimer.claim(1 if solo else limit, solo, free_capacity)
         if claim is None:
+            self._idle_sleep.record_unavailable()
             return
         self._isolation_policy.record_claim_result(solo, claim)
         if self._isolation_policy.needs_isolated_child_process(claim):
@@ -242,7 +245,7 @@ class WorkerLoop:
         self._executor.is_queue_empty = not solo and _has_emptied_queue(claim, limit)
         if claim.jobs:
             self._executor.start_jobs(claim.jobs)
-            self._idle_sleep.record_jobs_found()
+            self._idle_sleep.record_jobs_found(-(claim.seconds_until_due or 0))
             self._poll_backoff.reset()
             self._count_towards_job_limits(len(claim.jobs))
             if claim.needs_free_threads:
@@ -279,7 +282,8 @@ class WorkerLoop:
                 return
             self._supervisor_link.report_idle()
         pause = self._poll_backoff.next_delay(
-            claim.seconds_until_due, self._idle_sleep.poll_interval
+            None if self._idle_sleep.relies_on_peers else claim.seconds_until_due,
+            self._idle_sleep.poll_interval,
         )
         max_sleep = _HELD_JOB_CHECK_INTERVAL_SECONDS if self._held_runs else inf
         self._idle_sleep.sleep(
