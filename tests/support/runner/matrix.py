@@ -141,6 +141,7 @@ EXTRA_POSTGRES_TESTS = _test_paths(
     "change",
     "statement_timeout",
     "rejected_rows",
+    "schema_storage",
     "pool",
     "sessions",
     "tracing",
