@@ -127,6 +127,13 @@ class _SQLOperation(_JobTableOperation):
                 schema_editor.execute(statement)
 
 
+def _create_triggers_sql(connection: Any, table: str) -> list[str]:
+    return [
+        *db.create_notify_triggers_sql(connection, table),
+        *db.recompile_stamp_function_sql(connection),
+    ]
+
+
 class NotifyWorkers(_SQLOperation):
     """Create the PostgreSQL triggers that notify workers of new jobs.
 
@@ -140,7 +147,7 @@ class NotifyWorkers(_SQLOperation):
     """
 
     _build_forwards_sql, _build_backwards_sql = (
-        db.create_notify_triggers_sql,
+        _create_triggers_sql,
         db.drop_notify_triggers_sql,
     )
     _migration_name_suffix = "notify_workers"
@@ -154,7 +161,7 @@ class ForgetWorkers(NotifyWorkers):
 
     _build_forwards_sql, _build_backwards_sql = (
         db.drop_notify_triggers_sql,
-        db.create_notify_triggers_sql,
+        _create_triggers_sql,
     )
     _migration_name_suffix = "forget_workers"
 
@@ -173,6 +180,21 @@ class UpdateNotifyTriggers(_SQLOperation):
 
     def describe(self) -> str:
         return f"Update the PostgreSQL NOTIFY trigger on {self.model}"
+
+
+class StampChanges(_SQLOperation):
+    """Make PostgreSQL record which transaction last moved each job. See db/stamps.py.
+
+    This does nothing on other databases. In a migration with `atomic = False`, the
+    indexes are built without blocking writes. The operation is idempotent. `model` is
+    the job model, as "app_label.name".
+    """
+
+    _build_forwards_sql, _build_backwards_sql = db.create_stamps_sql, db.drop_stamps_sql
+    _migration_name_suffix = "stamp_changes"
+
+    def describe(self) -> str:
+        return f"Create the PostgreSQL trigger that stamps changes to {self.model}"
 
 
 class LeaveRoom(_SQLOperation):

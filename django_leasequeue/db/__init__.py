@@ -22,6 +22,7 @@ from django_leasequeue.db.claims import (
     ClaimTarget,
     Lane,
     RawTimestamp,
+    filter_from_start,
     get_claimed_rows,
     get_lanes_and_wake_delay,
     get_pending_lanes,
@@ -29,6 +30,7 @@ from django_leasequeue.db.claims import (
     start_due_jobs,
     start_locked_jobs,
 )
+from django_leasequeue.db.deadline_tracker import DeadlineTracker
 from django_leasequeue.db.deletes import (
     can_delete_during_insert_conflict,
     delete_jobs,
@@ -66,6 +68,7 @@ from django_leasequeue.db.inserts import (
     supports_update_order_by,
     update_in_order,
 )
+from django_leasequeue.db.lane_tracker import LaneTracker
 from django_leasequeue.db.limits import (
     AWAITS_SLOT_INDEX_NAME,
     AwaitedKeyRow,
@@ -130,6 +133,12 @@ from django_leasequeue.db.snapshot_holders import (
     get_oldest_snapshot_holder,
     get_retained_wal_bytes,
     is_last_finished_job_written_since,
+)
+from django_leasequeue.db.stamps import (
+    can_track_changes,
+    create_stamps_sql,
+    drop_stamps_sql,
+    recompile_stamp_function_sql,
 )
 from django_leasequeue.db.statements import (
     bulk_exists,

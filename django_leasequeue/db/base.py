@@ -7,6 +7,7 @@ each have a subclass. claims.py, settles.py and holders.py execute the statement
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -42,6 +43,19 @@ UNBLOCK_JOB_SQL = (
 QueryParameters = Sequence[Any] | Mapping[str, Any] | None
 
 
+@dataclass(slots=True)
+class LaneBounds:
+    """Where a poll on PostgreSQL has found the jobs of a lane. See lane_tracker.py."""
+
+    # The `run_at` (as text) and id at which the lane's jobs begin, apart from the early
+    # ones. None if the lane has only early jobs.
+    start: tuple[str, int] | None = None
+    # The jobs that come before `start`.
+    early_ids: list[int] = field(default_factory=list)
+    # Whether a claim has read the lane since the poll.
+    was_claimed_from: bool = False
+
+
 def claimed_job_columns_sql(
     seconds_until_expiry_sql: str, timestamp_sql: Callable[[str], str] = str
 ) -> str:
@@ -63,12 +77,13 @@ def claimed_job_columns_sql(
 class BaseJobStatements(ABC):
     """Builds and executes the raw SQL for one connection and job table.
 
-    The SQL uses named placeholders. Several methods share two arguments:
+    The SQL uses named placeholders. Several methods share these arguments:
 
     - `limited`: if true, select only jobs that have a rate limit or several concurrency
       keys. If false, select only the other jobs.
     - `named_queues`: if true, read only the queues that are passed in the `queues`
       parameter.
+    - `bounds`: if given, read only that part of the lane. Only PostgreSQL gets bounds.
     """
 
     # The SQL for the database's current time, which is constant during a statement.
@@ -214,7 +229,7 @@ class BaseJobStatements(ABC):
 
     # --- Claiming. These statements return the columns of claims.ClaimedJobRow.
 
-    def start_due_jobs_sql(self, single: bool) -> str:
+    def start_due_jobs_sql(self, single: bool, bounds: LaneBounds | None = None) -> str:
         """Return SQL that marks the next due jobs of a queue and priority as running.
 
         The statement returns these jobs. It skips jobs that have a concurrency key.
@@ -223,7 +238,7 @@ class BaseJobStatements(ABC):
         raise NotImplementedError("An UPDATE can't return its rows on this database.")
 
     @abstractmethod
-    def lock_due_jobs_sql(self, limited: bool) -> str:
+    def lock_due_jobs_sql(self, limited: bool, bounds: LaneBounds | None = None) -> str:
         """Return SQL that locks and selects the next due jobs of a queue and priority.
 
         The statement doesn't start the jobs. But it already returns the claim count and

@@ -5,16 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from uuid import UUID
 
 from django.db import DatabaseError
 from django.db.models import QuerySet
 
 from django_leasequeue.claim_order import claim_sort_key
-from django_leasequeue.db.base import BaseJobStatements
+from django_leasequeue.db.base import BaseJobStatements, LaneBounds
+from django_leasequeue.db.lane_tracker import LaneTracker, TrackedLane
+from django_leasequeue.db.postgresql import PostgreSQLStatements
+from django_leasequeue.db.stamps import can_track_changes, time_from_text
 from django_leasequeue.db.statements import get_job_statements
 from django_leasequeue.db.timestamps import adapt_datetime, parse_db_datetime
+from django_leasequeue.private_api.querysets import AnyQuerySet
 from django_leasequeue.states import Blocked
 
 if TYPE_CHECKING:
@@ -43,12 +47,14 @@ class Lane(NamedTuple):
     # Seconds until the lane's first job is due. Zero or negative if it is due already.
     due_in_seconds: float
     solo: bool
-    # If False, no claimable job in any queue has a concurrency key, so jobs can be
+    # If False, no due job of the lane has a concurrency key, so jobs can be
     # started without reading them first. Always True on MySQL and MariaDB, which have
     # to read them first anyway.
     may_have_concurrency_keys: bool
     # Whether the lane's jobs have a rate limit or several concurrency keys.
     limited: bool
+    # Where the lane's jobs are in the index. None unless a LaneTracker has found the lane.
+    bounds: LaneBounds | None = None
 
 
 class LaneRow(NamedTuple):
@@ -159,7 +165,9 @@ def get_pending_lanes(
 
 
 def get_lanes_and_wake_delay(
-    rows: QuerySet[Job], queues: Sequence[str] | None
+    rows: QuerySet[Job],
+    queues: Sequence[str] | None,
+    tracker: LaneTracker | None = None,
 ) -> tuple[list[Lane], float | None]:
     """Return the queues and priorities that have jobs, and when to check blocked jobs.
 
@@ -167,23 +175,35 @@ def get_lanes_and_wake_delay(
     The second is the number of seconds until a worker should try to unblock jobs that
     wait for a rate limit or for one of several concurrency keys. It is None if no such
     job is waiting.
+
+    A caller that polls repeatedly passes its `tracker`, which PostgreSQL uses.
     """
     statements = get_job_statements(rows)
+    if not can_track_changes(statements.connection):
+        tracker = None
+    if tracker and tracker.is_active:
+        tracked, wake_delay = tracker.poll(
+            cast(PostgreSQLStatements, statements), queues
+        )
+        return [_as_lane(lane) for lane in tracked], wake_delay
     values = {"queues": statements.strings_as_parameter(queues)} if queues else {}
 
-    def fetch(sql: str) -> list[LaneRow]:
-        return [
-            LaneRow(*row) for row in statements.fetch_as_prepared_statement(sql, values)
-        ]
-
-    lane_rows = fetch(statements.lanes_and_summary_sql(named_queues=bool(queues)))
+    sql = statements.lanes_and_summary_sql(named_queues=bool(queues))
+    fetched = (
+        tracker.fetch_plain_poll(statements, sql, values)
+        if tracker
+        else statements.fetch_as_prepared_statement(sql, values)
+    )
+    lane_rows = [LaneRow(*row) for row in fetched]
     [summary] = [row for row in lane_rows if row.queue is None]
     # Jobs with a rate limit or several concurrency keys are not in the first query's
     # list, so they need a second query. Run it only if at least one of them may be
     # unblocked.
     min_blocked = summary.min_blocked_value
     if min_blocked is not None and min_blocked <= Blocked.NOT_BLOCKED_WITH_LIMITS:
-        lane_rows = fetch(statements.all_lanes_sql(named_queues=bool(queues)))
+        sql = statements.all_lanes_sql(named_queues=bool(queues))
+        fetched = statements.fetch_as_prepared_statement(sql, values)
+        lane_rows = [LaneRow(*row) for row in fetched]
     # Release 0.1.0 doesn't know about rate limits or multiple concurrency keys. A
     # process that still runs it may have marked such a job as an ordinary unblocked
     # one. In that case, make the claim check each job's limits before starting it.
@@ -206,6 +226,38 @@ def get_lanes_and_wake_delay(
     )
 
 
+def _as_lane(tracked: TrackedLane) -> Lane:
+    job = tracked.first_job
+    return Lane(
+        queue=job.queue,
+        priority=job.priority,
+        due_in_seconds=tracked.due_in_seconds,
+        solo=bool(job.suspect),
+        may_have_concurrency_keys=tracked.may_have_due_keyed_jobs,
+        limited=job.limited,
+        bounds=tracked.bounds,
+    )
+
+
+def _use_bounds(
+    statements: BaseJobStatements, target: ClaimTarget, values: dict[str, object]
+) -> LaneBounds | None:
+    """Return the bounds of the target's lane for a claim, and add their parameters to `values`."""
+    bounds = target.lane.bounds if target.lane else None
+    if bounds:
+        bounds.was_claimed_from = True
+        values["start_at"], values["start_id"] = bounds.start or ("infinity", 0)
+        values["early_ids"] = statements.ids_as_parameter(bounds.early_ids)
+    return bounds
+
+
+def filter_from_start(jobs: AnyQuerySet, bounds: LaneBounds) -> AnyQuerySet:
+    """Return the jobs of a lane that are not due before the start of its bounds."""
+    if bounds.start is None:
+        return jobs.none()
+    return jobs.filter(run_at__gte=time_from_text(bounds.start[0]))
+
+
 def start_due_jobs(
     rows: QuerySet[Job], target: ClaimTarget, limit: int
 ) -> list[ClaimedJobRow]:
@@ -216,7 +268,8 @@ def start_due_jobs(
     """
     statements = get_job_statements(rows)
     values = {**target.as_parameters(), "limit": limit}
-    sql = statements.start_due_jobs_sql(single=limit == 1)
+    bounds = _use_bounds(statements, target, values)
+    sql = statements.start_due_jobs_sql(limit == 1, bounds)
     return _fetch_claimed_rows(statements, sql, values)
 
 
@@ -235,8 +288,9 @@ def lock_due_jobs(
     if target.job_id is not None:
         return _fetch_claimed_rows(statements, statements.lock_job_by_id_sql(), values)
     values.update(limit=limit, unwritable=statements.ids_as_parameter(unwritable))
+    bounds = _use_bounds(statements, target, values)
     return _fetch_claimed_rows(
-        statements, statements.lock_due_jobs_sql(target.is_limited), values
+        statements, statements.lock_due_jobs_sql(target.is_limited, bounds), values
     )
 
 

@@ -22,6 +22,7 @@ from django_leasequeue.db.base import (
     QUEUE_NOT_PAUSED_SQL,
     UNBLOCK_JOB_SQL,
     BaseJobStatements,
+    LaneBounds,
     claimed_job_columns_sql,
 )
 from django_leasequeue.states import Blocked
@@ -102,7 +103,7 @@ class MySQLStatements(BaseJobStatements):
                 {_seconds_until_sql(first_wake)} AS next_wake_in_seconds
         """
 
-    def lock_due_jobs_sql(self, limited: bool) -> str:
+    def lock_due_jobs_sql(self, limited: bool, bounds: LaneBounds | None = None) -> str:
         return f"""
             SELECT {_CLAIMED_JOB_COLUMNS}, claims + 1, {_NOW_SQL}
             FROM {self.table} FORCE INDEX (leasequeue_claim)

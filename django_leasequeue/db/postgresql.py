@@ -17,6 +17,7 @@ from django_leasequeue.db.base import (
     QUEUE_NOT_PAUSED_SQL,
     UNBLOCK_JOB_SQL,
     BaseJobStatements,
+    LaneBounds,
     QueryParameters,
     claimed_job_columns_sql,
 )
@@ -32,6 +33,8 @@ _SECONDS_UNTIL_EXPIRY_SQL = (
     f"CASE WHEN {IS_FIRST_START_SQL} "
     f"THEN DATE_PART('epoch', expires_at - {_NOW_SQL}) END"
 )
+_FIRST_WAKE_SQL = "(SELECT MIN(wake_at) FROM leasequeue_waitingline)"
+NEXT_WAKE_SQL = f"DATE_PART('epoch', {_FIRST_WAKE_SQL} - {_NOW_SQL})"
 # Times are read as numbers or strings, since Django makes the driver build each
 # datetime in Python, which is slow.
 _CLAIMED_JOB_COLUMNS = claimed_job_columns_sql(
@@ -75,13 +78,8 @@ class PostgreSQLStatements(BaseJobStatements):
         # Two details keep this query fast. The subquery on `concurrency_key` has the
         # same ordering as its index, so that the planner uses that index. Paused queues
         # are excluded with NOT IN, because a join might make PostgreSQL sort.
-        heads = (
-            self._first_jobs_in_named_queues_sql(limited)
-            if named_queues
-            else self._first_job_per_lane_sql(limited)
-        )
         return f"""
-            WITH RECURSIVE lanes(suspect, queue, priority, run_at) AS ({heads})
+            {self.lane_heads_sql(limited, named_queues)}
             SELECT queue::text, priority::int4,
                 EXTRACT(EPOCH FROM run_at - {_NOW_SQL})::float8 AS due_in_seconds, suspect::int4,
                 ((SELECT concurrency_key FROM {self.table}
@@ -93,6 +91,17 @@ class PostgreSQLStatements(BaseJobStatements):
                 NULL::float8 AS next_wake_in_seconds
             FROM lanes WHERE {QUEUE_NOT_PAUSED_SQL}
         """
+
+    def lane_heads_sql(self, limited: bool, named_queues: bool) -> str:
+        """Return a WITH clause that defines `lanes`, which has the first job of each lane."""
+        heads = (
+            self._first_jobs_in_named_queues_sql(limited)
+            if named_queues
+            else self._first_job_per_lane_sql(limited)
+        )
+        return (
+            f"WITH RECURSIVE lanes(suspect, queue, priority, run_at, id) AS ({heads})"
+        )
 
     def _first_job_per_lane_sql(self, limited: bool) -> str:
         """Return SQL that selects the first job of each lane (queue and priority).
@@ -131,7 +140,7 @@ class PostgreSQLStatements(BaseJobStatements):
     def _first_pending_job_sql(self, limited: bool, condition: str) -> str:
         """Return SQL that selects the first unblocked pending job that matches `condition`."""
         return f"""
-            SELECT suspect, queue, priority, run_at FROM {self.table}
+            SELECT suspect, queue, priority, run_at, id FROM {self.table}
             WHERE status = 'pending' AND {self.not_blocked_condition(limited)} AND {condition}
             ORDER BY {_CLAIM_INDEX_ORDER_SQL} LIMIT 1
         """
@@ -141,8 +150,7 @@ class PostgreSQLStatements(BaseJobStatements):
             SELECT NULL, NULL, NULL, NULL, NULL, NULL,
                 (SELECT blocked FROM {self.table} WHERE status = 'pending' AND limits IS NOT NULL
                  ORDER BY blocked, {_CLAIM_INDEX_ORDER_SQL} LIMIT 1)::int4 AS min_blocked_value,
-                DATE_PART('epoch', (SELECT MIN(wake_at) FROM leasequeue_waitingline) - {_NOW_SQL})
-                    AS next_wake_in_seconds
+                {NEXT_WAKE_SQL} AS next_wake_in_seconds
         """
 
     def _mark_running_assignments(self, started_at: str) -> str:
@@ -158,25 +166,58 @@ class PostgreSQLStatements(BaseJobStatements):
             last_attempted_at = {started_at}
         """
 
-    def start_due_jobs_sql(self, single: bool) -> str:
+    def start_due_jobs_sql(self, single: bool, bounds: LaneBounds | None = None) -> str:
         # With a parameter as its limit, a prepared statement is planned again for each
         # execution. That takes longer than claiming one job.
         limit = "1" if single else "%(limit)s"
+        condition = (
+            f"{self.due_jobs_condition(limited=False)} AND concurrency_key IS NULL"
+        )
         # ARRAY() guarantees that the subquery runs once, whatever the plan of the UPDATE.
         return f"""
             UPDATE {self.table} SET {self._mark_running_assignments(_NOW_SQL)}
             WHERE status = 'pending' AND id = ANY(ARRAY(
-                SELECT id FROM {self.table}
-                WHERE {self.due_jobs_condition(limited=False)} AND concurrency_key IS NULL
-                ORDER BY {LANE_ORDER_SQL} LIMIT {limit} {self.for_update_clause}))
+                {self._lock_in_claim_order_sql("id", condition, limit, bounds)}))
             RETURNING {_CLAIMED_JOB_COLUMNS}, claims, last_attempted_at::text
         """
 
-    def lock_due_jobs_sql(self, limited: bool) -> str:
+    def lock_due_jobs_sql(self, limited: bool, bounds: LaneBounds | None = None) -> str:
+        return self._lock_in_claim_order_sql(
+            f"{_CLAIMED_JOB_COLUMNS}, claims + 1, {_NOW_SQL}::text",
+            f"{self.due_jobs_condition(limited)} AND id <> ALL(%(unwritable)s::bigint[])",
+            "%(limit)s",
+            bounds,
+        )
+
+    def _lock_in_claim_order_sql(
+        self, columns: str, condition: str, limit: str, bounds: LaneBounds | None
+    ) -> str:
+        """Return SQL that locks and selects the first jobs of a lane that match `condition`."""
+
+        def select(where: str) -> str:
+            return f"""
+                SELECT {columns} FROM {self.table} WHERE {where}
+                ORDER BY {LANE_ORDER_SQL} LIMIT {limit} {self.for_update_clause}
+            """
+
+        if bounds is None:
+            return select(condition)
+        # The subqueries hide the values from the planner, whose statistics don't cover
+        # the newest jobs.
+        from_start = f"""
+            {condition} AND ({LANE_ORDER_SQL})
+                >= ((SELECT %(start_at)s::timestamptz), (SELECT %(start_id)s::bigint))
+        """
+        if not bounds.early_ids:
+            return select(from_start)
+        early_ids = "(SELECT %(early_ids)s::bigint[])::bigint[]"
+        # IS TRUE leaves the primary key as the only index that can be used. PostgreSQL
+        # runs the second branch only if the first doesn't reach the limit.
         return f"""
-            SELECT {_CLAIMED_JOB_COLUMNS}, claims + 1, {_NOW_SQL}::text FROM {self.table}
-            WHERE {self.due_jobs_condition(limited)} AND id <> ALL(%(unwritable)s::bigint[])
-            ORDER BY {LANE_ORDER_SQL} LIMIT %(limit)s {self.for_update_clause}
+            SELECT * FROM ({select(f"id = ANY({early_ids}) AND ({condition}) IS TRUE")}) early
+            UNION ALL
+            SELECT * FROM ({select(f"{from_start} AND id <> ALL({early_ids})")}) later
+            LIMIT {limit}
         """
 
     def lock_job_by_id_sql(self) -> str:

@@ -16,6 +16,7 @@ from django_leasequeue.db.base import (
     QUEUE_NOT_PAUSED_SQL,
     UNBLOCK_JOB_SQL,
     BaseJobStatements,
+    LaneBounds,
     claimed_job_columns_sql,
 )
 from django_leasequeue.states import Blocked
@@ -138,7 +139,7 @@ class SQLiteStatements(BaseJobStatements):
             last_attempted_at = {started_at}
         """
 
-    def start_due_jobs_sql(self, single: bool) -> str:
+    def start_due_jobs_sql(self, single: bool, bounds: LaneBounds | None = None) -> str:
         return f"""
             UPDATE {self.table} NOT INDEXED SET {self._mark_running_assignments(_NOW_SQL)}
             WHERE status = 'pending' AND id IN (
@@ -148,7 +149,7 @@ class SQLiteStatements(BaseJobStatements):
             RETURNING {_CLAIMED_JOB_COLUMNS}, claims, last_attempted_at
         """
 
-    def lock_due_jobs_sql(self, limited: bool) -> str:
+    def lock_due_jobs_sql(self, limited: bool, bounds: LaneBounds | None = None) -> str:
         return f"""
             SELECT {_CLAIMED_JOB_COLUMNS}, claims + 1, {_NOW_SQL}
             FROM {self._table_with_index_hint(limited)}

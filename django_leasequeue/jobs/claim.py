@@ -104,6 +104,10 @@ class ClaimRequest:
     should_process_overdue_jobs: bool = False
     # How many jobs the worker can start immediately. None means as many as it claims.
     free_threads: int | None = None
+    # What the worker remembers from its earlier claims, so that PostgreSQL needn't read
+    # the index entries of finished jobs. See db/stamps.py.
+    lane_tracker: db.LaneTracker | None = None
+    deadline_tracker: db.DeadlineTracker | None = None
 
     @property
     def max_jobs_with_limits(self) -> int:
@@ -185,7 +189,7 @@ def claim(rows: QuerySet[Job], request: ClaimRequest) -> ClaimResult:
 
 def _claim_due_jobs(rows: QuerySet[Job], request: ClaimRequest) -> ClaimResult:
     more_expired = request.should_process_overdue_jobs and process_overdue_jobs(
-        rows, request.selection
+        rows, request.selection, request.deadline_tracker
     )
     sent_at = clock.now()
     poll = _poll_for_due_jobs(rows, request)
@@ -229,14 +233,16 @@ def _poll_for_due_jobs(rows: QuerySet[Job], request: ClaimRequest) -> _PollResul
     """
     selection = request.selection
     queues = None if selection.has_wildcard else selection.named_queues
-    lanes, line_due_in = db.get_lanes_and_wake_delay(rows, queues)
+    lanes, line_due_in = db.get_lanes_and_wake_delay(rows, queues, request.lane_tracker)
     moved = (
         line_due_in is not None
         and line_due_in <= 0
         and waiting_lines.wake_jobs_in_waiting_lines(rows)
     )
     if moved:
-        lanes, line_due_in = db.get_lanes_and_wake_delay(rows, queues)
+        lanes, line_due_in = db.get_lanes_and_wake_delay(
+            rows, queues, request.lane_tracker
+        )
     ranked = sorted(
         (rank, claim_sort_key(lane.priority, lane.due_in_seconds), lane)
         for lane in lanes
@@ -432,7 +438,12 @@ def _cancel_expired_at_queue_front(
     """
     for lane in lanes:
         heads = _get_due_jobs(rows, lane, unwritable).values_list("pk", "expires_at")
-        if ids := [pk for pk, at in heads[: expiry.BATCH_SIZE] if at is not None]:
+        ids = []
+        if lane.bounds:
+            ids += lane.bounds.early_ids
+            heads = db.filter_from_start(heads, lane.bounds)
+        ids += [pk for pk, at in heads[: expiry.BATCH_SIZE] if at is not None]
+        if ids:
             expiry.cancel_expired(rows, ids)
 
 

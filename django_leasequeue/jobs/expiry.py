@@ -151,23 +151,27 @@ def seconds_until_next_check(rows: QuerySet[Job]) -> float | None:
     return None if first is None else (first[0] - first[1]).total_seconds()
 
 
-def sweep_expired_jobs(rows: QuerySet[Job]) -> bool:
-    """Cancel expired jobs for up to half a second. Return True if time ran out before the end."""
+def sweep_expired_jobs(rows: QuerySet[Job], since: Expression | None = None) -> bool:
+    """Cancel expired jobs for up to half a second. Return True if time ran out before the end.
+
+    `since` is the time of the earliest check, if the caller knows it.
+    """
     deadline = clock.now() + _MAX_SWEEP_SECONDS
-    while _process_due_expiry_checks(rows) == BATCH_SIZE:
+    while _process_due_expiry_checks(rows, since) == BATCH_SIZE:
         if clock.now() >= deadline:
             return True
     return False
 
 
-def _process_due_expiry_checks(rows: QuerySet[Job]) -> int:
+def _process_due_expiry_checks(rows: QuerySet[Job], since: Expression | None) -> int:
     """Process one batch of due expiry checks in a transaction, and return their number."""
     checks = get_expiry_checks(rows)
     # Find the rows without a lock, then lock them by primary key, as a dispatch does,
     # to avoid deadlocks.
-    due_ids = list(
-        get_due_expiry_checks(rows).values_list("pk", flat=True)[:BATCH_SIZE]
-    )
+    due_checks = get_due_expiry_checks(rows)
+    if since is not None:
+        due_checks = due_checks.filter(check_at__gte=since)
+    due_ids = list(due_checks.values_list("pk", flat=True)[:BATCH_SIZE])
     with db.write_transaction(rows):
         due = db.filter_by_ids(checks, due_ids).order_by("pk")
         ids = db.lock_available_rows(due.values_list("pk", flat=True))

@@ -6,6 +6,7 @@ from collections import Counter
 from functools import partial
 from typing import TYPE_CHECKING
 
+from django.db import connections
 from django.db.models import Q, QuerySet
 
 from django_leasequeue import db
@@ -26,7 +27,11 @@ if TYPE_CHECKING:
 _MAX_RECOVERED_JOBS = 500
 
 
-def process_overdue_jobs(rows: QuerySet[Job], selection: QueueSelection) -> bool:
+def process_overdue_jobs(
+    rows: QuerySet[Job],
+    selection: QueueSelection,
+    tracker: db.DeadlineTracker | None = None,
+) -> bool:
     """Requeue running jobs whose lease ran out, and cancel pending jobs past their `expires_at`.
 
     Return True if there wasn't enough time to cancel them all. If there is nothing to
@@ -41,13 +46,21 @@ def process_overdue_jobs(rows: QuerySet[Job], selection: QueueSelection) -> bool
     )
     lost = lease_ended.filter(db.prevent_index_use(queue_filter, using=rows.db))
     lost = lost.order_by("processing_until", "id")
-    any_lost, any_due = db.bulk_exists(lost, expiry.get_due_expiry_checks(rows))
+    first_check_at = None
+    if tracker and db.can_track_changes(connections[rows.db]):
+        only = () if selection.has_wildcard else selection.named_queues
+        first_end, first_check_at = tracker.find_overdue(rows, only, selection.exclude)
+        any_lost, any_due = first_end is not None, first_check_at is not None
+        if any_lost:
+            lost = lost.filter(processing_until__gte=first_end)
+    else:
+        any_lost, any_due = db.bulk_exists(lost, expiry.get_due_expiry_checks(rows))
     if any_lost:
         parts = db.update_in_bulk_or_one_by_one(
             lost, partial(_recover_lost_jobs, rows), _MAX_RECOVERED_JOBS
         )
         slots.wake_waiting_jobs(rows, sum(parts, Counter()))
-    return any_due and expiry.sweep_expired_jobs(rows)
+    return any_due and expiry.sweep_expired_jobs(rows, first_check_at)
 
 
 def _recover_lost_jobs(rows: QuerySet[Job], lost: QuerySet[Job]) -> Counter[str]:

@@ -8,6 +8,7 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 from uuid import UUID
 
+from django_leasequeue import db
 from django_leasequeue.concurrency import slots, waiting_lines
 from django_leasequeue.jobs import claim, lease, settle, steps
 from django_leasequeue.jobs.cancel import get_cancel_requests
@@ -39,6 +40,8 @@ class WorkerQuerySetMethods(BaseQuerySet["Job"]):
         alone: bool = False,
         at_once: int | None = None,
         likely: object = None,
+        lane_tracker: db.LaneTracker | None = None,
+        deadline_tracker: db.DeadlineTracker | None = None,
     ) -> ClaimResult:
         """Claim up to `limit` due jobs for a worker. See jobs.claim.claim().
 
@@ -52,6 +55,8 @@ class WorkerQuerySetMethods(BaseQuerySet["Job"]):
             solo=alone,
             should_process_overdue_jobs=expired,
             free_threads=at_once,
+            lane_tracker=lane_tracker,
+            deadline_tracker=deadline_tracker,
         )
         if since is not None:
             return claim.find_jobs_claimed_with_token(

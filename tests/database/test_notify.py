@@ -186,7 +186,7 @@ def trigger_names():
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT tgname FROM pg_trigger WHERE NOT tgisinternal"
-            " AND tgrelid = 'leasequeue_job'::regclass"
+            " AND tgrelid = 'leasequeue_job'::regclass AND tgname <> 'leasequeue_stamp'"
         )
         return {name for (name,) in cursor.fetchall()}
 

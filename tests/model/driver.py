@@ -7,6 +7,7 @@ the driver's clock.
 
 import json
 import re
+import threading
 from collections import defaultdict
 from contextlib import contextmanager
 from copy import copy
@@ -24,6 +25,7 @@ from django_leasequeue import (
     JobSpec,
     Rate,
     chain,
+    db,
     outcomes,
     task,
     typed_json,
@@ -116,6 +118,8 @@ class Driver:
         # `_runs` maps (job id, claim count) to the ClaimedJob. `_runs_with_steps`
         # contains the runs that have recorded a step.
         self._runs, self._runs_with_steps = {}, set()
+        # What a worker remembers between its claims, by thread and queue selection.
+        self._trackers = {}
         with transaction.atomic(), connection.cursor() as cursor:
             for model in apps.get_app_config("leasequeue").get_models():
                 cursor.execute(f"DELETE FROM {model._meta.db_table}")
@@ -331,10 +335,22 @@ class Driver:
 
     def claim(self, token, queues, limit=1, alone=False):
         selection, jobs = QueueSelection(tuple(queues)), []
+        lanes, deadlines = self._trackers.setdefault(
+            (threading.get_ident(), selection), (db.LaneTracker(), db.DeadlineTracker())
+        )
+        # The first odd token switches from plain polls to those with bounds.
+        if token % 2 and not lanes.is_active:
+            lanes.activate()
         Job.objects.call_forgotten()
         for _ in range(_MAX_POLLS):
             result = Job.objects.claim(
-                selection, limit - len(jobs), UUID(int=token), WORKER_NAME, alone=alone
+                selection,
+                limit - len(jobs),
+                UUID(int=token),
+                WORKER_NAME,
+                alone=alone,
+                lane_tracker=lanes,
+                deadline_tracker=deadlines,
             )
             jobs += result.jobs
             if (

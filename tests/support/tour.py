@@ -14,6 +14,7 @@ from django_leasequeue import Dedup, Rate, chain, every, task
 from django_leasequeue.models import Job, Queue, Schedule
 from django_leasequeue.testing import run_jobs
 from tests.admin.actions import hidden_fields
+from tests.support.old_snapshot import LONG_AGO, TrackingWorker
 
 ADMIN_URL = "/admin/leasequeue"
 
@@ -95,6 +96,19 @@ def change_jobs():
     assert not queryset.exists()
 
 
+def claim_as_under_an_old_snapshot():
+    worker = TrackingWorker(active=False)
+    worker.poll()
+    worker.lane_tracker.activate()
+    for limit in (1, 5):
+        worker.poll()
+        job = double.using(run_at=LONG_AGO).dispatch(1).job
+        assert job.pk in worker.claim(limit)
+        Job.objects.filter(pk=job.pk).update(processing_until=LONG_AGO)
+        worker.recover()
+        assert job.cancel()
+
+
 def use_a_schedule():
     Schedule.objects.put("tour", double, every(minutes=1), args=[1])
     assert run_jobs(through=60, schedules=True)
@@ -138,6 +152,7 @@ def exercise_all_features(client):
     """Exercise every feature. `client` is a test client that is logged in as a superuser."""
     dispatch_and_run()
     change_jobs()
+    claim_as_under_an_old_snapshot()
     use_a_schedule()
     run_commands()
     use_the_admin(client)

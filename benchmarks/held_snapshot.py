@@ -1,0 +1,193 @@
+"""Count the pages that a worker's queries read while another session holds a snapshot.
+
+    python -m benchmarks.held_snapshot --db postgres mariadb mysql
+
+Prints a table for each database, with the buffers (PostgreSQL) or page requests (InnoDB)
+of each operation: in a fresh table, after --jobs jobs have finished without a vacuum,
+and after as many have finished under a snapshot whose transaction has also written.
+The rows marked "new worker" are for a worker's first query, which has no bounds yet.
+"""
+
+import argparse
+import statistics
+import sys
+import time
+import uuid
+from contextlib import closing
+
+import django
+
+from benchmarks import database
+
+LEASE_SECONDS = 3
+BATCH_SIZE = 2000
+
+
+def main(arguments=None):
+    """Run the benchmark, print the results and return the exit code."""
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.held_snapshot")
+    kinds = ["postgres", "mariadb", "mysql"]
+    parser.add_argument("--db", nargs="+", choices=kinds, default=kinds)
+    parser.add_argument("--jobs", type=int, default=200_000)
+    parser.add_argument("--measure", help=argparse.SUPPRESS)
+    options = parser.parse_args(arguments)
+    if options.measure:
+        django.setup()
+        _print_table(options.measure, options.jobs)
+        return 0
+    for kind in options.db:
+        with database.temporary_database(kind) as db_settings:
+            command = ["-m", "benchmarks.held_snapshot", "--measure", kind]
+            database.run(
+                [sys.executable, *command, "--jobs", str(options.jobs)], db_settings
+            )
+    return 0
+
+
+def _print_table(kind, jobs):
+    from django.conf import settings
+    from django.core.management.color import no_style
+    from django.db import connection
+    from django.test import override_settings
+
+    from django_leasequeue.worker.statement_timeout import StatementTimeout
+
+    # Set the connection up like a worker's, so that it prepares its statements.
+    with StatementTimeout("default"):
+        pass
+    short_lease = {"LEASE": LEASE_SECONDS, "SAFETY_BUFFER": 0.3}
+    with (
+        override_settings(LEASEQUEUE=settings.LEASEQUEUE | short_lease),
+        closing(connection.copy()) as observer,
+        closing(connection.copy()) as holder,
+    ):
+        if connection.vendor == "postgresql":
+            _execute(observer, "CREATE EXTENSION pg_stat_statements")
+            for table in ("leasequeue_job", "leasequeue_expiry"):
+                _execute(
+                    observer, f"ALTER TABLE {table} SET (autovacuum_enabled = off)"
+                )
+        columns = {"fresh": _measure(observer, 100)}
+        columns[f"{jobs:,}, no snapshot"] = _measure(observer, jobs)
+        for sql in connection.ops.sql_flush(
+            no_style(), ["leasequeue_job"], reset_sequences=True, allow_cascade=True
+        ):
+            _execute(observer, sql)
+        holder.set_autocommit(False)
+        _execute(holder, "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        _execute(holder, "UPDATE django_migrations SET app = UPPER(app)")
+        _execute(holder, "SELECT COUNT(*) FROM django_migrations")
+        columns[f"{jobs:,}, snapshot held"] = _measure(observer, jobs)
+    print(f"\n| {kind} | {' | '.join(columns)} |\n|---|{'--:|' * len(columns)}")
+    for name in columns["fresh"]:
+        cells = (f"{column[name]:,.0f}" for column in columns.values())
+        print(f"| {name} | {' | '.join(cells)} |")
+
+
+class _Worker:
+    """Sends the queries of a worker, with what the worker remembers between them."""
+
+    def __init__(self):
+        from django_leasequeue import db
+        from django_leasequeue.jobs.queues import QueueSelection
+        from django_leasequeue.models import Job
+
+        self.jobs, self.selection = Job.objects.using("default"), QueueSelection()
+        self.lanes, self.deadlines = db.LaneTracker(), db.DeadlineTracker()
+
+    def claim(self, limit=8):
+        claimed = self.jobs.claim(
+            self.selection,
+            limit,
+            uuid.uuid4(),
+            "host:1:benchmark",
+            expired=False,
+            lane_tracker=self.lanes,
+        )
+        return [job.id for job in claimed.jobs]
+
+    def recover(self):
+        from django_leasequeue.jobs.recovery import process_overdue_jobs
+
+        process_overdue_jobs(self.jobs, self.selection, self.deadlines)
+
+    def finish(self, ids):
+        from django_leasequeue import db
+
+        db.filter_by_ids(self.jobs, ids).update(
+            status="succeeded",
+            finished_at=db.DatabaseNow(),
+            processing_token=None,
+            processing_until=None,
+        )
+
+
+def _measure(observer, count):
+    """Run `count` jobs, then return the median number of pages that each operation reads."""
+    from datetime import UTC, datetime
+
+    from benchmarks.rows import insert_jobs
+    from django_leasequeue import db
+
+    worker, began = _Worker(), datetime.now(UTC)
+    jobs = worker.jobs
+    for done in range(0, count, BATCH_SIZE):
+        insert_jobs(min(BATCH_SIZE, count - done))
+        worker.finish(worker.claim(BATCH_SIZE))
+        worker.recover()
+    worker.claim()
+    worker.claim()
+    time.sleep(LEASE_SECONDS)
+    if observer.vendor == "postgresql":
+        _execute(observer, "ANALYZE leasequeue_job")
+
+    def count_pages(function):
+        before = _count_pages_read(observer)
+        function()
+        return _count_pages_read(observer) - before
+
+    def median(function):
+        return statistics.median(count_pages(function) for _ in range(9))
+
+    def claim_one_job(**options):
+        counts, ids = [], []
+        for _ in range(9):
+            jobs.dispatch("noop", args=[0], **options)
+            counts.append(count_pages(lambda: ids.extend(worker.claim())))
+            worker.finish([ids.pop()])
+        return statistics.median(counts)
+
+    return {
+        "idle poll": median(worker.claim),
+        "poll and claim of one job": claim_one_job(),
+        "the same, due before all others": claim_one_job(run_at=began),
+        "check for ended leases and expiry": median(worker.recover),
+        "search by token": median(lambda: db.get_claimed_rows(jobs, uuid.uuid4())),
+        "check for followers": median(jobs.start_after_groups),
+        "check for missed slots": median(jobs.call_forgotten),
+        "pruning, with nothing to delete": median(jobs.prune),
+        "new worker: idle poll": median(lambda: _Worker().claim()),
+        "new worker: check for ended leases": median(lambda: _Worker().recover()),
+    }
+
+
+def _count_pages_read(observer):
+    if observer.vendor == "postgresql":
+        sql = (
+            "SELECT COALESCE(SUM(shared_blks_hit + shared_blks_read), 0)"
+            " FROM pg_stat_statements WHERE query NOT LIKE '%pg_stat_statements%'"
+        )
+    else:
+        sql = "SHOW GLOBAL STATUS LIKE 'Innodb_buffer_pool_read_requests'"
+    with observer.cursor() as cursor:
+        cursor.execute(sql)
+        return int(cursor.fetchone()[-1])
+
+
+def _execute(connection, sql):
+    with connection.cursor() as cursor:
+        cursor.execute(sql)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,142 @@
+"""Tests of the trigger that stamps moved jobs, and of what workers do when it can't be trusted."""
+
+import pytest
+from django.db import connection
+from django.db.migrations.executor import MigrationExecutor
+
+from django_leasequeue import clock
+from django_leasequeue.db import stamps
+from django_leasequeue.models import Job
+from django_leasequeue.operations import ForgetWorkers, NotifyWorkers, StampChanges
+from tests.support.databases import private_server
+from tests.support.factories import JobFactory
+from tests.support.old_snapshot import LONG_AGO, TrackingWorker, execute
+
+pytestmark = [
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.skipif(connection.vendor != "postgresql", reason="PostgreSQL only"),
+]
+
+
+def get_stamp():
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT changed_xid::text FROM leasequeue_job")
+        return cursor.fetchone()[0]
+
+
+def run_operation(operation, direction="forwards"):
+    state = MigrationExecutor(connection).loader.project_state()
+    with connection.schema_editor() as editor:
+        getattr(operation, f"database_{direction}")("leasequeue", editor, state, state)
+
+
+def add_job_without_stamp():
+    """Add a job that only a full scan finds."""
+    job = JobFactory(run_at=LONG_AGO)
+    execute("UPDATE leasequeue_job SET changed_xid = NULL")
+    return job
+
+
+def test_update_that_moves_nothing_keeps_the_stamp():
+    JobFactory()
+    stamp = get_stamp()
+    Job.objects.update(suppressed=1, priority=0)
+    assert get_stamp() == stamp
+    Job.objects.update(priority=1)
+    assert get_stamp() != stamp
+
+
+def test_write_of_a_replication_session_is_stamped():
+    worker = TrackingWorker()
+    worker.poll()
+    execute("SET session_replication_role = replica")
+    try:
+        job = JobFactory(run_at=LONG_AGO)
+    finally:
+        execute("RESET session_replication_role")
+    assert worker.claim() == [job.pk]
+
+
+@pytest.mark.parametrize("polls_while_disabled", [False, True])
+def test_job_added_while_the_trigger_is_disabled_is_found(polls_while_disabled):
+    worker = TrackingWorker()
+    worker.poll()
+    execute("ALTER TABLE leasequeue_job DISABLE TRIGGER leasequeue_stamp")
+    try:
+        for _ in range(2 * polls_while_disabled):
+            job = JobFactory(run_at=LONG_AGO)
+            assert worker.claim() == [job.pk]
+        job = JobFactory(run_at=LONG_AGO)
+    finally:
+        execute("ALTER TABLE leasequeue_job ENABLE ALWAYS TRIGGER leasequeue_stamp")
+    assert worker.claim() == [job.pk]
+
+
+def test_job_without_a_stamp_is_found_by_the_hourly_full_scan(monkeypatch):
+    worker = TrackingWorker()
+    worker.poll()
+    job = add_job_without_stamp()
+    assert worker.claim() == []
+    later = clock.now() + stamps.FULL_SCAN_INTERVAL_SECONDS
+    monkeypatch.setattr(clock, "now", lambda: later)
+    assert worker.claim() == [job.pk]
+
+
+def test_snapshot_that_goes_back_causes_a_full_scan():
+    earlier = stamps._Checkpoint("1", "90:100:90")
+    assert stamps._Checkpoint("1", "100:100:").continues(earlier)
+    assert not stamps._Checkpoint("1", "99:99:").continues(earlier)
+
+
+def test_workers_claim_without_the_stamps_and_use_them_once_they_exist():
+    worker = TrackingWorker()
+    for _ in range(2):
+        run_operation(StampChanges(), "backwards")
+    try:
+        for _ in range(2):
+            job = JobFactory(run_at=LONG_AGO)
+            assert worker.claim(
+                expired=True, deadline_tracker=worker.deadline_tracker
+            ) == [job.pk]
+        job = JobFactory(run_at=LONG_AGO)
+    finally:
+        for _ in range(2):
+            run_operation(StampChanges())
+    assert worker.claim() == [job.pk]
+    worker.poll()
+    add_job_without_stamp()
+    assert worker.claim() == []
+
+
+def test_open_session_can_write_after_a_column_has_changed_its_type():
+    def change_type(name):
+        run_operation(ForgetWorkers())
+        execute(f"ALTER TABLE leasequeue_job ALTER priority TYPE {name}")
+        run_operation(NotifyWorkers())
+
+    original = Job._meta.get_field("priority").db_type(connection)
+    JobFactory()
+    change_type("bigint")
+    try:
+        JobFactory()
+    finally:
+        change_type(original)
+    JobFactory()
+
+
+@pytest.mark.slow
+def test_restart_of_the_server_causes_a_full_scan():
+    with (
+        private_server.run_server() as server,
+        private_server.use_as_default_database(server),
+    ):
+        worker = TrackingWorker()
+        worker.poll()
+        job = add_job_without_stamp()
+        assert worker.claim() == []
+        execute("CHECKPOINT")
+        # Behind a pooler, an idle worker gets no error from a restart or a failover.
+        connection.close()
+        server.stop_process()
+        server.restart_after_crash()
+        assert worker.claim() == [job.pk]
