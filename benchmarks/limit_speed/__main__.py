@@ -22,13 +22,12 @@ from pathlib import Path
 
 from benchmarks.database import DATABASE_KINDS, ROOT, environment, temporary_database
 from benchmarks.distance import distant_database
-from benchmarks.limit_speed.workloads import PLAIN, WORKLOADS, Figures
+from benchmarks.limit_speed.workloads import PLACES, PLAIN, WORKLOADS, Figures
 from benchmarks.options import create_parser
 from benchmarks.sessions import export
 from tests.support.databases.server_programs import DISPLAY_NAMES, ServerMissing
 from tests.support.databases.servers import ServerFailed, stop_on_signals
 
-PLACES = {"near": "near", "far": "1.5 ms away"}
 THIS_VERSION = "this checkout"
 
 # Maps (measure, version, place) to the figures of each turn.

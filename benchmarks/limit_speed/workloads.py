@@ -20,6 +20,8 @@ WARM_UP_SECONDS = 0.5
 CHAIN_DIVISOR = 10
 # The task's INSERT, which is left out of the round trips.
 TASK_ROUND_TRIPS = 1
+# The heading for each place of the server: direct, and behind the proxy.
+PLACES = {"near": "near", "far": "1.5 ms away"}
 
 # Maps a unit, such as "jobs/s", to the measured value.
 Figures = dict[str, float]
@@ -30,12 +32,14 @@ class Workload:
     """A backlog of jobs that each insert a row.
 
     The jobs take turns among `keys` concurrency keys, which each have this `limit`.
+    With `as_steps`, the links of a chain are the steps of a single job.
     """
 
     keys: int = 0
     limit: int = 1
     has_rate: bool = False
     is_chain: bool = False
+    as_steps: bool = False
 
     def key(self, number: int) -> str:
         """Return the concurrency key of the job with this number."""
@@ -56,6 +60,11 @@ WORKLOADS = {
     "50 keys and a rate": Workload(keys=50, has_rate=True),
     "a link of a chain": Workload(is_chain=True),
 }
+# Steps are the usual way to write a sequence in DBOS, so they are compared as well.
+PEER_WORKLOADS = {
+    **WORKLOADS,
+    "a step of one job": Workload(is_chain=True, as_steps=True),
+}
 
 
 def time_backlog(
@@ -67,24 +76,29 @@ def time_backlog(
     """Release the workers and time them after a warm-up, for `seconds` or until the last job."""
     records = running.records
 
+    def read_counters() -> tuple[float, ...]:
+        trips = sum(proxy.round_trips for proxy in proxies)
+        return records.count, time.perf_counter(), trips
+
     def read_counters_after(jobs: int, max_seconds: float) -> tuple[float, ...]:
-        deadline, before = time.perf_counter() + max_seconds, records.count
+        deadline = time.perf_counter() + max_seconds
         running.wait_for(
             lambda: records.count >= jobs or time.perf_counter() > deadline
         )
         # Read the counters just after a job has started, so that they cover whole jobs.
-        next_job = min(max(records.count, before) + 1, count)
+        next_job = min(records.count + 1, count)
         running.wait_for(lambda: records.count >= next_job)
-        trips = sum(proxy.round_trips for proxy in proxies)
-        return records.count, time.perf_counter(), trips
+        return read_counters()
 
     running.wait_for(lambda: records.processes > 0)
+    released = read_counters()
     records.release_workers()
     first = read_counters_after(count // 10, WARM_UP_SECONDS)
+    if first[0] >= count:
+        # A tiny backlog can be gone by the end of the warm-up.
+        first = released
     last = read_counters_after(count, seconds)
     jobs, elapsed, trips = (end - start for start, end in zip(first, last, strict=True))
-    if not jobs:
-        raise RuntimeError("All jobs ran during the warm-up. Use a larger --n.")
     figures = {"jobs/s": jobs / elapsed}
     if proxies:
         figures["round trips"] = trips / jobs - TASK_ROUND_TRIPS

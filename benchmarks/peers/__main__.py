@@ -12,6 +12,8 @@ figures only within one run. The run fails if a job runs twice.
     drain 1, 2  throughput of one worker, and of a worker with twice the processes
     pick-up     latency from the return of a dispatch to the start of its job
 
+For limits and chains, see `python -m benchmarks.peers.limits`.
+
 Examples:
 
     python -m benchmarks.peers --only real --n 1000
@@ -25,6 +27,7 @@ import os
 import platform
 import re
 import sys
+from collections.abc import Callable
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -40,6 +43,14 @@ from tests.support.databases.servers import ServerFailed, stop_on_signals
 def main(arguments: list[str]) -> int:
     """Run the benchmark, print the table and return the exit code."""
     options = parse_args(arguments)
+    rows = compare(measure, options)
+    if options.json:
+        options.json.write_text(json.dumps(rows, indent=1))
+    return 0
+
+
+def compare(run: Callable[..., Any], options) -> Any:
+    """Start the servers and return run(DATABASES entry, Redis, installed systems, options)."""
     stop_on_signals()
     names = []
     for name in options.systems:
@@ -51,12 +62,9 @@ def main(arguments: list[str]) -> int:
     store = running_redis() if on_redis else contextlib.nullcontext()
     try:
         with temporary_database("postgres") as db_settings, store as redis:
-            rows = measure(db_settings, redis, names, options)
+            return run(db_settings, redis, names, options)
     except (ServerMissing, ServerFailed) as error:
         sys.exit(str(error))
-    if options.json:
-        options.json.write_text(json.dumps(rows, indent=1))
-    return 0
 
 
 def measure(db_settings, redis, names: list[str], options) -> list[dict[str, Any]]:

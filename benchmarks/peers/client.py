@@ -3,7 +3,7 @@
 The PEER environment variable names the queue system. The process connects, warms up,
 prints READY and waits for a line on stdin. Then it enqueues the jobs and prints the
 elapsed seconds as JSON. For `pick_up` it prints the time at which each call returned
-instead.
+instead. MEASURE may also be the name of a workload.
 """
 
 import json
@@ -11,6 +11,7 @@ import os
 import sys
 import time
 
+from benchmarks.limit_speed.workloads import PEER_WORKLOADS
 from benchmarks.peers.system import load_system
 from benchmarks.speed.client import BATCH_SIZE, DISPATCH_INTERVAL_SECONDS, WARM_UP_CALLS
 
@@ -26,9 +27,8 @@ def main(measure: str, count: int) -> None:
         django.setup()
         if measure == "setup":
             call_command("migrate", run_syncdb=True, verbosity=0)
-            return
     if measure == "setup":
-        client.setup()
+        getattr(client, "setup", lambda: None)()
         return
     client.open()
     run_measure(client, measure, count)
@@ -46,7 +46,9 @@ def run_measure(client, measure: str, count: int) -> None:
     if measure == "pick_up":
         print(json.dumps(_enqueue_at_intervals(client, count)))
         return
-    if measure == "one":
+    if measure in PEER_WORKLOADS:
+        client.enqueue_workload(PEER_WORKLOADS[measure], count)
+    elif measure == "one":
         for number in range(count):
             client.enqueue_one(number)
     else:

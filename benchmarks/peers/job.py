@@ -1,8 +1,8 @@
-"""The task body shared by the systems that run in a Django project."""
+"""The task bodies shared by the systems that run in a Django project."""
 
 import os
 
-from benchmarks.record import record_start
+from benchmarks.record import record_run, record_start
 
 
 def work(number: int) -> None:
@@ -15,3 +15,11 @@ def work(number: int) -> None:
 
         Row.objects.filter(pk=number).update(changes=F("changes") + 1)
     record_start(number)
+
+
+def insert_row(number: int) -> None:
+    """Insert a row with the ORM, and record the start and the end of the job."""
+    from benchmarks.peers.models import InsertedRow
+
+    with record_run(number):
+        InsertedRow.objects.create(number=number)

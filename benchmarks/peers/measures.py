@@ -1,5 +1,6 @@
 """Throughput and latency measurements for one queue system."""
 
+import contextlib
 import json
 import statistics
 import subprocess
@@ -9,6 +10,13 @@ from collections.abc import Iterator
 from typing import Any
 
 from benchmarks.database import ROOT, environment
+from benchmarks.distance import DelayingProxy, distant_database
+from benchmarks.limit_speed.workloads import (
+    PEER_WORKLOADS,
+    Figures,
+    time_backlog,
+    verify,
+)
 from benchmarks.peers.redis import Redis
 from benchmarks.peers.server import PostgresAdmin
 from benchmarks.peers.system import System
@@ -23,9 +31,6 @@ MAX_DRAIN_SECONDS = 20.0
 # Maximum number of jobs whose pick-up latency is measured.
 MAX_LATENCY_SAMPLES = 100
 MANY_SCALE = 10
-
-# Maps a unit, such as "jobs/s", to the measured value.
-Figures = dict[str, float]
 
 
 class SystemBenchmark:
@@ -148,8 +153,40 @@ class SystemBenchmark:
         p99 = waits[max(int(len(waits) * 0.99) - 1, 0)]
         return {"ms": statistics.median(waits), "p99 ms": p99}
 
-    def _empty_queue(self) -> None:
-        self._server.empty(self._db_settings, self.system.tables)
+    def measure_workload(
+        self, name: str, count: int, seconds: float, is_distant: bool
+    ) -> Figures | None:
+        """Measure a workload with limits or a chain. Return None if the system can't run it."""
+        workload = PEER_WORKLOADS[name]
+        if (command := self.system.worker_for(workload)) is None:
+            return None
+        # `scale` is about throughput, which doesn't make a chain any faster.
+        count = count // 2 if workload.is_chain else count * self.system.scale
+        self._empty_queue("peers_insertedrow")
+        self._run_client(name, count)
+        self._server.analyze(self._db_settings)
+        db_settings, env, proxies = self._db_settings, self._worker_env(command), []
+        with contextlib.ExitStack() as stack:
+            if is_distant:
+                db_settings, proxy = stack.enter_context(distant_database(db_settings))
+                proxies.append(proxy)
+            if is_distant and self._redis:
+                proxy = DelayingProxy("127.0.0.1", self._redis.port)
+                stack.callback(proxy.close)
+                proxies.append(proxy)
+                env["REDIS"] = f"redis://127.0.0.1:{proxy.port}/0"
+            running = stack.enter_context(
+                run_workers(command.module, db_settings, command.count, env)
+            )
+            figures = time_backlog(running, count, seconds, proxies)
+            running.stop()
+            with self._server.connect(self._db_settings) as connection:
+                rows = connection.execute("SELECT number FROM peers_insertedrow")
+                verify(workload, running.records, [number for (number,) in rows])
+        return figures
+
+    def _empty_queue(self, *other_tables: str) -> None:
+        self._server.empty(self._db_settings, (*self.system.tables, *other_tables))
         if self._redis:
             self._redis.empty()
 

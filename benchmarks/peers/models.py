@@ -7,3 +7,9 @@ class Row(models.Model):
     """A row that a benchmark task updates. Its id is the task's `number` argument."""
 
     changes = models.IntegerField(default=0)
+
+
+class InsertedRow(models.Model):
+    """A row that a benchmark task inserts."""
+
+    number = models.IntegerField()

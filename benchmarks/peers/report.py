@@ -2,6 +2,7 @@
 
 import statistics
 from collections import defaultdict
+from collections.abc import Iterable
 from typing import Any
 
 from benchmarks.peers.system import load_system, version
@@ -32,12 +33,15 @@ def format_table(rows: list[dict[str, Any]]) -> str:
         item for item in zip(COLUMNS, *cells, strict=True) if {*item[1:]} != {"-"}
     ]
     head, *lines = (f"| {' | '.join(line)} |" for line in zip(*columns, strict=True))
-    packages = sorted(
-        {item for name in by_system for item in load_system(name).packages}
-    )
-    versions = ", ".join(f"{package} {version(package)}" for package in packages)
     rule = "|---" * len(columns) + "|"
-    return "\n".join([head, rule, *lines, "", f"Versions: {versions}."])
+    return "\n".join([head, rule, *lines, "", format_versions(by_system)])
+
+
+def format_versions(names: Iterable[str]) -> str:
+    """Return a sentence that lists the versions of the systems' packages."""
+    packages = sorted({item for name in names for item in load_system(name).packages})
+    versions = ", ".join(f"{package} {version(package)}" for package in packages)
+    return f"Versions: {versions}."
 
 
 def _format_row(name: str, measured: dict, floor: float) -> list[str]:

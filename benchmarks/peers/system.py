@@ -9,6 +9,8 @@ from dataclasses import dataclass, field
 from importlib import metadata
 from typing import Any, Protocol
 
+from benchmarks.limit_speed.workloads import Workload
+
 PACKAGE = "benchmarks.peers.systems"
 # This is the name of both the executable and the Debian package.
 REDIS_PROGRAM = "redis-server"
@@ -19,6 +21,7 @@ SYSTEM_NAMES = (
     "pgqueuer",
     "oban",
     "procrastinate",
+    "dbos",
     "celery",
     "celery_bridge",
     "celery_bridge_prefetch",
@@ -41,6 +44,9 @@ class Client(Protocol):
 
     def enqueue_many(self, numbers: Iterable[int]) -> Any:
         """Enqueue several jobs, through the bulk API if the system has one."""
+
+    def enqueue_workload(self, workload: Workload, count: int) -> None:
+        """Enqueue `count` jobs that each insert a row, if the system has `worker_for`."""
 
 
 @dataclass(frozen=True)
@@ -71,6 +77,8 @@ class System:
       quickly.
     - `has_bulk_api`: whether the system can enqueue many jobs in one call.
     - `uses_redis`: whether the system stores its jobs in Redis.
+    - `worker_for`: returns the fastest worker for a workload with limits or a chain,
+      or None if the system can't do that work.
     """
 
     packages: tuple[str, ...]
@@ -85,6 +93,7 @@ class System:
     scale: int = 1
     has_bulk_api: bool = True
     uses_redis: bool = False
+    worker_for: Callable[[Workload], WorkerCommand | None] = lambda workload: None
 
     def missing_install_commands(self) -> list[str]:
         """Return the shell commands that install the system's missing dependencies."""

@@ -70,6 +70,24 @@ def test_many_workers_benchmark():
     assert "| 20 jobs a second: processes woken |" in result.stdout
 
 
+@pytest.mark.slow
+def test_limit_speed_benchmark():
+    options = ["--db", settings.DATABASE, "--n", "600", "--seconds", "0.1"]
+    if settings.DATABASE == "sqlite":
+        options += ["--only", "50 keys|link|due in an hour"]
+    else:
+        options += ["--only", "link of", "--place", "far", "--against", ROOT]
+    table = run_benchmark("limit_speed", *options).stdout
+    link = r"\n\| a link of a chain \| this checkout \| [\d,.]+ ms \|"
+    if settings.DATABASE == "sqlite":
+        assert re.search(link, table), table
+        assert re.search(r"\| 50 keys and a rate \| this checkout \| [\d.]+ \(", table)
+    else:
+        # A link can't start before its predecessor's outcome has reached the server.
+        assert float(re.search(link + r" ([\d.]+) \|", table)[1]) >= 1, table
+        assert f"| a link of a chain | {ROOT} |" in table
+
+
 def test_limits_benchmark_with_killed_workers():
     """No key exceeds its concurrency limit and no slot leaks, whichever worker is killed."""
     result = run_benchmark("limits", "--db", settings.DATABASE, "--seconds", "5")
@@ -128,6 +146,21 @@ def test_peers_benchmark():
     assert re.search(r"\n\| leasequeue \| [\d,]+ \(default\) \| \d", result.stdout)
     if load_system("celery").missing_install_commands():
         assert "celery is skipped: pip install " in result.stderr
+
+
+@pytest.mark.skipif(
+    settings.DATABASE != "postgres",
+    reason="The other queues are compared on PostgreSQL",
+)
+@pytest.mark.slow
+def test_peers_limits_benchmark():
+    options = ["--systems", "leasequeue,raw_orm", "--only", "limit 4|step"]
+    options += ["--n", "100", "--seconds", "0.1", "--place", "far"]
+    table = run_benchmark("peers.limits", *options).stdout
+    # The cells of raw_orm are empty, because it has neither limits nor steps.
+    rest = r" \([\d.]+ round trips\) \|  \|\n"
+    assert re.search(r"\| one key of limit 4 \| [\d,]+/s" + rest, table), table
+    assert re.search(r"\| a step of one job \| [\d.]+ ms" + rest, table), table
 
 
 @pytest.mark.skipif(

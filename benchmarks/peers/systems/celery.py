@@ -22,10 +22,26 @@ class Client:
         for number in numbers:
             self.enqueue_one(number)
 
+    def enqueue_workload(self, workload, count):
+        from benchmarks.peers.systems.celery_tasks import insert, start_chain
+
+        if workload.is_chain:
+            start_chain(0, count)
+        else:
+            for number in range(count):
+                insert.delay(number)
+
 
 def worker(processes: int) -> WorkerCommand:
     app = ["celery", "--app", "benchmarks.peers.systems.celery_tasks"]
     return WorkerCommand([*app, "worker", f"--concurrency={processes}"])
+
+
+def worker_for(workload) -> WorkerCommand | None:
+    # Celery has no concurrency keys or steps, and each worker counts its own rate limit.
+    if workload.keys or workload.has_rate or workload.as_steps:
+        return None
+    return worker(PROCESSES)
 
 
 SYSTEM = System(
@@ -41,4 +57,5 @@ SYSTEM = System(
     processes=PROCESSES,
     has_bulk_api=False,
     uses_redis=True,
+    worker_for=worker_for,
 )

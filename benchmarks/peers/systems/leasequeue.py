@@ -18,6 +18,19 @@ class Client:
     def enqueue_many(self, numbers):
         self.jobs.dispatch_many(map(self.noop.spec, numbers))
 
+    def enqueue_workload(self, workload, count):
+        from django.core.management import call_command
+
+        from benchmarks.limit_speed.specs import build_specs
+        from benchmarks.peers.systems.leasequeue_tasks import insert, insert_in_steps
+
+        # Limits, dependencies and steps have tables of their own.
+        call_command("flush", interactive=False, verbosity=0)
+        if workload.as_steps:
+            insert_in_steps.dispatch(count)
+        else:
+            self.jobs.dispatch_many(build_specs(insert, workload, count))
+
 
 def runjobs(*options: str):
     def start(processes: int) -> WorkerCommand:
@@ -41,4 +54,5 @@ SYSTEM = System(
         "LEASEQUEUE": {"TASK_MODULES": [TASKS]},
     },
     scale=5,
+    worker_for=lambda workload: runjobs()(1),
 )

@@ -1,6 +1,6 @@
 """Benchmark adapter for procrastinate, using its Django integration."""
 
-from benchmarks.peers.system import System, one_per_process
+from benchmarks.peers.system import System, WorkerCommand, one_per_process
 
 TASKS = "benchmarks.peers.systems.procrastinate_tasks"
 WORKER = ["django", "procrastinate", "worker"]
@@ -18,6 +18,23 @@ class Client:
 
     def enqueue_many(self, numbers):
         self.task.batch_defer(*({"i": number} for number in numbers))
+
+    def enqueue_workload(self, workload, count):
+        from benchmarks.peers.systems.procrastinate_tasks import insert
+
+        for number in range(count):
+            lock = workload.key(number) if workload.keys else None
+            insert.configure(lock=lock).defer(number=number)
+
+
+def worker_for(workload) -> WorkerCommand | None:
+    # A lock has a limit of 1, and there are neither rate limits nor dependencies.
+    if workload.limit > 1 or workload.has_rate or workload.is_chain:
+        return None
+    # Releasing a lock wakes no worker. A worker with spare threads would wait for its
+    # next poll, whereas one with a single thread fetches the next job at once.
+    threads = 1 if workload.keys == 1 else 10
+    return WorkerCommand([*WORKER, f"--concurrency={threads}"], variables=QUIET)
 
 
 SYSTEM = System(
@@ -38,4 +55,5 @@ SYSTEM = System(
         "INSTALLED_APPS": ["procrastinate.contrib.django"],
         "PROCRASTINATE_IMPORT_PATHS": [TASKS],
     },
+    worker_for=worker_for,
 )
