@@ -12,6 +12,7 @@ from unittest import mock
 import pytest
 from django.conf import settings
 from django.db import OperationalError, connection, transaction
+from django.db.models import F
 
 from django_leasequeue import Dedup, Rate, db, every
 from django_leasequeue.checks.servers import check_group_replication
@@ -130,6 +131,14 @@ def group(nodes, monkeypatch):
         yield Group(nodes)
 
 
+def run_until_succeeded(job):
+    def has_succeeded():
+        run_jobs(raises=False)
+        return row(job)["status"] == "succeeded"
+
+    eventually(has_succeeded, interval=0.3)
+
+
 # Each operation prepares its rows, yields the call to test, and then checks the result.
 
 
@@ -186,12 +195,7 @@ def atomic_task():
 
     with temporary_task(dispatch_another, atomic=True, timeout=250) as task:
         job = task.dispatch().job
-
-        def has_succeeded():
-            run_jobs(raises=False)
-            return row(job)["status"] == "succeeded"
-
-        yield lambda: eventually(has_succeeded, interval=0.3)
+        yield lambda: run_until_succeeded(job)
     assert (row(job)["attempts"], Job.objects.count()) == (1, 2)
 
 
@@ -295,6 +299,25 @@ def test_savepoint_does_not_hide_a_rollback(group, level):
         assert db.is_transient(raised.value, connection)
         assert len(claim()) == 1
     group.assert_nodes_agree()
+
+
+def test_atomic_task_runs_again_after_a_hidden_rollback(group):
+    other = add.using(delay=600).dispatch(1, 1).job
+    conflicts = [group.preempt]
+
+    def write_twice():
+        Job.objects.filter(pk=other.pk).update(priority=F("priority") + 1)
+        while conflicts:
+            conflicts.pop()()
+        with transaction.atomic():
+            add.using(delay=600).dispatch(2, 2)
+
+    with temporary_task(write_twice, atomic=True, timeout=250) as task:
+        job = task.dispatch().job
+        run_until_succeeded(job)
+    group.assert_nodes_agree()
+    assert (row(job)["attempts"], row(other)["priority"]) == (1, 1)
+    assert Job.objects.count() == 3
 
 
 def test_documented_savepoint_protects_callers_transaction(group):

@@ -14,6 +14,8 @@ SETTINGS = {
     "enforce_gtid_consistency": "ON",
     "gtid_mode": "ON",
     "innodb_buffer_pool_size": "64M",
+    # A killed node can't rejoin if its tables lack commits that its binary log has.
+    "innodb_flush_log_at_trx_commit": "1",
     "innodb_redo_log_capacity": "32M",
     "log_bin": "binlog",
     "plugin_load_add": "group_replication.so",
@@ -21,7 +23,6 @@ SETTINGS = {
     "report_host": "127.0.0.1",
     # A node must not accept writes before it has joined. Joining turns this off.
     "super_read_only": "ON",
-    "sync_binlog": "0",
     # The nodes talk through their client ports. The other stack listens on all interfaces.
     "group_replication_communication_stack": "MYSQL",
     "group_replication_enforce_update_everywhere_checks": "ON",
