@@ -57,12 +57,14 @@ class LaneBounds:
 
 
 def claimed_job_columns_sql(
-    seconds_until_expiry_sql: str, timestamp_sql: Callable[[str], str] = str
+    seconds_until_expiry_sql: str,
+    timestamp_sql: Callable[[str], str] = str,
+    group_sql: str = '"group"',
 ) -> str:
     """Return the SELECT list for a ClaimedJobRow, without its last two columns.
 
     Each statement appends those two, `claims` and `claimed_at`. `timestamp_sql(column)`
-    returns the SQL that reads a datetime column.
+    returns the SQL that reads a datetime column. `group_sql` is the quoted name of `group`.
     """
     return f"""
         priority, {timestamp_sql("run_at")}, concurrency_limit, limits, timeout,
@@ -70,7 +72,7 @@ def claimed_job_columns_sql(
         CASE WHEN nonce IS NULL THEN {timestamp_sql("created_at")} END,
         id, queue, task, args, kwargs,
         meta, errors, attempts, max_attempts, recoveries, lost_alone, round, concurrency_key,
-        redelivered
+        redelivered, {group_sql}
     """
 
 

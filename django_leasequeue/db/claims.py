@@ -145,6 +145,7 @@ class ClaimedJobRow(NamedTuple):
     round: int
     concurrency_key: str | None
     redelivered: int | None
+    group: str | None
     claims: int
     claimed_at: datetime
 

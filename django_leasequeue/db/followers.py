@@ -96,7 +96,7 @@ class FollowerStatements:
             ), deleted AS (
                 DELETE FROM {_WAIT_TABLE} WHERE job_id = ANY(ARRAY(SELECT id FROM unblocked))
             )
-            SELECT id::bigint, COALESCE(group_follower, (
+            SELECT id::bigint, COALESCE(group_follower::bigint, (
                 SELECT 0 FROM followers
                 HAVING COUNT(*) = {MAX_FOLLOWERS}
                     OR COUNT(DISTINCT job_id) > (SELECT COUNT(*) FROM unblocked)))::bigint

@@ -37,7 +37,9 @@ def _seconds_until_sql(time_sql: str) -> str:
 _SECONDS_UNTIL_EXPIRY_SQL = (
     f"CASE WHEN {IS_FIRST_START_SQL} THEN {_seconds_until_sql('expires_at')} END"
 )
-_CLAIMED_JOB_COLUMNS = claimed_job_columns_sql(_SECONDS_UNTIL_EXPIRY_SQL)
+_CLAIMED_JOB_COLUMNS = claimed_job_columns_sql(
+    _SECONDS_UNTIL_EXPIRY_SQL, group_sql="`group`"
+)
 
 
 class MySQLStatements(BaseJobStatements):

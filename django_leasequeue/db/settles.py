@@ -46,7 +46,8 @@ def mark_jobs_succeeded(
     *,
     token_only: bool,
     in_block: bool,
-    unblock_event: str | None = None,
+    has_groups: bool,
+    unblock_event: str | None,
 ) -> dict[int, bool]:
     """Mark jobs as succeeded. Return, for each updated id, whether jobs may still wait for it.
 
@@ -58,6 +59,9 @@ def mark_jobs_succeeded(
     - another job names it in `after`, and `unblock_event` is None.
 
     No job is updated if the results are too long for one statement.
+
+    `has_groups` is whether any of the jobs belongs to a group. If none does, the statement
+    is faster to plan.
 
     With `unblock_event`, followers are unblocked in the same transaction, and get that
     line in their `events`; see followers.py.
@@ -78,7 +82,7 @@ def mark_jobs_succeeded(
         return {}
     followers = FollowerStatements(statements)
     condition = "TRUE" if unblock_event else f"{followers.first_follower_sql()} IS NULL"
-    column = followers.first_group_follower_sql()
+    column = followers.first_group_follower_sql() if has_groups else "NULL"
     can_skip_atomic = _can_skip_atomic(rows, len(successes), in_block, unblock_event)
     with (
         contextlib.suppress(_UnexpectedRowCount),

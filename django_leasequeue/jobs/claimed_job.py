@@ -72,6 +72,7 @@ class ClaimedJob:
     # the DELETE is lost and the write is retried, this shows that the row is missing
     # because this worker deleted it.
     status_before_delete: Status | None = None
+    group: str | None = None
     # Whether other jobs may follow this one. Storing the outcome finds that out. Until
     # then it is a guess, true for a job that has waited for others, as in a chain.
     may_have_followers: bool = False
@@ -147,6 +148,7 @@ class ClaimedJob:
             may_have_followers=row.unblocked_at is not None
             and row.concurrency_key is None
             and row.limits is None,
+            group=row.group,
             trace_context=row.trace_context,
             nonce=row.nonce,
             created_at=row.created_at,

@@ -243,6 +243,7 @@ def _mark_succeeded(
         buffer,
         token_only=token_only,
         in_block=in_block,
+        has_groups=any(job.group is not None for job in jobs),
         unblock_event=unblock_event,
     )
     written = [job for job in jobs if job.id in is_awaited_by_id]

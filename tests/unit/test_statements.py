@@ -40,7 +40,7 @@ def returned_columns(module, sql):
         "::text", ""
     )
     listed = re.sub(r"CASE WHEN nonce IS NULL THEN (\w+) END", r"\1", listed)
-    return [column.strip() for column in listed.split(",")]
+    return [column.strip().strip('"`') for column in listed.split(",")]
 
 
 @pytest.mark.parametrize(("module", "statements_class"), VENDORS)

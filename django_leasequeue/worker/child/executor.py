@@ -535,12 +535,12 @@ class Executor:
                 [job.id for job in followed if job.has_waiting_followers],
             )
         )
-        if followed or self.is_queue_empty:
-            self._wake_worker_loop()
-        if any(run.job.concurrency_key is not None for run in runs):
-            # A job may have been woken for the free slot.
-            self._wake_worker_loop()
-        self._wake_loop_if_waiting()
+        # An outcome may have made a job due: a follower, or one that waited for the slot.
+        self._wake_loop_if_waiting(
+            should_poll=self.is_queue_empty
+            or bool(followed)
+            or any(run.job.concurrency_key is not None for run in runs)
+        )
 
     def _on_callbacks_finished(self, run: Run | KilledRun) -> None:
         """Forget a run once all of its callbacks have finished."""
@@ -550,15 +550,15 @@ class Executor:
             self._held_runs.remove([run])
         self._wake_loop_if_waiting()
 
-    def _wake_loop_if_waiting(self) -> None:
-        """Wake the loop if it is waiting for the number of held jobs to drop."""
+    def _wake_loop_if_waiting(self, should_poll: bool = False) -> None:
+        """Wake the loop if it `should_poll`, or is waiting for the number of held jobs to drop."""
         if self._is_claiming_paused and not self._holds_too_many_jobs:
             self._is_claiming_paused = False
             self._wake_worker_loop()
         # The worker loop may be waiting for all of its jobs to finish. It does that at
         # shutdown, with --drain, and before running a job that needs the process to
         # itself.
-        if self._stop_state.is_requested or not self._held_runs:
+        if should_poll or self._stop_state.is_requested or not self._held_runs:
             self._wake_worker_loop()
         elif not self._is_prefetch_enabled:
             self._on_capacity_freed()

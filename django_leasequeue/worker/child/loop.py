@@ -48,7 +48,7 @@ _GIL_YIELD_SECONDS, _LONG_GIL_YIELD_SECONDS = 0.0001, 0.0005
 # prefetched.
 _MIN_THREAD_WAIT_SECONDS, _MAX_THREAD_WAIT_SECONDS = 0.005, 0.05
 # Maximum seconds between a claim that took all due jobs and the next poll.
-_POLL_AFTER_CLAIM_SECONDS = 0.02
+_POLL_AFTER_CLAIM_SECONDS = 0.05
 # Seconds to wait at shutdown for the pruner and the scheduler. Unfinished work is rolled back.
 _BACKGROUND_THREAD_JOIN_SECONDS = 1.0
 # Seconds to wait at shutdown for the last tracing spans and log output to be flushed.
@@ -226,6 +226,10 @@ class WorkerLoop:
         for remaining in (self._jobs_until_stop, self._jobs_until_process_restart):
             limit = limit if remaining is None else min(limit, remaining)
         solo = self._isolation_policy.should_claim_isolated_job(len(self._held_runs))
+        if limit < 1 and self._executor.is_queue_empty:
+            # From now on a free thread must wake the loop. One may be free already.
+            self._executor.is_queue_empty = False
+            return
         if limit < 1 or solo is None:
             self._idle_sleep.record_unavailable()
             self._wakeup.sleep(_HELD_JOB_CHECK_INTERVAL_SECONDS)
@@ -253,7 +257,9 @@ class WorkerLoop:
             elif self._executor.is_queue_empty:
                 # One more poll is needed, to find out when the next delayed job is due.
                 # If these jobs are short, the poll after their outcomes serves for that.
-                self._idle_sleep.sleep(_POLL_AFTER_CLAIM_SECONDS)
+                self._idle_sleep.sleep(
+                    min(_POLL_AFTER_CLAIM_SECONDS, self._idle_sleep.poll_interval)
+                )
             elif self._executor.free_capacity >= 0:
                 # All claimed jobs can start now, so yield the GIL to their threads.
                 took_all = len(claim.jobs) < limit
@@ -381,14 +387,11 @@ def _has_emptied_queue(claim: ClaimResult, limit: int) -> bool:
     """Return whether a claim for `limit` jobs has left no due job behind."""
     if not claim.jobs:
         return claim.seconds_until_due is None or claim.seconds_until_due > 0
-    # A claim that meets a concurrency or rate limit may stop early.
     return len(claim.jobs) < limit and not (
-        claim.found_jobs_with_concurrency_key
-        or claim.needs_free_threads
+        claim.has_stopped_early
         or claim.processed_jobs_waiting_for_limits
         or claim.may_have_more_expired_jobs
         or claim.has_due_isolated_jobs
-        or claim.jobs[0].limits is not None
     )
 
 

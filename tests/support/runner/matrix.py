@@ -76,6 +76,7 @@ SQL_TESTS = _test_paths(
     "fields",
     "lease_force",
     "followers",
+    "followers_settle",
     "groups",
     "group_list",
     "workflow_graph",

@@ -1,0 +1,79 @@
+"""Tests for when the worker loop polls and checks followers, with its timers turned off."""
+
+import pytest
+from django.core.management import call_command
+
+from django_leasequeue import Group, chain
+from django_leasequeue.models import Job
+from django_leasequeue.worker.child import claimer, dependency_checker, idle, loop
+from tests.support.helpers import DEADLINE
+from tests.support.job_rows import row, temporary_task
+from tests.support.workflows import dispatch, spec
+from tests.tasks import fail
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+@pytest.fixture(autouse=True)
+def no_timers(monkeypatch):
+    """Leave the loop no reason to wake up but its own jobs, and fail if it waits in vain."""
+
+    class StrictSleep(idle.IdleSleep):
+        poll_interval = 10 * DEADLINE
+
+        def sleep(self, seconds):
+            assert self._wakeup.sleep(min(seconds, DEADLINE)) or seconds < DEADLINE
+
+    def create_idle_sleep(options, wakeup, *_):
+        return StrictSleep(wakeup)
+
+    monkeypatch.setattr(loop, "create_idle_sleep", create_idle_sleep)
+    for module, name in [
+        (loop, "_POLL_AFTER_CLAIM_SECONDS"),
+        (loop, "_HELD_JOB_CHECK_INTERVAL_SECONDS"),
+        (dependency_checker, "_CHECK_SECONDS"),
+        (dependency_checker, "_FULL_SCAN_INTERVAL_SECONDS"),
+    ]:
+        monkeypatch.setattr(module, name, 10 * DEADLINE)
+    monkeypatch.setattr(dependency_checker, "_CHECK_DURATION_FACTOR", 0)
+
+
+def run_worker(count):
+    call_command("runjobs", "--in-process", f"--stop-after={count}", verbosity=0)
+
+
+def count_calls(monkeypatch, owner, name):
+    """Return a list that gets the result of each call of a method."""
+    results, method = [], getattr(owner, name)
+
+    def record(*args, **kwargs):
+        results.append(method(*args, **kwargs))
+        return results[-1]
+
+    monkeypatch.setattr(owner, name, record)
+    return results
+
+
+def test_each_kind_of_follower_starts_without_a_timer():
+    with temporary_task(lambda: None, name="tests.atomically", atomic=True) as atomic:
+        *_, last = dispatch(
+            *chain(atomic.spec(), [spec(group="a"), spec(group="a")]),
+            spec(after=Group("a"), group="b"),
+            failing := fail.using(after_group="b", max_attempts=1).spec(),
+            cancelled := spec(after=failing),
+            spec(after=cancelled, even_if_failed=True),
+        )
+        run_worker(6)
+    assert row(last)["status"] == "succeeded"
+
+
+def test_chain_needs_no_check_and_no_empty_poll(monkeypatch):
+    dispatch(*chain(*[spec()] * 5))
+    checker = dependency_checker.DependencyChecker
+    unblocked = count_calls(monkeypatch, checker, "unblock_ready_jobs")
+    claims = count_calls(monkeypatch, claimer.Claimer, "claim")
+    run_worker(5)
+    assert Job.objects.filter(status="succeeded").count() == 5
+    # There is one check at the start, and one at the end.
+    assert unblocked == [0, 0]
+    assert [len(claim.jobs) for claim in claims] == [1] * 5
