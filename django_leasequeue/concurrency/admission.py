@@ -143,6 +143,13 @@ class LimitEnforcer:
         )
 
     @property
+    def has_jobs_waiting_for_slots(self) -> bool:
+        """Whether jobs were already blocked by any of the concurrency keys that were checked."""
+        return any(
+            state.first_waiting_job for state in self._locked_slots_by_key.values()
+        )
+
+    @property
     def should_release_locks(self) -> bool:
         """Whether the transaction should end now, to release its locks to a competing claim."""
         return len(self._contended_limit_ids) > self._contended_limit_count_at_start

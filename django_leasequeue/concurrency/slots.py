@@ -296,45 +296,24 @@ def _wake_jobs_per_concurrency_key(
     That many jobs are woken in each queue, because not every worker serves every queue.
     """
     statements = db.LimitStatements(rows)
-    key_rows = statements.read_awaited_keys(
-        counts, [get_waiting_line_id(key) for key in counts]
-    )
-    if any(row.has_jobs_in_lines for row in key_rows):
-        mark_waiting_lines_as_due(rows, counts)
-    fronts = [
-        (row.key, queue, counts[row.key])
-        for row in sorted(key_rows)
-        for queue in _get_queues_with_waiting_jobs(rows, row)
-    ]
-    if fronts and not db.get_unwritable_job_ids(rows.db):
+    line_ids = [get_waiting_line_id(key) for key in counts]
+    # If the database refuses to update some rows, only the slower way can skip them.
+    has_refused_rows = bool(db.get_unwritable_job_ids(rows.db))
+    key_rows = []
+    if not has_refused_rows:
         try:
-            statements.wake_first_waiting_jobs(fronts)
+            key_rows = statements.wake_next_jobs(counts, line_ids)
         except Error as error:
             if not db.is_row_specific_error(error, connections[rows.db]):
                 raise
-        else:
-            return
-    # The database refuses to update some rows. This slower way can skip them.
-    for key, queue, count in fronts:
-        waiting = rows.filter(
-            blocked=Blocked.AWAITS_SLOT, concurrency_key=key, queue=queue
-        )
-        wake = partial(
-            db.update_in_bulk_or_one_by_one,
-            waiting.order_by(*CLAIM_ORDER),
-            partial(_wake_unlocked_jobs, rows, AWAITS_SLOT_INDEX_NAME),
-        )
-        # The second call leaves out the rows that were refused during the first.
-        if missing := count - sum(map(len, wake(count))):
-            wake(missing)
-
-
-def _get_queues_with_waiting_jobs(
-    rows: QuerySet[Job], row: db.AwaitedKeyRow
-) -> list[str]:
-    if row.first_queue == row.last_queue:
-        return [] if row.first_queue is None else [row.first_queue]
-    return [queue for queue, _ in _iter_concurrency_limit_per_queue(rows, row.key)]
+            has_refused_rows = True
+    if has_refused_rows:
+        key_rows = statements.read_awaited_keys(counts, line_ids)
+    if any(row.has_jobs_in_lines for row in key_rows):
+        mark_waiting_lines_as_due(rows, counts)
+    for row in sorted(key_rows):
+        if row.first_queue != row.last_queue or (has_refused_rows and row.first_queue):
+            _wake_jobs_in_each_queue(rows, row.key, counts[row.key])
 
 
 def mark_waiting_lines_as_due(rows: QuerySet[Job], keys: Iterable[str]) -> None:
@@ -354,6 +333,21 @@ def mark_waiting_lines_as_due(rows: QuerySet[Job], keys: Iterable[str]) -> None:
         )
         if db.filter_by_ids(lines, locked_ids).update(wake_at=db.DatabaseNow()):
             db.notify_workers(rows.db, rows.model._meta.db_table)
+
+
+def _wake_jobs_in_each_queue(rows: QuerySet[Job], key: str, count: int) -> None:
+    waiting = rows.filter(blocked=Blocked.AWAITS_SLOT, concurrency_key=key)
+    for queue, _ in _iter_concurrency_limit_per_queue(rows, key):
+        wake = partial(
+            db.update_in_bulk_or_one_by_one,
+            waiting.filter(queue=queue).order_by(*CLAIM_ORDER),
+            partial(_wake_unlocked_jobs, rows, AWAITS_SLOT_INDEX_NAME),
+        )
+        refused_before = set(db.get_unwritable_job_ids(rows.db))
+        wake(count)
+        # If the database has just refused some rows, wake the next jobs instead.
+        if refused := set(db.get_unwritable_job_ids(rows.db)) - refused_before:
+            wake(len(refused))
 
 
 def _iter_concurrency_limit_per_queue(

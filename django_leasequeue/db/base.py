@@ -12,6 +12,7 @@ from typing import Any, ClassVar
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from django_leasequeue.claim_order import LANE_ORDER_SQL
 from django_leasequeue.db import prepared
 from django_leasequeue.states import (
     NO_DEPENDENCY_STATES,
@@ -26,6 +27,8 @@ MAX_WORKER_IDS_LENGTH = 4000
 # Maximum length of the `events` column, enough for about thirty entries. The oldest
 # text is cut off, possibly in the middle of an entry.
 MAX_EVENTS_LENGTH = 4000
+# Maximum number of jobs that a poll reads to rule out due jobs with a concurrency key.
+KEYED_JOB_SAMPLE_SIZE = 20
 
 QUEUE_NOT_PAUSED_SQL = (
     f"queue NOT IN (SELECT name FROM {QUEUE_TABLE} WHERE paused_at IS NOT NULL)"
@@ -160,6 +163,35 @@ class BaseJobStatements(ABC):
             AND queue = %(queue)s AND priority = %(priority)s AND run_at <= {self.now_sql}
             AND {self.not_expired_condition}
         """
+
+    def _may_have_keyed_jobs_condition(
+        self, keyed_table: str, lane_table: str, soon: str
+    ) -> str:
+        """Return SQL that is false if no due job of the lane `lanes` has a concurrency key.
+
+        That is certain if few jobs have a key and none is due, or if few of the lane's
+        jobs are due and none has a key. Both subqueries are ordered like their index, so
+        that the planner uses it.
+
+        The first two arguments name the job table with the hints for leasequeue_keyed
+        and leasequeue_claim. Jobs count as due until the time `soon`, because the claim
+        runs a little later than this query.
+        """
+        unblocked = f"status = 'pending' AND blocked = {Blocked.NO}"
+        is_incomplete = f"COUNT(*) = {KEYED_JOB_SAMPLE_SIZE}"
+        return f"""(
+            lanes.run_at <= {soon} AND (
+                SELECT {is_incomplete} OR COUNT(CASE WHEN run_at <= {soon} THEN 1 END) > 0 FROM (
+                    SELECT run_at FROM {keyed_table}
+                    WHERE {unblocked} AND concurrency_key IS NOT NULL
+                    ORDER BY blocked, concurrency_key, id LIMIT {KEYED_JOB_SAMPLE_SIZE}) jobs
+            ) AND (
+                SELECT {is_incomplete} OR COUNT(concurrency_key) > 0 FROM (
+                    SELECT concurrency_key FROM {lane_table}
+                    WHERE {unblocked} AND suspect = lanes.suspect AND queue = lanes.queue
+                        AND priority = lanes.priority AND run_at BETWEEN lanes.run_at AND {soon}
+                    ORDER BY {LANE_ORDER_SQL} LIMIT {KEYED_JOB_SAMPLE_SIZE}) jobs
+            ))"""
 
     @property
     def claimable_by_id_condition(self) -> str:

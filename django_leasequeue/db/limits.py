@@ -16,6 +16,7 @@ from django.db.models import QuerySet
 
 from django_leasequeue.claim_order import LANE_ORDER_SQL
 from django_leasequeue.db.claims import RawTimestamp
+from django_leasequeue.db.errors import in_transaction
 from django_leasequeue.db.locks import write_transaction
 from django_leasequeue.db.statements import (
     can_write_without_transaction,
@@ -185,54 +186,90 @@ class LimitStatements:
         with_limit: bool = False,
     ) -> list[AwaitedKeyRow]:
         """Return where jobs wait for each of these keys, without locking anything."""
+        values = {
+            "keys": self._strings(keys),
+            "ids": self._statements.ids_as_parameter(line_ids),
+        }
+        sql = self._awaited_keys_sql(with_limit)
+        return [AwaitedKeyRow(*row) for row in self._fetch(sql, values)]
+
+    def _awaited_keys_sql(self, with_limit: bool) -> str:
         of_key = f"concurrency_key = slots.{self._key}"
         first_queue = self._waiting_jobs_sql("queue", of_key)
         last_queue = self._waiting_jobs_sql(
             "queue", of_key, _REVERSED_AWAITS_SLOT_ORDER
         )
         limit = self._waiting_jobs_sql("COALESCE(concurrency_limit, 1)", of_key)
-        sql = f"""
+        return f"""
             SELECT {self._key}, holders, ({first_queue} LIMIT 1), ({last_queue} LIMIT 1),
                 {f"({limit} LIMIT 1)" if with_limit else "NULL"},
                 EXISTS(SELECT 1 FROM {LINE_TABLE} {self._force_primary_key}
                        WHERE id {self._in_sql("ids", "bigint")} AND wake_at IS NOT NULL)
             FROM {SLOTS_TABLE} slots WHERE {self._key} {self._in_sql("keys", "text")}
         """
+
+    def wake_next_jobs(
+        self, counts: Mapping[str, int], line_ids: Collection[int]
+    ) -> list[AwaitedKeyRow]:
+        """Like read_awaited_keys(), but also unblock the first `counts[key]` jobs of each key.
+
+        Locked rows are skipped, and so are keys whose jobs wait in several queues.
+        """
+        needs_transaction = in_transaction(
+            self._connection
+        ) or not can_write_without_transaction(self._rows)
+        if self._is_postgresql:
+            with write_transaction(self._rows) if needs_transaction else nullcontext():
+                return self._read_and_wake(counts, line_ids, needs_transaction)
+        key_rows = self.read_awaited_keys(counts, line_ids)
+        fronts = [
+            (row.key, row.first_queue, counts[row.key])
+            for row in key_rows
+            if row.first_queue is not None and row.first_queue == row.last_queue
+        ]
+        if fronts:
+            needs_transaction |= len(fronts) > _MAX_KEYS_PER_WAKE
+            with write_transaction(self._rows) if needs_transaction else nullcontext():
+                for start in range(0, len(fronts), _MAX_KEYS_PER_WAKE):
+                    self._wake_with_union(fronts[start : start + _MAX_KEYS_PER_WAKE])
+        return key_rows
+
+    def _read_and_wake(
+        self,
+        counts: Mapping[str, int],
+        line_ids: Collection[int],
+        is_in_transaction: bool,
+    ) -> list[AwaitedKeyRow]:
+        """Do the work of wake_next_jobs() with one statement on PostgreSQL."""
+        first_jobs = self._waiting_jobs_sql(
+            "id", "concurrency_key = awaited.key AND queue = first_queue"
+        )
+        count = (
+            "(%(counts)s::int4[])[ARRAY_POSITION(%(keys)s::text[], awaited.key::text)]"
+        )
+        # A commit of its own needn't wait for the disk: if the server crashes and loses
+        # the wake-up, the periodic check repeats it.
+        no_flush = (
+            "WHERE (SELECT SET_CONFIG('synchronous_commit', 'off', TRUE)) = 'off'"
+        )
+        sql = f"""
+            WITH awaited(key, holders, first_queue, last_queue) AS (
+                {self._awaited_keys_sql(with_limit=False)}
+            ), woken AS (
+                UPDATE {self._statements.table} SET {self._wake_assignments}
+                WHERE status = 'pending' AND id = ANY(ARRAY(
+                    SELECT head.id FROM awaited
+                    CROSS JOIN LATERAL ({first_jobs} LIMIT {count} {self._for_update}) head
+                    WHERE first_queue = last_queue))
+            )
+            SELECT * FROM awaited {"" if is_in_transaction else no_flush}
+        """
         values = {
-            "keys": self._strings(keys),
+            "keys": list(counts),
+            "counts": list(counts.values()),
             "ids": self._statements.ids_as_parameter(line_ids),
         }
         return [AwaitedKeyRow(*row) for row in self._fetch(sql, values)]
-
-    def wake_first_waiting_jobs(self, fronts: Sequence[tuple[str, str, int]]) -> None:
-        """For each (key, queue, count), unblock that many waiting jobs, skipping locked rows."""
-        is_one_statement = (
-            len(fronts) <= _MAX_KEYS_PER_WAKE
-            and not self._connection.in_atomic_block
-            and can_write_without_transaction(self._rows)
-        )
-        with nullcontext() if is_one_statement else write_transaction(self._rows):
-            if self._is_postgresql:
-                self._wake_with_lateral_join(fronts)
-                return
-            for start in range(0, len(fronts), _MAX_KEYS_PER_WAKE):
-                self._wake_with_union(fronts[start : start + _MAX_KEYS_PER_WAKE])
-
-    def _wake_with_lateral_join(self, fronts: Sequence[tuple[str, str, int]]) -> None:
-        first_jobs = self._waiting_jobs_sql(
-            "id", "concurrency_key = front.key AND queue = front.queue"
-        )
-        sql = f"""
-            UPDATE {self._statements.table} SET {self._wake_assignments}
-            WHERE status = 'pending' AND id = ANY(ARRAY(
-                SELECT head.id
-                FROM UNNEST((SELECT %(keys)s::text[]), (SELECT %(queues)s::text[]),
-                    (SELECT %(counts)s::int4[])) front(key, queue, count)
-                CROSS JOIN LATERAL ({first_jobs} LIMIT front.count {self._for_update}) head))
-            RETURNING id::bigint
-        """
-        keys, queues, counts = map(list, zip(*fronts, strict=True))
-        self._fetch(sql, {"keys": keys, "queues": queues, "counts": counts})
 
     def _wake_with_union(self, fronts: Sequence[tuple[str, str, int]]) -> None:
         first_jobs = self._waiting_jobs_sql("id", "concurrency_key = %s AND queue = %s")

@@ -21,7 +21,6 @@ from django_leasequeue.db.base import (
     QueryParameters,
     claimed_job_columns_sql,
 )
-from django_leasequeue.states import Blocked
 
 _NOW_SQL = "STATEMENT_TIMESTAMP()"
 _NAMED_PLACEHOLDER_RE = re.compile(r"%\((\w+)\)s")
@@ -75,17 +74,13 @@ class PostgreSQLStatements(BaseJobStatements):
         """
 
     def lanes_sql(self, limited: bool, named_queues: bool) -> str:
-        # Two details keep this query fast. The subquery on `concurrency_key` has the
-        # same ordering as its index, so that the planner uses that index. Paused queues
-        # are excluded with NOT IN, because a join might make PostgreSQL sort.
+        soon = f"{_NOW_SQL} + INTERVAL '1 second'"
+        # Paused queues are excluded with NOT IN, because a join might make PostgreSQL sort.
         return f"""
             {self.lane_heads_sql(limited, named_queues)}
             SELECT queue::text, priority::int4,
                 EXTRACT(EPOCH FROM run_at - {_NOW_SQL})::float8 AS due_in_seconds, suspect::int4,
-                ((SELECT concurrency_key FROM {self.table}
-                  WHERE blocked = {Blocked.NO} AND status = 'pending'
-                      AND concurrency_key IS NOT NULL
-                  ORDER BY blocked, concurrency_key, id LIMIT 1) IS NOT NULL)
+                {self._may_have_keyed_jobs_condition(self.table, self.table, soon)}
                     AS may_have_concurrency_keys,
                 {limited} AS limited, NULL::int4 AS min_blocked_value,
                 NULL::float8 AS next_wake_in_seconds

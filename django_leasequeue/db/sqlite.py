@@ -19,7 +19,6 @@ from django_leasequeue.db.base import (
     LaneBounds,
     claimed_job_columns_sql,
 )
-from django_leasequeue.states import Blocked
 
 # SQLite's clock has millisecond precision. The trailing zeros give all stored
 # timestamps the same length, so that comparing them as strings is correct.
@@ -83,6 +82,11 @@ class SQLiteStatements(BaseJobStatements):
         # NULL for an invalid time, and for the last half millisecond of the year 9999.
         # One such NULL would prevent all other jobs from being claimed.
         due_in = _seconds_until_sql(f"COALESCE(JULIANDAY(run_at), {_MAX_JULIAN_DAY})")
+        may_have_keys = self._may_have_keyed_jobs_condition(
+            f"{self.table} INDEXED BY leasequeue_keyed",
+            self._table_with_index_hint(limited=False),
+            f"STRFTIME({_TIME_FORMAT}, 'now', '1 seconds')",
+        )
         return f"""
             WITH RECURSIVE kinds(suspect) AS (VALUES (0), (1)),
             queues(suspect, queue) AS ({queues}),
@@ -102,12 +106,9 @@ class SQLiteStatements(BaseJobStatements):
                 FROM lanes l WHERE l.priority IS NOT NULL
             )
             SELECT queue, priority, {due_in} AS due_in_seconds, suspect,
-                (SELECT concurrency_key FROM {self.table} INDEXED BY leasequeue_keyed
-                 WHERE blocked = {Blocked.NO} AND status = 'pending' AND concurrency_key IS NOT NULL
-                 ORDER BY blocked, concurrency_key, id LIMIT 1) IS NOT NULL
-                    AS may_have_concurrency_keys,
+                {may_have_keys} AS may_have_concurrency_keys,
                 {limited} AS limited, NULL AS min_blocked_value, NULL AS next_wake_in_seconds
-            FROM heads WHERE run_at IS NOT NULL AND {QUEUE_NOT_PAUSED_SQL}
+            FROM heads lanes WHERE run_at IS NOT NULL AND {QUEUE_NOT_PAUSED_SQL}
         """
 
     def limited_jobs_summary_sql(self) -> str:

@@ -38,7 +38,7 @@ A due job is skipped if:
   (concurrency/waiting_lines.py).
 - It has a rate limit or several concurrency keys and the worker has no free thread for
   it, or it comes after such a job (_start_with_limits).
-- It has a concurrency key, and was dispatched after step 2 had found no job with a key.
+- It has a concurrency key, and arrived after step 2 had found no due job with a key.
 - The database's response to the previous claim was lost, so only that claim's jobs are
   returned (find_jobs_claimed_with_token).
 
@@ -154,6 +154,8 @@ class ClaimResult(NamedTuple):
     # Whether the claim stopped because jobs with a rate limit or several concurrency keys
     # had taken all free threads.
     needs_free_threads: bool = False
+    # Whether other jobs wait for the concurrency slots that the claimed jobs have taken.
+    has_jobs_waiting_for_slots: bool = False
 
 
 class _PollResult(NamedTuple):
@@ -177,6 +179,7 @@ class _StartedJobs(NamedTuple):
     processed_jobs_waiting_for_limits: bool = False
     has_stopped_early: bool = False
     needs_free_threads: bool = False
+    has_jobs_waiting_for_slots: bool = False
 
 
 def claim(rows: QuerySet[Job], request: ClaimRequest) -> ClaimResult:
@@ -223,6 +226,7 @@ def _claim_due_jobs(rows: QuerySet[Job], request: ClaimRequest) -> ClaimResult:
         or started.processed_jobs_waiting_for_limits,
         has_stopped_early=started.has_stopped_early,
         needs_free_threads=started.needs_free_threads,
+        has_jobs_waiting_for_slots=started.has_jobs_waiting_for_slots,
     )
 
 
@@ -362,6 +366,7 @@ def _start_with_limits(
                     admission.has_blocked_or_woken_jobs,
                     needs_free_threads or admission.has_held_back_jobs,
                     needs_free_threads,
+                    admission.has_jobs_waiting_for_slots,
                 )
 
 

@@ -11,7 +11,6 @@ from collections import defaultdict, deque
 from collections.abc import Callable
 from functools import partial
 from itertools import groupby
-from math import inf
 from uuid import UUID
 
 from django_leasequeue import clock
@@ -137,9 +136,8 @@ class Executor:
         # Wake the worker loop to claim more jobs once the free capacity reaches this
         # minimum. `_has_woken_loop` prevents waking it repeatedly.
         self._min_free_capacity_to_claim, self._has_woken_loop = 1, False
-        # Set once as many threads and coroutines are free as wait_for_capacity() needs.
-        self._awaited_capacity: float = inf
-        self._has_awaited_capacity = threading.Event()
+        # The condition for which the worker loop waits in wait_until(), and its event.
+        self._awaited: tuple[Callable[[], bool], threading.Event] | None = None
         # Whether claiming is paused because this process holds too many jobs or pending callbacks.
         self._is_claiming_paused = False
         # Finished jobs, in batches of (all ids, ids that jobs are still waiting for). The
@@ -252,13 +250,17 @@ class Executor:
             self._coroutine_pool.start(async_runs)
         self._thread_pool.start(sync_runs)
 
-    def wait_for_capacity(self, capacity: int, seconds: float) -> None:
-        """Wait up to `seconds` until `capacity` jobs could start immediately."""
-        self._has_awaited_capacity.clear()
-        self._awaited_capacity = capacity
-        if self.free_capacity < capacity:
-            self._has_awaited_capacity.wait(seconds)
-        self._awaited_capacity = inf
+    def wait_until(self, condition: Callable[[], bool], seconds: float) -> None:
+        """Wait up to `seconds` for a condition on the free capacity or the held jobs."""
+        is_met = threading.Event()
+        self._awaited = condition, is_met
+        if not condition():
+            is_met.wait(seconds)
+        self._awaited = None
+
+    def _check_awaited_condition(self) -> None:
+        if (awaited := self._awaited) is not None and awaited[0]():
+            awaited[1].set()
 
     def release_unstarted_jobs(self) -> None:
         """Release prefetched jobs that haven't started in time, so other workers can run them."""
@@ -419,11 +421,7 @@ class Executor:
 
     def _on_capacity_freed(self) -> None:
         """Wake the loop once enough threads and coroutines are free for another claim."""
-        if (
-            self._awaited_capacity < inf
-            and self.free_capacity >= self._awaited_capacity
-        ):
-            self._has_awaited_capacity.set()
+        self._check_awaited_condition()
         if (
             not self._has_woken_loop
             and not self.is_queue_empty
@@ -552,6 +550,7 @@ class Executor:
 
     def _wake_loop_if_waiting(self, should_poll: bool = False) -> None:
         """Wake the loop if it `should_poll`, or is waiting for the number of held jobs to drop."""
+        self._check_awaited_condition()
         if self._is_claiming_paused and not self._holds_too_many_jobs:
             self._is_claiming_paused = False
             self._wake_worker_loop()

@@ -7,6 +7,7 @@ timeout expires, or an immediate shutdown is requested.
 
 import threading
 import time
+from collections.abc import Callable
 from math import inf
 
 from django_leasequeue import clock
@@ -44,11 +45,11 @@ _OUTCOME_FLUSH_SECONDS, _IMMEDIATE_OUTCOME_FLUSH_SECONDS = 5.0, 1.0
 # their jobs. The longer value is used when the claim emptied the queue, because idle
 # threads take longer to wake up.
 _GIL_YIELD_SECONDS, _LONG_GIL_YIELD_SECONDS = 0.0001, 0.0005
-# Bounds on the seconds to wait for more free threads, before claiming jobs that can't be
-# prefetched.
-_MIN_THREAD_WAIT_SECONDS, _MAX_THREAD_WAIT_SECONDS = 0.005, 0.05
 # Maximum seconds between a claim that took all due jobs and the next poll.
 _POLL_AFTER_CLAIM_SECONDS = 0.05
+# Bounds on the seconds to wait for more free threads or slots, before claiming jobs that
+# can't be prefetched.
+_MIN_BATCH_WAIT_SECONDS, _MAX_BATCH_WAIT_SECONDS = 0.01, 0.05
 # Seconds to wait at shutdown for the pruner and the scheduler. Unfinished work is rolled back.
 _BACKGROUND_THREAD_JOIN_SECONDS = 1.0
 # Seconds to wait at shutdown for the last tracing spans and log output to be flushed.
@@ -238,8 +239,10 @@ class WorkerLoop:
         # finishes just after an empty claim may make another job due, and the worker
         # must not report itself idle then.
         busy = len(self._held_runs) > 0
-        free_capacity, sent_at = self._executor.free_capacity, clock.now()
-        claim = self._claimer.claim(1 if solo else limit, solo, free_capacity)
+        sent_at = clock.now()
+        claim = self._claimer.claim(
+            1 if solo else limit, solo, self._executor.free_capacity
+        )
         if claim is None:
             self._idle_sleep.record_unavailable()
             return
@@ -248,12 +251,17 @@ class WorkerLoop:
             self._supervisor_link.report_isolated_jobs_due()
         self._executor.is_queue_empty = not solo and _has_emptied_queue(claim, limit)
         if claim.jobs:
+            can_claim_together = self._get_condition_for_next_claim(claim)
             self._executor.start_jobs(claim.jobs)
             self._idle_sleep.record_jobs_found(-(claim.seconds_until_due or 0))
             self._poll_backoff.reset()
             self._count_towards_job_limits(len(claim.jobs))
-            if claim.needs_free_threads:
-                self._wait_to_fill_threads_together(free_capacity, sent_at)
+            if can_claim_together is not None:
+                # Waiting pays only for about as long as another claim would take.
+                seconds = max(clock.now() - sent_at, _MIN_BATCH_WAIT_SECONDS)
+                self._executor.wait_until(
+                    can_claim_together, min(seconds, _MAX_BATCH_WAIT_SECONDS)
+                )
             elif self._executor.is_queue_empty:
                 # One more poll is needed, to find out when the next delayed job is due.
                 # If these jobs are short, the poll after their outcomes serves for that.
@@ -296,15 +304,22 @@ class WorkerLoop:
             min(pause, max_sleep, max(self._dependency_checker.seconds_until_check, 0))
         )
 
-    def _wait_to_fill_threads_together(self, count: int, sent_at: float) -> None:
-        """Wait briefly until the `count` threads that a claim has just filled are free again.
+    def _get_condition_for_next_claim(
+        self, claim: ClaimResult
+    ) -> Callable[[], bool] | None:
+        """Return a test for whether the claimed jobs have made room for as many again.
 
-        Jobs with a rate limit can't be prefetched. If they are short, one claim for all
-        threads is faster than a claim for the first free thread and another for the
-        rest. Waiting pays only for about as long as the claim, sent at `sent_at`, took.
+        Return None unless limits keep the next jobs from being prefetched. If such jobs
+        are short, one claim for all of them is faster than a claim for the first free
+        thread or slot and another for the rest. Call this before starting the jobs.
         """
-        seconds = max(clock.now() - sent_at, _MIN_THREAD_WAIT_SECONDS)
-        self._executor.wait_for_capacity(count, min(seconds, _MAX_THREAD_WAIT_SECONDS))
+        if claim.needs_free_threads:
+            free_capacity = self._executor.free_capacity
+            return lambda: self._executor.free_capacity >= free_capacity
+        if claim.has_jobs_waiting_for_slots and self._executor.is_queue_empty:
+            held_count = len(self._held_runs)
+            return lambda: len(self._held_runs) <= held_count
+        return None
 
     def _count_towards_job_limits(self, claimed: int) -> None:
         """Count claimed jobs against --stop-after and --max-jobs."""
