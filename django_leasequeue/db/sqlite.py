@@ -85,7 +85,8 @@ class SQLiteStatements(BaseJobStatements):
         may_have_keys = self._may_have_keyed_jobs_condition(
             f"{self.table} INDEXED BY leasequeue_keyed",
             self._table_with_index_hint(limited=False),
-            f"STRFTIME({_TIME_FORMAT}, 'now', '1 seconds')",
+            # Not _TIME_FORMAT, whose %% stays escaped in a query without parameters.
+            "DATETIME('now', '2 seconds')",
         )
         return f"""
             WITH RECURSIVE kinds(suspect) AS (VALUES (0), (1)),

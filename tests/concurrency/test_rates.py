@@ -80,6 +80,22 @@ def test_two_claims_cannot_both_use_last_allowed_start():
 
 
 @requires_row_locks
+def test_claim_does_not_wait_for_another_claim_with_same_new_rate():
+    first, _ = (dispatch(rate=Rate("new", 1, per=3600)) for _ in range(2))
+    with (
+        paused(waiting_lines.LockedWaitingLines, "save") as pause,
+        in_thread(lambda: claim(1)) as other,
+    ):
+        pause.wait()
+        plain = dispatch()
+        with in_thread(claim) as second:
+            assert ids(second.result()) == [plain]
+        pause.resume()
+        assert ids(other.result()) == [first]
+    assert claim() == []
+
+
+@requires_row_locks
 def test_slot_freed_while_job_joins_waiting_line(monkeypatch):
     # Disable the waiting line's periodic check, which would also find the free slot.
     monkeypatch.setattr(

@@ -24,7 +24,7 @@ from tests import tasks
 from tests.models import Effect
 from tests.support.executor import ExecutorHarness
 from tests.support.factories import JobFactory
-from tests.support.helpers import DEADLINE, eventually, paused
+from tests.support.helpers import DEADLINE, eventually, in_thread, paused
 from tests.support.job_rows import row, temporary_task
 from tests.support.tasks import worker_tasks
 from tests.support.workers import expire_leases, with_worker_tasks
@@ -74,6 +74,44 @@ def test_finished_job_wakes_loop_once_if_it_frees_capacity(announcement):
     eventually(lambda: len(working.wakeups) == 4)
     assert len(working.running) == 0
     working.executor.close(60, 1)
+
+
+def test_stored_outcome_of_keyed_job_wakes_loop(announcement):
+    """The loop must claim the job that was woken for the slot, although other jobs still run."""
+    working = ExecutorHarness()
+    worker_tasks.announce_then_wait_async.dispatch(announcement.path)
+    working.start_all()
+    announcement.wait()
+    tasks.add.using(concurrency="k").dispatch(1, 1)
+    working.start_all()
+    # The async job leaves no free capacity, so only the stored outcome can wake the loop.
+    eventually(lambda: working.wakeups)
+    assert working.executor.abandon_running_jobs(release=True) == 1
+    working.executor.close(60, 1)
+
+
+@pytest.mark.parametrize("resource", ["thread", "held job"])
+def test_wait_until_returns_when_job_has_made_room(working, announcement, resource):
+    has_room = {
+        "thread": lambda: working.executor.free_capacity == 1,
+        "held job": lambda: not working.running,
+    }[resource]
+    checks = []
+
+    def condition():
+        checks.append(has_room())
+        return checks[-1]
+
+    tasks.announce_then_wait.dispatch(announcement.path)
+    working.start_all()
+    announcement.wait()
+    with in_thread(
+        lambda: working.executor.wait_until(condition, 2 * DEADLINE)
+    ) as waiter:
+        eventually(lambda: checks)
+        announcement.release()
+        waiter.result()
+    assert has_room()
 
 
 def test_no_job_starts_after_stop_request(working, announcement):

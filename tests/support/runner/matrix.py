@@ -65,6 +65,7 @@ SQL_TESTS = _test_paths(
     "claim",
     "concurrency",
     "rates",
+    "limits_statements",
     "inserts",
     "lanes",
     "locks",
