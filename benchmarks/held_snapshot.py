@@ -4,7 +4,7 @@
 
 Prints a table for each database, with the buffers (PostgreSQL) or page requests (InnoDB)
 of each operation: in a fresh table, after --jobs jobs have finished without a vacuum,
-and after as many have finished under a snapshot whose transaction has also written.
+and after as many have finished under a snapshot.
 The rows marked "new worker" are for a worker's first query, which has no bounds yet.
 """
 
@@ -21,6 +21,8 @@ from benchmarks import database
 
 LEASE_SECONDS = 3
 BATCH_SIZE = 2000
+# Each figure is the median of this many. InnoDB's first three claims are slow ones.
+REPEATS = 7
 
 
 def main(arguments=None):
@@ -29,22 +31,24 @@ def main(arguments=None):
     kinds = ["postgres", "mariadb", "mysql"]
     parser.add_argument("--db", nargs="+", choices=kinds, default=kinds)
     parser.add_argument("--jobs", type=int, default=200_000)
+    parser.add_argument("--writing", action="store_true", help="the holder also writes")
     parser.add_argument("--measure", help=argparse.SUPPRESS)
     options = parser.parse_args(arguments)
     if options.measure:
         django.setup()
-        _print_table(options.measure, options.jobs)
+        _print_table(options.measure, options.jobs, options.writing)
         return 0
     for kind in options.db:
         with database.temporary_database(kind) as db_settings:
             command = ["-m", "benchmarks.held_snapshot", "--measure", kind]
+            command += ["--writing"] * options.writing
             database.run(
                 [sys.executable, *command, "--jobs", str(options.jobs)], db_settings
             )
     return 0
 
 
-def _print_table(kind, jobs):
+def _print_table(kind, jobs, writing):
     from django.conf import settings
     from django.core.management.color import no_style
     from django.db import connection
@@ -75,7 +79,8 @@ def _print_table(kind, jobs):
             _execute(observer, sql)
         holder.set_autocommit(False)
         _execute(holder, "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
-        _execute(holder, "UPDATE django_migrations SET app = UPPER(app)")
+        if writing:
+            _execute(holder, "UPDATE django_migrations SET app = UPPER(app)")
         _execute(holder, "SELECT COUNT(*) FROM django_migrations")
         columns[f"{jobs:,}, snapshot held"] = _measure(observer, jobs)
     print(f"\n| {kind} | {' | '.join(columns)} |\n|---|{'--:|' * len(columns)}")
@@ -93,7 +98,7 @@ class _Worker:
         from django_leasequeue.models import Job
 
         self.jobs, self.selection = Job.objects.using("default"), QueueSelection()
-        self.lanes, self.deadlines = db.LaneTracker(), db.DeadlineTracker()
+        self.memory = db.ClaimMemory()
 
     def claim(self, limit=8):
         claimed = self.jobs.claim(
@@ -102,14 +107,14 @@ class _Worker:
             uuid.uuid4(),
             "host:1:benchmark",
             expired=False,
-            lane_tracker=self.lanes,
+            memory=self.memory,
         )
         return [job.id for job in claimed.jobs]
 
     def recover(self):
         from django_leasequeue.jobs.recovery import process_overdue_jobs
 
-        process_overdue_jobs(self.jobs, self.selection, self.deadlines)
+        process_overdue_jobs(self.jobs, self.selection, self.memory)
 
     def finish(self, ids):
         from django_leasequeue import db
@@ -147,11 +152,11 @@ def _measure(observer, count):
         return _count_pages_read(observer) - before
 
     def median(function):
-        return statistics.median(count_pages(function) for _ in range(9))
+        return statistics.median(count_pages(function) for _ in range(REPEATS))
 
     def claim_one_job(**options):
         counts, ids = [], []
-        for _ in range(9):
+        for _ in range(REPEATS):
             jobs.dispatch("noop", args=[0], **options)
             counts.append(count_pages(lambda: ids.extend(worker.claim())))
             worker.finish([ids.pop()])

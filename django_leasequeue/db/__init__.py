@@ -19,6 +19,7 @@ from django_leasequeue.db.bounded_reads import (
 )
 from django_leasequeue.db.claims import (
     ClaimedJobRow,
+    ClaimMemory,
     ClaimTarget,
     Lane,
     RawTimestamp,
@@ -30,7 +31,6 @@ from django_leasequeue.db.claims import (
     start_due_jobs,
     start_locked_jobs,
 )
-from django_leasequeue.db.deadline_tracker import DeadlineTracker
 from django_leasequeue.db.deletes import (
     can_delete_during_insert_conflict,
     delete_jobs,
@@ -68,7 +68,6 @@ from django_leasequeue.db.inserts import (
     supports_update_order_by,
     update_in_order,
 )
-from django_leasequeue.db.lane_tracker import LaneTracker
 from django_leasequeue.db.limits import (
     AWAITS_SLOT_INDEX_NAME,
     AwaitedKeyRow,

@@ -48,7 +48,7 @@ QueryParameters = Sequence[Any] | Mapping[str, Any] | None
 
 @dataclass(slots=True)
 class LaneBounds:
-    """Where a poll on PostgreSQL has found the jobs of a lane. See lane_tracker.py."""
+    """Where an earlier read has found the jobs of a lane. See lane_tracker.py."""
 
     # The `run_at` (as text) and id at which the lane's jobs begin, apart from the early
     # ones. None if the lane has only early jobs.
@@ -88,7 +88,7 @@ class BaseJobStatements(ABC):
       keys. If false, select only the other jobs.
     - `named_queues`: if true, read only the queues that are passed in the `queues`
       parameter.
-    - `bounds`: if given, read only that part of the lane. Only PostgreSQL gets bounds.
+    - `bounds`: if given, read only that part of the lane. SQLite gets no bounds.
     """
 
     # The SQL for the database's current time, which is constant during a statement.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from uuid import UUID
@@ -11,13 +11,18 @@ from uuid import UUID
 from django.db import DatabaseError
 from django.db.models import QuerySet
 
+from django_leasequeue import clock
 from django_leasequeue.claim_order import claim_sort_key
 from django_leasequeue.db.base import BaseJobStatements, LaneBounds
+from django_leasequeue.db.deadline_tracker import DeadlineTracker
 from django_leasequeue.db.lane_tracker import LaneTracker, TrackedLane
+from django_leasequeue.db.mysql import MySQLStatements
 from django_leasequeue.db.postgresql import PostgreSQLStatements
+from django_leasequeue.db.slow_locks import SlowLockDetector
 from django_leasequeue.db.stamps import can_track_changes, time_from_text
 from django_leasequeue.db.statements import get_job_statements
 from django_leasequeue.db.timestamps import adapt_datetime, parse_db_datetime
+from django_leasequeue.db.transactions import is_read_committed
 from django_leasequeue.private_api.querysets import AnyQuerySet
 from django_leasequeue.states import Blocked
 
@@ -81,6 +86,20 @@ class LaneRow(NamedTuple):
     next_wake_in_seconds: float | None
 
 
+@dataclass(frozen=True, slots=True)
+class ClaimMemory:
+    """What a worker remembers between its claims, to keep them cheap under an old snapshot.
+
+    It must always be used with the same database and queues.
+    """
+
+    # These two are used on PostgreSQL.
+    lanes: LaneTracker = field(default_factory=LaneTracker)
+    deadlines: DeadlineTracker = field(default_factory=DeadlineTracker)
+    # This one is used on MySQL and MariaDB.
+    slow_locks: SlowLockDetector = field(default_factory=SlowLockDetector)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClaimTarget:
     """Describes which jobs to claim, and the lease that the claimed jobs get."""
@@ -93,6 +112,7 @@ class ClaimTarget:
     # If set, only the job with this id is claimed.
     job_id: int | None = None
     even_if_not_due: bool = False
+    memory: ClaimMemory | None = None
 
     @property
     def is_limited(self) -> bool:
@@ -168,7 +188,7 @@ def get_pending_lanes(
 def get_lanes_and_wake_delay(
     rows: QuerySet[Job],
     queues: Sequence[str] | None,
-    tracker: LaneTracker | None = None,
+    memory: ClaimMemory | None = None,
 ) -> tuple[list[Lane], float | None]:
     """Return the queues and priorities that have jobs, and when to check blocked jobs.
 
@@ -177,11 +197,12 @@ def get_lanes_and_wake_delay(
     wait for a rate limit or for one of several concurrency keys. It is None if no such
     job is waiting.
 
-    A caller that polls repeatedly passes its `tracker`, which PostgreSQL uses.
+    A caller that polls repeatedly passes its `memory`, which PostgreSQL uses.
     """
     statements = get_job_statements(rows)
-    if not can_track_changes(statements.connection):
-        tracker = None
+    tracker = (
+        memory.lanes if memory and can_track_changes(statements.connection) else None
+    )
     if tracker and tracker.is_active:
         tracked, wake_delay = tracker.poll(
             cast(PostgreSQLStatements, statements), queues
@@ -289,9 +310,43 @@ def lock_due_jobs(
     if target.job_id is not None:
         return _fetch_claimed_rows(statements, statements.lock_job_by_id_sql(), values)
     values.update(limit=limit, unwritable=statements.ids_as_parameter(unwritable))
+    # At a stricter level, a plain read would fix the snapshot of the claim's later reads.
+    if (
+        target.memory
+        and isinstance(statements, MySQLStatements)
+        and is_read_committed(statements.connection)
+    ):
+        return _lock_due_jobs_on_innodb(
+            statements, target.is_limited, values, target.memory.slow_locks
+        )
     bounds = _use_bounds(statements, target, values)
     return _fetch_claimed_rows(
         statements, statements.lock_due_jobs_sql(target.is_limited, bounds), values
+    )
+
+
+def _lock_due_jobs_on_innodb(
+    statements: MySQLStatements,
+    limited: bool,
+    values: dict[str, object],
+    slow_locks: SlowLockDetector,
+) -> list[ClaimedJobRow]:
+    """Lock due jobs, after a plain read if that saves time. See slow_locks.py."""
+    if not slow_locks.should_read_first:
+        began = clock.now()
+        locked = _fetch_claimed_rows(
+            statements, statements.lock_due_jobs_sql(limited), values
+        )
+        slow_locks.record_read(clock.now() - began, len(locked))
+        return locked
+    due = statements.fetch(statements.select_due_jobs_sql(limited), values)
+    if not due:
+        return []
+    bounds = LaneBounds(start=due[0])
+    values["start_at"], values["start_id"] = due[0]
+    values["limit"] = len(due)
+    return _fetch_claimed_rows(
+        statements, statements.lock_due_jobs_sql(limited, bounds), values
     )
 
 

@@ -39,10 +39,7 @@ class _Deadlines(NamedTuple):
 
 
 class DeadlineTracker:
-    """Remembers the earliest end of a lease and the earliest expiry check.
-
-    It must always be used with the same database and queues.
-    """
+    """Remembers the earliest end of a lease and the earliest expiry check."""
 
     def __init__(self) -> None:
         self._changes = ChangeTracker()

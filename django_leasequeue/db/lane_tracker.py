@@ -111,10 +111,7 @@ class TrackedLane(NamedTuple):
 
 
 class LaneTracker:
-    """Remembers where the jobs of each lane begin, from one poll of a worker to the next.
-
-    It must always be used with the same database and queues.
-    """
+    """Remembers where the jobs of each lane begin, from one poll of a worker to the next."""
 
     def __init__(self) -> None:
         self._changes = ChangeTracker()

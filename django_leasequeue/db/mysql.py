@@ -106,11 +106,22 @@ class MySQLStatements(BaseJobStatements):
         """
 
     def lock_due_jobs_sql(self, limited: bool, bounds: LaneBounds | None = None) -> str:
+        from_start = "AND (run_at > %(start_at)s OR run_at = %(start_at)s AND id >= %(start_id)s)"
         return f"""
             SELECT {_CLAIMED_JOB_COLUMNS}, claims + 1, {_NOW_SQL}
+            {self._from_due_jobs_sql(limited, from_start if bounds else "")}
+            {self.for_update_clause}
+        """
+
+    def select_due_jobs_sql(self, limited: bool) -> str:
+        """Return SQL that selects the `run_at` and id of the next due jobs, without locking."""
+        return f"SELECT CAST(run_at AS CHAR), id {self._from_due_jobs_sql(limited, '')}"
+
+    def _from_due_jobs_sql(self, limited: bool, condition: str) -> str:
+        return f"""
             FROM {self.table} FORCE INDEX (leasequeue_claim)
-            WHERE {self.due_jobs_condition(limited)} AND id NOT IN %(unwritable)s
-            ORDER BY {LANE_ORDER_SQL} LIMIT %(limit)s {self.for_update_clause}
+            WHERE {self.due_jobs_condition(limited)} AND id NOT IN %(unwritable)s {condition}
+            ORDER BY {LANE_ORDER_SQL} LIMIT %(limit)s
         """
 
     def lock_job_by_id_sql(self) -> str:

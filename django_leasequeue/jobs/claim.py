@@ -104,10 +104,8 @@ class ClaimRequest:
     should_process_overdue_jobs: bool = False
     # How many jobs the worker can start immediately. None means as many as it claims.
     free_threads: int | None = None
-    # What the worker remembers from its earlier claims, so that PostgreSQL needn't read
-    # the index entries of finished jobs. See db/stamps.py.
-    lane_tracker: db.LaneTracker | None = None
-    deadline_tracker: db.DeadlineTracker | None = None
+    # What the worker remembers from its earlier claims.
+    memory: db.ClaimMemory | None = None
 
     @property
     def max_jobs_with_limits(self) -> int:
@@ -129,6 +127,7 @@ class ClaimRequest:
             worker=self.worker,
             lease_seconds=conf.lease(lane.queue),
             lane=lane,
+            memory=self.memory,
         )
 
 
@@ -192,7 +191,7 @@ def claim(rows: QuerySet[Job], request: ClaimRequest) -> ClaimResult:
 
 def _claim_due_jobs(rows: QuerySet[Job], request: ClaimRequest) -> ClaimResult:
     more_expired = request.should_process_overdue_jobs and process_overdue_jobs(
-        rows, request.selection, request.deadline_tracker
+        rows, request.selection, request.memory
     )
     sent_at = clock.now()
     poll = _poll_for_due_jobs(rows, request)
@@ -237,16 +236,14 @@ def _poll_for_due_jobs(rows: QuerySet[Job], request: ClaimRequest) -> _PollResul
     """
     selection = request.selection
     queues = None if selection.has_wildcard else selection.named_queues
-    lanes, line_due_in = db.get_lanes_and_wake_delay(rows, queues, request.lane_tracker)
+    lanes, line_due_in = db.get_lanes_and_wake_delay(rows, queues, request.memory)
     moved = (
         line_due_in is not None
         and line_due_in <= 0
         and waiting_lines.wake_jobs_in_waiting_lines(rows)
     )
     if moved:
-        lanes, line_due_in = db.get_lanes_and_wake_delay(
-            rows, queues, request.lane_tracker
-        )
+        lanes, line_due_in = db.get_lanes_and_wake_delay(rows, queues, request.memory)
     ranked = sorted(
         (rank, claim_sort_key(lane.priority, lane.due_in_seconds), lane)
         for lane in lanes

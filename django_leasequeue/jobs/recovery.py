@@ -30,7 +30,7 @@ _MAX_RECOVERED_JOBS = 500
 def process_overdue_jobs(
     rows: QuerySet[Job],
     selection: QueueSelection,
-    tracker: db.DeadlineTracker | None = None,
+    memory: db.ClaimMemory | None = None,
 ) -> bool:
     """Requeue running jobs whose lease ran out, and cancel pending jobs past their `expires_at`.
 
@@ -47,9 +47,11 @@ def process_overdue_jobs(
     lost = lease_ended.filter(db.prevent_index_use(queue_filter, using=rows.db))
     lost = lost.order_by("processing_until", "id")
     first_check_at = None
-    if tracker and db.can_track_changes(connections[rows.db]):
+    if memory and db.can_track_changes(connections[rows.db]):
         only = () if selection.has_wildcard else selection.named_queues
-        first_end, first_check_at = tracker.find_overdue(rows, only, selection.exclude)
+        first_end, first_check_at = memory.deadlines.find_overdue(
+            rows, only, selection.exclude
+        )
         any_lost, any_due = first_end is not None, first_check_at is not None
         if any_lost:
             lost = lost.filter(processing_until__gte=first_end)

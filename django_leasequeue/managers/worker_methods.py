@@ -40,8 +40,7 @@ class WorkerQuerySetMethods(BaseQuerySet["Job"]):
         alone: bool = False,
         at_once: int | None = None,
         likely: object = None,
-        lane_tracker: db.LaneTracker | None = None,
-        deadline_tracker: db.DeadlineTracker | None = None,
+        memory: db.ClaimMemory | None = None,
     ) -> ClaimResult:
         """Claim up to `limit` due jobs for a worker. See jobs.claim.claim().
 
@@ -55,8 +54,7 @@ class WorkerQuerySetMethods(BaseQuerySet["Job"]):
             solo=alone,
             should_process_overdue_jobs=expired,
             free_threads=at_once,
-            lane_tracker=lane_tracker,
-            deadline_tracker=deadline_tracker,
+            memory=memory,
         )
         if since is not None:
             return claim.find_jobs_claimed_with_token(

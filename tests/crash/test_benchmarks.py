@@ -103,6 +103,13 @@ def test_long_drain_benchmark():
     assert re.search(r"\n\| 300 \| [\d,]+ \| \d+ \|", result.stdout), result.stdout
 
 
+@pytest.mark.slow
+@pytest.mark.skipif(settings.DATABASE == "sqlite", reason="Requires a database server")
+def test_held_snapshot_benchmark():
+    result = run_benchmark("held_snapshot", "--db", settings.DATABASE, "--jobs", "100")
+    assert re.search(r"\n\| idle poll( \| \d+){3} \|", result.stdout), result.stdout
+
+
 @pytest.mark.skipif(settings.DATABASE != "postgres", reason="Requires PostgreSQL")
 def test_vacuum_benchmark():
     result = run_benchmark("vacuum", "--n", "1000")

@@ -76,6 +76,18 @@ def test_token_is_announced_before_claim_and_jobs_after(claimer, leases, monkeyp
     assert row(job)["processing_token"] == token
 
 
+def test_all_claims_share_one_memory(claimer, monkeypatch):
+    real, memories = JOB_QUERYSET_CLASS.claim, []
+
+    def claim(self, *args, memory, **kwargs):
+        memories.append(memory)
+        return real(self, *args, memory=memory, **kwargs)
+
+    monkeypatch.setattr(JOB_QUERYSET_CLASS, "claim", claim)
+    claimer.claim(1), claimer.claim(1)
+    assert memories[0] and memories[0] is memories[1]
+
+
 def test_no_claim_without_acknowledged_announcement(claimer, leases, fake_wakeup):
     job = JobFactory(queue="default")
     leases.is_responsive = False

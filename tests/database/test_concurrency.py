@@ -519,7 +519,7 @@ def test_keyed_job_is_never_claimed_without_slot_check(monkeypatch):
     monkeypatch.setattr(
         db,
         "get_lanes_and_wake_delay",
-        lambda rows, queues, tracker: (
+        lambda rows, queues, memory: (
             [
                 lane._replace(may_have_concurrency_keys=False)
                 for lane in get_lanes(rows, queues)

@@ -293,7 +293,7 @@ def test_claims_read_few_buffers_under_an_old_snapshot():
     with open_transaction() as holder:
         execute("SELECT FROM leasequeue_job FOR UPDATE", using=holder)
         worker.claim()
-        assert not worker.lane_tracker.is_active
+        assert not worker.memory.lanes.is_active
         # The holder has jobs of its own. All jobs share one due time, and are large to
         # fill many pages.
         large = {"trace_context": "REPEAT('x', 1500)"}

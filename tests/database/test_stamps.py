@@ -95,9 +95,7 @@ def test_workers_claim_without_the_stamps_and_use_them_once_they_exist():
     try:
         for _ in range(2):
             job = JobFactory(run_at=LONG_AGO)
-            assert worker.claim(
-                expired=True, deadline_tracker=worker.deadline_tracker
-            ) == [job.pk]
+            assert worker.claim(expired=True) == [job.pk]
         job = JobFactory(run_at=LONG_AGO)
     finally:
         for _ in range(2):

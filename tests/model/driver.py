@@ -119,7 +119,7 @@ class Driver:
         # contains the runs that have recorded a step.
         self._runs, self._runs_with_steps = {}, set()
         # What a worker remembers between its claims, by thread and queue selection.
-        self._trackers = {}
+        self._memories = {}
         with transaction.atomic(), connection.cursor() as cursor:
             for model in apps.get_app_config("leasequeue").get_models():
                 cursor.execute(f"DELETE FROM {model._meta.db_table}")
@@ -335,12 +335,12 @@ class Driver:
 
     def claim(self, token, queues, limit=1, alone=False):
         selection, jobs = QueueSelection(tuple(queues)), []
-        lanes, deadlines = self._trackers.setdefault(
-            (threading.get_ident(), selection), (db.LaneTracker(), db.DeadlineTracker())
+        memory = self._memories.setdefault(
+            (threading.get_ident(), selection), db.ClaimMemory()
         )
         # The first odd token switches from plain polls to those with bounds.
-        if token % 2 and not lanes.is_active:
-            lanes.activate()
+        if token % 2 and not memory.lanes.is_active:
+            memory.lanes.activate()
         Job.objects.call_forgotten()
         for _ in range(_MAX_POLLS):
             result = Job.objects.claim(
@@ -349,8 +349,7 @@ class Driver:
                 UUID(int=token),
                 WORKER_NAME,
                 alone=alone,
-                lane_tracker=lanes,
-                deadline_tracker=deadlines,
+                memory=memory,
             )
             jobs += result.jobs
             if (

@@ -22,20 +22,17 @@ _BUFFERS_SQL = """
 
 
 class TrackingWorker:
-    """Claims and recovers jobs with the trackers that a worker keeps between its claims."""
+    """Claims and recovers jobs with the memory that a worker keeps between its claims."""
 
     def __init__(self, queues="*", exclude="", *, active=True):
         self.selection = QueueSelection.parse(queues, exclude)
-        self.lane_tracker, self.deadline_tracker = (
-            db.LaneTracker(),
-            db.DeadlineTracker(),
-        )
+        self.memory = db.ClaimMemory()
         if active:
-            self.lane_tracker.activate()
+            self.memory.lanes.activate()
 
     def claim(self, limit=100, **options):
         """Return the ids of the claimed jobs."""
-        options = {"expired": False, "lane_tracker": self.lane_tracker, **options}
+        options = {"expired": False, "memory": self.memory, **options}
         result = Job.objects.claim(self.selection, limit, uuid.uuid4(), "w", **options)
         return [job.id for job in result.jobs]
 
@@ -43,11 +40,11 @@ class TrackingWorker:
         """Return the lanes that have jobs."""
         queues = None if self.selection.has_wildcard else self.selection.named_queues
         rows = Job.objects.using("default")
-        return db.get_lanes_and_wake_delay(rows, queues, self.lane_tracker)[0]
+        return db.get_lanes_and_wake_delay(rows, queues, self.memory)[0]
 
     def recover(self):
         rows = Job.objects.using("default")
-        process_overdue_jobs(rows, self.selection, self.deadline_tracker)
+        process_overdue_jobs(rows, self.selection, self.memory)
 
 
 def execute(sql, params=None, using=connection):

@@ -99,7 +99,7 @@ def change_jobs():
 def claim_as_under_an_old_snapshot():
     worker = TrackingWorker(active=False)
     worker.poll()
-    worker.lane_tracker.activate()
+    worker.memory.lanes.activate()
     for limit in (1, 5):
         worker.poll()
         job = double.using(run_at=LONG_AGO).dispatch(1).job

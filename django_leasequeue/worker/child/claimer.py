@@ -110,8 +110,7 @@ class Claimer:
             options.database, self._statement_timeout, supervisor_link
         )
         self._blocked_job_sweeper = BlockedJobSweeper()
-        self._lane_tracker = db.LaneTracker()
-        self._deadline_tracker = db.DeadlineTracker()
+        self._claim_memory = db.ClaimMemory()
         interval = (
             shortest_lease(self._queue_selection) / _EXPIRY_CHECKS_PER_LEASE_PERIOD
         )
@@ -235,8 +234,7 @@ class Claimer:
                 since=self._unanswered_claim_sent_at,
                 alone=solo,
                 at_once=free_capacity,
-                lane_tracker=self._lane_tracker,
-                deadline_tracker=self._deadline_tracker,
+                memory=self._claim_memory,
             )
 
         self._blocked_job_sweeper.unblock_jobs_if_due(self._job_queryset)

@@ -98,6 +98,7 @@ SQL_TESTS = _test_paths(
     "schedule_editing",
     "schedule_plans",
     "settle",
+    "slow_locks",
     "steps",
     "task_history",
     "trends",
