@@ -86,12 +86,17 @@ def parse_args(arguments: list[str]) -> argparse.Namespace:
     add("--processes", type=int, default=4, help="processes of each worker (4)")
     add("--threads", type=int, help="threads of each process (the default of THREADS)")
     add("--seconds", type=float, default=4, help="duration of each measure (4)")
-    add("--settling", type=float, default=3, help="seconds to wait after the start (3)")
+    settling = "seconds to wait after the start (3 on PostgreSQL, otherwise 12)"
+    add("--settling", type=float, help=settling)
     only = (
         "besides idle, only what matches this regex: a trickle's name, burst, backlog"
     )
     add("--only", default="", help=only)
-    return parser.parse_args(arguments)
+    options = parser.parse_args(arguments)
+    if options.settling is None:
+        # Without NOTIFY, a process polls more often during its first ten seconds.
+        options.settling = 3 if options.db == "postgres" else 12
+    return options
 
 
 if __name__ == "__main__":

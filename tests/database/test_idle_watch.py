@@ -5,6 +5,7 @@ A "mark" is a value that changes whenever the database is written to.
 
 import os
 from pathlib import Path
+from unittest import mock
 from uuid import uuid4
 
 import pytest
@@ -14,10 +15,17 @@ from django_leasequeue import clock, db
 from django_leasequeue.conf import conf
 from django_leasequeue.db import notify
 from django_leasequeue.models import Worker
-from django_leasequeue.worker.child import idle, idle_watch
+from django_leasequeue.worker.child import idle, idle_watch, loop
 from django_leasequeue.worker.child.idle_watch import ChangeDetectingSleep
-from django_leasequeue.worker.sleeping import FALLBACK_POLL_SECONDS, Wakeup
+from django_leasequeue.worker.in_process import InProcessWorker
+from django_leasequeue.worker.sleeping import (
+    FALLBACK_POLL_SECONDS,
+    IdleSleep,
+    PollBackoff,
+    Wakeup,
+)
 from django_leasequeue.worker.statement_timeout import remove_statement_timeout
+from django_leasequeue.worker.stopping import StopLevel
 from tests.support.factories import make_worker
 from tests.support.helpers import DEADLINE, eventually, in_thread
 from tests.support.workers import options
@@ -342,3 +350,23 @@ def test_busy_server_does_not_skew_calibration():
     marks._read_raw_statement_count = beside_others
     marks.read_change_marker()
     assert marks._statements_per_stat_call == (0 if connection.mysql_is_mariadb else 1)
+
+
+@pytest.mark.parametrize("relies_on_peers", [False, True])
+def test_loop_leaves_delayed_job_to_its_peers(monkeypatch, relies_on_peers):
+    """Otherwise all idle processes would poll at the moment when the job becomes due."""
+    add.using(delay=3600).dispatch(1, 2)
+    worker, due_delays = InProcessWorker(options(), mock.Mock()), []
+
+    def record_and_stop(self, seconds_until_due, interval):
+        due_delays.append(seconds_until_due)
+        worker.stop.request(StopLevel.GRACEFUL, "the test is over")
+        return 0
+
+    monkeypatch.setattr(IdleSleep, "relies_on_peers", relies_on_peers)
+    monkeypatch.setattr(
+        loop, "create_idle_sleep", lambda _, wakeup, __: IdleSleep(wakeup)
+    )
+    monkeypatch.setattr(PollBackoff, "next_delay", record_and_stop)
+    worker.run()
+    assert (due_delays == [None]) is relies_on_peers
