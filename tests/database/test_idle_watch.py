@@ -255,6 +255,18 @@ def test_many_idle_workers_take_turns_instead_of_watching(watcher, monkeypatch):
 
 
 @requires_change_marker
+def test_worker_that_keeps_finding_jobs_polls_when_the_next_is_due(watcher):
+    """The turns alone would be too slow for a rate of 100 jobs a second."""
+    make_peers(20)
+    watcher.record_jobs_found()
+    for _ in range(idle_watch._POLLS_AT_DUE_TIMES - 1):
+        watcher.sleep(0)
+        assert not watcher.relies_on_peers
+    watcher.sleep(0)
+    assert watcher.relies_on_peers
+
+
+@requires_change_marker
 def test_workers_that_cannot_take_the_job_are_not_relied_on(watcher):
     make_peers(1)
     for values in [

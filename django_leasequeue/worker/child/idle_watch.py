@@ -30,6 +30,9 @@ _RECENT_JOB_WINDOW_SECONDS = 10.0
 # Seconds between two counts of the processes that could take the same jobs. Their rows
 # are updated about as often.
 _PEER_COUNT_INTERVAL_SECONDS = 10.0
+# For this many polls after finding a job, a process that takes turns also polls when the
+# next job becomes due. A rate limit may allow jobs more often than the turns come.
+_POLLS_AT_DUE_TIMES = 3
 
 
 class ChangeDetectingSleep(IdleSleep):
@@ -53,6 +56,7 @@ class ChangeDetectingSleep(IdleSleep):
         # The number of processes that can take the same jobs, normally including this one.
         self._peer_count = 0
         self._next_peer_count_at = 0.0
+        self._remaining_polls_at_due_times = 0
         self._peer_count_retry = DatabaseRetry("count idle workers", options.database)
         # A value that changes whenever the database does, as read before the last poll for jobs.
         self._last_change_marker: Hashable | None = None
@@ -67,7 +71,7 @@ class ChangeDetectingSleep(IdleSleep):
     @property
     def poll_interval(self) -> float:
         poll = conf.poll_interval
-        if self.relies_on_peers:
+        if self._takes_turns:
             turn = self._peer_count * self._check_interval
             return max(poll, min(turn, FALLBACK_POLL_SECONDS))
         if not self._is_change_detection_reliable:
@@ -78,6 +82,10 @@ class ChangeDetectingSleep(IdleSleep):
 
     @property
     def relies_on_peers(self) -> bool:
+        return self._takes_turns and self._remaining_polls_at_due_times <= 0
+
+    @property
+    def _takes_turns(self) -> bool:
         return (
             self._peer_count > 1
             and self._peer_count * self._check_interval >= conf.poll_interval
@@ -85,11 +93,13 @@ class ChangeDetectingSleep(IdleSleep):
 
     def record_jobs_found(self, seconds_overdue: float = 0.0) -> None:
         self._last_job_found_at, self._poll_rate_tokens = clock.now(), _MAX_POLL_BURST
+        self._remaining_polls_at_due_times = _POLLS_AT_DUE_TIMES
 
     def sleep(self, seconds: float) -> None:
         self._count_peers_if_due()
-        if self.relies_on_peers:
-            self._wakeup.sleep(seconds)
+        if self._takes_turns:
+            if not self._wakeup.sleep(seconds):
+                self._remaining_polls_at_due_times -= 1
             return
         if not self._check_for_changes_before_sleep():
             return
