@@ -110,7 +110,7 @@ def test_wait_until_returns_when_job_has_made_room(working, announcement, resour
     ) as waiter:
         eventually(lambda: checks)
         announcement.release()
-        waiter.result()
+        assert waiter.result()
     assert has_room()
 
 

@@ -53,7 +53,7 @@ def dispatch_jobs(label):
         [double.using(dedup=f"{label}:{number}").spec(number) for number in (9, 10, 1)],
         chain(double.using(group=label).spec(1), double.spec(2)),
         [double.using(after_group=label).spec(3), double_in_a_step.spec(4)],
-        [double.using(concurrency=label, expires=3600).spec(5)],
+        [double.using(concurrency=label, expires=3600).spec(n) for n in (5, 7)],
         [double.using(rate=Rate(label, 100, per=60)).spec(6)],
     ]
     for specs in batches:

@@ -250,13 +250,16 @@ class Executor:
             self._coroutine_pool.start(async_runs)
         self._thread_pool.start(sync_runs)
 
-    def wait_until(self, condition: Callable[[], bool], seconds: float) -> None:
-        """Wait up to `seconds` for a condition on the free capacity or the held jobs."""
+    def wait_until(self, condition: Callable[[], bool], seconds: float) -> bool:
+        """Wait up to `seconds` for a condition on the free capacity or the held jobs.
+
+        Return whether the condition was met.
+        """
         is_met = threading.Event()
         self._awaited = condition, is_met
-        if not condition():
-            is_met.wait(seconds)
+        was_met = condition() or is_met.wait(seconds)
         self._awaited = None
+        return was_met
 
     def _check_awaited_condition(self) -> None:
         if (awaited := self._awaited) is not None and awaited[0]():

@@ -259,10 +259,10 @@ class WorkerLoop:
             if can_claim_together is not None:
                 # Waiting pays only for about as long as another claim would take.
                 seconds = max(clock.now() - sent_at, _MIN_BATCH_WAIT_SECONDS)
-                self._executor.wait_until(
-                    can_claim_together, min(seconds, _MAX_BATCH_WAIT_SECONDS)
-                )
-            elif self._executor.is_queue_empty:
+                seconds = min(seconds, _MAX_BATCH_WAIT_SECONDS)
+                if self._executor.wait_until(can_claim_together, seconds):
+                    return
+            if self._executor.is_queue_empty:
                 # One more poll is needed, to find out when the next delayed job is due.
                 # If these jobs are short, the poll after their outcomes serves for that.
                 self._idle_sleep.sleep(
