@@ -255,10 +255,11 @@ class BaseJobStatements(ABC):
         return f"{self.lanes_sql(False, named_queues)} UNION ALL {self.limited_jobs_summary_sql()}"
 
     def all_lanes_sql(self, named_queues: bool) -> str:
-        """Return SQL that lists all lanes (queue and priority), whatever limits their jobs have."""
+        """Like lanes_and_summary_sql(), but list the lanes of all jobs, whatever their limits."""
         return f"""
             SELECT * FROM ({self.lanes_sql(False, named_queues)}) unlimited_lanes
             UNION ALL SELECT * FROM ({self.lanes_sql(True, named_queues)}) limited_lanes
+            UNION ALL {self.limited_jobs_summary_sql()}
         """
 
     # --- Claiming. These statements return the columns of claims.ClaimedJobRow.

@@ -86,9 +86,9 @@ class LaneRow(NamedTuple):
     next_wake_in_seconds: float | None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ClaimMemory:
-    """What a worker remembers between its claims, to keep them cheap under an old snapshot.
+    """What a worker remembers between its claims to keep them cheap, also under an old snapshot.
 
     It must always be used with the same database and queues.
     """
@@ -98,6 +98,8 @@ class ClaimMemory:
     deadlines: DeadlineTracker = field(default_factory=DeadlineTracker)
     # This one is used on MySQL and MariaDB.
     slow_locks: SlowLockDetector = field(default_factory=SlowLockDetector)
+    # Whether the last poll saw unblocked jobs with a rate limit or several concurrency keys.
+    saw_limited_jobs: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -197,7 +199,7 @@ def get_lanes_and_wake_delay(
     wait for a rate limit or for one of several concurrency keys. It is None if no such
     job is waiting.
 
-    A caller that polls repeatedly passes its `memory`, which PostgreSQL uses.
+    A caller that polls repeatedly passes its `memory`.
     """
     statements = get_job_statements(rows)
     tracker = (
@@ -210,22 +212,34 @@ def get_lanes_and_wake_delay(
         return [_as_lane(lane) for lane in tracked], wake_delay
     values = {"queues": statements.strings_as_parameter(queues)} if queues else {}
 
-    sql = statements.lanes_and_summary_sql(named_queues=bool(queues))
-    fetched = (
-        tracker.fetch_plain_poll(statements, sql, values)
-        if tracker
-        else statements.fetch_as_prepared_statement(sql, values)
-    )
-    lane_rows = [LaneRow(*row) for row in fetched]
-    [summary] = [row for row in lane_rows if row.queue is None]
-    # Jobs with a rate limit or several concurrency keys are not in the first query's
-    # list, so they need a second query. Run it only if at least one of them may be
-    # unblocked.
-    min_blocked = summary.min_blocked_value
-    if min_blocked is not None and min_blocked <= Blocked.NOT_BLOCKED_WITH_LIMITS:
-        sql = statements.all_lanes_sql(named_queues=bool(queues))
-        fetched = statements.fetch_as_prepared_statement(sql, values)
+    def fetch(with_limited: bool) -> tuple[list[LaneRow], LaneRow]:
+        build_sql = (
+            statements.all_lanes_sql
+            if with_limited
+            else statements.lanes_and_summary_sql
+        )
+        sql = build_sql(named_queues=bool(queues))
+        fetched = (
+            tracker.fetch_plain_poll(statements, sql, values)
+            if tracker
+            else statements.fetch_as_prepared_statement(sql, values)
+        )
         lane_rows = [LaneRow(*row) for row in fetched]
+        [summary] = [row for row in lane_rows if row.queue is None]
+        return lane_rows, summary
+
+    # The lanes of jobs with a rate limit or several concurrency keys need a costlier
+    # query. Run it only if at least one such job may be unblocked.
+    expects_limited = memory is not None and memory.saw_limited_jobs
+    lane_rows, summary = fetch(expects_limited)
+    min_blocked = summary.min_blocked_value
+    has_limited = (
+        min_blocked is not None and min_blocked <= Blocked.NOT_BLOCKED_WITH_LIMITS
+    )
+    if has_limited and not expects_limited:
+        lane_rows, _ = fetch(True)
+    if memory is not None:
+        memory.saw_limited_jobs = has_limited
     # Release 0.1.0 doesn't know about rate limits or multiple concurrency keys. A
     # process that still runs it may have marked such a job as an ordinary unblocked
     # one. In that case, make the claim check each job's limits before starting it.

@@ -71,6 +71,17 @@ def test_claim_with_rate_saves_all_lines_together(keys, expected):
     assert (ids(started), count) == (pks, expected)
 
 
+def test_worker_polls_once_per_claim_while_it_sees_jobs_with_rate():
+    memory, claims = db.ClaimMemory(), []
+    pks = dispatch([None] * 3, rate=RATE)
+    claim(1)
+    for _ in range(3):
+        started, count = count_statements(claim, 1, expired=False, memory=memory)
+        claims.append((ids(started), count))
+    assert claims == [([pks[1]], 6), ([pks[2]], 5), ([], 1)]
+    assert not memory.saw_limited_jobs
+
+
 def test_each_rate_counts_its_own_starts():
     for name, count in (("a", 1), ("b", 2)):
         dispatch([None] * count, rate=Rate(name, 5, per=60))
