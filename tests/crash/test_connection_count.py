@@ -87,7 +87,7 @@ def test_busy_worker_stays_within_its_computed_maximum(
             "maintenance": 1,
         }
         # Six connections for jobs, the supervisor's, and at least one shared one.
-        assert count_server_connections() >= 8
+        eventually(lambda: count_server_connections() >= 8)
         eventually(lambda: count_server_connections() <= 6 + 1 + own)
         held.open()
         process.send(signal.SIGTERM)
