@@ -34,7 +34,12 @@ class LeaseQueueConfig(AppConfig):
         """Register the system checks and record the configured database names."""
         # These modules import models, so they can't be imported before the app registry is ready.
         from django_leasequeue import worker
-        from django_leasequeue.checks import databases, other_apps, tasks  # noqa: F401
+        from django_leasequeue.checks import (  # noqa: F401
+            databases,
+            other_apps,
+            routers,
+            tasks,
+        )
         from django_leasequeue.db.transactions import save_original_database_settings
         from django_leasequeue.jobs import immediate
 

@@ -19,13 +19,11 @@ def has_queue_router() -> bool:
     return any(hasattr(each, "db_for_queue") for each in get_routers())
 
 
-def get_queue_database(queue: str) -> str | None:
-    """Return the alias of the database that holds a queue, or None without a queue router.
+def get_queue_database(queue: str) -> str:
+    """Return the alias of the database that holds a queue.
 
     If no router names a database, the queue is in the usual database for jobs.
     """
-    if not has_queue_router():
-        return None
     for each in get_routers():
         if hasattr(each, "db_for_queue") and (alias := each.db_for_queue(queue)):
             if alias not in connections:

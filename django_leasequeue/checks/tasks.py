@@ -11,11 +11,11 @@ from typing import Any
 
 from django.core.checks import CheckMessage, register
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connections, router
+from django.db import connections
 from django.urls import get_resolver
 from django.utils import translation
 
-from django_leasequeue import hooks
+from django_leasequeue import hooks, routing
 from django_leasequeue.checks import (
     describe_error,
     make_check_message,
@@ -24,7 +24,7 @@ from django_leasequeue.checks import (
 from django_leasequeue.concurrency import build_queue_concurrency_limit
 from django_leasequeue.conf import conf
 from django_leasequeue.dedup import as_dedup
-from django_leasequeue.models import Job, Schedule
+from django_leasequeue.models import Schedule
 from django_leasequeue.schedules import firing
 from django_leasequeue.schedules.warnings import get_schedule_warnings
 from django_leasequeue.tasks import registry
@@ -94,7 +94,7 @@ def _check_module_import(module: str) -> Iterator[CheckMessage]:
 @make_per_task_check
 def check_atomic_tasks(task: TaskOptions) -> Iterator[CheckMessage]:
     """Report an atomic task that could hold SQLite's write lock until the job's lease expires."""
-    if connections[router.db_for_write(Job)].vendor != "sqlite":
+    if connections[routing.get_queue_database(task.queue)].vendor != "sqlite":
         return
     max_timeout = conf.lease(task.queue) - conf.safety_buffer(task.queue)
     timeout = task.get_timeout(task.queue)
@@ -165,8 +165,9 @@ def check_schedules(task: TaskOptions) -> Iterator[CheckMessage]:
     """Report the task's schedules that would fail to create a job."""
     for rule in task.schedule:
         schedule = Schedule(name=rule.name, **rule.columns(task.name))
+        using = routing.get_queue_database(rule.queue or task.queue)
         try:
-            firing.validate_schedule(schedule)
+            firing.validate_schedule(schedule, using)
         except Exception as error:
             yield make_check_message(
                 "E205",

@@ -16,7 +16,7 @@ from django.db import models, router
 from django.db.models import Q
 from django.utils.translation import gettext_lazy as _
 
-from django_leasequeue import history, routing
+from django_leasequeue import history
 from django_leasequeue.bidi import escape_bidi_controls
 from django_leasequeue.claim_order import CLAIM_ORDER, LANE_ORDER
 from django_leasequeue.clock import Duration
@@ -502,17 +502,6 @@ class Job(models.Model):
 
     def _get_write_queryset(self) -> models.QuerySet["Job"]:
         """Return a queryset of all jobs on the write database, because a replica may lag."""
-        if self._state.db is not None and routing.has_queue_router():
-            # db_for_write() may name one database for all jobs, where this id belongs
-            # to another job.
-            rows = models.QuerySet[Job](type(self), using=self._state.db)
-            queue = (
-                rows.filter(pk=self.pk).values_list("queue", flat=True).first()
-                if "queue" in self.get_deferred_fields()
-                else self.queue
-            )
-            if queue is None or routing.get_queue_database(queue) == rows.db:
-                return rows
         alias = router.db_for_write(type(self), instance=self)
         return models.QuerySet(type(self), using=alias)
 

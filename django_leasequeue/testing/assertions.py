@@ -10,6 +10,7 @@ from django.core import mail
 from django.db import connections, models, router
 from django.test import TestCase
 
+from django_leasequeue import routing
 from django_leasequeue.jobs.immediate import suppress_test_case_warning
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.jobs.wait import get_result_or_raise
@@ -76,7 +77,8 @@ def assert_dispatched(
         check_integer("times", times, minimum=0)
     task_names = (options.name, *options.aliases)
     if jobs is None:
-        jobs = Job.objects.using(using or router.db_for_write(Job)).order_by("pk")
+        alias = using or routing.get_queue_database(columns.get("queue", options.queue))
+        jobs = Job.objects.using(alias).order_by("pk")
     task_jobs = [job for job in jobs if job.task in task_names]
     matches = [
         job
@@ -169,7 +171,8 @@ def assert_idempotent(
     `ignore` lists the models and fields that may change, such as "shop.Order" or
     "shop.Order.updated_at".
     """
-    alias = using or router.db_for_write(Job)
+    options = registry.resolve(task)
+    alias = using or routing.get_queue_database(options.queue)
     ignored = frozenset(as_name_tuple(ignore))
     worker = InlineWorker(alias, QueueSelection())
     with postpone_eager_jobs():
@@ -179,7 +182,6 @@ def assert_idempotent(
             worker.run(worker.claim(pk))
         after_first_run = _take_database_snapshot(ignored)
         worker.run(worker.claim(pk))
-    options = registry.resolve(task)
     job = Job.objects.using(alias).get(pk=pk)
     if worker.runs[-1].word != "succeeded":
         get_result_or_raise(job)

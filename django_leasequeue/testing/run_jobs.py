@@ -21,6 +21,7 @@ from django.db import router
 from django.db.models import QuerySet
 from django.utils import timezone, translation
 
+from django_leasequeue import routing
 from django_leasequeue.clock import Duration, now, to_seconds
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobFailed, UnknownTask
@@ -113,11 +114,13 @@ def run_jobs(
     """
     check_boolean("schedules", schedules)
     check_boolean("raises", raises)
-    alias = using or router.db_for_write(Job)
     registry.autodiscover()
     selection = QueueSelection.parse(
         _join_queue_names(queues), _join_queue_names(exclude)
     )
+    advice = "Call run_jobs() once for each database."
+    alias = using or routing.get_common_database(selection.queues, advice)
+    alias = alias or router.db_for_write(Job)
     _check_queues_exist(selection, alias)
     worker = InlineWorker(alias, selection)
     with moving_clock(using=alias) as clock, postpone_eager_jobs():

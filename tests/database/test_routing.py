@@ -1,6 +1,7 @@
 """A router's db_for_queue() spreads queues over several databases, as docs/scaling.md says."""
 
 import io
+from dataclasses import replace
 
 import pytest
 from django.contrib.auth.models import User
@@ -8,7 +9,9 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.db import router, transaction
 
-from django_leasequeue import chain, every
+from django_leasequeue import chain, every, testing
+from django_leasequeue.checks.routers import check_queue_routers
+from django_leasequeue.checks.tasks import check_schedules
 from django_leasequeue.models import Job, Queue, Schedule
 from django_leasequeue.schedules import declare
 from django_leasequeue.tasks import registry
@@ -27,10 +30,12 @@ class PrimaryRouter:
     def db_for_write(self, model, **hints):
         return "default"
 
+    db_for_read = db_for_write
+
 
 @pytest.fixture(autouse=True, params=[[], [PrimaryRouter()]], ids=["alone", "primary"])
 def routers(request, settings):
-    settings.DATABASE_ROUTERS = [*request.param, QueueRouter()]
+    settings.DATABASE_ROUTERS = [QueueRouter(), *request.param]
 
 
 def stored(field="queue", model=Job):
@@ -110,6 +115,60 @@ def test_job_acts_on_its_own_row_although_another_database_has_its_id(fields):
     assert stored("status") == [["pending"], ["cancelled"]]
 
 
+def test_job_deletes_its_own_row_and_reads_its_own_steps():
+    job = mail.dispatch(1, 2).job
+    Job.objects.using("default").filter(pk=add.dispatch(1, 2).job.pk).update(id=job.pk)
+    assert job.steps.all().db == "other"
+    job.delete()
+    assert stored() == [["default"], []]
+
+
+@pytest.fixture
+def add_in_mail_queue(monkeypatch):
+    """Declare the task `add` with the queue "mail" and a schedule."""
+    registry.autodiscover()
+    rule = every(hours=1, args=[1, 2], name="newsletter")
+    options = replace(registry.get(add.name), queue="mail", schedule=(rule,))
+    monkeypatch.setitem(registry._tasks_by_name, add.name, options)
+
+
+def test_documented_router_passes_the_checks(add_in_mail_queue):
+    assert check_queue_routers() + check_schedules() == []
+
+
+class DefaultOnlyRouter:
+    def allow_migrate(self, db, app_label, **hints):
+        return db == "default"
+
+
+class MisspeltRouter:
+    def db_for_queue(self, queue):
+        return "otter" if queue == "mail" else None
+
+
+@pytest.mark.parametrize("routers", [[]], indirect=True)
+@pytest.mark.parametrize(
+    ("first", "text"),
+    [
+        (PrimaryRouter, "sends its jobs to 'default'"),
+        (DefaultOnlyRouter, "keeps the queue's tables out"),
+        (MisspeltRouter, "'otter', which is not in DATABASES"),
+    ],
+)
+def test_check_reports_an_earlier_router(settings, add_in_mail_queue, first, text):
+    settings.DATABASE_ROUTERS = [first(), QueueRouter()]
+    [error] = check_queue_routers() + check_schedules()
+    assert error.id == "leasequeue.E124" and text in error.msg
+
+
+def test_test_helpers_follow_the_router(add_in_mail_queue):
+    Job.objects.dispatch(add.name, [1, 2])
+    testing.assert_dispatched(add.name, times=1)
+    assert [run.job.result for run in testing.run_jobs(queues="mail")] == [3]
+    testing.assert_idempotent(add.name, [1, 2])
+    assert stored("status") == [[], ["succeeded"] * 2]
+
+
 def test_declared_schedule_is_stored_only_in_the_database_of_its_queue(monkeypatch):
     task = registry.get(add.name)
     declared = {
@@ -147,11 +206,7 @@ def test_jobs_left_in_the_old_database_of_a_queue_can_be_finished(settings):
 
 
 def test_unknown_alias_is_reported(settings):
-    class Misspelt:
-        def db_for_queue(self, queue):
-            return "otter"
-
-    settings.DATABASE_ROUTERS = [Misspelt()]
+    settings.DATABASE_ROUTERS = [MisspeltRouter()]
     with pytest.raises(
         ImproperlyConfigured, match="'otter', which is not in DATABASES"
     ):
