@@ -5,11 +5,13 @@ import os
 import shutil
 import signal
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from django.conf import settings
 from django.db import connections
 
+from django_leasequeue import db
 from django_leasequeue.db.group_replication import is_multi_primary
 from django_leasequeue.worker import statement_timeout
 from tests.support import token_guard
@@ -88,6 +90,18 @@ def django_db_setup(django_db_setup, django_db_blocker):
     """Run each process's one-time query now, so that no test that counts statements sees it."""
     with django_db_blocker.unblock():
         is_multi_primary(connections["default"])
+
+
+@pytest.fixture(scope="session", autouse=True)
+def ignore_snapshot_holders():
+    """Keep the transactions of other test processes from causing warnings and queries."""
+    get_holder = db.get_oldest_snapshot_holder
+
+    def query_and_ignore(using):
+        get_holder(using)
+
+    with mock.patch.object(db, "get_oldest_snapshot_holder", query_and_ignore):
+        yield
 
 
 @pytest.fixture(autouse=True)

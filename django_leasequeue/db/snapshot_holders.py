@@ -78,13 +78,14 @@ def _fetch_if_permitted(using: str, sql: str) -> list[Any] | None:
 # A snapshot only affects its own database, or all of them if it is a standby's. A
 # transaction that has written affects all databases, because every new snapshot must
 # treat it as running. A VACUUM's snapshot doesn't count, nor does this query's own.
+# Parallel workers, including a VACUUM's, only share the snapshot of their leader.
 _SESSIONS_SQL = """
 SELECT CASE WHEN datid IS NULL THEN 'standby' ELSE 'session' END, pid::text, usename::text,
     application_name, datname::text, state, xact_start, held, held = backend_xid
 FROM pg_stat_activity, LATERAL (
     SELECT CASE WHEN (datname = CURRENT_DATABASE() OR datid IS NULL)
             AND pid <> PG_BACKEND_PID() AND pid NOT IN (SELECT pid FROM pg_stat_progress_vacuum)
-            AND (backend_xid IS NULL OR AGE(backend_xmin) > AGE(backend_xid))
+            AND leader_pid IS NULL AND (backend_xid IS NULL OR AGE(backend_xmin) > AGE(backend_xid))
         THEN backend_xmin ELSE backend_xid END AS held
 ) oldest
 """

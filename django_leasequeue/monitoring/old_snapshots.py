@@ -24,6 +24,9 @@ from django_leasequeue.time_formats import format_duration
 MIN_FINISHED_JOBS = 10_000
 # A younger snapshot is ignored, so that ordinary queries beside a very busy queue aren't reported.
 MIN_SNAPSHOT_SECONDS = 5
+# A standby reports its snapshot only every ten seconds, so even without any query that
+# snapshot is often as old as that.
+MIN_STANDBY_SECONDS = 30
 # On SQLite, a reader is reported once it retains this much of the write-ahead log.
 MIN_WAL_BYTES = 10 * 2**20
 # The maximum number of (queue, task) pairs whose finished jobs are read, for each status.
@@ -67,14 +70,18 @@ def find_old_snapshot(using: str) -> OldSnapshot | None:
     rows = Job.objects.using(using).order_by()
     if holder.seconds is None and holder.xid is None:
         return OldSnapshot(holder) if _is_purge_held_back(rows) else None
-    if holder.seconds is not None and holder.seconds < MIN_SNAPSHOT_SECONDS:
+    is_standby = holder.kind in ("standby", "slot")
+    min_seconds = MIN_STANDBY_SECONDS if is_standby else MIN_SNAPSHOT_SECONDS
+    if holder.seconds is not None and holder.seconds < min_seconds:
         return None
     now, kinds = db.database_now(using), _read_finished_job_kinds(rows)
     held_seconds = holder.seconds or 0
     if holder.xid is not None:
-        held_seconds = _estimate_seconds_since_xid(rows, kinds, holder.xid, now)
+        held_seconds = _estimate_seconds_since_xid(
+            rows, kinds, holder.xid, now, min_seconds
+        )
     seconds = held_seconds if holder.seconds is None else holder.seconds
-    if seconds < MIN_SNAPSHOT_SECONDS:
+    if seconds < min_seconds:
         return None
     # Both times are rounded down to whole seconds.
     since = now - timedelta(seconds=held_seconds + (holder.xid is not None))
@@ -121,12 +128,13 @@ def _have_jobs_finished(
 
 
 def _estimate_seconds_since_xid(
-    rows: QuerySet[Job], kinds: _JobKinds, xid: str, now: datetime
+    rows: QuerySet[Job], kinds: _JobKinds, xid: str, now: datetime, min_seconds: int
 ) -> float:
     """Return for at least how long workers have written rows after the transaction id `xid`.
 
     PostgreSQL has no time for the snapshot of a standby or slot, and hides that of other
     roles' sessions. A transaction may also be much older than its current snapshot.
+    The search takes about twenty queries, so it is skipped for times below `min_seconds`.
     """
     start = now - timedelta(seconds=_MAX_SEARCH_SECONDS)
 
@@ -135,7 +143,7 @@ def _estimate_seconds_since_xid(
         return not db.is_last_finished_job_written_since(rows, kinds, period, xid)
 
     seconds = 0
-    if not is_before_snapshot(1):
+    if not is_before_snapshot(max(1, min_seconds)):
         candidates = range(1, _MAX_SEARCH_SECONDS)
         seconds = bisect_left(candidates, True, key=is_before_snapshot)
     # The tallies remain even if finished jobs are removed at once.

@@ -36,6 +36,7 @@ groups:
           severity: warning
         annotations:
           summary: A job in {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}.
+      # If a nightly dump sets this off, raise `for` above the dump's duration.
       - alert: LeaseQueueOldSnapshot
         expr: leasequeue_old_snapshot == 1
         for: 5m

@@ -1,6 +1,8 @@
 """Tests for finding the holder of an old snapshot, and for the warning "old_snapshot".
 
-Other tests may hold older snapshots on the same server, so these tests wait for them to end.
+Other test processes hold snapshots too. On PostgreSQL, their writes hold back every
+snapshot on the server, so these tests run a server of their own. On InnoDB, it is enough
+to ignore the sessions of other databases.
 """
 
 import contextlib
@@ -10,13 +12,14 @@ import os
 from datetime import timedelta
 
 import pytest
+from django.contrib.contenttypes.models import ContentType
 from django.core.management import call_command
 from django.db import connection, transaction
 from django.test import RequestFactory
 from django.utils import translation
 
 from django_leasequeue import db
-from django_leasequeue.db import DatabaseNow
+from django_leasequeue.db import DatabaseNow, snapshot_holders
 from django_leasequeue.models import Job, RunCount, Tally
 from django_leasequeue.monitoring import Limits, health, old_snapshots, run_counts
 from django_leasequeue.monitoring.prometheus import render_metrics
@@ -41,8 +44,33 @@ on_servers = pytest.mark.skipif(
 )
 
 
+@pytest.fixture(scope="module", autouse=True)
+def private_postgresql(django_db_setup, django_db_blocker):
+    with contextlib.ExitStack() as stack:
+        if IS_POSTGRESQL:
+            # Autovacuum's ANALYZE holds a snapshot.
+            server = stack.enter_context(private_server.run_server(autovacuum="off"))
+            stack.callback(ContentType.objects.clear_cache)
+            stack.enter_context(django_db_blocker.unblock())
+            stack.enter_context(private_server.use_as_default_database(server))
+            call_command("migrate", run_syncdb=True, verbosity=0)
+        yield
+
+
+@pytest.fixture(autouse=True)
+def own_snapshot_holders(monkeypatch):
+    """Undo the fixture ignore_snapshot_holders for the sessions of this database."""
+    get_holder = snapshot_holders.get_oldest_snapshot_holder
+    monkeypatch.setattr(db, "get_oldest_snapshot_holder", get_holder)
+    sql = snapshot_holders._INNODB_HOLDER_SQL.replace(
+        "WHERE", "WHERE db = DATABASE() AND"
+    )
+    monkeypatch.setattr(snapshot_holders, "_INNODB_HOLDER_SQL", sql)
+
+
 @pytest.fixture(autouse=True)
 def low_thresholds(monkeypatch):
+    monkeypatch.setattr(old_snapshots, "MIN_STANDBY_SECONDS", 0)
     monkeypatch.setattr(old_snapshots, "MIN_FINISHED_JOBS", THRESHOLD)
     monkeypatch.setattr(old_snapshots, "MIN_SNAPSHOT_SECONDS", 0)
     monkeypatch.setattr(old_snapshots, "MIN_WAL_BYTES", 2**15)
@@ -64,18 +92,9 @@ def get_holder_id():
     return holder and holder.id
 
 
-def wait_for_earlier_writers():
-    """Wait until a new snapshot's horizon is past all rows that have been written so far."""
-    if IS_POSTGRESQL:
-        [(xid,)] = execute("SELECT PG_CURRENT_XACT_ID()::text")
-        sql = f"SELECT PG_SNAPSHOT_XMIN(PG_CURRENT_SNAPSHOT()) > '{xid}'"
-        eventually(lambda: execute(sql)[0][0])
-
-
 @contextlib.contextmanager
 def held_snapshot(alias="default"):
     """Hold a snapshot on another connection, and yield the id of its session."""
-    wait_for_earlier_writers()
     with new_connection(alias) as other:
         session = None if connection.vendor == "sqlite" else get_session_id(other)
         if connection.vendor == "mysql":
@@ -315,7 +334,8 @@ def test_age_of_another_roles_session_is_estimated():
 
 @on_postgresql
 def test_only_writers_in_other_databases_hold_rows():
-    with scratch_database(migrated=False), held_snapshot("other"):
+    port = connection.settings_dict["PORT"]
+    with scratch_database(migrated=False, PORT=port), held_snapshot("other"):
         with held_snapshot() as later_session:
             assert get_holder_id() == later_session
         with new_connection("other") as writer:
@@ -331,10 +351,47 @@ def test_writer_is_preferred_to_the_snapshots_that_it_holds_back():
         execute("BEGIN ISOLATION LEVEL REPEATABLE READ", reader)
         session = get_session_id(writer)
         execute("BEGIN", writer)
-        wait_for_earlier_writers()
         execute("SELECT PG_CURRENT_XACT_ID()", writer)
         execute("SELECT 1", reader)
         eventually(lambda: get_holder_id() == session)
+
+
+@on_postgresql
+def test_parallel_vacuum_holds_no_snapshot():
+    execute("CREATE TABLE big AS SELECT GENERATE_SERIES(1, 20000) n")
+    # Sparse indexes keep the workers busy until the test ends them.
+    for _ in range(3):
+        execute("CREATE INDEX ON big (n) WITH (fillfactor = 10)")
+    execute("DELETE FROM big WHERE n % 2 = 0")
+    workers = "SELECT 1 FROM pg_stat_activity WHERE leader_pid > 0 AND backend_xmin IS NOT NULL"
+    with new_connection() as other:
+        session = get_session_id(other)
+        execute(
+            "SET min_parallel_index_scan_size = 0; SET vacuum_cost_delay = 10", other
+        )
+        execute("SET vacuum_cost_limit = 1", other)
+        other.connection.pgconn.send_query(b"VACUUM (PARALLEL 2) big")
+        try:
+            eventually(lambda: execute(workers))
+            assert get_holder_id() is None
+        finally:
+            execute(f"SELECT PG_TERMINATE_BACKEND({session})")
+            execute("DROP TABLE big")
+
+
+@on_postgresql
+def test_standbys_usual_delay_is_neither_reported_nor_searched(
+    monkeypatch, django_assert_max_num_queries
+):
+    monkeypatch.setattr(old_snapshots, "MIN_STANDBY_SECONDS", 600)
+    [(xid,)] = execute("SELECT PG_CURRENT_XACT_ID()::xid::text")
+    standby = db.SnapshotHolder("standby", 1, xid=xid)
+    monkeypatch.setattr(db, "get_oldest_snapshot_holder", lambda using: standby)
+    finish_jobs(finished_at=DatabaseNow(-10))
+    with django_assert_max_num_queries(6):
+        assert old_snapshots.find_old_snapshot("default") is None
+    finish_jobs(1, finished_at=DatabaseNow(-700))
+    assert old_snapshots.find_old_snapshot("default").seconds >= 699
 
 
 @on_postgresql
