@@ -218,6 +218,7 @@ def test_polls_inside_a_transaction_see_its_writes(worker):
         for _ in range(3):
             job = JobFactory(run_at=LONG_AGO)
             assert worker.claim() == [job.pk]
+            assert worker.poll() == []
             # Ending a later transaction puts this one below the snapshot's xmax.
             with open_transaction():
                 pass
