@@ -193,10 +193,11 @@ def filter_by_ids(
     `condition` would lock the index entry first and the row second, while all other
     writes lock the row first. So update() on the returned queryset forces the primary
     key index.
+
+    PostgreSQL would scan a whole partial index that it believes to be nearly empty,
+    although an old snapshot may have filled it with dead entries.
     """
-    queryset = rows.filter(
-        prevent_index_use(Q(**condition), using=rows.db), _PrimaryKeyInLookup(ids)
-    )
+    queryset = rows.filter(_hide_from_planner(Q(**condition)), _PrimaryKeyInLookup(ids))
     return _ForcePrimaryKeyQuerySet(queryset.model, queryset.query, queryset.db)
 
 
@@ -268,7 +269,13 @@ def prevent_index_use(condition: Q, *, using: str) -> Q | Exact:
     whose choice is unreliable: SQLite usually has no statistics, and on InnoDB a wrong
     index locks extra rows.
     """
-    if not condition or connections[using].vendor == "postgresql":
+    if connections[using].vendor == "postgresql":
+        return condition
+    return _hide_from_planner(condition)
+
+
+def _hide_from_planner(condition: Q) -> Q | Exact:
+    if not condition:
         return condition
     return Exact(Case(When(condition, then=Value(1)), default=Value(0)), 1)
 

@@ -32,6 +32,9 @@ _SECONDS_UNTIL_EXPIRY_SQL = (
     f"CASE WHEN {IS_FIRST_START_SQL} "
     f"THEN DATE_PART('epoch', expires_at - {_NOW_SQL}) END"
 )
+# For jobs whose ids are known. IS TRUE keeps the planner from scanning an index of
+# running jobs, which it believes to be nearly empty however many dead entries it has.
+_IS_RUNNING_SQL = "(status = 'running') IS TRUE"
 _FIRST_WAKE_SQL = "(SELECT MIN(wake_at) FROM leasequeue_waitingline)"
 NEXT_WAKE_SQL = f"DATE_PART('epoch', {_FIRST_WAKE_SQL} - {_NOW_SQL})"
 # Times are read as numbers or strings, since Django makes the driver build each
@@ -255,7 +258,7 @@ class PostgreSQLStatements(BaseJobStatements):
                 SELECT id FROM {self.table}
                 WHERE id = ANY(%(ids)s::bigint[])
                     AND processing_token = (%(tokens)s::uuid[])[{token_index}]
-                    AND status = 'running' AND NOT rerun AND {condition}
+                    AND {_IS_RUNNING_SQL} AND NOT rerun AND {condition}
                     AND processing_until > {_NOW_SQL} + %(buffer)s * INTERVAL '1 second'
                 {self.for_update_clause}))
             RETURNING id, {column}
@@ -277,7 +280,7 @@ class PostgreSQLStatements(BaseJobStatements):
             WHERE id = (
                 SELECT id FROM {self.table}
                 WHERE id = %(id)s::bigint AND processing_token = %(token)s::uuid
-                    AND status = 'running' AND NOT rerun AND {condition}
+                    AND {_IS_RUNNING_SQL} AND NOT rerun AND {condition}
                     AND processing_until > {_NOW_SQL} + %(buffer)s * INTERVAL '1 second'
                 {self.for_update_clause})
             RETURNING id::bigint, ({column})::bigint

@@ -1,12 +1,16 @@
 """Tests that a worker which remembers the earliest deadlines misses none, and reads little."""
 
+import uuid
+
 import pytest
 from django.db import connection
 
 from django_leasequeue import db
 from django_leasequeue.models import Job
 from django_leasequeue.models.job import Expiry
+from django_leasequeue.outcomes import Succeeded
 from tests.support.factories import JobFactory
+from tests.support.job_rows import claim
 from tests.support.old_snapshot import (
     LONG_AGO,
     TrackingWorker,
@@ -117,3 +121,16 @@ def test_checks_read_few_buffers_under_an_old_snapshot():
         assert count_buffers(worker.recover) < 400
     assert Job.objects.get(pk=lost.pk).status == "pending"
     assert Job.objects.get(pk=expired.pk).status == "cancelled"
+
+
+def test_renewals_and_settles_read_few_buffers_under_an_old_snapshot():
+    template = JobFactory(leased=True)
+    with open_transaction():
+        finish(copy_job(template, 2000, trace_context="REPEAT('x', 1500)"))
+        execute("ANALYZE leasequeue_job")
+        copy_job(JobFactory(), 2)
+        token = uuid.uuid4()
+        outcomes = [(job, Succeeded()) for job in claim(token=token)]
+        assert count_buffers(lambda: Job.objects.renew_all([token])) < 400
+        assert count_buffers(lambda: Job.objects.settle(outcomes)) < 400
+    assert Job.objects.filter(last_token=token, status="succeeded").count() == 3
