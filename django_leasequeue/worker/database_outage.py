@@ -276,7 +276,9 @@ class DatabaseReachability:
         """
         self._outage_marker_before_claim = self._outage_marker
         if self._outage_marker is not None:
-            db.try_to_connect(self._database)
+            # The new connection copies the current one's settings, including its timeouts.
+            with StatementTimeout(self._database):
+                db.try_to_connect(self._database)
 
     def mark_reachable(self) -> None:
         """Mark the database as reachable again, after jobs were claimed successfully.

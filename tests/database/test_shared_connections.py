@@ -13,6 +13,7 @@ from django_leasequeue.jobs import remove
 from django_leasequeue.managers import JobQuerySet
 from django_leasequeue.models import Schedule
 from django_leasequeue.worker import shared_connections
+from django_leasequeue.worker.database_outage import DatabaseReachability
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcessWorker
 from django_leasequeue.worker.shared_connections import (
@@ -119,6 +120,19 @@ def test_refused_connection_is_an_outage_although_the_other_one_works(pool):
         pool.release(working, is_reusable=True)
         assert timeout.is_outage(refusal)
         assert not pool._deadlines
+
+
+def test_connection_attempt_after_an_outage_has_a_timeout(pool):
+    """Without one, a server that never answers would stall the loop."""
+    reachability = DatabaseReachability("default")
+    reachability.mark_unreachable()
+    with (
+        share_connections("default"),
+        mock.patch("django_leasequeue.db.errors.open_driver_connection") as connect,
+    ):
+        reachability.check_connection()
+    [probe] = connect.call_args.args
+    assert "connect_timeout" in probe.settings_dict["OPTIONS"]
 
 
 def test_waiting_thread_is_served_before_one_that_borrows_again(pool):
