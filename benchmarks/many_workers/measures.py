@@ -79,13 +79,15 @@ class Fleet:
         # Include the statements that follow the last job.
         time.sleep(duration + 0.3)
         ended = time.monotonic_ns()
-        trips = self._read(began, ended)
-        extra = len(trips) - self._idle_round_trips_per_second * (ended - began) / 1e9
+        trips, seconds = self._read(began, ended), (ended - began) / 1e9
+        extra = len(trips) - self._idle_round_trips_per_second * seconds
         # Some processes would have sent a statement at that moment anyway.
         woken = (
             self._count_woken(trips, list(due_times.values())) - self._idle_woken
         ) / (1 - self._idle_woken / (len(self._pids) + 1))
         waits = [(starts[number] - at) / 1e6 for number, at in due_times.items()]
+        # On MySQL and MariaDB the idle cost varies, so the total is the better figure there.
+        yield f"{name}: round trips a second", f"{len(trips) / seconds:.0f}"
         yield f"{name}: processes woken", f"{woken:.1f}"
         yield f"{name}: extra round trips", f"{extra / len(waits):.1f}"
         median = statistics.median(waits)

@@ -84,6 +84,14 @@ def test_separate_jobs_are_not_a_burst(monkeypatch, is_dispatched):
         assert announce(peers, first, None) == [peers[index + 1]]
 
 
+def test_steady_stream_of_delayed_jobs_is_not_a_burst():
+    peers = create_idle_peers(10)
+    for _ in range(5):
+        [first] = get_first(peers)
+        assert len(announce(peers, first, None)) == 1
+        announce(peers, first, 0)
+
+
 @pytest.mark.parametrize("seed", range(5))
 def test_best_peer_reacts_whatever_announcements_it_has_missed(seed):
     generator, peers, loads = random.Random(seed), [], {}

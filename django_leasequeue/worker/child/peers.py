@@ -20,7 +20,7 @@ from django_leasequeue import clock
 from django_leasequeue.worker.options import WorkerOptions
 
 # Peers that become full within this many seconds of each other are probably facing a burst.
-_BURST_SECONDS = 0.1
+_BURST_SECONDS = 0.25
 
 
 def get_peer_group(options: WorkerOptions) -> str:
@@ -77,7 +77,9 @@ class PeerRanking:
         """Update the ranking, and return whether this process should poll now."""
         was_first = self.is_first
         peer_id, _, load = announcement.partition(" ")
-        self._loads.pop(peer_id, None)
+        if self._loads.pop(peer_id, None) is None and load:
+            # If processes become free as fast as others become full, there is no burst.
+            self._burst_length = max(self._burst_length - 1, 0)
         if load.isdecimal():
             self._loads = {peer_id: int(load), **self._loads}
         ranked = sorted(self._loads, key=self._loads.__getitem__)
