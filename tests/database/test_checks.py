@@ -19,6 +19,7 @@ from django_leasequeue.checks.databases import (
     check_server_configuration,
 )
 from django_leasequeue.checks.servers import check_group_replication
+from django_leasequeue.management.commands import runjobs
 from django_leasequeue.models import GroupWait, Queue
 from django_leasequeue.states import Blocked
 from django_leasequeue.tasks import registry
@@ -251,7 +252,13 @@ def test_runjobs_refuses_server_without_row_locks(settings):
         with pytest.raises(CommandError, match=r"is TiDB.*E121"):
             call_command("runjobs", "--job=1")
         settings.SILENCED_SYSTEM_CHECKS = ["leasequeue.E121"]
-        with pytest.raises(CommandError, match=r"[Jj]ob 1"):
+        # The command now gets as far as its next check.
+        with (
+            mock.patch.object(
+                runjobs, "get_unapplied_migrations", return_value=["0099"]
+            ),
+            pytest.raises(CommandError, match="lacks 0099"),
+        ):
             call_command("runjobs", "--job=1")
 
 
