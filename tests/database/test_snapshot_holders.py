@@ -24,7 +24,7 @@ from django_leasequeue.models import Job, RunCount, Tally
 from django_leasequeue.monitoring import Limits, health, old_snapshots, run_counts
 from django_leasequeue.monitoring.prometheus import render_metrics
 from django_leasequeue.views import HealthView
-from tests.support.databases import private_server, servers
+from tests.support.databases import private_server
 from tests.support.databases.pooler import Pooler
 from tests.support.databases.scratch_database import scratch_database
 from tests.support.factories import JobFactory
@@ -440,22 +440,11 @@ def test_warning_behind_pgbouncer():
         pooler.stop()
 
 
-class Standby(servers.Postgres):
-    """A streaming replica of the server `primary`."""
-
-    def __init__(self, primary, **settings):
-        super().__init__(primary.program, hot_standby_feedback="on", **settings)
-        self.primary = primary
-
-    def prepare(self):
-        program = self.program.path.with_name("pg_basebackup")
-        options = ["--write-recovery-conf", "--checkpoint=fast", "--no-sync"]
-        self.run([program, "-d", self.primary.url, "-D", self.data, *options])
-
-
 @on_postgresql
 @pytest.mark.slow
 def test_prepared_transaction_standby_and_slot():
+    from tests.support.databases.replication import Standby
+
     with (
         private_server.run_server(max_prepared_transactions="1") as server,
         private_server.use_as_default_database(server),
@@ -470,7 +459,10 @@ def test_prepared_transaction_standby_and_slot():
             if slot:
                 execute(f"SELECT PG_CREATE_PHYSICAL_REPLICATION_SLOT('{slot}', true)")
             standby = Standby(
-                server,
+                server.program,
+                server.port,
+                server.port,
+                hot_standby_feedback="on",
                 max_prepared_transactions="1",
                 primary_slot_name=slot,
                 wal_receiver_status_interval="1",

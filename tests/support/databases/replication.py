@@ -12,9 +12,9 @@ from tests.support.helpers import eventually
 class Standby(servers.Postgres):
     """A copy of the server at `primary_port` that streams its WAL through `link_port`."""
 
-    def __init__(self, program, primary_port, link_port):
+    def __init__(self, program, primary_port, link_port, **settings):
         source = f"host=127.0.0.1 port={link_port} user=leasequeue"
-        super().__init__(program, primary_conninfo=source)
+        super().__init__(program, primary_conninfo=source, **settings)
         self._primary_port = primary_port
 
     def prepare(self):
