@@ -155,7 +155,7 @@ class MisspeltRouter:
         (MisspeltRouter, "'otter', which is not in DATABASES"),
     ],
 )
-def test_check_reports_an_earlier_router(settings, add_in_mail_queue, first, text):
+def test_e124_router_disagrees(settings, add_in_mail_queue, first, text):
     settings.DATABASE_ROUTERS = [first(), QueueRouter()]
     [error] = check_queue_routers() + check_schedules()
     assert error.id == "leasequeue.E124" and text in error.msg
