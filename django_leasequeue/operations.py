@@ -197,6 +197,21 @@ class StampChanges(_SQLOperation):
         return f"Create the PostgreSQL trigger that stamps changes to {self.model}"
 
 
+class IndexTokens(_SQLOperation):
+    """Rebuild PostgreSQL's index on the claim token. See db/token_index.py.
+
+    This does nothing on other databases. In a migration with `atomic = False`, no writes
+    are blocked. The operation is idempotent.
+    """
+
+    _build_forwards_sql = db.index_tokens_sql
+    _build_backwards_sql = db.restore_token_index_sql
+    _migration_name_suffix = "index_tokens"
+
+    def describe(self) -> str:
+        return f"Rebuild the PostgreSQL index on the claim token of {self.model}"
+
+
 class LeaveRoom(_SQLOperation):
     """Lower the job table's fillfactor on PostgreSQL, and do nothing on other databases.
 

@@ -152,6 +152,11 @@ from django_leasequeue.db.timestamps import (
     normalize_to_utc,
     parse_db_datetime,
 )
+from django_leasequeue.db.token_index import (
+    filter_by_tokens,
+    index_tokens_sql,
+    restore_token_index_sql,
+)
 from django_leasequeue.db.transactions import (
     DatabaseNowSettingLockTimeout,
     accepts_writes,

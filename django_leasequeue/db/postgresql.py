@@ -232,9 +232,10 @@ class PostgreSQLStatements(BaseJobStatements):
         """
 
     def select_claimed_jobs_sql(self) -> str:
+        # Only running jobs have a token. token_index.py says why the status is left out.
         return f"""
             SELECT {_CLAIMED_JOB_COLUMNS}, claims, last_attempted_at::text FROM {self.table}
-            WHERE status = 'running' AND processing_token = %(token)s
+            WHERE processing_token = %(token)s
         """
 
     def mark_succeeded_sql(self, condition: str, column: str) -> str:

@@ -172,11 +172,7 @@ def get_cancel_requests(
     rows: QuerySet[Job], tokens: list[UUID]
 ) -> dict[UUID, set[int]]:
     """Return the ids of running jobs that have a cancel request, grouped by claim token."""
-    jobs = rows.filter(
-        processing_token__in=tokens,
-        status=Status.RUNNING,
-        cancel_requested_at__isnull=False,
-    )
+    jobs = db.filter_by_tokens(rows, tokens).filter(cancel_requested_at__isnull=False)
     ids_by_token: dict[UUID, set[int]] = defaultdict(set)
     for token, pk in jobs.order_by().values_list("processing_token", "pk"):
         if token is not None:

@@ -90,7 +90,7 @@ def _renew_leases(rows: QuerySet[Job], tokens: list[UUID]) -> dict[UUID, Renewal
     # order matches the worker's other writes.
     running_filter = {"processing_token__in": tokens, "status": Status.RUNNING}
     by_terms = defaultdict(set)
-    jobs = rows.filter(**running_filter).order_by()
+    jobs = db.filter_by_tokens(rows, tokens).order_by()
     for pk, queue, token in jobs.values_list("pk", "queue", "processing_token"):
         by_terms[conf.lease(queue), conf.safety_buffer(queue)].add((pk, token))
     results = {token: RenewalResult(set(), set(), set()) for token in tokens}

@@ -1,6 +1,6 @@
 from django.db import migrations
 
-from django_leasequeue.operations import StampChanges
+from django_leasequeue.operations import IndexTokens, StampChanges
 
 
 class Migration(migrations.Migration):
@@ -14,4 +14,5 @@ class Migration(migrations.Migration):
 
     operations = [
         StampChanges(),
+        IndexTokens(),
     ]

@@ -289,7 +289,8 @@ class Job(models.Model):
                 fields=["processing_until", "id"],
             ),
             # Finds the running jobs that were claimed with a given token, so that their
-            # leases can be renewed or released.
+            # leases can be renewed or released. On PostgreSQL, a migration replaces the
+            # condition: see db/token_index.py.
             PartialIndex(
                 name="leasequeue_token",
                 where={"status": Status.RUNNING.value},

@@ -146,6 +146,7 @@ EXTRA_POSTGRES_TESTS = _test_paths(
     "rejected_rows",
     "schema_storage",
     "stamps",
+    "token_index",
     "lane_tracker",
     "deadline_tracker",
     "pool",
