@@ -240,7 +240,8 @@ class PostgreSQLStatements(BaseJobStatements):
 
     def mark_succeeded_sql(self, condition: str, column: str) -> str:
         # The subquery is needed because only a SELECT can skip locked rows.
-        # WIDTH_BUCKET finds a row's position in the sorted ids by binary search.
+        # WIDTH_BUCKET finds a row's position in the sorted ids by binary search. IS TRUE
+        # rules out a scan of the token index, as in _IS_RUNNING_SQL.
         index = "WIDTH_BUCKET(id, %(ids)s::bigint[])"
         token_index = "WIDTH_BUCKET(id, %(first_ids)s::bigint[])"
         return f"""
@@ -258,7 +259,7 @@ class PostgreSQLStatements(BaseJobStatements):
             WHERE id = ANY(ARRAY(
                 SELECT id FROM {self.table}
                 WHERE id = ANY(%(ids)s::bigint[])
-                    AND processing_token = (%(tokens)s::uuid[])[{token_index}]
+                    AND (processing_token = (%(tokens)s::uuid[])[{token_index}]) IS TRUE
                     AND {_IS_RUNNING_SQL} AND NOT rerun AND {condition}
                     AND processing_until > {_NOW_SQL} + %(buffer)s * INTERVAL '1 second'
                 {self.for_update_clause}))
