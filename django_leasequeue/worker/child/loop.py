@@ -10,6 +10,8 @@ import time
 from collections.abc import Callable
 from math import inf
 
+from django.db import connections
+
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs.claim import ClaimResult
@@ -89,6 +91,9 @@ class WorkerLoop:
         self._jobs_until_process_restart = options.max_jobs
         # The `clock.now()` time of the next check on running and prefetched jobs.
         self._next_held_job_check_at = 0.0
+        self._has_row_locks = connections[
+            options.database
+        ].features.has_select_for_update
         self._isolation_policy = JobIsolationPolicy(options.suspects)
         reachability = DatabaseReachability(options.database)
         self._claimer = claimer or Claimer(options, worker, link, wakeup, reachability)
@@ -313,10 +318,14 @@ class WorkerLoop:
         are short, one claim for all of them is faster than a claim for the first free
         thread or slot and another for the rest. Call this before starting the jobs.
         """
-        if claim.needs_free_threads:
+        # With SQLite's single write lock, the next claim would only compete with the
+        # outcome writer, and the loser would sleep. So wait for the outcomes there.
+        if claim.needs_free_threads and self._has_row_locks:
             free_capacity = self._executor.free_capacity
             return lambda: self._executor.free_capacity >= free_capacity
-        if claim.has_jobs_waiting_for_slots and self._executor.is_queue_empty:
+        if claim.needs_free_threads or (
+            claim.has_jobs_waiting_for_slots and self._executor.is_queue_empty
+        ):
             held_count = len(self._held_runs)
             return lambda: len(self._held_runs) <= held_count
         return None
