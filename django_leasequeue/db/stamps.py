@@ -60,6 +60,9 @@ _JOB_MOVED_SQL = "NEW.finished_at IS NULL AND ({}) IS DISTINCT FROM ({})".format
 # Seconds after which a tracker reads an index from its start although nothing is known
 # to be wrong. This limits the harm of a change that bypassed the trigger.
 FULL_SCAN_INTERVAL_SECONDS = 3600.0
+# Seconds for which a migration waits for a table's lock, and then pauses. This is longer
+# than the default deadlock_timeout, after which autovacuum gives way.
+_LOCK_WAIT_SECONDS = 1.5
 
 
 class _StampedTable(NamedTuple):
@@ -94,11 +97,39 @@ def _get_stamped_tables(
     ]
 
 
+def _retry_until_locked_sql(connection: BaseDatabaseWrapper, *statements: str) -> str:
+    """Return SQL that runs the statements together, but waits only briefly for each lock.
+
+    Workers queue up behind a statement that waits for a table's lock. If it waited until
+    the end of a dump, they would lose their leases.
+    """
+    sql = "; ".join(statements)
+    # In a transaction, the timeout would stay in force, and earlier locks be kept anyway.
+    if connection.in_atomic_block:
+        return f"DO $$ BEGIN {sql}; END $$"
+    return f"""
+        DO $$ BEGIN
+            SET LOCAL lock_timeout = '{_LOCK_WAIT_SECONDS}s';
+            LOOP
+                BEGIN
+                    {sql};
+                    EXIT;
+                EXCEPTION WHEN lock_not_available THEN
+                    PERFORM PG_SLEEP({_LOCK_WAIT_SECONDS});
+                END;
+            END LOOP;
+        END $$
+    """
+
+
 def create_stamps_sql(connection: BaseDatabaseWrapper, job_table: str) -> Iterator[str]:
     """Yield the SQL that adds the stamps on PostgreSQL. It can be run again if interrupted."""
     concurrently = "" if connection.in_atomic_block else "CONCURRENTLY"
     for table in _get_stamped_tables(connection, job_table):
-        yield f"ALTER TABLE {table.name} ADD COLUMN IF NOT EXISTS changed_xid xid8"
+        yield _retry_until_locked_sql(
+            connection,
+            f"ALTER TABLE {table.name} ADD COLUMN IF NOT EXISTS changed_xid xid8",
+        )
         for index, condition in table.indexes.items():
             # An interrupted build leaves an invalid index behind.
             yield f"DROP INDEX {concurrently} IF EXISTS {index}"
@@ -117,19 +148,23 @@ def create_stamps_sql(connection: BaseDatabaseWrapper, job_table: str) -> Iterat
             END $$
         """
         # The trigger comes last, because workers take it as proof that the rest exists.
-        yield (
+        yield _retry_until_locked_sql(
+            connection,
             f"CREATE OR REPLACE TRIGGER {_TRIGGER} BEFORE INSERT OR UPDATE ON {table.name} "
-            f"FOR EACH ROW EXECUTE FUNCTION {table.function}()"
+            f"FOR EACH ROW EXECUTE FUNCTION {table.function}()",
+            # Also stamp the writes of logical replication and of tools that skip triggers.
+            f"ALTER TABLE {table.name} ENABLE ALWAYS TRIGGER {_TRIGGER}",
         )
-        # Also stamp the writes of logical replication and of tools that skip triggers.
-        yield f"ALTER TABLE {table.name} ENABLE ALWAYS TRIGGER {_TRIGGER}"
 
 
 def drop_stamps_sql(connection: BaseDatabaseWrapper, job_table: str) -> Iterator[str]:
     """Yield the SQL that removes what create_stamps_sql() has added."""
     for table in _get_stamped_tables(connection, job_table):
-        yield f"DROP FUNCTION IF EXISTS {table.function}() CASCADE"
-        yield f"ALTER TABLE {table.name} DROP COLUMN IF EXISTS changed_xid"
+        yield _retry_until_locked_sql(
+            connection,
+            f"DROP FUNCTION IF EXISTS {table.function}() CASCADE",
+            f"ALTER TABLE {table.name} DROP COLUMN IF EXISTS changed_xid",
+        )
 
 
 def recompile_stamp_function_sql(connection: BaseDatabaseWrapper) -> list[str]:
@@ -213,8 +248,9 @@ class ChangeTracker:
     def checkpoint_sql(statements: BaseJobStatements, *tables: str) -> str:
         """Return the columns with which both of a tracker's queries must begin."""
         # A failover or a restart changes the start time. Recovery from a crash only
-        # resets the statistics, which are slow to read before PostgreSQL 15. Disabling
-        # and enabling the trigger changes the xmin of its row.
+        # resets the statistics, which are slow to read before PostgreSQL 15. A standby's
+        # snapshots omit the transactions in progress, so its promotion counts too.
+        # Disabling and enabling the trigger changes the xmin of its row.
         has_fast_statistics = statements.connection.pg_version >= 150000  # type: ignore[attr-defined]
         reset_at = (
             "PG_STAT_GET_BGWRITER_STAT_RESET_TIME()" if has_fast_statistics else "NULL"
@@ -225,7 +261,7 @@ class ChangeTracker:
             for table in tables
         )
         return f"""
-            {triggers} || CONCAT(PG_POSTMASTER_START_TIME(), {reset_at}),
+            {triggers} || CONCAT(PG_POSTMASTER_START_TIME(), {reset_at}, PG_IS_IN_RECOVERY()),
             PG_CURRENT_SNAPSHOT()::text
         """
 

@@ -1,6 +1,7 @@
 """Tests of the trigger that stamps moved jobs, and of what workers do when it can't be trusted."""
 
 import pytest
+from django.core.management import call_command
 from django.db import connection
 from django.db.migrations.executor import MigrationExecutor
 
@@ -10,7 +11,14 @@ from django_leasequeue.models import Job
 from django_leasequeue.operations import ForgetWorkers, NotifyWorkers, StampChanges
 from tests.support.databases import private_server
 from tests.support.factories import JobFactory
-from tests.support.old_snapshot import LONG_AGO, TrackingWorker, execute
+from tests.support.helpers import eventually, in_thread
+from tests.support.old_snapshot import (
+    LONG_AGO,
+    TrackingWorker,
+    copy_job,
+    execute,
+    open_transaction,
+)
 
 pytestmark = [
     pytest.mark.django_db(transaction=True),
@@ -106,6 +114,45 @@ def test_workers_claim_without_the_stamps_and_use_them_once_they_exist():
     assert worker.claim() == []
 
 
+@pytest.mark.parametrize("direction", ["forwards", "backwards"])
+def test_migration_that_waits_for_a_lock_lets_workers_go_first(direction, monkeypatch):
+    def is_migration_waiting():
+        with connection.cursor() as cursor:
+            cursor.execute(
+                "SELECT FROM pg_locks JOIN pg_database ON oid = database WHERE NOT granted "
+                "AND datname = CURRENT_DATABASE() AND relation = 'leasequeue_job'::regclass"
+            )
+            return cursor.rowcount
+
+    def migrate():
+        state = MigrationExecutor(connection).loader.project_state()
+        with connection.schema_editor(atomic=False) as editor:
+            operation = getattr(StampChanges(), f"database_{direction}")
+            operation("leasequeue", editor, state, state)
+
+    monkeypatch.setattr(stamps, "_LOCK_WAIT_SECONDS", 0.1)
+    job = JobFactory()
+    try:
+        with open_transaction() as dump:
+            execute("SELECT FROM leasequeue_job", using=dump)
+            with in_thread(migrate):
+                try:
+                    eventually(is_migration_waiting)
+                    execute("SET lock_timeout = '20s'")
+                    assert TrackingWorker().claim() == [job.pk]
+                finally:
+                    dump.rollback()
+                    execute("RESET lock_timeout")
+        has_column = "changed_xid" in str(
+            connection.introspection.get_table_description(
+                connection.cursor(), "leasequeue_job"
+            )
+        )
+        assert has_column == (direction == "forwards")
+    finally:
+        run_operation(StampChanges())
+
+
 def test_open_session_can_write_after_a_column_has_changed_its_type():
     def change_type(name):
         run_operation(ForgetWorkers())
@@ -138,3 +185,34 @@ def test_restart_of_the_server_causes_a_full_scan():
         server.stop_process()
         server.restart_after_crash()
         assert worker.claim() == [job.pk]
+
+
+@pytest.mark.slow
+def test_promotion_of_a_polled_standby_causes_a_full_scan():
+    from tests.support.databases import replication
+
+    def connect_to(server):
+        return private_server.override_default_database(
+            NAME="postgres", HOST="127.0.0.1", PORT=str(server.port)
+        )
+
+    worker = TrackingWorker()
+    with replication.run_replicated_pair() as pair, connect_to(pair.primary):
+        call_command("migrate", "leasequeue", verbosity=0)
+        template = JobFactory(succeeded=True)
+        with open_transaction() as other:
+            ids = copy_job(
+                template, using=other, status="'pending'", finished_at="NULL"
+            )
+            JobFactory(succeeded=True)
+            with connect_to(pair.standby):
+                has_table = "SELECT TO_REGCLASS('leasequeue_job')"
+                eventually(lambda: replication.query(pair.standby, has_table))
+                eventually(lambda: Job.objects.count() == 2)
+                # A standby's snapshot doesn't list the transaction that is in progress.
+                assert worker.poll() == []
+            other.commit()
+        pair.stop_replication()
+        pair.fail_over()
+        with connect_to(pair.standby):
+            assert worker.claim() == ids
