@@ -208,9 +208,20 @@ def test_worker_announces_its_load_and_evicts_frozen_peer(worker_process, tmp_pa
             peer.announce("frozen 0")
             job = add.using(run_at=timezone.now() - timedelta(hours=1)).dispatch(1, 2)
             wait_for_success(process, job.job)
-            return "frozen" in read_announcements()
+            return "evict:frozen" in read_announcements()
 
         eventually(is_evicted)
+
+
+@pytest.mark.slow
+def test_job_does_not_wait_for_long_poll_interval_behind_dead_peer(start_idle_worker):
+    if connection.vendor != "postgresql":
+        pytest.skip("Requires PostgreSQL's LISTEN/NOTIFY")
+    process = start_idle_worker("--in-process")
+    eventually(all_sessions_idle)
+    with open_listening_session() as peer:
+        peer.announce("dead 0")
+    wait_for_success(process, add.dispatch(1, 2).job)
 
 
 @pytest.mark.slow

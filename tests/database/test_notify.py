@@ -19,7 +19,7 @@ from django_leasequeue.operations import (
 from django_leasequeue.outcomes import RetryLater, Succeeded
 from django_leasequeue.worker.child import idle
 from django_leasequeue.worker.child.idle import NotificationSleep, NotifyListenerState
-from django_leasequeue.worker.sleeping import Wakeup
+from django_leasequeue.worker.sleeping import FALLBACK_POLL_SECONDS, Wakeup
 from django_leasequeue.worker.statement_timeout import StatementTimeout
 from tests.support.helpers import DEADLINE, eventually, in_thread
 from tests.support.job_rows import claim
@@ -461,10 +461,25 @@ def test_only_neglected_job_evicts_first_peer(
     assert listener.relies_on_peers is not is_evicted
 
 
+@pytest.mark.parametrize(("peers_ahead", "periods"), [(0, 100), (1, 1), (3, 3)])
+def test_long_poll_interval_is_shortened_behind_peers(
+    listener, listening_session, peers_ahead, periods
+):
+    """The peers may be dead, and then nobody reacts to a job."""
+    wait_until_ranked(listener)
+    for number in range(peers_ahead):
+        listening_session.announce(f"dead{number} 0")
+    eventually(lambda: len(listener._peers.ahead) == peers_ahead)
+    with mock.patch.object(listener.wakeup, "sleep", return_value=False) as sleep:
+        listener.sleep(100 * FALLBACK_POLL_SECONDS)
+    seconds = sum(call.args[0] for call in sleep.call_args_list)
+    assert seconds == periods * FALLBACK_POLL_SECONDS
+
+
 def test_evicted_listener_announces_itself_again(listener, listening_session):
     wait_until_ranked(listener)
     [announcement] = read_payloads(listening_session, announcements=True)
-    listening_session.announce(announcement.split()[0])
+    listening_session.announce(f"evict:{announcement.split()[0]}")
     eventually(
         lambda: announcement in read_payloads(listening_session, announcements=True)
     )

@@ -59,6 +59,26 @@ def test_eviction_passes_over_the_first_peer():
     assert a.announced_load is None
 
 
+def test_many_dead_peers_need_few_evictions():
+    """Each eviction takes a job that has waited for a fallback poll."""
+    [survivor] = peers = create_idle_peers(1)
+    for _ in range(1000):
+        announce(peers, PeerRanking(), 0)
+    for _ in range(11):
+        eviction = survivor.build_eviction()
+        assert len(eviction) < 8000
+        broadcast(peers, eviction)
+    assert survivor.is_first
+
+
+def test_mistaken_evictions_do_not_grow():
+    first, *_, last = peers = create_idle_peers(5)
+    for _ in range(3):
+        broadcast(peers, last.build_eviction())
+        assert [peer for peer in peers if peer.announced_load is None] == [first]
+        announce(peers, first, 0)
+
+
 def test_burst_spreads_exponentially():
     peers = create_idle_peers(200)
     polling, full, rounds = peers[:1], set(), 0

@@ -182,7 +182,7 @@ class NotificationSleep(IdleSleep):
             self._listener_wakeup_pipe.wake()
         # After a short or interrupted sleep, the next poll may find a job that this process
         # has just unblocked. Such a job looks overdue, but no peer has neglected it.
-        was_woken = self._wakeup.sleep(seconds)
+        was_woken = self._sleep_until_fallback_poll(seconds)
         self._is_fallback_poll = not was_woken and seconds > _NEGLECTED_JOB_SECONDS
         with self._lock:
             self._is_worker_asleep = False
@@ -200,6 +200,20 @@ class NotificationSleep(IdleSleep):
             return
         self._listener_wakeup_pipe.wake()
         self._listener_thread.join(_THREAD_JOIN_TIMEOUT_SECONDS)
+
+    def _sleep_until_fallback_poll(self, seconds: float) -> bool:
+        """Sleep for up to `seconds`, and return whether the sleep was interrupted.
+
+        With a long POLL_INTERVAL, a dead peer would delay jobs for all that time. So the
+        sleep lasts at most FALLBACK_POLL_SECONDS for each peer that ranks higher.
+        """
+        periods = 0
+        while not self._wakeup.sleep(min(seconds, FALLBACK_POLL_SECONDS)):
+            seconds -= FALLBACK_POLL_SECONDS
+            periods += 1
+            if seconds <= 0 or 0 < len(self._peers.ahead) <= periods:
+                return False
+        return True
 
     def _report_changed_load(self) -> None:
         """Wake the listener thread if it has to schedule an announcement."""

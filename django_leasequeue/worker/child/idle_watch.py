@@ -72,8 +72,7 @@ class ChangeDetectingSleep(IdleSleep):
     def poll_interval(self) -> float:
         poll = conf.poll_interval
         if self._takes_turns:
-            turn = self._peer_count * self._check_interval
-            return max(poll, min(turn, FALLBACK_POLL_SECONDS))
+            return self._seconds_between_turns
         if not self._is_change_detection_reliable:
             return poll
         if self._change_detector.counts_own_statements and self._found_job_recently:
@@ -87,9 +86,13 @@ class ChangeDetectingSleep(IdleSleep):
     @property
     def _takes_turns(self) -> bool:
         return (
-            self._peer_count > 1
-            and self._peer_count * self._check_interval >= conf.poll_interval
+            self._peer_count > 1 and self._seconds_between_turns >= conf.poll_interval
         )
+
+    @property
+    def _seconds_between_turns(self) -> float:
+        # This is also how long a job may wait if the counted peers are busy or dead by now.
+        return min(self._peer_count * self._check_interval, FALLBACK_POLL_SECONDS)
 
     def record_jobs_found(self, seconds_overdue: float = 0.0) -> None:
         self._last_job_found_at, self._poll_rate_tokens = clock.now(), _MAX_POLL_BURST
