@@ -3,6 +3,13 @@
 It handles the usual case, a follower with a few predecessors that have all succeeded,
 and never waits for a follower's lock. It only reports that other followers remain;
 workflows/followers.py decides about those after the commit.
+
+Two races need care:
+
+- The predecessors are read before the follower is locked. In between, a user may retry
+  one of them together with the follower. So the follower's `round` must be unchanged.
+- Django's delete() locks a job's GroupWait row first and the job second. Waiting for
+  that row would deadlock, so it is skipped if it is locked.
 """
 
 from collections.abc import Iterable
@@ -74,7 +81,8 @@ class FollowerStatements:
         has each id, and a value other than NULL if followers may still be waiting.
         """
         # No part of the statement sees the rows that another part writes, so the jobs
-        # in `ended` still appear to be running.
+        # in `ended` still appear to be running. If a row changes before it is locked,
+        # PostgreSQL tests its new version, but subqueries still read the old snapshot.
         is_ready = self._is_ready_sql(
             "follower.id", "OR link.predecessor_id = ANY(ARRAY(SELECT id FROM ended))"
         )
@@ -91,10 +99,14 @@ class FollowerStatements:
                     SELECT id FROM {self._table} follower
                     WHERE id = ANY(ARRAY(SELECT job_id FROM followers))
                         AND {self._is_waiting_sql()} AND {is_ready}
+                        AND round = {self._round_sql("follower.id")}
                     FOR UPDATE SKIP LOCKED))
                 RETURNING id
             ), deleted AS (
-                DELETE FROM {_WAIT_TABLE} WHERE job_id = ANY(ARRAY(SELECT id FROM unblocked))
+                DELETE FROM {_WAIT_TABLE} WHERE job_id = ANY(ARRAY(
+                    SELECT job_id FROM {_WAIT_TABLE}
+                    WHERE job_id = ANY(ARRAY(SELECT id FROM unblocked))
+                    FOR UPDATE SKIP LOCKED))
             )
             SELECT id::bigint, COALESCE(group_follower::bigint, (
                 SELECT 0 FROM followers
@@ -108,34 +120,21 @@ class FollowerStatements:
 
         Return whether all were unblocked. This is for MySQL, MariaDB and SQLite.
         """
-        statements = self._statements
-        features = statements.connection.features
         hint = _INDEX_HINTS[self._vendor].format(_BY_PREDECESSOR.name)
-        links = statements.fetch(
+        links = self._statements.fetch(
             f"""
-            SELECT job_id, {self._is_ready_sql("followed.job_id")}
+            SELECT job_id, CASE WHEN {self._is_ready_sql("followed.job_id")}
+                THEN {self._round_sql("followed.job_id")} END
             FROM {_DEPENDENCY_TABLE} followed {hint}
             WHERE predecessor_id IN ({_format_ids(succeeded_ids)}) LIMIT {MAX_FOLLOWERS}
             """,
             {},
         )
-        ready = {pk for pk, is_ready in links if is_ready}
-        if not ready or (
-            features.has_select_for_update
-            and not features.has_select_for_update_skip_locked
-        ):
-            return not links
-        locked = statements.fetch(
-            f"""
-            SELECT id FROM {self._table} {self._primary_key_hint}
-            WHERE id IN ({_format_ids(ready)}) AND {self._is_waiting_sql()}
-            {statements.for_update_clause if features.has_select_for_update else ""}
-            """,
-            {},
-        )
+        rounds = {pk: round for pk, round in links if round is not None}
+        locked = self._lock_waiting_jobs(rounds) if rounds else []
         if locked:
-            ids = _format_ids(pk for (pk,) in locked)
-            statements.execute(
+            ids = _format_ids(locked)
+            self._statements.execute(
                 f"""
                 UPDATE {self._table} {self._primary_key_hint}
                 SET {self._unblock_assignments()} WHERE id IN ({ids})
@@ -146,8 +145,31 @@ class FollowerStatements:
             waits = f"FROM {_WAIT_TABLE}"
             if self._vendor == "mysql":
                 waits = f"{_WAIT_TABLE} {waits} {self._primary_key_hint}"
-            statements.execute(f"DELETE {waits} WHERE job_id IN ({ids})", {})
+            self._statements.execute(f"DELETE {waits} WHERE job_id IN ({ids})", {})
         return len(links) < MAX_FOLLOWERS and len(locked) == len(dict(links))
+
+    def _lock_waiting_jobs(self, rounds: dict[int, int]) -> list[int]:
+        """Lock the jobs that still wait in the given rounds, with their GroupWait rows.
+
+        Return their ids. Jobs for which either row is already locked are skipped.
+        """
+        statements, join, lock = self._statements, "", ""
+        if self._vendor == "mysql":
+            if not statements.connection.features.has_select_for_update_skip_locked:
+                return []
+            join = f"STRAIGHT_JOIN {_WAIT_TABLE} FORCE INDEX (PRIMARY) ON job_id = id"
+            lock = statements.for_update_clause
+        locked = statements.fetch(
+            f"""
+            SELECT id, round FROM {self._table} {self._primary_key_hint} {join}
+            WHERE id IN ({_format_ids(rounds)}) AND {self._is_waiting_sql()} {lock}
+            """,
+            {},
+        )
+        return [pk for pk, round in locked if round == rounds[pk]]
+
+    def _round_sql(self, pk: str) -> str:
+        return f"(SELECT round FROM {self._table} job WHERE job.id = {pk})"
 
     def _index_range_sql(
         self, index: _Index, value: str, select: str = "job_id"

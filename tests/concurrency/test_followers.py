@@ -2,11 +2,14 @@
 
 from contextlib import contextmanager
 from math import inf
+from unittest import mock
 
 import pytest
 from django.db import connection
+from django.db.models.sql import DeleteQuery
 
 from django_leasequeue import Group, chain, db
+from django_leasequeue.db.followers import FollowerStatements
 from django_leasequeue.exceptions import JobGone
 from django_leasequeue.jobs import settle as settle_module
 from django_leasequeue.jobs.settle import SettleStatus
@@ -17,7 +20,7 @@ from django_leasequeue.worker.child import dependency_checker
 from django_leasequeue.worker.statement_timeout import remove_statement_timeout
 from django_leasequeue.workflows import dependencies, followers, groups
 from tests.support.factories import JobFactory
-from tests.support.helpers import in_thread, paused, together
+from tests.support.helpers import Pause, eventually, in_thread, paused, together
 from tests.support.job_rows import claim, ids, locked, row, settle_with_retry
 from tests.support.workflows import finish
 from tests.tasks import add
@@ -223,6 +226,21 @@ def test_locked_follower_does_not_block_the_settle_and_is_started_by_next_check(
     assert Job.objects.start_after_groups(state).started == 1
 
 
+@requires_row_locks
+def test_follower_that_is_being_deleted_does_not_block_the_settle():
+    """delete() locks the GroupWait row before the job, so waiting for it would deadlock."""
+    first = JobFactory()
+    job, other = dispatch_follower(first), dispatch_follower(first)
+    [claimed] = claim()
+    with (
+        run_paused_at(DeleteQuery, "delete_batch", job.delete) as deletion,
+        in_thread(lambda: settle(claimed)) as thread,
+    ):
+        assert thread.result() is SettleStatus.WRITTEN
+    deletion.result()
+    assert ids(claim()) == [other.pk]
+
+
 # --- Racing with a manual retry
 
 
@@ -241,6 +259,68 @@ def test_late_check_leaves_follower_of_retried_job_waiting(group, status):
     settle(*claim())
     check_followers(first.pk)
     assert ids(claim()) == [job.pk]
+
+
+@contextmanager
+def settle_paused_before_locking_followers(claimed):
+    """Store a success in a thread that has read the followers' predecessors, and is paused."""
+    if connection.vendor == "mysql":
+
+        def pause_before_lock(execute, sql, *args):
+            if f"blocked = {Blocked.AWAITS_JOBS}" in sql:
+                pause.hold()
+            return execute(sql, *args)
+
+        def work():
+            with connection.execute_wrapper(pause_before_lock):
+                return settle(claimed)
+
+        pause = Pause("the lock on the followers")
+        with in_thread(work) as thread:
+            pause.wait()
+            try:
+                yield
+            finally:
+                pause.resume()
+    else:
+        # PostgreSQL runs a single statement, so make it wait after it has taken its snapshot.
+        extend = FollowerStatements.succeed_and_unblock_sql
+
+        def extend_with_wait(self, sql):
+            wait = "(SELECT PG_ADVISORY_XACT_LOCK(32)::text) = ''"
+            return extend(self, sql.replace("NOT rerun", f"NOT rerun AND {wait}"))
+
+        def is_waiting():
+            cursor.execute(
+                "SELECT 1 FROM pg_locks JOIN pg_database ON oid = database"
+                " WHERE datname = CURRENT_DATABASE() AND objid = 32 AND NOT granted"
+            )
+            return cursor.fetchone()
+
+        with (
+            connection.cursor() as cursor,
+            mock.patch.object(
+                FollowerStatements, "succeed_and_unblock_sql", extend_with_wait
+            ),
+        ):
+            cursor.execute("SELECT PG_ADVISORY_LOCK(32)")
+            with in_thread(lambda: settle(claimed)) as thread:
+                try:
+                    eventually(is_waiting)
+                    yield
+                finally:
+                    cursor.execute("SELECT PG_ADVISORY_UNLOCK(32)")
+    assert thread.result() is SettleStatus.WRITTEN
+
+
+@requires_row_locks
+def test_settle_leaves_follower_waiting_that_was_just_retried_with_a_predecessor():
+    first, last = JobFactory(succeeded=True), JobFactory()
+    job = dispatch_follower([first, last])
+    with settle_paused_before_locking_followers(*claim()):
+        job.cancel()
+        Job.objects.exclude(pk=last.pk).retry()
+    assert ids(claim()) == [first.pk]
 
 
 @requires_row_locks
