@@ -74,7 +74,7 @@ def test_follower_of_an_unsuccessful_job_is_left_for_the_check(other):
 
 def test_cancelled_follower_is_not_unblocked():
     _, follower = dispatch(*chain(spec(), spec()))
-    follower.cancel()
+    finish("cancelled", follower, check=False)
     before = row(follower)
     settle(*claim())
     assert row(follower) == before
