@@ -9,10 +9,8 @@ from unittest import mock
 
 import pytest
 from django.conf import settings
-from django.db import connections
 
 from django_leasequeue import db
-from django_leasequeue.db.group_replication import is_multi_primary
 from django_leasequeue.worker import statement_timeout
 from tests.support import token_guard
 from tests.support.helpers import announcement as open_announcement
@@ -83,13 +81,6 @@ def pytest_configure():
 def pytest_unconfigure():
     if settings.configured and settings.DATABASE == "sqlite":
         shutil.rmtree(settings.SQLITE_FOLDER, ignore_errors=True)
-
-
-@pytest.fixture(scope="session")
-def django_db_setup(django_db_setup, django_db_blocker):
-    """Run each process's one-time query now, so that no test that counts statements sees it."""
-    with django_db_blocker.unblock():
-        is_multi_primary(connections["default"])
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -160,11 +160,16 @@ def read_live_processes(alias: str) -> list[WorkerProcess]:
             async_tasks=conf.async_tasks
             if row.async_tasks is None
             else row.async_tasks,
-            task_names=row.tasks,
+            task_names=_get_task_names(row),
             shares_connections=_get_protocol(row) >= _MIN_SHARING_PROTOCOL,
         )
         for row in rows
     ]
+
+
+def _get_task_names(worker: Worker) -> list[str]:
+    # The row may have been edited by hand.
+    return list(map(str, worker.tasks)) if isinstance(worker.tasks, list) else []
 
 
 def _get_protocol(worker: Worker) -> int:
@@ -207,10 +212,14 @@ def _make_warning(
     connection: Any, process_count: int, counts: Counter[str], limit: ConnectionLimit
 ) -> CheckMessage:
     terms = " + ".join(f"{n:,} for {purpose}" for purpose, n in counts.most_common())
-    settings = "THREADS or ASYNC_TASKS" if "async tasks" in counts else "THREADS"
-    if "Django's pools" in counts:
-        settings = "the pool's max_size"
-    hint = f"Raise the limit, run fewer processes, or lower {settings}. "
+    hint = ""
+    if counts["async tasks"] > counts["threads"]:
+        hint = (
+            "Each async task that queries opens a connection: lower ASYNC_TASKS, or "
+            "silence this check if yours don't query. "
+        )
+    setting = "the pool's max_size" if "Django's pools" in counts else "THREADS"
+    hint += f"Raise the limit, run fewer processes, or lower {setting}. "
     hint += "Leave room for web processes. "
     if connection.vendor == "postgresql":
         hint += "Or connect the workers through PgBouncer."

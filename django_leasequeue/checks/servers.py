@@ -26,7 +26,6 @@ _UNSUPPORTED_SERVERS = (
     "Dolt",
     "SingleStore",
     "MemSQL",
-    "StarRocks",
     "Doris",
     "CockroachDB",
     "CrateDB",

@@ -114,9 +114,8 @@ T = TypeVar("T")
 def is_transient(error: BaseException, connection: BaseDatabaseWrapper) -> bool:
     """Return whether the statement was definitely rolled back and can safely be retried."""
     if connection.vendor == "mysql":
-        return _mysql_error_code(
-            error
-        ) in _MYSQL_TRANSIENT_CODES or _is_forced_rollback(error)
+        code = _mysql_error_code(error)
+        return code in _MYSQL_TRANSIENT_CODES or _is_forced_rollback(error)
     if connection.vendor == "postgresql":
         return _sqlstate(error) in _POSTGRES_TRANSIENT_CODES
     return isinstance(error, OperationalError) and str(error).startswith(

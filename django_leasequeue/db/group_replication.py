@@ -27,7 +27,10 @@ def get_group_settings(connection: Any) -> dict[str, str]:
     """
     if connection.vendor != "mysql" or connection.mysql_is_mariadb:
         return {}
-    with connection.cursor() as cursor:
+    connection.cursor().close()  # Connect, or run the health check if it is due.
+    # Use the driver's cursor, so that assertNumQueries() doesn't count this in whichever
+    # of the project's tests dispatches first.
+    with connection.wrap_database_errors, connection.connection.cursor() as cursor:
         # Unlike SELECT @@name, SHOW doesn't fail if the plugin isn't loaded.
         cursor.execute("SHOW VARIABLES LIKE 'group_replication_%'")
         settings = {

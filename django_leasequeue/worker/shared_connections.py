@@ -25,7 +25,10 @@ from django_leasequeue.private_api.connections import (
     clear_query_log,
 )
 from django_leasequeue.worker.liveness import StallDetectionPause
-from django_leasequeue.worker.run.connections import close_connections_outside_atomic
+from django_leasequeue.worker.run.connections import (
+    close_connections_outside_atomic,
+    stop_tracking_thread_connections,
+)
 
 # With one connection, claims and outcomes could not overlap, and any blocked statement
 # would hold up both.
@@ -156,9 +159,12 @@ def get_shared_connections(database: str) -> SharedConnections | None:
 def share_connections(database: str) -> Iterator[None]:
     """Make this thread's StatementTimeout blocks borrow a shared connection.
 
-    Any other query still opens the thread's own connection. At the end, the thread's
-    own connections and the idle shared ones are closed.
+    Any other query still opens the thread's own connection, which is closed on entry
+    and on exit. The idle shared connections are closed on exit too.
     """
+    # The project's code may have run in this thread, on import or in a receiver.
+    close_connections_outside_atomic()
+    stop_tracking_thread_connections()
     with _set_shared_database(database):
         try:
             yield

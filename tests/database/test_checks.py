@@ -19,6 +19,7 @@ from django_leasequeue.checks.databases import (
     check_server_configuration,
 )
 from django_leasequeue.checks.servers import check_group_replication
+from django_leasequeue.db import group_replication
 from django_leasequeue.management.commands import runjobs
 from django_leasequeue.models import GroupWait, Queue
 from django_leasequeue.states import Blocked
@@ -260,6 +261,16 @@ def test_runjobs_refuses_server_without_row_locks(settings):
             pytest.raises(CommandError, match="lacks 0099"),
         ):
             call_command("runjobs", "--job=1")
+
+
+@mysql_only
+def test_detecting_a_group_does_not_count_as_a_query(
+    django_assert_num_queries, monkeypatch
+):
+    """Each process does it once, so a project's query counts would depend on test order."""
+    monkeypatch.setattr(group_replication, "_is_multi_primary_by_server", {})
+    with django_assert_num_queries(0):
+        assert not group_replication.is_multi_primary(connection)
 
 
 def group_check_ids(single_primary, consistency):

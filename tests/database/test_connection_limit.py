@@ -17,6 +17,10 @@ from django_leasequeue.checks.connection_limit import (
     read_connection_limit,
     read_live_processes,
 )
+from django_leasequeue.checks.servers import (
+    check_group_replication,
+    check_server_product,
+)
 from django_leasequeue.db import DatabaseNow
 from django_leasequeue.management.commands.runjobs import warn_about_connection_limit
 from django_leasequeue.worker.supervisor.heartbeat import Heartbeat
@@ -157,6 +161,25 @@ def test_w125_gives_the_sum_and_the_limit():
     assert "lower THREADS." in warning.hint
 
 
+@on_servers
+def test_w125_names_the_cure_for_async_tasks():
+    async def fetch():
+        pass
+
+    with temporary_task(fetch) as task, limit_to(50):
+        make_current_worker(async_tasks=50, tasks=[task.name])
+        [warning] = check_connection_limit("default")
+    assert warning.hint.startswith("Each async task that queries opens a connection")
+
+
+@on_servers
+@pytest.mark.parametrize("tasks", [1, {"a": 1}, [["a"]]])
+def test_w125_tolerates_a_row_that_was_edited_by_hand(tasks):
+    make_current_worker(tasks=tasks)
+    with limit_to(1):
+        assert len(list(check_connection_limit("default"))) == 1
+
+
 def test_w125_is_a_database_check():
     make_current_worker(threads=1_000_000)
     ids = [
@@ -223,6 +246,9 @@ def test_limit_of_a_mysql_account_applies():
         cursor.execute(f"CREATE USER {user}@'127.0.0.1' WITH MAX_USER_CONNECTIONS 7")
         try:
             assert read_connection_limit(limited) == (7, "max_user_connections")
+            # The other checks of the server need no privileges either.
+            assert check_server_product(limited) is None
+            assert not list(check_group_replication(limited))
         finally:
             limited.close()
             cursor.execute(f"DROP USER {user}@'127.0.0.1'")

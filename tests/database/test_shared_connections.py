@@ -1,5 +1,6 @@
 """Tests for the two connections that a worker's own threads share."""
 
+import gc
 import threading
 from contextlib import ExitStack, contextmanager
 from unittest import mock
@@ -16,6 +17,7 @@ from django_leasequeue.worker import shared_connections
 from django_leasequeue.worker.database_outage import DatabaseReachability
 from django_leasequeue.worker.drain import DrainProgress
 from django_leasequeue.worker.in_process import InProcessWorker
+from django_leasequeue.worker.run.connections import JobConnections
 from django_leasequeue.worker.shared_connections import (
     SharedConnections,
     share_connections,
@@ -93,6 +95,30 @@ def test_many_threads_use_two_sessions_one_thread_at_a_time(pool):
 def test_nested_block_keeps_the_borrowed_connection(pool):
     with share_connections("default"), StatementTimeout("default"):
         assert read_session_id() == read_borrowed_session_id() == read_session_id()
+
+
+def test_connection_that_was_opened_at_startup_is_closed(pool):
+    """A task module may query on import, which would occupy a slot of Django's pool for good."""
+    read_session_id()
+    with share_connections("default"):
+        assert connection.connection is None
+
+
+def test_thread_that_has_run_receivers_does_not_collect_shared_connections(pool):
+    """The loop's thread sends worker_started, and then opens connections for weeks."""
+
+    def work():
+        with JobConnections():
+            pass
+        with share_connections("default"):
+            for _ in range(3):
+                read_borrowed_session_id()
+                pool.close_idle()
+            gc.collect()
+            return len(pool._created)
+
+    with in_thread(work) as remaining:
+        assert remaining.result() == 0
 
 
 def test_connection_is_replaced_after_an_error(pool):

@@ -8,9 +8,14 @@ import io
 from uuid import uuid4
 
 from django.core.management import call_command
-from django.db import transaction
+from django.db import connection, transaction
 
 from django_leasequeue import Dedup, Rate, chain, every, task
+from django_leasequeue.checks.connection_limit import (
+    read_connection_limit,
+    read_live_processes,
+)
+from django_leasequeue.checks.servers import check_server_product
 from django_leasequeue.models import Job, Queue, Schedule
 from django_leasequeue.testing import run_jobs
 from tests.admin.actions import hidden_fields
@@ -133,6 +138,12 @@ def run_commands():
     assert "ValueError" in output.getvalue()
 
 
+def check_the_server():
+    assert check_server_product(connection) is None
+    read_connection_limit(connection)
+    read_live_processes("default")
+
+
 def use_the_admin(client):
     job = double.using(delay=600).dispatch(1).job
     pages = ["job/dashboard/", "job/", "job/?q=double", f"job/{job.pk}/change/"]
@@ -155,4 +166,5 @@ def exercise_all_features(client):
     claim_as_under_an_old_snapshot()
     use_a_schedule()
     run_commands()
+    check_the_server()
     use_the_admin(client)

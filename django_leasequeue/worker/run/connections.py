@@ -210,6 +210,12 @@ def close_connections_outside_atomic() -> None:
             connection.close()
 
 
+def stop_tracking_thread_connections() -> None:
+    """Stop collecting the connections that this thread opens, until its next job."""
+    vars(_thread_state).pop("connections", None)
+    vars(_thread_state).pop("refreshed_at", None)
+
+
 def _get_thread_connections() -> Sequence[Any]:
     """Return this thread's connections that may be open, from a cached list.
 
