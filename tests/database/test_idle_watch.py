@@ -295,7 +295,7 @@ def test_worker_watches_again_when_its_peers_are_gone(watcher, monkeypatch):
 
 
 @requires_change_marker
-@pytest.mark.parametrize(("poll_interval", "is_relied_on"), [(0.2, True), (5, False)])
+@pytest.mark.parametrize(("poll_interval", "is_relied_on"), [(0.2, True), (2, False)])
 def test_turns_are_no_longer_than_the_fallback_poll(
     watcher, settings, poll_interval, is_relied_on
 ):
