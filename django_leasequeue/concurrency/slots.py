@@ -120,7 +120,7 @@ def _is_valid_slot_holder(pair: object) -> bool:
     return (
         isinstance(pair, list)
         and len(pair) == 2
-        and all(isinstance(number, int) for number in pair)
+        and all(type(number) is int and abs(number) < 2**63 for number in pair)
     )
 
 

@@ -90,6 +90,13 @@ def test_each_rate_counts_its_own_starts():
     assert {key: starts[0][1] for key, starts in stored.items()} == {"a": 1, "b": 2}
 
 
+@pytest.mark.parametrize("job_id", [True, 2**63])
+def test_holder_with_invalid_job_id_is_ignored(job_id):
+    pks = dispatch(["a"])
+    Slots.objects.create(key="a", holders=[[job_id, 1]], used_at=db.DatabaseNow())
+    assert ids(claim()) == pks
+
+
 def test_line_of_concurrency_key_in_use_is_not_pruned():
     dispatch([["a", "b"]])
     settle(claim())
