@@ -161,7 +161,20 @@ def _first_waiting_job_subquery(rows: QuerySet[Job]) -> Subquery:
     return Subquery(ordered.values_list("pk")[:1])
 
 
-def create_slot_rows(
+def create_slot_rows(rows: QuerySet[Job], keys: set[str]) -> set[str]:
+    """Create the rows that a claim lacked. Return the keys whose rows another claim creates."""
+    created = db.retry_transient(
+        rows.db,
+        RETRY_SECONDS,
+        lambda: db.LimitStatements(rows, between_claims=True).create_slots(keys, ""),
+    )
+    if created is not None:
+        return keys - {row.key for row in created}
+    _insert_slot_rows(rows, keys)
+    return set()
+
+
+def _insert_slot_rows(
     rows: QuerySet[Job],
     keys: Collection[str],
     holders: Mapping[str, list[SlotHolder]] | None = None,
@@ -463,7 +476,7 @@ def _restore_slot_rows(rows: QuerySet[Job], keys: set[str]) -> None:
     for key, pk, claims in running.values_list("concurrency_key", "pk", "claims"):
         if key is not None:
             stored[key].append((pk, claims))
-    create_slot_rows(rows, keys, stored)
+    _insert_slot_rows(rows, keys, stored)
 
 
 # --- Pruning unused keys

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
@@ -188,10 +188,7 @@ class LockedWaitingLines:
 
     def _create_lines(self, limits: dict[int, Limit]) -> list[db.LockedLineRow]:
         """Create and return those lines that are missing, or raise MissingWaitingLinesError."""
-        created = self._statements.create_lines(
-            [(pk, limit.key, limit.per) for pk, limit in limits.items()],
-            _EMPTY_LINE_RETENTION_MICROS / MICROS_PER_SECOND,
-        )
+        created = _insert_lines(self._statements, limits.values())
         if created is None:
             existing = db.filter_by_ids(
                 waiting_lines_queryset(self._job_queryset), limits
@@ -643,8 +640,24 @@ def request_wake_for_freed_slots(rows: QuerySet[Job], in_use: dict[str, int]) ->
             slots.mark_waiting_lines_as_due(rows, freed)
 
 
-def create_waiting_lines(rows: QuerySet[Job], limits: list[Limit]) -> None:
-    """Create the WaitingLine rows for these limits, ignoring any that already exist."""
+def _insert_lines(
+    statements: db.LimitStatements, limits: Iterable[Limit]
+) -> list[db.LockedLineRow] | None:
+    return statements.create_lines(
+        [(limit.waiting_line_id, limit.key, limit.per) for limit in limits],
+        _EMPTY_LINE_RETENTION_MICROS / MICROS_PER_SECOND,
+    )
+
+
+def create_waiting_lines(rows: QuerySet[Job], limits: list[Limit]) -> set[int]:
+    """Create the lines that a claim lacked. Return the ids of those that another claim creates."""
+    created = db.retry_transient(
+        rows.db,
+        RETRY_SECONDS,
+        lambda: _insert_lines(db.LimitStatements(rows, between_claims=True), limits),
+    )
+    if created is not None:
+        return {limit.waiting_line_id for limit in limits} - {row.id for row in created}
     table = waiting_lines_queryset(rows)
     times = {
         "used_at": db.DatabaseNow(),
@@ -656,6 +669,7 @@ def create_waiting_lines(rows: QuerySet[Job], limits: list[Limit]) -> None:
     ]
     create = partial(table.bulk_create, new_lines, ignore_conflicts=True)
     db.retry_transient(rows.db, RETRY_SECONDS, create)
+    return set()
 
 
 def get_exhausted_rate_limits(

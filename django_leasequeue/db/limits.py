@@ -106,11 +106,12 @@ class LockedLineRow(NamedTuple):
 class LimitStatements:
     """Builds and executes the SQL for the limits of the jobs in `rows`.
 
-    Use one instance for all statements of a transaction.
+    Use one instance for all statements of a transaction. Pass `between_claims` to create
+    the rows that a claim's transaction couldn't.
     """
 
-    def __init__(self, rows: QuerySet[Job]) -> None:
-        self._rows = rows
+    def __init__(self, rows: QuerySet[Job], *, between_claims: bool = False) -> None:
+        self._rows, self._is_between_claims = rows, between_claims
         self._statements = get_job_statements(rows)
         self._connection = self._statements.connection
         self._vendor = self._connection.vendor
@@ -407,19 +408,23 @@ class LimitStatements:
     ) -> list[tuple[Any, ...]] | None:
         """Insert the rows that don't exist, without waiting for another claim, and return them.
 
-        A row is left out if another claim is creating it. Return None if the rows can
-        only be created outside the transaction.
+        A row is left out if another claim is creating it. Return None if the rows must
+        be created between claims, or with the ORM.
 
         `columns` maps each column, starting with the primary key, to its SQL. There,
         `column1`, `column2` and so on are the items of a tuple in `rows`.
         """
         primary_keys = {row[0] for row in rows}
         if table in self._tried_to_create:
-            # Outside a claim, rows are inserted in sorted order and without the advisory
-            # locks. A second INSERT would break that order, and could deadlock.
+            # Between claims, rows are inserted in sorted order and without holding the
+            # advisory locks. A second INSERT would break that order, and could deadlock.
             return [] if primary_keys <= self._tried_to_create[table] else None
         # On InnoDB, an INSERT can't avoid waiting for an uncommitted row with the same key.
-        if self._vendor == "mysql" or len(rows) > _MAX_ROWS_CREATED_IN_CLAIM:
+        if self._vendor == "mysql":
+            return None
+        # SQLite limits the number of parameters, so the ORM inserts many rows in batches.
+        is_bounded = not (self._is_between_claims and self._is_postgresql)
+        if is_bounded and len(rows) > _MAX_ROWS_CREATED_IN_CLAIM:
             return None
         self._tried_to_create[table] = primary_keys
         tuples = []
@@ -428,7 +433,13 @@ class LimitStatements:
             values |= named
             lock_id = zlib.crc32(str(row[0]).encode()) >> 1
             tuples.append(f"({', '.join(f'%({name})s' for name in named)}, {lock_id})")
-        try_lock = f"AND PG_TRY_ADVISORY_XACT_LOCK({_CREATION_LOCK_KEY}, column{len(named) + 1})"
+        lock = f"{_CREATION_LOCK_KEY}, column{len(named) + 1}"
+        # Between claims the locks are only tested, so that any number of rows fits.
+        try_lock = (
+            f"AND CASE WHEN PG_TRY_ADVISORY_LOCK({lock}) THEN PG_ADVISORY_UNLOCK({lock}) END"
+            if self._is_between_claims
+            else f"AND PG_TRY_ADVISORY_XACT_LOCK({lock})"
+        )
         sql = f"""
             INSERT INTO {table} ({", ".join(columns)})
             SELECT {", ".join(columns.values())} FROM (VALUES {", ".join(tuples)}) wanted

@@ -65,7 +65,7 @@ from django.db.models import QuerySet
 
 from django_leasequeue import clock, db
 from django_leasequeue.claim_order import LANE_ORDER, claim_sort_key
-from django_leasequeue.concurrency import slots, waiting_lines
+from django_leasequeue.concurrency import get_waiting_line_id, slots, waiting_lines
 from django_leasequeue.concurrency.admission import LimitEnforcer, MissingSlotRowsError
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs import expiry
@@ -347,11 +347,14 @@ def _start_with_limits(
                     if len(started) >= limit or admission.should_release_locks:
                         break
         # Each concurrency key and rate limit is tracked in a database row, which is
-        # created on first use. If the transaction couldn't do that, do it now and try again.
+        # created on first use. If the transaction couldn't do that, do it now and try again,
+        # without the jobs whose rows another claim is creating.
         except MissingSlotRowsError as error:
-            slots.create_slot_rows(rows, error.keys)
+            if keys := slots.create_slot_rows(rows, error.keys):
+                busy = {*(busy or ()), *map(get_waiting_line_id, keys)}
         except waiting_lines.MissingWaitingLinesError as error:
-            waiting_lines.create_waiting_lines(rows, error.limits)
+            if ids := waiting_lines.create_waiting_lines(rows, error.limits):
+                busy = {*(busy or ()), *ids}
         else:
             admission.wake_jobs_if_slots_freed()
             # If nothing started because another worker had locked a limit's row, try

@@ -80,16 +80,29 @@ def test_two_claims_cannot_both_use_last_allowed_start():
 
 
 @requires_row_locks
-def test_claim_does_not_wait_for_another_claim_with_same_new_rate():
-    first, _ = (dispatch(rate=Rate("new", 1, per=3600)) for _ in range(2))
+@pytest.mark.parametrize("other_count", [0, 1, 30])
+@pytest.mark.parametrize(
+    "limit",
+    [lambda key: {"rate": Rate(key, 1, per=3600)}, lambda key: {"concurrency": key}],
+    ids=["rate", "key"],
+)
+def test_claim_does_not_wait_for_another_claim_with_same_new_limit(limit, other_count):
+    """Other new limits make the claim create rows outside its transaction."""
+    first, _ = (dispatch(**limit("new")) for _ in range(2))
     with (
-        paused(waiting_lines.LockedWaitingLines, "save") as pause,
+        paused(LimitEnforcer, "select_startable_jobs", after=True) as pause,
         in_thread(lambda: claim(1)) as other,
     ):
         pause.wait()
-        plain = dispatch()
-        with in_thread(claim) as second:
-            assert ids(second.result()) == [plain]
+        # A single other job gets a lane of its own, so that two INSERTs are needed.
+        pks = [
+            dispatch(**limit(f"other {n}"), priority=int(other_count == 1))
+            for n in range(other_count)
+        ]
+        pks.append(dispatch())
+        # A claim ends early if it has started jobs and then finds a rate locked.
+        with in_thread(lambda: claim(50) + claim(50)) as second:
+            assert sorted(ids(second.result())) == pks
         pause.resume()
         assert ids(other.result()) == [first]
     assert claim() == []
