@@ -219,8 +219,8 @@ def test_locked_follower_does_not_block_the_settle_and_is_started_by_next_check(
     state = groups.DependencyCheckState(
         backlog=followers.DependencyCheckBacklog(finished_job_ids={first.pk})
     )
-    with locked([job]):
-        assert settle(claimed) is SettleStatus.WRITTEN
+    with locked([job]), in_thread(lambda: settle(claimed)) as thread:
+        assert thread.result() is SettleStatus.WRITTEN
         assert (claimed.has_waiting_followers, ids(claim())) == (True, [other.pk])
         assert Job.objects.start_after_groups(state).started == 0
     assert Job.objects.start_after_groups(state).started == 1
