@@ -14,6 +14,7 @@ from pathlib import Path
 from django.db.backends.signals import connection_created
 
 from django_leasequeue import task
+from django_leasequeue.worker import shared_connections
 
 STALL_DIR_VARIABLE = "LEASEQUEUE_TEST_STALLS"
 # Unlike CDLL, PyDLL keeps the GIL during a call.
@@ -31,6 +32,10 @@ def use_up_descriptors(path):
     if not os.path.exists(path):
         Path(path).touch()
         resource.setrlimit(resource.RLIMIT_NOFILE, (0, 0))
+        # Close both shared connections, on which the outcome could still be stored.
+        for pool in shared_connections._pools_by_alias.values():
+            for borrowed in (pool.borrow(60), pool.borrow(60)):
+                pool.release(borrowed, is_reusable=False)
 
 
 def hang_on_request(execute, sql, params, many, context):
