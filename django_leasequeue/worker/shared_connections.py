@@ -77,6 +77,8 @@ class SharedConnections:
                 self._idle.append((connection, now))
             else:
                 _close(connection)
+                # Whatever broke this connection has probably broken the other too.
+                self.close_idle()
             self._condition.notify_all()
 
     def is_borrowed(self, connection: Any) -> bool:

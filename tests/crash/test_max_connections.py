@@ -68,13 +68,10 @@ def test_worker_and_running_job_survive_connection_limit(
         with exhaust_connections():
             proxy.forward()
             announcement.release()
-            # The thread that stores outcomes has not tried to reconnect until now.
             process.wait_for("Cannot store the outcomes of jobs, retrying")
-            error_message = process.output.partition("Cannot store")[2].partition("\n")[
-                0
-            ]
-            assert "too many" in error_message.lower()
             process.wait_for("Cannot claim jobs, retrying")
+            # The first of these errors may still come from a closed connection.
+            eventually(lambda: "too many c" in process.output.lower())
             assert (row(job)["status"], row(later)["status"]) == ("running", "pending")
             assert process.is_running
         eventually(lambda: status_counts()[Status.SUCCEEDED] == 2)
