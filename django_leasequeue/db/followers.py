@@ -137,7 +137,8 @@ class FollowerStatements:
             self._statements.execute(
                 f"""
                 UPDATE {self._table} {self._primary_key_hint}
-                SET {self._unblock_assignments()} WHERE id IN ({ids})
+                SET {self._unblock_assignments()}
+                WHERE id IN ({ids}) AND status = 'pending'
                 """,
                 {"event": event},
             )
