@@ -60,6 +60,10 @@ def dispatch_jobs(label):
         [double.using(after_group=label).spec(3), double_in_a_step.spec(4)],
         [double.using(concurrency=label, expires=3600).spec(n) for n in (5, 7)],
         [double.using(rate=Rate(label, 100, per=60)).spec(6)],
+        [
+            double.using(concurrency=[f"{label}:a", f"{label}:b"]).spec(n)
+            for n in (8, 9)
+        ],
     ]
     for specs in batches:
         added = [result.job for result in Job.objects.dispatch_many(specs)]
