@@ -421,18 +421,22 @@ def recover_missed_wakeups(rows: QuerySet[Job], after: str = "") -> tuple[str, b
     is_due_by_key = dict(queryset.values_list("key", "is_due")[:KEY_BATCH_SIZE])
     batch = list(is_due_by_key)
     last = batch[-1] if len(batch) == KEY_BATCH_SIZE else ""
-    removed = _find_keys_missing_slot_row(rows, after, batch, last)
+    awaited_keys, is_complete = _sample_awaited_keys(rows, after, batch, last)
+    removed = _find_keys_missing_slot_row(rows, awaited_keys.difference(batch))
     if removed:
         _restore_slot_rows(rows, removed)
-    if due_keys := removed.union(key for key in batch if is_due_by_key[key]):
+    due_keys = removed.union(key for key in batch if is_due_by_key[key])
+    if is_complete:
+        due_keys &= awaited_keys
+    if due_keys:
         wake_jobs_for_free_slots(rows, due_keys, record_time=True)
     return last, bool(batch or after or removed)
 
 
-def _find_keys_missing_slot_row(
+def _sample_awaited_keys(
     rows: QuerySet[Job], after: str, existing_keys: list[str], last: str
-) -> set[str]:
-    """Return the concurrency keys that jobs wait for, but whose database row has been deleted.
+) -> tuple[set[str], bool]:
+    """Return concurrency keys that jobs wait for, and whether these are all of them.
 
     Only keys between `after` and `last` are checked; an empty `last` means no upper
     bound. `existing_keys` lists the keys in that range that have a row.
@@ -455,10 +459,12 @@ def _find_keys_missing_slot_row(
         )
         awaited_keys.update(key for key in batch if key is not None)
         if len(batch) < KEY_BATCH_SIZE:
-            break
-    # A key may only seem to be missing because its row was created after
-    # `existing_keys` was read. So look for these rows again below.
-    missing = awaited_keys.difference(existing_keys)
+            return awaited_keys, start == after
+    return awaited_keys, False
+
+
+def _find_keys_missing_slot_row(rows: QuerySet[Job], missing: set[str]) -> set[str]:
+    """Return those of the keys that still have no row. It may have been created meanwhile."""
     if not missing:
         return missing
     created_since = (

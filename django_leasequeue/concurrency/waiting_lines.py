@@ -364,6 +364,9 @@ class LockedWaitingLines:
                 round((line.rate_period_seconds or 0) * MICROS_PER_SECOND)
                 + _EMPTY_LINE_RETENTION_MICROS
             )
+            # Round up, because an update is far cheaper if no indexed column changes.
+            kept_until = line.used_at + retention
+            kept_until += -kept_until % _USED_AT_PRECISION_MICROS
             starts = line.rate_window.job_starts_to_save if line.rate_window else []
             changes[line.pk] = {
                 "starts": json.dumps(starts, separators=(",", ":")),
@@ -372,7 +375,7 @@ class LockedWaitingLines:
                 ),
                 "wake_at": micros_to_datetime(min(times)) if times else None,
                 "used_at": micros_to_datetime(line.used_at),
-                "kept_until": micros_to_datetime(line.used_at + retention),
+                "kept_until": micros_to_datetime(kept_until),
             }
         self._statements.save_lines(changes)
 

@@ -171,11 +171,15 @@ class LimitStatements:
 
     def save_slot_holders(self, holders_by_key: Mapping[str, str]) -> None:
         """Store the JSON text of each key's holders. The rows must be locked."""
+        now = self._statements.now_sql
+        # `used_at` is indexed. While it stays the same, PostgreSQL adds no index entries,
+        # and so needn't compare them with all that an old snapshot keeps.
+        used_at = f"DATE_TRUNC('second', {now})" if self._is_postgresql else now
         self._update_each(
             SLOTS_TABLE,
             self._key,
             {key: {"holders": text} for key, text in holders_by_key.items()},
-            f"used_at = {self._statements.now_sql}",
+            f"used_at = {used_at}",
             "called_at = NULL",
         )
 

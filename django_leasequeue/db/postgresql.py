@@ -35,7 +35,11 @@ _SECONDS_UNTIL_EXPIRY_SQL = (
 # For jobs whose ids are known. IS TRUE keeps the planner from scanning an index of
 # running jobs, which it believes to be nearly empty however many dead entries it has.
 _IS_RUNNING_SQL = "(status = 'running') IS TRUE"
-_FIRST_WAKE_SQL = "(SELECT MIN(wake_at) FROM leasequeue_waitingline)"
+# With MIN() and few live rows, PostgreSQL would read the dead entries of every line.
+_FIRST_WAKE_SQL = (
+    "(SELECT wake_at FROM leasequeue_waitingline "
+    "WHERE wake_at IS NOT NULL ORDER BY wake_at LIMIT 1)"
+)
 NEXT_WAKE_SQL = f"DATE_PART('epoch', {_FIRST_WAKE_SQL} - {_NOW_SQL})"
 # Times are read as numbers or strings, since Django makes the driver build each
 # datetime in Python, which is slow.

@@ -197,6 +197,26 @@ def test_lane_has_concurrency_keys_only_while_such_a_job_may_be_due(worker):
     assert not has_keys()
 
 
+@pytest.mark.parametrize("column", ["concurrency_key", "limits"])
+def test_poll_notices_a_limit_that_is_added_by_hand(worker, column):
+    JobFactory(run_at=LONG_AGO)
+    job = JobFactory()
+    worker.poll()
+    edit(job, **{column: "k" if column == "concurrency_key" else []})
+    [lane] = worker.poll()
+    assert lane.may_have_concurrency_keys
+
+
+@pytest.mark.parametrize("max_read", [1, 1000])
+def test_keyed_job_behind_a_job_with_the_same_due_time_is_claimed(
+    worker, monkeypatch, max_read
+):
+    monkeypatch.setattr(lane_tracker, "_MAX_KEYED_JOBS_READ", max_read)
+    jobs = [JobFactory(run_at=LONG_AGO, concurrency_key=key) for key in (None, "k")]
+    worker.poll()
+    assert worker.claim() == [job.pk for job in jobs]
+
+
 def test_expired_job_without_an_expiry_row_is_cancelled(worker):
     worker.poll()
     expired = {"expires_at": LONG_AGO + HOUR}

@@ -149,6 +149,7 @@ EXTRA_POSTGRES_TESTS = _test_paths(
     "token_index",
     "lane_tracker",
     "deadline_tracker",
+    "limits_old_snapshot",
     "pool",
     "sessions",
     "tracing",
