@@ -306,12 +306,15 @@ def parse_limits(stored: object) -> list[Limit]:
     limits = []
     for entry in stored if isinstance(stored, list) else ():
         with suppress(TypeError, ValueError):
-            limits.append(
-                Limit.from_option(
-                    Rate(**entry) if "per" in entry else Concurrency(**entry)
-                )
-            )
+            limits.append(_parse_limit(**entry))
     return limits
+
+
+# Validation is slow, and each claim and outcome repeats it. `typed` keeps the invalid
+# limits True and 1.0 apart from 1.
+@lru_cache(maxsize=4096, typed=True)
+def _parse_limit(**entry: Any) -> Limit:
+    return Limit.from_option(Rate(**entry) if "per" in entry else Concurrency(**entry))
 
 
 class HasConcurrencyKeys(Protocol):

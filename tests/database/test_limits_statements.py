@@ -4,6 +4,7 @@ import uuid
 from unittest import mock
 
 import pytest
+from django.core.management import call_command
 from django.db import connection, transaction
 
 from django_leasequeue import Concurrency, Rate, db
@@ -13,6 +14,8 @@ from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job, Slots, WaitingLine
 from django_leasequeue.outcomes import Succeeded
 from django_leasequeue.states import Blocked
+from django_leasequeue.worker.child import loop
+from django_leasequeue.worker.child.outcome_writer import OutcomeWriter
 from tests.support.job_rows import WORKER, capture_statements, claim, ids
 from tests.tasks import add
 
@@ -208,3 +211,18 @@ def test_claim_reports_jobs_that_wait_for_its_slots():
         hints.append((result.has_stopped_early, result.has_jobs_waiting_for_slots))
         settle(result.jobs)
     assert hints == [(True, False), (False, True), (False, False)]
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize(
+    ("arguments", "expected"), [([], [2, 2]), (["--no-prefetch"], [])]
+)
+def test_worker_expects_outcomes_of_claim_that_took_all_threads(
+    monkeypatch, arguments, expected
+):
+    monkeypatch.setattr(loop, "_MIN_BATCH_WAIT_SECONDS", 600)
+    monkeypatch.setattr(loop, "_MAX_BATCH_WAIT_SECONDS", 600)
+    dispatch([None] * 4, rate=RATE)
+    with mock.patch.object(OutcomeWriter, "expect_outcomes") as expect:
+        call_command("runjobs", "--drain", "--in-process", "--threads=2", *arguments)
+    assert [call.args[0] for call in expect.call_args_list] == expected

@@ -420,3 +420,22 @@ def test_settler_stops_waiting_for_more_outcomes(
     eventually(lambda: len(settling.labels) > pauses)
     assert written[:2] == [1, pauses]
     assert after_writes.count(1) == pauses
+
+
+def test_expected_outcomes_are_stored_with_one_write(settling, fail_settle):
+    batch_sizes = fail_settle(None, lambda pairs: False)
+    *together, alone = create_runs(4)
+    settling.settler.expect_outcomes(len(together), 600)
+    for run in together:
+        settling.put(run, Succeeded("1"))
+        eventually(settling.settler._outcome_queue.empty)
+    settling.wait_for_label(together[-1])
+    settling.put(alone, Succeeded("1"))
+    settling.wait_for_label(alone)
+    assert batch_sizes == [3, 1]
+
+
+def test_outcome_is_stored_although_expected_ones_are_missing(settling, run):
+    settling.settler.expect_outcomes(2, 0.01)
+    settling.put(run, Succeeded("1"))
+    assert settling.wait_for_label(run) == "succeeded"

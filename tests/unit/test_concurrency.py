@@ -3,6 +3,7 @@
 import pytest
 
 from django_leasequeue import Concurrency, JobSpec
+from django_leasequeue.concurrency import Limit, parse_limits
 from django_leasequeue.conf import conf
 from django_leasequeue.tasks.job_spec import prepare_job
 from tests.support.job_rows import temporary_task
@@ -151,3 +152,8 @@ def test_invalid_concurrency_setting(settings, wrong):
     assert [problem.id for problem in conf.get_errors()] in (["E003"], ["E004"])
     settings.LEASEQUEUE = {"CONCURRENCY": None}
     assert conf.get_errors() == []
+
+
+def test_stored_limit_of_wrong_type_is_ignored_after_equal_valid_one():
+    stored = [{"key": "a", "limit": limit} for limit in (1, True, 1.0, [1])]
+    assert parse_limits([*stored, "a", None]) == [Limit("a", 1)]

@@ -250,6 +250,12 @@ class Executor:
             self._coroutine_pool.start(async_runs)
         self._thread_pool.start(sync_runs)
 
+    def store_outcomes_together(self, count: int, seconds: float) -> None:
+        """Store the next `count` outcomes with one write, if they arrive within `seconds`."""
+        # With PREFETCH off, an outcome is never delayed, since another job may crash the process.
+        if self._is_prefetch_enabled:
+            self._outcome_writer.expect_outcomes(count, seconds)
+
     def wait_until(self, condition: Callable[[], bool], seconds: float) -> bool:
         """Wait up to `seconds` for a condition on the free capacity or the held jobs.
 

@@ -257,16 +257,19 @@ class WorkerLoop:
         self._executor.is_queue_empty = not solo and _has_emptied_queue(claim, limit)
         if claim.jobs:
             can_claim_together = self._get_condition_for_next_claim(claim)
+            # Waiting pays only for about as long as another claim would take.
+            seconds = max(clock.now() - sent_at, _MIN_BATCH_WAIT_SECONDS)
+            seconds = min(seconds, _MAX_BATCH_WAIT_SECONDS)
+            if can_claim_together:
+                self._executor.store_outcomes_together(len(claim.jobs), seconds)
             self._executor.start_jobs(claim.jobs)
             self._idle_sleep.record_jobs_found(-(claim.seconds_until_due or 0))
             self._poll_backoff.reset()
             self._count_towards_job_limits(len(claim.jobs))
-            if can_claim_together is not None:
-                # Waiting pays only for about as long as another claim would take.
-                seconds = max(clock.now() - sent_at, _MIN_BATCH_WAIT_SECONDS)
-                seconds = min(seconds, _MAX_BATCH_WAIT_SECONDS)
-                if self._executor.wait_until(can_claim_together, seconds):
-                    return
+            if can_claim_together and self._executor.wait_until(
+                can_claim_together, seconds
+            ):
+                return
             if self._executor.is_queue_empty:
                 # One more poll is needed, to find out when the next delayed job is due.
                 # If these jobs are short, the poll after their outcomes serves for that.

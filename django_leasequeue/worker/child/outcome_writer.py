@@ -1,8 +1,8 @@
 """Write the outcomes of finished runs to the database in batches, in a dedicated thread.
 
 Outcomes that arrive during one write go into the next. If more claimed jobs are waiting
-to run, the thread waits briefly for their outcomes to fill the batch. Otherwise it
-writes immediately.
+to run, the thread waits briefly for their outcomes to fill the batch. It also does that
+after expect_outcomes(). Otherwise it writes immediately.
 
 An outcome is never discarded. The write is retried until it succeeds or the job's row
 shows that the lease was lost. If the database rejects an outcome's result or error
@@ -98,6 +98,8 @@ class OutcomeWriter:
         )
         self._outcome_queue = inbox or SimpleQueue()
         self._pending_outcomes: list[PendingOutcome] = []
+        # How many outcomes the next batch waits for, and until which `clock.now()` time.
+        self._expected_batch = 0, 0.0
         self._shutdown_flush_deadline = float("inf")
         self._stall_watch: ThreadWatch
         self.thread = create_essential_thread(
@@ -108,6 +110,10 @@ class OutcomeWriter:
     def queue_outcome(self, run: Run, outcome: Outcome) -> None:
         """Queue an outcome to be stored, without blocking."""
         self._outcome_queue.put(PendingOutcome(run, outcome))
+
+    def expect_outcomes(self, count: int, seconds: float) -> None:
+        """Delay the next write until `count` outcomes are queued or `seconds` have passed."""
+        self._expected_batch = count, clock.now() + seconds
 
     def close(self, seconds: float) -> None:
         """Spend up to `seconds` storing the remaining outcomes, and stop the thread."""
@@ -166,9 +172,13 @@ class OutcomeWriter:
         try:
             with StallDetectionPause():
                 entry = self._outcome_queue.get(timeout=timeout)
+            (count, deadline), self._expected_batch = self._expected_batch, (0, 0.0)
             while entry is not None:
                 self._pending_outcomes.append(entry)
-                entry = self._outcome_queue.get_nowait()
+                is_incomplete = len(self._pending_outcomes) < count
+                entry = self._outcome_queue.get(
+                    timeout=max(deadline - clock.now(), 0) if is_incomplete else 0
+                )
         except Empty:
             return False
         return True
