@@ -126,6 +126,8 @@ class LimitEnforcer:
         #: Whether this claim has blocked or unblocked a job that has a rate limit or
         #: several concurrency keys.
         self.has_blocked_or_woken_jobs = False
+        #: The caller sets this if it stops reading a lane although it was asked to read again.
+        self.has_unread_jobs = False
 
     @property
     def has_concurrency_keys(self) -> bool:
@@ -134,9 +136,9 @@ class LimitEnforcer:
 
     @property
     def has_held_back_jobs(self) -> bool:
-        """Whether any job was blocked, woken or skipped, so that the due jobs have changed."""
+        """Whether jobs that can start may remain. Jobs that now wait for a slot don't count."""
         return bool(
-            self._keys_without_free_slots
+            self.has_unread_jobs
             or self._skipped_job_ids
             or self.has_blocked_or_woken_jobs
             or any(state.woken_job_ids for state in self._locked_slots_by_key.values())
@@ -144,8 +146,8 @@ class LimitEnforcer:
 
     @property
     def has_jobs_waiting_for_slots(self) -> bool:
-        """Whether jobs were already blocked by any of the concurrency keys that were checked."""
-        return any(
+        """Whether jobs are blocked by any of the concurrency keys that were checked."""
+        return bool(self._keys_without_free_slots) or any(
             state.first_waiting_job for state in self._locked_slots_by_key.values()
         )
 

@@ -395,6 +395,8 @@ def _start_jobs_within_limits(
         if not read_again:
             break
         read_size = min(max(4 * read_size, _MIN_REREAD_ROWS), _MAX_REREAD_ROWS)
+    else:
+        admission.has_unread_jobs = True
     return started
 
 

@@ -210,7 +210,14 @@ def test_claim_reports_jobs_that_wait_for_its_slots():
         result = claim_result()
         hints.append((result.has_stopped_early, result.has_jobs_waiting_for_slots))
         settle(result.jobs)
-    assert hints == [(True, False), (False, True), (False, False)]
+    assert hints == [(False, True), (False, True), (False, False)]
+
+
+def test_claim_reports_that_it_gave_up_behind_waiting_jobs():
+    dispatch(["a", "a", "b"])
+    with mock.patch("django_leasequeue.jobs.claim._MAX_READS_PER_LANE", 1):
+        result = claim_result(2)
+    assert (len(result.jobs), result.has_stopped_early) == (1, True)
 
 
 @pytest.mark.django_db(transaction=True)
