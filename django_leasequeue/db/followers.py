@@ -142,12 +142,19 @@ class FollowerStatements:
                 """,
                 {"event": event},
             )
-            # InnoDB would scan a small table, and wait for the locks on other jobs' rows.
-            waits = f"FROM {_WAIT_TABLE}"
-            if self._vendor == "mysql":
-                waits = f"{_WAIT_TABLE} {waits} {self._primary_key_hint}"
-            self._statements.execute(f"DELETE {waits} WHERE job_id IN ({ids})", {})
+            self._delete_waits(ids)
         return len(links) < MAX_FOLLOWERS and len(locked) == len(dict(links))
+
+    def _delete_waits(self, ids: str) -> None:
+        sql = f"DELETE FROM {_WAIT_TABLE} WHERE job_id IN ({ids})"
+        if self._vendor == "mysql":
+            # InnoDB would scan a small table, and wait for the locks on other jobs' rows.
+            # MySQL does so despite the hint, unless a column outside the index is read.
+            sql = f"""
+                DELETE {_WAIT_TABLE} FROM {_WAIT_TABLE} {self._primary_key_hint}
+                WHERE `group` <=> `group` AND job_id IN ({ids})
+            """
+        self._statements.execute(sql, {})
 
     def _lock_waiting_jobs(self, rounds: dict[int, int]) -> list[int]:
         """Lock the jobs that still wait in the given rounds, with their GroupWait rows.
