@@ -3,6 +3,7 @@
 import logging
 import uuid
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from django.db import OperationalError, transaction
@@ -386,3 +387,23 @@ def test_claim_committed_after_first_check_is_released():
     Job.objects.filter(pk=job.pk).update(processing_token=token, **values)
     orphaned.release_jobs("default")
     assert row(job)["status"] == Status.PENDING
+
+
+def test_outage_ends_only_when_a_poll_for_cancel_requests_succeeds(monkeypatch, caplog):
+    now = [1000.0]
+    monkeypatch.setattr(clock, "now", lambda: now[0])
+    job, leases = JobFactory(leased=True), LeaseTable(300)
+    leases.register_claim_token(job.processing_token, "child")
+    leases.add_jobs(job.processing_token, {(300, 30, 1000.0): [job.id]})
+    keeper = LeaseKeeper("default", leases, RecordedEvents())
+    with mock.patch.object(
+        type(Job.objects.all()), "cancel_requested", side_effect=connection_refused()
+    ):
+        keeper._do_due_work()
+        # The next poll isn't due yet.
+        keeper._do_due_work()
+    assert "Cannot check for cancellation requests" in caplog.text
+    assert "available again" not in caplog.text
+    now[0] += 60
+    keeper._do_due_work()
+    assert "available again" in caplog.text

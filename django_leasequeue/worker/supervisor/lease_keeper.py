@@ -206,8 +206,7 @@ class LeaseKeeper:
         if clock.now() >= self._renewal_retry_at:
             # Poll for cancel requests and write the heartbeat. Errors here don't delay
             # lease renewals.
-            with self._cancel_poll_retry, self._statement_timeout:
-                self._poll_cancel_requests()
+            self._try_poll_cancel_requests()
             if (
                 self._heartbeat is not None
                 and self._heartbeat.next_heartbeat_at <= clock.now()
@@ -302,14 +301,15 @@ class LeaseKeeper:
             reasons[reason].add(job_id)
         return reasons
 
-    def _poll_cancel_requests(self) -> None:
+    def _try_poll_cancel_requests(self) -> None:
         children = self._lease_table.get_children_by_token()
         if not children or clock.now() < self._next_cancel_poll_at:
             return
         self._next_cancel_poll_at = clock.now() + _CANCEL_POLL_INTERVAL_SECONDS
         jobs = Job.objects.using(self._database)
-        for token, ids in jobs.cancel_requested(list(children)).items():
-            self._listener.on_cancel_requested(children[token], token, ids)
+        with self._cancel_poll_retry, self._statement_timeout:
+            for token, ids in jobs.cancel_requested(list(children)).items():
+                self._listener.on_cancel_requested(children[token], token, ids)
 
     def _try_relay_stacks(self) -> None:
         if self._stack_retry_at <= clock.now() and self._stack_relay.has_due_work:
