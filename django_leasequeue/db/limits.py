@@ -437,7 +437,8 @@ class LimitStatements:
             values |= named
             lock_id = zlib.crc32(str(row[0]).encode()) >> 1
             tuples.append(f"({', '.join(f'%({name})s' for name in named)}, {lock_id})")
-        lock = f"{_CREATION_LOCK_KEY}, column{len(named) + 1}"
+        row_length = len(next(iter(rows)))
+        lock = f"{_CREATION_LOCK_KEY}, column{row_length + 1}"
         # Between claims the locks are only tested, so that any number of rows fits.
         try_lock = (
             f"AND CASE WHEN PG_TRY_ADVISORY_LOCK({lock}) THEN PG_ADVISORY_UNLOCK({lock}) END"
