@@ -17,7 +17,7 @@ from django_leasequeue.states import Blocked
 from django_leasequeue.worker.child import loop
 from django_leasequeue.worker.child.outcome_writer import OutcomeWriter
 from tests.support.job_rows import WORKER, capture_statements, claim, ids
-from tests.tasks import add
+from tests.tasks import add, record_effect_atomically
 
 RATE = Rate("api", 1000, per=60)
 not_on_mysql = pytest.mark.skipif(
@@ -233,3 +233,13 @@ def test_worker_expects_outcomes_of_claim_that_took_all_threads(
     with mock.patch.object(OutcomeWriter, "expect_outcomes") as expect:
         call_command("runjobs", "--drain", "--in-process", "--threads=2", *arguments)
     assert [call.args[0] for call in expect.call_args_list] == expected
+
+
+@pytest.mark.django_db(transaction=True)
+def test_worker_does_not_expect_outcomes_of_atomic_tasks():
+    """An atomic task stores its own success, so the other outcomes would wait in vain."""
+    dispatch([None] * 2, rate=RATE)
+    record_effect_atomically.using(rate=RATE).dispatch("a")
+    with mock.patch.object(OutcomeWriter, "expect_outcomes") as expect:
+        call_command("runjobs", "--drain", "--in-process", "--threads=3")
+    assert [call.args[0] for call in expect.call_args_list] == [2]

@@ -233,8 +233,11 @@ class Executor:
         )
         return self._prefetch_estimator.get_prefetch_count(min(fractions))
 
-    def start_jobs(self, jobs: list[ClaimedJob]) -> None:
-        """Queue claimed jobs for execution, or release them if this process is stopping."""
+    def start_jobs(self, jobs: list[ClaimedJob], batch_seconds: float = 0) -> None:
+        """Queue claimed jobs for execution, or release them if this process is stopping.
+
+        Their outcomes are stored with one write if all arrive within `batch_seconds`.
+        """
         now = clock.now()
         runs = [self._create_run(job, now) for job in jobs]
         self._held_runs.add(runs)
@@ -242,6 +245,11 @@ class Executor:
             for run in runs:
                 self._submit_outcome(run, Released())
             return
+        # With PREFETCH off, an outcome is never delayed, since another job may crash the process.
+        if batch_seconds and self._is_prefetch_enabled:
+            # An atomic task stores its own success.
+            count = sum(not (run.task and run.task.atomic) for run in runs)
+            self._outcome_writer.expect_outcomes(count, batch_seconds)
         sync_runs: list[Run] = []
         async_runs: list[Run] = []
         for run in runs:
@@ -249,12 +257,6 @@ class Executor:
         if async_runs:
             self._coroutine_pool.start(async_runs)
         self._thread_pool.start(sync_runs)
-
-    def store_outcomes_together(self, count: int, seconds: float) -> None:
-        """Store the next `count` outcomes with one write, if they arrive within `seconds`."""
-        # With PREFETCH off, an outcome is never delayed, since another job may crash the process.
-        if self._is_prefetch_enabled:
-            self._outcome_writer.expect_outcomes(count, seconds)
 
     def wait_until(self, condition: Callable[[], bool], seconds: float) -> bool:
         """Wait up to `seconds` for a condition on the free capacity or the held jobs.

@@ -260,9 +260,7 @@ class WorkerLoop:
             # Waiting pays only for about as long as another claim would take.
             seconds = max(clock.now() - sent_at, _MIN_BATCH_WAIT_SECONDS)
             seconds = min(seconds, _MAX_BATCH_WAIT_SECONDS)
-            if can_claim_together:
-                self._executor.store_outcomes_together(len(claim.jobs), seconds)
-            self._executor.start_jobs(claim.jobs)
+            self._executor.start_jobs(claim.jobs, seconds if can_claim_together else 0)
             self._idle_sleep.record_jobs_found(-(claim.seconds_until_due or 0))
             self._poll_backoff.reset()
             self._count_towards_job_limits(len(claim.jobs))
