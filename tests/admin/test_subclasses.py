@@ -26,7 +26,7 @@ def compressed_view(request):
 class ProjectJobAdmin(JobAdmin):
     list_display = ("id", "status", "task", "queue", "attempts_made", "group")
     list_display_links = ("id",)
-    fieldsets = [(None, {"fields": [["task", "status"], "dedup_id", "why"]})]
+    fieldsets = [(None, {"fields": [("task", "status"), "dedup_id", "why"]})]
 
     def get_urls(self):
         urls = [path("async/", async_view), path("compressed/", compressed_view)]
@@ -35,7 +35,7 @@ class ProjectJobAdmin(JobAdmin):
 
 class ProjectQueueAdmin(QueueAdmin):
     list_display = ("name", "state", "since", "paused_by", "reason", "resumed_by")
-    fieldsets = [(None, {"fields": [["name", "state"], "reason"]})]
+    fieldsets = [(None, {"fields": [("name", "state"), "reason"]})]
 
 
 class ProjectWorkerAdmin(WorkerAdmin):
@@ -48,6 +48,10 @@ site.register(Job, ProjectJobAdmin)
 site.register(Queue, ProjectQueueAdmin)
 site.register(Worker, ProjectWorkerAdmin)
 urlpatterns = [path("", site.urls)]
+
+
+def test_subclasses_pass_checks():
+    assert site.check(None) == []
 
 
 @pytest.mark.parametrize("model", ["job", "queue", "worker"])

@@ -51,9 +51,10 @@ STATES = (
 
 
 @pytest.fixture(autouse=True)
-def no_declared_queues(monkeypatch):
-    """Hide the queues declared by tasks, which depend on which tests were imported."""
+def no_declared_names(monkeypatch):
+    """Hide the registered tasks and their queues, which depend on which tests were imported."""
     monkeypatch.setattr("django_leasequeue.admin.queues.get_declared_queues", set)
+    monkeypatch.setattr("django_leasequeue.tasks.registry.get_task_names", list)
 
 
 @pytest.fixture(autouse=True)
