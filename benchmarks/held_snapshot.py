@@ -6,6 +6,9 @@ Prints a table for each database, with the buffers (PostgreSQL) or page requests
 of each operation: in a fresh table, after --jobs jobs have finished without a vacuum,
 and after as many have finished under a snapshot.
 The rows marked "new worker" are for a worker's first query, which has no bounds yet.
+
+With --limits, the jobs have a concurrency key or a rate, and all finish under a snapshot.
+The table then has the pages for dispatching, claiming and settling one batch of them.
 """
 
 import argparse
@@ -13,7 +16,7 @@ import statistics
 import sys
 import time
 import uuid
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 import django
 
@@ -21,6 +24,8 @@ from benchmarks import database
 
 LEASE_SECONDS = 3
 BATCH_SIZE = 2000
+# Each claim of jobs with limits rewrites their limit's row, so these need realistic claims.
+LIMITED_BATCH_SIZE = 8
 # Each figure is the median of this many. InnoDB's first three claims are slow ones.
 REPEATS = 7
 
@@ -32,25 +37,30 @@ def main(arguments=None):
     parser.add_argument("--db", nargs="+", choices=kinds, default=kinds)
     parser.add_argument("--jobs", type=int, default=200_000)
     parser.add_argument("--writing", action="store_true", help="the holder also writes")
+    parser.add_argument("--limits", action="store_true", help="jobs have limits")
     parser.add_argument("--measure", help=argparse.SUPPRESS)
     options = parser.parse_args(arguments)
     if options.measure:
         django.setup()
-        _print_table(options.measure, options.jobs, options.writing)
+        compare = _compare_limits if options.limits else _compare_plain_jobs
+        with _observe() as observer:
+            columns = compare(observer, options.jobs, options.writing)
+        _print_table(options.measure, columns)
         return 0
     for kind in options.db:
         with database.temporary_database(kind) as db_settings:
             command = ["-m", "benchmarks.held_snapshot", "--measure", kind]
-            command += ["--writing"] * options.writing
+            command += ["--writing"] * options.writing + ["--limits"] * options.limits
             database.run(
                 [sys.executable, *command, "--jobs", str(options.jobs)], db_settings
             )
     return 0
 
 
-def _print_table(kind, jobs, writing):
+@contextmanager
+def _observe():
+    """Prepare the database, and yield a second connection that counts pages."""
     from django.conf import settings
-    from django.core.management.color import no_style
     from django.db import connection
     from django.test import override_settings
 
@@ -63,28 +73,86 @@ def _print_table(kind, jobs, writing):
     with (
         override_settings(LEASEQUEUE=settings.LEASEQUEUE | short_lease),
         closing(connection.copy()) as observer,
-        closing(connection.copy()) as holder,
     ):
         if connection.vendor == "postgresql":
             _execute(observer, "CREATE EXTENSION pg_stat_statements")
-            for table in ("leasequeue_job", "leasequeue_expiry"):
+            for table in connection.introspection.table_names():
                 _execute(
                     observer, f"ALTER TABLE {table} SET (autovacuum_enabled = off)"
                 )
-        columns = {"fresh": _measure(observer, 100)}
-        columns[f"{jobs:,}, no snapshot"] = _measure(observer, jobs)
-        for sql in connection.ops.sql_flush(
-            no_style(), ["leasequeue_job"], reset_sequences=True, allow_cascade=True
-        ):
-            _execute(observer, sql)
+        yield observer
+
+
+@contextmanager
+def _hold_snapshot(observer, writing):
+    """Delete all jobs, and hold a snapshot during the block."""
+    from django.core.management.color import no_style
+
+    for sql in observer.ops.sql_flush(
+        no_style(), ["leasequeue_job"], reset_sequences=True, allow_cascade=True
+    ):
+        _execute(observer, sql)
+    with closing(observer.copy()) as holder:
         holder.set_autocommit(False)
         _execute(holder, "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         if writing:
             _execute(holder, "UPDATE django_migrations SET app = UPPER(app)")
         _execute(holder, "SELECT COUNT(*) FROM django_migrations")
+        yield
+
+
+def _compare_plain_jobs(observer, jobs, writing):
+    columns = {"fresh": _measure(observer, 100)}
+    columns[f"{jobs:,}, no snapshot"] = _measure(observer, jobs)
+    with _hold_snapshot(observer, writing):
         columns[f"{jobs:,}, snapshot held"] = _measure(observer, jobs)
+    return columns
+
+
+def _compare_limits(observer, jobs, writing):
+    from django_leasequeue import Concurrency, Rate
+
+    limits = {
+        "200 keys": lambda number: {"concurrency": f"key {number % 200}"},
+        "one key": lambda _: {"concurrency": Concurrency("key", LIMITED_BATCH_SIZE)},
+        "one rate": lambda _: {"rate": Rate("rate", 100_000, per=1)},
+    }
+    counts = {f"{n:,}": n for n in (jobs // 1000, jobs // 100, jobs // 10, jobs)}
+    columns = {title: {} for title in counts}
+    for name, get_options in limits.items():
+        with _hold_snapshot(observer, writing):
+            worker = _Worker()
+            for title, count in counts.items():
+                columns[title][name] = _measure_limit(
+                    observer, worker, count, get_options
+                )
+    return columns
+
+
+def _measure_limit(observer, worker, count, get_options):
+    """Run jobs until `count` have finished, then return the pages that a batch reads."""
+    from django_leasequeue import JobSpec
+    from django_leasequeue.outcomes import Succeeded
+
+    def run_batch():
+        numbers = range(worker.claimed_count, worker.claimed_count + LIMITED_BATCH_SIZE)
+        worker.jobs.dispatch_many(
+            [JobSpec("noop", args=[n], **get_options(n)) for n in numbers]
+        )
+        while worker.claimed_count < numbers.stop:
+            worker.jobs.settle([(job, Succeeded()) for job in worker.claim()])
+
+    while worker.claimed_count < count:
+        run_batch()
+        # Keep the statistics current, as autovacuum would.
+        if observer.vendor == "postgresql" and worker.claimed_count % BATCH_SIZE == 0:
+            _execute(observer, "ANALYZE")
+    return statistics.median(_count_pages(observer, run_batch) for _ in range(REPEATS))
+
+
+def _print_table(kind, columns):
     print(f"\n| {kind} | {' | '.join(columns)} |\n|---|{'--:|' * len(columns)}")
-    for name in columns["fresh"]:
+    for name in next(iter(columns.values())):
         cells = (f"{column[name]:,.0f}" for column in columns.values())
         print(f"| {name} | {' | '.join(cells)} |")
 
@@ -98,7 +166,7 @@ class _Worker:
         from django_leasequeue.models import Job
 
         self.jobs, self.selection = Job.objects.using("default"), QueueSelection()
-        self.memory = db.ClaimMemory()
+        self.memory, self.claimed_count = db.ClaimMemory(), 0
 
     def claim(self, limit=8):
         claimed = self.jobs.claim(
@@ -109,17 +177,18 @@ class _Worker:
             expired=False,
             memory=self.memory,
         )
-        return [job.id for job in claimed.jobs]
+        self.claimed_count += len(claimed.jobs)
+        return claimed.jobs
 
     def recover(self):
         from django_leasequeue.jobs.recovery import process_overdue_jobs
 
         process_overdue_jobs(self.jobs, self.selection, self.memory)
 
-    def finish(self, ids):
+    def finish(self, jobs):
         from django_leasequeue import db
 
-        db.filter_by_ids(self.jobs, ids).update(
+        db.filter_by_ids(self.jobs, [job.id for job in jobs]).update(
             status="succeeded",
             finished_at=db.DatabaseNow(),
             processing_token=None,
@@ -146,20 +215,19 @@ def _measure(observer, count):
     if observer.vendor == "postgresql":
         _execute(observer, "ANALYZE leasequeue_job")
 
-    def count_pages(function):
-        before = _count_pages_read(observer)
-        function()
-        return _count_pages_read(observer) - before
-
     def median(function):
-        return statistics.median(count_pages(function) for _ in range(REPEATS))
+        return statistics.median(
+            _count_pages(observer, function) for _ in range(REPEATS)
+        )
 
     def claim_one_job(**options):
-        counts, ids = [], []
+        counts, claimed = [], []
         for _ in range(REPEATS):
             jobs.dispatch("noop", args=[0], **options)
-            counts.append(count_pages(lambda: ids.extend(worker.claim())))
-            worker.finish([ids.pop()])
+            counts.append(
+                _count_pages(observer, lambda: claimed.extend(worker.claim()))
+            )
+            worker.finish([claimed.pop()])
         return statistics.median(counts)
 
     return {
@@ -174,6 +242,12 @@ def _measure(observer, count):
         "new worker: idle poll": median(lambda: _Worker().claim()),
         "new worker: check for ended leases": median(lambda: _Worker().recover()),
     }
+
+
+def _count_pages(observer, function):
+    before = _count_pages_read(observer)
+    function()
+    return _count_pages_read(observer) - before
 
 
 def _count_pages_read(observer):

@@ -110,6 +110,14 @@ def test_held_snapshot_benchmark():
     assert re.search(r"\n\| idle poll( \| \d+){3} \|", result.stdout), result.stdout
 
 
+@pytest.mark.slow
+@pytest.mark.skipif(settings.DATABASE == "sqlite", reason="Requires a database server")
+def test_held_snapshot_benchmark_with_limits():
+    arguments = ["--db", settings.DATABASE, "--limits", "--jobs", "100"]
+    result = run_benchmark("held_snapshot", *arguments)
+    assert re.search(r"\n\| one rate( \| [\d,]+){4} \|", result.stdout), result.stdout
+
+
 @pytest.mark.skipif(settings.DATABASE != "postgres", reason="Requires PostgreSQL")
 def test_vacuum_benchmark():
     result = run_benchmark("vacuum", "--n", "1000")
