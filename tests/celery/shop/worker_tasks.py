@@ -18,7 +18,8 @@ SETTINGS = {"CELERY_IMPORTS": [__name__]}
 @signals.worker_process_init.connect
 @signals.worker_process_shutdown.connect
 def print_signal(signal, **kwargs):
-    print(f"{signal.name} in {os.getpid()}", flush=True)
+    # One write, so that another process's output can't come before the line break.
+    os.write(1, f"{signal.name} in {os.getpid()}\n".encode())
 
 
 @app.task(shared=False)
