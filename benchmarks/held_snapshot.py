@@ -24,7 +24,8 @@ from benchmarks import database
 
 LEASE_SECONDS = 3
 BATCH_SIZE = 2000
-# Each claim of jobs with limits rewrites their limit's row, so these need realistic claims.
+# The batch size for --limits. Each claim leaves an old version of the row of its key or
+# rate, so large batches would hide the cost.
 LIMITED_BATCH_SIZE = 8
 # Each figure is the median of this many. InnoDB's first three claims are slow ones.
 REPEATS = 7
@@ -37,7 +38,7 @@ def main(arguments=None):
     parser.add_argument("--db", nargs="+", choices=kinds, default=kinds)
     parser.add_argument("--jobs", type=int, default=200_000)
     parser.add_argument("--writing", action="store_true", help="the holder also writes")
-    parser.add_argument("--limits", action="store_true", help="jobs have limits")
+    parser.add_argument("--limits", action="store_true", help="use keys and rates")
     parser.add_argument("--measure", help=argparse.SUPPRESS)
     options = parser.parse_args(arguments)
     if options.measure:
