@@ -4,7 +4,7 @@ from typing import Any
 
 
 class LeaseQueueError(Exception):
-    """Base class of all exceptions raised by this package."""
+    """Base class of all exceptions raised by this package, except for JobSuspended."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         # By default, pickle and copy would call __init__() with the formatted message
@@ -258,7 +258,8 @@ class JobTimeout(LeaseQueueError):
 class StepRefused(LeaseQueueError):
     """Raised by `context.step()`, before the step runs, if the step's result can't be stored.
 
-    This happens in any of these cases:
+    `context.each()`, `context.sleep()` and `context.wait_for()` raise it too. This happens
+    in any of these cases:
 
     - The run has already used the step's name.
     - The task is atomic, or a transaction is open.
@@ -268,6 +269,34 @@ class StepRefused(LeaseQueueError):
     def __init__(self, job_id: int, name: str, why: str) -> None:
         self.job_id, self.name, self.why = job_id, name, why
         super().__init__(f"Step {name!r} of job {job_id} can't run: {why}.")
+
+
+class JobSuspended(BaseException):
+    """Raised inside a task to end its run, so that a later run continues the job.
+
+    `context.sleep()`, `context.wait_for()` and `context.each()` raise it. Like
+    KeyboardInterrupt, it isn't an Exception, so `except Exception` doesn't catch it.
+    """
+
+
+class SignalTimeout(LeaseQueueError):
+    """Raised by `context.wait_for()` if the signal didn't arrive in time.
+
+    Every later run gets the same exception. So unless the task catches it, the job fails
+    permanently, even if attempts remain.
+    """
+
+    def __init__(self, job_id: int, name: str) -> None:
+        self.job_id, self.name = job_id, name
+        super().__init__(f"Job {job_id} timed out waiting for the signal {name!r}.")
+
+
+class SignalRefused(LeaseQueueError):
+    """Raised by `job.signal()` if the job can no longer receive the signal."""
+
+    def __init__(self, job_id: int, name: str, why: str) -> None:
+        self.job_id, self.name, self.why = job_id, name, why
+        super().__init__(f"The signal {name!r} was not sent to job {job_id}: {why}.")
 
 
 class UnsupportedResult(LeaseQueueError, TypeError):

@@ -1,7 +1,7 @@
 """Value objects that describe how a run ended. `jobs.settle` stores them in the job's row."""
 
 from dataclasses import dataclass, field
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any
 
 
@@ -42,9 +42,15 @@ class RetryLater:
 
 @dataclass(frozen=True, slots=True)
 class Snoozed:
-    """The task asked to be run after `delay`; no attempt is counted."""
+    """The task asked to be run after `delay`; no attempt is counted.
+
+    For a sleep or a wait for a signal, `until` is the exact time by the database's clock.
+    `signal` is the name of a signal that makes the job due earlier.
+    """
 
     delay: timedelta
+    until: datetime | None = None
+    signal: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

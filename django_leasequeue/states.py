@@ -1,4 +1,4 @@
-"""Job statuses and their transitions, and why a job can be blocked or have no stack."""
+"""Job statuses and transitions, kinds of steps, and why a job is blocked or has no stack."""
 
 from enum import IntEnum, StrEnum
 
@@ -95,6 +95,17 @@ STATUS_TRANSITIONS = {
     "prune": (FINAL, set()),
     "remove": ({Status.PENDING, *FINAL}, set()),
 }
+
+
+class StepKind(StrEnum):
+    """The values of `Step.kind`, which is NULL for a step of context.step()."""
+
+    # The position of a context.each() loop.
+    LOOP = "loop"
+    # A call of context.sleep().
+    SLEEP = "sleep"
+    # A call of context.wait_for(), the signal that it waits for, or both.
+    SIGNAL = "signal"
 
 
 class StackProblem(StrEnum):

@@ -16,7 +16,7 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple, TypedDict
 
 from django.db import Error, IntegrityError, connections
-from django.db.models import F, QuerySet
+from django.db.models import QuerySet
 
 from django_leasequeue import db, routing, typed_json
 from django_leasequeue.clock import Duration
@@ -35,6 +35,7 @@ from django_leasequeue.jobs import dedup_takeover, events, row_updates
 from django_leasequeue.jobs.batching import RETRY_SECONDS, sorted_id_batches
 from django_leasequeue.jobs.dedup_takeover import DedupAcquireResult, DedupAcquireStatus
 from django_leasequeue.jobs.selection import JobSelection
+from django_leasequeue.jobs.step_lookups import find_jobs_with_steps
 from django_leasequeue.states import Blocked, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.arguments import rebuild_arguments
@@ -519,7 +520,7 @@ def _write_changes(
         for job, new in updates
         if job.claims and set(new) & set(_ARGUMENT_COLUMNS)
     ]
-    with_steps = _find_job_ids_with_steps(rows, claimed)
+    with_steps = find_jobs_with_steps(rows, claimed)
     # Jobs with the same new values share one UPDATE. Usually that is all of them.
     groups = defaultdict(list)
     for job, new in updates:
@@ -529,7 +530,7 @@ def _write_changes(
             (name, name in _ARGUMENT_COLUMNS or repr(value))
             for name, value in new.items()
         ]
-        groups[(*group_key, job.pk in with_steps, job.limits is None)].append(
+        groups[(*group_key, with_steps.get(job.pk), job.limits is None)].append(
             (job, new)
         )
     for group in groups.values():
@@ -539,6 +540,9 @@ def _write_changes(
             # The job's saved step results were computed from the old arguments. Restart
             # it with fresh attempts, so that they aren't reused.
             columns |= row_updates.build_attempt_reset_columns()
+            if with_steps[job.pk]:
+                # The job's due time was that of a sleep or wait, which is discarded too.
+                columns.setdefault("run_at", db.DatabaseNow())
         if _change_unblocks_job(job, new):
             columns["blocked"] = row_updates.unblock_from_limits_expression(
                 new.get("limits", job.limits)
@@ -580,14 +584,6 @@ def _change_unblocks_job(job: _PendingJobRow, new: dict[str, Any]) -> bool:
         {"concurrency_key", "concurrency_limit", "limits"} & new.keys()
     )
     return changes_limits or new.get("run_at", job.now) > job.now
-
-
-def _find_job_ids_with_steps(rows: QuerySet[Job], ids: list[int]) -> set[int]:
-    """Return the ids of the jobs that have saved step results since they were last restarted."""
-    if not ids:
-        return set()
-    jobs = rows.filter(pk__in=ids, steps__round=F("round")).order_by()
-    return set(jobs.values_list("pk", flat=True))
 
 
 def _get_previous_column_values(

@@ -78,7 +78,7 @@ class ClaimedJob:
     may_have_followers: bool = False
     # Whether storing the outcome has left jobs waiting for this job or its group.
     has_waiting_followers: bool = False
-    # Whether this run has tried to record a step.
+    # Whether this run has tried to record a step, or the job may have a signal's step.
     has_steps: bool = False
     # The run's latest progress as a JSON string, or None once it has been stored.
     unsaved_progress: str | None = None

@@ -27,6 +27,7 @@ from django_leasequeue.exceptions import DedupConflict, UnknownTask
 from django_leasequeue.fields import UTCDateTimeField
 from django_leasequeue.jobs import deferred_writes, expiry, row_updates
 from django_leasequeue.jobs.batching import RETRY_SECONDS
+from django_leasequeue.jobs.step_lookups import find_jobs_with_steps
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.job_spec import DedupKey, PreparedJob
@@ -199,11 +200,14 @@ def get_duplicate_action(prepared: PreparedJob, holder: Job) -> DuplicateAction:
         columns |= _get_changed_limit_columns(prepared, holder)
         # The job takes over the expiry of the dispatch that supplied its new arguments.
         columns["expires_at"] = prepared.expires_at
-        if holder.claims and holder.steps.filter(round=holder.round).exists():
+        rows = QuerySet(type(holder), using=holder._state.db)
+        with_steps = find_jobs_with_steps(rows, [holder.pk] if holder.claims else [])
+        if with_steps:
             # The job's saved step results were computed from the old arguments. Restart
             # it with fresh attempts, so that they aren't reused.
             columns |= row_updates.build_attempt_reset_columns()
-        if rules.postpone:
+        # A sleep or a wait for a signal is discarded with the steps, and so is its due time.
+        if rules.postpone or with_steps.get(holder.pk):
             columns["run_at"] = prepared.run_at or db.DatabaseNow(prepared.delay)
             if holder.concurrency_key is not None or holder.limits is not None:
                 # The postponed job needn't wait for a concurrency or rate limit until it is due.

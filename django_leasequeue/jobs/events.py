@@ -35,6 +35,8 @@ EXPIRED = "expired"
 # The event has the key "resumed" if resume() retried the job.
 RETRIED = "retried"
 MADE_DUE = "made_due"
+# The job was sent a signal. The event records the `name`; the value is in the job's steps.
+SIGNALLED = "signalled"
 # The jobs that this job depends on have finished, so it may start.
 UNBLOCKED = "unblocked"
 # The task succeeded, but its return value was dropped. The event records the `round`
@@ -158,6 +160,13 @@ def get_result_not_stored_reason(events: str | None, round: int) -> str:
 def had_stalled_worker(events: str | None) -> bool:
     """Return whether an event shows that the job was released from an unresponsive worker."""
     return any(entry.get("why") == WORKER_STALLED for entry in parse_events(events))
+
+
+def may_have_been_signalled(events: str | None) -> bool:
+    """Return whether the `events` column shows a signal, or is full and may have dropped one."""
+    return len(events or "") >= MAX_EVENTS_LENGTH or any(
+        entry["kind"] == SIGNALLED for entry in parse_events(events)
+    )
 
 
 def ended_by_expiry(events: str | None) -> bool:

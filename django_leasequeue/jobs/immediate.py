@@ -68,6 +68,11 @@ def run_if_immediate(
         transaction.on_commit(partial(_run_immediately, jobs, using), using=using)
 
 
+def continue_if_immediate(job: Job, using: str) -> None:
+    """Run a job that was sent a signal as if it were new, since no worker will run it."""
+    run_if_immediate([(job, DispatchOutcome.ADDED)], using)
+
+
 @contextmanager
 def suppress_test_case_warning() -> Iterator[None]:
     """Don't warn about jobs that stay pending in this block, because the test expects them to."""

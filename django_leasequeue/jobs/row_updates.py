@@ -156,8 +156,11 @@ def _build_base_outcome_columns(job: ClaimedJob, outcome: Outcome) -> JobColumns
                 **_build_error_columns(job, error, counted),
                 **_build_reschedule_columns(delay, redelivered=not counted),
             }
-        case Snoozed(delay):
-            return _build_reschedule_columns(delay, redelivered=False)
+        case Snoozed(delay, until):
+            columns = _build_reschedule_columns(delay, redelivered=False)
+            if until is not None:
+                columns["run_at"] = Value(until, output_field=UTCDateTimeField())
+            return columns
         case Cancelled(reason=None):
             return build_cancelled_columns()
         case Cancelled(reason):

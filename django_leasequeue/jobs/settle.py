@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Hashable, Iterator
+from datetime import timedelta
 from enum import Enum
 from functools import partial
 from itertools import groupby
@@ -50,7 +51,15 @@ from django_leasequeue.jobs.row_updates import (
     progress_expression,
     results_expression,
 )
-from django_leasequeue.outcomes import Cancelled, Failed, Outcome, RetryLater, Succeeded
+from django_leasequeue.jobs.step_lookups import find_signalled_jobs
+from django_leasequeue.outcomes import (
+    Cancelled,
+    Failed,
+    Outcome,
+    RetryLater,
+    Snoozed,
+    Succeeded,
+)
 from django_leasequeue.states import FINAL, Status
 from django_leasequeue.tasks import registry
 
@@ -292,7 +301,8 @@ def _lock_jobs_and_store_outcomes(
     results_by_job: dict[ClaimedJob, SettleResult] = {}
     with db.write_transaction(rows):
         held = _lock_jobs(rows, [job for job, _ in finished], token_only)
-        for columns, jobs in _group_jobs_needing_same_update(finished, held):
+        outcomes = _end_waits_of_signalled_jobs(rows, finished)
+        for columns, jobs in _group_jobs_needing_same_update(outcomes, held):
             removable = [job for job in jobs if allow_delete and held[job].can_delete]
             status = columns["status"]  # pyright: ignore[reportTypedDictNotRequiredAccess]
             to_delete = jobs_to_delete_immediately(rows, removable, status)
@@ -307,6 +317,26 @@ def _lock_jobs_and_store_outcomes(
     if missed:
         results_by_job |= classify_unwritten_outcomes(rows, missed, recognise)
     return [results_by_job[job] for job, _ in finished]
+
+
+def _end_waits_of_signalled_jobs(
+    rows: QuerySet[Job], finished: _FinishedRuns
+) -> _FinishedRuns:
+    """Return the outcomes, without the delay for jobs whose signal has just been sent.
+
+    The sender couldn't make such a job due, because it was still running. Call this after
+    locking the jobs: see send_signal.py.
+    """
+    awaited = {
+        job: outcome.signal
+        for job, outcome in finished
+        if isinstance(outcome, Snoozed) and outcome.signal is not None
+    }
+    signalled = find_signalled_jobs(rows, awaited)
+    return [
+        (job, Snoozed(timedelta(0)) if job in signalled else outcome)
+        for job, outcome in finished
+    ]
 
 
 def _rows_with_valid_leases(
@@ -349,7 +379,14 @@ def _lock_jobs(
             .order_by("pk")
         )
         requests = ("rerun", "cancel_requested_at", "superseded_by")
-        columns = ("pk", "processing_token", *requests, "can_delete", "follower")
+        columns = (
+            "pk",
+            "processing_token",
+            *requests,
+            "can_delete",
+            "follower",
+            "events",
+        )
         locked = db.lock_available_rows(valid.values_list(*columns, named=True))
         by_id = {row.pk: row for row in locked}
         for job in buffer_group:
@@ -358,6 +395,7 @@ def _lock_jobs(
                 held[job] = RequestsDuringRun(
                     *get_requests_during_run(row), row.can_delete
                 )
+                job.has_steps |= events.may_have_been_signalled(row.events)
                 job.may_have_followers = row.follower is not None
                 job.has_waiting_followers = job.may_have_followers
     return held
@@ -439,8 +477,8 @@ def _delete_jobs(
     kept = len(jobs) - db.delete_rows(db.exclude_jobs_with_dependencies(leased))
     if kept and leased.update(**columns) != kept:
         raise _LeaseExpiredDuringWrite
-    # `has_steps` covers only the current run. A job that was claimed before may also
-    # have steps from earlier runs.
+    # `has_steps` covers only signals and the current run. A job that was claimed before
+    # may also have steps from earlier runs.
     ids_with_steps = [job.id for job in jobs if job.claims > 1 or job.has_steps]
     if ids_with_steps:
         db.delete_related_rows(rows, ids_with_steps, skip_model="Dependency")

@@ -34,12 +34,10 @@ from django_leasequeue.jobs.lease_guard import (
     row_with_valid_lease,
 )
 from django_leasequeue.jobs.row_updates import RESET_CRASH_COUNTERS
+from django_leasequeue.jobs.step_lookups import UNRECEIVED_SIGNAL, get_step_queryset
 
 if TYPE_CHECKING:
-    from django_leasequeue.models import Job, Step
-
-# Maximum number of characters in a step name.
-MAX_STEP_NAME_LENGTH = 255
+    from django_leasequeue.models import Job
 
 # Seconds that a progress update waits for a lock or retries after transient errors.
 # This is short because another update follows soon.
@@ -73,7 +71,9 @@ def get_step_names(rows: QuerySet[Job], job: ClaimedJob) -> set[str]:
     """
     # The outer join returns one NULL for a job without steps. An empty result therefore
     # means that this run no longer holds the job.
-    of_round = FilteredRelation("steps", condition=Q(steps__round=job.round))
+    of_round = FilteredRelation(
+        "steps", condition=Q(steps__round=job.round, steps__kind=None)
+    )
     job_row = row_with_claim_token(rows, job).annotate(step=of_round).order_by()
     names = set(job_row.values_list("step__name", flat=True))
     if not names:
@@ -92,7 +92,7 @@ def get_step_result(rows: QuerySet[Job], job: ClaimedJob, name: str) -> Any:
     for result in recorded.order_by().values_list("steps__result", flat=True):
         return result
     check_claim_token(rows, job)
-    raise _step_queryset(rows).model.DoesNotExist(
+    raise get_step_queryset(rows).model.DoesNotExist(
         f"Step {name!r} of job {job.id} was deleted."
     )
 
@@ -125,15 +125,20 @@ def record_step(
             return True
     except IntegrityError as error:
         if not db.is_unique_violation(
-            error, _step_queryset(rows).model, "job", "round", "name"
+            error, get_step_queryset(rows).model, "job", "round", "name"
         ):
             raise
         return True
+    check_lease(rows, job)
+    return False
+
+
+def check_lease(rows: QuerySet[Job], job: ClaimedJob) -> None:
+    """Raise JobRunAborted if a step wasn't recorded because the run has lost its lease."""
     row = read_leases(rows, [job.id], job.safety_buffer).get(job.id)
     why = get_lease_loss_reason(job, row, "the step was recorded")
     if why is not None:
         raise JobRunAborted(job.id, why)
-    return False
 
 
 def _write_step(
@@ -156,11 +161,16 @@ def _write_step(
             return False
         if job.recoveries:
             row_with_valid_lease(rows, job).update(**RESET_CRASH_COUNTERS)
-        if job.round > 1:
-            claimed_row = rows.filter(pk=OuterRef("job_id"), processing_token=job.token)
-            job_steps = _step_queryset(rows).filter(job_id=job.id)
-            job_steps.filter(Exists(claimed_row), round__lt=job.round).delete()
+        delete_outdated_steps(rows, job)
         return _insert_step(rows, job, name, result, seconds)
+
+
+def delete_outdated_steps(rows: QuerySet[Job], job: ClaimedJob) -> None:
+    """Delete the steps from before the job was last restarted. Lock the job's row first."""
+    if job.round > 1:
+        claimed_row = rows.filter(pk=OuterRef("job_id"), processing_token=job.token)
+        job_steps = get_step_queryset(rows).filter(~UNRECEIVED_SIGNAL, job_id=job.id)
+        job_steps.filter(Exists(claimed_row), round__lt=job.round).delete()
 
 
 def _call_in_savepoint(rows: QuerySet[Job], write: Callable[[], bool]) -> bool:
@@ -187,11 +197,6 @@ def _insert_step(
     }
     return bool(
         db.insert_from_select(
-            _step_queryset(rows), row_with_valid_lease(rows, job), values
+            get_step_queryset(rows), row_with_valid_lease(rows, job), values
         )
     )
-
-
-def _step_queryset(rows: QuerySet[Job]) -> QuerySet[Step]:
-    model: type[Step] = db.get_model_from_same_app(rows.model, "Step")
-    return model._base_manager.using(rows.db)

@@ -4,7 +4,7 @@
 - Expiry marks a job that may expire.
 - Dependency records the jobs that a job waits for.
 - Slots records which running jobs count against a concurrency limit.
-- Step stores the result of a completed step.
+- Step stores the result of a completed step, or the state of a loop, sleep or signal.
 """
 
 from collections.abc import Iterable
@@ -32,8 +32,10 @@ from django_leasequeue.fields import (
 from django_leasequeue.history import Event
 from django_leasequeue.jobs.causes import Cause
 from django_leasequeue.jobs.identity import get_job_lookup_kwargs, same_job_filter
+from django_leasequeue.jobs.immediate import continue_if_immediate
 from django_leasequeue.jobs.resume import ResumeResult
-from django_leasequeue.jobs.steps import MAX_STEP_NAME_LENGTH
+from django_leasequeue.jobs.send_signal import send_signal
+from django_leasequeue.jobs.step_lookups import MAX_STEP_NAME_LENGTH
 from django_leasequeue.jobs.wait import (
     build_timeout_error,
     get_job_poller,
@@ -241,6 +243,7 @@ class Job(models.Model):
             ("release_job", "Can take jobs from their workers"),
             ("view_job_arguments", "Can see what jobs were given and returned"),
             ("dispatch_job", "Can start tasks by hand"),
+            ("signal_job", "Can send signals to jobs"),
         ]
         constraints = [
             # This constraint has no condition, because MySQL silently skips conditional
@@ -414,6 +417,30 @@ class Job(models.Model):
     async def aresume(self) -> ResumeResult:
         """See resume()."""
         return await sync_to_async(self.resume)()
+
+    @alters_data
+    def signal(self, name: str, value: Any = None) -> bool:
+        """Send the value that `context.wait_for(name)` returns in this job's task.
+
+        The job needn't be waiting yet. The signal is part of the current transaction, which
+        keeps the job's row locked until it ends.
+
+        Returns False and changes nothing if the job already has a signal with this name,
+        otherwise True. Raises SignalRefused if the job has finished or is gone, or if its
+        wait has timed out. Raises TypeError or ValueError for an invalid name, or a value
+        that can't be stored. Refreshes the instance if the row still exists.
+        """
+        rows = self._get_write_queryset()
+        is_sent = send_signal(rows, get_job_lookup_kwargs(self), name, value)
+        self._refresh_if_exists()
+        if is_sent:
+            continue_if_immediate(self, rows.db)
+        return is_sent
+
+    @alters_data
+    async def asignal(self, name: str, value: Any = None) -> bool:
+        """See signal()."""
+        return await sync_to_async(self.signal)(name, value)
 
     @alters_data
     def wait(self, timeout: Duration | None = None) -> Any:
@@ -646,7 +673,12 @@ class Slots(models.Model):
 
 
 class Step(models.Model):
-    """A completed step of a job and its result. Rows are never updated."""
+    """A completed step of a job and its result, or the state of a loop, sleep or signal.
+
+    The row of an ordinary step is never updated. The other rows have a `kind`, which is
+    also the prefix of their name, as in "sleep:trial". They are written only while the
+    job's row is locked.
+    """
 
     id = models.BigAutoField(primary_key=True)
     # There is no database constraint, because on InnoDB it would make the INSERT lock
@@ -664,13 +696,25 @@ class Step(models.Model):
     # increments that value, the step runs again.
     round = models.PositiveIntegerField(_("round"))
     name = ExactCharField(_("name"), max_length=MAX_STEP_NAME_LENGTH)
+    # The step's return value, the signal's value, or the loop's {"done", "total", "key"}.
     result = JSONTextField(_("result"), null=True)
-    # The duration of the step.
+    # The duration of the step. For the other kinds, the time from `recorded_at` to `ended_at`.
     seconds = models.FloatField(_("seconds"))
-    # The attempt during which the step ran, and the worker that ran it.
+    # The attempt during which the step ran, and the worker that ran it. They are 0 and ""
+    # for a signal that no run has waited for yet.
     attempt = models.PositiveIntegerField(_("attempt"))
     worker = models.CharField(_("worker"), max_length=255)
+    # When an ordinary step ended, or when a run first reached the loop, sleep or wait.
     recorded_at = UTCDateTimeField(_("recorded at"))
+
+    # See states.StepKind. This and the following columns are NULL for an ordinary step.
+    kind = ExactCharField(_("kind"), max_length=8, null=True)
+    # When the sleep ends or the wait times out. NULL for a signal that came before its wait.
+    wake_at = UTCDateTimeField(_("wake at"), null=True)
+    # When the signal was sent. A wait that has ended without this value has timed out.
+    signalled_at = UTCDateTimeField(_("signalled at"), null=True)
+    # When a run got past the loop, sleep or wait, or NULL if none has.
+    ended_at = UTCDateTimeField(_("ended at"), null=True)
 
     class Meta:
         verbose_name = _("step")

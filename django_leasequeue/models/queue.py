@@ -68,6 +68,8 @@ class Queue(models.Model):
     name = ExactCharField(_("name"), max_length=MAX_QUEUE_NAME_LENGTH, primary_key=True)
     # When the queue was paused, by the database's clock. NULL if it isn't paused.
     paused_at = UTCDateTimeField(_("paused at"), null=True)
+    # When the pause ends by itself. NULL if it lasts until resume() is called.
+    paused_until = UTCDateTimeField(_("paused until"), null=True)
     # Who last paused the queue, and why. Both are kept after a resume. ExactCharField
     # can store any character, regardless of the database's default charset.
     paused_by = ExactCharField(_("paused by"), max_length=255, blank=True, default="")

@@ -25,13 +25,12 @@ from django_leasequeue.conf import conf
 from django_leasequeue.exceptions import JobRunAborted, StepRefused
 from django_leasequeue.fields import BrokenJSON
 from django_leasequeue.jobs.claimed_job import ClaimedJob
+from django_leasequeue.jobs.step_lookups import get_stored_name
 from django_leasequeue.jobs.steps import (
-    MAX_STEP_NAME_LENGTH,
     get_step_names,
     get_step_result,
 )
 from django_leasequeue.private_api.transactions import is_test_case_atomic_block
-from django_leasequeue.storable_text import find_unstorable_character
 from django_leasequeue.tasks import serialization
 from django_leasequeue.worker.liveness import StallDetectionPause
 from django_leasequeue.worker.log import log_job_message, logger
@@ -267,7 +266,7 @@ class StepRunner:
         The name is freed again if the step raises. Raises StepRefused if the step can't
         run.
         """
-        _validate_step_name(name)
+        get_stored_name(name)
         self._check_step_is_durable(name)
         with self._lock:
             if name in self._started_step_names:
@@ -388,18 +387,6 @@ class StepRunner:
         reason = self._context.lost_why
         if reason is not None:
             raise JobRunAborted(self._job.id, reason)
-
-
-def _validate_step_name(name: Any) -> None:
-    if not isinstance(name, str):
-        raise TypeError(f"The name of a step must be a str, not {name!r}.")
-    if not 0 < len(name) <= MAX_STEP_NAME_LENGTH:
-        raise ValueError(
-            f"The name of a step must have 1 to {MAX_STEP_NAME_LENGTH} characters, not {len(name)}."
-        )
-    invalid_text = find_unstorable_character(name)
-    if invalid_text:
-        raise ValueError(f"The name of a step contains {invalid_text}: {name!r}.")
 
 
 def _serialize_result(name: str, value: Any) -> tuple[Any, str]:

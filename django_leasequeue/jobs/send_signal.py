@@ -1,0 +1,124 @@
+"""Send a signal to a job, for `context.wait_for()` to receive.
+
+A signal is stored as a step of its job. It can't be lost, because three writers lock
+the job's row before they read that step, so each sees what the earlier ones did:
+
+- The sender stores the signal, and makes the job due if the job is waiting for it.
+- The run receives a stored signal, or else records that it waits (open_steps.py).
+- The settle of that run checks once more, before it delays the job (settle.py).
+
+Each of them also writes to the job's row. That makes them conflict even on a cluster
+whose nodes don't share their locks.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from django.db import connections
+from django.db.models import QuerySet, TextField, Value
+
+from django_leasequeue import db
+from django_leasequeue.conf import conf
+from django_leasequeue.exceptions import SignalRefused
+from django_leasequeue.fields import DATABASE_NOW
+from django_leasequeue.jobs import deferred_writes, events
+from django_leasequeue.jobs.action_log import log_job_changes
+from django_leasequeue.jobs.batching import RETRY_SECONDS
+from django_leasequeue.jobs.step_lookups import (
+    filter_current_step,
+    get_step_queryset,
+    get_stored_name,
+)
+from django_leasequeue.states import FINAL, Status, StepKind
+from django_leasequeue.tasks import serialization
+
+if TYPE_CHECKING:
+    from django_leasequeue.models import Job, Step
+
+# Seconds to wait on PostgreSQL for a transaction that has locked the job's row. The other
+# databases have a lock timeout of their own.
+LOCK_TIMEOUT_SECONDS = 30.0
+
+
+def send_signal(
+    rows: QuerySet[Job], lookup: dict[str, Any], name: str, value: Any
+) -> bool:
+    """Store a signal for the job that `lookup` identifies. See Job.signal()."""
+    get_stored_name(name, StepKind.SIGNAL)
+    text = serialization.dump(
+        value, label="value", max_bytes=conf.max_result_bytes, typed=True
+    )
+    is_stored = db.retry_transient(
+        rows.db, RETRY_SECONDS, _store_signal, rows, lookup, name, text
+    )
+    if is_stored:
+        log_job_changes(rows.db, signalled=[lookup["pk"]])
+    return is_stored
+
+
+def _store_signal(
+    rows: QuerySet[Job], lookup: dict[str, Any], name: str, text: str
+) -> bool:
+    pk, stored_name = lookup["pk"], get_stored_name(name, StepKind.SIGNAL)
+    job_row = db.filter_by_ids(rows, [pk], **lookup)
+    columns = job_row.values_list("status", "round", "run_at", DATABASE_NOW)
+    with db.write_transaction(rows):
+        with db.atomic_with_lock_timeout(rows.db, LOCK_TIMEOUT_SECONDS):
+            locked = db.lock_rows(columns)
+        if locked and deferred_writes.apply_deferred_writes(rows, [pk]):
+            locked = db.lock_rows(columns)
+        if not locked:
+            raise SignalRefused(pk, name, "the job no longer exists")
+        status, round, run_at, now = locked[0]
+        step = _read_latest_step(rows, pk, round, stored_name)
+        if step is not None and step.signalled_at is not None:
+            return False
+        if why := _get_refusal_reason(status, step):
+            raise SignalRefused(pk, name, why)
+        signal = {"result": Value(text, output_field=TextField()), "signalled_at": now}
+        changes = events.build_user_event_update(events.SIGNALLED, now, name=name)
+        steps = get_step_queryset(rows)
+        if step is None:
+            step = steps.model(
+                job_id=pk,
+                round=round,
+                name=stored_name,
+                kind=StepKind.SIGNAL.value,
+                seconds=0,
+                attempt=0,
+                recorded_at=now,
+                **signal,
+            )
+            steps.bulk_create([step])
+        else:
+            db.filter_by_ids(steps, [step.pk]).update(**signal)
+            if status == Status.PENDING and run_at > now:
+                changes["run_at"] = db.DatabaseNow()
+        job_row.update(**changes)
+    return True
+
+
+def _read_latest_step(
+    rows: QuerySet[Job], pk: int, round: int, stored_name: str
+) -> Step | None:
+    """Return the signal's step, even if it is newer than the transaction's snapshot.
+
+    On PostgreSQL, such a step has already made the lock on the job's row fail.
+    """
+    steps = filter_current_step(rows, pk, round, StepKind.SIGNAL, stored_name)
+    connection = connections[rows.db]
+    can_bypass_snapshot = db.locking_read_bypasses_snapshot(connection)
+    if can_bypass_snapshot and not db.reads_see_latest_commits(connection):
+        steps = db.force_index(steps.select_for_update(), "leasequeue_step_name")
+    return next(iter(steps.defer("result")), None)
+
+
+def _get_refusal_reason(status: str, step: Step | None) -> str | None:
+    if step is not None and step.kind is None:
+        return f"the job has an ordinary step named {step.name!r}. Rename one of them"
+    if step is not None and step.ended_at is not None:
+        return "the job's wait for it has timed out"
+    if status in FINAL:
+        return f"the job {'was' if status == Status.CANCELLED else 'has'} {status}"
+    return None

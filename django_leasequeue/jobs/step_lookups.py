@@ -1,0 +1,88 @@
+"""Find the steps that stand for a job's loops, sleeps and signals. See the Step model."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import TYPE_CHECKING
+
+from django.db.models import Count, F, Q, QuerySet
+
+from django_leasequeue import db
+from django_leasequeue.states import StepKind
+from django_leasequeue.storable_text import find_unstorable_character
+
+if TYPE_CHECKING:
+    from django_leasequeue.jobs.claimed_job import ClaimedJob
+    from django_leasequeue.models import Job, Step
+
+# Maximum number of characters in the stored name of a step.
+MAX_STEP_NAME_LENGTH = 255
+# The same for the name of a loop, sleep or signal, which is stored with a prefix.
+MAX_PREFIXED_NAME_LENGTH = 200
+
+#: Matches a sleep or a wait for a signal that a run has begun, and that none has passed.
+OPEN_WAIT = Q(wake_at__isnull=False, ended_at__isnull=True)
+#: Matches a signal that was sent, and that no run has received. Unlike other steps, such
+#: a signal stays valid when its job starts a new round.
+UNRECEIVED_SIGNAL = Q(signalled_at__isnull=False, ended_at__isnull=True)
+
+
+def get_stored_name(name: object, kind: StepKind | None = None) -> str:
+    """Validate the name of a step, loop, sleep or signal, and return it as in `Step.name`."""
+    noun = "step" if kind is None else kind.value
+    max_length = MAX_STEP_NAME_LENGTH if kind is None else MAX_PREFIXED_NAME_LENGTH
+    if not isinstance(name, str):
+        raise TypeError(f"The name of a {noun} must be a str, not {name!r}.")
+    if not 0 < len(name) <= max_length:
+        raise ValueError(
+            f"The name of a {noun} must have 1 to {max_length} characters, not {len(name)}."
+        )
+    if invalid_text := find_unstorable_character(name):
+        raise ValueError(f"The name of a {noun} contains {invalid_text}: {name!r}.")
+    # The prefix keeps the sender of a signal from making a run skip a step of that name.
+    return name if kind is None else kind.value + ":" + name
+
+
+def get_step_queryset(rows: QuerySet[Job]) -> QuerySet[Step]:
+    """Return all steps in the database of `rows`, unordered."""
+    model: type[Step] = db.get_model_from_same_app(rows.model, "Step")
+    return model._base_manager.using(rows.db).order_by()
+
+
+def filter_current_step(
+    rows: QuerySet[Job], job_id: int, round: int, kind: StepKind, stored_name: str
+) -> QuerySet[Step]:
+    """Return a queryset of the job's step with this name that counts in this round, if any."""
+    is_current = Q(round=round)
+    if kind is StepKind.SIGNAL:
+        is_current |= UNRECEIVED_SIGNAL
+    return get_step_queryset(rows).filter(is_current, job_id=job_id, name=stored_name)
+
+
+def find_jobs_with_steps(rows: QuerySet[Job], ids: Collection[int]) -> dict[int, bool]:
+    """Find the jobs that have steps in their current round.
+
+    Map the id of each to whether the job is in a sleep or a wait for a signal.
+    """
+    if not ids:
+        return {}
+    steps = get_step_queryset(rows).filter(job_id__in=ids, round=F("job__round"))
+    counts = steps.values_list("job_id").annotate(waits=Count("pk", filter=OPEN_WAIT))
+    return {pk: waits > 0 for pk, waits in counts}
+
+
+def find_signalled_jobs(
+    rows: QuerySet[Job], awaited: dict[ClaimedJob, str]
+) -> set[ClaimedJob]:
+    """Return the jobs whose signal has been sent. `awaited` maps jobs to signal names."""
+    if not awaited:
+        return set()
+    keys = {
+        job: (job.id, get_stored_name(name, StepKind.SIGNAL))
+        for job, name in awaited.items()
+    }
+    signals = get_step_queryset(rows).filter(
+        UNRECEIVED_SIGNAL, job_id__in=[job.id for job in awaited]
+    )
+    sent = set(signals.values_list("job_id", "name"))
+    return {job for job, key in keys.items() if key in sent}
