@@ -72,6 +72,11 @@ def get_ordering(queryset: QuerySet[Model, object]) -> tuple[Any, ...]:
     return tuple(queryset.query.order_by)
 
 
+def is_reversed(queryset: QuerySet[Model, object]) -> bool:
+    """Return whether reverse() has inverted the ordering, including that of a later order_by()."""
+    return not queryset.query.standard_ordering
+
+
 def get_explicit_db_alias(queryset: Any) -> str | None:
     """Return the alias passed to using(), or None. Unlike QuerySet.db, this ignores routers."""
     return queryset._db

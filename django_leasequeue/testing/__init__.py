@@ -6,7 +6,11 @@ from django_leasequeue.testing.assertions import (
     capture_jobs,
 )
 from django_leasequeue.testing.clock import moving_clock
-from django_leasequeue.testing.faults import simulate_crash, simulate_lost_lease
+from django_leasequeue.testing.faults import (
+    simulate_crash,
+    simulate_lost_lease,
+    simulate_shutdown,
+)
 from django_leasequeue.testing.run_jobs import Ran, run_jobs
 
 __all__ = [
@@ -18,4 +22,5 @@ __all__ = [
     "run_jobs",
     "simulate_crash",
     "simulate_lost_lease",
+    "simulate_shutdown",
 ]

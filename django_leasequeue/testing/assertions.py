@@ -15,6 +15,7 @@ from django_leasequeue.jobs.immediate import suppress_test_case_warning
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.jobs.wait import get_result_or_raise
 from django_leasequeue.models import Job
+from django_leasequeue.outcomes import Snoozed
 from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.arguments import rebuild_arguments
 from django_leasequeue.tasks.options import TaskOptions
@@ -160,6 +161,7 @@ def assert_idempotent(
     *,
     ignore: Iterable[str] = (),
     using: str | None = None,
+    signals: Mapping[str, Any] | None = None,
 ) -> Any:
     """Assert that running the task's job a second time changes nothing. Return the job.
 
@@ -169,19 +171,27 @@ def assert_idempotent(
     of an atomic task is rolled back. Other jobs are not run.
 
     `ignore` lists the models and fields that may change, such as "shop.Order" or
-    "shop.Order.updated_at".
+    "shop.Order.updated_at". `signals` maps the names that the task waits for to their
+    values. Sleeps are skipped.
     """
     options = registry.resolve(task)
     alias = using or routing.get_queue_database(options.queue)
     ignored = frozenset(as_name_tuple(ignore))
-    worker = InlineWorker(alias, QueueSelection())
+    worker = InlineWorker(alias, QueueSelection(), skip_sleeps=True)
     with postpone_eager_jobs():
-        pk = Job.objects.using(alias).dispatch(task, args, kwargs).job.pk
+        job = Job.objects.using(alias).dispatch(task, args, kwargs).job
+        pk = job.pk
+        for name, value in (signals or {}).items():
+            job.signal(name, value)
         before = _take_database_snapshot(ignored)
         with simulate_crash(after="run", task=task):
             worker.run(worker.claim(pk))
         after_first_run = _take_database_snapshot(ignored)
-        worker.run(worker.claim(pk))
+        outcome = worker.run(worker.claim(pk))
+    if isinstance(outcome, Snoozed) and outcome.signal is not None:
+        raise AssertionError(
+            f"{options.name} waits for a signal. Pass signals={{{outcome.signal!r}: value}}."
+        )
     job = Job.objects.using(alias).get(pk=pk)
     if worker.runs[-1].word != "succeeded":
         get_result_or_raise(job)

@@ -1,6 +1,6 @@
 """Eager mode, `IMMEDIATE = "eager"`: a dispatch runs its jobs to their end before it returns.
 
-The jobs run as in run_jobs(), but never wait for a time: delays, backoffs and rate
+The jobs run as in run_jobs(), but never wait for a time: delays, sleeps, backoffs and rate
 limits are skipped. A job that a task dispatches runs after that task, not inside it.
 The task may hold the job's concurrency key, or roll the dispatch back.
 """
@@ -16,7 +16,7 @@ from django_leasequeue.jobs.immediate import polling_task_names
 from django_leasequeue.jobs.queues import QueueSelection
 from django_leasequeue.models import Job
 from django_leasequeue.models.line import WaitingLine
-from django_leasequeue.outcomes import Failed
+from django_leasequeue.outcomes import Failed, Snoozed
 from django_leasequeue.states import AWAITING_GROUP_STATES, Blocked, Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing.run_jobs import (
@@ -120,7 +120,7 @@ class _EagerRunner:
         if job is None:
             return
         self._max_depth_reached = max(self._max_depth_reached, depth)
-        worker = InlineWorker(using, QueueSelection())
+        worker = InlineWorker(using, QueueSelection(), skip_sleeps=True)
         with postpone_eager_jobs() as next_jobs:
             outcome = worker.run(job)
         [ran] = worker.runs
@@ -134,9 +134,11 @@ class _EagerRunner:
             # A worker would recover the job once its lease has expired.
             Job.objects.using(using).filter(pk=pk).force_release()
         is_pending = ran.job is not None and ran.job.status == Status.PENDING
+        # A job that waits for a signal runs again when the signal is sent.
+        awaits_signal = isinstance(outcome, Snoozed) and outcome.signal is not None
         if not (is_pending and job.task in polling_task_names):
             self._should_poll = True
-            if is_pending or ran.word == "lost":
+            if (is_pending and not awaits_signal) or ran.word == "lost":
                 next_jobs.append((using, pk))
         if next_jobs and depth + 1 >= MAX_DEPTH:
             raise AssertionError(

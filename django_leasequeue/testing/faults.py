@@ -1,4 +1,4 @@
-"""Simulate production faults in tests: a worker crash or a lost lease."""
+"""Simulate production faults in tests: a worker crash, a lost lease or a shutdown."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -8,8 +8,11 @@ from django_leasequeue.tasks import registry
 from django_leasequeue.validation import check_integer
 
 # The points of a run at which a fault can be simulated: "start" is before the task is
-# called, and "run" is after it has returned. The name of a step is also a valid point.
+# called, and "run" is after it has returned. The name of a step, loop, sleep or signal is
+# also a valid point.
 BEFORE_TASK, AFTER_TASK = "start", "run"
+# The kinds of faults, as they appear in messages.
+CRASH, LOST_LEASE, SHUTDOWN = "a crash", "a lost lease", "a shutdown"
 _active_faults: list["Fault"] = []
 
 
@@ -58,14 +61,15 @@ def simulate_crash(*, after: str = AFTER_TASK, task: Any = None, times: int = 1)
 
     - `after`: when to crash. "start" is after the claim, before the task is called. "run" is
       after the task returns, before its outcome is stored. A step's name is after that step is
-      recorded.
+      recorded, and likewise for a sleep or a received signal. A loop's name is after the
+      run's first item, before the position is stored.
     - `task`: crash only in runs of this task.
     - `times`: how many runs to crash, starting with the first.
 
     The job then runs again, as after a real crash. Committed writes and recorded steps are
     kept. The test fails at the end of the block if the crash did not happen.
     """
-    return _activate_fault(Fault("a crash", after, task, times))
+    return _activate_fault(Fault(CRASH, after, task, times))
 
 
 def simulate_lost_lease(
@@ -77,7 +81,18 @@ def simulate_lost_lease(
     and the outcome is discarded. The job then runs again. The arguments are those of
     simulate_crash().
     """
-    return _activate_fault(Fault("a lost lease", after, task, times))
+    return _activate_fault(Fault(LOST_LEASE, after, task, times))
+
+
+def simulate_shutdown(
+    *, after: str = BEFORE_TASK, task: Any = None, times: int = 1
+) -> Any:
+    """Simulate a worker that is asked to stop during run_jobs() within the block.
+
+    For the rest of the run, `context.stopping` is True. A `context.each()` loop releases the
+    job, which then runs again. The arguments are those of simulate_crash().
+    """
+    return _activate_fault(Fault(SHUTDOWN, after, task, times))
 
 
 @contextmanager

@@ -6,13 +6,12 @@ transaction after a database error.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
 from datetime import timedelta
 from functools import partial
-from threading import Event
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 from uuid import uuid4
 
@@ -23,12 +22,10 @@ from django.utils import timezone, translation
 
 from django_leasequeue import routing
 from django_leasequeue.clock import Duration, now, to_seconds
-from django_leasequeue.db import DatabaseNow
 from django_leasequeue.exceptions import JobFailed, UnknownTask
 from django_leasequeue.jobs import expiry
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.immediate import suppress_test_case_warning
-from django_leasequeue.jobs.lease_guard import row_with_claim_token
 from django_leasequeue.jobs.queues import (
     QueueSelection,
     find_unknown_queues,
@@ -44,13 +41,13 @@ from django_leasequeue.states import Status
 from django_leasequeue.tasks import registry
 from django_leasequeue.testing import faults
 from django_leasequeue.testing.clock import Clock, moving_clock
+from django_leasequeue.testing.context import InlineContext
 from django_leasequeue.testing.transactions import (
     repair_broken_transactions,
     simulate_commit,
 )
 from django_leasequeue.validation import check_boolean
 from django_leasequeue.worker.child.runs import Run
-from django_leasequeue.worker.context import JobContext
 from django_leasequeue.worker.run import atomic, callbacks, runner
 from django_leasequeue.worker.run.callbacks import run_callbacks
 from django_leasequeue.worker.run.connection_threads import (
@@ -102,7 +99,7 @@ def run_jobs(
     zone, and any context variables that it sets are discarded afterwards.
 
     - `through`: advance the clock by this much (seconds or a timedelta), running
-      retries and delayed jobs as they become due. See also moving_clock().
+      retries, delayed jobs and sleeping jobs as they become due. See also moving_clock().
     - `schedules`: whether periodic schedules, in code or in the database, create jobs.
       Their times are counted from the first call.
     - `queues`, `exclude`: the queues to run and to skip, as lists or in the format of
@@ -172,7 +169,10 @@ def _check_queues_exist(selection: QueueSelection, using: str) -> None:
 class InlineWorker:
     """A worker that claims and runs jobs one at a time in the calling thread."""
 
-    def __init__(self, using: str, selection: QueueSelection) -> None:
+    def __init__(
+        self, using: str, selection: QueueSelection, *, skip_sleeps: bool = False
+    ) -> None:
+        self._skips_sleeps = skip_sleeps
         self.runs: list[Ran] = []
         self.scheduler: InlineScheduler | None = None
         self._using, self._queue_selection = using, selection
@@ -233,7 +233,7 @@ class InlineWorker:
             task = registry.get(job.task)
         except UnknownTask:
             task = None
-        context = _FaultInjectingContext(job, task, Event())
+        context = InlineContext(job, task, self._skips_sleeps)
         context.database, context.step_store = self._using, InlineStepStore(self._using)
         context.on_progress = partial(self._store_progress, job)
         run = Run(job, task, context, started_at=now())
@@ -245,7 +245,14 @@ class InlineWorker:
         return run.stored_outcome
 
     def _store_progress(self, job: ClaimedJob, text: str) -> None:
-        self._jobs.progress(job, text)
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            job.unsaved_progress = None
+            self._jobs.progress(job, text)
+        else:
+            # The event loop can't run a query, so store the report with the outcome.
+            job.unsaved_progress = text
 
     def _run_and_simulate_commit(self, run: Run) -> str:
         with simulate_commit():
@@ -257,7 +264,7 @@ class InlineWorker:
 
     def _run_and_store_outcome(self, run: Run) -> str:
         job, context = run.job, run.context
-        assert isinstance(context, _FaultInjectingContext)
+        assert isinstance(context, InlineContext)
         settled: SettleResult | None = None
         context.inject_fault(faults.BEFORE_TASK, raise_on_crash=False)
         outcome: Outcome | None = None
@@ -295,7 +302,7 @@ class InlineWorker:
             callbacks.send_job_started(run.job, run.task, self._using)
 
     def _build_atomic_outcome_writer(
-        self, context: "_FaultInjectingContext"
+        self, context: InlineContext
     ) -> Callable[[ClaimedJob, Outcome], SettleResult]:
         def settle(job: ClaimedJob, outcome: Outcome) -> SettleResult:
             context.inject_fault(faults.AFTER_TASK, raise_on_crash=True)
@@ -321,47 +328,6 @@ def call_in_isolated_context(
 
     share_cache_and_backend_clients()
     return copy_context().run(call_with_default_locale)
-
-
-class _FaultInjectingContext(JobContext):
-    """A JobContext that injects simulated faults."""
-
-    has_crashed = False
-
-    def inject_fault(self, point: str, *, raise_on_crash: bool) -> None:
-        """Inject the fault for this point of the run, if any.
-
-        If `raise_on_crash` is true, a simulated crash aborts the task by raising
-        SimulatedCrash.
-        """
-        fault = faults.trigger_fault_at(point, self._job.task)
-        if fault is None:
-            return
-        if fault.kind == "a crash":
-            self.has_crashed = True
-            if raise_on_crash:
-                raise faults.SimulatedCrash
-        else:
-            rows = row_with_claim_token(Job.objects.using(self.database), self._job)
-            rows.update(processing_until=DatabaseNow(-1))
-            self.lose("as the test asked")
-
-    def step(self, name: str, func: Any, /, *args: Any, **kwargs: Any) -> Any:
-        value = super().step(name, func, *args, **kwargs)
-        self.inject_fault(name, raise_on_crash=True)
-        return value
-
-    async def astep(
-        self,
-        name: str,
-        func: Callable[..., Awaitable[Any] | Any],
-        /,
-        *args: Any,
-        **kwargs: Any,
-    ) -> Any:
-        value = await super().astep(name, func, *args, **kwargs)
-        await sync_to_async(self.inject_fault)(name, raise_on_crash=True)
-        return value
 
 
 def _raise_job_failure(job: Job) -> None:

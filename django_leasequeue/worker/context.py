@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
+from datetime import datetime
 from math import isfinite
 from operator import index
 from threading import Event
@@ -15,17 +16,25 @@ from django.db import router
 from django.db.models import QuerySet
 
 from django_leasequeue import storable_text
+from django_leasequeue.clock import Duration
 from django_leasequeue.conf import conf
 from django_leasequeue.exceptions import JobCancelled, JobRunAborted, NoResult, Snooze
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.lease_guard import check_claim_token
-from django_leasequeue.outcomes import Outcome
+from django_leasequeue.outcomes import Outcome, Released, Snoozed
+from django_leasequeue.states import StepKind
 from django_leasequeue.tasks import serialization
 from django_leasequeue.tasks.options import TaskOptions
 from django_leasequeue.worker.error_redaction import get_redactor
 from django_leasequeue.worker.run import transaction_renewal
+from django_leasequeue.worker.run.durable_waits import Wait, pass_or_suspend
 from django_leasequeue.worker.run.interruptible import InterruptibleBlock
-from django_leasequeue.worker.run.steps import StepRunner
+from django_leasequeue.worker.run.loops import DEFAULT_BATCH_SIZE, ResumableLoop
+from django_leasequeue.worker.run.step_waits import (
+    run_generator_async,
+    run_generator_blocking,
+)
+from django_leasequeue.worker.run.steps import StepRunner, check_not_in_event_loop
 from django_leasequeue.worker.run.timeout import NO_TIME_LIMIT, RunTimeLimit
 from django_leasequeue.workflows.predecessors import (
     Predecessor,
@@ -91,6 +100,8 @@ class JobContext(DjangoContext):
     told_why: str | None = None
     #: Internal: whether the task has ended without success.
     has_ended = False
+    #: Internal: the run's outcome, once JobSuspended has been raised in the task.
+    suspension: Snoozed | Released | None = None
     #: Internal: whether the transaction of an atomic task has marked the job as
     #: succeeded. The run no longer needs its lease after that.
     is_settled = False
@@ -411,6 +422,69 @@ class JobContext(DjangoContext):
     ) -> T:
         """Async version of step(). It accepts async functions, and runs sync ones in a thread."""
         return await self._step_runner.arun(name, func, args, kwargs)
+
+    def each(
+        self,
+        name: str,
+        items: QuerySet[Any, T] | Sequence[T],
+        *,
+        batch_size: int = DEFAULT_BATCH_SIZE,
+    ) -> Iterator[T]:
+        """Iterate over a queryset or sequence, continuing where the job's last run stopped.
+
+        A queryset is read in batches, by ascending primary key. The position is stored and
+        reported as progress after each batch. When the worker shuts down, the loop raises
+        JobSuspended between two items, and the job is released. See docs/long_work.md.
+
+        Raises TypeError or ValueError for items without a stable order. Can also raise
+        StepRefused and the exceptions of check().
+        """
+        check_not_in_event_loop("each", "async for item in context.aeach(...)")
+        return ResumableLoop(self._step_runner, name, items, batch_size).iterate()
+
+    def aeach(
+        self,
+        name: str,
+        items: QuerySet[Any, T] | Sequence[T],
+        *,
+        batch_size: int = DEFAULT_BATCH_SIZE,
+    ) -> AsyncIterator[T]:
+        """Async version of each(), for `async for`."""
+        return ResumableLoop(self._step_runner, name, items, batch_size).aiterate()
+
+    def sleep(self, name: str, duration: Duration | datetime) -> None:
+        """Continue the job after a duration, or at a datetime, without holding a thread.
+
+        Until then, this raises JobSuspended, which ends the run and uses no attempt. The next
+        run calls the task from its start, so put earlier side effects in steps. Can also raise
+        StepRefused and the exceptions of check(). See docs/long_work.md.
+        """
+        check_not_in_event_loop("sleep", "await context.asleep(...)")
+        self._wait(Wait(StepKind.SLEEP, name, duration))
+
+    async def asleep(self, name: str, duration: Duration | datetime) -> None:
+        """Async version of sleep()."""
+        await self._await(Wait(StepKind.SLEEP, name, duration))
+
+    def wait_for(self, name: str, timeout: Duration | datetime) -> Any:
+        """Return the value of `job.signal(name, value)`, and wait for it as sleep() does.
+
+        The signal may be sent before this call. Raises SignalTimeout if it hasn't arrived
+        after `timeout`, a duration or a datetime. Later runs get the same value or exception.
+        """
+        check_not_in_event_loop("wait_for", "await context.await_for(...)")
+        return self._wait(Wait(StepKind.SIGNAL, name, timeout))
+
+    async def await_for(self, name: str, timeout: Duration | datetime) -> Any:
+        """Async version of wait_for()."""
+        return await self._await(Wait(StepKind.SIGNAL, name, timeout))
+
+    def _wait(self, wait: Wait) -> Any:
+        return run_generator_blocking(pass_or_suspend(self._step_runner, wait))
+
+    async def _await(self, wait: Wait) -> Any:
+        self._step_runner.track_asyncio_task()
+        return await run_generator_async(pass_or_suspend(self._step_runner, wait))
 
     @property
     def _step_runner(self) -> StepRunner:

@@ -54,6 +54,8 @@ def test_queryset_reports_how_it_was_built():
     assert querysets.get_set_operation(queues | queues) is None
     assert querysets.get_set_operation(queues.union(queues)) == "union"
     assert querysets.get_ordering(queues.order_by("name").order_by("-pk")) == ("-pk",)
+    assert querysets.is_reversed(queues.reverse().order_by("pk"))
+    assert not querysets.is_reversed(queues.order_by("-pk"))
 
 
 def test_queryset_reports_its_alias_and_results():

@@ -114,7 +114,7 @@ NAMES_BY_TEST = {
     "test_queryset_reports_how_it_was_built": at(
         QUERYSETS,
         """is_sliced clear_limits query.where distinct_fields combinator
-        query.order_by""",
+        query.order_by standard_ordering""",
     ),
     "test_queryset_reports_its_alias_and_results": at(QUERYSETS, "_db _result_cache"),
     "test_raw_delete_sends_one_statement_and_no_signal": at(QUERYSETS, "_raw_delete"),

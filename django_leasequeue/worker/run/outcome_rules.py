@@ -5,6 +5,8 @@ The first matching rule applies:
 - JobRunAborted after the lease is lost: the job is released, unless it no longer
   belongs to this worker.
 - JobCancelled after cancellation was requested: the job is cancelled.
+- Any exception or return value after JobSuspended and before the timeout: the job is
+  snoozed or released, as the sleep, wait or loop has asked.
 - An error caused by an outage of the job database: the job runs again without using up
   an attempt, up to MAX_RECOVERIES times in a row. This rule is skipped for Snooze,
   Discard and Cancel, and if a timeout interrupted the task.
@@ -13,7 +15,8 @@ The first matching rule applies:
 - Snooze: the job runs again later without using up an attempt.
 - Cancel: the job is cancelled without using up an attempt.
 - Retry: a failed attempt, which is retried after the requested delay.
-- Discard, UnsupportedResult, or a class in `discard_on`: the job fails permanently.
+- Discard, UnsupportedResult, SignalTimeout, or a class in `discard_on`: the job fails
+  permanently.
 - A class that is not in `retry_on`, if that option is set: the job fails permanently.
 - Everything else, including SystemExit and KeyboardInterrupt: a failed attempt.
 
@@ -35,8 +38,10 @@ from django_leasequeue.exceptions import (
     Discard,
     JobCancelled,
     JobRunAborted,
+    JobSuspended,
     JobTimeout,
     Retry,
+    SignalTimeout,
     Snooze,
     TransactionLeftOpen,
     UnknownTask,
@@ -80,7 +85,15 @@ MAX_UNKNOWN_TASK_TRIES = 10
 _SUCCEEDED_WITH_NONE = Succeeded("null")
 # Exceptions with which a task controls its job's outcome. If an exception group
 # contains several, the one listed first wins.
-_CONTROL_FLOW_EXCEPTIONS = (JobRunAborted, JobCancelled, Cancel, Discard, Snooze, Retry)
+_CONTROL_FLOW_EXCEPTIONS = (
+    JobRunAborted,
+    JobCancelled,
+    Cancel,
+    Discard,
+    SignalTimeout,
+    Snooze,
+    Retry,
+)
 
 
 def get_outcome_for_return_value(
@@ -94,6 +107,9 @@ def get_outcome_for_return_value(
     """
     if context.limit.is_exceeded:
         return timeout_outcome(job, task, context, None)
+    if context.suspension is not None:
+        _warn_unless_suspension_propagated(job, None)
+        return context.suspension
     if value is None:
         return _SUCCEEDED_WITH_NONE
     text, problem = try_dump_result(
@@ -119,6 +135,9 @@ def get_outcome_for_exception(
             return Released(lost=True)
         case JobCancelled() if context.cancel_requested:
             return Cancelled()
+        case _ if context.suspension is not None and not context.limit.is_exceeded:
+            _warn_unless_suspension_propagated(job, error)
+            return context.suspension
         case Snooze() | Discard() | Cancel() | UnsupportedResult():
             pass
         case _ if context.limit.was_interrupted or context.was_interrupted:
@@ -138,13 +157,34 @@ def get_outcome_for_exception(
             return failed_attempt_outcome(job, task, error)
         case Retry(delay=delay):
             return retry_outcome(job, task, error, delay)
-        case Discard() | UnsupportedResult():
+        case Discard() | UnsupportedResult() | SignalTimeout():
             return permanent_failure_outcome(job, error)
     if isinstance(error, task.discard_on):
         return permanent_failure_outcome(job, error)
     if task.retry_on and not isinstance(error, task.retry_on):
         return permanent_failure_outcome(job, error)
     return failed_attempt_outcome(job, task, error)
+
+
+def _warn_unless_suspension_propagated(
+    job: ClaimedJob, error: BaseException | None
+) -> None:
+    """Log a warning if the task returned or raised another exception after JobSuspended."""
+    if error is not None and all(
+        isinstance(member, JobSuspended) for member in _flatten_exception_group(error)
+    ):
+        return
+    text = (
+        ": its task %s after JobSuspended, which is ignored. The job continues in a later "
+        "run. Let JobSuspended propagate."
+    )
+    if error is None:
+        log_job_message(logger.warning, job, text, "returned")
+    else:
+        ending = f"raised {type(error).__name__}"
+        log_job_message(
+            logger.warning, job, text, ending, error=redact_error(job, error)
+        )
 
 
 def find_control_exception(group: BaseExceptionGroup[Any]) -> BaseException:

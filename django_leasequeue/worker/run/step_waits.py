@@ -64,6 +64,15 @@ async def run_generator_async(
             raise cancel
 
 
+def with_timeout(generator: WaitGenerator, seconds: float) -> WaitGenerator:
+    """Run a WaitGenerator for its effects. Raise TimeoutError if it takes more than `seconds`."""
+    deadline = clock.now() + seconds
+    for future, wait_seconds in generator:
+        if (remaining := deadline - clock.now()) <= 0:
+            raise TimeoutError
+        yield future, min(wait_seconds, remaining)
+
+
 async def call_in_thread(
     function: Callable[..., Any], *args: Any
 ) -> tuple[Any, asyncio.CancelledError | None]:

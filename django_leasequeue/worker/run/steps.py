@@ -2,7 +2,7 @@
 
 A step's result is stored before the task continues. If the job is retried automatically
 or its worker dies, the next run gets the stored result instead of calling the step's
-function again. See docs/steps.md.
+function again. See docs/steps.md. loops.py and durable_waits.py build on the StepRunner.
 """
 
 import asyncio
@@ -22,7 +22,12 @@ from django.db import connections
 
 from django_leasequeue import clock
 from django_leasequeue.conf import conf
-from django_leasequeue.exceptions import JobRunAborted, StepRefused
+from django_leasequeue.exceptions import (
+    JobRunAborted,
+    JobSuspended,
+    JobTimeout,
+    StepRefused,
+)
 from django_leasequeue.fields import BrokenJSON
 from django_leasequeue.jobs.claimed_job import ClaimedJob
 from django_leasequeue.jobs.step_lookups import get_stored_name
@@ -30,6 +35,7 @@ from django_leasequeue.jobs.steps import (
     get_step_names,
     get_step_result,
 )
+from django_leasequeue.outcomes import Released, Snoozed
 from django_leasequeue.private_api.transactions import is_test_case_atomic_block
 from django_leasequeue.tasks import serialization
 from django_leasequeue.worker.liveness import StallDetectionPause
@@ -39,6 +45,7 @@ from django_leasequeue.worker.run.step_waits import (
     call_in_thread,
     run_generator_async,
     run_generator_blocking,
+    with_timeout,
 )
 
 # While a run waits for the database, it checks at this interval whether it has lost its lease.
@@ -54,6 +61,12 @@ _CANCELLED_STEP_GRACE_SECONDS = 2.0
 # Stop retrying a query that reads or records a step after it has failed this many times
 # although the database is reachable.
 _MAX_QUERY_FAILURES = 3
+# Seconds to spend on storing the positions of loops after their task has failed. This
+# must be less than TIMEOUT_GRACE_SECONDS.
+_LAST_POSITIONS_SECONDS = 2.0
+
+# A function of jobs/open_steps.py, which takes the job table and the job.
+OpenStepQuery = Callable[[Any, ClaimedJob], Any]
 
 
 class StepStoreUnavailable(Exception):
@@ -96,6 +109,10 @@ class BaseStepStore:
             )
         )
 
+    def update_open_step(self, job: ClaimedJob, query: OpenStepQuery) -> Future[Any]:
+        """Run a query for a loop, sleep or signal. Its value is None if the row was locked."""
+        return self._submit_query(lambda: query(self._get_job_queryset(), job))
+
     def _get_job_queryset(self) -> Any:
         # Look up the model lazily, since tasks may import this module (through
         # JobContext) before the models are loaded.
@@ -115,7 +132,7 @@ class StepRunner:
     """The steps of one run. Any thread or coroutine of the task may use this object."""
 
     def __init__(self, context: Any, job: ClaimedJob, store: BaseStepStore) -> None:
-        self._context, self._job, self._step_store = context, job, store
+        self.context, self.job, self._step_store = context, job, store
         self._worker_pid = os.getpid()
         self._lock = threading.Lock()
         # The names of the steps that this run has started.
@@ -128,6 +145,8 @@ class StepRunner:
         # The names of the steps that earlier runs recorded, or None until they are loaded.
         self._recorded_step_names: set[str] | None = None
         self._has_recorded_step = False
+        #: For each unfinished loop, the function that stores its position.
+        self.loop_savers: list[Callable[[], WaitGenerator]] = []
 
     def run(
         self,
@@ -137,13 +156,13 @@ class StepRunner:
         kwargs: dict[str, Any],
     ) -> Any:
         """Run a step, record its result and return it. See JobContext.step()."""
-        _check_not_in_event_loop()
+        check_not_in_event_loop("step", "await context.astep(...)")
         if iscoroutinefunction(func):
             raise TypeError(
                 f"Step {name!r} is a coroutine function. Make the task `async def`, and use "
                 "'await context.astep(...)'."
             )
-        with self._reserve_step_name(name):
+        with self.reserve_name(name):
             recorded = run_generator_blocking(self._load_recorded_result(name))
             if recorded is not None:
                 return recorded.result
@@ -166,11 +185,8 @@ class StepRunner:
         Finished work is recorded even if the step is cancelled in the meantime: this
         method waits for the thread, and briefly for the database.
         """
-        caller = asyncio.current_task()
-        if caller is not None and caller not in self._asyncio_tasks_with_steps:
-            self._asyncio_tasks_with_steps.add(caller)
-            caller.add_done_callback(self._asyncio_tasks_with_steps.discard)
-        with self._reserve_step_name(name):
+        self.track_asyncio_task()
+        with self.reserve_name(name):
             recorded = await run_generator_async(self._load_recorded_result(name))
             if recorded is not None:
                 return recorded.result
@@ -192,14 +208,55 @@ class StepRunner:
             )
             return value
 
+    def track_asyncio_task(self) -> None:
+        """Have the current asyncio task cancelled if the run ends without success."""
+        caller = asyncio.current_task()
+        if caller is not None and caller not in self._asyncio_tasks_with_steps:
+            self._asyncio_tasks_with_steps.add(caller)
+            caller.add_done_callback(self._asyncio_tasks_with_steps.discard)
+
+    def update_open_step(self, query: OpenStepQuery) -> WaitGenerator:
+        """Run a query for a loop, sleep or signal, and return the step's state."""
+        return self._write_when_unlocked(
+            lambda: self._step_store.update_open_step(self.job, query)
+        )
+
+    def suspend(self, outcome: Snoozed | Released) -> WaitGenerator:
+        """Store the positions of the loops, and end the run by raising JobSuspended.
+
+        The context keeps the outcome, so it applies even if the task catches the exception.
+        """
+        yield from self._save_loops()
+        with self._lock:
+            self.context.suspension = self.context.suspension or outcome
+        self.check_not_suspended()
+
+    def check_not_suspended(self) -> None:
+        """Raise JobSuspended if the run is only meant to unwind."""
+        if self.context.suspension is not None:
+            raise JobSuspended(f"Job {self.job.id} continues in a later run.")
+
+    def check_not_timed_out(self) -> None:
+        """Raise JobTimeout if the time limit has interrupted the task."""
+        if self.context.limit.was_interrupted:
+            raise JobTimeout
+
+    def check_run_continues(self) -> None:
+        """Raise an exception if the run must not begin another step or item."""
+        self.check_not_suspended()
+        self.context.check()
+        if self.context.has_ended:
+            raise JobRunAborted(self.job.id, "its task has ended")
+
     def wait_for_running_steps(self, deadline: float | None) -> None:
         """Wait for the steps running in other threads, after the task has ended without success.
 
         No new step can start at this point. `deadline` is the `clock.now()` time at
-        which to give up, or None to wait indefinitely.
+        which to give up, or None to wait indefinitely. Then store the positions of the loops.
         """
         with StallDetectionPause():
             run_generator_blocking(self._wait_for_other_threads(deadline))
+            run_generator_blocking(self._try_to_save_loops())
 
     async def await_running_steps(self, deadline: float | None) -> None:
         """Async version of wait_for_running_steps().
@@ -218,6 +275,21 @@ class StepRunner:
             remaining = None if deadline is None else max(deadline - clock.now(), 0)
             await asyncio.wait(others, timeout=remaining)
         await run_generator_async(self._wait_for_other_threads(deadline))
+        await run_generator_async(self._try_to_save_loops())
+
+    def _save_loops(self) -> WaitGenerator:
+        for save in tuple(self.loop_savers):
+            yield from save()
+
+    def _try_to_save_loops(self) -> WaitGenerator:
+        """Store the positions of the loops, without letting a failure change the outcome."""
+        try:
+            yield from with_timeout(self._save_loops(), _LAST_POSITIONS_SECONDS)
+        except JobRunAborted:
+            pass  # The lost lease is logged with the outcome.
+        except Exception as error:
+            text = ": the last position of its loop was not stored (%s), so items may repeat."
+            log_job_message(logger.warning, self.job, text, type(error).__name__)
 
     def _wait_for_other_threads(self, deadline: float | None) -> WaitGenerator:
         """Wait for the steps running in other threads.
@@ -242,7 +314,7 @@ class StepRunner:
                         ": its task has returned, and the run is waiting for steps in other "
                         "threads."
                     )
-                    log_job_message(logger.info, self._job, text)
+                    log_job_message(logger.info, self.job, text)
 
     def _call_sync_step(
         self,
@@ -252,30 +324,32 @@ class StepRunner:
         kwargs: Mapping[str, Any],
     ) -> Any:
         """Call a sync step function, checking that no transaction is open before or after it."""
-        self._check_step_is_durable(name)
-        with self._context.limit.track_connections():
+        self.check_is_durable(name)
+        with self.context.limit.track_connections():
             value = func(*args, **kwargs)
         # Check again, since the function may have left a transaction open.
-        self._check_step_is_durable(name)
+        self.check_is_durable(name)
         return value
 
     @contextlib.contextmanager
-    def _reserve_step_name(self, name: str) -> Iterator[None]:
+    def reserve_name(self, name: str) -> Iterator[None]:
         """Reserve the step's name and mark the step as running for the `with` block.
 
         The name is freed again if the step raises. Raises StepRefused if the step can't
         run.
         """
         get_stored_name(name)
-        self._check_step_is_durable(name)
+        self.check_not_suspended()
+        self.check_is_durable(name)
         with self._lock:
             if name in self._started_step_names:
                 reason = "its name was already used in this run"
-                raise StepRefused(self._job.id, name, reason)
+                raise StepRefused(self.job.id, name, reason)
             self._started_step_names.add(name)
         ended: Future[None] = Future()
         self._running_steps[ended] = threading.get_ident()
         try:
+            self.check_run_continues()
             yield
         except BaseException:
             self._started_step_names.discard(name)
@@ -284,7 +358,7 @@ class StepRunner:
             del self._running_steps[ended]
             ended.set_result(None)
 
-    def _check_step_is_durable(self, name: str) -> None:
+    def check_is_durable(self, name: str) -> None:
         """Raise StepRefused if a step can't safely run here.
 
         Inside a transaction or an atomic task, the step's writes could be rolled back
@@ -292,7 +366,7 @@ class StepRunner:
         has forked.
         """
         reason = None
-        if self._context.task is not None and self._context.task.atomic:
+        if self.context.task is not None and self.context.task.atomic:
             reason = "the task is atomic, so a rollback would undo the step too"
         elif os.getpid() != self._worker_pid:
             reason = "this is a process that the task has forked"
@@ -304,45 +378,43 @@ class StepRunner:
                         "rolled back. End it before the step, or open it inside the step"
                     )
         if reason is not None:
-            raise StepRefused(self._job.id, name, reason)
+            raise StepRefused(self.job.id, name, reason)
 
     def _load_recorded_result(self, name: str) -> WaitGenerator:
         """Return the step's recorded result, or None if the step has to be run."""
-        self._context.check()
-        if self._context.has_ended:
-            raise JobRunAborted(self._job.id, "its task has ended")
         if self._recorded_step_names is None:
             # If this is the job's first run, no step can have been recorded yet, so
             # skip the query.
             recorded_names: set[str] = set()
-            if self._job.claims > 1:
+            if self.job.claims > 1:
                 recorded_names = yield from self._query_with_retries(
-                    lambda: self._step_store.read_step_names(self._job)
+                    lambda: self._step_store.read_step_names(self.job)
                 )
             self._recorded_step_names = recorded_names
         if name not in self._recorded_step_names:
             return None
         result = yield from self._query_with_retries(
-            lambda: self._step_store.read_step_result(self._job, name)
+            lambda: self._step_store.read_step_result(self.job, name)
         )
         if isinstance(result, BrokenJSON):
             raise ValueError(f"The recorded result of step {name!r} is not JSON.")
         return _RecordedStep(result)
 
     def _record_result(self, name: str, text: str, seconds: float) -> WaitGenerator:
-        """Record the step's result, a JSON string, retrying while the job's row is locked."""
-        pause = _INITIAL_BACKOFF_SECONDS
-        self._job.has_steps = True
+        """Record the step's result, a JSON string."""
         first = not self._has_recorded_step
+        yield from self._write_when_unlocked(
+            lambda: self._step_store.record_step(self.job, name, text, seconds, first)
+        )
+        self._has_recorded_step = True
+
+    def _write_when_unlocked(self, submit: Callable[[], Future[Any]]) -> WaitGenerator:
+        """Repeat a write while its result is false, which means that the job's row is locked."""
+        pause = _INITIAL_BACKOFF_SECONDS
+        self.job.has_steps = True
         while True:
-            is_recorded = yield from self._query_with_retries(
-                lambda: self._step_store.record_step(
-                    self._job, name, text, seconds, first
-                )
-            )
-            if is_recorded:
-                self._has_recorded_step = True
-                return
+            if result := (yield from self._query_with_retries(submit)):
+                return result
             yield from self._sleep_and_check_lease(pause)
             pause = min(pause * 2, _MAX_BACKOFF_SECONDS)
 
@@ -356,13 +428,13 @@ class StepRunner:
             future = submit()
             while not future.done():
                 yield future, _LEASE_CHECK_SECONDS
-                if not future.done() and self._context.lease_lost:
+                if not future.done() and self.context.lease_lost:
                     future.cancel()
                     self._raise_if_lease_lost()
             try:
                 return future.result()
             except JobRunAborted as error:
-                self._context.lose(error.why)
+                self.context.lose(error.why)
                 raise
             except StepStoreUnavailable as unavailable:
                 rejections += not unavailable.is_outage
@@ -384,9 +456,9 @@ class StepRunner:
         self._raise_if_lease_lost()
 
     def _raise_if_lease_lost(self) -> None:
-        reason = self._context.lost_why
+        reason = self.context.lost_why
         if reason is not None:
-            raise JobRunAborted(self._job.id, reason)
+            raise JobRunAborted(self.job.id, reason)
 
 
 def _serialize_result(name: str, value: Any) -> tuple[Any, str]:
@@ -427,11 +499,12 @@ def _is_in_transaction(connection: Any) -> bool:
     )
 
 
-def _check_not_in_event_loop() -> None:
+def check_not_in_event_loop(method: str, async_form: str) -> None:
+    """Raise SynchronousOnlyOperation if a blocking method of the context is used in async code."""
     try:
         asyncio.get_running_loop()
     except RuntimeError:
         return
     raise SynchronousOnlyOperation(
-        "context.step() would block the event loop: use 'await context.astep(...)'."
+        f"context.{method}() would block the event loop: use '{async_form}'."
     )
