@@ -75,7 +75,7 @@ def claimed_job_columns_sql(
         CASE WHEN nonce IS NULL THEN {timestamp_sql("created_at")} END,
         id, queue, task, args, kwargs,
         meta, errors, attempts, max_attempts, recoveries, lost_alone, round, concurrency_key,
-        redelivered, {group_sql}
+        redelivered, {group_sql}, schedule, {timestamp_sql("tick")}
     """
 
 

@@ -168,6 +168,8 @@ class ClaimedJobRow(NamedTuple):
     concurrency_key: str | None
     redelivered: int | None
     group: str | None
+    schedule: str | None
+    tick: RawTimestamp | None
     claims: int
     claimed_at: datetime
 

@@ -73,6 +73,10 @@ class ClaimedJob:
     # because this worker deleted it.
     status_before_delete: Status | None = None
     group: str | None = None
+    priority: int = 0
+    # The schedule that created the job, and the time that it was created for, in UTC.
+    schedule: str | None = None
+    tick: datetime | None = None
     # Whether other jobs may follow this one. Storing the outcome finds that out. Until
     # then it is a guess, true for a job that has waited for others, as in a chain.
     may_have_followers: bool = False
@@ -149,6 +153,9 @@ class ClaimedJob:
             and row.concurrency_key is None
             and row.limits is None,
             group=row.group,
+            priority=row.priority,
+            schedule=row.schedule,
+            tick=None if row.tick is None else _to_datetime(row.tick),
             trace_context=row.trace_context,
             nonce=row.nonce,
             created_at=row.created_at,
@@ -253,6 +260,15 @@ def _to_timestamp(at: db.RawTimestamp | None) -> float | None:
     if isinstance(at, datetime):
         return at.timestamp() if at.tzinfo else (at - _EPOCH).total_seconds()
     return at
+
+
+def _to_datetime(at: db.RawTimestamp) -> datetime | None:
+    """Convert a raw time from the database driver to a UTC datetime, or None if it is invalid."""
+    timestamp = _to_timestamp(at)
+    try:
+        return None if timestamp is None else datetime.fromtimestamp(timestamp, UTC)
+    except (OverflowError, OSError, ValueError):
+        return None
 
 
 def group_by_lease_terms(
