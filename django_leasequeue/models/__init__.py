@@ -15,6 +15,7 @@ from django_leasequeue.models.queue import Queue
 from django_leasequeue.models.schedule import Schedule
 from django_leasequeue.models.stack_request import StackRequest
 from django_leasequeue.models.submission import Submission
+from django_leasequeue.models.timed_worker import TimedWorker
 from django_leasequeue.models.worker import Duty, KnownError, RunCount, Tally, Worker
 
 __all__ = [
@@ -31,6 +32,7 @@ __all__ = [
     "Step",
     "Submission",
     "Tally",
+    "TimedWorker",
     "WaitingJob",
     "WaitingLine",
     "Worker",

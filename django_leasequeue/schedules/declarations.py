@@ -125,6 +125,10 @@ class ScheduleSynchronizer:
     changed.
     """
 
+    # A timed worker postdates its confirmation by this much, to cover the time until its
+    # next start. Workers of earlier releases honor that too.
+    confirm_ahead = timedelta(0)
+
     def __init__(self, using: str) -> None:
         self._schedule_rows: QuerySet[Schedule] = QuerySet(Schedule, using=using)
         self._enabled_rows_from_code = self._schedule_rows.filter(
@@ -181,8 +185,9 @@ class ScheduleSynchronizer:
         has_many = len(self._definitions) > SCHEDULE_SYNC_BATCH_SIZE
         refresh_seen_at = not has_many or self._has_old_release_workers()
         summary = None
-        if has_many:
+        if has_many or (self.confirm_ahead and self._definitions):
             self._confirm_schedules_in_use()
+        if has_many:
             # Detect changes cheaply. Whenever a worker adds, updates or disables a
             # schedule, either the number of rows or their latest `seen_at` timestamp
             # changes.
@@ -286,14 +291,15 @@ class ScheduleSynchronizer:
         digest = hashlib.sha256(self._joined_definition_hashes.encode()).hexdigest()
         declaration = rows.filter(digest=digest)
         if declaration.filter(
-            seen_at__gt=DatabaseNow(-SEEN_AT_REFRESH_INTERVAL)
+            seen_at__gt=DatabaseNow(self.confirm_ahead - SEEN_AT_REFRESH_INTERVAL)
         ).exists():
             return
-        if not declaration.update(seen_at=DatabaseNow()):
+        seen_at = DatabaseNow(self.confirm_ahead)
+        if not declaration.update(seen_at=seen_at):
             rows.filter(seen_at__lt=DatabaseNow(-CODE_CONFIRMATION_TIMEOUT)).delete()
             new = Declaration(
                 digest=digest,
-                seen_at=DatabaseNow(),
+                seen_at=seen_at,
                 fingerprints=self._joined_definition_hashes,
             )
             rows.bulk_create([new], ignore_conflicts=True)

@@ -34,6 +34,7 @@ from django_leasequeue.tasks import registry
 from django_leasequeue.tasks.arguments import rebuild_arguments
 from django_leasequeue.tasks.job_spec import DedupKey, JobSpec, PreparedJob, prepare_job
 from django_leasequeue.tasks.recurrence import (
+    MISSED_RUN_THRESHOLD,
     OVERLAP_SKIP,
     DueOccurrences,
     get_due_occurrences,
@@ -114,7 +115,10 @@ class _OccurrenceAlreadyHandled(Exception):
 
 
 def create_due_jobs(
-    rows: QuerySet[Schedule], jobs: QuerySet[Job], pk: int
+    rows: QuerySet[Schedule],
+    jobs: QuerySet[Job],
+    pk: int,
+    missed_after: timedelta = MISSED_RUN_THRESHOLD,
 ) -> ScheduleRunResult | None:
     """Create the jobs that a schedule is due to run.
 
@@ -125,14 +129,14 @@ def create_due_jobs(
     """
     try:
         return db.retry_transient(
-            rows.db, RETRY_SECONDS, _create_due_jobs, rows, jobs, pk
+            rows.db, RETRY_SECONDS, _create_due_jobs, rows, jobs, pk, missed_after
         )
     except _OccurrenceAlreadyHandled:
         return None
 
 
 def _create_due_jobs(
-    rows: QuerySet[Schedule], jobs: QuerySet[Job], pk: int
+    rows: QuerySet[Schedule], jobs: QuerySet[Job], pk: int, missed_after: timedelta
 ) -> ScheduleRunResult | None:
     with db.write_transaction(jobs):
         locked = db.lock_available_rows(annotate_read_time(rows.filter(pk=pk)))
@@ -142,7 +146,7 @@ def _create_due_jobs(
         now = schedule.read_at
         if schedule.next_tick is None or schedule.next_tick > now:
             return None
-        due = _get_due_occurrences(schedule)
+        due = _get_due_occurrences(schedule, missed_after)
         if due.latest_time is None:
             unchanged = rows.filter(pk=pk, next_tick=schedule.next_tick)
             unchanged.update(next_tick=get_next_run_time(schedule, now))
@@ -161,7 +165,9 @@ def _create_due_jobs(
         return fired
 
 
-def _get_due_occurrences(schedule: ScheduleWithReadTime) -> DueOccurrences:
+def _get_due_occurrences(
+    schedule: ScheduleWithReadTime, missed_after: timedelta
+) -> DueOccurrences:
     """Return the past scheduled times for which jobs should now be created.
 
     Raises UnknownTask for an unregistered task, and ValueError for an invalid
@@ -174,7 +180,7 @@ def _get_due_occurrences(schedule: ScheduleWithReadTime) -> DueOccurrences:
     registry.get(schedule.task)
     since = get_last_handled_time(schedule)
     return get_due_occurrences(
-        schedule.ticks, since, now, schedule.missed, schedule.cap
+        schedule.ticks, since, now, schedule.missed, schedule.cap, missed_after
     )
 
 
@@ -297,7 +303,10 @@ class ScheduleBatchResult(NamedTuple):
 
 
 def create_due_jobs_in_batch(
-    rows: QuerySet[Schedule], jobs: QuerySet[Job], ids: list[int]
+    rows: QuerySet[Schedule],
+    jobs: QuerySet[Job],
+    ids: list[int],
+    missed_after: timedelta = MISSED_RUN_THRESHOLD,
 ) -> ScheduleBatchResult:
     """Create the due jobs of these schedules in one transaction, with a fixed number of queries.
 
@@ -306,12 +315,15 @@ def create_due_jobs_in_batch(
     to find the faulty one.
     """
     return db.retry_transient(
-        rows.db, RETRY_SECONDS, _create_due_jobs_in_batch, rows, jobs, ids
+        rows.db, RETRY_SECONDS, _create_due_jobs_in_batch, rows, jobs, ids, missed_after
     )
 
 
 def _create_due_jobs_in_batch(
-    rows: QuerySet[Schedule], jobs: QuerySet[Job], ids: list[int]
+    rows: QuerySet[Schedule],
+    jobs: QuerySet[Job],
+    ids: list[int],
+    missed_after: timedelta,
 ) -> ScheduleBatchResult:
     result = ScheduleBatchResult({}, {}, [])
     changes: dict[int, dict[str, Any]] = {}
@@ -334,7 +346,7 @@ def _create_due_jobs_in_batch(
         due_rows = db.filter_by_ids(rows, ids, next_tick__lte=db.DatabaseNow())
         for row in db.lock_available_rows(annotate_read_time(due_rows.order_by("pk"))):
             try:
-                ticks, last, _ = _get_due_occurrences(row)
+                ticks, last, _ = _get_due_occurrences(row, missed_after)
                 prepared = (
                     prepare_scheduled_job(row, row.args, row.kwargs, last, {})
                     if ticks

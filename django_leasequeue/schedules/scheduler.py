@@ -5,6 +5,7 @@ this thread never stops the worker.
 """
 
 import random
+from collections.abc import Callable
 from contextlib import nullcontext
 from contextvars import copy_context
 from datetime import datetime, timedelta
@@ -25,6 +26,7 @@ from django_leasequeue.schedules.declarations import (
     Declared,
     ScheduleSynchronizer,
 )
+from django_leasequeue.tasks.recurrence import MISSED_RUN_THRESHOLD
 from django_leasequeue.tasks.tracebacks import safe_str
 from django_leasequeue.worker.database_outage import DatabaseRetry
 from django_leasequeue.worker.liveness import UserCodeBlock
@@ -59,6 +61,9 @@ _MAX_LOGGED_SCHEDULE_NAMES = 20
 # If this worker doesn't know a schedule's task, another worker with newer code may. So
 # the error is only reported once the schedule is this much overdue.
 _UNKNOWN_TASK_GRACE_PERIOD = timedelta(minutes=1)
+# A timed worker confirms its schedules until its next start, but for no longer than a
+# deployment takes. A schedule that was removed from the code fires until then.
+_MAX_ADVANCE_CONFIRMATION = timedelta(minutes=30)
 
 
 class _PolledSchedule(NamedTuple):
@@ -93,6 +98,14 @@ class Scheduler(BackgroundThread):
     never delay it.
     """
 
+    # The maximum random delay before the first poll, which staggers workers that start together.
+    _max_start_delay_seconds = 0.5
+    # Schedules that the code doesn't declare are disabled only after this many seconds,
+    # so that other workers can confirm them after an outage.
+    _disable_delay_seconds = CODE_CONFIRMATION_TIMEOUT.total_seconds()
+    # How late a tick may be before it counts as missed.
+    _missed_after = MISSED_RUN_THRESHOLD
+
     def __init__(self, database: str) -> None:
         super().__init__("leasequeue-ticker")
         self._database = database
@@ -119,7 +132,7 @@ class Scheduler(BackgroundThread):
     def run_until_stopped(self) -> None:
         share_cache_and_backend_clients()
         with share_connections(self._database):
-            pause = random.uniform(0, 0.5)  # Stagger workers that start together.
+            pause = random.uniform(0, self._max_start_delay_seconds)
             while not self._stop_event.wait(pause):
                 with self._database_retry:
                     pause = self.run_once()
@@ -133,7 +146,7 @@ class Scheduler(BackgroundThread):
         """
         now = clock.now()
         if now >= self._next_sync_at:
-            lasting = now - self._started_at > CODE_CONFIRMATION_TIMEOUT.total_seconds()
+            lasting = now - self._started_at >= self._disable_delay_seconds
             with self._statement_timeout:
                 changes = self._schedule_synchronizer.step(lasting=lasting)
             if changes is not None:
@@ -242,6 +255,7 @@ class Scheduler(BackgroundThread):
                     self._schedule_rows,
                     self._job_rows,
                     list(unhandled),
+                    self._missed_after,
                 )
         except BaseException:
             # Retry the schedules one by one. A faulty schedule then affects only
@@ -278,6 +292,7 @@ class Scheduler(BackgroundThread):
                         self._schedule_rows,
                         self._job_rows,
                         schedule.pk,
+                        self._missed_after,
                     )
             except BaseException as error:  # Receivers may even raise SystemExit.
                 if isinstance(error, Error) and self._statement_timeout.is_outage(
@@ -356,3 +371,39 @@ class Scheduler(BackgroundThread):
                 if len(names) > _MAX_LOGGED_SCHEDULE_NAMES:
                     listed += f" and {len(names) - _MAX_LOGGED_SCHEDULE_NAMES:,} more"
                 logger.info("Schedules %s: %s.", action, listed)
+
+
+class TimedScheduler(Scheduler):
+    """The scheduler of a timed worker, which is started about every `start_interval` seconds.
+
+    The time between two starts is not an outage: its ticks aren't missed, and the schedules
+    stay declared. `wake_loop()` is called whenever jobs may have been created.
+    """
+
+    has_due_work = True
+    # The worker may exit before either delay is over.
+    _max_start_delay_seconds = _disable_delay_seconds = 0.0
+
+    def __init__(
+        self, database: str, start_interval: float, wake_loop: Callable[[], None]
+    ) -> None:
+        super().__init__(database)
+        self._wake_loop = wake_loop
+        interval = timedelta(seconds=start_interval)
+        # Allow for two intervals, since cron services delay and drop calls.
+        self._missed_after += 2 * interval
+        self._schedule_synchronizer.confirm_ahead = min(
+            interval, _MAX_ADVANCE_CONFIRMATION
+        )
+
+    def run_once(self) -> float:
+        self.has_due_work = True
+        pause = super().run_once()
+        # Wait briefly for a locked schedule. The worker that is creating its job may not
+        # serve the job's queue.
+        self.has_due_work = pause <= _MIN_POLL_SECONDS or any(
+            backoff < _MAX_LOCK_BACKOFF_SECONDS
+            for backoff in self._lock_backoff_by_schedule.values()
+        )
+        self._wake_loop()
+        return pause

@@ -321,7 +321,12 @@ class DueOccurrences(NamedTuple):
 
 
 def get_due_occurrences(
-    ticks: ScheduleTimes, since: datetime, now: datetime, missed_policy: str, cap: int
+    ticks: ScheduleTimes,
+    since: datetime,
+    now: datetime,
+    missed_policy: str,
+    cap: int,
+    missed_after: timedelta = MISSED_RUN_THRESHOLD,
 ) -> DueOccurrences:
     """Choose which scheduled times after `since` and up to `now` should get a job.
 
@@ -329,14 +334,14 @@ def get_due_occurrences(
 
     - "latest": only the most recent time.
     - "all": the most recent `cap` times.
-    - "none": the most recent time, but only if it is at most a minute old.
+    - "none": the most recent time, but only if it is at most `missed_after` old.
     """
     latest = _get_latest_scheduled_times(
         ticks, since, now, cap if missed_policy == MISSED_ALL else 1
     )
     if not latest:
         return DueOccurrences([], None, False)
-    if missed_policy == MISSED_NONE and now - latest[-1] > MISSED_RUN_THRESHOLD:
+    if missed_policy == MISSED_NONE and now - latest[-1] > missed_after:
         return DueOccurrences([], latest[-1], True)
     return DueOccurrences(latest, latest[-1], False)
 

@@ -55,6 +55,13 @@ class WorkerOptions:
     prefetch: bool | None = None
     # Whether to exit once no job is due.
     drain: bool = False
+    # The seconds after which a timed worker (--for) stops, or None for any other worker.
+    # A timed worker also drains, but first fires schedules and prunes.
+    duration: float | None = None
+    # The usual seconds between two starts of a timed worker, or 0 if that is unknown.
+    start_interval: float = 0.0
+    # Whether the worker runs inside a web process, for RunJobsView.
+    in_web_process: bool = False
     # Exit after starting this many jobs; None means no limit. The supervisor divides
     # the total among its child processes.
     stop_after: int | None = None
@@ -105,6 +112,14 @@ class WorkerOptions:
     def selection(self) -> QueueSelection:
         """The queues to take jobs from."""
         return QueueSelection.parse(self.queues, self.exclude)
+
+    @property
+    def sends_worker_signals(self) -> bool:
+        """Whether to send worker_started and worker_stopped.
+
+        Their receivers set up and tear down a process, which must be the worker's own.
+        """
+        return self.job is None and not self.in_web_process
 
     @property
     def max_held_jobs(self) -> int:

@@ -16,14 +16,14 @@ from django_leasequeue import clock
 from django_leasequeue.conf import conf
 from django_leasequeue.jobs.claim import ClaimResult
 from django_leasequeue.private_api.framework import has_receivers
-from django_leasequeue.schedules.scheduler import Scheduler
+from django_leasequeue.schedules.scheduler import Scheduler, TimedScheduler
 from django_leasequeue.signals import worker_started, worker_stopped
 from django_leasequeue.worker import output
 from django_leasequeue.worker.child.claimer import Claimer, JobSource
 from django_leasequeue.worker.child.dependency_checker import DependencyChecker
 from django_leasequeue.worker.child.executor import Executor
 from django_leasequeue.worker.child.idle import create_idle_sleep
-from django_leasequeue.worker.child.pruner import Pruner
+from django_leasequeue.worker.child.pruner import Pruner, TimedPruner
 from django_leasequeue.worker.child.runs import HeldRuns
 from django_leasequeue.worker.child.thread_pool import ThreadPool
 from django_leasequeue.worker.child.usage_reporter import UsageReporter
@@ -107,8 +107,13 @@ class WorkerLoop:
         # Report before the process is ready, so that its first heartbeat has the numbers.
         self._usage_reporter.report_if_changed()
         self._background_threads: list[Pruner | Scheduler] = []
+        if options.duration is not None:
+            self._background_threads += [
+                TimedPruner(options.database, worker, wakeup.wake),
+                TimedScheduler(options.database, options.start_interval, wakeup.wake),
+            ]
         # Skip the background threads when the caller asked to run only one specific job.
-        if options.job is None:
+        elif options.job is None:
             self._background_threads.append(Pruner(options.database, worker))
             if not options.drain:
                 self._background_threads.append(Scheduler(options.database))
@@ -121,7 +126,7 @@ class WorkerLoop:
 
     def send_worker_started(self) -> None:
         """Send the worker_started signal. Call this before run()."""
-        if self._options.job is None:
+        if self._options.sends_worker_signals:
             send_worker_signal(
                 worker_started, self._worker_name, self._options.database
             )
@@ -131,7 +136,7 @@ class WorkerLoop:
 
         Their threads can't be stopped and would block a normal interpreter exit.
         """
-        is_worker, using = self._options.job is None, self._options.database
+        is_worker, using = self._options.sends_worker_signals, self._options.database
         try:
             with without_tracing(), ThreadWatch() as watched, share_connections(using):
                 unfinished = self._run_jobs_and_shut_down(watched)
@@ -174,6 +179,8 @@ class WorkerLoop:
                 self._claim_and_start_jobs()
                 stall_watch.record_progress()
             self._idle_sleep.record_unavailable()
+            if self._jobs_until_stop == 0:
+                self._wait_for_background_work()
             for thread in self._background_threads:
                 thread.stop()
             # This process is going to be replaced, so tell the supervisor that it can
@@ -242,8 +249,8 @@ class WorkerLoop:
             return
         # Note whether jobs are running before the claim, not after it. A job that
         # finishes just after an empty claim may make another job due, and the worker
-        # must not report itself idle then.
-        busy = len(self._held_runs) > 0
+        # must not report itself idle then. The same goes for a schedule that is being fired.
+        busy = len(self._held_runs) > 0 or self._has_background_work()
         sent_at = clock.now()
         claim = self._claimer.claim(
             1 if solo else limit, solo, self._executor.free_capacity
@@ -386,6 +393,15 @@ class WorkerLoop:
             or "it has run its share of --stop-after",
             extra={"worker": self._worker_name},
         )
+
+    def _has_background_work(self) -> bool:
+        return any(thread.has_due_work for thread in self._background_threads)
+
+    def _wait_for_background_work(self) -> None:
+        """Let a timed worker fire schedules and prune, however soon it reaches --stop-after."""
+        while self._has_background_work() and not self._stop_state.is_requested:
+            self._check_held_jobs()
+            self._wakeup.sleep(_HELD_JOB_CHECK_INTERVAL_SECONDS)
 
     def _wait_for_running_jobs(self) -> None:
         """Wait for running jobs until the shutdown timeout or an immediate shutdown."""

@@ -8,6 +8,7 @@ its statements have no timeout, and pruning calls the project's signal receivers
 """
 
 import random
+from collections.abc import Callable
 
 from django.db import connections
 from django.db.models import QuerySet
@@ -119,11 +120,14 @@ class Pruner(BackgroundThread):
         while not self._stop_event.wait(
             random.uniform(_PRUNE_INTERVAL_SECONDS / 2, _PRUNE_INTERVAL_SECONDS)
         ):
-            # Count finished jobs before pruning deletes them.
-            self._finished_job_counter.count_finished_jobs_if_due()
-            with self._database_retry:
-                self._prune_if_due()
-            connections.close_all()
+            self._run_due_maintenance()
+
+    def _run_due_maintenance(self) -> None:
+        # Count finished jobs before pruning deletes them.
+        self._finished_job_counter.count_finished_jobs_if_due()
+        with self._database_retry:
+            self._prune_if_due()
+        connections.close_all()
 
     def _prune_if_due(self) -> None:
         if not self._maintenance_lease.acquire():
@@ -166,6 +170,29 @@ class Pruner(BackgroundThread):
                 return False
         self._batch_started_at = clock.now()
         return True
+
+
+class TimedPruner(Pruner):
+    """The pruner of a timed worker, which may exit long before the first periodic check.
+
+    It checks immediately, and then calls `wake_loop()`.
+    """
+
+    has_due_work = True
+
+    def __init__(
+        self, database: str, worker: str, wake_loop: Callable[[], None]
+    ) -> None:
+        super().__init__(database, worker)
+        self._wake_loop = wake_loop
+
+    def _run_maintenance_periodically(self) -> None:
+        try:
+            self._run_due_maintenance()
+        finally:
+            self.has_due_work = False
+            self._wake_loop()
+        super()._run_maintenance_periodically()
 
 
 # Seconds between two counts of finished jobs, and the duration of the lease for

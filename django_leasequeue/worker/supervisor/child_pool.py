@@ -89,6 +89,7 @@ class ChildSlot:
                 async_tasks=1,
                 suspects="only",
                 drain=True,
+                duration=None,
                 max_jobs=None,
             )
         max_jobs = worker_options.max_jobs
